@@ -25,10 +25,10 @@ from kvorum.node import datadir, tls
 from kvorum.node.config import Config, ProxyMode, TokenKind
 from kvorum.node.datadir import DataDirError
 from kvorum.node.flags import Exit, parse
-from kvorum.node.flags.command_line import shown
-from kvorum.node.flags.startup_log import Note
+from kvorum.node.flags.command_line import redact_argv
+from kvorum.node.flags.startup_log import DeferredLog
 from kvorum.node.identity import MemberIdentity
-from kvorum.node.initial_cluster import cluster_text
+from kvorum.node.initial_cluster import format_initial_cluster
 from kvorum.node.processes import listeners
 from kvorum.node.processes.supervisor import ExitStatus, Supervisor
 from kvorum.node.start import bootstrap
@@ -51,7 +51,7 @@ TRACING_PACKAGES: Final = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.pro
 def main() -> NoReturn:
     """Runs a member with this process's arguments and environment, then exits."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # no traceback on Ctrl-C before the supervisor handles signals
-    end(run(sys.argv, os.environ))
+    exit_with(run(sys.argv, os.environ))
 
 
 def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., Supervisor] = Supervisor) -> ExitStatus:
@@ -61,18 +61,18 @@ def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., S
         sys.stdout.write(parsed.stdout)
         sys.stderr.write(parsed.stderr)
         sys.stdout.flush()
-        _write_notes(parsed.log, parsed.notes)
+        _log_notes(parsed.log, parsed.log_records)
         return ExitStatus(None, parsed.code)
     config = parsed.config
     try:
         log = Logger.open(config.log)
     except OSError as error:
-        failed = Note(Level.WARN, "failed to verify flags", {"error": f"cannot open the log output: {error}"})
-        _write_notes(LogSettings(), (failed,))
+        failed = DeferredLog(Level.WARN, "failed to verify flags", {"error": f"cannot open the log output: {error}"})
+        _log_notes(LogSettings(), (failed,))
         return ExitStatus(None, EXIT_FAILED)
-    for note in parsed.notes:
+    for note in parsed.log_records:
         log.log(note.level, note.msg, **note.fields)
-    log.info("Running: ", args=shown(argv))
+    log.info("Running: ", args=redact_argv(argv))
     try:
         return _run_member_or_proxy(config, environ, log, supervisor)
     except Interrupted as stop:
@@ -83,11 +83,11 @@ def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., S
         return ExitStatus(None, EXIT_FAILED)
 
 
-def end(ending: ExitStatus) -> NoReturn:
+def exit_with(exit_status: ExitStatus) -> NoReturn:
     """Exits with the exit code or, except as pid 1, by the signal that stopped the member (S49)."""
-    if ending.signal is not None:
-        die_by(ending.signal)
-    sys.exit(ending.code)
+    if exit_status.signal is not None:
+        die_by(exit_status.signal)
+    sys.exit(exit_status.code)
 
 
 def _run_member_or_proxy(
@@ -109,7 +109,7 @@ def _run_member(
     config: Config, environ: Mapping[str, str], log: Logger, supervisor: Callable[..., Supervisor]
 ) -> ExitStatus:
     _check_packages(config)
-    _check_checksum(log)
+    _warn_if_slow_crc32c(log)
     datadir.prepare(config.data_dir, config.wal_dir, log)
     lock_fd = datadir.lock(config.data_dir)
     try:
@@ -118,22 +118,25 @@ def _run_member(
             from kvorum.node.front.auth.jwt_tokens import check_keys  # lazy: slow to import and rarely needed
 
             check_keys(config.auth_tokens, log)
-        bound = listeners.bind(listeners.wanted(config), config.socket_reuse_port)
+        bound = listeners.bind(listeners.configured_listeners(config), config.socket_reuse_port)
         try:
-            identity = bootstrap.identify(config, _outside(config, log), log)
+            identity = bootstrap.load_or_create_identity(config, _remote_lookups(config, log), log)
             listeners.listen(bound)
             _log_start(config, identity, log)
             on_ready, on_stopping = partial(notify_ready, environ, log), partial(notify_stopping, environ, log)
-            ending = supervisor(config, identity, bound, lock_fd, log, on_ready=on_ready, on_stopping=on_stopping).run()
+            exit_status = supervisor(
+                config, identity, bound, lock_fd, log, on_ready=on_ready, on_stopping=on_stopping
+            ).run()
         finally:
             listeners.close(bound)
     finally:
         os.close(lock_fd)
-    if ending.error:
+    if exit_status.error:
         log.fatal(
-            "the member cannot continue" if ending.had_served else "the member could not be started", error=ending.error
+            "the member cannot continue" if exit_status.had_served else "the member could not be started",
+            error=exit_status.error,
         )
-    return ending
+    return exit_status
 
 
 def _check_packages(config: Config) -> None:
@@ -144,7 +147,7 @@ def _check_packages(config: Config) -> None:
         raise StartFailed("--enable-distributed-tracing needs OpenTelemetry: pip install 'kvorum[tracing]'")
 
 
-def _check_checksum(log: Logger) -> None:
+def _warn_if_slow_crc32c(log: Logger) -> None:
     import google_crc32c  # here, so that --help and invalid flags need no server package
 
     if google_crc32c.implementation != "c":
@@ -162,17 +165,17 @@ def _is_installed(package: str) -> bool:
         return False
 
 
-def _outside(config: Config, log: Logger) -> RemoteLookups:
-    return RemoteLookups(partial(_ask, config, log), Resolver(log), partial(discover, config, log))
+def _remote_lookups(config: Config, log: Logger) -> RemoteLookups:
+    return RemoteLookups(partial(_query_peers, config, log), Resolver(log), partial(discover, config, log))
 
 
-def _ask(config: Config, log: Logger, urls: Sequence[str], options: RemoteOptions) -> RemoteCluster | None:
+def _query_peers(config: Config, log: Logger, urls: Sequence[str], options: RemoteOptions) -> RemoteCluster | None:
     if not urls:
         return None
     from kvorum.node.start import remote_http  # lazy: slow to import and rarely needed
 
     try:
-        return remote_http.ask(urls, config.peer_tls, options.timeout_s, log, options.silence)
+        return remote_http.fetch_cluster(urls, config.peer_tls, options.timeout_s, log, options.log_level)
     except OSError as error:
         raise StartFailed(f"cannot load the peer TLS files: {error}") from None
 
@@ -187,7 +190,7 @@ def _log_start(config: Config, identity: MemberIdentity, log: Logger) -> None:
         wal_dir=config.wal_dir,
         member_id=f"{identity.member_id:x}",
         cluster_id=f"{identity.cluster_id:x}",
-        founder=identity.founder,
+        founder=identity.bootstrapped,
         front_workers=config.front_workers,
         heartbeat_interval_s=config.heartbeat_interval_s,
         election_timeout_s=config.election_timeout_s,
@@ -199,7 +202,7 @@ def _log_start(config: Config, identity: MemberIdentity, log: Logger) -> None:
         listen_metrics_urls=[str(url) for url in config.listen_metrics_urls],
         advertise_client_urls=[str(url) for url in config.advertise_client_urls],
         initial_advertise_peer_urls=[str(url) for url in config.initial_advertise_peer_urls],
-        initial_cluster=cluster_text(dict(config.initial_cluster)),
+        initial_cluster=format_initial_cluster(dict(config.initial_cluster)),
         initial_cluster_state=str(config.initial_cluster_state),
         initial_cluster_token=config.initial_cluster_token,
         auto_compaction_mode=str(config.auto_compaction.mode),
@@ -207,7 +210,7 @@ def _log_start(config: Config, identity: MemberIdentity, log: Logger) -> None:
     )
 
 
-def _write_notes(settings: LogSettings, notes: tuple[Note, ...]) -> None:
+def _log_notes(settings: LogSettings, notes: tuple[DeferredLog, ...]) -> None:
     if notes:
         log = Logger.open(settings)
         for note in notes:

@@ -76,4 +76,8 @@ def release_of(published: str) -> Release | None:
 
 def required_by(store_format: int) -> frozenset[str]:
     """The capabilities without which a member cannot open a store of this format."""
-    return frozenset(one.name for one in CAPABILITIES if one.store_format and one.store_format <= store_format)
+    return frozenset(
+        capability.name
+        for capability in CAPABILITIES
+        if capability.store_format and capability.store_format <= store_format
+    )

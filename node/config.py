@@ -296,12 +296,10 @@ class Config:
 
     @property
     def wal_path(self) -> str:
-        """The WAL directory."""
         return self.wal_dir or f"{self.data_dir}/member/wal"
 
     @property
     def snap_path(self) -> str:
-        """The snapshot directory."""
         return f"{self.data_dir}/member/snap"
 
     @property

@@ -32,7 +32,7 @@ class StoreHash(NamedTuple):
 class PeerHash(NamedTuple):
     """A peer's hash and current revision."""
 
-    found: StoreHash
+    store_hash: StoreHash
     current_revision: int
 
 
@@ -48,43 +48,45 @@ class Finding(StrEnum):
     UNKNOWN = "the peer returned no hash"
 
 
-def compare(own: StoreHash, told: PeerHash | str) -> Finding:
-    """Compares `own` with a peer's hash, or error, for the same revision.
+def compare_hashes(local: StoreHash, response: PeerHash | str) -> Finding:
+    """Compares `local` with a peer's hash, or error, for the same revision.
 
     Hashes are comparable only at equal compacted revisions, because compaction removes rows (H10).
     """
-    if isinstance(told, PeerHash):
-        if told.found.hash == own.hash:
+    if isinstance(response, PeerHash):
+        if response.store_hash.hash == local.hash:
             return Finding.SAME
-        alike = told.found.compact_revision == own.compact_revision
-        return Finding.DIFFERENT if alike else Finding.INCOMPARABLE
+        is_comparable = response.store_hash.compact_revision == local.compact_revision
+        return Finding.DIFFERENT if is_comparable else Finding.INCOMPARABLE
     for text, finding in (
         (FUTURE_REVISION, Finding.PEER_BEHIND),
         (COMPACTED, Finding.BEHIND),
         (Finding.OTHER_CLUSTER.value, Finding.OTHER_CLUSTER),
     ):
-        if text in told:
+        if text in response:
             return finding
     return Finding.UNKNOWN
 
 
-def as_fields(own_id: int, own: StoreHash, peer_id: int, urls: Sequence[str], told: PeerHash | str) -> dict[str, Any]:
+def comparison_log_fields(
+    local_id: int, local: StoreHash, peer_id: int, urls: Sequence[str], response: PeerHash | str
+) -> dict[str, Any]:
     """Both sides of a comparison, as log fields."""
     fields = {
-        "local_member_id": f"{own_id:x}",
-        "local_member_revision": own.revision,
-        "local_member_compact_revision": own.compact_revision,
-        "local_member_hash": own.hash,
+        "local_member_id": f"{local_id:x}",
+        "local_member_revision": local.revision,
+        "local_member_compact_revision": local.compact_revision,
+        "local_member_hash": local.hash,
         "remote_peer_id": f"{peer_id:x}",
         "remote_peer_endpoints": list(urls),
     }
-    if isinstance(told, str):
-        return {**fields, "error": told}
+    if isinstance(response, str):
+        return {**fields, "error": response}
     return {
         **fields,
-        "remote_peer_revision": told.current_revision,
-        "remote_peer_compact_revision": told.found.compact_revision,
-        "remote_peer_hash": told.found.hash,
+        "remote_peer_revision": response.current_revision,
+        "remote_peer_compact_revision": response.store_hash.compact_revision,
+        "remote_peer_hash": response.store_hash.hash,
     }
 
 
@@ -96,125 +98,131 @@ class LogRecord(NamedTuple):
     fields: dict[str, Any]
 
 
-class Verdict(NamedTuple):
+class CheckResult(NamedTuple):
     """The result of a corruption check across running members."""
 
-    accused: tuple[int, ...]
+    corrupt_members: tuple[int, ...]
     """The members to raise CORRUPT for; 0 means the whole cluster, if the corrupt member cannot be identified."""
-    lines: tuple[LogRecord, ...]
-    agreed: bool = False
+    log_records: tuple[LogRecord, ...]
+    all_equal: bool = False
     """All members responded with the same hash."""
 
 
-Told = Mapping[int, PeerHash | str]
+PeerResponses = Mapping[int, PeerHash | str]
 """Peer responses by member ID."""
 
 
-def compare_now(leader: int, before: PeerHash, told: Told, after: PeerHash) -> Verdict:
+def compare_current_hashes(leader: int, before: PeerHash, responses: PeerResponses, after: PeerHash) -> CheckResult:
     """The periodic check: compares the leader's hash with its peers' at one revision (MA35).
 
     Peers were queried at the revision of the leader's hash `before`. `after` is the leader's hash once it had applied
     everything that a peer could have, so no peer may be ahead of it.
     """
-    accused: list[int] = []
-    lines: list[LogRecord] = []
+    corrupt_members: list[int] = []
+    log_records: list[LogRecord] = []
 
-    def found(member: int, msg: str, **fields: Any) -> None:
-        accused.append(member)
+    def report_mismatch(member: int, msg: str, **fields: Any) -> None:
+        corrupt_members.append(member)
         if member != leader:
             fields["follower_peer_id"] = f"{member:x}"
-        lines.append(LogRecord(Level.WARN, msg, fields))
+        log_records.append(LogRecord(Level.WARN, msg, fields))
 
-    own, now = before.found, after.found
-    if own.hash != now.hash and own == now._replace(hash=own.hash):
-        found(
+    local, latest = before.store_hash, after.store_hash
+    if local.hash != latest.hash and local == latest._replace(hash=local.hash):
+        report_mismatch(
             leader,
             "found hash mismatch",
-            revision=own.revision,
-            compact_revision=own.compact_revision,
-            hash_1=own.hash,
-            hash_2=now.hash,
+            revision=local.revision,
+            compact_revision=local.compact_revision,
+            hash_1=local.hash,
+            hash_2=latest.hash,
         )
-    answers = {member: answer for member, answer in told.items() if isinstance(answer, PeerHash)}
-    for member, answer in answers.items():
-        theirs = answer.found
-        if answer.current_revision > after.current_revision:
-            found(
+    hashes = {member: response for member, response in responses.items() if isinstance(response, PeerHash)}
+    for member, response in hashes.items():
+        peer_hash = response.store_hash
+        if response.current_revision > after.current_revision:
+            report_mismatch(
                 member,
                 "revision from follower must be less than or equal to leader's",
                 leader_revision=after.current_revision,
-                follower_revision=answer.current_revision,
+                follower_revision=response.current_revision,
             )
-        if theirs.compact_revision > now.compact_revision:
-            found(
+        if peer_hash.compact_revision > latest.compact_revision:
+            report_mismatch(
                 member,
                 "compact revision from follower must be less than or equal to leader's",
-                leader_compact_revision=now.compact_revision,
-                follower_compact_revision=theirs.compact_revision,
+                leader_compact_revision=latest.compact_revision,
+                follower_compact_revision=peer_hash.compact_revision,
             )
-        if theirs.compact_revision == own.compact_revision and theirs.hash != own.hash:
-            found(
+        if peer_hash.compact_revision == local.compact_revision and peer_hash.hash != local.hash:
+            report_mismatch(
                 member,
                 "same compact revision then hashes must match",
-                leader_compact_revision=own.compact_revision,
-                leader_hash=own.hash,
-                follower_hash=theirs.hash,
+                leader_compact_revision=local.compact_revision,
+                leader_hash=local.hash,
+                follower_hash=peer_hash.hash,
             )
-    lines.append(LogRecord(Level.INFO, "finished peer corruption check", {"number_of_peers_checked": len(answers)}))
-    return Verdict(tuple(accused[:1]), tuple(lines))
+    log_records.append(
+        LogRecord(Level.INFO, "finished peer corruption check", {"number_of_peers_checked": len(hashes)})
+    )
+    return CheckResult(tuple(corrupt_members[:1]), tuple(log_records))
 
 
-def compare_compaction(leader: int, own: StoreHash, told: Told) -> Verdict:
+def compare_compaction(leader: int, local: StoreHash, responses: PeerResponses) -> CheckResult:
     """Compares the hashes that members computed during one compaction (MA36).
 
     Members that differ from the majority of the cluster are corrupt. A member is skipped if it has no such hash or a
     different previous compaction.
     """
-    holders: dict[int, list[int]] = {own.hash: [leader]}
-    lines: list[LogRecord] = []
-    place = {
+    members_by_hash: dict[int, list[int]] = {local.hash: [leader]}
+    log_records: list[LogRecord] = []
+    leader_fields = {
         "leader_id": f"{leader:x}",
-        "leader_revision": own.revision,
-        "leader_compact_revision": own.compact_revision,
+        "leader_revision": local.revision,
+        "leader_compact_revision": local.compact_revision,
     }
-    for member, answer in told.items():
-        if isinstance(answer, PeerHash) and answer.found.compact_revision == own.compact_revision:
-            holders.setdefault(answer.found.hash, []).append(member)
+    for member, response in responses.items():
+        if isinstance(response, PeerHash) and response.store_hash.compact_revision == local.compact_revision:
+            members_by_hash.setdefault(response.store_hash.hash, []).append(member)
             continue
         reason = "no response"
-        if isinstance(answer, PeerHash):
-            reason = f"its previous compact revision is {answer.found.compact_revision}, not {own.compact_revision}"
-        lines.append(
-            LogRecord(Level.WARN, "Skipped peer's hash", {"peer_id": f"{member:x}", "reason": reason, **place})
+        if isinstance(response, PeerHash):
+            reason = (
+                f"its previous compact revision is {response.store_hash.compact_revision}, not {local.compact_revision}"
+            )
+        log_records.append(
+            LogRecord(Level.WARN, "Skipped peer's hash", {"peer_id": f"{member:x}", "reason": reason, **leader_fields})
         )
-    if len(holders) == 1:
-        checked = len(holders[own.hash]) - 1
+    if len(members_by_hash) == 1:
+        checked = len(members_by_hash[local.hash]) - 1
         fields = {
             "number_of_peers_checked": checked,
-            "number_of_peers": len(told),
-            "revision": own.revision,
-            "compact_revision": own.compact_revision,
+            "number_of_peers": len(responses),
+            "revision": local.revision,
+            "compact_revision": local.compact_revision,
         }
-        if checked == len(told):
-            lines.append(LogRecord(Level.INFO, "successfully checked hash on whole cluster", fields))
-            return Verdict((), tuple(lines), agreed=True)
+        if checked == len(responses):
+            log_records.append(LogRecord(Level.INFO, "successfully checked hash on whole cluster", fields))
+            return CheckResult((), tuple(log_records), all_equal=True)
         msg = "skipped revision in compaction hash check; was not able to check all peers"
-        return Verdict((), (*lines, LogRecord(Level.WARN, msg, fields)))
-    majority = next((hash_ for hash_, members in holders.items() if 2 * len(members) > len(told) + 1), None)
+        return CheckResult((), (*log_records, LogRecord(Level.WARN, msg, fields)))
+    majority = next(
+        (hash_ for hash_, members in members_by_hash.items() if 2 * len(members) > len(responses) + 1), None
+    )
     if majority is None:
         msg = (
             "Detected compaction hash mismatch but cannot identify the corrupted members, "
             "so intentionally set the memberID as 0"
         )
-        lines.append(LogRecord(Level.ERROR, msg, {**place, "leader_hash": own.hash}))
-    accused: list[int] = []
-    for hash_, members in holders.items():
+        log_records.append(LogRecord(Level.ERROR, msg, {**leader_fields, "leader_hash": local.hash}))
+    corrupt_members: list[int] = []
+    for hash_, members in members_by_hash.items():
         if hash_ != majority:
-            accused += members
+            corrupt_members += members
             peers = {"peer_hash": hash_, "peer_ids": [f"{member:x}" for member in members]}
-            both = {**place, "leader_hash": own.hash, **peers}
-            lines.append(LogRecord(Level.ERROR, "Detected compaction hash mismatch", both))
-    return Verdict((0,) if majority is None else tuple(accused), tuple(lines))
+            mismatch_fields = {**leader_fields, "leader_hash": local.hash, **peers}
+            log_records.append(LogRecord(Level.ERROR, "Detected compaction hash mismatch", mismatch_fields))
+    return CheckResult((0,) if majority is None else tuple(corrupt_members), tuple(log_records))
 
 
 # Wire format of GET /members/hashkv (H13).
@@ -237,20 +245,24 @@ def read_hash_request(body: bytes | bytearray) -> int:
     return revision
 
 
-def pack_answer(told: PeerHash) -> bytes:
+def pack_hash_response(response: PeerHash) -> bytes:
     """Encodes the response body, omitting zero fields."""
-    found = told.found
-    numbers = {"hash": found.hash, "compact_revision": found.compact_revision, "hash_revision": found.revision}
-    header = {"revision": told.current_revision} if told.current_revision else {}
+    store_hash = response.store_hash
+    numbers = {
+        "hash": store_hash.hash,
+        "compact_revision": store_hash.compact_revision,
+        "hash_revision": store_hash.revision,
+    }
+    header = {"revision": response.current_revision} if response.current_revision else {}
     return orjson.dumps({"header": header, **{name: number for name, number in numbers.items() if number}})
 
 
-def pack_refusal(status: Status) -> str:
+def pack_hash_error(status: Status) -> str:
     """The response body for a HashKV error."""
     return status.message.removeprefix(PREFIX)
 
 
-def read_answer(status: int, body: bytes) -> PeerHash | str:
+def read_hash_response(status: int, body: bytes) -> PeerHash | str:
     """Decodes a peer's hash or error. Raises ValueError for a malformed response."""
     if status != 200:
         return body[:1000].decode("utf-8", "replace").strip() or f"status {status}"

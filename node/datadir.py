@@ -28,7 +28,7 @@ LOST_AND_FOUND: Final = "lost+found"
 """Created by mkfs at the root of a volume."""
 
 _LOCK_RETRY_S: Final = 0.02
-_OWN: Final = frozenset(("member", "fixtures", LOST_AND_FOUND))
+_KNOWN_ENTRIES: Final = frozenset(("member", "fixtures", LOST_AND_FOUND))
 
 
 class DataDirError(Exception):
@@ -42,22 +42,24 @@ def prepare(data_dir: str, wal_dir: str, log: Logger) -> None:
     """
     try:
         reject_etcd(data_dir)
-        _touch_directory(data_dir, log)
+        _ensure_writable_directory(data_dir, log)
         _warn_of_foreign_files(data_dir, log)
         for name in ("member", "member/snap"):
             _make_directory(Path(data_dir) / name)
-        _touch_directory(wal_dir or f"{data_dir}/member/wal", log)
+        _ensure_writable_directory(wal_dir or f"{data_dir}/member/wal", log)
     except PermissionError as error:  # from stat on an inaccessible path
-        raise DataDirError(f"cannot access data directory: {failure('stat', Path(error.filename), error)}") from None
+        raise DataDirError(
+            f"cannot access data directory: {format_syscall_error('stat', Path(error.filename), error)}"
+        ) from None
 
 
-def is_proxy(data_dir: str, wal_path: str, asked: bool, log: Logger) -> bool:
-    """Whether to run a v2 proxy: the directory's contents decide, and otherwise `asked`. Raises DataDirError."""
+def is_proxy(data_dir: str, wal_path: str, requested: bool, log: Logger) -> bool:
+    """Whether to run a v2 proxy: the directory's contents decide, and otherwise `requested`. Raises DataDirError."""
     has_proxy = os.path.isdir(f"{data_dir}/proxy")  # noqa: PTH112 - never raises; `prepare` reports a lack of access
-    if not (has_proxy or asked):
+    if not (has_proxy or requested):
         return False
-    if not (_holds_member(data_dir) or holds_log(wal_path)):
-        if not asked:
+    if not (_has_member_data(data_dir) or has_wal(wal_path)):
+        if not requested:
             log.info("the data directory belongs to a v2 proxy; starting as one", data_dir=data_dir)
         return True
     if has_proxy:
@@ -66,29 +68,29 @@ def is_proxy(data_dir: str, wal_path: str, asked: bool, log: Logger) -> bool:
     return False
 
 
-def _holds_member(data_dir: str) -> bool:
+def _has_member_data(data_dir: str) -> bool:
     """A start that fails before bootstrap leaves only the lock file and empty directories, which do not count."""
     return any(
-        path.name != "lock" and (path.is_symlink() or not path.is_dir() or _files(str(path)))
-        for path in _files(f"{data_dir}/member")
+        path.name != "lock" and (path.is_symlink() or not path.is_dir() or _list_directory(str(path)))
+        for path in _list_directory(f"{data_dir}/member")
     )
 
 
 def prepare_proxy(data_dir: str, log: Logger) -> None:
     """Creates the data directory, and removes a member directory that holds no data. Raises DataDirError."""
-    _touch_directory(data_dir, log)
+    _ensure_writable_directory(data_dir, log)
     member = Path(data_dir, "member")
     if not member.exists():
         return
     fd = lock(data_dir)  # a member may be waiting for discovery
     try:
-        for path in _files(str(member)):
+        for path in _list_directory(str(member)):
             if path.name != "lock":
                 path.rmdir()
         (member / "lock").unlink()
         member.rmdir()
     except OSError as error:
-        raise DataDirError(f"cannot access data directory: {failure('remove', member, error)}") from None
+        raise DataDirError(f"cannot access data directory: {format_syscall_error('remove', member, error)}") from None
     finally:
         os.close(fd)
 
@@ -115,7 +117,7 @@ def write_durably(path: Path, content: bytes) -> None:
         finally:
             os.close(directory_fd)
     except OSError as error:
-        raise DataDirError(f"cannot write to data directory: {failure('write', path, error)}") from None
+        raise DataDirError(f"cannot write to data directory: {format_syscall_error('write', path, error)}") from None
 
 
 def reject_etcd(data_dir: str) -> None:
@@ -128,52 +130,53 @@ def reject_etcd(data_dir: str) -> None:
         )
 
 
-def lock(data_dir: str, patience_s: float = LOCK_TIMEOUT_S, owner: str = "member") -> int:
+def lock(data_dir: str, timeout_s: float = LOCK_TIMEOUT_S, owner: str = "member") -> int:
     """Lock the directory; returns the file descriptor that holds the lock until its last copy is closed (flock(2)).
 
-    Raises DataDirError if another member holds it, still after `patience_s`.
+    Raises DataDirError if another member holds it, still after `timeout_s`.
     """
     path = Path(data_dir) / owner / "lock"
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
     except OSError as error:
-        raise DataDirError(f"cannot access data directory: {failure('open', path, error)}") from None
-    until_s = time.monotonic() + patience_s
+        raise DataDirError(f"cannot access data directory: {format_syscall_error('open', path, error)}") from None
+    deadline_s = time.monotonic() + timeout_s
     while True:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            if time.monotonic() < until_s:
+            if time.monotonic() < deadline_s:
                 time.sleep(_LOCK_RETRY_S)
                 continue
             os.close(fd)
             raise DataDirError(f"data directory {data_dir} is in use by another process ({path} is locked)") from None
         except OSError as error:
             os.close(fd)
-            raise DataDirError(f"cannot lock data directory: {failure('flock', path, error)}") from None
+            raise DataDirError(f"cannot lock data directory: {format_syscall_error('flock', path, error)}") from None
         return fd
 
 
-def holds_log(wal_path: str) -> bool:
-    """Whether a WAL segment exists."""
-    return any(path.suffix == ".wal" for path in _files(wal_path))
+def has_wal(wal_path: str) -> bool:
+    return any(path.suffix == ".wal" for path in _list_directory(wal_path))
 
 
-def holds_database(db_path: str) -> bool:
+def has_database(db_path: str) -> bool:
     """Whether there is a database, even an empty or damaged one."""
-    return any(path.name == "CURRENT" or path.suffix in (".sst", ".blob") for path in _files(db_path))
+    return any(path.name == "CURRENT" or path.suffix in (".sst", ".blob") for path in _list_directory(db_path))
 
 
-def _files(directory: str) -> list[Path]:
+def _list_directory(directory: str) -> list[Path]:
     try:
         return list(Path(directory).iterdir())
     except FileNotFoundError:
         return []
     except OSError as error:
-        raise DataDirError(f"cannot access data directory: {failure('open', Path(directory), error)}") from None
+        raise DataDirError(
+            f"cannot access data directory: {format_syscall_error('open', Path(directory), error)}"
+        ) from None
 
 
-def _touch_directory(directory: str, log: Logger) -> None:
+def _ensure_writable_directory(directory: str, log: Logger) -> None:
     path = Path(directory)
     if path.is_dir():
         mode = stat.S_IMODE(path.stat().st_mode)
@@ -187,7 +190,7 @@ def _touch_directory(directory: str, log: Logger) -> None:
         touch.write_bytes(b"")
         touch.unlink()
     except OSError as error:
-        raise DataDirError(f"cannot access data directory: {failure('open', touch, error)}") from None
+        raise DataDirError(f"cannot access data directory: {format_syscall_error('open', touch, error)}") from None
 
 
 def _make_directory(path: Path) -> None:
@@ -199,17 +202,19 @@ def _make_directory(path: Path) -> None:
         except FileExistsError:
             continue
         except OSError as error:
-            raise DataDirError(f"cannot access data directory: {failure('mkdir', directory, error)}") from None
+            raise DataDirError(
+                f"cannot access data directory: {format_syscall_error('mkdir', directory, error)}"
+            ) from None
     if not path.is_dir():
         raise DataDirError(f"cannot access data directory: mkdir {path}: not a directory")
 
 
 def _warn_of_foreign_files(data_dir: str, log: Logger) -> None:
     for path in sorted(Path(data_dir).iterdir()):
-        if path.name not in _OWN:
+        if path.name not in _KNOWN_ENTRIES:
             log.warn("found invalid file under data directory", filename=path.name, data_dir=data_dir)
 
 
-def failure(call: str, path: Path, error: OSError) -> str:
+def format_syscall_error(call: str, path: Path, error: OSError) -> str:
     """Formats a failed system call as `call path: reason`."""
     return f"{call} {path}: {(error.strerror or str(error)).lower()}"

@@ -9,14 +9,14 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from kvorum.node.datadir import DataDirError, failure, write_durably
+from kvorum.node.datadir import DataDirError, format_syscall_error, write_durably
 from kvorum.pb.varint import varint
 
-REMOVED: Final = "the member has been permanently removed from the cluster"
+MEMBER_REMOVED: Final = "the member has been permanently removed from the cluster"
 """The error that a removed member receives and logs on exit."""
 
 
-class FirstMember(NamedTuple):
+class InitialMember(NamedTuple):
     """An initial member, as known before the log is applied. `peer_urls` are sorted; the name may be empty."""
 
     id: int
@@ -33,19 +33,19 @@ class MemberIdentity(NamedTuple):
 
     member_id: int
     cluster_id: int
-    founder: bool
-    members: tuple[FirstMember, ...]
+    bootstrapped: bool
+    members: tuple[InitialMember, ...]
 
 
 def read_identity(data_dir: str) -> MemberIdentity | None:
     """Returns None before the first start. Raises DataDirError if the file is corrupt."""
-    path = _path(data_dir)
+    path = _identity_path(data_dir)
     try:
         fields = orjson.loads(path.read_bytes())
         if fields["start"] not in ("founder", "joined"):
             raise ValueError(fields["start"])
         members = tuple(
-            FirstMember(int(member["id"], 16), str(member["name"]), tuple(map(str, member["peer-urls"])))
+            InitialMember(int(member["id"], 16), str(member["name"]), tuple(map(str, member["peer-urls"])))
             for member in fields["members"]
         )
         return MemberIdentity(
@@ -54,7 +54,7 @@ def read_identity(data_dir: str) -> MemberIdentity | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise DataDirError(f"cannot access data directory: {failure('open', path, error)}") from None
+        raise DataDirError(f"cannot access data directory: {format_syscall_error('open', path, error)}") from None
     except (ValueError, KeyError, TypeError):
         raise DataDirError(f"{path} is damaged: expected the member ID and cluster ID") from None
 
@@ -64,34 +64,34 @@ def write_identity(data_dir: str, identity: MemberIdentity) -> None:
     fields = {
         "member-id": f"{identity.member_id:x}",
         "cluster-id": f"{identity.cluster_id:x}",
-        "start": "founder" if identity.founder else "joined",
+        "start": "founder" if identity.bootstrapped else "joined",
         "members": [
             {"id": f"{member.id:x}", "name": member.name, "peer-urls": member.peer_urls} for member in identity.members
         ],
     }
-    write_durably(_path(data_dir), orjson.dumps(fields, option=orjson.OPT_INDENT_2) + b"\n")
+    write_durably(_identity_path(data_dir), orjson.dumps(fields, option=orjson.OPT_INDENT_2) + b"\n")
 
 
-def bootstrap_bytes(identity: MemberIdentity) -> bytes:
+def encode_bootstrap_entry(identity: MemberIdentity) -> bytes:
     """The first log entry (internal.Founding), identical on all bootstrap members; empty for one that joined.
 
     Encoded by hand to save the supervisor 4 MiB for the protobuf library.
     """
-    if not identity.founder:
+    if not identity.bootstrapped:
         return b""
-    return b"".join(_field(1, _member_message(member)) for member in identity.members)
+    return b"".join(_encode_field(1, _encode_member(member)) for member in identity.members)
 
 
-def _member_message(member: FirstMember) -> bytes:
+def _encode_member(member: InitialMember) -> bytes:
     parts = [b"\x08" + varint(member.id)]
-    parts += [_field(2, member.name.encode())] if member.name else []
-    parts += [_field(3, url.encode()) for url in member.peer_urls]
+    parts += [_encode_field(2, member.name.encode())] if member.name else []
+    parts += [_encode_field(3, url.encode()) for url in member.peer_urls]
     return b"".join(parts)
 
 
-def _field(number: int, value: bytes) -> bytes:
+def _encode_field(number: int, value: bytes) -> bytes:
     return varint(number << 3 | 2) + varint(len(value)) + value
 
 
-def _path(data_dir: str) -> Path:
+def _identity_path(data_dir: str) -> Path:
     return Path(data_dir) / "member" / "identity"

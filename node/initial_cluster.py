@@ -6,7 +6,7 @@ from kvorum.runtime.exit import StartFailed
 from kvorum.urls import Url, parse_url
 
 
-def read_initial_cluster(text: str) -> dict[str, tuple[Url, ...]]:
+def parse_initial_cluster(text: str) -> dict[str, tuple[Url, ...]]:
     """Parses `NAME=URL,NAME=URL,…`. Names may repeat; empty items are skipped. Raises StartFailed."""
     urls: dict[str, set[Url]] = {}
     for part in filter(str.strip, text.split(",")):
@@ -18,6 +18,6 @@ def read_initial_cluster(text: str) -> dict[str, tuple[Url, ...]]:
     return {name: tuple(sorted(urls[name], key=str)) for name in sorted(urls)}
 
 
-def cluster_text(cluster: Mapping[str, Sequence[Url]]) -> str:
+def format_initial_cluster(cluster: Mapping[str, Sequence[Url]]) -> str:
     """The members as `--initial-cluster` writes them, sorted."""
     return ",".join(sorted(f"{name}={url}" for name, urls in cluster.items() for url in urls))

@@ -47,7 +47,7 @@ class Membership:
         for key, value in rows:
             member_id = int.from_bytes(key[len(TABLE) : ID_END], "big")
             if key == TABLE:
-                self._take_version(value)
+                self._load_cluster_version(value)
             elif key.endswith(VERSION) and len(key) > ID_END:
                 self._versions[member_id] = value.decode()
             elif value:
@@ -61,7 +61,7 @@ class Membership:
         restored = cls()
         restored._members = {member.ID: member for member in state.members}
         restored._removed = set(state.removed)
-        restored._learn_versions(state)
+        restored._copy_versions(state)
         return restored
 
     def state(self) -> MembershipState:
@@ -87,7 +87,6 @@ class Membership:
         return [self._members[member_id] for member_id in sorted(self._members)]
 
     def get(self, member_id: int) -> Member | None:
-        """The member with this id."""
         return self._members.get(member_id)
 
     def is_removed(self, member_id: int) -> bool:
@@ -98,9 +97,9 @@ class Membership:
         """The members that are not learners."""
         return (member for member in self._members.values() if not member.isLearner)
 
-    def found(self, data: bytes) -> list[Row]:
+    def bootstrap(self, data: bytes) -> list[Row]:
         """Applies the first log entry, which lists the bootstrap members."""
-        return [self._set(member) for member in Founding.FromString(data).members]
+        return [self._put_member(member) for member in Founding.FromString(data).members]
 
     def publish(self, body: bytes) -> list[Row]:
         """Records a member's name, client URLs and API version. Ignored for a removed member."""
@@ -111,25 +110,25 @@ class Membership:
         published = _copy(member)
         published.name = request.name
         published.clientURLs[:] = request.client_urls
-        rows: list[Row] = [self._set(published)]
+        rows: list[Row] = [self._put_member(published)]
         if request.version:
             self._versions[member.ID] = request.version
             rows.append((_row_key(member.ID) + VERSION, request.version.encode()))
-            rows += self._follow_versions()
+            rows += self._update_cluster_version()
         return rows
 
-    def learn(self, state: MembershipState) -> None:
+    def copy_published(self, state: MembershipState) -> None:
         """Copies the published attributes and the cluster version from a process that applies them."""
-        self._learn_versions(state)
+        self._copy_versions(state)
         for other in state.members:
             member = self._members.get(other.ID)
             if member is not None:
-                learnt = _copy(member)
-                learnt.name = other.name
-                learnt.clientURLs[:] = other.clientURLs
-                self._members[other.ID] = learnt
+                updated = _copy(member)
+                updated.name = other.name
+                updated.clientURLs[:] = other.clientURLs
+                self._members[other.ID] = updated
 
-    def _learn_versions(self, state: MembershipState) -> None:
+    def _copy_versions(self, state: MembershipState) -> None:
         self.cluster_version = state.cluster_version
         self.store_format = state.store_format
         self._versions = {published.member_id: published.version for published in state.versions}
@@ -138,7 +137,7 @@ class Membership:
         """The version that a member published last; empty if it has never started."""
         return self._versions.get(member_id, "")
 
-    def note_store_format(self, store_format: int) -> None:
+    def set_store_format(self, store_format: int) -> None:
         """Counts a new store format as a change, so that the other processes learn of it."""
         if store_format != self.store_format:
             self.store_format = store_format
@@ -146,32 +145,32 @@ class Membership:
 
     def set_cluster_version(self, body: bytes) -> list[Row]:
         """Records the agreed cluster version."""
-        self._take_version(body)
+        self._load_cluster_version(body)
         self.changes += 1
         return [(TABLE, body)]
 
-    def _take_version(self, body: bytes) -> None:
-        said = ClusterVersion.FromString(body)
-        self.cluster_version = said.version
-        self.downgrade_target = said.downgrade
+    def _load_cluster_version(self, body: bytes) -> None:
+        decoded = ClusterVersion.FromString(body)
+        self.cluster_version = decoded.version
+        self.downgrade_target = decoded.downgrade
 
     def _set_version(self, version: str, downgrade: str = "") -> list[Row]:
         return self.set_cluster_version(ClusterVersion(version=version, downgrade=downgrade).SerializeToString())
 
-    def _follow_versions(self) -> list[Row]:
+    def _update_cluster_version(self) -> list[Row]:
         """Sets the cluster version to the members' lowest MAJOR.MINOR, but never lowers it (M29).
 
         A member that has never started is ignored and must match the cluster when it joins. A downgrade pins the
         version to its target until all members run that version (MA32).
         """
-        spoken = {_numbers(version) for version in self._versions.values()}
-        if not spoken:
+        member_versions = {_major_minor(version) for version in self._versions.values()}
+        if not member_versions:
             return []
         if self.downgrade_target:
-            is_over = spoken == {_numbers(self.downgrade_target)}
-            return self._set_version(self.cluster_version) if is_over else []
-        lowest = min(spoken)
-        if self.cluster_version and lowest <= _numbers(self.cluster_version):
+            is_complete = member_versions == {_major_minor(self.downgrade_target)}
+            return self._set_version(self.cluster_version) if is_complete else []
+        lowest = min(member_versions)
+        if self.cluster_version and lowest <= _major_minor(self.cluster_version):
             return []
         return self._set_version(f"{lowest[0]}.{lowest[1]}.0")
 
@@ -182,8 +181,8 @@ class Membership:
         """
         if not self.cluster_version:
             return errors.CLUSTER_VERSION_UNAVAILABLE
-        major, minor = _numbers(self.cluster_version)
-        if _numbers(target) != (major, minor if self.downgrade_target else minor - 1):
+        major, minor = _major_minor(self.cluster_version)
+        if _major_minor(target) != (major, minor if self.downgrade_target else minor - 1):
             return errors.INVALID_DOWNGRADE_TARGET_VERSION
         return errors.DOWNGRADE_IN_PROCESS if self.downgrade_target else None
 
@@ -192,9 +191,11 @@ class Membership:
         version follows the members again."""
         if target:
             return self._set_version(target, downgrade=target)
-        return [*self._set_version(self.cluster_version), *self._follow_versions()] if self.downgrade_target else []
+        return (
+            [*self._set_version(self.cluster_version), *self._update_cluster_version()] if self.downgrade_target else []
+        )
 
-    def check(self, op: int, change: MemberChange) -> Status | None:
+    def check_change(self, op: int, change: MemberChange) -> Status | None:
         """The first error of a change in etcd's order (M4, M16, M17, M20, M24), or None if it is valid.
 
         The last voter cannot be removed even without strict checks, since nothing could be committed afterwards.
@@ -207,7 +208,7 @@ class Membership:
         if member is None:
             return errors.MEMBER_NOT_FOUND
         if op == Op.MEMBER_UPDATE:
-            return errors.PEER_URL_EXIST if self._is_taken(change) else None
+            return errors.PEER_URL_EXIST if self._has_url_conflict(change) else None
         if op == Op.MEMBER_PROMOTE:
             return None if member.isLearner else errors.MEMBER_NOT_LEARNER
         assert op == Op.MEMBER_REMOVE, f"op {op} changes no members"
@@ -218,7 +219,7 @@ class Membership:
     def _check_add(self, change: MemberChange) -> Status | None:
         if change.ID in self._members:
             return errors.MEMBER_EXIST
-        if self._is_taken(change):
+        if self._has_url_conflict(change):
             return errors.PEER_URL_EXIST
         if change.isLearner and change.HasField("max_learners"):
             learners = sum(member.isLearner for member in self._members.values())
@@ -226,17 +227,16 @@ class Membership:
                 return errors.TOO_MANY_LEARNERS
         return None
 
-    def _is_taken(self, change: MemberChange) -> bool:
-        """Whether another member has one of the URLs."""
+    def _has_url_conflict(self, change: MemberChange) -> bool:
         urls = set(change.peerURLs)
         others = (member for member in self._members.values() if member.ID != change.ID)
         return any(not urls.isdisjoint(other.peerURLs) for other in others)
 
-    def execute(self, op: int, change: MemberChange) -> list[Row]:
-        """Applies a change that passed `check`."""
+    def apply_change(self, op: int, change: MemberChange) -> list[Row]:
+        """Applies a change that passed `check_change`."""
         member_id = change.ID
         if op == Op.MEMBER_ADD:
-            return [self._set(Member(ID=member_id, peerURLs=change.peerURLs, isLearner=change.isLearner))]
+            return [self._put_member(Member(ID=member_id, peerURLs=change.peerURLs, isLearner=change.isLearner))]
         if op == Op.MEMBER_REMOVE:
             del self._members[member_id]
             self._removed.add(member_id)
@@ -244,7 +244,7 @@ class Membership:
             rows: list[Row] = [(_row_key(member_id), b"")]
             if self._versions.pop(member_id, None) is not None:
                 rows.append((_row_key(member_id) + VERSION, None))
-                rows += self._follow_versions()
+                rows += self._update_cluster_version()
             return rows
         member = _copy(self._members[member_id])
         if op == Op.MEMBER_UPDATE:
@@ -252,9 +252,9 @@ class Membership:
         else:
             assert op == Op.MEMBER_PROMOTE, f"op {op} changes no members"
             member.isLearner = False
-        return [self._set(member)]
+        return [self._put_member(member)]
 
-    def _set(self, member: Member) -> Row:
+    def _put_member(self, member: Member) -> Row:
         self._members[member.ID] = member
         self.changes += 1
         return _row_key(member.ID), member.SerializeToString(deterministic=True)
@@ -264,7 +264,7 @@ def _row_key(member_id: int) -> bytes:
     return TABLE + member_id.to_bytes(8, "big")
 
 
-def _numbers(version: str) -> tuple[int, int]:
+def _major_minor(version: str) -> tuple[int, int]:
     """MAJOR and MINOR of a version."""
     major, minor = version.split(".")[:2]
     return int(major), int(minor)

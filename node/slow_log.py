@@ -8,7 +8,7 @@ from typing import Final
 
 from kvorum.durations import format_duration
 
-LINES_PER_S: Final = 100
+MAX_LINES_PER_S: Final = 100
 """Rate limit, so that an overloaded member does not spend its time on logging."""
 
 
@@ -29,10 +29,10 @@ class SlowLog:
             self._second = second
             self._lines = 0
         self._lines += 1
-        if self._lines <= LINES_PER_S:
+        if self._lines <= MAX_LINES_PER_S:
             self._warn(message, **fields())
 
 
-def duration_text(seconds: float) -> str:
+def format_go_duration(seconds: float) -> str:
     """Formats a duration as Go does, with microsecond precision."""
     return format_duration(round(seconds * 1e6) * 1000)

@@ -5,7 +5,7 @@
 | `outgoing-<number>` | a checkpoint for followers | apply | raft, after use; apply, at its start |
 | `backup-<…>` | a file for a client | apply | the front, when it opens it; apply, at its start |
 | `<index>.receiving` | an incomplete or rejected snapshot | raft | raft, at its start at the latest |
-| `<index>.received` | complete and durable, but perhaps not recorded in the WAL | raft | raft: see `settle` |
+| `<index>.received` | complete and durable, but perhaps not recorded in the WAL | raft | raft: see `recover_snapshots` |
 | `<index>.db` | recorded in the WAL: the member's new database | raft | apply moves it to `db` |
 | `replaced` | the previous database | apply | apply |
 | `figures` | snapshot metrics, carried over the restart that installs a snapshot | raft | raft, at its start |
@@ -25,11 +25,11 @@ from typing import Final
 
 RECEIVING: Final = ".receiving"
 RECEIVED: Final = ".received"
-DECIDED: Final = ".db"
+COMMITTED: Final = ".db"
 REPLACED: Final = "replaced"
 OUTGOING: Final = "outgoing-"
 BACKUP: Final = "backup-"
-FIGURES: Final = "figures"
+METRICS: Final = "figures"
 
 _INDEXED: Final = re.compile(r"([0-9a-f]{16})(\.[a-z]+)")
 
@@ -37,7 +37,7 @@ _INDEXED: Final = re.compile(r"([0-9a-f]{16})(\.[a-z]+)")
 class Files:
     """The file system operations on snapshots. Every method may raise OSError."""
 
-    def names(self, directory: str) -> list[str]:
+    def list_names(self, directory: str) -> list[str]:
         """Lists a directory; empty if it does not exist."""
         try:
             return [path.name for path in Path(directory).iterdir()]
@@ -60,7 +60,7 @@ class Files:
         """Writes a file without syncing it."""
         Path(path).write_bytes(data)
 
-    def take(self, path: str) -> bytes | None:
+    def read_and_remove(self, path: str) -> bytes | None:
         """Reads and removes a file; None if it does not exist."""
         try:
             data = Path(path).read_bytes()
@@ -70,14 +70,12 @@ class Files:
         return data
 
     def link(self, path: str, other: str) -> None:
-        """Creates a hard link."""
         os.link(path, other)
 
     def remove_file(self, path: str) -> None:
-        """Removes a file."""
         Path(path).unlink()
 
-    def remove(self, path: str) -> None:
+    def remove_tree(self, path: str) -> None:
         """Removes a directory and what is in it, file by file, if it exists."""
         try:
             shutil.rmtree(path)
@@ -85,54 +83,54 @@ class Files:
             return
 
 
-def place(snap_path: str, index: int, suffix: str) -> str:
+def snapshot_path(snap_path: str, index: int, suffix: str) -> str:
     """The path of the snapshot at `index`."""
     return f"{snap_path}/{index:016x}{suffix}"
 
 
-def indexes(names: list[str], suffix: str) -> list[int]:
+def snapshot_indexes(names: list[str], suffix: str) -> list[int]:
     """The sorted indexes of the snapshots with this suffix."""
     matches = [_INDEXED.fullmatch(name) for name in names]
     return sorted(int(match[1], 16) for match in matches if match is not None and match[2] == suffix)
 
 
-def settle(snap_path: str, recorded_index: int, files: Files) -> None:
+def recover_snapshots(snap_path: str, recorded_index: int, files: Files) -> None:
     """Recovers the directory at raft's startup. `recorded_index` is that of the WAL's newest snapshot record.
 
     A complete snapshot with that record is marked for installation; all other unmarked ones are removed.
     """
-    names = files.names(snap_path)
-    for index in indexes(names, RECEIVED):
-        if index == recorded_index and index not in indexes(names, DECIDED):
-            decide(snap_path, index, files)
+    names = files.list_names(snap_path)
+    for index in snapshot_indexes(names, RECEIVED):
+        if index == recorded_index and index not in snapshot_indexes(names, COMMITTED):
+            mark_committed(snap_path, index, files)
         else:
-            refuse(snap_path, index, files)
-    for index in indexes(names, RECEIVING):
-        files.remove(place(snap_path, index, RECEIVING))
+            discard_received(snap_path, index, files)
+    for index in snapshot_indexes(names, RECEIVING):
+        files.remove_tree(snapshot_path(snap_path, index, RECEIVING))
 
 
-def accept(snap_path: str, index: int, files: Files) -> None:
+def mark_received(snap_path: str, index: int, files: Files) -> None:
     """Durably marks a snapshot as complete, once all its files are synced."""
-    directory = place(snap_path, index, RECEIVING)
+    directory = snapshot_path(snap_path, index, RECEIVING)
     files.sync(directory)
-    files.rename(directory, place(snap_path, index, RECEIVED))
+    files.rename(directory, snapshot_path(snap_path, index, RECEIVED))
     files.sync(snap_path)
 
 
-def decide(snap_path: str, index: int, files: Files) -> None:
+def mark_committed(snap_path: str, index: int, files: Files) -> None:
     """Marks a snapshot for installation by the next generation, once its WAL record is durable."""
-    files.rename(place(snap_path, index, RECEIVED), place(snap_path, index, DECIDED))
+    files.rename(snapshot_path(snap_path, index, RECEIVED), snapshot_path(snap_path, index, COMMITTED))
     files.sync(snap_path)
 
 
-def refuse(snap_path: str, index: int, files: Files) -> None:
+def discard_received(snap_path: str, index: int, files: Files) -> None:
     """Removes a snapshot that will not be recorded in the WAL."""
-    # Rename first, so that `settle` cannot mistake a partly removed snapshot for a complete one.
-    files.rename(place(snap_path, index, RECEIVED), place(snap_path, index, RECEIVING))
+    # Rename first, so that `recover_snapshots` cannot mistake a partly removed snapshot for a complete one.
+    files.rename(snapshot_path(snap_path, index, RECEIVED), snapshot_path(snap_path, index, RECEIVING))
     files.sync(snap_path)
-    files.remove(place(snap_path, index, RECEIVING))
+    files.remove_tree(snapshot_path(snap_path, index, RECEIVING))
 
 
-def decided(snap_path: str, files: Files) -> int | None:
+def pending_snapshot_index(snap_path: str, files: Files) -> int | None:
     """The index of the newest snapshot that apply has not installed yet."""
-    return max(indexes(files.names(snap_path), DECIDED), default=None)
+    return max(snapshot_indexes(files.list_names(snap_path), COMMITTED), default=None)

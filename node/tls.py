@@ -40,13 +40,13 @@ def client_context(tls: PeerTls) -> ssl.SSLContext:
     )
 
 
-def listening(tls: ClientTls | PeerTls, log: Logger) -> Reloadable[ssl.SSLContext]:
+def reloading_server_context(tls: ClientTls | PeerTls, log: Logger) -> Reloadable[ssl.SSLContext]:
     """As `server_context`, reloaded when the files change."""
     files = (tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
     return Reloadable(files, lambda: server_context(tls), log)
 
 
-def connecting(tls: PeerTls, log: Logger) -> ssl.SSLContext:
+def reloading_client_context(tls: PeerTls, log: Logger) -> ssl.SSLContext:
     """As `client_context`, reloaded for new connections, which fail until the files have loaded once."""
     files = (tls.client_cert_file, tls.client_key_file, tls.trusted_ca_file, tls.crl_file)
     return ReloadingContext(Reloadable(files, lambda: client_context(tls), log))
@@ -57,8 +57,8 @@ def requires_certificates(tls: ClientTls | PeerTls) -> bool:
 
     Self-signed peer certificates cannot be verified, so with auto TLS only an allow-list counts.
     """
-    is_checkable = not (isinstance(tls, PeerTls) and tls.auto)
-    return (is_checkable and tls.requires_client_cert) or bool(tls.allowed_cns or tls.allowed_hostnames)
+    is_verifiable = not (isinstance(tls, PeerTls) and tls.auto)
+    return (is_verifiable and tls.requires_client_cert) or bool(tls.allowed_cns or tls.allowed_hostnames)
 
 
 def prepare(config: Config, log: Logger) -> None:
@@ -69,10 +69,10 @@ def prepare(config: Config, log: Logger) -> None:
     if clients is not None:
         if config.auto_tls:
             urls = (*config.listen_client_urls, *config.listen_client_http_urls, *config.listen_metrics_urls)
-            _provide(clients, urls, years, log)
+            _ensure_certificate(clients, urls, years, log)
         _check_listener(clients, log)
     if peers.auto:
-        _provide(peers, config.listen_peer_urls, years, log)
+        _ensure_certificate(peers, config.listen_peer_urls, years, log)
     check_readable(peers.cert_file, peers.key_file, peers.client_cert_file, peers.client_key_file)
     if peers.cert_file:
         _check_listener(peers, log)
@@ -80,7 +80,7 @@ def prepare(config: Config, log: Logger) -> None:
         client_context(peers)
 
 
-def _provide(tls: ClientTls | PeerTls, urls: Sequence[Url], years: int, log: Logger) -> None:
+def _ensure_certificate(tls: ClientTls | PeerTls, urls: Sequence[Url], years: int, log: Logger) -> None:
     try:
         provide_certificate(tls.cert_file, tls.key_file, urls, years, log)
     except CertificateFailed as error:

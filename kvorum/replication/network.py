@@ -212,6 +212,6 @@ def _v2_reason(error: V2Error) -> str:
 def _check(descriptor: int) -> None:
     """Closes the descriptor, since the thread can outlive a cancelled caller."""
     try:
-        checksum.check(descriptor)
+        checksum.verify_checksum(descriptor)
     finally:
         os.close(descriptor)

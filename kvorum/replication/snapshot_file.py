@@ -10,7 +10,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum.node.backup.contents import V2_BUCKET, Buckets, KeyspaceBuckets, named_keyspaces
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.auth_pb2 import Role, User
 from kvorum.pb.etcd_log_pb2 import StoredLease
@@ -30,7 +30,7 @@ def reading(name: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise ReplicationError(f"cannot use {name}: {error.strerror or error}") from None
-    except (Damaged, DecodeError) as error:
+    except (CorruptFile, DecodeError) as error:
         raise ReplicationError(f"{name} is damaged, or not an etcd snapshot: {error}") from None
 
 
@@ -43,7 +43,7 @@ class SnapshotFile:
     def __init__(self, descriptor: int, keyspace: str | None = None) -> None:
         whole = self._file = BackupDatabase(descriptor)
         if b"key" not in whole.buckets:
-            raise Damaged("it has no bucket of keys")
+            raise CorruptFile("it has no bucket of keys")
         entries = named_keyspaces(whole)
         self.keyspaces = sorted({entry.name for entry in entries})
         self.has_named_keyspaces = bool(entries)
@@ -77,5 +77,5 @@ class SnapshotFile:
 
     def history(self, on_read: Callable[[int], object]) -> Iterator[tuple[bytes, bytes]]:
         """The rows in order of revision."""
-        self._file.forget(on_read)
+        self._file.rewind(on_read)
         return iter(self._part.rows(b"key"))

@@ -32,7 +32,7 @@ def defragment(data_dir: str, lock_timeout_s: float) -> tuple[int, int]:
     Raises database errors and DataDirError, also if the member still runs after `lock_timeout_s`.
     """
     path = f"{data_dir}/member/db"
-    if not datadir.holds_database(path):
+    if not datadir.has_database(path):
         if (Path(data_dir) / "member" / "snap" / "db").is_file():
             raise DataDirError(f"{data_dir} is an etcd data directory: use etcdutl")
         raise DataDirError(f"{data_dir} is not a kvorum data directory: it has no database in member/db")

@@ -13,8 +13,8 @@ from typing import Final
 
 from kvorum.cli.commands import CommandFailed, Invocation, reason
 from kvorum.node.apply.mvcc.errors import is_database_error
-from kvorum.node.backup.page import Damaged
-from kvorum.node.datadir import DataDirError, failure
+from kvorum.node.backup.page import CorruptFile
+from kvorum.node.datadir import DataDirError, format_syscall_error
 from kvorum.node.raft.wal.errors import LogError
 from kvorum.runtime.exit import StartFailed
 
@@ -33,8 +33,10 @@ def file_errors(call: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise CommandFailed(failure(call, Path(error.filename), error) if error.filename else reason(error)) from error
-    except (StartFailed, DataDirError, Damaged, LogError, ValueError) as error:
+        raise CommandFailed(
+            format_syscall_error(call, Path(error.filename), error) if error.filename else reason(error)
+        ) from error
+    except (StartFailed, DataDirError, CorruptFile, LogError, ValueError) as error:
         raise CommandFailed(str(error)) from error
     except Exception as error:
         if not is_database_error(error):

@@ -17,9 +17,9 @@ from kvorum.net.resolver import Resolve
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.apply.snapshots.etcd_wal_import import EtcdWalImport
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.node.backup.reader import BackupDatabase
-from kvorum.node.backup.wal import EtcdLog
+from kvorum.node.backup.wal import EtcdWal
 from kvorum.node.datadir import DataDirError
 from kvorum.node.membership import Row
 from kvorum.pb.etcd_log_pb2 import LogChange, LogEntry
@@ -84,12 +84,12 @@ class _Fill:
     file: BackupDatabase
     index: int
     version: str
-    log: EtcdLog | None
+    log: EtcdWal | None
 
     def __call__(self, database: Database, own_rows: Iterable[Row], cursor: Cursor) -> int:
         count = 0 if self.log is None else self.log.last_index - self.index
         with ProgressBar("reading the database", self.file.size_bytes) as progress:
-            self.file.forget(progress.advance)
+            self.file.rewind(progress.advance)
             taken = EtcdImport(self.file, database)
             if self.log is None or count <= 0:
                 return taken.run(0, own_rows, cursor)
@@ -123,7 +123,9 @@ def _received(snap: Path, index: int) -> Iterator[int]:
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        raise Damaged(f"the WAL continues from entry {index}, and its database {path} is missing: {_ANOTHER}") from None
+        raise CorruptFile(
+            f"the WAL continues from entry {index}, and its database {path} is missing: {_ANOTHER}"
+        ) from None
     try:
         yield descriptor
     finally:
@@ -153,9 +155,9 @@ def _members(file: BackupDatabase, entries: Iterable[LogEntry]) -> int:
     return len(members)
 
 
-def _read_log(source: Source, log: Logger) -> EtcdLog:
+def _read_log(source: Source, log: Logger) -> EtcdWal:
     directory = Path(source.wal_dir or f"{source.data_dir}/member/wal")
-    found = EtcdLog(directory) if directory.is_dir() else None
+    found = EtcdWal(directory) if directory.is_dir() else None
     if found is None or found.is_empty:
         raise DataDirError(
             f"there is no WAL in {directory}, and the database may lack recent writes: specify its directory with "
@@ -166,12 +168,12 @@ def _read_log(source: Source, log: Logger) -> EtcdLog:
     return found
 
 
-def _check_complete(written: EtcdLog, index: int) -> None:
-    if written.begins_after(index):
-        raise Damaged(
+def _check_complete(written: EtcdWal, index: int) -> None:
+    if written.has_gap_after(index):
+        raise CorruptFile(
             f"the database is at entry {index}, but the WAL starts at entry {written.first_index}: "
             f"the entries between are missing; {_ANOTHER}"
         )
     last = max(index, written.last_index)
     if written.commit > last:
-        raise Damaged(f"the WAL ends at entry {last}, but {written.commit} were committed: {_ANOTHER}")
+        raise CorruptFile(f"the WAL ends at entry {last}, but {written.commit} were committed: {_ANOTHER}")

@@ -19,7 +19,7 @@ from kvorum.node.apply.machine.named import stored_ids
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.datadir import DataDirError
-from kvorum.node.identity import MemberIdentity, bootstrap_bytes, write_identity
+from kvorum.node.identity import MemberIdentity, encode_bootstrap_entry, write_identity
 from kvorum.node.membership import Membership, Row
 from kvorum.node.raft.core.change import encode_conf_state
 from kvorum.node.raft.core.messages import HardState
@@ -27,7 +27,7 @@ from kvorum.node.raft.start import METADATA
 from kvorum.node.raft.wal.disk import DiskDirectory, sync_directory_tree
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.wal.record import SnapshotRecord
-from kvorum.node.start.first_start import check_founder, founder
+from kvorum.node.start.first_start import bootstrap_identity, check_bootstrap_flags
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
@@ -59,13 +59,13 @@ class NewMember(NamedTuple):
 
     def found(self, resolve: Resolve) -> MemberIdentity:
         """Checks the directories and returns the member's identity. Raises StartFailed and DataDirError."""
-        check_founder(self.name, self.cluster, self.advertised, resolve)
+        check_bootstrap_flags(self.name, self.cluster, self.advertised, resolve)
         data_dir = Path(self.data_dir)
         if not _is_unused(data_dir, Path(self.wal_path)):
             raise DataDirError(f'data-dir "{data_dir}" not empty or could not be read')
         if self.wal_dir and not _is_unused(Path(self.wal_dir)):
             raise DataDirError(f'wal-dir "{self.wal_dir}" exists')
-        return founder(self.name, self.cluster, self.cluster_token)
+        return bootstrap_identity(self.name, self.cluster, self.cluster_token)
 
 
 def term_of(file: BackupDatabase) -> int:
@@ -110,7 +110,7 @@ def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: 
 
 def _fill(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger, term: int) -> int:
     membership = Membership()
-    members = membership.found(bootstrap_bytes(identity))
+    members = membership.bootstrap(encode_bootstrap_entry(identity))
     db_path = f"{member.data_dir}/member/db"
     database = Database(db_path)
     try:

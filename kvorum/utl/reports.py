@@ -13,9 +13,9 @@ from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, CommandFail
 from kvorum.cli.flags import BadFlag
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.cli.tables import size, table
-from kvorum.node.backup.contents import named_keyspaces, v2_nodes
+from kvorum.node.backup.contents import count_v2_nodes, named_keyspaces
 from kvorum.node.backup.hashing import FileHash, NoSuchRevision, hash_kv
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.summary import Summary, summarize, summarize_keyspace
 from kvorum.pb.operator_pb2 import CatalogEntry
@@ -41,10 +41,10 @@ def status(call: Invocation) -> None:
             file = BackupDatabase(descriptor, progress.advance)
             try:
                 found = summarize(file)
-                file.forget(lambda _bytes: None)
+                file.rewind(lambda _bytes: None)
                 named = [(entry, summarize_keyspace(file, entry.id)) for entry in named_keyspaces(file)]
-                nodes = v2_nodes(file)
-            except Damaged as error:
+                nodes = count_v2_nodes(file)
+            except CorruptFile as error:
                 faults = str(error).splitlines()
                 heading = f"snapshot file integrity check failed. {len(faults)} errors found."
                 raise CommandFailed("\n".join([heading, *faults])) from None
@@ -95,7 +95,7 @@ def hashkv(call: Invocation) -> None:
             raise CommandFailed(str(error)) from None
         named = []
         for entry in () if keyspace_id or revision else entries:
-            file.forget()
+            file.rewind()
             named.append((entry, _hash(hash_kv(file, 0, entry.id))))
     _write(call, _hash(found), named)
 

@@ -9,7 +9,7 @@ from kvorum.cli.progress_bar import ProgressBar
 from kvorum.net.resolver import Resolve
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.backup import checksum
-from kvorum.node.backup.contents import V2_BUCKET, named_keyspaces, v2_nodes
+from kvorum.node.backup.contents import V2_BUCKET, count_v2_nodes, named_keyspaces
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.telemetry.log import Logger
 from kvorum.utl.new_member import NewMember, make_data_dir, term_of
@@ -32,7 +32,7 @@ def restore(path: str, member: NewMember, how: RestoreOptions, resolve: Resolve,
         size_bytes = os.fstat(descriptor).st_size
         if not how.skip_hash_check:
             with ProgressBar("checking", size_bytes) as progress:
-                checksum.check(descriptor, progress.advance)
+                checksum.verify_checksum(descriptor, progress.advance)
         log.info("restoring snapshot", path=path, wal_dir=member.wal_path, data_dir=member.data_dir)
         _warn_of_omissions(BackupDatabase(descriptor), how.replica, log)
         with ProgressBar("restoring", size_bytes) as progress:
@@ -68,5 +68,5 @@ def _warn_of_omissions(file: BackupDatabase, replica: bool, log: Logger) -> None
         log.warn(
             "v2 keys and users are not restored into a replica: before a cutover, copy the keys with "
             "`kvorumctl migrate`",
-            v2_nodes=v2_nodes(file),
+            v2_nodes=count_v2_nodes(file),
         )

@@ -7,7 +7,7 @@ from pathlib import Path
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.cli.flags import BadFlag
 from kvorum.net.resolver import Resolver
-from kvorum.node.initial_cluster import read_initial_cluster
+from kvorum.node.initial_cluster import parse_initial_cluster
 from kvorum.telemetry.log import Level, LogFormat, Logger, LogSettings
 from kvorum.urls import parse_urls
 from kvorum.utl import migrate as migrating
@@ -62,7 +62,7 @@ def _member(call: Invocation) -> NewMember:
         name=given["name"],
         data_dir=given["data-dir"] or f"{given['name']}.kvorum",
         wal_dir=given["wal-dir"],
-        cluster=read_initial_cluster(given["initial-cluster"]),
+        cluster=parse_initial_cluster(given["initial-cluster"]),
         cluster_token=given["initial-cluster-token"],
         advertised=parse_urls(given["initial-advertise-peer-urls"]),
     )

@@ -8,7 +8,7 @@ from typing import Final
 import orjson
 from google.protobuf.message import DecodeError
 
-from kvorum.node.backup.wal import EtcdLog
+from kvorum.node.backup.wal import EtcdWal
 from kvorum.pb.etcd_log_pb2 import LogEntry, OldRequest, SnapFile
 from kvorum.telemetry.log import Logger
 
@@ -16,7 +16,7 @@ _DIRECTORIES: Final = ("1", "2")
 """The directories of the v2 store that hold clients' keys, and users and roles; "0" holds the members."""
 
 
-def warn_of_v2_keys(snap: Path, wal: EtcdLog | None, log: Logger) -> None:
+def warn_of_v2_keys(snap: Path, wal: EtcdWal | None, log: Logger) -> None:
     """Logs a warning if the migration leaves v2 keys or users behind."""
     keys = index = 0
     newest = max(snap.glob("*-*.snap"), default=None)

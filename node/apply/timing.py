@@ -14,7 +14,7 @@ from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.links.request_text import format_serialized_request, range_count
 from kvorum.node.links.requests import Op
 from kvorum.node.links.stats import REQUEST_TYPES, Histograms, MetricValues
-from kvorum.node.slow_log import SlowLog, duration_text
+from kvorum.node.slow_log import SlowLog, format_go_duration
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     CompactionRequest,
@@ -172,7 +172,7 @@ class ApplyTimer:
 
     def _log_slow_request(self, took_s: float, describe: Callable[[], dict[str, str]]) -> None:
         def fields() -> dict[str, str]:
-            times = {"took": duration_text(took_s), "expected-duration": duration_text(self._limit_s)}
+            times = {"took": format_go_duration(took_s), "expected-duration": format_go_duration(self._limit_s)}
             return times | {"prefix": ""} | describe()
 
         self._slow_log.write("apply request took too long", fields)

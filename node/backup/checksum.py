@@ -7,7 +7,7 @@ from collections.abc import Callable
 from hashlib import sha256
 from typing import Final
 
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 
 CHECKSUM_BYTES: Final = 32
 _PAGE_BYTES: Final = 512
@@ -15,27 +15,27 @@ _PAGE_BYTES: Final = 512
 _READ_BYTES: Final = 1 << 20
 
 
-def check(descriptor: int, on_read: Callable[[int], object] = lambda _bytes: None) -> None:
-    """Raises Damaged if the checksum is missing or wrong. `on_read` receives the size of each chunk read."""
-    size = os.fstat(descriptor).st_size
+def verify_checksum(fd: int, on_read: Callable[[int], object] = lambda _bytes: None) -> None:
+    """Raises CorruptFile if the checksum is missing or wrong. `on_read` receives the size of each chunk read."""
+    size = os.fstat(fd).st_size
     if not size:
-        raise Damaged("the file is empty")
+        raise CorruptFile("the file is empty")
     if size % _PAGE_BYTES != CHECKSUM_BYTES:
-        raise Damaged("snapshot missing hash but --skip-hash-check=false")
+        raise CorruptFile("snapshot missing hash but --skip-hash-check=false")
     end = size - CHECKSUM_BYTES
     digest = sha256()
-    at = 0
-    while at < end:
-        data = os.pread(descriptor, min(_READ_BYTES, end - at), at)
+    offset = 0
+    while offset < end:
+        data = os.pread(fd, min(_READ_BYTES, end - offset), offset)
         if not data:
-            raise Damaged("the file was truncated while being read")
+            raise CorruptFile("the file was truncated while being read")
         digest.update(data)
-        at += len(data)
+        offset += len(data)
         on_read(len(data))
-    stored, found = os.pread(descriptor, CHECKSUM_BYTES, end), digest.digest()
-    if stored != found:
-        raise Damaged(f"expected sha256 {_numbers(stored)}, got {_numbers(found)}")
+    stored, computed = os.pread(fd, CHECKSUM_BYTES, end), digest.digest()
+    if stored != computed:
+        raise CorruptFile(f"expected sha256 {_format_go_bytes(stored)}, got {_format_go_bytes(computed)}")
 
 
-def _numbers(digest: bytes) -> str:
+def _format_go_bytes(digest: bytes) -> str:
     return f"[{' '.join(map(str, digest))}]"

@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
 
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.operator_pb2 import CatalogEntry
 
@@ -57,26 +57,27 @@ class KeyspaceBuckets:
 
 
 def named_keyspaces(file: BackupDatabase) -> list[CatalogEntry]:
-    """By name; the copy that a name stands for comes before its others. Starts a new pass. Raises Damaged."""
-    file.forget()
+    """Sorted by name; of several copies with one name, the one that serves it comes first. Starts a new pass. Raises
+    CorruptFile."""
+    file.rewind()
     ids = dict(file.rows(CATALOG_BUCKET)).get(CATALOG_IDS, b"")
     entries = []
-    for keyspace_id in (int.from_bytes(ids[at : at + 8]) for at in range(0, len(ids), 8)):
+    for keyspace_id in (int.from_bytes(ids[offset : offset + 8]) for offset in range(0, len(ids), 8)):
         rows = dict(KeyspaceBuckets(file, keyspace_id).rows(CATALOG_BUCKET))
         try:
             entries.append(CatalogEntry.FromString(rows.get(CATALOG_ENTRY, b"")))
         except DecodeError as error:
-            raise Damaged(f"the catalog entry cannot be read: {error}") from None
+            raise CorruptFile(f"the catalog entry cannot be read: {error}") from None
         if entries[-1].id != keyspace_id:
-            raise Damaged(f"keyspace {keyspace_id:x} has no catalog entry")
-    file.forget()
-    return sorted(entries, key=lambda one: (one.name, (*_PREFERRED, one.state).index(one.state), -one.epoch))
+            raise CorruptFile(f"keyspace {keyspace_id:x} has no catalog entry")
+    file.rewind()
+    return sorted(entries, key=lambda entry: (entry.name, (*_PREFERRED, entry.state).index(entry.state), -entry.epoch))
 
 
-def v2_nodes(file: BackupDatabase) -> int:
+def count_v2_nodes(file: BackupDatabase) -> int:
     """The number of v2 keys and directories, with those of a removed directory that were not swept yet. Starts a new
-    pass. Raises Damaged."""
-    file.forget()
+    pass. Raises CorruptFile."""
+    file.rewind()
     count = sum(key.startswith(b"n") for key, _ in file.rows(V2_BUCKET))  # see `node/apply/v2/rows.py`
-    file.forget()
+    file.rewind()
     return count

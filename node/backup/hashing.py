@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 
 from kvorum.node.backup.contents import Buckets, KeyspaceBuckets
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.summary import key_of
 
@@ -28,36 +28,38 @@ class FileHash(NamedTuple):
 
 
 def hash_kv(file: BackupDatabase, revision: int = 0, keyspace_id: int = 0) -> FileHash:
-    """The hash at a revision (0: the latest). Reads the file twice. Raises NoSuchRevision and Damaged.
+    """The hash at a revision (0: the latest). Reads the file twice. Raises NoSuchRevision and CorruptFile.
 
     A row at or below the compacted revision counts if it is its key's last version up to `revision` and not a
     tombstone. If no key has such a version, all rows count except tombstones at the compacted revision.
     """
-    part: Buckets = KeyspaceBuckets(file, keyspace_id) if keyspace_id else file
-    compacted = compacted_revision(part)
+    buckets: Buckets = KeyspaceBuckets(file, keyspace_id) if keyspace_id else file
+    compacted = compacted_revision(buckets)
     last = max(1, compacted)
-    asked = revision or 1 << 63
+    upper_revision = revision or 1 << 63
     latest: dict[bytes, bytes] = {}  # the row of each key's last version
-    for row, kv in part.rows(b"key"):
+    for row, kv in buckets.rows(b"key"):
         main = int.from_bytes(row[:8], "big")
         last = max(last, main)
-        if main <= asked:
+        if main <= upper_revision:
             latest[key_of(kv)] = row
     if revision > last:
         raise NoSuchRevision("mvcc: required revision is a future revision")
     if 0 < revision < compacted:
         raise NoSuchRevision("mvcc: required revision has been compacted")
-    kept = {row for row in latest.values() if len(row) == MARK_BYTES}
+    live_rows = {row for row in latest.values() if len(row) == MARK_BYTES}
     del latest
-    file.forget()
+    file.rewind()
     checksum = google_crc32c.value(b"key")
     parts: list[bytes] = []
     size = 0
-    for row, kv in part.rows(b"key"):
+    for row, kv in buckets.rows(b"key"):
         main = int.from_bytes(row[:8], "big")
-        if main > asked:
+        if main > upper_revision:
             break
-        if main <= compacted and ((kept and row not in kept) or (main == compacted and len(row) > MARK_BYTES)):
+        if main <= compacted and (
+            (live_rows and row not in live_rows) or (main == compacted and len(row) > MARK_BYTES)
+        ):
             continue
         parts += (row, kv)
         size += len(row) + len(kv)
@@ -68,9 +70,9 @@ def hash_kv(file: BackupDatabase, revision: int = 0, keyspace_id: int = 0) -> Fi
 
 
 def compacted_revision(file: Buckets) -> int:
-    """The higher of the file's compaction markers, or -1 if it has none. Raises Damaged."""
+    """The higher of the file's compaction markers, or -1 if it has none. Raises CorruptFile."""
     marks = dict(file.rows(b"meta"))
     found = [marks.get(name) for name in (b"scheduledCompactRev", b"finishedCompactRev")]
     if any(value is not None and len(value) != MARK_BYTES for value in found):
-        raise Damaged("the compaction markers are not valid revisions")
+        raise CorruptFile("the compaction markers are not valid revisions")
     return max((int.from_bytes(value[:8], "big", signed=True) for value in found if value), default=-1)

@@ -39,7 +39,7 @@ NO_FREELIST: Final = 2**64 - 1
 META_BYTES: Final = HEADER.size + _META.size + 8
 
 
-class Damaged(ValueError):
+class CorruptFile(ValueError):
     """The file is invalid or truncated. The message names the page and the defect."""
 
 

@@ -19,7 +19,7 @@ from kvorum.node.backup.page import (
     META_BYTES,
     NO_FREELIST,
     PAGE_SIZES,
-    Damaged,
+    CorruptFile,
     Meta,
     decode_meta,
 )
@@ -29,19 +29,19 @@ _DEPTH_MAX: Final = 64
 
 
 class BackupDatabase:
-    """An open bbolt file. Each bucket can be read once; `forget` allows another pass."""
+    """An open bbolt file. Each bucket can be read once; `rewind` allows another pass."""
 
-    def __init__(self, descriptor: int, on_read: Callable[[int], object] = lambda _bytes: None) -> None:
+    def __init__(self, fd: int, on_read: Callable[[int], object] = lambda _bytes: None) -> None:
         """The caller retains ownership of the descriptor. `on_read` receives the size of each page read.
 
-        Raises Damaged if the file has no valid meta page or is truncated.
+        Raises CorruptFile if the file has no valid meta page or is truncated.
         """
-        self._descriptor = descriptor
+        self._fd = fd
         self._on_read = on_read
         self.meta = self._read_meta()
-        size = os.fstat(descriptor).st_size
+        size = os.fstat(fd).st_size
         if size < self.size_bytes:
-            raise Damaged(f"the file is truncated: {size} of {self.size_bytes} bytes")
+            raise CorruptFile(f"the file is truncated: {size} of {self.size_bytes} bytes")
         self._seen = bytearray(self.meta.pages)
         self._buckets = self._read_buckets()
         self._seen_at_open = bytes(self._seen)
@@ -56,13 +56,13 @@ class BackupDatabase:
         """The bucket names, sorted."""
         return tuple(self._buckets)
 
-    def forget(self, on_read: Callable[[int], object] | None = None) -> None:
+    def rewind(self, on_read: Callable[[int], object] | None = None) -> None:
         """Allows the buckets to be read again, with a new `on_read`."""
         self._on_read = on_read or self._on_read
         self._seen = bytearray(self._seen_at_open)
 
     def rows(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """A bucket's rows in key order; empty if it does not exist. Raises Damaged during iteration."""
+        """A bucket's rows in key order; empty if it does not exist. Raises CorruptFile during iteration."""
         value = self._buckets.get(bucket)
         if value is None:
             return
@@ -74,9 +74,9 @@ class BackupDatabase:
         last = None
         for flags, key, row in elements:
             if flags:
-                raise Damaged(f"bucket {bucket!r} holds a bucket {key!r}")
+                raise CorruptFile(f"bucket {bucket!r} holds a bucket {key!r}")
             if last is not None and key <= last:
-                raise Damaged(f"bucket {bucket!r}: key {key!r} comes after {last!r}")
+                raise CorruptFile(f"bucket {bucket!r}: key {key!r} comes after {last!r}")
             last = key
             yield key, row
 
@@ -86,19 +86,19 @@ class BackupDatabase:
         return [page for page in range(2, self.meta.pages) if not self._seen[page] and page not in free]
 
     def _read_meta(self) -> Meta:
-        first = decode_meta(os.pread(self._descriptor, META_BYTES, 0))
+        first = decode_meta(os.pread(self._fd, META_BYTES, 0))
         sizes = (first.page_bytes,) if first is not None else PAGE_SIZES
-        others = (decode_meta(os.pread(self._descriptor, META_BYTES, size)) for size in sizes)
+        others = (decode_meta(os.pread(self._fd, META_BYTES, size)) for size in sizes)
         valid = [meta for meta in (first, *others) if meta is not None]
         if not valid:
-            raise Damaged("invalid database")
+            raise CorruptFile("invalid database")
         return max(valid, key=lambda meta: meta.transaction)
 
     def _read_buckets(self) -> dict[bytes, bytes]:
         buckets: dict[bytes, bytes] = {}
         for flags, name, value in self._walk(self.meta.root):
             if flags != BUCKET or len(value) < BUCKET_HEADER.size:
-                raise Damaged(f"{name!r} is not a bucket")
+                raise CorruptFile(f"{name!r} is not a bucket")
             buckets[name] = value
         return buckets
 
@@ -114,7 +114,7 @@ class BackupDatabase:
             if HEADER.unpack_from(page)[1] == LEAF:
                 yield from _leaf_elements(page, f"page {number}")
             elif len(stack) == _DEPTH_MAX:
-                raise Damaged(f"page {number} is too deep in its tree")
+                raise CorruptFile(f"page {number} is too deep in its tree")
             else:
                 stack.append(iter(_children(page, number)))
 
@@ -122,21 +122,21 @@ class BackupDatabase:
         """Reads a tree page with its overflow pages."""
         page_bytes, pages = self.meta.page_bytes, self.meta.pages
         if not 2 <= number < pages:
-            raise Damaged(f"page {number} is beyond the file's {pages} pages")
-        page = os.pread(self._descriptor, page_bytes, number * page_bytes)
-        own, flags, _, overflow = HEADER.unpack_from(page)
-        if own != number:
-            raise Damaged(f"page {number} has the number {own}")
+            raise CorruptFile(f"page {number} is beyond the file's {pages} pages")
+        page = os.pread(self._fd, page_bytes, number * page_bytes)
+        page_id, flags, _, overflow = HEADER.unpack_from(page)
+        if page_id != number:
+            raise CorruptFile(f"page {number} has the number {page_id}")
         if flags not in (BRANCH, LEAF):
-            raise Damaged(f"page {number} has the unknown type {flags:#x}")
+            raise CorruptFile(f"page {number} has the unknown type {flags:#x}")
         end = number + overflow + 1
         if end > pages:
-            raise Damaged(f"page {number} extends beyond the file's {pages} pages")
+            raise CorruptFile(f"page {number} extends beyond the file's {pages} pages")
         if any(self._seen[number:end]):
-            raise Damaged(f"page {number} is used twice")
+            raise CorruptFile(f"page {number} is used twice")
         self._seen[number:end] = b"\1" * (end - number)
         if overflow:
-            page += os.pread(self._descriptor, overflow * page_bytes, (number + 1) * page_bytes)
+            page += os.pread(self._fd, overflow * page_bytes, (number + 1) * page_bytes)
         self._on_read(len(page))
         return page
 
@@ -145,36 +145,38 @@ class BackupDatabase:
         if number == NO_FREELIST:
             return set(range(2, self.meta.pages))  # no stored freelist: every unused page is free
         page_bytes = self.meta.page_bytes
-        head = os.pread(self._descriptor, page_bytes, number * page_bytes)
-        own, flags, count, overflow = HEADER.unpack_from(head) if len(head) == page_bytes else (0, 0, 0, 0)
-        if own != number or flags != FREELIST:
-            raise Damaged(f"page {number} is not a freelist page")
-        data = head[HEADER.size :] + os.pread(self._descriptor, overflow * page_bytes, (number + 1) * page_bytes)
-        ids = [int.from_bytes(data[at : at + 8], "little") for at in range(0, len(data) - 7, 8)]
+        head = os.pread(self._fd, page_bytes, number * page_bytes)
+        page_id, flags, count, overflow = HEADER.unpack_from(head) if len(head) == page_bytes else (0, 0, 0, 0)
+        if page_id != number or flags != FREELIST:
+            raise CorruptFile(f"page {number} is not a freelist page")
+        data = head[HEADER.size :] + os.pread(self._fd, overflow * page_bytes, (number + 1) * page_bytes)
+        ids = [int.from_bytes(data[offset : offset + 8], "little") for offset in range(0, len(data) - 7, 8)]
         listed = ids[1 : ids[0] + 1] if count == 0xFFFF else ids[:count]
         return {*listed, *range(number, number + overflow + 1)}
 
 
-def _leaf_elements(page: bytes, where: str) -> Iterator[tuple[int, bytes, bytes]]:
+def _leaf_elements(page: bytes, location: str) -> Iterator[tuple[int, bytes, bytes]]:
     if len(page) < HEADER.size:
-        raise Damaged(f"{where} is truncated")
+        raise CorruptFile(f"{location} is truncated")
     _, flags, count, _ = HEADER.unpack_from(page)
     if flags != LEAF or HEADER.size + count * ELEMENT_BYTES > len(page):
-        raise Damaged(f"{where} is not a leaf page")
+        raise CorruptFile(f"{location} is not a leaf page")
     end = len(page)
-    at = HEADER.size
-    for element, distance, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(page[at : at + count * ELEMENT_BYTES]):
-        key_at = at + distance
+    offset = HEADER.size
+    for element, distance, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(
+        page[offset : offset + count * ELEMENT_BYTES]
+    ):
+        key_at = offset + distance
         value_at = key_at + key_bytes
         if value_at + value_bytes > end:
-            raise Damaged(f"{where} has a row that extends beyond the page")
+            raise CorruptFile(f"{location} has a row that extends beyond the page")
         yield element, page[key_at:value_at], page[value_at : value_at + value_bytes]
-        at += ELEMENT_BYTES
+        offset += ELEMENT_BYTES
 
 
 def _children(page: bytes, number: int) -> list[int]:
     count = HEADER.unpack_from(page)[2]
     end = HEADER.size + count * ELEMENT_BYTES
     if not count or end > len(page):
-        raise Damaged(f"page {number} is not a branch page")
+        raise CorruptFile(f"page {number} is not a branch page")
     return [child for _, _, child in BRANCH_ELEMENT.iter_unpack(page[HEADER.size : end])]

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 
 from kvorum.node.backup.contents import KeyspaceBuckets
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.mvcc_pb2 import KeyValue
 
@@ -27,16 +27,16 @@ class Summary(NamedTuple):
 
 
 def summarize(file: BackupDatabase) -> Summary:
-    """Reads the whole file, which validates its pages. Raises Damaged."""
-    found = _summarize(file)
+    """Reads the whole file, which validates its pages. Raises CorruptFile."""
+    summary = _summarize(file)
     unused = file.unused_pages()
     if unused:
-        raise Damaged("\n".join(f"page {page}: unreachable unfreed" for page in unused))
-    return found._replace(size_bytes=file.size_bytes)
+        raise CorruptFile("\n".join(f"page {page}: unreachable unfreed" for page in unused))
+    return summary._replace(size_bytes=file.size_bytes)
 
 
 def summarize_keyspace(file: BackupDatabase, keyspace_id: int) -> Summary:
-    """As for the keyspace's own snapshot, but the size is that of its rows. Raises Damaged."""
+    """As for the keyspace's own snapshot, but the size is that of its rows. Raises CorruptFile."""
     return _summarize(KeyspaceBuckets(file, keyspace_id))
 
 
@@ -71,8 +71,8 @@ def _summarize(file: BackupDatabase | KeyspaceBuckets) -> Summary:
 
 
 def key_of(row: bytes) -> bytes:
-    """The user's key in a row of the bucket `key`. Raises Damaged."""
+    """The user's key in a row of the bucket `key`. Raises CorruptFile."""
     try:
         return KeyValue.FromString(row).key
     except Exception as error:
-        raise Damaged(f"a row of bucket 'key' is not a KeyValue: {error}") from None
+        raise CorruptFile(f"a row of bucket 'key' is not a KeyValue: {error}") from None

@@ -32,38 +32,38 @@ def write_database(file: BinaryIO, buckets: Iterable[tuple[bytes, Iterable[Row]]
 
     `file` must be empty and seekable. Raises ValueError for unsorted or oversized names and keys.
     """
-    pages = _Pages(file)
+    pages = _PageWriter(file)
     top: list[tuple[int, bytes, bytes]] = []
     for name, rows in buckets:
         if top and name <= top[-1][1]:
             raise ValueError(f"bucket {name!r} does not come after {top[-1][1]!r}")
         root = _write_tree(pages, rows)
         top.append((BUCKET, name, _EMPTY_BUCKET if root is None else BUCKET_HEADER.pack(root, 0)))
-    root = pages.leaf(top)
+    root = pages.write_leaf(top)
     for number in (0, 1):  # two transaction IDs: the higher valid one wins
         file.seek(number * PAGE_BYTES)
-        file.write(encode_meta(number, Meta(PAGE_BYTES, root, NO_FREELIST, pages.next, 1 - number)))
-    return pages.next * PAGE_BYTES
+        file.write(encode_meta(number, Meta(PAGE_BYTES, root, NO_FREELIST, pages.next_page, 1 - number)))
+    return pages.next_page * PAGE_BYTES
 
 
-class _Pages:
+class _PageWriter:
     """The page writer, which appends completed pages after the two meta pages."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
-        self.next = 2
-        file.seek(self.next * PAGE_BYTES)
+        self.next_page = 2
+        file.seek(self.next_page * PAGE_BYTES)
 
     def _write(self, flags: int, count: int, parts: list[bytes]) -> int:
-        number = self.next
+        number = self.next_page
         size = HEADER.size + sum(map(len, parts))
-        taken = -(-size // PAGE_BYTES)
-        padding = bytes(taken * PAGE_BYTES - size)
-        self._file.write(b"".join([HEADER.pack(number, flags, count, taken - 1), *parts, padding]))
-        self.next += taken
+        page_count = -(-size // PAGE_BYTES)
+        padding = bytes(page_count * PAGE_BYTES - size)
+        self._file.write(b"".join([HEADER.pack(number, flags, count, page_count - 1), *parts, padding]))
+        self.next_page += page_count
         return number
 
-    def leaf(self, rows: list[tuple[int, bytes, bytes]]) -> int:
+    def write_leaf(self, rows: list[tuple[int, bytes, bytes]]) -> int:
         """Rows as (flags, key, value)."""
         heads: list[bytes] = []
         data: list[bytes] = []
@@ -74,7 +74,7 @@ class _Pages:
             distance += len(key) + len(value) - ELEMENT_BYTES
         return self._write(LEAF, len(rows), heads + data)
 
-    def branch(self, children: list[tuple[bytes, int]]) -> int:
+    def write_branch(self, children: list[tuple[bytes, int]]) -> int:
         """Children as (first key, page)."""
         heads: list[bytes] = []
         distance = len(children) * ELEMENT_BYTES
@@ -105,7 +105,7 @@ class _Level:
         return full
 
 
-def _write_tree(pages: _Pages, rows: Iterable[Row]) -> int | None:
+def _write_tree(pages: _PageWriter, rows: Iterable[Row]) -> int | None:
     """The root's page; None for no rows."""
     levels: list[_Level] = []
 
@@ -114,7 +114,7 @@ def _write_tree(pages: _Pages, rows: Iterable[Row]) -> int | None:
             levels.append(_Level())
         full = levels[height].add(key, page)
         if full is not None:
-            add(height + 1, full[0][0], pages.branch(full))
+            add(height + 1, full[0][0], pages.write_branch(full))
 
     leaf: list[tuple[int, bytes, bytes]] = []
     size = HEADER.size
@@ -125,19 +125,19 @@ def _write_tree(pages: _Pages, rows: Iterable[Row]) -> int | None:
         if len(key) > KEY_MAX_BYTES or len(value) > VALUE_MAX_BYTES:
             raise ValueError(f"a row of {len(key)} and {len(value)} bytes is too large")
         last = key
-        taken = ELEMENT_BYTES + len(key) + len(value)
-        if leaf and size + taken > PAGE_BYTES:
-            add(0, leaf[0][1], pages.leaf(leaf))
+        row_bytes = ELEMENT_BYTES + len(key) + len(value)
+        if leaf and size + row_bytes > PAGE_BYTES:
+            add(0, leaf[0][1], pages.write_leaf(leaf))
             leaf, size = [], HEADER.size
         leaf.append((0, key, value))
-        size += taken
+        size += row_bytes
     if not leaf:
         return None
-    add(0, leaf[0][1], pages.leaf(leaf))
+    add(0, leaf[0][1], pages.write_leaf(leaf))
     height = 0
     while True:
         children = levels[height].children
         if len(children) == 1 and height == len(levels) - 1:
             return children[0][1]
-        add(height + 1, children[0][0], pages.branch(children))
+        add(height + 1, children[0][0], pages.write_branch(children))
         height += 1

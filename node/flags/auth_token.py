@@ -6,7 +6,7 @@ from typing import Final
 
 from kvorum.durations import parse_duration_ns
 from kvorum.node.config import AuthTokens, TokenKind
-from kvorum.node.flags.startup_log import Note
+from kvorum.node.flags.startup_log import DeferredLog
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level
 
@@ -21,13 +21,13 @@ COSTS: Final = range(4, 32)
 _INVALID: Final = "auth: invalid auth options"
 
 
-def read_auth_token(text: str, simple_ttl_s: int, notes: list[Note]) -> AuthTokens:
-    """Parses the flag and appends warnings to `notes`. Raises StartFailed."""
+def read_auth_token(text: str, simple_ttl_s: int, log_records: list[DeferredLog]) -> AuthTokens:
+    """Parses the flag and appends warnings to `log_records`. Raises StartFailed."""
     kind, *pairs = text.split(",")
     options: dict[str, str] = {}
     for pair in pairs:
-        name, sign, value = pair.partition("=")
-        if not sign or "=" in value or name in options:
+        name, equals, value = pair.partition("=")
+        if not equals or "=" in value or name in options:
             raise StartFailed(_INVALID)
         options[name] = value
     if kind not in list(TokenKind):
@@ -43,14 +43,14 @@ def read_auth_token(text: str, simple_ttl_s: int, notes: list[Note]) -> AuthToke
     if method not in SIGN_METHODS:
         raise StartFailed(_INVALID)
     if options:
-        notes.append(Note(Level.WARN, "unknown JWT options", {"keys": sorted(options)}))
+        log_records.append(DeferredLog(Level.WARN, "unknown JWT options", {"keys": sorted(options)}))
     return AuthTokens(TokenKind.JWT, ttl_s, method, public, private)
 
 
-def read_bcrypt_cost(cost: int, notes: list[Note]) -> int:
+def read_bcrypt_cost(cost: int, log_records: list[DeferredLog]) -> int:
     """An invalid cost falls back to the default, with a warning."""
     if cost in COSTS:
         return cost
     fields = {"given_cost": cost, "default_cost": DEFAULT_COST, "min_cost": COSTS[0], "max_cost": COSTS[-1]}
-    notes.append(Note(Level.WARN, "use default bcrypt cost instead of the invalid given cost", fields))
+    log_records.append(DeferredLog(Level.WARN, "use default bcrypt cost instead of the invalid given cost", fields))
     return DEFAULT_COST

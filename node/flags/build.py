@@ -24,11 +24,11 @@ from kvorum.node.flags.auth_token import read_auth_token, read_bcrypt_cost
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.gates import GATES, SET_MEMBER_LOCAL_ADDRESS
 from kvorum.node.flags.log_rotation import read_rotation, unknown_settings
-from kvorum.node.flags.startup_log import Note
+from kvorum.node.flags.startup_log import DeferredLog
 from kvorum.node.flags.table import SETTINGS, Support
 from kvorum.node.flags.v2 import check_v2, v2_discovery, v2_proxy, v2_warnings
 from kvorum.node.flags.values import READERS, parse_int
-from kvorum.node.initial_cluster import read_initial_cluster
+from kvorum.node.initial_cluster import parse_initial_cluster
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import LEVELS, Level, LogFormat, LogSettings
 from kvorum.urls import Url, ip_text, parse_urls, quote
@@ -40,21 +40,23 @@ FRONT_WORKERS_MAX: Final = 64
 PROGRESS_INTERVAL_MIN_S: Final = 0.1
 LEARNERS_MAX: Final = 2**31 - 1
 """The largest value that a log entry can encode."""
-WITHOUT_TLS: Final = "key and cert files are given but the URL is http or unix; it is served without TLS"
-WITHOUT_CERTIFICATES: Final = "client certificates are required but the URL is http or unix; it accepts any client"
+WITHOUT_TLS_WARNING: Final = "key and cert files are given but the URL is http or unix; it is served without TLS"
+WITHOUT_CERTIFICATES_WARNING: Final = (
+    "client certificates are required but the URL is http or unix; it accepts any client"
+)
 _HOUR_NS: Final = 3_600_000_000_000
 _NS_PER_S: Final = 1_000_000_000
 
 
-class Values:
+class FlagValues:
     """Typed access to flag values, with defaults for those not set."""
 
-    def __init__(self, given: Mapping[str, object]) -> None:
-        self.given = given
+    def __init__(self, explicit: Mapping[str, object]) -> None:
+        self.explicit = explicit
 
     def _get(self, name: str) -> object:
-        if self.given.get(name, ()) != ():  # an empty list means the default
-            return self.given[name]
+        if self.explicit.get(name, ()) != ():  # an empty list means the default
+            return self.explicit[name]
         flag = SETTINGS[name]
         return READERS[flag.kind](flag.default)
 
@@ -101,22 +103,24 @@ class Values:
         return value
 
 
-def build_log_settings(values: Values) -> LogSettings:
+def build_log_settings(values: FlagValues) -> LogSettings:
     """Builds only the logging settings. Raises CheckFailed."""
-    outputs, level, form = values.texts("log-outputs"), values.text("log-level"), values.text("log-format")
-    checks.check_logging(values.text("logger"), outputs, level, form)
+    outputs, level, log_format = values.texts("log-outputs"), values.text("log-level"), values.text("log-format")
+    checks.check_logging(values.text("logger"), outputs, level, log_format)
     rotates = values.switch("enable-log-rotation")
     rotation = read_rotation(values.text("log-rotation-config-json"), outputs) if rotates else None
-    return LogSettings(LEVELS[level.lower()], LogFormat(form or LogFormat.JSON), outputs, rotation)
+    return LogSettings(LEVELS[level.lower()], LogFormat(log_format or LogFormat.JSON), outputs, rotation)
 
 
-def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) -> tuple[Config, list[Note]]:
+def build_config(
+    values: FlagValues, log: LogSettings, detect_host: Callable[[], str]
+) -> tuple[Config, list[DeferredLog]]:
     """Validates the settings in etcd's order; returns the Config and the messages to log.
 
-    `own_host` returns the machine's address or raises OSError; it is called only if that address is advertised. Raises
-    CheckFailed and StartFailed.
+    `detect_host` returns the machine's address or raises OSError; it is called only if that address is advertised.
+    Raises CheckFailed and StartFailed.
     """
-    given = values.given
+    flags = values.explicit
     peers, clients = values.urls("listen-peer-urls"), values.urls("listen-client-urls")
     http_only, metrics = values.urls("listen-client-http-urls"), values.urls("listen-metrics-urls")
     for urls in (peers, clients, http_only, metrics):
@@ -127,10 +131,10 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
     )
     checks.check_host_urls("initial-advertise-peer-urls", advertise_peers)
     checks.check_host_urls("advertise-client-urls", advertise_clients)
-    checks.check_bootstrap(given)
+    checks.check_bootstrap(flags)
     check_v2(values)
     checks.check_timing(values.number("heartbeat-interval"), values.number("election-timeout"))
-    checks.check_advertised(given)
+    checks.check_advertised(flags)
     mode = values.text("auto-compaction-mode")
     if not mode:
         raise CheckFailed("undefined auto-compaction-mode")
@@ -142,13 +146,13 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
     gates = values.gates()
     checks.check_gates(gates)
     checks.check_positive_duration("compact-hash-check-time", values.number("compact-hash-check-time"))
-    least, most = values.text("tls-min-version"), values.text("tls-max-version")
-    checks.check_tls_versions(least, most, values.texts("cipher-suites"))
-    tracing = _tracing(values)
+    min_version, max_version = values.text("tls-min-version"), values.text("tls-max-version")
+    checks.check_tls_versions(min_version, max_version, values.texts("cipher-suites"))
+    tracing = _build_tracing(values)
     if not 1 <= values.number("front-workers") <= FRONT_WORKERS_MAX:
         raise CheckFailed(f"--front-workers must be 1 to {FRONT_WORKERS_MAX} (set to {values.number('front-workers')})")
 
-    retention = _auto_compaction(CompactionMode(mode), values.text("auto-compaction-retention"))
+    retention = _parse_auto_compaction(CompactionMode(mode), values.text("auto-compaction-retention"))
     try:
         ciphers = openssl_ciphers(values.texts("cipher-suites"))
     except ValueError as error:
@@ -158,7 +162,7 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
     cert_file, key_file = values.text("cert-file"), values.text("key-file")
     auto_tls = values.switch("auto-tls") and not (cert_file or key_file)
     has_certificate = auto_tls or bool(cert_file and key_file)
-    peer_tls = _peer_tls(values, data_dir, ciphers)
+    peer_tls = _build_peer_tls(values, data_dir, ciphers)
     checks.check_peer_listeners(peers, peer_tls)
     checks.check_client_listeners(clients, http_only, metrics, has_certificate)
     if auto_tls:
@@ -167,7 +171,7 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
     cns, hostnames = values.texts("client-cert-allowed-cn"), values.texts("client-cert-allowed-hostname")
     if secure:
         checks.check_client_files(values.text("client-cert-file"), values.text("client-key-file"))
-        checks.check_names(cns, hostnames)
+        checks.check_allowed_names(cns, hostnames)
     client_tls = ClientTls(
         cert_file=cert_file,
         key_file=key_file,
@@ -176,20 +180,22 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
         client_cert_auth=values.switch("client-cert-auth"),
         allowed_cns=cns,
         allowed_hostnames=hostnames,
-        min_version=TlsVersion(least or TlsVersion.TLS12),
-        max_version=TlsVersion(most) if most else None,
+        min_version=TlsVersion(min_version or TlsVersion.TLS12),
+        max_version=TlsVersion(max_version) if max_version else None,
         cipher_suites=ciphers,
     )
     initial_cluster = values.text("initial-cluster")
     discovery_srv = values.text("discovery-srv")
-    discovery = _discovery(values)
-    cluster = read_initial_cluster(initial_cluster) if initial_cluster else {}
-    notes: list[Note] = []
+    discovery = _build_discovery(values)
+    cluster = parse_initial_cluster(initial_cluster) if initial_cluster else {}
+    log_records: list[DeferredLog] = []
     if cluster.get(name) != advertise_peers:
-        advertise_peers = _reachable("initial-advertise-peer-urls", advertise_peers, peers, own_host, notes)
+        advertise_peers = _advertised_urls(
+            "initial-advertise-peer-urls", advertise_peers, peers, detect_host, log_records
+        )
     if gates[SET_MEMBER_LOCAL_ADDRESS]:
-        peer_tls = replace(peer_tls, local_host=_local_host(advertise_peers, notes))
-    advertise_clients = _reachable("advertise-client-urls", advertise_clients, clients, own_host, notes)
+        peer_tls = replace(peer_tls, local_host=_local_host(advertise_peers, log_records))
+    advertise_clients = _advertised_urls("advertise-client-urls", advertise_clients, clients, detect_host, log_records)
     quota = values.number("quota-backend-bytes")
     config = Config(
         name=name,
@@ -240,8 +246,8 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
         enable_console=values.switch("enable-console"),
         enable_v2=values.switch("enable-v2"),
         v2_proxy=v2_proxy(values, client_tls, peer_tls, auto_tls),
-        auth_tokens=read_auth_token(values.text("auth-token"), values.number("auth-token-ttl"), notes),
-        bcrypt_cost=read_bcrypt_cost(values.number("bcrypt-cost"), notes),
+        auth_tokens=read_auth_token(values.text("auth-token"), values.number("auth-token-ttl"), log_records),
+        bcrypt_cost=read_bcrypt_cost(values.number("bcrypt-cost"), log_records),
         auto_compaction=retention,
         compaction_batch_limit=values.positive("compaction-batch-limit"),
         compaction_sleep_interval_s=values.positive_s("compaction-sleep-interval"),
@@ -257,49 +263,57 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
         feature_gates=frozenset(name for name, on in gates.items() if on),
         log=log,
     )
-    return config, notes + _warnings(values, config, cert_file or key_file)
+    return config, log_records + _config_warnings(values, config, cert_file or key_file)
 
 
-def _reachable(
-    flag: str, advertised: tuple[Url, ...], listen: tuple[Url, ...], own_host: Callable[[], str], notes: list[Note]
+def _advertised_urls(
+    flag: str,
+    advertised: tuple[Url, ...],
+    listen: tuple[Url, ...],
+    detect_host: Callable[[], str],
+    log_records: list[DeferredLog],
 ) -> tuple[Url, ...]:
     """The URLs to advertise. With a wildcard listener, the default (localhost) is replaced by this machine's address so
     that other hosts can connect."""
     if advertised != parse_urls(SETTINGS[flag].default) or listen[0].is_unix or listen[0].address[0] != "0.0.0.0":
         return advertised
     try:
-        host = own_host()
+        host = detect_host()
     except OSError as error:
-        notes.append(Note(Level.WARN, "failed to detect default host", {"error": error.strerror or str(error)}))
+        log_records.append(
+            DeferredLog(Level.WARN, "failed to detect default host", {"error": error.strerror or str(error)})
+        )
         return advertised
-    notes.append(Note(Level.INFO, "detected default host for advertise", {"flag": "--" + flag, "host": host}))
+    log_records.append(
+        DeferredLog(Level.INFO, "detected default host for advertise", {"flag": "--" + flag, "host": host})
+    )
     return (listen[0]._replace(host=f"{host}:{listen[0].address[1]}"),)
 
 
-def _local_host(advertised: tuple[Url, ...], notes: list[Note]) -> str:
+def _local_host(advertised: tuple[Url, ...], log_records: list[DeferredLog]) -> str:
     """The first advertised address that other machines can use; "" if there is none."""
     for url in advertised:
         host = None if url.is_unix else ip_text(url.address[0])
         if host is not None and not host.startswith("127.") and host not in ("0.0.0.0", "::", "::1"):
-            notes.append(Note(Level.INFO, "setting member local address", {"local_addr": host}))
+            log_records.append(DeferredLog(Level.INFO, "setting member local address", {"local_addr": host}))
             return host
     urls = list(map(str, advertised))
     msg = "unable to set a member local address due to lack of suitable local addresses"
-    notes.append(Note(Level.WARN, msg, {"advertise_peer_urls": urls}))
+    log_records.append(DeferredLog(Level.WARN, msg, {"advertise_peer_urls": urls}))
     return ""
 
 
-def _peer_tls(values: Values, data_dir: str, ciphers: tuple[str, ...]) -> PeerTls:
+def _build_peer_tls(values: FlagValues, data_dir: str, ciphers: tuple[str, ...]) -> PeerTls:
     """Raises StartFailed for inconsistent settings."""
     cert_file, key_file = values.text("peer-cert-file"), values.text("peer-key-file")
     client_cert_file, client_key_file = values.text("peer-client-cert-file"), values.text("peer-client-key-file")
     cns, hostnames = values.texts("peer-cert-allowed-cn"), values.texts("peer-cert-allowed-hostname")
     checks.check_peer_files((cert_file, key_file), (client_cert_file, client_key_file))
-    checks.check_names(cns, hostnames)
+    checks.check_allowed_names(cns, hostnames)
     auto = values.switch("peer-auto-tls") and not cert_file
     if auto:
         cert_file, key_file = f"{data_dir}/fixtures/peer/cert.pem", f"{data_dir}/fixtures/peer/key.pem"
-    most = values.text("tls-max-version")
+    max_version = values.text("tls-max-version")
     return PeerTls(
         cert_file=cert_file,
         key_file=key_file,
@@ -313,12 +327,12 @@ def _peer_tls(values: Values, data_dir: str, ciphers: tuple[str, ...]) -> PeerTl
         skip_client_san_verification=values.switch("peer-skip-client-san-verification"),
         auto=auto,
         min_version=TlsVersion(values.text("tls-min-version") or TlsVersion.TLS12),
-        max_version=TlsVersion(most) if most else None,
+        max_version=TlsVersion(max_version) if max_version else None,
         cipher_suites=ciphers,
     )
 
 
-def _discovery(values: Values) -> Discovery | None:
+def _build_discovery(values: FlagValues) -> Discovery | None:
     """Raises CheckFailed."""
     endpoints = values.texts("discovery-endpoints")
     if not endpoints:
@@ -346,7 +360,7 @@ def _discovery(values: Values) -> Discovery | None:
     )
 
 
-def _tracing(values: Values) -> Tracing | None:
+def _build_tracing(values: FlagValues) -> Tracing | None:
     """Raises CheckFailed."""
     if not values.switch("enable-distributed-tracing"):
         return None
@@ -360,7 +374,7 @@ def _tracing(values: Values) -> Tracing | None:
     )
 
 
-def _auto_compaction(mode: CompactionMode, text: str) -> AutoCompaction:
+def _parse_auto_compaction(mode: CompactionMode, text: str) -> AutoCompaction:
     """Parses the retention (C12-C14): a bare number is hours or revisions, anything else a duration.
 
     As in etcd, revision mode treats a duration's nanoseconds as revisions.
@@ -381,57 +395,72 @@ def _auto_compaction(mode: CompactionMode, text: str) -> AutoCompaction:
     return AutoCompaction(mode, 0.0, count)
 
 
-def _warnings(values: Values, config: Config, tls_file: str) -> list[Note]:
-    notes = [
-        Note(Level.WARN, "flag has no effect in kvorum and is ignored", {"flag": "--" + name})
-        for name in values.given
-        if SETTINGS[name].standing is Support.NO_MEANING
+def _config_warnings(values: FlagValues, config: Config, tls_file: str) -> list[DeferredLog]:
+    log_records = [
+        DeferredLog(Level.WARN, "flag has no effect in kvorum and is ignored", {"flag": "--" + name})
+        for name in values.explicit
+        if SETTINGS[name].support is Support.NO_EFFECT
     ]
-    notes += [
-        Note(Level.WARN, "flag has no effect unless another flag is set", {"flag": "--" + name, "other": "--" + needed})
-        for name, needed in checks.without_effect(values.given).items()
+    log_records += [
+        DeferredLog(
+            Level.WARN,
+            "flag has no effect unless another flag is set",
+            {"flag": "--" + name, "other": "--" + required_flag},
+        )
+        for name, required_flag in checks.ineffective_flags(values.explicit).items()
     ]
-    notes += v2_warnings(values)
+    log_records += v2_warnings(values)
     if config.log.rotation is not None:
         unknown = unknown_settings(values.text("log-rotation-config-json"))
-        notes += [Note(Level.WARN, "unknown log rotation setting is ignored", {"setting": name}) for name in unknown]
+        log_records += [
+            DeferredLog(Level.WARN, "unknown log rotation setting is ignored", {"setting": name}) for name in unknown
+        ]
     gates = values.gates()
-    fixed = [name for name, gate in GATES.items() if gate.inherent and gates[name] != gate.default]
-    notes += [Note(Level.WARN, "feature gate has no effect in kvorum and is ignored", {"gate": name}) for name in fixed]
+    ignored_gates = [name for name, gate in GATES.items() if gate.is_ignored and gates[name] != gate.default]
+    log_records += [
+        DeferredLog(Level.WARN, "feature gate has no effect in kvorum and is ignored", {"gate": name})
+        for name in ignored_gates
+    ]
     if config.name == "default" and config.v2_proxy.mode is ProxyMode.OFF:
         msg = (
             "it isn't recommended to use default name, please set a value for --name. "
             "Members of one cluster need different names"
         )
-        notes.append(Note(Level.WARN, msg, {}))
+        log_records.append(DeferredLog(Level.WARN, msg, {}))
     if not values.text("data-dir"):
-        notes.append(Note(Level.WARN, "'data-dir' was empty; using default", {"data_dir": config.data_dir}))
+        log_records.append(
+            DeferredLog(Level.WARN, "'data-dir' was empty; using default", {"data_dir": config.data_dir})
+        )
     quota = config.quota_backend_bytes
     if quota is not None and quota > SUGGESTED_QUOTA_MAX_BYTES:
         fields = {"quota_size_bytes": quota, "suggested_max_bytes": SUGGESTED_QUOTA_MAX_BYTES}
-        notes.append(Note(Level.WARN, "quota exceeds the recommended maximum", fields))
+        log_records.append(DeferredLog(Level.WARN, "quota exceeds the recommended maximum", fields))
     detail = values.text("metrics")
     if detail not in ("", *MetricsDetail):
-        notes.append(Note(Level.WARN, "unknown --metrics value; using basic", {"metrics": detail}))
+        log_records.append(DeferredLog(Level.WARN, "unknown --metrics value; using basic", {"metrics": detail}))
     if values.switch("auto-tls") and not config.auto_tls:
-        notes.append(Note(Level.WARN, "ignoring client auto TLS since certs given", {}))
+        log_records.append(DeferredLog(Level.WARN, "ignoring client auto TLS since certs given", {}))
     peer_tls = config.peer_tls
     if values.switch("peer-auto-tls") and not peer_tls.auto:
-        notes.append(Note(Level.WARN, "ignoring peer auto TLS since certs given", {}))
+        log_records.append(DeferredLog(Level.WARN, "ignoring peer auto TLS since certs given", {}))
     elif peer_tls.auto and values.switch("peer-client-cert-auth"):
-        notes.append(Note(Level.WARN, "peer certificates are not verified with --peer-auto-tls", {}))
+        log_records.append(DeferredLog(Level.WARN, "peer certificates are not verified with --peer-auto-tls", {}))
     clients = (*config.listen_client_urls, *config.listen_client_http_urls)
     for field, urls, file, prefix, switch in (
         ("client_url", clients, tls_file, "client", "client-cert-auth"),
         ("peer_url", config.listen_peer_urls, peer_tls.cert_file, "peer", "peer-client-cert-auth"),
     ):
-        asks = (
+        requires_certificate = (
             values.switch(switch)
             or bool(values.text(f"{prefix}-crl-file"))
             or any(values.texts(f"{prefix}-cert-allowed-{names}") for names in ("cn", "hostname"))
         )
         for url in urls:
             if not url.is_secure:
-                notes += [Note(Level.WARN, WITHOUT_TLS, {field: str(url)})] if file else []
-                notes += [Note(Level.WARN, WITHOUT_CERTIFICATES, {field: str(url)})] if asks else []
-    return notes
+                log_records += [DeferredLog(Level.WARN, WITHOUT_TLS_WARNING, {field: str(url)})] if file else []
+                log_records += (
+                    [DeferredLog(Level.WARN, WITHOUT_CERTIFICATES_WARNING, {field: str(url)})]
+                    if requires_certificate
+                    else []
+                )
+    return log_records

@@ -9,7 +9,7 @@ from kvorum.node.config import PeerTls
 from kvorum.node.flags.gates import LEASE_CHECKPOINT, LEASE_CHECKPOINT_PERSIST
 from kvorum.node.flags.table import SETTINGS
 from kvorum.node.flags.values import READERS
-from kvorum.node.peer_urls import quoted
+from kvorum.node.peer_urls import format_quoted_list
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import DEFAULT, LEVELS
 from kvorum.urls import Url, is_ip, quote
@@ -22,27 +22,27 @@ class CheckFailed(Exception):
     """Invalid settings: logged as `failed to verify flags`, with exit code 1 (S16)."""
 
 
-def _refuse(text: str) -> Never:
+def _fail(text: str) -> Never:
     raise CheckFailed(text)
 
 
-def check_logging(logger: str, outputs: Sequence[str], level: str, form: str) -> None:
+def check_logging(logger: str, outputs: Sequence[str], level: str, log_format: str) -> None:
     """Logging flags are checked first, because other failures need the logger."""
     if logger != "zap":
-        _refuse(f"unknown logger option {quote(logger)}")
+        _fail(f"unknown logger option {quote(logger)}")
     if len(outputs) > 1 and DEFAULT in outputs:
-        _refuse(f"multi logoutput for {quote(DEFAULT)} is not supported yet")
+        _fail(f"multi logoutput for {quote(DEFAULT)} is not supported yet")
     if level.lower() not in LEVELS:
-        _refuse(f"unrecognized level: {quote(level)}")
-    if form not in ("", "json", "console"):
-        _refuse(f"unknown log format: {quote(form)}, supported values json, console")
+        _fail(f"unrecognized level: {quote(level)}")
+    if log_format not in ("", "json", "console"):
+        _fail(f"unknown log format: {quote(log_format)}, supported values json, console")
 
 
 def check_bind_urls(urls: Sequence[Url]) -> None:
     """Listen URLs need an IP address or localhost (S21)."""
     for url in urls:
         if not url.is_unix and url.address[0] != "localhost" and not is_ip(url.address[0]):
-            _refuse(f"expected IP in URL for binding ({url})")
+            _fail(f"expected IP in URL for binding ({url})")
 
 
 def check_host_urls(flag: str, urls: Sequence[Url]) -> None:
@@ -50,24 +50,24 @@ def check_host_urls(flag: str, urls: Sequence[Url]) -> None:
     for url in urls:
         if not url.is_unix and not url.address[0]:
             text = quote(",".join(map(str, urls)))
-            _refuse(f'--{flag} {text} must be "host:port" (unexpected empty host ({url}))')
+            _fail(f'--{flag} {text} must be "host:port" (unexpected empty host ({url}))')
 
 
-def check_bootstrap(given: Mapping[str, object]) -> None:
+def check_bootstrap(flags: Mapping[str, object]) -> None:
     """At most one bootstrap method may be set (S23, S27)."""
-    ways = [name for name in ("initial-cluster", "discovery-endpoints", "discovery-srv") if given.get(name)]
-    if ways and given.get("discovery"):
-        _refuse(f'multiple discovery or bootstrap flags are set. Choose one of "discovery" or "{ways[0]}"')
-    if len(ways) > 1:
-        _refuse(
+    methods = [name for name in ("initial-cluster", "discovery-endpoints", "discovery-srv") if flags.get(name)]
+    if methods and flags.get("discovery"):
+        _fail(f'multiple discovery or bootstrap flags are set. Choose one of "discovery" or "{methods[0]}"')
+    if len(methods) > 1:
+        _fail(
             "multiple discovery or bootstrap flags are set. "
             'Choose one of "initial-cluster", "discovery-endpoints" or "discovery-srv"'
         )
-    endpoints, token = given.get("discovery-endpoints"), given.get("discovery-token")
+    endpoints, token = flags.get("discovery-endpoints"), flags.get("discovery-token")
     if endpoints and isinstance(endpoints, tuple) and "" in endpoints:
-        _refuse("--discovery-endpoints must not contain empty endpoints")
+        _fail("--discovery-endpoints must not contain empty endpoints")
     if bool(endpoints) != bool(token):
-        _refuse("both --discovery-token and --discovery-endpoints must be set")
+        _fail("both --discovery-token and --discovery-endpoints must be set")
 
 
 def check_discovery(endpoints: Sequence[str], files: tuple[str, str], user: tuple[str, str]) -> None:
@@ -76,48 +76,48 @@ def check_discovery(endpoints: Sequence[str], files: tuple[str, str], user: tupl
         try:
             parse_endpoint(endpoint)
         except ValueError as error:
-            _refuse(f"--discovery-endpoints: {error}")
+            _fail(f"--discovery-endpoints: {error}")
     if bool(files[0]) != bool(files[1]):
-        _refuse("--discovery-cert and --discovery-key must be set together")
+        _fail("--discovery-cert and --discovery-key must be set together")
     if bool(user[0]) != bool(user[1]):
-        _refuse("--discovery-user and --discovery-password must be set together")
+        _fail("--discovery-user and --discovery-password must be set together")
 
 
 def check_timing(heartbeat_ms: int, election_ms: int) -> None:
     """The election timeout must span several heartbeats and has an upper limit (S18, S19)."""
     if heartbeat_ms == 0:
-        _refuse("--heartbeat-interval must be >0 (set to 0ms)")
+        _fail("--heartbeat-interval must be >0 (set to 0ms)")
     if election_ms == 0:
-        _refuse("--election-timeout must be >0 (set to 0ms)")
+        _fail("--election-timeout must be >0 (set to 0ms)")
     if 5 * heartbeat_ms > election_ms:
-        _refuse(
+        _fail(
             f"--election-timeout[{election_ms}ms] should be at least as 5 times "
             f"as --heartbeat-interval[{heartbeat_ms}ms]"
         )
     if election_ms > ELECTION_TIMEOUT_MAX_MS:
-        _refuse(
+        _fail(
             f"--election-timeout[{election_ms}ms] is too long, and should be set less than {ELECTION_TIMEOUT_MAX_MS}ms"
         )
 
 
-def may_be_proxy(given: Mapping[str, object]) -> bool:
+def may_be_proxy(flags: Mapping[str, object]) -> bool:
     """Whether the flags ask for a v2 proxy, or allow one as the fallback of discovery."""
-    falls_back = bool(given.get("discovery")) and given.get("discovery-fallback") == "proxy"
-    return falls_back or given.get("proxy", "off") != "off"
+    falls_back = bool(flags.get("discovery")) and flags.get("discovery-fallback") == "proxy"
+    return falls_back or flags.get("proxy", "off") != "off"
 
 
-def check_advertised(given: Mapping[str, object]) -> None:
+def check_advertised(flags: Mapping[str, object]) -> None:
     """--listen-client-urls requires --advertise-client-urls (S20), except for a proxy."""
-    if "listen-client-urls" in given and "advertise-client-urls" not in given and not may_be_proxy(given):
-        _refuse("--advertise-client-urls is required when --listen-client-urls is set explicitly")
+    if "listen-client-urls" in flags and "advertise-client-urls" not in flags and not may_be_proxy(flags):
+        _fail("--advertise-client-urls is required when --listen-client-urls is set explicitly")
 
 
 def check_sampling_rate(rate: int) -> None:
     """Validates the trace sampling rate, which is per million."""
     if rate < 0:
-        _refuse("distributed tracing configuration is not valid: (tracing sampling rate must be positive)")
+        _fail("distributed tracing configuration is not valid: (tracing sampling rate must be positive)")
     if rate > SAMPLING_RATE_MAX:
-        _refuse(
+        _fail(
             f"distributed tracing configuration is not valid: "
             f"(tracing sampling rate must be less than {SAMPLING_RATE_MAX})"
         )
@@ -126,27 +126,27 @@ def check_sampling_rate(rate: int) -> None:
 def check_gates(gates: Mapping[str, bool]) -> None:
     """Checks dependencies between feature gates (S28)."""
     if gates[LEASE_CHECKPOINT_PERSIST] and not gates[LEASE_CHECKPOINT]:
-        _refuse("enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint")
+        _fail("enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint")
 
 
 def check_positive_duration(flag: str, duration_ns: int) -> None:
     """A zero interval would run the check continuously (S29)."""
     if duration_ns <= 0:
-        _refuse(f"--{flag} must be >0 (set to {format_duration(duration_ns)})")
+        _fail(f"--{flag} must be >0 (set to {format_duration(duration_ns)})")
 
 
-def check_tls_versions(least: str, most: str, cipher_suites: Sequence[str]) -> None:
+def check_tls_versions(min_version: str, max_version: str, cipher_suites: Sequence[str]) -> None:
     """TLS versions must be valid and ordered; cipher suites require TLS 1.2 to be enabled (S30)."""
-    for version in (least, most):
+    for version in (min_version, max_version):
         if version not in ("", "TLS1.2", "TLS1.3"):
-            _refuse(f"unexpected TLS version {quote(version)}, must be one of: TLS1.2, TLS1.3")
-    if most and least > most:
-        _refuse(f"min version ({least}) is greater than max version ({most})")
-    if least == "TLS1.3" and cipher_suites:
-        _refuse("cipher suites cannot be configured when only TLS1.3 is enabled")
+            _fail(f"unexpected TLS version {quote(version)}, must be one of: TLS1.2, TLS1.3")
+    if max_version and min_version > max_version:
+        _fail(f"min version ({min_version}) is greater than max version ({max_version})")
+    if min_version == "TLS1.3" and cipher_suites:
+        _fail("cipher suites cannot be configured when only TLS1.3 is enabled")
 
 
-_NEEDS: Final = {
+_REQUIRED_FLAGS: Final = {
     "discovery-srv": "discovery-srv",
     "discovery-proxy": "discovery",
     "discovery-fallback": "discovery",
@@ -164,18 +164,22 @@ _ALSO_FOR_V2_DISCOVERY: Final = frozenset(
 )
 
 
-def without_effect(given: Mapping[str, object]) -> dict[str, str]:
+def ineffective_flags(flags: Mapping[str, object]) -> dict[str, str]:
     """The non-default settings that have no effect, each with the setting that it lacks."""
-    found = {}
-    for name, value in given.items():
-        needed = next((needed for start, needed in _NEEDS.items() if name.startswith(start)), name)
-        if name in _ALSO_FOR_V2_DISCOVERY and given.get("discovery"):
+    ineffective = {}
+    for name, value in flags.items():
+        required_flag = next(
+            (required_flag for prefix, required_flag in _REQUIRED_FLAGS.items() if name.startswith(prefix)), name
+        )
+        if name in _ALSO_FOR_V2_DISCOVERY and flags.get("discovery"):
             continue
-        if needed != name and not (may_be_proxy(given) if needed == "proxy" else given.get(needed)):
+        if required_flag != name and not (
+            may_be_proxy(flags) if required_flag == "proxy" else flags.get(required_flag)
+        ):
             flag = SETTINGS[name]
             if value != READERS[flag.kind](flag.default):
-                found[name] = needed
-    return found
+                ineffective[name] = required_flag
+    return ineffective
 
 
 def check_peer_files(files: tuple[str, str], client_files: tuple[str, str]) -> None:
@@ -186,11 +190,11 @@ def check_peer_files(files: tuple[str, str], client_files: tuple[str, str]) -> N
     check_client_files(*client_files)
 
 
-def check_names(cns: Sequence[str], hostnames: Sequence[str]) -> None:
+def check_allowed_names(cns: Sequence[str], hostnames: Sequence[str]) -> None:
     """Allowed CNs and allowed host names are mutually exclusive. Raises StartFailed."""
     if cns and hostnames:
-        given = f"cns={quoted(cns)}, hostnames={quoted(hostnames)}"
-        raise StartFailed(f"AllowedCNs and AllowedHostnames are mutually exclusive ({given})")
+        details = f"cns={format_quoted_list(cns)}, hostnames={format_quoted_list(hostnames)}"
+        raise StartFailed(f"AllowedCNs and AllowedHostnames are mutually exclusive ({details})")
 
 
 def check_client_files(cert: str, key: str) -> None:

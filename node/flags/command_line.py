@@ -7,8 +7,8 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvorum.node.flags.legacy import OLDER
-from kvorum.node.flags.table import FLAGS, HIDDEN, IGNORED, SECRETS
+from kvorum.node.flags.legacy import LEGACY_FLAGS
+from kvorum.node.flags.table import FLAGS, IGNORED, REDACTED, SECRETS
 from kvorum.node.flags.values import READERS, ValueKind
 from kvorum.urls import quote
 
@@ -22,46 +22,45 @@ class HelpRequested(Exception):
 
 
 class CommandLine(NamedTuple):
-    """A parsed command line: values by flag name (`given`), obsolete flags (`ignored`), other arguments (`rest`)."""
+    """A parsed command line: values by flag name (`flags`), obsolete flags (`ignored`), other arguments (`rest`)."""
 
-    given: dict[str, object]
+    flags: dict[str, object]
     ignored: tuple[str, ...]
     rest: tuple[str, ...]
 
 
-def shown(argv: Sequence[str]) -> list[str]:
-    """The command line with secrets redacted."""
-    texts: list[str] = []
-    hide = False
+def redact_argv(argv: Sequence[str]) -> list[str]:
+    redacted: list[str] = []
+    redact_next = False
     for argument in argv:
         name, equals, _ = argument.lstrip("-").partition("=")
-        if hide:
-            texts.append(HIDDEN)
+        if redact_next:
+            redacted.append(REDACTED)
         elif argument.startswith("-") and name in SECRETS and equals:
-            texts.append(f"{argument.partition('=')[0]}={HIDDEN}")
+            redacted.append(f"{argument.partition('=')[0]}={REDACTED}")
         else:
-            texts.append(argument)
-        hide = not hide and argument.startswith("-") and name in SECRETS and not equals
-    return texts
+            redacted.append(argument)
+        redact_next = not redact_next and argument.startswith("-") and name in SECRETS and not equals
+    return redacted
 
 
 def read_command_line(arguments: Sequence[str]) -> CommandLine:
     """Read the arguments after the program's name. Raises UsageError and HelpRequested."""
-    given: dict[str, object] = {}
+    flags: dict[str, object] = {}
     ignored: list[str] = []
-    place = 0
-    while place < len(arguments):
-        argument = arguments[place]
+    index = 0
+    while index < len(arguments):
+        argument = arguments[index]
         if len(argument) < 2 or argument[0] != "-":
             break
-        place += 1
+        index += 1
         if argument == "--":
             break
         body = argument[2:] if argument[1] == "-" else argument[1:]
         if not body or body[0] in "-=":
             raise UsageError(f"bad flag syntax: {argument}")
         name, equals, text = body.partition("=")
-        flag = FLAGS.get(name) or IGNORED.get(name) or OLDER.get(name)
+        flag = FLAGS.get(name) or IGNORED.get(name) or LEGACY_FLAGS.get(name)
         if flag is None:
             if name in ("help", "h"):
                 raise HelpRequested
@@ -71,19 +70,19 @@ def read_command_line(arguments: Sequence[str]) -> CommandLine:
             continue
         if flag.kind is ValueKind.BOOL:
             try:
-                given[name] = READERS[ValueKind.BOOL](text if equals else "true")
+                flags[name] = READERS[ValueKind.BOOL](text if equals else "true")
             except ValueError as error:
                 raise UsageError(f"invalid boolean value {quote(text)} for -{name}: {error}") from None
             continue
         if not equals:
-            if place == len(arguments):
+            if index == len(arguments):
                 raise UsageError(f"flag needs an argument: -{name}")
-            text = arguments[place]
-            place += 1
+            text = arguments[index]
+            index += 1
         try:
-            given[name] = READERS[flag.kind](text)
+            flags[name] = READERS[flag.kind](text)
             if flag.choices and text not in flag.choices:
                 raise ValueError("invalid value")
         except ValueError as error:
             raise UsageError(f"invalid value {quote(text)} for flag -{name}: {error}") from None
-    return CommandLine(given, tuple(ignored), tuple(arguments[place:]))
+    return CommandLine(flags, tuple(ignored), tuple(arguments[index:]))

@@ -10,10 +10,10 @@ from decimal import Decimal
 from typing import Final
 
 from kvorum.node.flags.checks import CheckFailed
-from kvorum.node.flags.document import Scalar, Section, Sequence, Unreadable, Value
-from kvorum.node.flags.file_keys import KEYS, Keys, decides, meant
-from kvorum.node.flags.legacy import OLDER
-from kvorum.node.flags.startup_log import Note
+from kvorum.node.flags.document import ConfigSyntaxError, Scalar, Section, Sequence, Value
+from kvorum.node.flags.file_keys import KEYS, Keys, is_sensitive_key, suggest_key
+from kvorum.node.flags.legacy import LEGACY_FLAGS
+from kvorum.node.flags.startup_log import DeferredLog
 from kvorum.node.flags.table import IGNORED, SETTINGS
 from kvorum.node.flags.values import READERS, ValueKind
 from kvorum.runtime.exit import StartFailed
@@ -23,7 +23,7 @@ from kvorum.urls import quote
 _OFF_IF_FALSE: Final = ("proxy", "enable-v2")
 """Any spelling of false leaves these off. YAML 1.1 tools rewrite `proxy: off` as `proxy: false`."""
 
-_SWITCHES: Final = {
+_BOOLEANS: Final = {
     **dict.fromkeys(("y", "yes", "true", "on"), "true"),
     **dict.fromkeys(("n", "no", "false", "off"), "false"),
 }
@@ -31,7 +31,7 @@ _NUMBERS: Final = frozenset((ValueKind.INT, ValueKind.UINT, ValueKind.UINT32))
 _FLOAT: Final = re.compile(r"[+-]?[0-9]{1,20}(\.[0-9]{0,20})?([eE]\+?[0-9]{1,2})?")
 
 
-def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict[str, object], list[Note]]:
+def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict[str, object], list[DeferredLog]]:
     """Values by setting, and what to log about keys that are ignored.
 
     Raises CheckFailed for a file that cannot be read, a value of the wrong type, or a key that must not be ignored;
@@ -44,100 +44,102 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise CheckFailed(f"open {path}: {reason}") from None
-    except Unreadable as error:
+    except ConfigSyntaxError as error:
         raise CheckFailed(f"error converting YAML to JSON: yaml: {error}") from None
     if document is not None and not isinstance(document, Section):
         raise CheckFailed(f"error unmarshaling JSON: {path} is not a map of settings")
-    given: dict[str, object] = {}
-    notes: list[Note] = []
-    for key, name, value in _settings(document, KEYS):
+    flags: dict[str, object] = {}
+    log_records: list[DeferredLog] = []
+    for key, name, value in _flatten_settings(document, KEYS):
         fields = {"path": path, "key": key}
         if name is None:
-            if _asks(value):
-                _check_harmless(key)
-            notes.append(Note(Level.WARN, "unknown key in the configuration file is ignored", fields))
+            if _is_truthy(value):
+                _check_unknown_key(key)
+            log_records.append(DeferredLog(Level.WARN, "unknown key in the configuration file is ignored", fields))
             continue
-        if value is None or value == Scalar("", quoted=True) or (name in _OFF_IF_FALSE and not _asks(value)):
+        if value is None or value == Scalar("", quoted=True) or (name in _OFF_IF_FALSE and not _is_truthy(value)):
             continue
-        if name in given:
-            if decides(key):
+        if name in flags:
+            if is_sensitive_key(key):
                 raise CheckFailed(f"{key} is set more than once in the configuration file")
-            notes.append(Note(Level.WARN, "duplicate key in the configuration file; using the last value", fields))
-        given[name] = _read(key, name, value)
-    if not given:
+            log_records.append(
+                DeferredLog(Level.WARN, "duplicate key in the configuration file; using the last value", fields)
+            )
+        flags[name] = _parse_setting(key, name, value)
+    if not flags:
         text = "the configuration file has no settings; starting a default member without TLS"
-        notes.append(Note(Level.WARN, text, {"path": path}))
+        log_records.append(DeferredLog(Level.WARN, text, {"path": path}))
     # Unlike the command line, the file may omit the advertised client URLs, and a validity of 0 means the default.
-    given.setdefault("advertise-client-urls", ())
-    if given.get("self-signed-cert-validity") == 0:
-        del given["self-signed-cert-validity"]
-    return given, notes
+    flags.setdefault("advertise-client-urls", ())
+    if flags.get("self-signed-cert-validity") == 0:
+        del flags["self-signed-cert-validity"]
+    return flags, log_records
 
 
-def _settings(section: Section | None, keys: Keys, place: str = "") -> Iterator[tuple[str, str | None, Value]]:
+def _flatten_settings(section: Section | None, keys: Keys, prefix: str = "") -> Iterator[tuple[str, str | None, Value]]:
     """Each setting as (key with its sections, name in the table or None, value)."""
     for key, value in section.settings if section is not None else ():
-        known = keys.get(key.casefold())
-        if not isinstance(known, Mapping):
-            yield place + key, known, value
+        entry = keys.get(key.casefold())
+        if not isinstance(entry, Mapping):
+            yield prefix + key, entry, value
         elif value is None or isinstance(value, Section):
-            yield from _settings(value, known, f"{place}{key}.")
+            yield from _flatten_settings(value, entry, f"{prefix}{key}.")
         else:
-            raise CheckFailed(f"error unmarshaling JSON: {place}{key} must be a map")
+            raise CheckFailed(f"error unmarshaling JSON: {prefix}{key} must be a map")
 
 
-def _asks(value: Value) -> bool:
+def _is_truthy(value: Value) -> bool:
     """Whether the value contains anything other than empty or false values."""
     if isinstance(value, Section):
-        return any(_asks(inner) for _, inner in value.settings)
+        return any(_is_truthy(inner) for _, inner in value.settings)
     if isinstance(value, Sequence):
-        return any(map(_asks, value.items))
-    return value is not None and value.text != "" and _SWITCHES.get(value.text.lower()) != "false"
+        return any(map(_is_truthy, value.items))
+    return value is not None and value.text != "" and _BOOLEANS.get(value.text.lower()) != "false"
 
 
-def _check_harmless(key: str) -> None:
-    near = meant(key)
-    if key.casefold() not in IGNORED and (near or decides(key)):
-        hint = f"; did you mean {near}?" if near else ""
+def _check_unknown_key(key: str) -> None:
+    suggestion = suggest_key(key)
+    if key.casefold() not in IGNORED and (suggestion or is_sensitive_key(key)):
+        hint = f"; did you mean {suggestion}?" if suggestion else ""
         raise CheckFailed(
             f"unknown key {key} in the configuration file, which may affect access control or cluster bootstrap{hint}"
         )
 
 
-def _read(key: str, name: str, value: Value) -> object:
-    kind = (SETTINGS.get(name) or OLDER[name]).kind
+def _parse_setting(key: str, name: str, value: Value) -> object:
+    kind = (SETTINGS.get(name) or LEGACY_FLAGS[name]).kind
     try:
-        return READERS[kind](_text(kind, value))
+        return READERS[kind](_to_flag_text(kind, value))
     except ValueError as error:
         if kind is ValueKind.URLS:
             raise StartFailed(f"unexpected error setting up {name}: {error}", bare=True) from None
         if kind is ValueKind.GATES:
             raise CheckFailed(str(error)) from None
         raise CheckFailed(
-            f"error unmarshaling JSON: {_shown(value)} for {key} is not a value of type {kind.value}"
+            f"error unmarshaling JSON: {_describe_value(value)} for {key} is not a value of type {kind.value}"
         ) from None
 
 
-def _shown(value: Value) -> str:
+def _describe_value(value: Value) -> str:
     if isinstance(value, Scalar):
         return quote(value.text)
     return "a list" if isinstance(value, Sequence) else "a map"
 
 
-def _text(kind: ValueKind, value: Value) -> str:
+def _to_flag_text(kind: ValueKind, value: Value) -> str:
     """Converts a value to command-line syntax. Raises ValueError if its type does not fit the setting."""
     if isinstance(value, Scalar):
         if kind is ValueKind.BOOL:
-            return "" if value.quoted else _SWITCHES.get(value.text.lower(), "")
-        return value.text if value.quoted else _number(kind, value.text)
+            return "" if value.quoted else _BOOLEANS.get(value.text.lower(), "")
+        return value.text if value.quoted else _normalize_number(kind, value.text)
     if isinstance(value, Sequence) and kind in (ValueKind.STRINGS, ValueKind.URLS):
-        return ",".join(_text(ValueKind.STRING, item) for item in value.items)
+        return ",".join(_to_flag_text(ValueKind.STRING, item) for item in value.items)
     if isinstance(value, Section) and kind is ValueKind.GATES:
-        return ",".join(f"{name}={_text(ValueKind.BOOL, state)}" for name, state in value.settings)
-    raise ValueError(f"{kind.value} cannot be {_shown(value)}")
+        return ",".join(f"{name}={_to_flag_text(ValueKind.BOOL, state)}" for name, state in value.settings)
+    raise ValueError(f"{kind.value} cannot be {_describe_value(value)}")
 
 
-def _number(kind: ValueKind, text: str) -> str:
+def _normalize_number(kind: ValueKind, text: str) -> str:
     """Converts YAML numbers such as `8_000` or `8e9`. Durations are in nanoseconds."""
     if kind not in _NUMBERS and kind is not ValueKind.DURATION:
         return text

@@ -19,12 +19,12 @@ _ATTRIBUTE: Final = struct.Struct("=HH")
 _NUMBER: Final = struct.Struct("=I")
 
 
-def netlink_dump(what: int) -> bytes:
+def netlink_dump(request_type: int) -> bytes:
     """Dumps all IPv4 routes or addresses over netlink. Raises OSError."""
     parts = []
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE) as sock:
         sock.settimeout(1.0)
-        sock.send(_HEADER.pack(_HEADER.size + 4, what, _DUMP, 1, 0) + bytes((socket.AF_INET, 0, 0, 0)))
+        sock.send(_HEADER.pack(_HEADER.size + 4, request_type, _DUMP, 1, 0) + bytes((socket.AF_INET, 0, 0, 0)))
         while True:
             parts.append(sock.recv(1 << 16))
             kinds = {kind for kind, _ in _messages(parts[-1])}
@@ -34,22 +34,22 @@ def netlink_dump(what: int) -> bytes:
                 return b"".join(parts)
 
 
-def default_host(ask: Callable[[int], bytes] = netlink_dump) -> str:
+def default_host(dump: Callable[[int], bytes] = netlink_dump) -> str:
     """The source address of the default route. Sends no packets. Raises OSError if there is none."""
     routes: list[tuple[int, dict[int, bytes]]] = []
-    for _, body in _messages(ask(ROUTES)):
+    for _, body in _messages(dump(ROUTES)):
         if len(body) >= 12 and (*body[:2], body[4], body[7]) == (socket.AF_INET, 0, _TABLE_MAIN, _UNICAST):
-            found = _attributes(body[12:])
-            routes.append((_NUMBER.unpack(found.get(_ROUTE_PRIORITY, bytes(4)))[0], found))
+            attributes = _attributes(body[12:])
+            routes.append((_NUMBER.unpack(attributes.get(_ROUTE_PRIORITY, bytes(4)))[0], attributes))
     if not routes:
         raise OSError(errno.ENETUNREACH, "could not find default route")
     _, route = min(routes, key=lambda item: item[0])
     if _ROUTE_SOURCE in route:
         return socket.inet_ntoa(route[_ROUTE_SOURCE])
-    for _, body in _messages(ask(ADDRESSES)):
-        found = _attributes(body[8:])
-        if body[4:8] == route.get(_ROUTE_INTERFACE) and _ADDRESS_LOCAL in found:
-            return socket.inet_ntoa(found[_ADDRESS_LOCAL])
+    for _, body in _messages(dump(ADDRESSES)):
+        attributes = _attributes(body[8:])
+        if body[4:8] == route.get(_ROUTE_INTERFACE) and _ADDRESS_LOCAL in attributes:
+            return socket.inet_ntoa(attributes[_ADDRESS_LOCAL])
     raise OSError(errno.EADDRNOTAVAIL, "could not find default host")
 
 
@@ -61,12 +61,12 @@ def _messages(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _attributes(data: bytes) -> dict[int, bytes]:
-    found = {}
+    attributes = {}
     while len(data) >= _ATTRIBUTE.size:
         length, kind = _ATTRIBUTE.unpack_from(data)
-        found[kind] = data[_ATTRIBUTE.size : length]
+        attributes[kind] = data[_ATTRIBUTE.size : length]
         data = data[_aligned(length) :]
-    return found
+    return attributes
 
 
 def _aligned(length: int) -> int:

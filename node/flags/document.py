@@ -29,5 +29,5 @@ Value: TypeAlias = Scalar | Sequence | Section | None
 """None is an empty value."""
 
 
-class Unreadable(Exception):
+class ConfigSyntaxError(Exception):
     """A syntax error; the message gives the line and cause."""

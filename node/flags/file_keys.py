@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final, TypeAlias
 
-from kvorum.node.flags.legacy import OLDER
+from kvorum.node.flags.legacy import LEGACY_FLAGS
 from kvorum.node.flags.table import FLAGS
 
 Keys: TypeAlias = "Mapping[str, str | Keys]"
@@ -70,51 +70,52 @@ _IN_SECTIONS: Final = {
     for section, keys in (("client-transport-security", _CLIENT), ("peer-transport-security", _PEER))
     for key, flag in reversed(keys.items())  # if a flag has two keys, etcd's comes first
 }
-_ELSEWHERE: Final = frozenset((*_IN_SECTIONS, "config-file", "version"))
-"""Flags that are not top-level keys."""
+_NOT_TOP_LEVEL: Final = frozenset((*_IN_SECTIONS, "config-file", "version"))
 
 KEYS: Final[Keys] = {
-    **{name: name for name in (*FLAGS, *OLDER) if name not in _ELSEWHERE},
+    **{name: name for name in (*FLAGS, *LEGACY_FLAGS) if name not in _NOT_TOP_LEVEL},
     "client-transport-security": _CLIENT,
     "peer-transport-security": _PEER,
     "discovery-config": _DISCOVERY,
     "socket-options": {"reuse-port": "socket-reuse-port", "reuse-address": "socket-reuse-address"},
 }
 
-_DECIDING: Final = re.compile(
+_SENSITIVE_WORDS: Final = re.compile(
     r"\b(auth|ca|certs?|certificates?|ciphers?|cluster|cors|crl|discovery|insecure|password|san|secure|security|ssl|tls"
     r"|token|trusted|urls?|verify|verification|whitelist)\b"
 )
-_NEARLY: Final = 0.85
+_TYPO_SIMILARITY: Final = 0.85
 """Similarity threshold for a typo: one or two letters in most names."""
 
 
-def decides(key: str) -> bool:
+def is_sensitive_key(key: str) -> bool:
     """Whether a key (`section.key`) concerns access control or cluster bootstrap."""
-    return _DECIDING.search(key.casefold().replace("_", "-")) is not None
+    return _SENSITIVE_WORDS.search(key.casefold().replace("_", "-")) is not None
 
 
-def meant(key: str) -> str:
+def suggest_key(key: str) -> str:
     """Suggests a key for an unknown one: that of the flag with this name, or a similar access control or bootstrap key,
     preferably in the same section; "" if there is none."""
     if key.casefold() in _IN_SECTIONS:
         return _IN_SECTIONS[key.casefold()]
     section, _, name = key.rpartition(".")
-    places = sorted(filter(decides, _places(KEYS)), key=lambda place: place.rpartition(".")[0] != section.casefold())
+    paths = sorted(
+        filter(is_sensitive_key, _key_paths(KEYS)), key=lambda path: path.rpartition(".")[0] != section.casefold()
+    )
     known: dict[str, str] = {}
-    for place in places:
-        known.setdefault(_letters(place.rpartition(".")[2]), place)
-    near = difflib.get_close_matches(_letters(name), known, n=1, cutoff=_NEARLY)
-    return known[near[0]] if near else ""
+    for path in paths:
+        known.setdefault(_normalize(path.rpartition(".")[2]), path)
+    matches = difflib.get_close_matches(_normalize(name), known, n=1, cutoff=_TYPO_SIMILARITY)
+    return known[matches[0]] if matches else ""
 
 
-def _letters(key: str) -> str:
+def _normalize(key: str) -> str:
     return re.sub(r"[^a-z0-9]", "", key.casefold())
 
 
-def _places(keys: Keys, place: str = "") -> Iterator[str]:
+def _key_paths(keys: Keys, prefix: str = "") -> Iterator[str]:
     """The dotted paths of all keys and sections."""
-    for key, known in keys.items():
-        yield place + key
-        if isinstance(known, Mapping):
-            yield from _places(known, f"{place}{key}.")
+    for key, entry in keys.items():
+        yield prefix + key
+        if isinstance(entry, Mapping):
+            yield from _key_paths(entry, f"{prefix}{key}.")

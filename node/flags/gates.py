@@ -14,11 +14,11 @@ class Stage(Enum):
 
 
 class Gate(NamedTuple):
-    """A feature gate. `inherent`: it controls an optimisation inside etcd and has no effect in kvorum."""
+    """A feature gate. `is_ignored`: it controls an optimisation inside etcd and has no effect in kvorum."""
 
     stage: Stage
     help: str
-    inherent: bool = False
+    is_ignored: bool = False
 
     @property
     def default(self) -> bool:
@@ -37,13 +37,13 @@ GATES: Final = {
     STOP_ON_DEFRAGMENT: Gate(Stage.ALPHA, "Report NOT_SERVING to gRPC health checks during defragmentation."),
     INITIAL_CORRUPT_CHECK: Gate(Stage.ALPHA, "Check for data corruption at startup by comparing hashes with peers."),
     COMPACT_HASH_CHECK: Gate(Stage.ALPHA, "Check for data corruption by comparing the members' compaction hashes."),
-    "TxnModeWriteWithSharedBuffer": Gate(Stage.BETA, "Optimises etcd's write transactions.", inherent=True),
+    "TxnModeWriteWithSharedBuffer": Gate(Stage.BETA, "Optimises etcd's write transactions.", is_ignored=True),
     LEASE_CHECKPOINT: Gate(
         Stage.ALPHA, "Replicate the remaining TTL of long leases, so that a leader change does not reset it."
     ),
     LEASE_CHECKPOINT_PERSIST: Gate(Stage.ALPHA, "Lease checkpoints are always persisted. Requires LeaseCheckpoint."),
     SET_MEMBER_LOCAL_ADDRESS: Gate(Stage.ALPHA, "Use the advertised peer IP as the source of peer connections."),
-    "FastLeaseKeepAlive": Gate(Stage.BETA, "Optimises etcd's lease renewals.", inherent=True),
+    "FastLeaseKeepAlive": Gate(Stage.BETA, "Optimises etcd's lease renewals.", is_ignored=True),
     PRIORITY_REQUEST: Gate(Stage.ALPHA, "Accept lease revocations even when overload rejects other writes."),
 }
 
@@ -59,7 +59,7 @@ def parse_gates(text: str) -> dict[str, bool]:
     `AllAlpha` and `AllBeta` set the gates of their stage that are not named explicitly. Raises ValueError for an
     unknown gate or a non-boolean value.
     """
-    named: dict[str, bool] = {}
+    explicit: dict[str, bool] = {}
     stages: dict[str, bool] = {}
     for part in text.split(","):
         part = part.strip()
@@ -76,7 +76,7 @@ def parse_gates(text: str) -> dict[str, bool]:
         if name in ("AllAlpha", "AllBeta"):
             stages[name] = _BOOLS[value]
         elif name in GATES:
-            named[name] = _BOOLS[value]
+            explicit[name] = _BOOLS[value]
         else:
             raise ValueError(f"unrecognized feature gate: {name}")
-    return {name: named.get(name, stages.get(gate.stage.value, gate.default)) for name, gate in GATES.items()}
+    return {name: explicit.get(name, stages.get(gate.stage.value, gate.default)) for name, gate in GATES.items()}

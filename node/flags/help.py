@@ -47,7 +47,7 @@ def help_text() -> str:
     for group, flags in GROUPS.items():
         parts.append(f"{group}:\n" + "".join(_flag_text(flag) for flag in flags))
     gates = [
-        _entry(f"{name}={str(gate.default).lower()} ({gate.stage.name.lower()})", gate.help, ignored=gate.inherent)
+        _entry(f"{name}={str(gate.default).lower()} ({gate.stage.name.lower()})", gate.help, ignored=gate.is_ignored)
         for name, gate in GATES.items()
     ]
     return "\n".join([*parts, "Feature gates:\n" + "".join(gates)])
@@ -55,13 +55,13 @@ def help_text() -> str:
 
 def _flag_text(flag: Flag) -> str:
     default = flag.default if flag.kind is not ValueKind.BOOL or flag.default == "true" else "false"
-    return _entry(f"--{flag.name} '{default}'", flag.help, ignored=flag.standing is Support.NO_MEANING)
+    return _entry(f"--{flag.name} '{default}'", flag.help, ignored=flag.support is Support.NO_EFFECT)
 
 
-def _entry(title: str, about: str, *, ignored: bool) -> str:
+def _entry(title: str, description: str, *, ignored: bool) -> str:
     if ignored:
-        about += " Ignored; accepted for compatibility with etcd."
-    lines = textwrap.wrap(about, 112, initial_indent="    ", subsequent_indent="    ")
+        description += " Ignored; accepted for compatibility with etcd."
+    lines = textwrap.wrap(description, 112, initial_indent="    ", subsequent_indent="    ")
     return f"  {title}\n" + "\n".join(lines) + "\n"
 
 

@@ -1,13 +1,13 @@
 """Maps the `--experimental-*` flags of etcd 3.5 and 3.6 to their current names (S47).
 
-The command line, environment and configuration file accept the old names; `modernise` then replaces them.
+The command line, environment and configuration file accept the old names; `rename_legacy_flags` then replaces them.
 """
 
 from collections.abc import Mapping
 from typing import Final
 
 from kvorum.node.flags.gates import GATES, parse_gates
-from kvorum.node.flags.startup_log import Note
+from kvorum.node.flags.startup_log import DeferredLog
 from kvorum.node.flags.table import SETTINGS, YES, Flag
 from kvorum.node.flags.values import ValueKind
 from kvorum.telemetry.log import Level
@@ -47,35 +47,39 @@ BECAME_GATES: Final = {
 }
 """Boolean flags that have become feature gates."""
 
-OLDER: Final = {
+LEGACY_FLAGS: Final = {
     **{PREFIX + name: SETTINGS[name]._replace(name=PREFIX + name) for name in RENAMED},
     **{PREFIX + name: Flag(PREFIX + name, ValueKind.BOOL, "false", YES, "") for name in BECAME_GATES},
 }
 
 
-def modernise(given: Mapping[str, object]) -> tuple[dict[str, object], list[Note]]:
+def rename_legacy_flags(flags: Mapping[str, object]) -> tuple[dict[str, object], list[DeferredLog]]:
     """Returns the settings under their current names, and warnings. If both names are set, the current one wins.
 
     A feature gate set to a non-default value also wins over its old flag.
     """
-    today = {name: value for name, value in given.items() if name not in OLDER}
-    notes: list[Note] = []
+    current = {name: value for name, value in flags.items() if name not in LEGACY_FLAGS}
+    log_records: list[DeferredLog] = []
     gates: dict[str, bool] = {}
-    for older in given:
-        if older not in OLDER:
+    for legacy_name in flags:
+        if legacy_name not in LEGACY_FLAGS:
             continue
-        name = older.removeprefix(PREFIX)
+        name = legacy_name.removeprefix(PREFIX)
         gate = BECAME_GATES.get(name)
         if gate is None:
-            today.setdefault(name, given[older])
+            current.setdefault(name, flags[legacy_name])
         else:
-            gates[gate] = bool(given[older])
-        fields = {"flag": f"--{older}", "instead": f"--{name}" if gate is None else f"--feature-gates={gate}=true"}
-        notes.append(Note(Level.WARN, "flag has been renamed", fields))
-    if gates:
-        named = today.get("feature-gates") or parse_gates("")
-        assert isinstance(named, dict)
-        today["feature-gates"] = {
-            gate: gates.get(gate, state) if state == GATES[gate].default else state for gate, state in named.items()
+            gates[gate] = bool(flags[legacy_name])
+        fields = {
+            "flag": f"--{legacy_name}",
+            "instead": f"--{name}" if gate is None else f"--feature-gates={gate}=true",
         }
-    return today, notes
+        log_records.append(DeferredLog(Level.WARN, "flag has been renamed", fields))
+    if gates:
+        gate_states = current.get("feature-gates") or parse_gates("")
+        assert isinstance(gate_states, dict)
+        current["feature-gates"] = {
+            gate: gates.get(gate, state) if state == GATES[gate].default else state
+            for gate, state in gate_states.items()
+        }
+    return current, log_records

@@ -18,9 +18,9 @@ def read_rotation(text: str, outputs: tuple[str, ...]) -> Rotation:
     """Parses the settings, whose names are case-insensitive. Raises CheckFailed."""
     if all(output in (DEFAULT, STDERR, STDOUT, JOURNAL) for output in outputs):
         raise CheckFailed("--log-outputs requires a single file path when --log-rotate-config-json is defined")
-    settings = _settings(text)
-    numbers = {name: _number(name, settings.get(name)) for name in _NUMBERS}
-    switches = {name: _switch(name, settings.get(name)) for name in _SWITCHES}
+    settings = _parse_settings(text)
+    numbers = {name: _read_number(name, settings.get(name)) for name in _NUMBERS}
+    switches = {name: _read_bool(name, settings.get(name)) for name in _SWITCHES}
     return Rotation(
         max_size_bytes=numbers["maxsize"] * MEGABYTE or Rotation().max_size_bytes,
         max_age_s=numbers["maxage"] * DAY_S,
@@ -32,10 +32,10 @@ def read_rotation(text: str, outputs: tuple[str, ...]) -> Rotation:
 
 def unknown_settings(text: str) -> list[str]:
     """The unknown keys in a text that `read_rotation` has accepted."""
-    return [name for name in _settings(text) if name not in (*_NUMBERS, *_SWITCHES, *_IGNORED)]
+    return [name for name in _parse_settings(text) if name not in (*_NUMBERS, *_SWITCHES, *_IGNORED)]
 
 
-def _settings(text: str) -> dict[str, object]:
+def _parse_settings(text: str) -> dict[str, object]:
     try:
         settings = orjson.loads(text)
     except orjson.JSONDecodeError as error:
@@ -47,7 +47,7 @@ def _settings(text: str) -> dict[str, object]:
     return {name.casefold(): value for name, value in settings.items()}
 
 
-def _number(name: str, value: object) -> int:
+def _read_number(name: str, value: object) -> int:
     if value is None:
         return 0
     if not isinstance(value, int) or isinstance(value, bool) or value < 0:
@@ -55,7 +55,7 @@ def _number(name: str, value: object) -> int:
     return value
 
 
-def _switch(name: str, value: object) -> bool:
+def _read_bool(name: str, value: object) -> bool:
     if value is None:
         return False
     if not isinstance(value, bool):

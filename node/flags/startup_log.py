@@ -6,7 +6,7 @@ from typing import NamedTuple
 from kvorum.telemetry.log import Level
 
 
-class Note(NamedTuple):
+class DeferredLog(NamedTuple):
     """A deferred log message. The keys of `fields` are Python names, as `Logger` expects."""
 
     level: Level

@@ -24,11 +24,11 @@ class Support(Enum):
     """Whether a flag has an effect in kvorum."""
 
     SUPPORTED = "supported"
-    NO_MEANING = "no meaning"
+    NO_EFFECT = "no meaning"
     """Configures an etcd internal that kvorum lacks; accepted with a warning."""
 
 
-YES, NO_MEANING = Support.SUPPORTED, Support.NO_MEANING
+YES, NO_EFFECT = Support.SUPPORTED, Support.NO_EFFECT
 
 
 class Flag(NamedTuple):
@@ -37,13 +37,12 @@ class Flag(NamedTuple):
     name: str
     kind: ValueKind
     default: str
-    standing: Support
+    support: Support
     help: str
     choices: tuple[str, ...] = ()
 
     @property
-    def variable(self) -> str:
-        """Its environment variable."""
+    def env_variable(self) -> str:
         return "ETCD_" + self.name.upper().replace("-", "_")
 
 
@@ -69,7 +68,7 @@ MEMBER: Final = (
     Flag("listen-metrics-urls", URLS, "", YES, "Additional URLs that serve /metrics and the health endpoints."),
     Flag("front-workers", U, "1", YES, "Number of front processes, which serve client connections (kvorum only)."),
     Flag("max-wals", U, "5", YES, "WAL segment files retained after Raft log compaction; 0 retains all."),
-    Flag("max-snapshots", U, "5", NO_MEANING, "Deprecated. Number of Raft snapshot files that etcd retains."),
+    Flag("max-snapshots", U, "5", NO_EFFECT, "Deprecated. Number of Raft snapshot files that etcd retains."),
     Flag("snapshot-count", U, "10000", YES, "Applied entries between Raft snapshots, which compact the Raft log."),
     Flag("heartbeat-interval", U, "100", YES, "Interval between the leader's Raft heartbeats, in milliseconds."),
     Flag("election-timeout", U, "1000", YES, "Milliseconds without a heartbeat before a follower starts an election."),
@@ -82,9 +81,9 @@ MEMBER: Final = (
         "Storage quota in bytes. When it is reached, the NOSPACE alarm rejects puts and lease grants; deletes still "
         "work. 0 means 2 GiB; a negative value disables the quota.",
     ),
-    Flag("backend-bbolt-freelist-type", S, "", NO_MEANING, "Freelist type of etcd's bbolt backend."),
-    Flag("backend-batch-interval", D, "100ms", NO_MEANING, "Commit interval of etcd's bbolt backend."),
-    Flag("backend-batch-limit", INT, "10000", NO_MEANING, "Writes per commit of etcd's bbolt backend."),
+    Flag("backend-bbolt-freelist-type", S, "", NO_EFFECT, "Freelist type of etcd's bbolt backend."),
+    Flag("backend-batch-interval", D, "100ms", NO_EFFECT, "Commit interval of etcd's bbolt backend."),
+    Flag("backend-batch-limit", INT, "10000", NO_EFFECT, "Writes per commit of etcd's bbolt backend."),
     Flag("max-txn-ops", U, "128", YES, "Limit on the number of operations in one transaction."),
     Flag("max-request-bytes", U, "1572864", YES, "Size limit for one client request, in bytes."),
     Flag(
@@ -101,8 +100,8 @@ MEMBER: Final = (
     ),
     Flag("socket-reuse-port", B, "false", YES, "Set SO_REUSEPORT on listeners, so that processes can share a port."),
     Flag("socket-reuse-address", B, "false", YES, "Set SO_REUSEADDR on listeners (kvorum always does)."),
-    Flag("raft-read-timeout", D, "5s", NO_MEANING, "Read timeout of etcd's peer connections; kvorum uses pings."),
-    Flag("raft-write-timeout", D, "5s", NO_MEANING, "Write timeout of etcd's peer connections; kvorum uses pings."),
+    Flag("raft-read-timeout", D, "5s", NO_EFFECT, "Read timeout of etcd's peer connections; kvorum uses pings."),
+    Flag("raft-write-timeout", D, "5s", NO_EFFECT, "Write timeout of etcd's peer connections; kvorum uses pings."),
     Flag(
         "v2-deprecation",
         S,
@@ -346,13 +345,9 @@ SERVICE: Final = (
         YES,
         "Interval between corruption checks that compare compaction hashes (feature gate CompactHashCheck).",
     ),
-    Flag(
-        "downgrade-check-time", D, "5s", NO_MEANING, "Interval at which etcd checks whether a downgrade has finished."
-    ),
-    Flag(
-        "bootstrap-defrag-threshold-megabytes", U, "0", NO_MEANING, "Threshold for etcd's defragmentation at startup."
-    ),
-    Flag("memory-mlock", B, "false", NO_MEANING, "Locks etcd's memory-mapped bbolt file in RAM."),
+    Flag("downgrade-check-time", D, "5s", NO_EFFECT, "Interval at which etcd checks whether a downgrade has finished."),
+    Flag("bootstrap-defrag-threshold-megabytes", U, "0", NO_EFFECT, "Threshold for etcd's defragmentation at startup."),
+    Flag("memory-mlock", B, "false", NO_EFFECT, "Locks etcd's memory-mapped bbolt file in RAM."),
     Flag(
         "feature-gates",
         ValueKind.GATES,
@@ -364,7 +359,7 @@ SERVICE: Final = (
 
 MONITORING: Final = (
     Flag("metrics", S, "basic", YES, "Prometheus metrics: basic, or extensive to add gRPC latency histograms."),
-    Flag("enable-pprof", B, "false", NO_MEANING, "Enables etcd's Go profiling endpoints (pprof)."),
+    Flag("enable-pprof", B, "false", NO_EFFECT, "Enables etcd's Go profiling endpoints (pprof)."),
     Flag("enable-distributed-tracing", B, "false", YES, "Export request traces to an OpenTelemetry collector."),
     Flag("distributed-tracing-address", S, "localhost:4317", YES, "OpenTelemetry collector address (OTLP over gRPC)."),
     Flag("distributed-tracing-service-name", S, "etcd", YES, "Service name in OpenTelemetry traces."),
@@ -415,7 +410,7 @@ SETTINGS: Final = FLAGS | {setting.name: setting for setting in FILE_ONLY}
 SECRETS: Final = frozenset(("discovery", "discovery-password", "discovery-proxy", "discovery-user"))
 """Settings redacted from logs. The user may be given as user:password; the URLs hold a token or a password."""
 
-HIDDEN: Final = "***"
+REDACTED: Final = "***"
 
 IGNORED: Final = {
     name: Flag(name, ValueKind.IGNORED, "", YES, "")

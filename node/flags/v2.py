@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Final
 from kvorum.node.config import ClientTls, PeerTls, ProxyMode, V2Discovery, V2Proxy
 from kvorum.node.flags import checks
 from kvorum.node.flags.checks import CheckFailed
-from kvorum.node.flags.startup_log import Note
+from kvorum.node.flags.startup_log import DeferredLog
 from kvorum.node.flags.table import FLAGS
 from kvorum.telemetry.log import Level
 from kvorum.urls import quote
 
 if TYPE_CHECKING:
-    from kvorum.node.flags.build import Values
+    from kvorum.node.flags.build import FlagValues
 
 DELETING_STAGES: Final = ("write-only-drop-data", "gone")
 
 
-def check_v2(values: Values) -> None:
+def check_v2(values: FlagValues) -> None:
     """Raises CheckFailed."""
     for name in ("proxy", "discovery-fallback", "v2-deprecation"):  # the file's values are not checked yet
         if values.text(name) not in FLAGS[name].choices:
@@ -28,18 +28,18 @@ def check_v2(values: Values) -> None:
     stage = values.text("v2-deprecation")
     if values.switch("enable-v2") and stage != "not-yet":
         raise CheckFailed(f"--enable-v2 and --v2-deprecation={stage} are mutually exclusive")
-    if checks.may_be_proxy(values.given) and not values.number("proxy-refresh-interval"):
+    if checks.may_be_proxy(values.explicit) and not values.number("proxy-refresh-interval"):
         raise CheckFailed("--proxy-refresh-interval must be >0 (set to 0ms)")
 
 
-def v2_warnings(values: Values) -> list[Note]:
+def v2_warnings(values: FlagValues) -> list[DeferredLog]:
     stage = values.text("v2-deprecation")
     if stage not in DELETING_STAGES:
         return []
-    return [Note(Level.WARN, "--v2-deprecation does not delete v2 data in kvorum", {"stage": stage})]
+    return [DeferredLog(Level.WARN, "--v2-deprecation does not delete v2 data in kvorum", {"stage": stage})]
 
 
-def v2_discovery(values: Values) -> V2Discovery | None:
+def v2_discovery(values: FlagValues) -> V2Discovery | None:
     """Raises CheckFailed."""
     url, proxy = values.text("discovery"), values.text("discovery-proxy")
     if not url:
@@ -76,26 +76,26 @@ def _check_url(flag: str, text: str, schemes: tuple[str, ...]) -> None:
         raise CheckFailed(f"--{flag} must have the form {form}, with special characters percent-encoded")
 
 
-def v2_proxy(values: Values, clients: ClientTls, peers: PeerTls, auto_tls: bool) -> V2Proxy:
+def v2_proxy(values: FlagValues, clients: ClientTls, peers: PeerTls, auto_tls: bool) -> V2Proxy:
     """Raises StartFailed."""
 
-    def limit_s(name: str) -> float | None:
+    def timeout_s(name: str) -> float | None:
         return values.number(name) / 1000 or None
 
     return V2Proxy(
         mode=ProxyMode(values.text("proxy")),
         failure_wait_s=values.number("proxy-failure-wait") / 1000,
         refresh_interval_s=values.number("proxy-refresh-interval") / 1000,
-        dial_timeout_s=limit_s("proxy-dial-timeout"),
-        write_timeout_s=limit_s("proxy-write-timeout"),
-        read_timeout_s=limit_s("proxy-read-timeout"),
+        dial_timeout_s=timeout_s("proxy-dial-timeout"),
+        write_timeout_s=timeout_s("proxy-write-timeout"),
+        read_timeout_s=timeout_s("proxy-read-timeout"),
         tls=_upstream_tls(values, clients, peers, auto_tls),
     )
 
 
-def _upstream_tls(values: Values, clients: ClientTls, peers: PeerTls, auto_tls: bool) -> PeerTls | None:
+def _upstream_tls(values: FlagValues, clients: ClientTls, peers: PeerTls, auto_tls: bool) -> PeerTls | None:
     cert_file, key_file = values.text("client-cert-file"), values.text("client-key-file")
-    if checks.may_be_proxy(values.given):
+    if checks.may_be_proxy(values.explicit):
         checks.check_client_files(cert_file, key_file)
     if not (cert_file and key_file) and not auto_tls:
         cert_file, key_file = clients.cert_file, clients.key_file

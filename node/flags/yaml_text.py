@@ -11,7 +11,7 @@ from yaml.error import MarkedYAMLError, YAMLError
 from yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from yaml.reader import ReaderError
 
-from kvorum.node.flags.document import Scalar, Section, Sequence, Unreadable, Value
+from kvorum.node.flags.document import ConfigSyntaxError, Scalar, Section, Sequence, Value
 
 NULLS: Final = frozenset(("", "~", "null", "Null", "NULL"))
 _NO_BREAK_SPACE: Final = "\u00a0"
@@ -28,23 +28,23 @@ _ENCODINGS: Final = (
 
 def read_yaml(data: bytes) -> Value:
     """The file's only document; None if it is empty. Raises Unreadable."""
-    text = _decoded(data)
+    text = _decode(data)
     try:
         loader = _Loader(text)
         documents = []
         while loader.check_node():
-            documents.append(_value(loader.get_node()))
+            documents.append(_convert_node(loader.get_node()))
     except ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
-        raise Unreadable(f"line {line}: control character #x{ord(text[error.position]):02x}") from None
+        raise ConfigSyntaxError(f"line {line}: control character #x{ord(text[error.position]):02x}") from None
     except MarkedYAMLError as error:
-        raise Unreadable(_reason(error, text)) from None
+        raise ConfigSyntaxError(_describe_error(error, text)) from None
     except (YAMLError, RecursionError) as error:
-        raise Unreadable(" ".join(str(error).split())) from None
-    written = [document for document in documents if document is not None]
-    if len(written) > 1:
-        raise Unreadable("there is more than one document")
-    return written[0] if written else None
+        raise ConfigSyntaxError(" ".join(str(error).split())) from None
+    non_empty = [document for document in documents if document is not None]
+    if len(non_empty) > 1:
+        raise ConfigSyntaxError("there is more than one document")
+    return non_empty[0] if non_empty else None
 
 
 class _Loader(SafeLoader):
@@ -57,21 +57,21 @@ class _Loader(SafeLoader):
             super().scan_to_next_token()
 
 
-def _decoded(data: bytes) -> str:
+def _decode(data: bytes) -> str:
     """Decodes by byte order mark. Without one: UTF-16 if the first character has a zero byte, else UTF-8."""
     pair = data[:2]
-    unmarked = "utf-16-le" if pair[1:] == b"\0" else "utf-16-be" if pair[:1] == b"\0" else "utf-8"
-    mark, encoding = next((found for found in _ENCODINGS if data.startswith(found[0])), (b"", unmarked))
-    data = data.removeprefix(mark)
+    default_encoding = "utf-16-le" if pair[1:] == b"\0" else "utf-16-be" if pair[:1] == b"\0" else "utf-8"
+    bom, encoding = next((entry for entry in _ENCODINGS if data.startswith(entry[0])), (b"", default_encoding))
+    data = data.removeprefix(bom)
     try:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        wrong = f"byte 0x{data[error.start]:02x} is not {encoding.upper()}"
-        raise Unreadable(f"line {line}: {wrong}; save the file as UTF-8") from None
+        problem = f"byte 0x{data[error.start]:02x} is not {encoding.upper()}"
+        raise ConfigSyntaxError(f"line {line}: {problem}; save the file as UTF-8") from None
 
 
-def _reason(error: MarkedYAMLError, text: str) -> str:
+def _describe_error(error: MarkedYAMLError, text: str) -> str:
     mark = error.problem_mark or error.context_mark
     line = f"line {mark.line + 1}: " if mark is not None else ""
     problem = " ".join((error.problem or error.context or "no YAML").split())
@@ -83,20 +83,20 @@ def _reason(error: MarkedYAMLError, text: str) -> str:
     return line + problem
 
 
-def _value(node: Node | None) -> Value:
+def _convert_node(node: Node | None) -> Value:
     if isinstance(node, ScalarNode):
         quoted = node.style is not None
         return None if not quoted and node.value in NULLS else Scalar(node.value, quoted)
     if isinstance(node, SequenceNode):
-        return Sequence(tuple(map(_value, node.value)))
+        return Sequence(tuple(map(_convert_node, node.value)))
     if isinstance(node, MappingNode):
-        return Section(_settings(node))
+        return Section(_mapping_entries(node))
     return None
 
 
-def _settings(node: MappingNode) -> tuple[tuple[str, Value], ...]:
+def _mapping_entries(node: MappingNode) -> tuple[tuple[str, Value], ...]:
     """The entries of a mapping. Merged entries (`<<`) come first, unless overridden."""
-    own: list[tuple[str, Value]] = []
+    explicit: list[tuple[str, Value]] = []
     merged: dict[str, Value] = {}
     for key, value in node.value:
         if not isinstance(key, ScalarNode):
@@ -104,8 +104,8 @@ def _settings(node: MappingNode) -> tuple[tuple[str, Value], ...]:
         if key.tag == _MERGE:
             for other in value.value if isinstance(value, SequenceNode) else (value,):
                 if isinstance(other, MappingNode):
-                    merged = dict(_settings(other)) | merged
+                    merged = dict(_mapping_entries(other)) | merged
         else:
-            own.append((key.value, _value(value)))
-    keys = {key for key, _ in own}
-    return (*((key, value) for key, value in merged.items() if key not in keys), *own)
+            explicit.append((key.value, _convert_node(value)))
+    keys = {key for key, _ in explicit}
+    return (*((key, value) for key, value in merged.items() if key not in keys), *explicit)

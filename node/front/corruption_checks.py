@@ -14,13 +14,20 @@ from typing import Protocol
 
 from kvorum.durations import format_duration
 from kvorum.errors import Code, Status
-from kvorum.node.corruption import PeerHash, StoreHash, Told, Verdict, compare_compaction, compare_now
+from kvorum.node.corruption import (
+    CheckResult,
+    PeerHash,
+    PeerResponses,
+    StoreHash,
+    compare_compaction,
+    compare_current_hashes,
+)
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
 from kvorum.node.links.hashes import decode_hash_reply
 from kvorum.node.links.requests import INTERNAL_USER, LINEARIZABLE, Op
 from kvorum.node.links.state import StateQueries, States
-from kvorum.node.start.peer_hashes import OtherMember, ask_peer
+from kvorum.node.start.peer_hashes import PeerMember, fetch_peer_hash
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, HashKVRequest
 from kvorum.telemetry.log import Logger
@@ -36,7 +43,7 @@ class StoreHashes(Protocol):
     def compaction_hashes(self, on_done: Callable[[Sequence[StoreHash]], None]) -> None:
         """Fetches this member's compaction hashes."""
 
-    def peer_hashes(self, revision: int, on_done: Callable[[Told], None]) -> None:
+    def peer_hashes(self, revision: int, on_done: Callable[[PeerResponses], None]) -> None:
         """Fetches all peers' hashes at a revision."""
 
 
@@ -89,17 +96,19 @@ class CorruptionChecker:
 
         def on_before(before: PeerHash | Status) -> None:
             if isinstance(before, PeerHash):
-                self._hashes.peer_hashes(before.found.revision, lambda responses: on_peer_hashes(before, responses))
+                self._hashes.peer_hashes(
+                    before.store_hash.revision, lambda responses: on_peer_hashes(before, responses)
+                )
             else:
                 fail(before)
 
-        def on_peer_hashes(before: PeerHash, responses: Told) -> None:
+        def on_peer_hashes(before: PeerHash, responses: PeerResponses) -> None:
             self._hashes.local_hash(lambda after: on_after(before, responses, after), linearizable=True)
 
-        def on_after(before: PeerHash, responses: Told, after: PeerHash | Status) -> None:
+        def on_after(before: PeerHash, responses: PeerResponses, after: PeerHash | Status) -> None:
             if isinstance(after, PeerHash):
                 self._is_comparing_current = False
-                self._apply_result(compare_now(self._member.member_id, before, responses, after))
+                self._apply_result(compare_current_hashes(self._member.member_id, before, responses, after))
             else:
                 fail(after)
 
@@ -133,21 +142,21 @@ class CorruptionChecker:
             self._remaining_hashes = None
             self._logger.info("finished compaction hash check", number_of_hashes_checked=self._checked)
 
-    def _on_peer_hashes(self, local: StoreHash, responses: Told) -> None:
+    def _on_peer_hashes(self, local: StoreHash, responses: PeerResponses) -> None:
         assert self._remaining_hashes is not None, "nothing is compared"
         self._checked += 1
         result = compare_compaction(self._member.member_id, local, responses)
         self._apply_result(result)
-        if result.agreed:
+        if result.all_equal:
             self._agreed_revision = local.revision
-        if result.agreed or result.accused:
+        if result.all_equal or result.corrupt_members:
             self._remaining_hashes.clear()
         self._compare_next()
 
-    def _apply_result(self, result: Verdict) -> None:
-        for level, msg, fields in result.lines:
+    def _apply_result(self, result: CheckResult) -> None:
+        for level, msg, fields in result.log_records:
             self._logger.log(level, msg, **fields)
-        for member_id in result.accused:
+        for member_id in result.corrupt_members:
             self._raise_corrupt(member_id)
 
 
@@ -170,12 +179,12 @@ class MemberHashes:
         self._query_peer = query_peer
         self._call_soon_threadsafe = call_soon_threadsafe
         self._logger = logger
-        self._peers: list[OtherMember] = []
+        self._peers: list[PeerMember] = []
 
     def on_members(self, state: MembershipState) -> None:
         """Updates the membership."""
         peer_hashes = (member for member in state.members if member.ID != self._member.member_id)
-        self._peers = [OtherMember(member.ID, tuple(member.peerURLs)) for member in peer_hashes]
+        self._peers = [PeerMember(member.ID, tuple(member.peerURLs)) for member in peer_hashes]
 
     def local_hash(self, on_done: Callable[[PeerHash | Status], None], *, linearizable: bool) -> None:
         body = HashKVRequest().SerializeToString()
@@ -192,7 +201,7 @@ class MemberHashes:
 
         self._states.query({Process.APPLY}, on_states)
 
-    def peer_hashes(self, revision: int, on_done: Callable[[Told], None], keyspace_id: int = 0) -> None:
+    def peer_hashes(self, revision: int, on_done: Callable[[PeerResponses], None], keyspace_id: int = 0) -> None:
         """See StoreHashes. For a named keyspace, the caller logs a summary of the failures."""
         logger = None if keyspace_id else self._logger
         peers = list(self._peers)
@@ -211,10 +220,10 @@ class MemberHashes:
         def query_peer(url: str, revision: int) -> PeerHash | str:
             return self._query_peer(url, revision, keyspace_id)
 
-        def work(peer: OtherMember) -> None:
+        def work(peer: PeerMember) -> None:
             response: PeerHash | str | Exception
             try:
-                response = ask_peer(self._member.member_id, peer, revision, query_peer, logger)
+                response = fetch_peer_hash(self._member.member_id, peer, revision, query_peer, logger)
             except Exception as error:
                 response = error
             with contextlib.suppress(RuntimeError):  # the loop is closed: shutdown does not wait for peers

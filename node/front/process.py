@@ -54,7 +54,7 @@ from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import ChildContext, Listener, ListenerKind
 from kvorum.node.raft.cpu_pressure import CpuPressure
 from kvorum.node.slow_log import SlowLog
-from kvorum.node.tls import listening
+from kvorum.node.tls import reloading_server_context
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 from kvorum.runtime import malloc
 from kvorum.runtime.side_thread import SideThread
@@ -275,7 +275,7 @@ class FrontProcess:
         child, config = self._child, self._child.config
 
         def query_peer(url: str, revision: int, keyspace_id: int) -> PeerHash | str:
-            return remote_http.ask_hash(
+            return remote_http.fetch_hash(
                 url, child.cluster_id, revision, config.peer_tls, config.request_timeout_s, keyspace_id
             )
 
@@ -463,7 +463,7 @@ class FrontProcess:
         if secure is not None:
             tls = self._child.config.client_tls
             assert tls is not None, "a secure listener without TLS settings"
-            contexts = listening(tls, self._logger)
+            contexts = reloading_server_context(tls, self._logger)
             return TlsListener(sock, contexts, secure, self._rejection_log, self._logger, plain=plain)
         assert plain is not None
         if sock.family == socket.AF_UNIX:

@@ -57,13 +57,13 @@ class Listener:
 
 
 @dataclass(frozen=True, slots=True)
-class HeldFile:
+class InheritedFd:
     """A file descriptor that a child only has to keep open: the data directory's lock."""
 
     fd: int
 
-    def __reduce__(self) -> tuple[type["HeldFile"], tuple[int]]:
-        return HeldFile, (inherit(self.fd),)
+    def __reduce__(self) -> tuple[type["InheritedFd"], tuple[int]]:
+        return InheritedFd, (inherit(self.fd),)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,8 +73,9 @@ class ChildContext:
     `index` numbers the fronts from 0. `run_dir` is the generation's socket directory and `incarnation` its 48-bit
     random ID. Fronts get the client `listeners`, and raft the peer listeners.
 
-    `founding` is the bootstrap entry for a new WAL (internal.Founding, identical on all initial members), or empty for
-    a member that joined. `remotes` are the peer URLs from the first start, used until the log supplies the membership.
+    `bootstrap_entry` is the bootstrap entry for a new WAL (internal.Founding, identical on all initial members), or
+    empty for a member that joined. `initial_peers` are the peer URLs from the first start, used until the log supplies
+    the membership.
     """
 
     role: Role
@@ -87,9 +88,9 @@ class ChildContext:
     cluster_id: int
     listeners: tuple[Listener, ...]
     lifeline: Lifeline
-    lock: HeldFile
-    founding: bytes = b""
-    remotes: tuple[tuple[int, tuple[str, ...]], ...] = ()
+    lock: InheritedFd
+    bootstrap_entry: bytes = b""
+    initial_peers: tuple[tuple[int, tuple[str, ...]], ...] = ()
     indexes: SharedIndexes = field(default_factory=SharedIndexes)  # the same for all processes of a generation
     start_gate: list[int] = field(default_factory=list)
     """In raft and apply, the socket of `start_gate.py`, until the process has passed the gate."""

@@ -57,7 +57,7 @@ async def _run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
         failures.append(error)
         stopped.set()
 
-    def guarded(step: Callable[..., bool | None]) -> Callable[..., bool]:
+    def fatal_on_error(step: Callable[..., bool | None]) -> Callable[..., bool]:
         """Makes a callback's exceptions fatal; asyncio would only log them."""
 
         def run_step(*arguments: bool) -> bool:
@@ -70,14 +70,14 @@ async def _run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
         return run_step
 
     shell = build(fail)
-    tick = guarded(shell.tick)
+    tick = fatal_on_error(shell.tick)
 
-    descriptors = FdMonitor(Logger.open(child.config.log))
+    fd_monitor = FdMonitor(Logger.open(child.config.log))
 
     def on_tick() -> None:
         now_s = time.monotonic()
         child.lifeline.beat(now_s)
-        descriptors.look(now_s)
+        fd_monitor.look(now_s)
         tick()
         loop.call_later(TICK_S, on_tick)
 
@@ -90,8 +90,8 @@ async def _run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
         fail(error if isinstance(error, BaseException) else RuntimeError(str(context.get("message"))))
 
     loop.set_exception_handler(on_unhandled)
-    LoopReader(shell.links.control_fds, guarded(shell.on_control), loop.add_reader, loop.call_soon)
-    LoopReader(shell.links.data_fds, guarded(shell.on_data), loop.add_reader, loop.call_soon)
+    LoopReader(shell.links.control_fds, fatal_on_error(shell.on_control), loop.add_reader, loop.call_soon)
+    LoopReader(shell.links.data_fds, fatal_on_error(shell.on_data), loop.add_reader, loop.call_soon)
     loop.add_reader(child.lifeline.fileno(), on_lifeline)
     on_tick()
     # The cores create no cycles, so collection only costs time. Exclude startup objects permanently.

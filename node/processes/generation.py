@@ -11,7 +11,7 @@ from typing import Final
 from kvorum.runtime.lifeline import ControlMessage
 from kvorum.runtime.liveness import BUSY_LIMIT_S
 
-UNREADY_MAX: Final = 3
+MAX_UNREADY_GENERATIONS: Final = 3
 """Limit on consecutive generations that fail before they are ready."""
 
 BACK_OFF_S: Final = (0.0, 0.1, 0.2, 0.4, 0.8, 1.0)
@@ -20,9 +20,9 @@ BACK_OFF_S: Final = (0.0, 0.1, 0.2, 0.4, 0.8, 1.0)
 READY_BACK_OFF_S: Final = 0.2
 """The maximum delay after a generation that was serving, since clients are waiting."""
 
-LIVED_LONG_S: Final = 10.0
+STABLE_AFTER_S: Final = 10.0
 
-FIRST_MESSAGE_LIMIT_S: Final = 30.0
+FIRST_MESSAGE_TIMEOUT_S: Final = 30.0
 """Timeout for a child's first message. Several members starting together on a busy two-core machine can take 10 s, and
 restarting them makes that worse."""
 
@@ -39,37 +39,37 @@ class GenerationState(Enum):
 
 @dataclass(slots=True)
 class _Child:
-    heard_s: float
-    limit_s: float
-    busy_s: float = 0.0  # how long after `heard_s` it was last seen busy
+    last_message_s: float
+    timeout_s: float
+    busy_s: float = 0.0  # how long after `last_message_s` it was last seen busy
     ready: bool = False
     long_operation: str = ""
     last_error: str = ""
 
     @property
     def deadline_s(self) -> float:
-        return self.heard_s + self.busy_s + self.limit_s
+        return self.last_message_s + self.busy_s + self.timeout_s
 
 
 class Generation:
     """The liveness state of one generation's children, by name."""
 
-    def __init__(self, names: Iterable[str], now_s: float, silence_limit_s: float) -> None:
-        self._children = {name: _Child(now_s, max(silence_limit_s, FIRST_MESSAGE_LIMIT_S)) for name in names}
-        self._silence_limit_s = silence_limit_s
+    def __init__(self, names: Iterable[str], now_s: float, heartbeat_timeout_s: float) -> None:
+        self._children = {name: _Child(now_s, max(heartbeat_timeout_s, FIRST_MESSAGE_TIMEOUT_S)) for name in names}
+        self._heartbeat_timeout_s = heartbeat_timeout_s
         self.state = GenerationState.STARTING
         self.failed_child = ""
         self.is_fatal = False
         self.reason = ""
         """Why it failed, finished or is restarting, for the log."""
 
-    def heard(self, name: str, word: ControlMessage, text: str, now_s: float) -> None:
+    def on_message(self, name: str, message: ControlMessage, text: str, now_s: float) -> None:
         """Handles a control message from a running child."""
         child = self._children[name]
-        child.heard_s = now_s
+        child.last_message_s = now_s
         child.busy_s = 0.0
-        child.limit_s = self._silence_limit_s
-        match word:
+        child.timeout_s = self._heartbeat_timeout_s
+        match message:
             case ControlMessage.BEAT:
                 pass
             case ControlMessage.READY:
@@ -94,27 +94,27 @@ class Generation:
             case ControlMessage.STOP:
                 raise AssertionError("unexpected stop message from a child")
 
-    def ended(self, name: str, exit_status: int | None) -> None:
+    def on_exit(self, name: str, exit_status: int | None) -> None:
         """A child exited. `exit_status` is its exit code, or the negated number of the signal that killed it."""
         error = self._children[name].last_error
         if exit_status is None:
-            how = "is gone"
+            description = "is gone"
         elif exit_status < 0:
-            how = f"killed by signal {-exit_status}"
+            description = f"killed by signal {-exit_status}"
         else:
-            how = f"exited with {exit_status}"
-        self.fail(name, f"{error} ({how})" if error else how)
+            description = f"exited with {exit_status}"
+        self.fail(name, f"{error} ({description})" if error else description)
 
-    def check(self, now_s: float, is_busy: Callable[[str], bool] = lambda _name: False) -> None:
+    def check_heartbeats(self, now_s: float, is_busy: Callable[[str], bool] = lambda _name: False) -> None:
         """Fail the generation if a child has neither sent a heartbeat nor been busy for too long."""
         for name, child in self._children.items():
-            silent_s = now_s - child.heard_s
-            if child.long_operation or silent_s < child.limit_s / 2:
+            unresponsive_s = now_s - child.last_message_s
+            if child.long_operation or unresponsive_s < child.timeout_s / 2:
                 continue
-            if silent_s <= BUSY_LIMIT_S and is_busy(name):
-                child.busy_s = silent_s
+            if unresponsive_s <= BUSY_LIMIT_S and is_busy(name):
+                child.busy_s = unresponsive_s
             if now_s >= child.deadline_s:
-                self.fail(name, f"no heartbeat for {child.limit_s + int(child.busy_s):g} s")
+                self.fail(name, f"no heartbeat for {child.timeout_s + int(child.busy_s):g} s")
 
     def next_check_s(self) -> float | None:
         """The next heartbeat deadline; None while all children are in long operations."""
@@ -127,26 +127,26 @@ class Generation:
             self.state, self.failed_child, self.reason = GenerationState.FAILED, name, reason
 
 
-class Restarts:
+class RestartPolicy:
     """The restart backoff, which also decides when to give up."""
 
     def __init__(self) -> None:
         self._unready = 0
         self._short_lived = 0
 
-    def after_failure(self, was_ready: bool, lived_s: float) -> float | None:
+    def delay_after_failure(self, was_ready: bool, uptime_s: float) -> float | None:
         """Seconds to wait before the next generation; None: the member gives up."""
         self._unready = 0 if was_ready else self._unready + 1
-        if self._unready == UNREADY_MAX:
+        if self._unready == MAX_UNREADY_GENERATIONS:
             return None
-        wait_s = self._back_off_s(lived_s)
+        wait_s = self._back_off_s(uptime_s)
         return min(wait_s, READY_BACK_OFF_S) if was_ready else wait_s
 
-    def after_request(self, lived_s: float) -> float:
+    def delay_after_request(self, uptime_s: float) -> float:
         """Seconds to wait before a restart that a child requested."""
         self._unready = 0
-        return self._back_off_s(lived_s)
+        return self._back_off_s(uptime_s)
 
-    def _back_off_s(self, lived_s: float) -> float:
-        self._short_lived = 0 if lived_s >= LIVED_LONG_S else self._short_lived + 1
+    def _back_off_s(self, uptime_s: float) -> float:
+        self._short_lived = 0 if uptime_s >= STABLE_AFTER_S else self._short_lived + 1
         return BACK_OFF_S[min(max(self._short_lived - 1, 0), len(BACK_OFF_S) - 1)]

@@ -24,7 +24,7 @@ BACKLOG: Final = 4096
 """The listen backlog; the kernel caps it at net.core.somaxconn."""
 
 
-def wanted(config: Config) -> list[tuple[Url, ListenerKind]]:
+def configured_listeners(config: Config) -> list[tuple[Url, ListenerKind]]:
     """The URLs to bind, each with its listener kind (HT22-HT24)."""
     clients = ListenerKind.GRPC if config.listen_client_http_urls else ListenerKind.ALL
     return [
@@ -35,25 +35,25 @@ def wanted(config: Config) -> list[tuple[Url, ListenerKind]]:
     ]
 
 
-def bind(places: Sequence[tuple[Url, ListenerKind]], reuse_port: bool) -> list[Listener]:
+def bind(urls: Sequence[tuple[Url, ListenerKind]], reuse_port: bool) -> list[Listener]:
     """Binds all URLs. An http and an https client URL with the same address share a socket. Raises ListenFailed, with
     nothing left open."""
     listeners: list[Listener] = []
-    taken: list[_Address] = []
-    ipv6_ports = {url.address[1] for url, _ in places if not url.is_unix and ":" in url.address[0]}
+    bound_addresses: list[_Address] = []
+    ipv6_ports = {url.address[1] for url, _ in urls if not url.is_unix and ":" in url.address[0]}
     try:
-        for url, serves in places:
-            twin = next((one for one in listeners if _may_share(one, url, serves)), None)
-            if twin is not None:
-                listeners.append(Listener(url, serves, twin.fd))
+        for url, serves in urls:
+            shared = next((existing for existing in listeners if _may_share(existing, url, serves)), None)
+            if shared is not None:
+                listeners.append(Listener(url, serves, shared.fd))
                 continue
             sock = bind_unix(url.socket_path) if url.is_unix else _bind_tcp(url, reuse_port, ipv6_ports)
             address = _address(sock)
             listeners.append(Listener(url, serves, sock.detach()))
             # The kernel sees this only once both listen.
-            if any(_overlap(address, other) for other in taken):
-                raise listen_failed(_place(url), OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE)))
-            taken.append(address)
+            if any(_overlap(address, other) for other in bound_addresses):
+                raise listen_failed(_format_address(url), OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE)))
+            bound_addresses.append(address)
     except BaseException:
         close(listeners)
         raise
@@ -69,7 +69,7 @@ def listen(listeners: Sequence[Listener]) -> None:
         try:
             sock.listen(BACKLOG)
         except OSError as error:
-            raise listen_failed(_place(listener.url), error) from None
+            raise listen_failed(_format_address(listener.url), error) from None
         finally:
             sock.detach()
 
@@ -93,10 +93,10 @@ def close(listeners: Sequence[Listener]) -> None:
 
 
 def _may_share(listener: Listener, url: Url, serves: ListenerKind) -> bool:
-    """Whether connections to both can be told apart by their first byte."""
+    """Whether the two can share a socket, with connections distinguished by their first byte."""
     if listener.serves is not serves or serves is ListenerKind.PEERS or listener.url.is_secure == url.is_secure:
         return False
-    return _place(listener.url) == _place(url)
+    return _format_address(listener.url) == _format_address(url)
 
 
 def _address(sock: socket.socket) -> _Address:
@@ -104,10 +104,10 @@ def _address(sock: socket.socket) -> _Address:
     return (name, 0) if sock.family == socket.AF_UNIX else (name[0], name[1])
 
 
-def _overlap(one: _Address, other: _Address) -> bool:
+def _overlap(address: _Address, other: _Address) -> bool:
     """Whether two addresses conflict. A wildcard address overlaps all others."""
-    hosts = {one[0], other[0]}
-    if one[1] != other[1]:
+    hosts = {address[0], other[0]}
+    if address[1] != other[1]:
         return False
     return len(hosts) == 1 or "::" in hosts or ("0.0.0.0" in hosts and not any(":" in host for host in hosts))
 
@@ -117,16 +117,18 @@ def _bind_tcp(url: Url, reuse_port: bool, ipv6_ports: set[str]) -> socket.socket
     host, port = url.address
     if len(port) > 5 or int(port or "0") > 65535:
         raise ListenFailed(f"listen tcp: address {port}: invalid port")
-    return bind_tcp(_literal(host), int(port or "0"), reuse_port=reuse_port, dual_stack=port not in ipv6_ports)
+    return bind_tcp(
+        _resolve_localhost(host), int(port or "0"), reuse_port=reuse_port, dual_stack=port not in ipv6_ports
+    )
 
 
-def _literal(host: str) -> str:
+def _resolve_localhost(host: str) -> str:
     """`localhost` means 127.0.0.1, as in etcd."""
     return "127.0.0.1" if host == "localhost" else host
 
 
-def _place(url: Url) -> str:
+def _format_address(url: Url) -> str:
     if url.is_unix:
         return f"unix {url.socket_path}"
     host, port = url.address
-    return tcp_place(_literal(host), int(port or "0"))
+    return tcp_place(_resolve_localhost(host), int(port or "0"))

@@ -42,9 +42,9 @@ def _remove_linked(link: Path) -> None:
     except FileNotFoundError:
         return
     try:
-        own = path.lstat().st_uid == os.geteuid()
+        is_owned = path.lstat().st_uid == os.geteuid()
     except OSError:  # already gone, or inaccessible because it belongs to another user
-        own = False
-    if own and path.name.startswith(PREFIX):
+        is_owned = False
+    if is_owned and path.name.startswith(PREFIX):
         shutil.rmtree(path, ignore_errors=True)
     link.unlink()

@@ -16,12 +16,12 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from kvorum.node.config import Config
-from kvorum.node.datadir import holds_database, holds_log
+from kvorum.node.datadir import has_database, has_wal
 from kvorum.node.flags.gates import INITIAL_CORRUPT_CHECK
-from kvorum.node.identity import REMOVED, MemberIdentity, bootstrap_bytes
+from kvorum.node.identity import MEMBER_REMOVED, MemberIdentity, encode_bootstrap_entry
 from kvorum.node.links.shared_indexes import SharedIndexes
-from kvorum.node.processes.child import ChildContext, HeldFile, Listener, ListenerKind, Role, run_child
-from kvorum.node.processes.generation import Generation, GenerationState, Restarts
+from kvorum.node.processes.child import ChildContext, InheritedFd, Listener, ListenerKind, Role, run_child
+from kvorum.node.processes.generation import Generation, GenerationState, RestartPolicy
 from kvorum.node.processes.listeners import release
 from kvorum.node.processes.rundir import make_run_dir, remove_run_dir
 from kvorum.runtime.exit import StartFailed
@@ -33,7 +33,7 @@ from kvorum.runtime.socket_dir import SocketDir
 from kvorum.runtime.spawn import STOP_SIGNALS
 from kvorum.telemetry.log import Logger
 
-ENTRIES: Final[Mapping[Role, str]] = {
+ENTRY_POINTS: Final[Mapping[Role, str]] = {
     Role.APPLY: "kvorum.node.apply.main:main",
     Role.RAFT: "kvorum.node.raft.process:main",
     Role.WATCH: "kvorum.node.watch.process:main",
@@ -43,8 +43,8 @@ ENTRIES: Final[Mapping[Role, str]] = {
 
 CHECK_ENTRY: Final = "kvorum.node.start.initial_check:main"
 STOP_ORDER: Final = (Role.FRONT, Role.RAFT, Role.APPLY, Role.WATCH)
-SILENCE_LIMIT_S: Final = 10.0
-STOP_LIMIT_S: Final = 10.0
+HEARTBEAT_TIMEOUT_S: Final = 10.0
+STOP_TIMEOUT_S: Final = 10.0
 INCARNATION_BYTES: Final = 6
 
 
@@ -58,14 +58,14 @@ class ExitStatus(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Running:
+class _RunningChild:
     role: Role
     name: str
     process: ForkedProcess
-    line: socket.socket
+    control_socket: socket.socket
     activity: Activity
     alive: bool = True
-    speaks: bool = True
+    is_control_open: bool = True
     """The child's end of the control socket is open."""
 
 
@@ -86,32 +86,32 @@ class Supervisor:
         *,
         on_ready: Callable[[], None],
         on_stopping: Callable[[], None],
-        entries: Mapping[Role, str] = ENTRIES,
-        silence_limit_s: float = SILENCE_LIMIT_S,
-        stop_limit_s: float = STOP_LIMIT_S,
+        entries: Mapping[Role, str] = ENTRY_POINTS,
+        heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S,
+        stop_timeout_s: float = STOP_TIMEOUT_S,
     ) -> None:
         self._config = config
         self._identity = identity
         self._peer_listeners = tuple(listener for listener in listeners if listener.serves is ListenerKind.PEERS)
         self._client_listeners = tuple(listener for listener in listeners if listener.serves is not ListenerKind.PEERS)
-        self._founding = bootstrap_bytes(identity)
-        self._remotes = tuple(
+        self._bootstrap_entry = encode_bootstrap_entry(identity)
+        self._initial_peers = tuple(
             (member.id, member.peer_urls) for member in identity.members if member.id != identity.member_id
         )
-        self._lock = HeldFile(lock_fd)
+        self._lock = InheritedFd(lock_fd)
         self._log = log
         self._on_ready = on_ready
         self._on_stopping = on_stopping
         self._entries = entries
-        self._silence_limit_s = silence_limit_s
-        self._stop_limit_s = stop_limit_s
+        self._heartbeat_timeout_s = heartbeat_timeout_s
+        self._stop_timeout_s = stop_timeout_s
         self._indexes = SharedIndexes()  # of this generation
         self._start_gate: dict[Role, socket.socket] = {}  # kept open, so that neither side sees the other exit
-        self._children: list[_Running] = []
+        self._children: list[_RunningChild] = []
         self._signal: int | None = None
         self._signal_fd = -1
         self._poll = select.poll()
-        self._served = False
+        self._has_served = False
         self._awake_s = AwakeClock(time.monotonic)
 
     def run(self) -> ExitStatus:
@@ -121,13 +121,13 @@ class Supervisor:
         """
         raise_fd_limit()  # the fronts need one descriptor per connection
         wake_r, wake_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        handlers = {number: signal.signal(number, _noted) for number in STOP_SIGNALS}
+        handlers = {number: signal.signal(number, _ignore_signal) for number in STOP_SIGNALS}
         wakeup_before = signal.set_wakeup_fd(wake_w, warn_on_full_buffer=False)
         self._signal_fd = wake_r
         self._poll.register(wake_r, select.POLLIN)
         try:
             if INITIAL_CORRUPT_CHECK in self._config.feature_gates:
-                self._check_data()
+                self._run_initial_corruption_check()
             return self._run_generations() if self._signal is None else ExitStatus(self._signal)
         finally:
             self._kill_all()
@@ -137,15 +137,15 @@ class Supervisor:
             os.close(wake_r)
             os.close(wake_w)
 
-    def _check_data(self) -> None:
+    def _run_initial_corruption_check(self) -> None:
         """Runs the initial corruption check, unless there is no data or a new cluster is forced. Raises StartFailed."""
         config = self._config
-        if config.force_new_cluster or not (holds_log(config.wal_path) and holds_database(config.db_path)):
+        if config.force_new_cluster or not (has_wal(config.wal_path) and has_database(config.db_path)):
             return
-        check = Generation([_name(Role.APPLY, 0)], self._awake_s(), self._silence_limit_s)
+        check = Generation([_child_name(Role.APPLY, 0)], self._awake_s(), self._heartbeat_timeout_s)
         try:
             self._start_child(Role.APPLY, 0, CHECK_ENTRY, None, 0)
-            self._watch(check, 0)
+            self._monitor(check, 0)
         finally:
             self._kill_all()
         reason = check.reason
@@ -156,41 +156,41 @@ class Supervisor:
             raise StartFailed(reason)
 
     def _run_generations(self) -> ExitStatus:
-        restarts = Restarts()
+        restarts = RestartPolicy()
         number = 0
         while True:
             number += 1
             run_dir = make_run_dir(self._config.data_dir)
             try:
-                begun_s = time.monotonic()
+                started_s = time.monotonic()
                 generation = self._start(run_dir, self._awake_s())
-                was_ready = self._watch(generation, number)
+                was_ready = self._monitor(generation, number)
                 if generation.state is GenerationState.FINISHED:
-                    self._log.warn("server error", error=REMOVED, reason=generation.reason)
+                    self._log.warn("server error", error=MEMBER_REMOVED, reason=generation.reason)
                     self._log.warn("data-dir used by this member must be removed", data_dir=self._config.data_dir)
                 if self._signal is not None or generation.state is GenerationState.FINISHED:
                     self._stop(generation)
                     return ExitStatus(self._signal)
-                lived_s = time.monotonic() - begun_s
+                uptime_s = time.monotonic() - started_s
             finally:
                 self._kill_all()
                 remove_run_dir(self._config.data_dir, run_dir)
             wait_s: float | None
             if generation.state is GenerationState.RESTARTING:
-                wait_s = restarts.after_request(lived_s)
+                wait_s = restarts.delay_after_request(uptime_s)
                 self._log.info("restarting all member processes", reason=generation.reason, generation=number)
             else:
-                wait_s = None if generation.is_fatal else restarts.after_failure(was_ready, lived_s)
-                again = "a member process failed; restarting all processes"
+                wait_s = None if generation.is_fatal else restarts.delay_after_failure(was_ready, uptime_s)
+                restart_message = "a member process failed; restarting all processes"
                 self._log.error(
-                    again if wait_s is not None else "the member failed",
+                    restart_message if wait_s is not None else "the member failed",
                     process=generation.failed_child,
                     reason=generation.reason,
                     generation=number,
                     was_ready=was_ready,
                 )
             if wait_s is None:
-                return ExitStatus(None, 1, f"{generation.failed_child}: {generation.reason}", self._served)
+                return ExitStatus(None, 1, f"{generation.failed_child}: {generation.reason}", self._has_served)
             if self._wait_for_signal(wait_s):
                 return ExitStatus(self._signal)
 
@@ -199,26 +199,26 @@ class Supervisor:
         self._indexes = SharedIndexes()
         ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._start_gate = {Role.APPLY: ends[0], Role.RAFT: ends[1]}
-        places = [
+        slots = [
             (role, index)
             for role in self._entries
             for index in range(self._config.front_workers if role is Role.FRONT else 1)
         ]
-        generation = Generation([_name(*place) for place in places], now_s, self._silence_limit_s)
-        for role, index in places:
+        generation = Generation([_child_name(*slot) for slot in slots], now_s, self._heartbeat_timeout_s)
+        for role, index in slots:
             try:
                 self._start_child(role, index, self._entries[role], run_dir, incarnation)
             except OSError as error:  # temporarily out of processes or memory
-                generation.fail(_name(role, index), f"cannot be started: {error}")
+                generation.fail(_child_name(role, index), f"cannot be started: {error}")
                 break
         return generation
 
     def _start_child(self, role: Role, index: int, entry: str, run_dir: SocketDir | None, incarnation: int) -> None:
         """Starts and monitors a child. Without a run directory it has no links. Raises OSError."""
-        _load(entry)
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        ours.setblocking(False)
-        with theirs:
+        _preload(entry)
+        parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        parent_end.setblocking(False)
+        with child_end:
             child = ChildContext(
                 role=role,
                 index=index,
@@ -229,10 +229,10 @@ class Supervisor:
                 member_id=self._identity.member_id,
                 cluster_id=self._identity.cluster_id,
                 listeners=self._listeners_of(role),
-                lifeline=Lifeline(theirs.fileno(), self._silence_limit_s / 10),
+                lifeline=Lifeline(child_end.fileno(), self._heartbeat_timeout_s / 10),
                 lock=self._lock,
-                founding=self._founding,
-                remotes=self._remotes,
+                bootstrap_entry=self._bootstrap_entry,
+                initial_peers=self._initial_peers,
                 indexes=self._indexes,
                 start_gate=[self._start_gate[role].fileno()] if role in self._start_gate else [],
             )
@@ -240,12 +240,12 @@ class Supervisor:
             try:
                 process.start()
             except OSError:
-                ours.close()
+                parent_end.close()
                 raise
         assert process.pid is not None
-        self._children.append(_Running(role, _name(role, index), process, ours, Activity(process.pid)))
+        self._children.append(_RunningChild(role, _child_name(role, index), process, parent_end, Activity(process.pid)))
         self._poll.register(process.sentinel, select.POLLIN)
-        self._poll.register(ours, select.POLLIN)
+        self._poll.register(parent_end, select.POLLIN)
 
     def _listeners_of(self, role: Role) -> tuple[Listener, ...]:
         match role:
@@ -256,14 +256,14 @@ class Supervisor:
             case _:
                 return ()
 
-    def _watch(self, generation: Generation, number: int) -> bool:
+    def _monitor(self, generation: Generation, number: int) -> bool:
         """Monitors the generation until it fails or must stop; returns whether it became ready."""
         was_ready = False
         activities = {child.name: child.activity for child in self._children}
         while self._signal is None and generation.state in (GenerationState.STARTING, GenerationState.READY):
             due_s = generation.next_check_s()
-            self._turn(generation, POLL_S if due_s is None else min(POLL_S, due_s - self._awake_s()))
-            generation.check(self._awake_s(), lambda name: activities[name].is_busy())
+            self._poll_once(generation, POLL_S if due_s is None else min(POLL_S, due_s - self._awake_s()))
+            generation.check_heartbeats(self._awake_s(), lambda name: activities[name].is_busy())
             if generation.state is GenerationState.READY and not was_ready:
                 was_ready = True
                 self._report_ready(number)
@@ -281,50 +281,50 @@ class Supervisor:
                 if listener.is_secure
                 else "serving client traffic insecurely; this is strongly discouraged!"
             )
-            where = listener.url.socket_path if listener.url.is_unix else listener.url.host
-            self._log.info(msg, traffic=str(listener.serves), address=where)
-        if not self._served:
-            self._served = True
+            address = listener.url.socket_path if listener.url.is_unix else listener.url.host
+            self._log.info(msg, traffic=str(listener.serves), address=address)
+        if not self._has_served:
+            self._has_served = True
             # a restart must not drop members added later
             self._config = replace(self._config, force_new_cluster=False)
             self._on_ready()
 
-    def _turn(self, generation: Generation, timeout_s: float) -> None:
+    def _poll_once(self, generation: Generation, timeout_s: float) -> None:
         """Polls once for signals, messages and child exits."""
         timeout_ms = max(0, int(timeout_s * 1000) + 1)
         ready = {fd for fd, _ in self._poll.poll(timeout_ms)}
         if self._signal_fd in ready:
-            self._take_signals()
+            self._read_signals()
         for child in self._children:
             # Messages first: a child's last error precedes its exit, and any message counts as a heartbeat.
-            if child.speaks and child.line.fileno() in ready:
-                self._read_line(child, generation)
+            if child.is_control_open and child.control_socket.fileno() in ready:
+                self._read_control_messages(child, generation)
         for child in self._children:
             if child.alive and child.process.sentinel in ready:
-                self._read_line(child, generation)
+                self._read_control_messages(child, generation)
                 self._unregister(child)
                 child.process.join()
-                generation.ended(child.name, child.process.exitcode)
+                generation.on_exit(child.name, child.process.exitcode)
 
-    def _read_line(self, child: _Running, generation: Generation) -> None:
-        while child.speaks:
+    def _read_control_messages(self, child: _RunningChild, generation: Generation) -> None:
+        while child.is_control_open:
             try:
-                packet = child.line.recv(TEXT_MAX_BYTES + 1)
+                packet = child.control_socket.recv(TEXT_MAX_BYTES + 1)
             except BlockingIOError:
                 return
             except ConnectionError:
                 packet = b""
             if not packet:  # the child closed its socket; its sentinel reports the exit
-                self._unregister_line(child)
+                self._unregister_control_socket(child)
                 return
-            word, text = decode(packet)
-            generation.heard(child.name, word, text, self._awake_s())
-            if word is ControlMessage.LONG_BEGIN:
+            message, text = decode(packet)
+            generation.on_message(child.name, message, text, self._awake_s())
+            if message is ControlMessage.LONG_BEGIN:
                 self._log.info("long operation started", process=child.name, operation=text)
-            elif word is ControlMessage.FAILED:
+            elif message is ControlMessage.FAILED:
                 self._log.warn("a member process reported a failure", process=child.name, error=text)
 
-    def _take_signals(self) -> None:
+    def _read_signals(self) -> None:
         for number in os.read(self._signal_fd, 4096):
             if number in STOP_SIGNALS and self._signal is None:
                 self._signal = number
@@ -332,10 +332,10 @@ class Supervisor:
 
     def _wait_for_signal(self, wait_s: float) -> bool:
         """Waits between generations; returns whether a stop was requested."""
-        until_s = time.monotonic() + wait_s
-        while self._signal is None and (left_s := until_s - time.monotonic()) > 0:
-            if self._poll.poll(int(left_s * 1000) + 1):
-                self._take_signals()
+        deadline_s = time.monotonic() + wait_s
+        while self._signal is None and (remaining_s := deadline_s - time.monotonic()) > 0:
+            if self._poll.poll(int(remaining_s * 1000) + 1):
+                self._read_signals()
         return self._signal is not None
 
     def _stop(self, generation: Generation) -> None:
@@ -354,17 +354,17 @@ class Supervisor:
         release(self._client_listeners)
         self._log.info("closing etcd server", **fields)
         failed = generation.state is GenerationState.FAILED
-        until_s = time.monotonic() + (0 if failed else self._stop_limit_s)
+        deadline_s = time.monotonic() + (0 if failed else self._stop_timeout_s)
         for role in STOP_ORDER:
             stage = [child for child in self._children if child.role is role]
             for child in stage:
                 if child.alive:
-                    _request_stop(child.line)
-            while any(child.alive for child in stage) and (left_s := until_s - time.monotonic()) > 0:
-                self._turn(generation, left_s)
-        left = [child.name for child in self._children if child.alive]
-        if left and not failed:
-            self._log.warn("processes did not stop in time; killing them", processes=left)
+                    _request_stop(child.control_socket)
+            while any(child.alive for child in stage) and (remaining_s := deadline_s - time.monotonic()) > 0:
+                self._poll_once(generation, remaining_s)
+        survivors = [child.name for child in self._children if child.alive]
+        if survivors and not failed:
+            self._log.warn("processes did not stop in time; killing them", processes=survivors)
         self._kill_all()
         self._log.info("closed etcd server", **fields)
 
@@ -377,23 +377,23 @@ class Supervisor:
                 self._unregister(child)
                 child.process.join()
             child.process.close()
-            child.line.close()
+            child.control_socket.close()
         self._children.clear()
         while self._start_gate:
             self._start_gate.popitem()[1].close()
 
-    def _unregister(self, child: _Running) -> None:
+    def _unregister(self, child: _RunningChild) -> None:
         child.alive = False
         self._poll.unregister(child.process.sentinel)
-        self._unregister_line(child)
+        self._unregister_control_socket(child)
 
-    def _unregister_line(self, child: _Running) -> None:
-        if child.speaks:
-            child.speaks = False
-            self._poll.unregister(child.line)
+    def _unregister_control_socket(self, child: _RunningChild) -> None:
+        if child.is_control_open:
+            child.is_control_open = False
+            self._poll.unregister(child.control_socket)
 
 
-def _load(entry: str) -> None:
+def _preload(entry: str) -> None:
     """Imports a child's code so that all its forks inherit it.
 
     Called just before the fork, so that one child starts while the next one's code loads. The loaded objects are
@@ -406,16 +406,16 @@ def _load(entry: str) -> None:
     gc.enable()
 
 
-def _name(role: Role, index: int) -> str:
+def _child_name(role: Role, index: int) -> str:
     return f"front{index}" if role is Role.FRONT else str(role)
 
 
-def _request_stop(line: socket.socket) -> None:
+def _request_stop(control_socket: socket.socket) -> None:
     try:
-        line.send(encode(ControlMessage.STOP))
+        control_socket.send(encode(ControlMessage.STOP))
     except OSError:
         return  # the socket is closed or full; the stop timeout covers this
 
 
-def _noted(_number: int, _frame: object) -> None:
+def _ignore_signal(_number: int, _frame: object) -> None:
     """The wakeup descriptor only receives signals that have a Python handler."""

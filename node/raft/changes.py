@@ -1,7 +1,7 @@
 """Pure checks that raft runs on membership changes and leadership transfers before proposing them.
 
 A change passes three checks (M5): authorization in the front; the rules here, which protect quorum using the receiving
-member's current connections; and the deterministic `Membership.check` when it is applied.
+member's current connections; and the deterministic `Membership.check_change` when it is applied.
 """
 
 from __future__ import annotations

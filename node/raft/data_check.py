@@ -65,10 +65,10 @@ def check_replay(replay: Replay | None, index: int, term: int, *, db_path: str, 
 def pending_snapshot(snap_path: str, replay: Replay | None) -> str | None:
     """The directory of a received snapshot that the WAL has recorded and apply has not installed yet."""
     if replay is not None:
-        names = snapshot_files.Files().names(snap_path)
-        for suffix in (snapshot_files.DECIDED, snapshot_files.RECEIVED):
-            if replay.snapshot.index in snapshot_files.indexes(names, suffix):
-                return snapshot_files.place(snap_path, replay.snapshot.index, suffix)
+        names = snapshot_files.Files().list_names(snap_path)
+        for suffix in (snapshot_files.COMMITTED, snapshot_files.RECEIVED):
+            if replay.snapshot.index in snapshot_files.snapshot_indexes(names, suffix):
+                return snapshot_files.snapshot_path(snap_path, replay.snapshot.index, suffix)
     return None
 
 

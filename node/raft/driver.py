@@ -11,7 +11,7 @@ from random import Random
 from typing import Any, Final, Protocol
 
 from kvorum.node.config import Config
-from kvorum.node.identity import REMOVED
+from kvorum.node.identity import MEMBER_REMOVED
 from kvorum.node.links.frames import (
     APPLIED,
     DISK_PRESSURE,
@@ -244,7 +244,7 @@ class Driver:
             elif kind == Kind.DISK_PRESSURE:
                 self._retention.on_disk_pressure(*DISK_PRESSURE.unpack_from(frame.data, HEADER_BYTES))
             elif kind == Kind.MEMBERS:
-                self.membership.learn(MembershipState.FromString(frame.data[HEADER_BYTES:]))
+                self.membership.copy_published(MembershipState.FromString(frame.data[HEADER_BYTES:]))
                 self._update_gate()
             elif kind == Kind.GRANT_RETURNED:
                 self._leadership.on_grant_returned()
@@ -371,7 +371,7 @@ class Driver:
         """A peer reports that this member was removed; the entry itself may never arrive."""
         if not self._is_stopped:
             self._is_stopped = True
-            self._finish(REMOVED)
+            self._finish(MEMBER_REMOVED)
 
     def tick(self) -> None:
         """A heartbeat interval has passed."""

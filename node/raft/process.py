@@ -98,10 +98,10 @@ class SnapshotFiles:
         self._receiver.reject(index)
 
     def is_install_pending(self) -> bool:
-        return snapshot_files.decided(self._snap_path, self._files) is not None
+        return snapshot_files.pending_snapshot_index(self._snap_path, self._files) is not None
 
     def remove(self, path: str) -> None:
-        self._files.remove(path)
+        self._files.remove_tree(path)
 
 
 class RaftProcess:
@@ -170,7 +170,7 @@ class RaftProcess:
             member_id=child.member_id,
             incarnation=child.incarnation,
             config=child.config,
-            remotes=dict(child.remotes),
+            remotes=dict(child.initial_peers),
             links=links,
             log=log,
             received_snapshots=SnapshotFiles(self._receiver, child.config.snap_path),
@@ -268,7 +268,7 @@ def _run(child: ChildContext, activity: DiskActivity, watchdog: DiskWatchdog) ->
     except (LogDamaged, LogMismatch) as error:
         child.lifeline.give_up(f"{error}; `kvorumutl verify {child.config.data_dir}` shows what can be recovered")
         raise
-    snapshot_files.settle(child.config.snap_path, log.snapshot.index, snapshot_files.Files())
+    snapshot_files.recover_snapshots(child.config.snap_path, log.snapshot.index, snapshot_files.Files())
 
     def build(fail: event_loop.Fail) -> RaftProcess:
         fronts = [Process.FRONT + i for i in range(child.config.front_workers)]

@@ -120,7 +120,7 @@ class Reconfiguration:
         _, index, type_, data = entry
         membership = self.membership
         if type_ == EntryType.BOOTSTRAP:
-            membership.found(data)
+            membership.bootstrap(data)
             state = ConfState()
             for voter in membership.conf_state().voters:
                 state = node.apply_conf_change(ConfChange(((ChangeType.ADD_VOTER, voter),)))
@@ -128,12 +128,12 @@ class Reconfiguration:
             conf_change = decode_change(data)
             for handle_request in changes.decode_requests(conf_change.context):
                 change = MemberChange.FromString(handle_request.body)
-                rejection = membership.check(handle_request.op, change)
+                rejection = membership.check_change(handle_request.op, change)
                 if handle_request.op == Op.MEMBER_PROMOTE and node.is_leader:
                     self._count_promotion(rejection)
                 if rejection is not None:
                     return  # rejected on every member; apply returns the error
-                membership.execute(handle_request.op, change)
+                membership.apply_change(handle_request.op, change)
             state = node.apply_conf_change(conf_change)
         self._states.append((index, state))
         self.unsynced_index = index

@@ -85,7 +85,7 @@ def open_log(child: ChildContext, logger: Logger, activity: DiskActivity | None 
         logger.warn(
             "truncated a torn write at the end of the WAL", file=log.torn_tail.file, offset=log.torn_tail.offset
         )
-    write_bootstrap_entry(log, child.founding)
+    write_bootstrap_entry(log, child.bootstrap_entry)
     return log
 
 
@@ -128,12 +128,12 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
     has_catalog = REPLICATION.name in required_by(state.store_format)
     for _, _, type_, data in _entries_from(log, applied + 1):
         if type_ == EntryType.BOOTSTRAP:
-            membership.found(data)
+            membership.bootstrap(data)
         elif type_ == EntryType.CONF_CHANGE:
             for request in changes.decode_requests(decode_change(data).context):
                 change = MemberChange.FromString(request.body)
-                if membership.check(request.op, change) is None:
-                    membership.execute(request.op, change)
+                if membership.check_change(request.op, change) is None:
+                    membership.apply_change(request.op, change)
         elif not has_catalog:
             ops = (record[OP_OFFSET] for batch in iter_batches(data) for record in iter_records(data, batch))
             has_catalog = not (REPLICATION.ops | KEYSPACES.ops).isdisjoint(ops)

@@ -22,76 +22,76 @@ class RemoteOptions(NamedTuple):
     """The timeout per queried peer, and the log level for a peer that does not respond."""
 
     timeout_s: float
-    silence: Level
+    log_level: Level
 
 
-FOUNDER: Final = RemoteOptions(1.0, Level.DEBUG)
+BOOTSTRAP_OPTIONS: Final = RemoteOptions(1.0, Level.DEBUG)
 """For checking whether the cluster already exists; usually no peer is running yet."""
 
-JOINER: Final = RemoteOptions(10.0, Level.WARN)
+JOIN_OPTIONS: Final = RemoteOptions(10.0, Level.WARN)
 """For fetching the cluster to join; the first response suffices."""
 
 
 class RemoteLookups(NamedTuple):
     """The network lookups that bootstrap needs."""
 
-    ask: Callable[[Sequence[str], RemoteOptions], RemoteCluster | None]
-    """Queries these peer URLs in order (`remote_http.ask`)."""
+    fetch_cluster: Callable[[Sequence[str], RemoteOptions], RemoteCluster | None]
+    """Queries these peer URLs in order (`remote_http.fetch_cluster`)."""
     resolve: Resolve
     discover: Callable[[], Members]
     """Finds the initial members through DNS SRV or the discovery service. Raises StartFailed."""
 
 
-def identify(config: Config, outside: RemoteLookups, log: Logger) -> MemberIdentity:
+def load_or_create_identity(config: Config, lookups: RemoteLookups, log: Logger) -> MemberIdentity:
     """Reads the identity from the data directory, or derives it from the flags and stores it.
 
     Raises StartFailed and DataDirError.
     """
-    has_log = datadir.holds_log(config.wal_path)
-    if config.force_new_cluster and not has_log:
+    has_wal = datadir.has_wal(config.wal_path)
+    if config.force_new_cluster and not has_wal:
         log.warn("--force-new-cluster requires existing data, but this member has none")
     identity = read_identity(config.data_dir)
     if identity is None:
-        if has_log or datadir.holds_database(config.db_path):
+        if has_wal or datadir.has_database(config.db_path):
             raise DataDirError(
                 f"data directory {config.data_dir} has no identity file but contains data ({config.wal_path}, "
                 f"{config.db_path}): it belongs to another program or member, or is incomplete"
             )
-        identity = _first_identity(config, outside, log)
-        if identity.founder:
-            _check_not_founded(identity, outside, log)
+        identity = _create_identity(config, lookups, log)
+        if identity.bootstrapped:
+            _check_not_bootstrapped(identity, lookups, log)
         write_identity(config.data_dir, identity)
-    elif identity.founder and not has_log:  # it stopped before creating its WAL, or the WAL was deleted
-        _check_not_founded(identity, outside, log)
+    elif identity.bootstrapped and not has_wal:  # it stopped before creating its WAL, or the WAL was deleted
+        _check_not_bootstrapped(identity, lookups, log)
     return identity
 
 
-def _first_identity(config: Config, outside: RemoteLookups, log: Logger) -> MemberIdentity:
+def _create_identity(config: Config, lookups: RemoteLookups, log: Logger) -> MemberIdentity:
     name, token = config.name, config.initial_cluster_token
-    founds = config.initial_cluster_state is ClusterState.NEW
+    is_new_cluster = config.initial_cluster_state is ClusterState.NEW
     cluster: Members = dict(config.initial_cluster)
     service_token = config.discovery.token if config.discovery else config.v2_discovery and config.v2_discovery.url
     if service_token:
         token = service_token
-        cluster = outside.discover() if founds else {name: config.initial_advertise_peer_urls}
+        cluster = lookups.discover() if is_new_cluster else {name: config.initial_advertise_peer_urls}
     elif config.discovery_srv:
-        cluster = outside.discover()
-    if founds:
-        first_start.check_founder(name, cluster, config.initial_advertise_peer_urls, outside.resolve)
-        return first_start.founder(name, cluster, token)
-    first_start.check_joiner(name, cluster)
-    others = sorted(str(url) for other in cluster if other != name for url in cluster[other])
-    remote = outside.ask(others, JOINER)
+        cluster = lookups.discover()
+    if is_new_cluster:
+        first_start.check_bootstrap_flags(name, cluster, config.initial_advertise_peer_urls, lookups.resolve)
+        return first_start.bootstrap_identity(name, cluster, token)
+    first_start.check_join_flags(name, cluster)
+    peer_urls = sorted(str(url) for other in cluster if other != name for url in cluster[other])
+    remote = lookups.fetch_cluster(peer_urls, JOIN_OPTIONS)
     if remote is None:
         raise StartFailed(
             "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
         )
-    identity = first_start.joined(name, cluster, token, config.max_learners, remote, outside.resolve)
-    if remote.incompatible:
-        log.warn("the running cluster cannot be joined", reason=remote.incompatible)
+    identity = first_start.join_identity(name, cluster, token, config.max_learners, remote, lookups.resolve)
+    if remote.incompatibility_reason:
+        log.warn("the running cluster cannot be joined", reason=remote.incompatibility_reason)
         raise StartFailed("incompatible with current running cluster")
-    own = remote.member(identity.member_id)
-    if own is not None and own.client_urls:
+    local_member = remote.member(identity.member_id)
+    if local_member is not None and local_member.client_urls:
         log.warn(
             "this member has run before but has lost its data; remove it from the cluster and add it again",
             member_id=f"{identity.member_id:x}",
@@ -99,18 +99,20 @@ def _first_identity(config: Config, outside: RemoteLookups, log: Logger) -> Memb
     return identity
 
 
-def _check_not_founded(identity: MemberIdentity, outside: RemoteLookups, log: Logger) -> None:
-    others = sorted(url for member in identity.members if member.id != identity.member_id for url in member.peer_urls)
-    remote = outside.ask(others, FOUNDER)
+def _check_not_bootstrapped(identity: MemberIdentity, lookups: RemoteLookups, log: Logger) -> None:
+    peer_urls = sorted(
+        url for member in identity.members if member.id != identity.member_id for url in member.peer_urls
+    )
+    remote = lookups.fetch_cluster(peer_urls, BOOTSTRAP_OPTIONS)
     if remote is None:
         return
-    first_start.check_not_founded(identity, remote)
+    first_start.check_not_bootstrapped(identity, remote)
     if remote.cluster_id != identity.cluster_id:
         log.warn(
             "a peer belongs to another cluster; waiting for members of this one",
             local_cluster_id=f"{identity.cluster_id:x}",
             remote_cluster_id=f"{remote.cluster_id:x}",
         )
-        for url in others:  # that peer cannot know whether this member has started before, but another one may
-            if (remote := outside.ask([url], FOUNDER)) is not None:
-                first_start.check_not_founded(identity, remote)
+        for url in peer_urls:  # that peer cannot know whether this member has started before, but another one may
+            if (remote := lookups.fetch_cluster([url], BOOTSTRAP_OPTIONS)) is not None:
+                first_start.check_not_bootstrapped(identity, remote)

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from kvorum.net.resolver import Resolver
 from kvorum.node.config import Config
-from kvorum.node.initial_cluster import cluster_text
+from kvorum.node.initial_cluster import format_initial_cluster
 from kvorum.node.start.first_start import Members
 from kvorum.node.start.ids import member_id
 from kvorum.runtime.spawn import STOP_SIGNALS
@@ -22,34 +22,36 @@ class Interrupted(KeyboardInterrupt):
         self.signal = number
 
 
-def discover(config: Config, log: Logger, *, registers: bool = True) -> Members:
+def discover(config: Config, log: Logger, *, should_register: bool = True) -> Members:
     """The initial members. A proxy only observes them. Raises StartFailed, ClusterFull and Interrupted."""
     advertised = config.initial_advertise_peer_urls
-    own = cluster_text({config.name: advertised})
+    registration = format_initial_cluster({config.name: advertised})
     with _interruptible():
         if config.v2_discovery is not None:
             from kvorum.node.start.v2_registry import Registry
             from kvorum.node.start.v2_registry_client import RegistryClient
 
             registry = Registry(RegistryClient(config.v2_discovery, log), time.sleep, log)
-            if not registers:
+            if not should_register:
                 return registry.observe()
-            return registry.join(member_id(advertised, config.v2_discovery.url), own)
+            return registry.join(member_id(advertised, config.v2_discovery.url), registration)
         if config.discovery is not None:
             from kvorum.node.start import registry_client
 
-            if not registers:
+            if not should_register:
                 return registry_client.observe(config.discovery, log)
-            return registry_client.discover(config.discovery, member_id(advertised, config.discovery.token), own, log)
+            return registry_client.discover(
+                config.discovery, member_id(advertised, config.discovery.token), registration, log
+            )
         from kvorum.net.srv import srv_records
         from kvorum.node.start import discovery_srv
 
         return discovery_srv.discover(
-            config.name if registers else None,
+            config.name if should_register else None,
             config.discovery_srv,
             config.discovery_srv_name,
-            advertised if registers else (),
-            lambda service: [(found.target, found.port) for found in srv_records(service)],
+            advertised if should_register else (),
+            lambda service: [(record.target, record.port) for record in srv_records(service)],
             Resolver(log, patience_s=0.0),
             log,
         )

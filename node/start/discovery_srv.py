@@ -7,12 +7,12 @@ each member uses its own name and numbers the others. Member IDs do not depend o
 from collections.abc import Callable, Sequence
 
 from kvorum.net.resolver import Resolve, ResolveFailed
-from kvorum.node.initial_cluster import read_initial_cluster
+from kvorum.node.initial_cluster import parse_initial_cluster
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url, quote
 
-Services = Callable[[str], Sequence[tuple[str, int]]]
+SrvLookup = Callable[[str], Sequence[tuple[str, int]]]
 """Target host and port of each SRV record of a name; raises ResolveFailed."""
 
 
@@ -21,7 +21,7 @@ def discover(
     domain: str,
     suffix: str,
     advertised: Sequence[Url],
-    services: Services,
+    lookup_srv: SrvLookup,
     resolve: Resolve,
     log: Logger,
 ) -> dict[str, tuple[Url, ...]]:
@@ -29,23 +29,23 @@ def discover(
 
     `suffix` is --discovery-srv-name. Raises StartFailed.
     """
-    listed: list[str] = []
+    entries: list[str] = []
     failures: list[str] = []
     for scheme, service in (("https", "etcd-server-ssl"), ("http", "etcd-server")):
         if suffix:
             service += "-" + suffix
         try:
-            found = _listed(name, scheme, f"_{service}._tcp.{domain}", advertised, services, resolve)
+            new_entries = _entries_from_srv(name, scheme, f"_{service}._tcp.{domain}", advertised, lookup_srv, resolve)
         except ResolveFailed as error:
             failures.append(f"error querying DNS SRV records for _{service} {error}")
         else:
-            listed += found
+            entries += new_entries
     if failures:
         log.warn("failed to resolve during SRV discovery", discovery_srv=domain, error="; ".join(failures))
-    log.info("got bootstrap from DNS for etcd-server", discovery_srv=domain, members=listed)
-    if not listed and failures:
+    log.info("got bootstrap from DNS for etcd-server", discovery_srv=domain, members=entries)
+    if not entries and failures:
         raise StartFailed(f"error setting up initial cluster: {'; '.join(failures)}")
-    members = read_initial_cluster(",".join(listed)) if listed else {}
+    members = parse_initial_cluster(",".join(entries)) if entries else {}
     if name is not None and name not in members:
         raise StartFailed(
             f"error setting up initial cluster: cannot find local etcd member {quote(name)} in SRV records"
@@ -53,32 +53,32 @@ def discover(
     return members
 
 
-def _listed(
-    name: str | None, scheme: str, record: str, advertised: Sequence[Url], services: Services, resolve: Resolve
+def _entries_from_srv(
+    name: str | None, scheme: str, record: str, advertised: Sequence[Url], lookup_srv: SrvLookup, resolve: Resolve
 ) -> list[str]:
     """NAME=URL for each record. Unusable records are skipped if another is usable."""
-    own = {(resolve(url.address[0]), url.address[1]): url for url in advertised if not url.is_unix}
-    listed: list[str] = []
+    advertised_by_address = {(resolve(url.address[0]), url.address[1]): url for url in advertised if not url.is_unix}
+    entries: list[str] = []
     failure: ResolveFailed | None = None
     unnamed = 0
-    for target, port in services(record):
+    for target, port in lookup_srv(record):
         host = target.removesuffix(".")
         try:
-            url = own.get((resolve(host), str(port)))
+            url = advertised_by_address.get((resolve(host), str(port)))
         except ResolveFailed as error:
             failure = error
             continue
-        place = f"{scheme}://{f'[{host}]' if ':' in host else host}:{port}"
+        peer_url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{port}"
         if url is None:
-            listed.append(f"{unnamed}={place}")
+            entries.append(f"{unnamed}={peer_url}")
             unnamed += 1
         elif url.scheme == scheme:
-            listed.append(f"{name}={place}")
+            entries.append(f"{name}={peer_url}")
         else:
             failure = ResolveFailed(
-                f"bootstrap at {place} from DNS for {record.partition('.')[0][1:]} has scheme mismatch "
+                f"bootstrap at {peer_url} from DNS for {record.partition('.')[0][1:]} has scheme mismatch "
                 f"with expected peer {url}"
             )
-    if failure is not None and not listed:
+    if failure is not None and not entries:
         raise failure
-    return listed
+    return entries

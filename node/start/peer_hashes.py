@@ -6,30 +6,32 @@ from typing import NamedTuple
 from kvorum.node.corruption import PeerHash
 from kvorum.telemetry.log import Logger
 
-Ask = Callable[[str, int], PeerHash | str]
+FetchHash = Callable[[str, int], PeerHash | str]
 """Fetches the hash at a revision from a peer URL. Raises OSError, ValueError, OverflowError and HTTPException."""
 
 
-class OtherMember(NamedTuple):
+class PeerMember(NamedTuple):
     """Another member and its peer URLs."""
 
     id: int
     urls: tuple[str, ...]
 
 
-def ask_peer(member_id: int, peer: OtherMember, revision: int, ask: Ask, log: Logger | None) -> PeerHash | str:
+def fetch_peer_hash(
+    member_id: int, peer: PeerMember, revision: int, fetch_hash: FetchHash, log: Logger | None
+) -> PeerHash | str:
     """Tries a peer's URLs in order; returns the first hash or the last error."""
     from http.client import HTTPException  # lazy: it imports the email package, and every front loads this module
 
     reason = ""
     for url in peer.urls:
         try:
-            told = ask(url, revision)
+            result = fetch_hash(url, revision)
         except (OSError, ValueError, OverflowError, HTTPException) as error:
-            told = str(error) or type(error).__name__
-        if isinstance(told, PeerHash):
-            return told
-        reason = told
+            result = str(error) or type(error).__name__
+        if isinstance(result, PeerHash):
+            return result
+        reason = result
         if log is not None:
             log.warn(
                 "failed hash kv request",

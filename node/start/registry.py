@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from posixpath import normpath
 from typing import Final, NamedTuple, Protocol
 
-from kvorum.node.initial_cluster import read_initial_cluster
+from kvorum.node.initial_cluster import parse_initial_cluster
 from kvorum.node.start.first_start import ClusterFull
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Logger
@@ -20,7 +20,7 @@ POLL_S: Final = 0.5
 """Polling interval for registrations."""
 
 
-class Registered(NamedTuple):
+class Registration(NamedTuple):
     """A registration key, ordered by creation."""
 
     create_revision: int
@@ -34,7 +34,7 @@ class Service(Protocol):
     async def get(self, key: str) -> str | None:
         """The value of a key; None if there is none."""
 
-    async def under(self, prefix: str) -> Sequence[Registered]:
+    async def get_prefix(self, prefix: str) -> Sequence[Registration]:
         """All keys with this prefix."""
 
     async def put(self, key: str, value: str) -> None:
@@ -42,50 +42,57 @@ class Service(Protocol):
 
 
 async def join(
-    token: str, member_id: int, own: str, service: Service, pause: Callable[[float], Awaitable[None]], log: Logger
+    token: str,
+    member_id: int,
+    registration: str,
+    service: Service,
+    sleep: Callable[[float], Awaitable[None]],
+    log: Logger,
 ) -> dict[str, tuple[Url, ...]]:
-    """Registers `own` (`NAME=URL,…`) and returns the initial cluster.
+    """Registers `registration` (`NAME=URL,…`) and returns the initial cluster.
 
     Waits indefinitely for the other members. Raises StartFailed.
     """
     root = normpath(f"{ROOT}/{token}")
-    size = size_of(await service.get(f"{root}/_config/size"))
+    size = parse_size(await service.get(f"{root}/_config/size"))
     prefix = f"{root}/members"
     own_key = f"{prefix}/{member_id:x}"
-    first_of(await _members(service, prefix, log), size, own_key)
-    await service.put(own_key, own)
-    log.info("registered with the discovery service", member_key=own_key, member_info=own)
-    return await _wait(prefix, size, own_key, service, pause, log)
+    earliest_registrations(await _list_registrations(service, prefix, log), size, own_key)
+    await service.put(own_key, registration)
+    log.info("registered with the discovery service", member_key=own_key, member_info=registration)
+    return await _wait_for_members(prefix, size, own_key, service, sleep, log)
 
 
 async def observe(
-    token: str, service: Service, pause: Callable[[float], Awaitable[None]], log: Logger
+    token: str, service: Service, sleep: Callable[[float], Awaitable[None]], log: Logger
 ) -> dict[str, tuple[Url, ...]]:
     """As `join`, without registering."""
     root = normpath(f"{ROOT}/{token}")
-    return await _wait(f"{root}/members", size_of(await service.get(f"{root}/_config/size")), None, service, pause, log)
+    return await _wait_for_members(
+        f"{root}/members", parse_size(await service.get(f"{root}/_config/size")), None, service, sleep, log
+    )
 
 
-async def _wait(
+async def _wait_for_members(
     prefix: str,
     size: int,
     own_key: str | None,
     service: Service,
-    pause: Callable[[float], Awaitable[None]],
+    sleep: Callable[[float], Awaitable[None]],
     log: Logger,
 ) -> dict[str, tuple[Url, ...]]:
-    known = 0
+    found_count = 0
     while True:
-        first = first_of(await _members(service, prefix, log), size, own_key)
-        if len(first) == size:
-            return cluster_of(first)
-        if len(first) != known:
-            known = len(first)
-            log.info("waiting for peers from discovery service", cluster_size=size, found_peers=known)
-        await pause(POLL_S)
+        earliest = earliest_registrations(await _list_registrations(service, prefix, log), size, own_key)
+        if len(earliest) == size:
+            return parse_cluster(earliest)
+        if len(earliest) != found_count:
+            found_count = len(earliest)
+            log.info("waiting for peers from discovery service", cluster_size=size, found_peers=found_count)
+        await sleep(POLL_S)
 
 
-def size_of(value: str | None) -> int:
+def parse_size(value: str | None) -> int:
     """Parses the size key. Raises StartFailed."""
     if value is None:
         raise StartFailed("discovery: size key not found")
@@ -94,32 +101,32 @@ def size_of(value: str | None) -> int:
     return int(value)
 
 
-async def _members(service: Service, prefix: str, log: Logger) -> list[Registered]:
+async def _list_registrations(service: Service, prefix: str, log: Logger) -> list[Registration]:
     members = []
-    for one in sorted(await service.under(prefix)):
-        if "=" in one.value:
-            members.append(one)
+    for entry in sorted(await service.get_prefix(prefix)):
+        if "=" in entry.value:
+            members.append(entry)
         else:
-            log.warn("invalid peer info returned from discovery service", member_key=one.key, member_info=one.value)
+            log.warn("invalid peer info returned from discovery service", member_key=entry.key, member_info=entry.value)
     return members
 
 
-def first_of(members: list[Registered], size: int, own_key: str | None) -> list[Registered]:
+def earliest_registrations(members: list[Registration], size: int, own_key: str | None) -> list[Registration]:
     """The first `size` registrations so far. Raises ClusterFull if they are complete without `own_key`."""
-    first = members[:size]
-    if len(first) == size and own_key is not None and own_key not in [one.key for one in first]:
+    earliest = members[:size]
+    if len(earliest) == size and own_key is not None and own_key not in [entry.key for entry in earliest]:
         raise ClusterFull
-    return first
+    return earliest
 
 
-def cluster_of(members: list[Registered]) -> dict[str, tuple[Url, ...]]:
+def parse_cluster(members: list[Registration]) -> dict[str, tuple[Url, ...]]:
     """The initial cluster that the registrations describe. Raises StartFailed."""
     cluster: dict[str, tuple[Url, ...]] = {}
-    for one in members:
+    for entry in members:
         try:
-            listed = read_initial_cluster(one.value)
+            listed = parse_initial_cluster(entry.value)
         except StartFailed as error:
-            raise StartFailed(f"discovery: invalid peer URL in {one.key}: {error}") from None
+            raise StartFailed(f"discovery: invalid peer URL in {entry.key}: {error}") from None
         for name, urls in listed.items():
             if name in cluster:
                 raise StartFailed(f"discovery: two members are named {quote(name)}; give each a unique --name")

@@ -18,7 +18,7 @@ from kvorum.errors import Code
 from kvorum.node.config import Discovery
 from kvorum.node.start import registry
 from kvorum.node.start.first_start import Members
-from kvorum.node.start.registry import Registered
+from kvorum.node.start.registry import Registration
 from kvorum.pb.rpc_pb2 import (
     AuthenticateRequest,
     AuthenticateResponse,
@@ -35,7 +35,7 @@ from kvorum.wire.limits import ClientLimits
 
 M = TypeVar("M", bound=Message)
 
-REFUSALS: Final = frozenset(
+PERMANENT_CODES: Final = frozenset(
     (
         *(Code.INVALID_ARGUMENT, Code.FAILED_PRECONDITION, Code.UNIMPLEMENTED),
         *(Code.PERMISSION_DENIED, Code.UNAUTHENTICATED),
@@ -47,15 +47,19 @@ BACKOFF_FIRST_S: Final = 1.0
 BACKOFF_MAX_S: Final = 30.0
 
 
-def discover(discovery: Discovery, member_id: int, own: str, log: Logger) -> Members:
+def discover(discovery: Discovery, member_id: int, registration: str, log: Logger) -> Members:
     """See `registry.join`. Raises StartFailed, and UnusableFile for a TLS file."""
     token = discovery.token
-    return asyncio.run(_run(discovery, log, lambda to: registry.join(token, member_id, own, to, asyncio.sleep, log)))
+    return asyncio.run(
+        _run(discovery, log, lambda client: registry.join(token, member_id, registration, client, asyncio.sleep, log))
+    )
 
 
 def observe(discovery: Discovery, log: Logger) -> Members:
     """See `registry.observe`. Raises as `discover`."""
-    return asyncio.run(_run(discovery, log, lambda to: registry.observe(discovery.token, to, asyncio.sleep, log)))
+    return asyncio.run(
+        _run(discovery, log, lambda client: registry.observe(discovery.token, client, asyncio.sleep, log))
+    )
 
 
 async def _run(discovery: Discovery, log: Logger, protocol: Callable[[RegistryClient], Awaitable[Members]]) -> Members:
@@ -73,34 +77,31 @@ class RegistryClient:
         self._discovery = discovery
         self._log = log
         endpoints = tuple(parse_endpoint(endpoint) for endpoint in discovery.endpoints)
-        self._upstream = Upstream(Endpoints(endpoints, random.choice), _dialing(discovery), log)
+        self._upstream = Upstream(Endpoints(endpoints, random.choice), _dial_options(discovery), log)
         self._token = ""
 
     async def close(self) -> None:
         await self._upstream.close()
 
     async def get(self, key: str) -> str | None:
-        """See Service."""
         reply = await self._call(methods.RANGE, RangeRequest(key=key.encode()), RangeResponse)
         return _text(reply.kvs[0].value) if reply.kvs else None
 
-    async def under(self, prefix: str) -> Sequence[Registered]:
-        """See Service."""
+    async def get_prefix(self, prefix: str) -> Sequence[Registration]:
         request = RangeRequest(key=prefix.encode(), range_end=end_of_prefix(prefix.encode()))
         reply = await self._call(methods.RANGE, request, RangeResponse)
-        return [Registered(one.create_revision, _text(one.key), _text(one.value)) for one in reply.kvs]
+        return [Registration(kv.create_revision, _text(kv.key), _text(kv.value)) for kv in reply.kvs]
 
     async def put(self, key: str, value: str) -> None:
-        """See Service."""
         await self._call(methods.PUT, PutRequest(key=key.encode(), value=value.encode()), PutResponse)
 
-    async def _call(self, path: str, request: Message, kind: type[M]) -> M:
+    async def _call(self, path: str, request: Message, response_type: type[M]) -> M:
         if self._discovery.user and not self._token:
             await self._log_in()
-        code, text, reply = await self._answer(path, request, kind)
+        code, text, reply = await self._call_with_retries(path, request, response_type)
         if code == Code.UNAUTHENTICATED and self._token:  # the token has expired
             await self._log_in()
-            code, text, reply = await self._answer(path, request, kind)
+            code, text, reply = await self._call_with_retries(path, request, response_type)
         if code:
             raise StartFailed(f"discovery: {text}")
         return reply
@@ -108,35 +109,35 @@ class RegistryClient:
     async def _log_in(self) -> None:
         self._token = ""
         request = AuthenticateRequest(name=self._discovery.user, password=self._discovery.password)
-        code, text, reply = await self._answer(methods.AUTHENTICATE, request, AuthenticateResponse)
+        code, text, reply = await self._call_with_retries(methods.AUTHENTICATE, request, AuthenticateResponse)
         if code and text != errors.AUTH_NOT_ENABLED.message:
             raise StartFailed(f"discovery: {text}")
         self._token = reply.token
 
-    async def _answer(self, path: str, request: Message, kind: type[M]) -> tuple[int, str, M]:
+    async def _call_with_retries(self, path: str, request: Message, response_type: type[M]) -> tuple[int, str, M]:
         """(code, text, reply) of a call that succeeded or was rejected."""
-        wait_s = BACKOFF_FIRST_S
+        backoff_s = BACKOFF_FIRST_S
         while True:
-            code, text, reply = await self._once(path, request, kind)
-            if not code or code in REFUSALS:
+            code, text, reply = await self._call_once(path, request, response_type)
+            if not code or code in PERMANENT_CODES:
                 return code, text, reply
-            self._log.warn("retry connecting to discovery service", reason=text, backoff_s=wait_s)
-            await asyncio.sleep(wait_s)
-            wait_s = min(2 * wait_s, BACKOFF_MAX_S)
+            self._log.warn("retry connecting to discovery service", reason=text, backoff_s=backoff_s)
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
 
-    async def _once(self, path: str, request: Message, kind: type[M]) -> tuple[int, str, M]:
-        answer: asyncio.Future[tuple[int, str, M]] = asyncio.get_running_loop().create_future()
-        done = read_as(kind, lambda *given: answer.set_result(given))
+    async def _call_once(self, path: str, request: Message, response_type: type[M]) -> tuple[int, str, M]:
+        future: asyncio.Future[tuple[int, str, M]] = asyncio.get_running_loop().create_future()
+        done = read_as(response_type, lambda *result: future.set_result(result))
         metadata = encode({"token": self._token}) if self._token else None
         self._upstream.call(path, request.SerializeToString(), done, metadata, self._discovery.request_timeout_s)
-        return await answer
+        return await future
 
 
 def _text(value: bytes) -> str:
     return value.decode("utf-8", "replace").strip()
 
 
-def _dialing(discovery: Discovery) -> DialOptions:
+def _dial_options(discovery: Discovery) -> DialOptions:
     limits = ClientLimits(
         connect_timeout_s=discovery.dial_timeout_s,
         keepalive_interval_s=discovery.keepalive_time_s,
@@ -148,5 +149,5 @@ def _dialing(discovery: Discovery) -> DialOptions:
         key=Path(discovery.key_file) if discovery.key_file else None,
         verify=not discovery.insecure_skip_tls_verify,
     )
-    asked_for = bool(discovery.cert_file or discovery.ca_file) or not discovery.insecure_transport
-    return DialOptions(limits, tls if asked_for else None, tls)
+    wants_tls = bool(discovery.cert_file or discovery.ca_file) or not discovery.insecure_transport
+    return DialOptions(limits, tls if wants_tls else None, tls)

@@ -9,7 +9,7 @@ from kvorum.node.capabilities import THIS_RELEASE
 from kvorum.urls import parse_urls
 
 CLUSTER_ID_HEADER: Final = "X-Etcd-Cluster-ID"
-MAKE_HEADER: Final = "X-Kvorum-Version"
+KVORUM_VERSION_HEADER: Final = "X-Kvorum-Version"
 """Marks a /members response as kvorum's. kvorum and etcd members cannot form one cluster."""
 REQUIRES_HEADER: Final = "X-Kvorum-Requires"
 """On the response to /members: the capabilities that the cluster's store requires, separated by spaces."""
@@ -33,12 +33,12 @@ class RemoteMember(NamedTuple):
 class RemoteCluster(NamedTuple):
     """A running cluster with at least one member, sorted by ID.
 
-    `incompatible` is the reason why this release cannot join it, or empty.
+    `incompatibility_reason` is the reason why this release cannot join it, or empty.
     """
 
     cluster_id: int
     members: tuple[RemoteMember, ...]
-    incompatible: str = ""
+    incompatibility_reason: str = ""
 
     def member(self, member_id: int) -> RemoteMember | None:
         return next((member for member in self.members if member.id == member_id), None)
@@ -73,22 +73,22 @@ def read_members(body: bytes) -> tuple[RemoteMember, ...]:
     return tuple(sorted(members))
 
 
-def incompatibility(make: str | None, versions: bytes, required: str = "") -> str:
-    """Why this release cannot join a cluster, given its MAKE_HEADER, /version body and REQUIRES_HEADER.
+def incompatibility(kvorum_version: str | None, versions: bytes, required: str = "") -> str:
+    """Why this release cannot join a cluster, given its KVORUM_VERSION_HEADER, /version body and REQUIRES_HEADER.
 
     Raises ValueError for a malformed body.
     """
-    if make is None:
+    if kvorum_version is None:
         return "its members do not run kvorum"
     if missing := set(required.split()) - THIS_RELEASE.capabilities:
         return f"it requires capabilities that release {THIS_RELEASE.version} lacks: {', '.join(sorted(missing))}"
     try:
         text = orjson.loads(versions)["etcdcluster"]
-        theirs = tuple(map(int, text.split(".")[:2])) if text != "not_decided" else (0, 0)
+        cluster_version = tuple(map(int, text.split(".")[:2])) if text != "not_decided" else (0, 0)
     except (KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"invalid /version response: {error!r}") from None
-    ours = tuple(map(int, API_VERSION.split(".")[:2]))
-    return f"it is at version {text}, this member at {API_VERSION}" if theirs > ours else ""
+    local_version = tuple(map(int, API_VERSION.split(".")[:2]))
+    return f"it is at version {text}, this member at {API_VERSION}" if cluster_version > local_version else ""
 
 
 def _id(value: object) -> int:

@@ -12,10 +12,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from kvorum.node.config import PeerTls
-from kvorum.node.corruption import KEYSPACE_HASH_PATH, PeerHash, pack_hash_request, read_answer
+from kvorum.node.corruption import KEYSPACE_HASH_PATH, PeerHash, pack_hash_request, read_hash_response
 from kvorum.node.start.remote_cluster import (
     CLUSTER_ID_HEADER,
-    MAKE_HEADER,
+    KVORUM_VERSION_HEADER,
     REQUIRES_HEADER,
     RemoteCluster,
     incompatibility,
@@ -26,35 +26,37 @@ from kvorum.node.tls import client_context
 from kvorum.telemetry.log import Level, Logger
 from kvorum.urls import Url, parse_url
 
-ANSWER_MAX_BYTES: Final = 1 << 20
+RESPONSE_MAX_BYTES: Final = 1 << 20
 """Enough for about 5,000 members."""
 
 
-def ask(urls: Iterable[str], tls: PeerTls, timeout_s: float, log: Logger, silence: Level) -> RemoteCluster | None:
+def fetch_cluster(
+    urls: Iterable[str], tls: PeerTls, timeout_s: float, log: Logger, log_level: Level
+) -> RemoteCluster | None:
     """Returns the cluster as described by the first peer URL that responds, or None.
 
-    Each gets `timeout_s`; failures are logged at level `silence`. Raises OSError for unusable TLS files.
+    Each gets `timeout_s`; failures are logged at level `log_level`. Raises OSError for unusable TLS files.
     """
     context = _context(tls)
     for url in urls:
         try:
-            return _ask_one(Connection(parse_url(url), context, timeout_s, tls.local_host), timeout_s)
+            return _fetch_from_peer(Connection(parse_url(url), context, timeout_s, tls.local_host), timeout_s)
         except (OSError, ValueError, OverflowError, http.client.HTTPException) as error:
             reason = str(error) or type(error).__name__
-            log.log(silence, "failed to get cluster response", address=f"{url}/members", error=reason)
+            log.log(log_level, "failed to get cluster response", address=f"{url}/members", error=reason)
     return None
 
 
-def ask_hash(
+def fetch_hash(
     url: str, cluster_id: int, revision: int, tls: PeerTls, timeout_s: float, keyspace_id: int = 0
 ) -> PeerHash | str:
     """Fetches a peer's hash at a revision, or its error. Raises OSError, ValueError and HTTPException."""
     connection = Connection(parse_url(url), _context(tls), timeout_s, tls.local_host)
-    with limited(connection, timeout_s):
+    with with_deadline(connection, timeout_s):
         headers = {"Content-Type": "application/json", CLUSTER_ID_HEADER: f"{cluster_id:x}"}
         path = f"{KEYSPACE_HASH_PATH}?id={keyspace_id:x}" if keyspace_id else "/members/hashkv"
-        response, body = connection.ask(path, pack_hash_request(revision), headers)
-        return read_answer(response.status, body)
+        response, body = connection.send_request(path, pack_hash_request(revision), headers)
+        return read_hash_response(response.status, body)
 
 
 def _context(tls: PeerTls) -> ssl.SSLContext:
@@ -63,20 +65,20 @@ def _context(tls: PeerTls) -> ssl.SSLContext:
     return context
 
 
-def _ask_one(connection: "Connection", timeout_s: float) -> RemoteCluster:
-    with limited(connection, timeout_s):
-        headers, page = connection.get("/members")
+def _fetch_from_peer(connection: "Connection", timeout_s: float) -> RemoteCluster:
+    with with_deadline(connection, timeout_s):
+        headers, members_body = connection.get("/members")
         cluster_id = read_cluster_id(headers.get(CLUSTER_ID_HEADER, ""))
-        members = read_members(page)
+        members = read_members(members_body)
         _, versions = connection.get("/version")
-        reason = incompatibility(headers.get(MAKE_HEADER), versions, headers.get(REQUIRES_HEADER, ""))
+        reason = incompatibility(headers.get(KVORUM_VERSION_HEADER), versions, headers.get(REQUIRES_HEADER, ""))
         return RemoteCluster(cluster_id, members, reason)
 
 
 @contextlib.contextmanager
-def limited(connection: "Connection", timeout_s: float) -> Iterator[None]:
+def with_deadline(connection: "Connection", timeout_s: float) -> Iterator[None]:
     """Applies one deadline to all enclosed requests, then closes the connection."""
-    timer = threading.Timer(timeout_s, connection.cut)
+    timer = threading.Timer(timeout_s, connection.abort)
     timer.daemon = True
     timer.start()
     try:
@@ -97,8 +99,8 @@ class Connection(http.client.HTTPConnection):
         super().__init__(host, int(port or "0"), timeout=timeout_s, source_address=local)
         self._url = url
         self._context = context
-        self._connected: socket.socket | None = None  # `sock` is None while a response that closes it is read
-        self._is_cut = False
+        self._connected_socket: socket.socket | None = None  # `sock` is None while a response that closes it is read
+        self._is_aborted = False
         self._tls_host = host if url.is_secure else None
 
     def tunnel(self, url: Url, headers: Mapping[str, str]) -> None:
@@ -116,40 +118,40 @@ class Connection(http.client.HTTPConnection):
             self.sock.connect(url.socket_path)
         else:
             super().connect()
-        if self._is_cut:
+        if self._is_aborted:
             raise TimeoutError("timed out")
         if self._tls_host is not None:
             self.sock = self._context.wrap_socket(self.sock, server_hostname=self._tls_host)
-        self._connected = self.sock
+        self._connected_socket = self.sock
 
     def get(self, path: str) -> tuple[http.client.HTTPMessage, bytes]:
         """Returns the response headers and body. Raises OSError, HTTPException and ValueError."""
-        response, body = self.ask(path)
+        response, body = self.send_request(path)
         if response.status != 200:
             raise ValueError(f"status {response.status}")
         return response.headers, body
 
-    def ask(
-        self, path: str, question: bytes = b"", headers: Mapping[str, str] | None = None, method: str = "GET"
+    def send_request(
+        self, path: str, request_body: bytes = b"", headers: Mapping[str, str] | None = None, method: str = "GET"
     ) -> tuple[http.client.HTTPResponse, bytes]:
         """Sends a request; returns the response and its body. Raises OSError, HTTPException and ValueError."""
         try:
-            self.request(method, path, question or None, dict(headers or {}))
+            self.request(method, path, request_body or None, dict(headers or {}))
             with self.getresponse() as response:
-                body = response.read(ANSWER_MAX_BYTES + 1)
+                body = response.read(RESPONSE_MAX_BYTES + 1)
         except (OSError, http.client.HTTPException):
-            if not self._is_cut:
+            if not self._is_aborted:
                 raise
-        if self._is_cut:  # the body may be truncated
+        if self._is_aborted:  # the body may be truncated
             raise TimeoutError("timed out")
-        if len(body) > ANSWER_MAX_BYTES:
-            raise ValueError(f"the response exceeds {ANSWER_MAX_BYTES} bytes")
+        if len(body) > RESPONSE_MAX_BYTES:
+            raise ValueError(f"the response exceeds {RESPONSE_MAX_BYTES} bytes")
         return response, body
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Aborts from another thread. The socket timeout is per read, so a peer could trickle data indefinitely."""
-        self._is_cut = True
-        sock = self.sock or self._connected
+        self._is_aborted = True
+        sock = self.sock or self._connected_socket
         if sock is not None:
             with contextlib.suppress(OSError):  # already closed
                 sock.shutdown(socket.SHUT_RDWR)

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import orjson
 
 from kvorum.node.start.first_start import Members
-from kvorum.node.start.registry import POLL_S, Registered, cluster_of, first_of, size_of
+from kvorum.node.start.registry import POLL_S, Registration, earliest_registrations, parse_cluster, parse_size
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Logger
 
@@ -49,78 +49,82 @@ class Service(Protocol):
 class Registry:
     """One cluster's directory. Methods wait indefinitely for the service and other members, and raise StartFailed."""
 
-    def __init__(self, service: Service, pause: Callable[[float], None], log: Logger) -> None:
+    def __init__(self, service: Service, sleep: Callable[[float], None], log: Logger) -> None:
         self._service = service
-        self._pause = pause
+        self._sleep = sleep
         self._log = log
         self._failures = 0
 
-    def join(self, member_id: int, own: str) -> Members:
-        """Registers `own` (`NAME=URL,…`) and returns the initial cluster. Raises ClusterFull."""
+    def join(self, member_id: int, registration: str) -> Members:
+        """Registers `registration` (`NAME=URL,…`) and returns the initial cluster. Raises ClusterFull."""
         own_key = f"{member_id:x}"
-        size = self._size()
+        size = self._read_size()
         entries, _ = self._list()
-        first_of(entries, size, own_key)
-        if any(one.key == own_key for one in entries):
-            raise _duplicate(own_key)
-        self._register(own_key, own)
-        self._log.info("registered with the discovery service", member_key=own_key, member_info=own)
-        return self._wait(size, own_key)
+        earliest_registrations(entries, size, own_key)
+        if any(entry.key == own_key for entry in entries):
+            raise _duplicate_id_error(own_key)
+        self._register(own_key, registration)
+        self._log.info("registered with the discovery service", member_key=own_key, member_info=registration)
+        return self._wait_for_members(size, own_key)
 
     def observe(self) -> Members:
         """Returns the initial cluster without registering."""
-        return self._wait(self._size(), None)
+        return self._wait_for_members(self._read_size(), None)
 
-    def _size(self) -> int:
-        reply = self._retried(lambda: self._service.get("/_config/size"))
-        if _document(reply).get("errorCode") == KEY_NOT_FOUND:
-            return size_of(None)
-        return size_of(str(_node(reply).get("value", "")))
+    def _read_size(self) -> int:
+        reply = self._with_retries(lambda: self._service.get("/_config/size"))
+        if _parse_json(reply).get("errorCode") == KEY_NOT_FOUND:
+            return parse_size(None)
+        return parse_size(str(_parse_node(reply).get("value", "")))
 
-    def _list(self) -> tuple[list[Registered], int]:
+    def _list(self) -> tuple[list[Registration], int]:
         """The entries in order of creation, and the index of the listing."""
-        reply = self._retried(lambda: self._service.get(""))
+        reply = self._with_retries(lambda: self._service.get(""))
         try:
             # The public service returns keys with its internal path, so only the last name counts.
             entries = [
-                Registered(int(one["createdIndex"]), one["key"].rpartition("/")[2], str(one.get("value", "")))
-                for one in _node(reply).get("nodes") or ()
+                Registration(int(entry["createdIndex"]), entry["key"].rpartition("/")[2], str(entry.get("value", "")))
+                for entry in _parse_node(reply).get("nodes") or ()
             ]
-            return sorted(one for one in entries if one.key != "_config"), int(reply.etcd_index)
+            return sorted(entry for entry in entries if entry.key != "_config"), int(reply.etcd_index)
         except (KeyError, TypeError, ValueError, AttributeError):
             raise StartFailed("discovery: the service returned an invalid directory listing") from None
 
-    def _register(self, own_key: str, own: str) -> None:
+    def _register(self, own_key: str, registration: str) -> None:
         failures = self._failures
-        reply = self._retried(lambda: self._service.put(f"/{own_key}", {"value": own, "prevExist": "false"}))
-        if _document(reply).get("errorCode") != KEY_EXISTS:
-            _node(reply)
-        elif self._failures == failures or (own_key, own) not in [(one.key, one.value) for one in self._list()[0]]:
-            raise _duplicate(own_key)  # otherwise an attempt whose response was lost has created the key
+        reply = self._with_retries(
+            lambda: self._service.put(f"/{own_key}", {"value": registration, "prevExist": "false"})
+        )
+        if _parse_json(reply).get("errorCode") != KEY_EXISTS:
+            _parse_node(reply)
+        elif self._failures == failures or (own_key, registration) not in [
+            (entry.key, entry.value) for entry in self._list()[0]
+        ]:
+            raise _duplicate_id_error(own_key)  # otherwise an attempt whose response was lost has created the key
 
-    def _wait(self, size: int, own_key: str | None) -> Members:
-        known = -1
+    def _wait_for_members(self, size: int, own_key: str | None) -> Members:
+        found_count = -1
         while True:
             entries, index = self._list()
-            first = first_of(entries, size, own_key)
-            if len(first) == size:
-                cluster = cluster_of(first)
+            earliest = earliest_registrations(entries, size, own_key)
+            if len(earliest) == size:
+                cluster = parse_cluster(earliest)
                 if len(cluster) != size:
                     raise StartFailed(f"discovery: the first {size} entries name {len(cluster)} members")
                 return cluster
-            if len(first) != known:
-                known = len(first)
-                self._log.info("waiting for peers from discovery service", cluster_size=size, found_peers=known)
+            if len(earliest) != found_count:
+                found_count = len(earliest)
+                self._log.info("waiting for peers from discovery service", cluster_size=size, found_peers=found_count)
             try:
                 reply = self._service.watch(index + 1)
             except Unreachable as error:
                 self._log.warn("the watch on the discovery service failed", reason=str(error))
                 reply = None
-            if reply is None or "node" not in _document(reply):  # the next listing reports a lasting error
-                self._pause(POLL_S)
+            if reply is None or "node" not in _parse_json(reply):  # the next listing reports a lasting error
+                self._sleep(POLL_S)
 
-    def _retried(self, request: Callable[[], Reply]) -> Reply:
-        wait_s = BACKOFF_FIRST_S
+    def _with_retries(self, request: Callable[[], Reply]) -> Reply:
+        backoff_s = BACKOFF_FIRST_S
         while True:
             try:
                 reply = request()
@@ -130,12 +134,12 @@ class Registry:
             except Unreachable as error:
                 reason = str(error)
             self._failures += 1
-            self._log.warn("retry connecting to discovery service", reason=reason, backoff_s=wait_s)
-            self._pause(wait_s)
-            wait_s = min(2 * wait_s, BACKOFF_MAX_S)
+            self._log.warn("retry connecting to discovery service", reason=reason, backoff_s=backoff_s)
+            self._sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
 
 
-def _document(reply: Reply) -> dict[str, Any]:
+def _parse_json(reply: Reply) -> dict[str, Any]:
     """The JSON object of a reply; empty if it has none."""
     try:
         document = orjson.loads(reply.body)
@@ -144,9 +148,9 @@ def _document(reply: Reply) -> dict[str, Any]:
     return document if isinstance(document, dict) else {}
 
 
-def _node(reply: Reply) -> dict[str, Any]:
+def _parse_node(reply: Reply) -> dict[str, Any]:
     """The node of a successful reply. The error omits the reply's `cause`, which contains the token."""
-    document = _document(reply)
+    document = _parse_json(reply)
     node = document.get("node")
     if reply.status in (200, 201) and isinstance(node, dict):
         return node
@@ -155,7 +159,7 @@ def _node(reply: Reply) -> dict[str, Any]:
     raise StartFailed(f"discovery: bad discovery endpoint: status {reply.status} without a v2 API response")
 
 
-def _duplicate(own_key: str) -> StartFailed:
+def _duplicate_id_error(own_key: str) -> StartFailed:
     return StartFailed(
         f"discovery: found duplicate id {own_key}: a member with these peer URLs has already registered; "
         "restart it from its data directory, or bootstrap with a new discovery URL"

@@ -8,13 +8,13 @@ from typing import Final
 from urllib.parse import SplitResult, unquote_to_bytes, urlencode, urlsplit
 
 from kvorum.node.config import V2Discovery
-from kvorum.node.start.remote_http import Connection, limited
+from kvorum.node.start.remote_http import Connection, with_deadline
 from kvorum.node.start.v2_registry import Reply, Unreachable
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 from kvorum.wire import tls as wire
 
-WATCH_S: Final = 30.0
+WATCH_TIMEOUT_S: Final = 30.0
 """A watch is renewed after this time, because a connection can be lost without notice."""
 
 
@@ -33,42 +33,39 @@ class RegistryClient:
             verify=not discovery.insecure_skip_tls_verify,
             alpn=("http/1.1",),
         )
-        through = {"proxy": str(_origin(self._proxy))} if self._proxy else {}
-        log.info("using the v2 discovery service", service=str(_origin(self._url)), **through)
+        proxy_field = {"proxy": str(_origin(self._proxy))} if self._proxy else {}
+        log.info("using the v2 discovery service", service=str(_origin(self._url)), **proxy_field)
 
     def get(self, path: str) -> Reply:
-        """See Service."""
-        return self._ask("GET", path, "", self._timeout_s)
+        return self._request("GET", path, "", self._timeout_s)
 
     def put(self, path: str, form: Mapping[str, str]) -> Reply:
-        """See Service."""
-        return self._ask("PUT", path, urlencode(form), self._timeout_s)
+        return self._request("PUT", path, urlencode(form), self._timeout_s)
 
     def watch(self, index: int) -> Reply | None:
-        """See Service."""
         try:
-            return self._ask("GET", f"?wait=true&recursive=true&waitIndex={index}", "", WATCH_S)
+            return self._request("GET", f"?wait=true&recursive=true&waitIndex={index}", "", WATCH_TIMEOUT_S)
         except Unreachable as error:
             if isinstance(error.__cause__, TimeoutError):
                 return None
             raise
 
-    def _ask(self, method: str, path: str, form: str, timeout_s: float) -> Reply:
+    def _request(self, method: str, path: str, form: str, timeout_s: float) -> Reply:
         url, proxy = self._url, self._proxy
         host = url.netloc.rpartition("@")[2]
         target = "/" + (url.path.rstrip("/") + path).lstrip("/")
-        headers = {"Host": host, **_credentials("Authorization", url)}
+        headers = {"Host": host, **_basic_auth_header("Authorization", url)}
         if form:
             headers["Content-Type"] = "application/x-www-form-urlencoded"
         connection = Connection(_origin(proxy or url), self._context, timeout_s)
         if proxy and url.scheme == "https":
-            connection.tunnel(_origin(url), _credentials("Proxy-Authorization", proxy))
+            connection.tunnel(_origin(url), _basic_auth_header("Proxy-Authorization", proxy))
         elif proxy:
             target = f"http://{host}{target}"
-            headers |= _credentials("Proxy-Authorization", proxy)
+            headers |= _basic_auth_header("Proxy-Authorization", proxy)
         try:
-            with limited(connection, timeout_s):
-                response, body = connection.ask(target, form.encode(), headers, method)
+            with with_deadline(connection, timeout_s):
+                response, body = connection.send_request(target, form.encode(), headers, method)
         except (OSError, ValueError, http.client.HTTPException) as error:
             raise Unreachable(str(error)[:200] or type(error).__name__) from error
         if response.length:
@@ -82,7 +79,7 @@ def _origin(url: SplitResult) -> Url:
     return Url(url.scheme, f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
 
 
-def _credentials(header: str, url: SplitResult) -> dict[str, str]:
+def _basic_auth_header(header: str, url: SplitResult) -> dict[str, str]:
     if url.username is None:
         return {}
     pair = unquote_to_bytes(f"{url.username}:{url.password or ''}")

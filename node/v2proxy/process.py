@@ -52,7 +52,7 @@ def run(config: Config, environ: Mapping[str, str], log: Logger) -> int:
     gc.enable()
     datadir.prepare_proxy(config.data_dir, log)
     tls.prepare(config, log)
-    addresses = [address for address in listeners.wanted(config) if address[1] is not ListenerKind.PEERS]
+    addresses = [address for address in listeners.configured_listeners(config) if address[1] is not ListenerKind.PEERS]
     bound = listeners.bind(addresses, config.socket_reuse_port)
     try:
         peers = _initial_peer_urls(config, log)
@@ -72,7 +72,7 @@ def _initial_peer_urls(config: Config, log: Logger) -> list[Url]:
     if peers:
         log.info("using the peer URLs saved in the data directory; bootstrap flags are ignored")
         return peers
-    cluster = dict(config.initial_cluster) or discover(config, log, registers=False)
+    cluster = dict(config.initial_cluster) or discover(config, log, should_register=False)
     peers = sorted({url for urls in cluster.values() for url in urls})
     if not peers:
         raise StartFailed("the proxy found no peer URLs")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import orjson
 
-from kvorum.node.datadir import DataDirError, failure, write_durably
+from kvorum.node.datadir import DataDirError, format_syscall_error, write_durably
 from kvorum.urls import Url, parse_url
 
 
@@ -17,7 +17,7 @@ def read_peers(data_dir: str) -> list[Url]:
     except FileNotFoundError:
         return []
     except OSError as error:
-        raise DataDirError(f"cannot access data directory: {failure('open', path, error)}") from None
+        raise DataDirError(f"cannot access data directory: {format_syscall_error('open', path, error)}") from None
     except (ValueError, KeyError, TypeError, AttributeError):
         raise DataDirError(f"{path} is damaged: delete it to find the cluster by the bootstrap flags") from None
 

@@ -42,14 +42,14 @@ def _member() -> Iterator[str]:
     for group, flags in GROUPS.items():
         yield f"### {group}"
         rows = [
-            (f"`--{flag.name}`", code(flag.default), _help(flag.help, ignored=flag.standing is Support.NO_MEANING))
+            (f"`--{flag.name}`", code(flag.default), _help(flag.help, ignored=flag.support is Support.NO_EFFECT))
             for flag in flags
         ]
         yield table(("flag", "default", "description"), rows)
     yield "### Feature gates"
     yield "Set them with `--feature-gates=NAME=true,…`."
     rows = [
-        (code(name), code(str(gate.default).lower()), _help(gate.help, ignored=gate.inherent))
+        (code(name), code(str(gate.default).lower()), _help(gate.help, ignored=gate.is_ignored))
         for name, gate in GATES.items()
     ]
     yield table(("gate", "default", "description"), rows)

@@ -41,8 +41,8 @@ def report(child: ChildContext) -> None:
         "cluster_id": child.cluster_id,
         "listeners": [[str(listener.url), str(listener.serves)] for listener in child.listeners],
         "force_new_cluster": child.config.force_new_cluster,
-        "founding": child.founding.hex(),
-        "remotes": child.remotes,
+        "founding": child.bootstrap_entry.hex(),
+        "remotes": child.initial_peers,
         "title": Path("/proc/self/comm").read_text().strip(),
     }
     path = directory / f"report-{child.role}{child.index}"

@@ -4,12 +4,12 @@ import os
 import sys
 from functools import partial
 
-from kvorum.node.__main__ import end, run
+from kvorum.node.__main__ import exit_with, run
 from kvorum.node.processes.child import Role
 from kvorum.node.processes.supervisor import Supervisor
 
 if __name__ == "__main__":
     silence_limit_s, stop_limit_s = float(sys.argv.pop(1)), float(sys.argv.pop(1))
     entries = dict.fromkeys((Role.APPLY, Role.RAFT, Role.WATCH, Role.FRONT), "tests.node.children:main")
-    supervisor = partial(Supervisor, entries=entries, silence_limit_s=silence_limit_s, stop_limit_s=stop_limit_s)
-    end(run(sys.argv, os.environ, supervisor))
+    supervisor = partial(Supervisor, entries=entries, heartbeat_timeout_s=silence_limit_s, stop_timeout_s=stop_limit_s)
+    exit_with(run(sys.argv, os.environ, supervisor))

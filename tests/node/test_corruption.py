@@ -13,15 +13,15 @@ from kvorum.node.corruption import (
     Finding,
     PeerHash,
     StoreHash,
-    as_fields,
-    compare,
     compare_compaction,
-    compare_now,
-    pack_answer,
+    compare_current_hashes,
+    compare_hashes,
+    comparison_log_fields,
+    pack_hash_error,
     pack_hash_request,
-    pack_refusal,
-    read_answer,
+    pack_hash_response,
     read_hash_request,
+    read_hash_response,
 )
 from kvorum.telemetry.log import Level
 
@@ -49,23 +49,23 @@ JSON = st.recursive(
     ],
 )
 def test_findings(told: PeerHash | str, finding: Finding) -> None:
-    assert compare(OWN, told) is finding
+    assert compare_hashes(OWN, told) is finding
 
 
 def test_the_page_is_the_reference_s() -> None:
     assert pack_hash_request(10) == b'{"revision":10}'
     body = b'{"header":{"revision":12},"hash":7,"compact_revision":3,"hash_revision":10}'
-    assert pack_answer(PeerHash(OWN, 12)) == body
-    assert read_answer(200, body) == PeerHash(OWN, 12)
-    assert read_answer(200, b'{"header":{},"hash":5,"compact_revision":-1}') == PeerHash(StoreHash(5, -1, 0), 0)
-    assert pack_refusal(errors.COMPACTED) == "mvcc: required revision has been compacted"
+    assert pack_hash_response(PeerHash(OWN, 12)) == body
+    assert read_hash_response(200, body) == PeerHash(OWN, 12)
+    assert read_hash_response(200, b'{"header":{},"hash":5,"compact_revision":-1}') == PeerHash(StoreHash(5, -1, 0), 0)
+    assert pack_hash_error(errors.COMPACTED) == "mvcc: required revision has been compacted"
 
 
 def test_refusals_are_read_back() -> None:
     for status, finding in ((errors.COMPACTED, Finding.BEHIND), (errors.FUTURE_REV, Finding.PEER_BEHIND)):
-        assert compare(OWN, read_answer(400, f"{pack_refusal(status)}\n".encode())) is finding
-    assert read_answer(404, b"404 page not found\n") == "404 page not found"
-    assert read_answer(503, b"") == "status 503"
+        assert compare_hashes(OWN, read_hash_response(400, f"{pack_hash_error(status)}\n".encode())) is finding
+    assert read_hash_response(404, b"404 page not found\n") == "404 page not found"
+    assert read_hash_response(503, b"") == "status 503"
 
 
 NO_REVISIONS = ('"1"', "1.0", "9223372036854775808", "true")
@@ -83,16 +83,16 @@ def test_whatever_comes_is_read_or_refused(document: Any) -> None:
     with contextlib.suppress(ValueError):
         assert isinstance(read_hash_request(body), int)
     with contextlib.suppress(ValueError):
-        assert isinstance(read_answer(200, body), PeerHash)
+        assert isinstance(read_hash_response(200, body), PeerHash)
 
 
 def test_both_sides_are_in_the_log() -> None:
     told = PeerHash(OWN._replace(hash=8), 12)
-    fields = as_fields(0xA, OWN, 0xB, ("http://b:1",), told)
+    fields = comparison_log_fields(0xA, OWN, 0xB, ("http://b:1",), told)
     assert fields["local_member_id"] == "a"
     assert (fields["local_member_hash"], fields["remote_peer_hash"]) == (7, 8)
     assert (fields["remote_peer_id"], fields["remote_peer_endpoints"]) == ("b", ["http://b:1"])
-    assert as_fields(0xA, OWN, 0xB, (), "no route")["error"] == "no route"
+    assert comparison_log_fields(0xA, OWN, 0xB, (), "no route")["error"] == "no route"
 
 
 LEADER, B, C = 0xA, 0xB, 0xC
@@ -117,9 +117,9 @@ FOUND = "revision from follower must be less than or equal to leader's"
 def test_MA35_the_first_that_differs_is_accused(
     told: dict[int, PeerHash | str], accused: tuple[int, ...], messages: list[str]
 ) -> None:
-    verdict = compare_now(LEADER, BEFORE, told, AFTER)
-    assert verdict.accused == accused
-    *lines, last = verdict.lines
+    verdict = compare_current_hashes(LEADER, BEFORE, told, AFTER)
+    assert verdict.corrupt_members == accused
+    *lines, last = verdict.log_records
     assert [line.msg for line in lines] == messages
     assert (last.level, last.msg) == (Level.INFO, "finished peer corruption check")
     assert last.fields == {"number_of_peers_checked": sum(isinstance(answer, PeerHash) for answer in told.values())}
@@ -130,7 +130,7 @@ def test_MA35_the_first_that_differs_is_accused(
     [(OTHER, (LEADER,)), (OWN, ()), (OTHER._replace(revision=11), ()), (OTHER._replace(compact_revision=4), ())],
 )
 def test_MA35_a_leader_whose_hash_changes_by_itself_is_accused(after: StoreHash, accused: tuple[int, ...]) -> None:
-    assert compare_now(LEADER, BEFORE, {}, PeerHash(after, 12)).accused == accused
+    assert compare_current_hashes(LEADER, BEFORE, {}, PeerHash(after, 12)).corrupt_members == accused
 
 
 def at(hash_: int, compacted: int = 3) -> PeerHash:
@@ -157,5 +157,5 @@ def test_MA36_what_most_members_hold_is_right(
     told: dict[int, PeerHash | str], accused: tuple[int, ...], agreed: bool
 ) -> None:
     verdict = compare_compaction(LEADER, OWN, told)
-    assert (verdict.accused, verdict.agreed) == (accused, agreed)
-    assert any(line.level is Level.ERROR for line in verdict.lines) == bool(accused)
+    assert (verdict.corrupt_members, verdict.all_equal) == (accused, agreed)
+    assert any(line.level is Level.ERROR for line in verdict.log_records) == bool(accused)

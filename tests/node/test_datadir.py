@@ -107,7 +107,7 @@ def test_the_lock_is_held_until_its_last_copy_is_closed(tmp_path: Path, book: Bo
     copy = os.dup(first)
     os.close(first)
     with pytest.raises(DataDirError, match="is in use by another process"):
-        datadir.lock(str(tmp_path), patience_s=0.0)
+        datadir.lock(str(tmp_path), timeout_s=0.0)
     os.close(copy)
-    again = datadir.lock(str(tmp_path), patience_s=0.0)
+    again = datadir.lock(str(tmp_path), timeout_s=0.0)
     os.close(again)

@@ -9,7 +9,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.machine.auth.authorizer import Authorizer
 from kvorum.node.apply.machine.auth.permissions import Permission, Permissions
 from kvorum.node.check import check_txn
-from kvorum.node.guarded_txn import guarded_put
+from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import Op
 from kvorum.pb.rpc_pb2 import Compare, TxnRequest
 
@@ -33,7 +33,7 @@ def test_creates_and_updates_are_recognised():
         for value_bytes in (1, 127, 128, 3000, 20_000):
             expected = fields(random, key_bytes, value_bytes)
             for else_get in (False, True):
-                assert guarded_put(guarded(*expected, else_get=else_get).SerializeToString()) == expected
+                assert parse_guarded_put(guarded(*expected, else_get=else_get).SerializeToString()) == expected
 
 
 def test_whatever_is_recognised_is_that_valid_request():
@@ -44,7 +44,7 @@ def test_whatever_is_recognised_is_that_valid_request():
         data = bytearray(guarded(*fields(random, *sizes), else_get=random.random() < 0.5).SerializeToString())
         at = random.randrange(len(data) + 1)
         data[at : at + random.choice((0, 1, 1, 1, 1000))] = random.randbytes(random.choice((0, 1, 1, 2)))
-        if (found := guarded_put(bytes(data))) is not None:
+        if (found := parse_guarded_put(bytes(data))) is not None:
             recognised += 1
             parsed = TxnRequest.FromString(bytes(data))
             assert parsed == guarded(*found, else_get=bool(parsed.failure))
@@ -53,8 +53,8 @@ def test_whatever_is_recognised_is_that_valid_request():
 
 
 def test_negative_numbers_need_the_parser():
-    assert guarded_put(guarded(b"k", -1, b"v").SerializeToString()) is None
-    assert guarded_put(guarded(b"k", 1, b"v", -7).SerializeToString()) is None
+    assert parse_guarded_put(guarded(b"k", -1, b"v").SerializeToString()) is None
+    assert parse_guarded_put(guarded(b"k", 1, b"v", -7).SerializeToString()) is None
 
 
 def test_it_needs_read_and_write_permission_and_access_to_the_keys_of_its_lease():

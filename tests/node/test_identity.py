@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.node.datadir import DataDirError
-from kvorum.node.identity import FirstMember, MemberIdentity, bootstrap_bytes, read_identity, write_identity
-from kvorum.node.start.first_start import founder
+from kvorum.node.identity import InitialMember, MemberIdentity, encode_bootstrap_entry, read_identity, write_identity
+from kvorum.node.start.first_start import bootstrap_identity
 from kvorum.pb.internal_pb2 import Founding
 from kvorum.pb.rpc_pb2 import Member
 from kvorum.urls import parse_urls
@@ -18,7 +18,7 @@ from kvorum.urls import parse_urls
 IDS = st.integers(1, 2**64 - 1)
 NAMES = st.text(st.characters(exclude_categories=["Cs"]), max_size=200)
 MEMBERS = st.lists(
-    st.builds(FirstMember, IDS, NAMES, st.lists(NAMES, min_size=1).map(lambda urls: tuple(sorted(urls)))), max_size=7
+    st.builds(InitialMember, IDS, NAMES, st.lists(NAMES, min_size=1).map(lambda urls: tuple(sorted(urls)))), max_size=7
 )
 
 
@@ -31,7 +31,7 @@ def data_dir(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("is_founder", [True, False])
 def test_it_is_written_once_and_read_back(data_dir: Path, is_founder: bool) -> None:
     assert read_identity(str(data_dir)) is None
-    members = (FirstMember(1, "", ("http://a:1", "http://b:2")), FirstMember(2**64 - 1, "ü", ("http://c:3",)))
+    members = (InitialMember(1, "", ("http://a:1", "http://b:2")), InitialMember(2**64 - 1, "ü", ("http://c:3",)))
     identity = MemberIdentity(2**64 - 1, 1, is_founder, members)
     write_identity(str(data_dir), identity)
     assert read_identity(str(data_dir)) == identity
@@ -65,11 +65,11 @@ def test_every_founder_writes_the_same_first_entry() -> None:
         "a": parse_urls("https://a:2,http://a:1"),
         "b": parse_urls("unix://b"),
     }
-    identities = [founder(name, dict(sorted(cluster.items(), reverse=name == "b")), "t") for name in cluster]
-    assert len({bootstrap_bytes(identity) for identity in identities}) == 1
+    identities = [bootstrap_identity(name, dict(sorted(cluster.items(), reverse=name == "b")), "t") for name in cluster]
+    assert len({encode_bootstrap_entry(identity) for identity in identities}) == 1
     assert len({identity.member_id for identity in identities}) == 3
     assert len({identity.cluster_id for identity in identities}) == 1
-    members = Founding.FromString(bootstrap_bytes(identities[0])).members
+    members = Founding.FromString(encode_bootstrap_entry(identities[0])).members
     assert [member.ID for member in members] == sorted(identity.member_id for identity in identities)
     assert {member.name: tuple(member.peerURLs) for member in members} == {
         "a": ("http://a:1", "https://a:2"),
@@ -79,12 +79,14 @@ def test_every_founder_writes_the_same_first_entry() -> None:
 
 
 @given(MEMBERS)
-def test_the_first_entry_is_the_message_that_the_library_writes(members: list[FirstMember]) -> None:
+def test_the_first_entry_is_the_message_that_the_library_writes(members: list[InitialMember]) -> None:
     message = Founding(
         members=[Member(ID=member.id, name=member.name, peerURLs=member.peer_urls) for member in members]
     )
-    assert bootstrap_bytes(MemberIdentity(1, 2, True, tuple(members))) == message.SerializeToString(deterministic=True)
+    assert encode_bootstrap_entry(MemberIdentity(1, 2, True, tuple(members))) == message.SerializeToString(
+        deterministic=True
+    )
 
 
 def test_one_that_joined_founds_nothing() -> None:
-    assert bootstrap_bytes(MemberIdentity(1, 2, False, (FirstMember(1, "a", ("http://a:1",)),))) == b""
+    assert encode_bootstrap_entry(MemberIdentity(1, 2, False, (InitialMember(1, "a", ("http://a:1",)),))) == b""

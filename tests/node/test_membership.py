@@ -53,7 +53,7 @@ def test_one_that_is_no_member_publishes_nothing(machine: MachineUnderTest) -> N
 
 def test_M6_members_are_listed_by_id() -> None:
     membership = Membership()
-    membership.found(Founding(members=[Member(ID=1 << 63), Member(ID=2), Member(ID=9)]).SerializeToString())
+    membership.bootstrap(Founding(members=[Member(ID=1 << 63), Member(ID=2), Member(ID=9)]).SerializeToString())
     assert [member.ID for member in membership.members()] == [2, 9, 1 << 63]
 
 
@@ -63,7 +63,7 @@ ADD, REMOVE, UPDATE, PROMOTE = Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE
 
 def founded(*members: Member) -> Membership:
     membership = Membership()
-    membership.found(Founding(members=members).SerializeToString())
+    membership.bootstrap(Founding(members=members).SerializeToString())
     return membership
 
 
@@ -82,7 +82,7 @@ def change(member_id: int, *urls: str, learner: bool = False, max_learners: int 
 def test_M4_an_addition_is_refused_for_a_removed_id_then_a_known_id_then_a_known_url_then_learners() -> None:
     """Each of these is wrong in every way that the ones before it are not."""
     membership = founded(voter(A), voter(B), Member(ID=C, isLearner=True, peerURLs=["http://h:30"]))
-    membership.execute(REMOVE, change(B))
+    membership.apply_change(REMOVE, change(B))
     taken = "http://h:10"
     cases: list[tuple[MemberChange, Status | None]] = [
         (change(B, taken, learner=True, max_learners=1), errors.MEMBER_NOT_FOUND),
@@ -95,43 +95,43 @@ def test_M4_an_addition_is_refused_for_a_removed_id_then_a_known_id_then_a_known
         (change(40, "http://h:20"), None),  # a removed member's URL is free
     ]
     for asked, status in cases:
-        assert membership.check(ADD, asked) == status, asked
+        assert membership.check_change(ADD, asked) == status, asked
 
 
 def test_M7_an_added_member_has_neither_name_nor_client_urls() -> None:
     membership = founded(voter(A))
     asked = change(B, "http://x:1", "http://x:2", learner=True)
     asked.name, asked.clientURLs[:] = "b", ["http://c:1"]
-    membership.execute(ADD, asked)
+    membership.apply_change(ADD, asked)
     assert membership.get(B) == Member(ID=B, peerURLs=["http://x:1", "http://x:2"], isLearner=True)
 
 
 @pytest.mark.parametrize("op", [REMOVE, UPDATE, PROMOTE])
 def test_M16_M17_no_change_names_an_unknown_or_a_removed_member(op: Op) -> None:
     membership = founded(voter(A), voter(B), voter(C))
-    assert membership.check(op, change(40, "http://x:1")) == errors.MEMBER_NOT_FOUND
-    membership.execute(REMOVE, change(B))
-    assert membership.check(op, change(B, "http://x:1")) == errors.MEMBER_NOT_FOUND
+    assert membership.check_change(op, change(40, "http://x:1")) == errors.MEMBER_NOT_FOUND
+    membership.apply_change(REMOVE, change(B))
+    assert membership.check_change(op, change(B, "http://x:1")) == errors.MEMBER_NOT_FOUND
     assert membership.is_removed(B)
     assert not membership.is_removed(A)
 
 
 def test_the_last_voter_stays() -> None:
     membership = founded(voter(A), voter(B))
-    assert membership.check(REMOVE, change(A)) is None
-    membership.execute(REMOVE, change(A))
-    membership.execute(ADD, change(C, "http://x:1", learner=True))
-    assert membership.check(REMOVE, change(B)) == errors.MEMBER_NOT_ENOUGH_STARTED
-    assert membership.check(REMOVE, change(C)) is None
+    assert membership.check_change(REMOVE, change(A)) is None
+    membership.apply_change(REMOVE, change(A))
+    membership.apply_change(ADD, change(C, "http://x:1", learner=True))
+    assert membership.check_change(REMOVE, change(B)) == errors.MEMBER_NOT_ENOUGH_STARTED
+    assert membership.check_change(REMOVE, change(C)) is None
 
 
 def test_M20_M22_an_update_changes_the_peer_urls_and_nothing_else() -> None:
     learner = Member(ID=B, name="b", peerURLs=["http://h:20"], clientURLs=["http://c:2"], isLearner=True)
     membership = founded(voter(A), learner)
-    assert membership.check(UPDATE, change(B, "http://h:20", "http://h:10")) == errors.PEER_URL_EXIST
+    assert membership.check_change(UPDATE, change(B, "http://h:20", "http://h:10")) == errors.PEER_URL_EXIST
     same_and_new = change(B, "http://h:20", "http://x:1")
-    assert membership.check(UPDATE, same_and_new) is None
-    membership.execute(UPDATE, same_and_new)
+    assert membership.check_change(UPDATE, same_and_new) is None
+    membership.apply_change(UPDATE, same_and_new)
     learner.peerURLs[:] = ["http://h:20", "http://x:1"]
     assert membership.get(B) == learner
 
@@ -139,9 +139,9 @@ def test_M20_M22_an_update_changes_the_peer_urls_and_nothing_else() -> None:
 def test_M24_only_a_learner_is_promoted_and_it_keeps_the_rest() -> None:
     learner = Member(ID=B, name="b", peerURLs=["http://h:20"], clientURLs=["http://c:2"], isLearner=True)
     membership = founded(voter(A), learner)
-    assert membership.check(PROMOTE, change(A)) == errors.MEMBER_NOT_LEARNER
-    assert membership.check(PROMOTE, change(B)) is None
-    membership.execute(PROMOTE, change(B))
+    assert membership.check_change(PROMOTE, change(A)) == errors.MEMBER_NOT_LEARNER
+    assert membership.check_change(PROMOTE, change(B)) is None
+    membership.apply_change(PROMOTE, change(B))
     learner.isLearner = False
     assert membership.get(B) == learner
 
@@ -150,7 +150,7 @@ def test_one_that_does_not_execute_it_learns_what_was_published() -> None:
     knows, learns = founded(voter(A)), founded(voter(A))
     publish = Publish(member_id=A, name="a", client_urls=["http://c:1"], version="3.7.0")
     knows.publish(publish.SerializeToString())
-    learns.learn(knows.state())
+    learns.copy_published(knows.state())
     assert learns.state() == knows.state()
     assert learns.cluster_version == "3.7.0"
 
@@ -171,10 +171,10 @@ def test_every_change_is_counted_and_a_member_once_handed_out_stays_as_it_is() -
     says = Publish(member_id=B, name="b", client_urls=["http://c:2"]).SerializeToString()
     steps: list[Callable[[], list[Row]]] = [
         lambda: membership.publish(says),
-        lambda: membership.execute(UPDATE, change(B, "http://x:1")),
-        lambda: membership.execute(PROMOTE, change(B)),
-        lambda: membership.execute(ADD, change(C, "http://x:2")),
-        lambda: membership.execute(REMOVE, change(B)),
+        lambda: membership.apply_change(UPDATE, change(B, "http://x:1")),
+        lambda: membership.apply_change(PROMOTE, change(B)),
+        lambda: membership.apply_change(ADD, change(C, "http://x:2")),
+        lambda: membership.apply_change(REMOVE, change(B)),
         lambda: membership.set_cluster_version(ClusterVersion(version="3.7.0").SerializeToString()),
     ]
     for step in steps:
@@ -209,7 +209,7 @@ def test_M29_the_level_rises_when_the_last_old_member_goes() -> None:
     membership = founded(voter(A), voter(B))
     membership.publish(publish(A, "3.7.0"))
     membership.publish(publish(B, "3.8.0"))
-    rows = membership.execute(REMOVE, change(A))
+    rows = membership.apply_change(REMOVE, change(A))
     assert membership.cluster_version == "3.8.0"
     key = TABLE + A.to_bytes(8, "big")
     assert rows == [
@@ -243,7 +243,7 @@ def test_MA32_a_downgrade_is_over_when_all_members_have_come_down() -> None:
     assert seen == [("3.6.0", "3.6.0")] * 3, "a member that starts again before it is replaced changes nothing"
     found = Membership((key, value) for key, value in rows.items() if value is not None)
     assert (found.cluster_version, found.downgrade_target) == ("3.6.0", "3.6.0")
-    membership.execute(REMOVE, change(C))
+    membership.apply_change(REMOVE, change(C))
     assert (membership.cluster_version, membership.downgrade_target) == ("3.6.0", "")
     membership.publish(publish(A, "3.7.0"))
     assert membership.cluster_version == "3.6.0"
@@ -288,12 +288,12 @@ class Restored(RuleBasedStateMachine):
                 self.rows[key] = value
 
     @initialize(members=st.sets(ids, min_size=1, max_size=3))
-    def found(self, members: set[int]) -> None:
+    def bootstrap(self, members: set[int]) -> None:
         data = Founding(
             members=[Member(ID=i, name=f"m{i}", peerURLs=[f"http://f:{i}"]) for i in sorted(members)]
         ).SerializeToString()
-        self.store(self.apply.found(data))
-        self.raft.found(data)
+        self.store(self.apply.bootstrap(data))
+        self.raft.bootstrap(data)
         self.ever = set(members)
         self.core = {(member, False) for member in members}
 
@@ -313,16 +313,16 @@ class Restored(RuleBasedStateMachine):
     def change(self, op: Op, member: int, peer_urls: list[str], learner: bool, limit: int | None) -> None:
         asked = change(member, *peer_urls, learner=learner, max_learners=limit)
         before = self.apply.state()
-        refused = self.apply.check(op, asked)
-        assert refused == self.raft.check(op, asked)
+        refused = self.apply.check_change(op, asked)
+        assert refused == self.raft.check_change(op, asked)
         assert self.apply.state() == before
         if refused is not None:
             return
         if op == ADD:
             assert member not in self.ever
             self.ever.add(member)
-        self.store(self.apply.execute(op, asked))
-        self.raft.execute(op, asked)
+        self.store(self.apply.apply_change(op, asked))
+        self.raft.apply_change(op, asked)
         ((type_, named),) = conf_change(op, asked, b"").changes
         if type_ is not ChangeType.UPDATE:
             self.core -= {(named, False), (named, True)}

@@ -6,7 +6,7 @@ import orjson
 import pytest
 
 from kvorum.net.resolver import PATIENCE_S, RETRY_S, ResolveFailed, Resolver
-from kvorum.node.peer_urls import difference
+from kvorum.node.peer_urls import describe_url_mismatch
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_urls
 
@@ -51,7 +51,7 @@ def resolve(host: str) -> str:
     ],
 )
 def test_difference(ours: str, theirs: str, why: str) -> None:
-    assert difference(parse_urls(ours), parse_urls(theirs), resolve) == why
+    assert describe_url_mismatch(parse_urls(ours), parse_urls(theirs), resolve) == why
 
 
 class Names:

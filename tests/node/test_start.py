@@ -227,10 +227,10 @@ class TestEnd:
         """S49: the kernel does not kill it by a signal that it does not handle."""
         monkeypatch.setattr(os, "getpid", lambda: 1)
         with pytest.raises(SystemExit) as raised:
-            command.end(ExitStatus(signal.SIGTERM))
+            command.exit_with(ExitStatus(signal.SIGTERM))
         assert raised.value.code == 0
 
     def test_an_exit_code(self) -> None:
         with pytest.raises(SystemExit) as raised:
-            command.end(ExitStatus(None, 1, "why"))
+            command.exit_with(ExitStatus(None, 1, "why"))
         assert raised.value.code == 1

@@ -95,5 +95,5 @@ def test_the_settings_that_come_with_the_units_start_a_member() -> None:
     path = UNITS / "member.yaml"
     started = parse(["kvorum", f"--config-file={path}"], {}, read_file=lambda name: Path(name).read_bytes())
     assert isinstance(started, Start), started
-    assert [note for note in started.notes if note.level is not Level.INFO] == []
+    assert [note for note in started.log_records if note.level is not Level.INFO] == []
     assert started.config.data_dir == "/var/lib/kvorum"

@@ -83,7 +83,7 @@ class BackupClient(Client):
         def end(path: str | None) -> None:
             nonlocal ended
             if path is not None:
-                data = generation.member.disk.databases.take(path)
+                data = generation.member.disk.databases.read_and_remove(path)
                 assert data is not None, f"{path} is not there"
                 if not ended:
                     self._compare(generation, began_s, Snapshot(data))

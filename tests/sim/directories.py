@@ -33,7 +33,7 @@ class Directories(Files):
 
     # Files
 
-    def names(self, directory: str) -> list[str]:
+    def list_names(self, directory: str) -> list[str]:
         return [Path(path).name for path in (*self._entries, *self._files) if str(Path(path).parent) == directory]
 
     def rename(self, old: str, new: str) -> None:
@@ -51,7 +51,7 @@ class Directories(Files):
                 left.append(change)
         self._unsynced = left
 
-    def remove(self, path: str) -> None:
+    def remove_tree(self, path: str) -> None:
         if path in self._entries:
             self._before()
             self._do(_Change(path, None, self._entries[path]))
@@ -65,7 +65,7 @@ class Directories(Files):
         assert other not in self._files, f"{other} exists already"
         self._files[other] = self._files[path]
 
-    def take(self, path: str) -> bytes | None:
+    def read_and_remove(self, path: str) -> bytes | None:
         return self._files.pop(path, None)
 
     def remove_file(self, path: str) -> None:

@@ -18,7 +18,7 @@ from kvorum.node.links.frames import Kind, Process, unpack_frame
 from kvorum.node.links.link_zmq import Arrivals
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.membership import TABLE, Membership
-from kvorum.node.processes.child import ChildContext, HeldFile, Role
+from kvorum.node.processes.child import ChildContext, InheritedFd, Role
 from kvorum.node.raft.driver import Driver
 from kvorum.node.raft.start import METADATA, write_bootstrap_entry
 from kvorum.node.raft.wal.log import WriteAheadLog, contains_wal
@@ -243,7 +243,7 @@ class Generation:
             cluster_id=self.world.cluster_id,
             listeners=(),
             lifeline=cast(Any, None),
-            lock=HeldFile(-1),
+            lock=InheritedFd(-1),
             indexes=self.indexes,
         )
         processes = [lambda: self._begin_apply(child), self._begin_watch, self._begin_raft]
@@ -411,7 +411,7 @@ class Generation:
         worker = self.raft
         log = self._log = self._open_log()
         snap_path, databases = member.config.snap_path, member.disk.databases
-        places.settle(snap_path, log.snapshot.index, databases)
+        places.recover_snapshots(snap_path, log.snapshot.index, databases)
         snapshots = MemberSnapshots(snap_path, databases, worker, self.scheduler)
         links = self._links.links_of(Process.RAFT, [Process.APPLY, *FRONTS])
         clock = member.clock

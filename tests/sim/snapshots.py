@@ -29,21 +29,21 @@ class MemberSnapshots:
     def mark_for_install(self, index: int) -> None:
         """See ReceivedSnapshots."""
         assert index == self._index
-        places.decide(self._snap_path, index, self._databases)
+        places.mark_committed(self._snap_path, index, self._databases)
 
     def reject(self, index: int) -> None:
         """See ReceivedSnapshots."""
         assert index == self._index
         self._index = 0
-        self._aside(lambda: places.refuse(self._snap_path, index, self._databases))
+        self._aside(lambda: places.discard_received(self._snap_path, index, self._databases))
 
     def is_install_pending(self) -> bool:
         """See ReceivedSnapshots."""
-        return places.decided(self._snap_path, self._databases) is not None
+        return places.pending_snapshot_index(self._snap_path, self._databases) is not None
 
     def remove(self, path: str) -> None:
         """See ReceivedSnapshots."""
-        self._databases.remove(path)
+        self._databases.remove_tree(path)
 
     # Snapshots
 
@@ -61,16 +61,16 @@ class MemberSnapshots:
         if snapshot.index <= commit:
             return True
         index = self._index = snapshot.index
-        arriving = places.place(self._snap_path, index, places.RECEIVING)
-        names = self._databases.names(self._snap_path)
-        if index in places.indexes(names, places.RECEIVED):  # one that was refused is not removed yet
+        arriving = places.snapshot_path(self._snap_path, index, places.RECEIVING)
+        names = self._databases.list_names(self._snap_path)
+        if index in places.snapshot_indexes(names, places.RECEIVED):  # one that was refused is not removed yet
             self._index = 0
             return False
 
         def write() -> None:
-            self._databases.remove(arriving)
+            self._databases.remove_tree(arriving)
             self._databases.put(arriving, files)
-            places.accept(self._snap_path, index, self._databases)
+            places.mark_received(self._snap_path, index, self._databases)
             self.driver.on_snapshot_received(message)
 
         self._aside(write)

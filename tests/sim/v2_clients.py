@@ -191,7 +191,7 @@ def compare_v2_snapshot(cluster):
     front.worker.post(partial(front.take_snapshot, paths.append))
     if not scheduler.run_until(scheduler.now_s + SETTLE_S, lambda: bool(paths)) or paths[0] is None:
         raise Broken("a settled member makes no snapshot")
-    found = Snapshot(generation.member.disk.databases.take(paths[0])).v2_rows
+    found = Snapshot(generation.member.disk.databases.read_and_remove(paths[0])).v2_rows
     if [(rows.V2 + row, value) for row, value in found] != _rows(generation, rows.V2):
         raise Broken(f"v2: a snapshot has the rows {found}, its member {_rows(generation, rows.V2)}")
 

@@ -9,7 +9,7 @@ from kvorum import EtcdError
 from kvorum.client.api import PUT, Method
 from kvorum.errors import Code
 from kvorum.keyspaces import path_prefix
-from kvorum.node.start.remote_http import ask_hash
+from kvorum.node.start.remote_http import fetch_hash
 from kvorum.pb.operator_pb2 import ChangeRequest
 from kvorum.pb.rpc_pb2 import PutRequest
 from loadtest.harness.cluster import Cluster, RefusedError, ask
@@ -78,7 +78,7 @@ def test_keyspaces_are_rejected_until_every_member_supports_them(tmp_path):
             header = db.call(PUT, PutRequest(key=b"other")).header
             assert header.revision == 2
         url = f"http://{older.peer_address}"
-        assert ask_hash(url, header.cluster_id, 0, config().peer_tls, 30, 1) == "404 page not found"
+        assert fetch_hash(url, header.cluster_id, 0, config().peer_tls, 30, 1) == "404 page not found"
 
         install(older, None)
         older.restart()

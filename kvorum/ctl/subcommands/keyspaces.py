@@ -139,7 +139,7 @@ def _snapshot(run: Run) -> Iterator[SnapshotFile]:
         file = SnapshotFile(opened.fileno(), keyspace)
         if not run.given["skip-hash-check"]:
             with ProgressBar("checking", os.fstat(opened.fileno()).st_size) as progress:
-                checksum.check(opened.fileno(), progress.advance)
+                checksum.verify_checksum(opened.fileno(), progress.advance)
         if file.entry is not None and file.entry.state not in SERVING:
             state = state_name(file.entry)
             run.host.log(f'Warning: the file has keyspace {wanted} in the state "{state}": its data may be outdated.')

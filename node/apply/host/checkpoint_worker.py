@@ -8,7 +8,7 @@ from threading import Lock
 from typing import Final
 
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption
-from kvorum.node.processes.child import HeldFile
+from kvorum.node.processes.child import InheritedFd
 from kvorum.runtime.lifeline import tie_to_parent
 from kvorum.runtime.spawn import ChildProcess
 
@@ -31,7 +31,7 @@ class CheckpointWorker:
         self._result_pipe = os.fdopen(read_fd, "rb")
         self._child: ChildProcess | None = None
         try:
-            child = ChildProcess(_run, (os.getpid(), name, work, paths, HeldFile(write_fd)), name)
+            child = ChildProcess(_run, (os.getpid(), name, work, paths, InheritedFd(write_fd)), name)
             child.start()
             self._child = child
         except BaseException:
@@ -65,7 +65,9 @@ class CheckpointWorker:
                 self._child.kill()
 
 
-def _run(parent_pid: int, name: str, work: Callable[..., bytes], paths: tuple[str, ...], result_file: HeldFile) -> None:
+def _run(
+    parent_pid: int, name: str, work: Callable[..., bytes], paths: tuple[str, ...], result_file: InheritedFd
+) -> None:
     tie_to_parent(parent_pid, name)
     os.nice(NICENESS)
     with os.fdopen(result_file.fd, "wb") as pipe:

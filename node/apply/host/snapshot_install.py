@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvorum.node.snapshot_files import BACKUP, DECIDED, OUTGOING, REPLACED, Files, indexes, place
+from kvorum.node.snapshot_files import BACKUP, COMMITTED, OUTGOING, REPLACED, Files, snapshot_indexes, snapshot_path
 
 
 def install_snapshot(db_path: str, snap_path: str, files: Files) -> int | None:
@@ -15,27 +15,27 @@ def install_snapshot(db_path: str, snap_path: str, files: Files) -> int | None:
     """
     directory, name = str(Path(db_path).parent), Path(db_path).name
     replaced = f"{snap_path}/{REPLACED}"
-    decided = indexes(files.names(snap_path), DECIDED)
+    decided = snapshot_indexes(files.list_names(snap_path), COMMITTED)
     if decided:
         for older in decided[:-1]:  # before the move: a partly removed snapshot must never be the newest
-            files.remove(place(snap_path, older, DECIDED))
-        if name in files.names(directory):
-            files.remove(replaced)
+            files.remove_tree(snapshot_path(snap_path, older, COMMITTED))
+        if name in files.list_names(directory):
+            files.remove_tree(replaced)
             files.rename(db_path, replaced)
             files.sync(snap_path)
             files.sync(directory)
-        files.rename(place(snap_path, decided[-1], DECIDED), db_path)
+        files.rename(snapshot_path(snap_path, decided[-1], COMMITTED), db_path)
         files.sync(directory)
         files.sync(snap_path)
-    if name in files.names(directory):
-        files.remove(replaced)
+    if name in files.list_names(directory):
+        files.remove_tree(replaced)
     return decided[-1] if decided else None
 
 
 def remove_outgoing(snap_path: str, files: Files) -> None:
     """Removes outgoing checkpoints and backup files left by the previous generation. Raises OSError."""
-    for name in files.names(snap_path):
+    for name in files.list_names(snap_path):
         if name.startswith(OUTGOING):
-            files.remove(f"{snap_path}/{name}")
+            files.remove_tree(f"{snap_path}/{name}")
         elif name.startswith(BACKUP):
             files.remove_file(f"{snap_path}/{name}")

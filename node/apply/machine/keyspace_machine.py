@@ -17,7 +17,7 @@ from kvorum.node.apply.machine.replica import Replica
 from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, USERS_FORMAT
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.check import has_put
-from kvorum.node.guarded_txn import guarded_put
+from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import (
     ACCESS,
     AuthMethod,
@@ -197,7 +197,7 @@ class KeyspaceMachine:
 
     def _txn(self, body: bytes) -> bytes:
         self._shared.txns += 1
-        fields = guarded_put(body)
+        fields = parse_guarded_put(body)
         return (fields is not None and self.store.guarded_put(fields)) or self.store.txn(body)
 
     def _lease_grant(self, body: bytes) -> bytes:

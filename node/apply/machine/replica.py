@@ -17,7 +17,7 @@ from kvorum.node.apply.mvcc.imports import add_row, parse_untrusted_row
 from kvorum.node.apply.mvcc.replay import plan_replay
 from kvorum.node.apply.mvcc.rows import MARK_BYTES
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.node.links.requests import REJECTIONS, Op
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.operator_pb2 import (
@@ -189,7 +189,7 @@ class Replica:
             require(row[:MARK_BYTES] > last, "the rows of the file are not in order")
             try:
                 rows.append((row, kv, *parse_untrusted_row(row, kv)))
-            except Damaged as error:
+            except CorruptFile as error:
                 raise ApiError(Status(Code.INVALID_ARGUMENT, f"kvorum: the file is damaged: {error}")) from None
             last = row
             size_bytes += len(kv)

@@ -196,7 +196,7 @@ class StateMachine(KeyspaceMachine):
                 for batch in iter_batches(frame, offset, offset + length):
                     slice_cost = yield from self._execute_batch(frame, index, batch, self._handlers, slice_cost)
             elif type_ == EntryType.BOOTSTRAP:
-                self._add_rows(self.membership.found(frame[offset : offset + length]))
+                self._add_rows(self.membership.bootstrap(frame[offset : offset + length]))
             else:  # Raft's internal changes, such as leaving a joint configuration, have no context
                 try:
                     change = decode_change(frame[offset : offset + length])
@@ -290,7 +290,7 @@ class StateMachine(KeyspaceMachine):
         if database.format < POINTERS_FORMAT <= number:
             self.store.migration.begin(has_keys=self.store.revision > 1)
         database.require_format(number)
-        self.membership.note_store_format(database.format)
+        self.membership.set_store_format(database.format)
 
     def notify_fronts(self, notice: bytes) -> None:
         for front in self._fronts:
@@ -345,10 +345,10 @@ class StateMachine(KeyspaceMachine):
     def _change_members(self, op: Op, body: bytes) -> bytes:
         """The four membership changes share a response format (M2); MemberAdd also returns the new member."""
         change = MemberChange.FromString(body)
-        status = self.membership.check(op, change)
+        status = self.membership.check_change(op, change)
         if status is not None:
             raise ApiError(status)
-        self._add_rows(self.membership.execute(op, change))
+        self._add_rows(self.membership.apply_change(op, change))
         self._raise_format_if_supported()
         members = self.membership.members()
         if op == Op.MEMBER_ADD:

@@ -12,7 +12,7 @@ from kvorum.node.apply.mvcc.migration import stored_form
 from kvorum.node.apply.mvcc.pointers import kv_size
 from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, MARK_BYTES, TOMBSTONE, versions_prefix
 from kvorum.node.apply.mvcc.state import MvccState
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 REVISION_END: Final = 1 << 63
@@ -22,16 +22,16 @@ def parse_row(row: bytes, kv: bytes) -> tuple[int, KeyValue]:
     """The revision and KeyValue of a row of the bucket "key"; that of a bumped revision is empty. Raises
     CorruptFile."""
     if len(row) < MARK_BYTES or row[8:9] != b"_" or row[MARK_BYTES:] not in (b"", TOMBSTONE):
-        raise Damaged(f"bucket b'key' has the invalid row {row[:64]!r}")
+        raise CorruptFile(f"bucket b'key' has the invalid row {row[:64]!r}")
     revision = int.from_bytes(row[:8])
     if revision >= REVISION_END:
-        raise Damaged(f"invalid revision {revision}")
+        raise CorruptFile(f"invalid revision {revision}")
     try:
         parsed = KeyValue.FromString(kv)
     except DecodeError as error:
-        raise Damaged(f"row {row!r} is not a KeyValue: {error}") from None
+        raise CorruptFile(f"row {row!r} is not a KeyValue: {error}") from None
     if (kv or len(row) > MARK_BYTES) and (not parsed.key or kv[0] != 10 or key_of(kv) != parsed.key):
-        raise Damaged(f"row {row!r} does not start with a key field")
+        raise CorruptFile(f"row {row!r} does not start with a key field")
     return revision, parsed
 
 
@@ -46,7 +46,7 @@ def parse_untrusted_row(row: bytes, kv: bytes) -> tuple[int, KeyValue]:
         )
         is_exact = not kv or (kv == exact and 0 < parsed.create_revision <= revision and 0 < parsed.version < 1 << 62)
     if not is_exact or not 0 < revision < 1 << 62:
-        raise Damaged(f"row {row!r} has an invalid KeyValue")
+        raise CorruptFile(f"row {row!r} has an invalid KeyValue")
     return revision, parsed
 
 

@@ -48,7 +48,7 @@ from kvorum.node.links.requests import (
     is_valid_user,
     pack_read,
 )
-from kvorum.node.slow_log import LINES_PER_S
+from kvorum.node.slow_log import MAX_LINES_PER_S
 from kvorum.pb.operator_pb2 import DescribeRequest
 from kvorum.pb.rpc_pb2 import (
     DowngradeRequest,
@@ -349,7 +349,7 @@ class ReadDispatcher(SlicedReads):
         txns += failed.get(Op.TXN_READ, 0)
         served = ranges - deferred + txns
         if served and self._timer.observe_read_batch(arrived_at, started, served, txns, failed):
-            self._timer.log_slow(arrived_at, islice(_completed_reads(data, start_offset, replies), LINES_PER_S))
+            self._timer.log_slow(arrived_at, islice(_completed_reads(data, start_offset, replies), MAX_LINES_PER_S))
         self._outbox.add(front, replies)
         return offset
 

@@ -175,7 +175,7 @@ class Backups:
             self._on_duration(self._now() - started)
         self._export_job = None
         try:
-            self._files.remove(checkpoint)
+            self._files.remove_tree(checkpoint)
             with suppress(FileNotFoundError):
                 self._files.remove_file(path)
         except OSError as error:

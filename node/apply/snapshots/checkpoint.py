@@ -149,6 +149,6 @@ class Checkpoints:
 
     def _remove(self, path: str) -> None:
         try:
-            Files().remove(path)
+            Files().remove_tree(path)
         except OSError as error:
             self._logger.warn("cannot remove a failed snapshot", path=path, error=str(error))

@@ -50,7 +50,7 @@ from kvorum.node.backup.contents import (
     Buckets,
     KeyspaceBuckets,
 )
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
@@ -102,7 +102,7 @@ class EtcdImport:
         for keyspace_id in (int.from_bytes(ids[offset : offset + 8]) for offset in range(0, len(ids), 8)):
             part = EtcdImport(KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id))
             if part._catalog_entry().id != keyspace_id:
-                raise Damaged(f"keyspace {keyspace_id:x} has no catalog entry")
+                raise CorruptFile(f"keyspace {keyspace_id:x} has no catalog entry")
             part._import(0, (), Cursor())
             database.pending[keyspace_row(keyspace_id)] = LIVE
 
@@ -182,7 +182,7 @@ class EtcdImport:
         try:
             saved = CatalogEntry.FromString(self._catalog.get(CATALOG_ENTRY, b""))
         except DecodeError as error:
-            raise Damaged(f"the catalog entry cannot be read: {error}") from None
+            raise CorruptFile(f"the catalog entry cannot be read: {error}") from None
         if not self._replica_cluster:
             return catalog.retired_entry(saved) if saved.version else saved
         # Each member restores separately, so the ID cannot be random.
@@ -197,9 +197,9 @@ class EtcdImport:
             try:
                 lease = StoredLease.FromString(value)
             except DecodeError as error:
-                raise Damaged(f"lease {row.hex()} cannot be read: {error}") from None
+                raise CorruptFile(f"lease {row.hex()} cannot be read: {error}") from None
             if not lease.ID or lease.TTL <= 0 or row != lease.ID.to_bytes(8, "big", signed=True):
-                raise Damaged(f"lease {row.hex()} is invalid: ID {lease.ID:x}, TTL {lease.TTL} s")
+                raise CorruptFile(f"lease {row.hex()} is invalid: ID {lease.ID:x}, TTL {lease.TTL} s")
             leases[lease.ID] = lease
         return leases
 
@@ -213,7 +213,7 @@ class EtcdImport:
         try:
             AuthStore(rows.items())
         except (DecodeError, struct.error, ValueError) as error:
-            raise Damaged(f"the users and roles cannot be read: {error}") from None
+            raise CorruptFile(f"the users and roles cannot be read: {error}") from None
         return rows
 
     def _read_alarms(self) -> list[Row]:
@@ -224,7 +224,7 @@ class EtcdImport:
             try:
                 alarm = AlarmMember.FromString(row)
             except DecodeError as error:
-                raise Damaged(f"alarm {row.hex()} cannot be read: {error}") from None
+                raise CorruptFile(f"alarm {row.hex()} cannot be read: {error}") from None
             request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
             rows += alarms.execute(request)[1]
         return rows
@@ -236,7 +236,7 @@ class EtcdImport:
         for name in (SCHEDULED, FINISHED):
             value = marks.get(name)
             if value is not None and len(value) != MARK_BYTES:
-                raise Damaged(f"{name.decode()} has {len(value)} bytes")
+                raise CorruptFile(f"{name.decode()} has {len(value)} bytes")
             revisions.append(-1 if value is None else int.from_bytes(value[:8], "big", signed=True))
         scheduled, finished = revisions
         return max(scheduled, finished), finished

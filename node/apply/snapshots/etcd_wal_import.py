@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError, Message
 from kvorum.node.apply.machine.auth.etcd_authorizer import EtcdAuthorizer
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.offline import OfflineStore, execute_entries
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.node.links.frames import ENTRY_HEADER, Process
 from kvorum.node.links.requests import AuthMethod, Op, pack_batch, pack_record, pack_user
 from kvorum.node.membership import Row
@@ -120,7 +120,7 @@ class EtcdWalImport:
     def _use_version_rules(self, version: str) -> None:
         match = _VERSION.match(version)
         if match is None:
-            raise Damaged(f"{version!r} is not a valid cluster version")
+            raise CorruptFile(f"{version!r} is not a valid cluster version")
         self._authorizer.is_lax = self._users.allows_empty_ranges = (int(match[1]), int(match[2])) < _STRICT_SINCE
 
     def _execute(self, parts: list[bytes]) -> None:
@@ -178,4 +178,4 @@ def _check_v2_request(entry: LogEntry) -> None:
             return
     except DecodeError:
         pass
-    raise Damaged(f"WAL entry {entry.index} contains a request that this release does not support")
+    raise CorruptFile(f"WAL entry {entry.index} contains a request that this release does not support")

@@ -13,7 +13,7 @@ from kvorum.node.apply.machine.state_machine import BrokenInvariant, StateMachin
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.node.check import has_put
 from kvorum.node.links.frames import Kind, Process, pack_frame
 from kvorum.pb.rpc_pb2 import TxnRequest
@@ -56,7 +56,7 @@ def execute_entries(machine: StateMachine, entries: bytes) -> None:
         while not machine.step():
             pass
     except BrokenInvariant as error:
-        raise Damaged(f"cannot replay the WAL: {error}") from error
+        raise CorruptFile(f"cannot replay the WAL: {error}") from error
     machine.commit()
     for keyspace in (machine, *machine.named.touched):
         keyspace.store.take_events()

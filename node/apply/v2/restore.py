@@ -10,7 +10,7 @@ from kvorum.node.apply.mvcc.rows import V2
 from kvorum.node.apply.v2.accounts import Accounts
 from kvorum.node.apply.v2.rows import NODES, STATE, unpack_node
 from kvorum.node.apply.v2.tree import Tree
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 
 _BATCH_BYTES = 1 << 20
 
@@ -32,10 +32,10 @@ def restore_tree(rows: Iterable[tuple[bytes, bytes]], database: Database, bump: 
         if database.format >= V2_FORMAT:
             database.write_unbatched(batch)
             if database.get(STATE) is None:
-                raise Damaged("the v2 tree has no index")
+                raise CorruptFile("the v2 tree has no index")
             state = Tree(database).state
             Accounts(database, state)
             state.raise_index(state.index + bump)
             database.pending[STATE] = state.pack()
     except (struct.error, ValueError) as error:
-        raise Damaged(f"the v2 tree cannot be read: {error}") from None
+        raise CorruptFile(f"the v2 tree cannot be read: {error}") from None

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 
 from kvorum import errors
 from kvorum.errors import Code, Status
-from kvorum.node.processes.child import HeldFile
+from kvorum.node.processes.child import InheritedFd
 from kvorum.runtime.cpus import usable_cpus
 from kvorum.runtime.lifeline import tie_to_parent
 from kvorum.runtime.spawn import ChildProcess
@@ -275,7 +275,7 @@ class PasswordProcess:
     def _spawn(self) -> socket.socket:
         parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with child_end:
-            arguments = (os.getpid(), HeldFile(child_end.fileno()), self._threads)
+            arguments = (os.getpid(), InheritedFd(child_end.fileno()), self._threads)
             child = ChildProcess(_serve, arguments, "kvorum-passwords")
             try:
                 child.start()
@@ -303,7 +303,7 @@ class PasswordProcess:
             self.passwords.on_worker_exit()
 
 
-def _serve(parent_pid: int, link: HeldFile, threads: int) -> None:
+def _serve(parent_pid: int, link: InheritedFd, threads: int) -> None:
     """The subprocess's main loop. bcrypt releases the GIL, so its threads run in parallel."""
     tie_to_parent(parent_pid, "kvorum-passwords")
     jobs: SimpleQueue[bytes] = SimpleQueue()

@@ -48,7 +48,7 @@ from kvorum.node.links.requests import (
     pack_record,
 )
 from kvorum.node.links.stats import REQUEST_TYPES, Histograms
-from kvorum.node.slow_log import LINES_PER_S, SlowLog
+from kvorum.node.slow_log import MAX_LINES_PER_S, SlowLog
 from kvorum.timers import CallLater, CallSoon
 from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget
 from kvorum.wire.routes import RequestContext
@@ -512,7 +512,7 @@ class PendingCalls:
         slow: dict[int, Call] = {}
         self._next_slow_check_at = now + limit_s
         for sequence, call in self._in_flight.items():
-            if now - call[4] <= limit_s or len(slow) == LINES_PER_S:
+            if now - call[4] <= limit_s or len(slow) == MAX_LINES_PER_S:
                 self._next_slow_check_at = call[4] + limit_s
                 break
             slow[sequence] = call

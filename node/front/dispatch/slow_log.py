@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from kvorum import methods
 from kvorum.node.links.request_text import format_request, format_serialized_request, range_count, second_field
 from kvorum.node.links.requests import Op
-from kvorum.node.slow_log import SlowLog, duration_text
+from kvorum.node.slow_log import SlowLog, format_go_duration
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
 _UNARY: Final = {name.upper(): path for name, path in methods.BY_NAME.items() if path in methods.UNARY}
@@ -59,7 +59,7 @@ class SlowCallLog:
 def _log_fields(peer: str, method: str, started: float, took_s: float, stats: CallStats) -> dict[str, object]:
     return {
         "start time": datetime.fromtimestamp(started, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
-        "time spent": duration_text(took_s),
+        "time spent": format_go_duration(took_s),
         "remote": peer,
         "response type": method,
         "request count": stats.request_count,

@@ -15,7 +15,7 @@ from kvorum.console.files import ROOT as CONSOLE_ROOT
 from kvorum.console.files import redirect_browser
 from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
 from kvorum.net.http_paths import redirect
-from kvorum.node.flags.command_line import shown
+from kvorum.node.flags.command_line import redact_argv
 from kvorum.node.front.console.routes import Console
 from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import LIVEZ, READYZ, Check, HealthChecks, Outcome
@@ -166,7 +166,7 @@ class HttpRoutes:
 def debug_vars(member_id: int, command_line: Sequence[str], metrics: MetricValues, states: States) -> bytes:
     """The body of /debug/vars. `metrics` come from `process_metrics`."""
     values = {
-        "cmdline": shown(command_line),
+        "cmdline": redact_argv(command_line),
         "file_descriptor_limit": metrics.get("os_fd_limit", 0),
         "memstats": {
             "Alloc": metrics.get("process_resident_memory_bytes", 0),

@@ -14,7 +14,14 @@ import orjson
 from kvorum import errors
 from kvorum.errors import ApiError, Status
 from kvorum.keyspaces import ANY_EPOCH
-from kvorum.node.corruption import PeerHash, StoreHash, Told, Verdict, compare_compaction, compare_now
+from kvorum.node.corruption import (
+    CheckResult,
+    PeerHash,
+    PeerResponses,
+    StoreHash,
+    compare_compaction,
+    compare_current_hashes,
+)
 from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import Member
 from kvorum.node.links.hashes import decode_hash_reply
@@ -31,7 +38,7 @@ Steps = Generator[Callable[[Callable[[Any], None]], None], Any, T]
 Read = Callable[[CallbackSink, int, int, bytes, int, bytes, bytes], None]
 """`PendingCalls.read`."""
 
-PeerHashes = Callable[[int, Callable[[Told], None], int], None]
+PeerHashes = Callable[[int, Callable[[PeerResponses], None], int], None]
 """`MemberHashes.peer_hashes`."""
 
 
@@ -118,24 +125,28 @@ class KeyspaceChecker:
 
     def _check_current(self, entry: CatalogEntry) -> Steps[None]:
         before = decode_hash_reply((yield from self._query(entry.id, Op.HASH_KV)))
-        revision = before.found.revision
+        revision = before.store_hash.revision
         # At the compact revision, peers would return the hash from before that compaction (H8): get the current one.
-        peers = yield partial(self._query_peers, entry.id, 0 if revision == before.found.compact_revision else revision)
+        peers = yield partial(
+            self._query_peers, entry.id, 0 if revision == before.store_hash.compact_revision else revision
+        )
         peers = {
             member_id: "at another revision"
-            if isinstance(response, PeerHash) and response.found.revision != revision
+            if isinstance(response, PeerHash) and response.store_hash.revision != revision
             else response
             for member_id, response in peers.items()
         }
         after = decode_hash_reply((yield from self._query(entry.id, Op.HASH_KV, flags=LINEARIZABLE)))
-        self._report(entry, before.found, peers, compare_now(self._member.member_id, before, peers, after))
+        self._report(
+            entry, before.store_hash, peers, compare_current_hashes(self._member.member_id, before, peers, after)
+        )
 
     def _check_compaction(self, entry: CatalogEntry) -> Steps[None]:
         hashes = orjson.loads((yield from self._query(entry.id, Op.COMPACTION_HASHES)))
         if hashes and (local := StoreHash(*hashes[-1])).revision > self._verified_revisions.get(entry.id, 0):
             peers = yield partial(self._query_peers, entry.id, local.revision)
             result = compare_compaction(self._member.member_id, local, peers)
-            if result.agreed:
+            if result.all_equal:
                 self._verified_revisions[entry.id] = local.revision
             self._report(entry, local, peers, result)
 
@@ -149,18 +160,18 @@ class KeyspaceChecker:
             raise ApiError(reply)
         return reply
 
-    def _query_peers(self, keyspace_id: int, revision: int, on_done: Callable[[Told], None]) -> None:
+    def _query_peers(self, keyspace_id: int, revision: int, on_done: Callable[[PeerResponses], None]) -> None:
         self._peer_hashes(revision, on_done, keyspace_id)
 
-    def _report(self, entry: CatalogEntry, local: StoreHash, peers: Told, result: Verdict) -> None:
+    def _report(self, entry: CatalogEntry, local: StoreHash, peers: PeerResponses, result: CheckResult) -> None:
         """Logs details only for a mismatch, because there may be thousands of keyspaces."""
         self._compared += 1
         self._incomplete += not all(
-            isinstance(response, PeerHash) and response.found.compact_revision == local.compact_revision
+            isinstance(response, PeerHash) and response.store_hash.compact_revision == local.compact_revision
             for response in peers.values()
         )
-        if result.accused:
-            for level, msg, fields in result.lines:
+        if result.corrupt_members:
+            for level, msg, fields in result.log_records:
                 self._logger.log(level, msg, keyspace=entry.name, **fields)
-        for member_id in result.accused:
+        for member_id in result.corrupt_members:
             self._raise_corrupt(member_id)

@@ -24,7 +24,7 @@ from kvorum.node.front.member import (
     resolve_user,
     with_admission,
 )
-from kvorum.node.guarded_txn import guarded_put
+from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, Op
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
@@ -130,7 +130,7 @@ def handlers(member: Member) -> dict[str, Handler]:
         return handle
 
     def txn(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        if guarded_put(message) and limits.max_txn_ops > 0 and not is_too_large(limits, message):
+        if parse_guarded_put(message) and limits.max_txn_ops > 0 and not is_too_large(limits, message):
             calls.propose(sink, token, TXN, message, caller.user)
             return
         try:

@@ -12,8 +12,15 @@ from kvorum import API_VERSION, __version__
 from kvorum.errors import Status
 from kvorum.net.http_paths import redirect
 from kvorum.node.capabilities import required_by
-from kvorum.node.corruption import KEYSPACE_HASH_PATH, Finding, PeerHash, pack_answer, pack_refusal, read_hash_request
-from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, MAKE_HEADER, REQUIRES_HEADER
+from kvorum.node.corruption import (
+    KEYSPACE_HASH_PATH,
+    Finding,
+    PeerHash,
+    pack_hash_error,
+    pack_hash_response,
+    read_hash_request,
+)
+from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, KVORUM_VERSION_HEADER, REQUIRES_HEADER
 from kvorum.pb.rpc_pb2 import Member
 from kvorum.wire.exchange import JSON, Exchange, Request
 
@@ -40,7 +47,7 @@ class PeerRoutes:
         is not known yet."""
         self._cluster_headers = (
             (CLUSTER_ID_HEADER.encode(), b"%x" % cluster_id),
-            (MAKE_HEADER.encode(), __version__.encode()),
+            (KVORUM_VERSION_HEADER.encode(), __version__.encode()),
         )
         self._members = members
         self._store_format = store_format
@@ -101,9 +108,9 @@ class PeerRoutes:
 
         def on_hash(result: PeerHash | Status) -> None:
             if isinstance(result, PeerHash):
-                request.respond(200, (JSON, self._cluster_headers[0]), pack_answer(result))
+                request.respond(200, (JSON, self._cluster_headers[0]), pack_hash_response(result))
             else:
-                request.text(400, f"{pack_refusal(result)}\n")
+                request.text(400, f"{pack_hash_error(result)}\n")
 
         request.exchange.stream_body(on_chunk, on_end)
 

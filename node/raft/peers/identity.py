@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum import API_VERSION
 from kvorum.errors import Code
-from kvorum.node.identity import REMOVED
+from kvorum.node.identity import MEMBER_REMOVED
 from kvorum.urls import parse_urls
 from kvorum.wire.grpc import Metadata
 
@@ -73,7 +73,7 @@ class PeerIdentity:
         elif validate_sender == self.member_id:
             text = f"member {self.member_id:x} connected to itself"
         elif validate_sender in removed:
-            text = REMOVED
+            text = MEMBER_REMOVED
         else:
             return validate_sender
         raise StreamRejected(Code.FAILED_PRECONDITION, text)

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import Final, Protocol
 
 from kvorum.errors import Code
-from kvorum.node.identity import REMOVED
+from kvorum.node.identity import MEMBER_REMOVED
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.peers.channel import MESSAGE_BYTES, UNSENT_BYTES
 from kvorum.node.raft.peers.codec import decode
@@ -120,7 +120,7 @@ class IncomingStreams:
         """Closes the streams of removed members with an error that reports their removal."""
         for sender, path in list(self._streams):
             if sender in removed:
-                self._streams[sender, path].end(Code.FAILED_PRECONDITION, REMOVED)
+                self._streams[sender, path].end(Code.FAILED_PRECONDITION, MEMBER_REMOVED)
 
     def unregister(self, receiver: Receiver) -> None:
         key = (receiver.sender, receiver.stream.head.path)

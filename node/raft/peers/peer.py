@@ -17,7 +17,7 @@ from enum import Enum
 from typing import Final, Protocol
 
 from kvorum.errors import Code
-from kvorum.node.identity import REMOVED
+from kvorum.node.identity import MEMBER_REMOVED
 from kvorum.node.links.stats import Histogram, histogram
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.core.messages import payload_bytes
@@ -251,7 +251,7 @@ class Peer:
                 backoff_s = min(MIN_BACKOFF_S * 2 ** min(rounds - 1, 10), MAX_BACKOFF_S)
         # Never from within a callback of the channel that was lost, also when there is no pause.
         self._timer = context.loop.call_later(backoff_s * random.uniform(0.8, 1.2), self.connect)
-        if code == Code.FAILED_PRECONDITION and text == REMOVED:
+        if code == Code.FAILED_PRECONDITION and text == MEMBER_REMOVED:
             context.on_reported_removed(self.member)
 
     def _disconnect(self) -> None:

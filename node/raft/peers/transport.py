@@ -28,7 +28,7 @@ from kvorum.node.raft.peers.incoming import PEER_SERVER_LIMITS, IncomingStreams
 from kvorum.node.raft.peers.peer import Peer, PeerState
 from kvorum.node.raft.peers.tls import address_mismatch, addresses_of, certificate_of, names_of
 from kvorum.node.raft.transport import TransportHandlers
-from kvorum.node.tls import connecting, listening
+from kvorum.node.tls import reloading_client_context, reloading_server_context
 from kvorum.pb.rpc_pb2 import Member
 from kvorum.telemetry.log import Level, Logger
 from kvorum.wire.client import Channel
@@ -82,7 +82,7 @@ class PeerTransport:
         self.removed: Collection[int] = frozenset()
         self._listeners = list(listeners)
         self._tls = tls
-        self._outgoing_tls = connecting(tls, logger) if tls is not None else None
+        self._outgoing_tls = reloading_client_context(tls, logger) if tls is not None else None
         self.rejection_log = RejectionLog(logger, "rejected connection on peer endpoint", time.monotonic)
         self._violation_log = RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic)
         self._logger = logger
@@ -344,7 +344,9 @@ class PeerTransport:
 
         listening_server: asyncio.Server | TlsListener
         if tls is not None:
-            listening_server = TlsListener(sock, listening(tls, self._logger), accept, self.rejection_log, self._logger)
+            listening_server = TlsListener(
+                sock, reloading_server_context(tls, self._logger), accept, self.rejection_log, self._logger
+            )
         elif sock.family == socket.AF_UNIX:
             listening_server = await self.loop.create_unix_server(accept, sock=sock, backlog=BACKLOG)
         else:

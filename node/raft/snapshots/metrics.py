@@ -7,7 +7,7 @@ from typing import Final
 import orjson
 
 from kvorum.node.links.stats import Histogram, MetricValues, add_metric_values, histogram
-from kvorum.node.snapshot_files import FIGURES, Files
+from kvorum.node.snapshot_files import METRICS, Files
 from kvorum.telemetry.log import Logger
 
 SENDERS_MAX: Final = 64
@@ -34,7 +34,7 @@ class ReceivedCounts:
     """
 
     def __init__(self, snap_path: str, files: Files, logger: Logger) -> None:
-        self._path = f"{snap_path}/{FIGURES}"
+        self._path = f"{snap_path}/{METRICS}"
         self._files = files
         self._logger = logger
         self._senders: dict[int, SenderCounts] = {}
@@ -42,7 +42,7 @@ class ReceivedCounts:
         self.save_s: Histogram = histogram("etcd_snap_db_save_total_duration_seconds")
         self._carried_over: MetricValues = {}
         try:
-            saved = files.take(self._path)
+            saved = files.read_and_remove(self._path)
             if saved is not None:
                 self._carried_over = orjson.loads(saved)
                 self.totals()

@@ -184,7 +184,7 @@ class SnapshotReceiver:
         """
         current = self._current
         assert current is not None and current.state is ReceiveState.WAITING and current.index == index
-        snapshot_files.decide(self._snap_path, index, self._files)
+        snapshot_files.mark_committed(self._snap_path, index, self._files)
         current.state = ReceiveState.DECIDED
         self._counts.save()
 
@@ -194,7 +194,9 @@ class SnapshotReceiver:
         assert current is not None and current.state is ReceiveState.WAITING and current.index == index
         self._current = None
         self._logger.info("dropped a snapshot that is no longer needed", snapshot_index=index)
-        self._run_in_thread(lambda: snapshot_files.refuse(self._snap_path, index, self._files), self._on_files_removed)
+        self._run_in_thread(
+            lambda: snapshot_files.discard_received(self._snap_path, index, self._files), self._on_files_removed
+        )
 
     def metrics(self) -> MetricValues:
         """The metrics of received snapshots."""

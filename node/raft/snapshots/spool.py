@@ -10,7 +10,15 @@ from typing import Final
 
 from kvorum.node.links.stats import Histogram
 from kvorum.node.raft.snapshots.transfer import Chunk, Header, checksum
-from kvorum.node.snapshot_files import RECEIVED, RECEIVING, Files, accept, indexes, place, refuse
+from kvorum.node.snapshot_files import (
+    RECEIVED,
+    RECEIVING,
+    Files,
+    discard_received,
+    mark_received,
+    snapshot_indexes,
+    snapshot_path,
+)
 
 RESERVE_BYTES: Final = 128 << 20
 """Disk space to leave free for the WAL."""
@@ -39,7 +47,7 @@ class Spool:
         self._crc = 0
         self._completed = 0  # files
         self._failed = False
-        self.directory = place(snap_path, self._index, RECEIVING)
+        self.directory = snapshot_path(snap_path, self._index, RECEIVING)
 
     def begin(self) -> None:
         """Creates the directory. Raises DiskFull, with nothing changed, and OSError."""
@@ -76,7 +84,7 @@ class Spool:
             self._advance_to(len(self._header.files))
         if self._completed != len(self._header.files):
             raise CorruptFile("not all chunks could be written")
-        accept(self._snap_path, self._index, self._files)
+        mark_received(self._snap_path, self._index, self._files)
 
     def discard(self) -> None:
         """Discards the snapshot. Raises OSError."""
@@ -87,9 +95,9 @@ class Spool:
 
     def _clear(self) -> None:
         """Removes the leftovers of any snapshot with this index."""
-        if self._index in indexes(self._files.names(self._snap_path), RECEIVED):
-            refuse(self._snap_path, self._index, self._files)
-        self._files.remove(self.directory)
+        if self._index in snapshot_indexes(self._files.list_names(self._snap_path), RECEIVED):
+            discard_received(self._snap_path, self._index, self._files)
+        self._files.remove_tree(self.directory)
 
     def _advance_to(self, number: int) -> None:
         """Advances to this file, creating any empty files before it."""

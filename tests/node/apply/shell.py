@@ -10,7 +10,7 @@ from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process, pack_fr
 from kvorum.node.links.link import UNBOUNDED, Outlet
 from kvorum.node.links.link_zmq import FLOW_CONTROLLED
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, REPLY, Op, pack_read
-from kvorum.node.processes.child import ChildContext, HeldFile, Role
+from kvorum.node.processes.child import ChildContext, InheritedFd, Role
 from kvorum.pb.rpc_pb2 import RangeRequest
 from kvorum.runtime.lifeline import Lifeline
 from kvorum.telemetry.log import Level, LogFormat, Logger
@@ -97,7 +97,7 @@ def child_context(directory: Path, role: Role, *flags: str) -> ChildContext:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     ours.detach()  # nobody listens, and what is said fits into the socket
     lifeline = Lifeline(theirs.detach(), 1000.0)
-    return ChildContext(role, 0, parsed.config, "", INCARNATION, 0, MEMBER, 7, (), lifeline, HeldFile(-1))
+    return ChildContext(role, 0, parsed.config, "", INCARNATION, 0, MEMBER, 7, (), lifeline, InheritedFd(-1))
 
 
 def _no_file(path: str) -> NoReturn:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.node.backup.page import PAGE_BYTES, Damaged
+from kvorum.node.backup.page import PAGE_BYTES, CorruptFile
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.writer import write_database
 from loadtest.harness.launcher import reference_tool
@@ -86,7 +86,7 @@ def large(tmp_path_factory):
 @pytest.mark.parametrize("content", [b"", b"no database at all", bytes(20_000)])
 def test_a_file_of_something_else(tmp_path, content):
     (tmp_path / "db").write_bytes(content)
-    with pytest.raises(Damaged, match="invalid database"):
+    with pytest.raises(CorruptFile, match="invalid database"):
         contents(tmp_path / "db")
 
 
@@ -94,7 +94,7 @@ def test_a_file_that_was_cut_short(large):
     size = large.stat().st_size
     with large.open("r+b") as file:
         file.truncate(size - 1)
-    with pytest.raises(Damaged, match=f"the file is truncated: {size - 1} of {size}"):
+    with pytest.raises(CorruptFile, match=f"the file is truncated: {size - 1} of {size}"):
         contents(large)
 
 
@@ -118,6 +118,6 @@ def test_a_changed_byte_is_read_or_refused_and_never_followed_out_of_the_file(tm
     path.write_bytes(content)
     try:
         found = contents(path)
-    except Damaged:
+    except CorruptFile:
         return
     assert sum(map(len, found.values())) <= 301

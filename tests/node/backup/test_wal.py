@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.node.backup.page import Damaged
-from kvorum.node.backup.wal import EtcdLog
+from kvorum.node.backup.page import CorruptFile
+from kvorum.node.backup.wal import EtcdWal
 from tests.node.backup.log_files import LogFiles, entries, entry, snapshot, state
 from tests.seeds import rounds
 
 
-def data(log: EtcdLog, after_index: int = 0) -> list[tuple[int, bytes]]:
+def data(log: EtcdWal, after_index: int = 0) -> list[tuple[int, bytes]]:
     return [(found.index, found.data) for found in log.entries(after_index)]
 
 
@@ -26,7 +26,7 @@ def test_entries_of_several_segments(tmp_path: Path) -> None:
     files.segment(*entries(1, 5), state(4))
     files.segment(*entries(6, 9), state(8), first_index=6, zeros=0)
     (tmp_path / "1.tmp").write_bytes(b"left over")
-    log = EtcdLog(tmp_path)
+    log = EtcdWal(tmp_path)
     assert data(log) == numbers(1, 9)
     assert data(log, 7) == numbers(8, 9)
     assert data(log, 9) == []
@@ -36,7 +36,7 @@ def test_entries_of_several_segments(tmp_path: Path) -> None:
 def test_a_new_leader_replaces_what_was_not_committed(tmp_path: Path) -> None:
     files = LogFiles(tmp_path)
     files.segment(*entries(1, 6), entry(4, b"other", term=2), entry(5, b"last", term=2))
-    log = EtcdLog(tmp_path)
+    log = EtcdWal(tmp_path)
     assert data(log) == [*numbers(1, 3), (4, b"other"), (5, b"last")]
     assert (log.last_index, log.last_term) == (5, 2)
 
@@ -46,17 +46,17 @@ def test_the_first_segments_may_be_gone(tmp_path: Path) -> None:
     gone = files.segment(*entries(1, 5))
     files.segment(*entries(6, 9), first_index=6)
     gone.unlink()
-    log = EtcdLog(tmp_path)
+    log = EtcdWal(tmp_path)
     assert data(log) == numbers(6, 9)
-    assert [log.begins_after(index) for index in (3, 4, 5, 9, 10)] == [True, True, False, False, False]
+    assert [log.has_gap_after(index) for index in (3, 4, 5, 9, 10)] == [True, True, False, False, False]
 
 
 def test_only_committed_snapshots_count(tmp_path: Path) -> None:
     LogFiles(tmp_path).segment(snapshot(0), *entries(1, 3), snapshot(10), state(10), *entries(11, 12), snapshot(20))
-    log = EtcdLog(tmp_path)
+    log = EtcdWal(tmp_path)
     assert (log.snapshot, log.first_index, log.last_index) == (10, 11, 12)
-    assert log.begins_after(3)
-    assert not log.begins_after(10)
+    assert log.has_gap_after(3)
+    assert not log.has_gap_after(10)
 
 
 @pytest.mark.parametrize("zeroed", [True, False], ids=["a sector was not written", "the file ends"])
@@ -65,7 +65,7 @@ def test_a_torn_write_at_the_end_counts_for_nothing(tmp_path: Path, zeroed: bool
     content = path.read_bytes()
     at = len(content) - 1000
     path.write_bytes(content[:at] + bytes(1000 if zeroed else 0))
-    log = EtcdLog(tmp_path)
+    log = EtcdWal(tmp_path)
     assert data(log) == numbers(1, 3)
     assert log.torn is not None
     assert log.torn.file == path
@@ -78,20 +78,20 @@ def test_damage_is_no_torn_write(tmp_path: Path, last: bool) -> None:
     content = bytearray(paths[last].read_bytes())
     content[content.rindex(b"9" if last else b"x")] ^= 1
     paths[last].write_bytes(content)
-    with pytest.raises(Damaged, match=f"{paths[last].name}: the record at offset [0-9]+ is damaged"):
-        EtcdLog(tmp_path)
+    with pytest.raises(CorruptFile, match=f"{paths[last].name}: the record at offset [0-9]+ is damaged"):
+        EtcdWal(tmp_path)
 
 
 def test_a_missing_segment(tmp_path: Path) -> None:
     files = LogFiles(tmp_path)
     paths = [files.segment(*entries(index, index), first_index=index) for index in (1, 2, 3)]
     paths[1].unlink()
-    with pytest.raises(Damaged, match=f"the segment before {paths[2].name} is missing"):
-        EtcdLog(tmp_path)
+    with pytest.raises(CorruptFile, match=f"the segment before {paths[2].name} is missing"):
+        EtcdWal(tmp_path)
 
 
 def test_no_log(tmp_path: Path) -> None:
-    assert EtcdLog(tmp_path).is_empty
+    assert EtcdWal(tmp_path).is_empty
 
 
 def types(content: bytes) -> set[int]:
@@ -119,7 +119,7 @@ def test_any_change_is_noticed(changes: list[tuple[int, int]]) -> None:
                 content[at] = byte
         path.write_bytes(content)
         try:
-            log = EtcdLog(Path(directory))
-        except Damaged:
+            log = EtcdWal(Path(directory))
+        except CorruptFile:
             return
         assert data(log) == [*numbers(1, 12), (13, b"x" * 600)][: log.last_index]

@@ -34,5 +34,5 @@ def error(
     result = run(*arguments, environ=environ, files=files)
     assert isinstance(result, Exit)
     assert (result.code, result.stdout, result.stderr) == (1, "", "")
-    note = result.notes[-1]
+    note = result.log_records[-1]
     return note.msg, str(note.fields["error"])

@@ -34,7 +34,7 @@ def test_what_cannot_be_read_ends_the_start(text: str) -> None:
     result = run(f"--auth-token={text}")
     assert not isinstance(result, Start)
     assert result.code == 1
-    assert (result.notes[-1].msg, result.notes[-1].fields) == (
+    assert (result.log_records[-1].msg, result.log_records[-1].fields) == (
         "discovery failed",
         {"error": "auth: invalid auth options"},
     )
@@ -43,7 +43,7 @@ def test_what_cannot_be_read_ends_the_start(text: str) -> None:
 def test_an_unknown_option_is_told_of() -> None:
     result = run("--auth-token=jwt,sign-method=HS256,priv-key=/b,color=red")
     assert isinstance(result, Start)
-    assert [note.fields for note in result.notes if note.msg == "unknown JWT options"] == [{"keys": ["color"]}]
+    assert [note.fields for note in result.log_records if note.msg == "unknown JWT options"] == [{"keys": ["color"]}]
 
 
 @pytest.mark.parametrize(("given", "taken"), [(4, 4), (31, 31), (3, 10), (32, 10), (0, 10)])

@@ -49,7 +49,7 @@ def warnings(text: str) -> list[str]:
     """What the log warns of, without what it says of a name and a data directory that are not set."""
     result = run("--config-file=f.yml", files=from_file(f"name: m\ndata-dir: d\n{text}\n"))
     assert isinstance(result, Start), result
-    return [note.msg for note in result.notes if note.level is Level.WARN]
+    return [note.msg for note in result.log_records if note.level is Level.WARN]
 
 
 def names(document: Mapping[str, object], keys: Keys) -> set[str]:
@@ -170,7 +170,7 @@ class TestFile:
     @pytest.mark.parametrize("text", ["", "# a comment\n", "{}", "name:\n", "client-transport-security:\n", "name: a"])
     def test_file_without_settings_logs_a_warning(self, text: str) -> None:
         result = run("--config-file=f.yml", files=from_file(text))
-        warned = [note for note in result.notes if note.level is Level.WARN and "has no settings" in note.msg]
+        warned = [note for note in result.log_records if note.level is Level.WARN and "has no settings" in note.msg]
         assert len(warned) == (text != "name: a")
 
     def test_a_bad_url_is_told_without_the_log(self) -> None:

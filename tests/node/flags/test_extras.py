@@ -61,7 +61,7 @@ class TestLogRotation:
     def test_an_unknown_setting_is_warned_of(self) -> None:
         result = run(*ROTATES, '--log-rotation-config-json={"maxbackup": 5, "filename": "x"}')
         assert isinstance(result, Start)
-        settings = [note.fields["setting"] for note in result.notes if "setting" in note.fields]
+        settings = [note.fields["setting"] for note in result.log_records if "setting" in note.fields]
         assert settings == ["maxbackup"]
 
 
@@ -135,7 +135,7 @@ class TestDiscovery:
         assert isinstance(result, Start)
         assert result.config.discovery is not None
         assert result.config.discovery.password == "secret"
-        shown = [note.fields for note in result.notes if note.level is Level.INFO]
+        shown = [note.fields for note in result.log_records if note.level is Level.INFO]
         assert {"variable_name": "ETCD_DISCOVERY_USER", "variable_value": "***"} in shown
 
 

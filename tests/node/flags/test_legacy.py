@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.node.flags import Exit, Start
 from kvorum.node.flags.gates import GATES
-from kvorum.node.flags.legacy import BECAME_GATES, OLDER, RENAMED
+from kvorum.node.flags.legacy import BECAME_GATES, LEGACY_FLAGS, RENAMED
 from kvorum.node.flags.table import FLAGS
 from tests.node.flags.parsed import config, error, run
 
@@ -12,7 +12,7 @@ from tests.node.flags.parsed import config, error, run
 def test_every_name_leads_to_something_of_today() -> None:
     assert set(RENAMED) <= set(FLAGS)
     assert set(BECAME_GATES.values()) <= set(GATES)
-    assert not OLDER.keys() & FLAGS.keys()
+    assert not LEGACY_FLAGS.keys() & FLAGS.keys()
 
 
 def test_a_flag_that_was_renamed() -> None:
@@ -39,7 +39,7 @@ def test_a_switch_that_is_a_gate_today() -> None:
 def test_the_log_says_what_to_write_instead() -> None:
     result = run("--name=a", "--data-dir=a", "--experimental-max-learners=2", "--experimental-enable-lease-checkpoint")
     assert isinstance(result, Start)
-    assert [dict(note.fields) for note in result.notes] == [
+    assert [dict(note.fields) for note in result.log_records] == [
         {"flag": "--experimental-max-learners", "instead": "--max-learners"},
         {"flag": "--experimental-enable-lease-checkpoint", "instead": "--feature-gates=LeaseCheckpoint=true"},
     ]

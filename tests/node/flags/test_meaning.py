@@ -54,7 +54,7 @@ class TestMeaning:
     def test_unknown_metrics_are_the_basic_ones(self) -> None:
         result = run("--metrics=foo")
         assert isinstance(result, Start)
-        assert (result.config.metrics, result.notes[-1].fields) == (MetricsDetail.BASIC, {"metrics": "foo"})
+        assert (result.config.metrics, result.log_records[-1].fields) == (MetricsDetail.BASIC, {"metrics": "foo"})
 
     @pytest.mark.parametrize(
         ("mode", "text", "retention"),
@@ -81,14 +81,14 @@ class TestMeaning:
         """SL18."""
         result = run(f"--quota-backend-bytes={8 * 1024**3 + 1}")
         assert isinstance(result, Start)
-        assert result.notes[-1].msg == "quota exceeds the recommended maximum"
+        assert result.log_records[-1].msg == "quota exceeds the recommended maximum"
 
     def test_tls_files_beside_a_plain_url_are_warned_of(self) -> None:
         """S35."""
         result = run("--cert-file=c", "--key-file=k")
         assert isinstance(result, Start)
         assert result.config.client_tls is None
-        assert result.notes[-1].fields == {"client_url": "http://localhost:2379"}
+        assert result.log_records[-1].fields == {"client_url": "http://localhost:2379"}
 
     def test_ciphers_get_openssls_names(self) -> None:
         suites = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_AES_128_GCM_SHA256"
@@ -120,7 +120,7 @@ class TestMeaning:
         result = run(*CLIENTS, "--auto-tls", "--cert-file=c", "--key-file=k")
         assert isinstance(result, Start)
         assert not result.config.auto_tls
-        assert "ignoring client auto TLS since certs given" in [note.msg for note in result.notes]
+        assert "ignoring client auto TLS since certs given" in [note.msg for note in result.log_records]
 
     def test_http_listeners_of_their_own(self) -> None:
         """HT22."""

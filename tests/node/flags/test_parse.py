@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum.node.flags import Exit, Start
-from kvorum.node.flags.command_line import shown
+from kvorum.node.flags.command_line import redact_argv
 from kvorum.node.flags.gates import GATES
 from kvorum.node.flags.table import FLAGS, IGNORED, Support
 from kvorum.node.flags.values import ValueKind
@@ -45,7 +45,7 @@ class TestDefaults:
         """S42."""
         result = run()
         assert isinstance(result, Start)
-        assert result.notes[0].msg.startswith(
+        assert result.log_records[0].msg.startswith(
             "it isn't recommended to use default name, please set a value for --name. "
         )
 
@@ -120,7 +120,7 @@ class TestForms:
         assert isinstance(result, Exit)
         assert result.code == 2
         assert result.stderr.startswith(f"{text}\nUsage:\n")
-        assert (result.stdout, result.notes) == ("", ())
+        assert (result.stdout, result.log_records) == ("", ())
 
     @pytest.mark.parametrize("flag", ["--help", "-h", "-help"])
     def test_help_names_every_flag(self, flag: str) -> None:
@@ -158,7 +158,7 @@ class TestEnvironment:
         result = run(environ={"ETCD_HEARTBEAT_INTERVAL": "50"})
         assert isinstance(result, Start)
         assert result.config.heartbeat_interval_s == 0.05
-        note = result.notes[0]
+        note = result.log_records[0]
         assert (note.level, note.msg) == (Level.INFO, "recognized and used environment variable")
         assert note.fields == {"variable_name": "ETCD_HEARTBEAT_INTERVAL", "variable_value": "50"}
 
@@ -168,7 +168,7 @@ class TestEnvironment:
         result = run("--name", "y", environ={"ETCD_NAME": value})
         assert isinstance(result, Exit)
         assert result.code == 1
-        note = result.notes[-1]
+        note = result.log_records[-1]
         assert (note.level, note.fields) == (Level.FATAL, {"environment_variable": "ETCD_NAME"})
         assert note.msg == (
             "conflicting environment variable is shadowed by corresponding command-line flag "
@@ -184,7 +184,7 @@ class TestEnvironment:
         environ = {"ETCD_FOO": "1", "ETCD_VERSION": "1", "ETCD_UNSUPPORTED_ARCH": "arm64", "PATH": "x"}
         result = run("--name=a", "--data-dir=a", environ=environ)
         assert isinstance(result, Start)
-        assert [(note.level, note.msg, dict(note.fields)) for note in result.notes] == [
+        assert [(note.level, note.msg, dict(note.fields)) for note in result.log_records] == [
             (Level.WARN, "cannot set special environment variable", {"key": "ETCD_VERSION", "value": "1"}),
             (Level.WARN, "unrecognized environment variable", {"environment_variable": "ETCD_FOO=1"}),
         ]
@@ -423,7 +423,7 @@ class TestChecks:
     def test_every_flag_that_is_served_changes_something(self) -> None:
         """One that is accepted and ignored is worse than none."""
         for flag in FLAGS.values():
-            if flag.standing is not Support.SUPPORTED or flag.name in ONE_VALUE:
+            if flag.support is not Support.SUPPORTED or flag.name in ONE_VALUE:
                 continue
             values = TWO_VALUES.get(flag.name) or (flag.default, OF_KIND[flag.kind](flag.default))
             one, other = (config("--data-dir=a", *values[2:], f"--{flag.name}={value}") for value in values[:2])
@@ -433,7 +433,7 @@ class TestChecks:
         for name, (value, other) in WITHOUT_EFFECT.items():
             result = run(f"--{name}={value}", "--name=a", "--data-dir=a")
             assert isinstance(result, Start)
-            assert [dict(note.fields) for note in result.notes] == [{"flag": f"--{name}", "other": f"--{other}"}]
+            assert [dict(note.fields) for note in result.log_records] == [{"flag": f"--{name}", "other": f"--{other}"}]
 
     @pytest.mark.parametrize(
         ("urls", "host"),
@@ -470,7 +470,7 @@ class TestChecks:
             "--name=a",
         )
         assert isinstance(result, Start)
-        assert [(note.level, next(iter(note.fields.values()))) for note in result.notes[:7]] == [
+        assert [(note.level, next(iter(note.fields.values()))) for note in result.log_records[:7]] == [
             (Level.WARN, "--max-snapshots"),
             (Level.WARN, "--backend-batch-limit"),
             (Level.WARN, "--raft-read-timeout"),
@@ -484,4 +484,4 @@ class TestChecks:
 def test_a_command_line_is_logged_without_its_secrets() -> None:
     given = ["kvorum", "--discovery-password=p", "-discovery-user", "u:p", "--name=a", "--discovery-password", "p", "x"]
     texts = ["kvorum", "--discovery-password=***", "-discovery-user", "***", "--name=a"]
-    assert shown(given) == [*texts, "--discovery-password", "***", "x"]
+    assert redact_argv(given) == [*texts, "--discovery-password", "***", "x"]

@@ -15,7 +15,7 @@ FILES = ("--peer-cert-file=c", "--peer-key-file=k")
 def warnings(*arguments: str) -> list[str]:
     result = run(*arguments)
     assert isinstance(result, Start)
-    return [note.msg for note in result.notes]
+    return [note.msg for note in result.log_records]
 
 
 class TestTls:
@@ -188,7 +188,7 @@ class TestDefaultHost:
         result = parse(["kvorum", "--listen-peer-urls=http://0.0.0.0:1"], {}, str.encode, none)
         assert isinstance(result, Start)
         assert result.config.initial_advertise_peer_urls == (Url("http", "localhost:2380"),)
-        assert (result.notes[0].msg, result.notes[0].fields) == (
+        assert (result.log_records[0].msg, result.log_records[0].fields) == (
             "failed to detect default host",
             {"error": "could not find default route"},
         )

@@ -40,7 +40,7 @@ def answered(arguments: tuple[str, ...], environ: Mapping[str, str]) -> tuple[in
     assert isinstance(result, Exit)
     if result.stderr:
         return result.code, result.stderr.splitlines()[0]
-    note = result.notes[-1]
+    note = result.log_records[-1]
     return result.code, str(note.fields["error"]) if note.msg in WORDS else note.msg
 
 

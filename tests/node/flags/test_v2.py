@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.node.config import ProxyMode
 from kvorum.node.flags import Start
-from kvorum.node.flags.command_line import shown
+from kvorum.node.flags.command_line import redact_argv
 from tests.node.flags.parsed import config, error, run
 
 URL = "https://user:secret@d.example/token"
@@ -43,8 +43,8 @@ def test_defaults():
 
 
 def test_urls_are_not_logged():
-    assert "secret" not in repr((shown(ARGUMENTS), run(environ=ENVIRON)))
-    assert shown(["--discovery", URL]) == ["--discovery", "***"]
+    assert "secret" not in repr((redact_argv(ARGUMENTS), run(environ=ENVIRON)))
+    assert redact_argv(["--discovery", URL]) == ["--discovery", "***"]
 
 
 @pytest.mark.parametrize("stage", ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"])
@@ -93,7 +93,7 @@ def test_a_proxy_needs_a_refresh_interval():
 def test_a_proxy_needs_no_name_and_no_advertised_url():
     result = run("--proxy=on", "--listen-client-urls=http://127.0.0.1:1", "--data-dir=d", "--proxy-read-timeout=1")
     assert isinstance(result, Start)
-    assert result.notes == ()
+    assert result.log_records == ()
 
 
 def test_a_proxy_prefers_the_client_tls_settings():

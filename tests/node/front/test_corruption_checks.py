@@ -9,7 +9,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.node.corruption import PeerHash, StoreHash, Told
+from kvorum.node.corruption import PeerHash, PeerResponses, StoreHash
 from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, corrupt_alarm_raiser
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.links.frames import Kind, Process, pack_frame
@@ -36,7 +36,7 @@ class Surroundings:
         self.clock = Clock()
         self.now: PeerHash | Status = PeerHash(DATA, 10)
         self.compactions: Sequence[StoreHash] = ()
-        self.told: dict[int, Told] = {10: {OTHER: PeerHash(DATA, 10), THIRD: PeerHash(DATA, 10)}}
+        self.told: dict[int, PeerResponses] = {10: {OTHER: PeerHash(DATA, 10), THIRD: PeerHash(DATA, 10)}}
         self.asked: list[object] = []
         self.accused: list[int] = []
         self.held: list[Callable[[], None]] | None = None
@@ -52,7 +52,7 @@ class Surroundings:
         self.asked.append("compactions")
         done(self.compactions)
 
-    def peer_hashes(self, revision: int, done: Callable[[Told], None]) -> None:
+    def peer_hashes(self, revision: int, done: Callable[[PeerResponses], None]) -> None:
         self.asked.append(revision)
         if self.held is None:
             done(self.told[revision])

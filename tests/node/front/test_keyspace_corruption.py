@@ -14,7 +14,7 @@ from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END
 from kvorum.node.corruption import FUTURE_REVISION
 from kvorum.node.front.keyspaces.corruption import MAX_PASS_S, KeyspaceChecker
 from kvorum.node.links.requests import ADDRESS, Op
-from kvorum.node.start.remote_http import ask_hash
+from kvorum.node.start.remote_http import fetch_hash
 from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.pb.rpc_pb2 import StatusRequest
 from loadtest.harness.cluster import running_cluster
@@ -54,8 +54,8 @@ def test_only_a_diverged_member_raises_corrupt(flags, tmp_path):
         ctl("keyspace", "import", "copy", save(leader.address, tmp_path / "copy.db"))
         ctl("keyspace", "delete", "copy")
         url = f"http://{follower.peer_address}"
-        assert ask_hash(url, header.cluster_id, 0, config().peer_tls, 30, importing.id) == FUTURE_REVISION
-        assert ask_hash(url, header.cluster_id, 0, config().peer_tls, 30, 99) == errors.NO_KEYSPACE.message
+        assert fetch_hash(url, header.cluster_id, 0, config().peer_tls, 30, importing.id) == FUTURE_REVISION
+        assert fetch_hash(url, header.cluster_id, 0, config().peer_tls, 30, 99) == errors.NO_KEYSPACE.message
         finished = "finished keyspace corruption check"
         earlier = len(leader.logged(finished)) if flags is PERIODIC else 0
         wait_until(lambda: any(line["level"] == "info" for line in leader.logged(finished)[earlier:]), "a full check")

@@ -3,12 +3,12 @@
 import pytest
 
 from kvorum.node.processes.generation import (
-    FIRST_MESSAGE_LIMIT_S,
+    FIRST_MESSAGE_TIMEOUT_S,
+    MAX_UNREADY_GENERATIONS,
     READY_BACK_OFF_S,
-    UNREADY_MAX,
     Generation,
     GenerationState,
-    Restarts,
+    RestartPolicy,
 )
 from kvorum.runtime.lifeline import ControlMessage
 from kvorum.runtime.liveness import BUSY_LIMIT_S
@@ -19,7 +19,7 @@ NAMES = ("apply", "raft", "watch", "front0")
 def ready_generation(now_s: float = 0.0) -> Generation:
     generation = Generation(NAMES, now_s, 10.0)
     for name in NAMES:
-        generation.heard(name, ControlMessage.READY, "", now_s)
+        generation.on_message(name, ControlMessage.READY, "", now_s)
     return generation
 
 
@@ -27,18 +27,18 @@ def test_it_is_ready_when_all_are() -> None:
     generation = Generation(NAMES, 0.0, 10.0)
     for name in NAMES:
         assert generation.state is GenerationState.STARTING
-        generation.heard(name, ControlMessage.READY, "", 0.5)
+        generation.on_message(name, ControlMessage.READY, "", 0.5)
     assert generation.state is GenerationState.READY
 
 
 def test_silence_of_one_child_fails_it() -> None:
     generation = ready_generation()
     for name in NAMES[1:]:
-        generation.heard(name, ControlMessage.BEAT, "", 5.0)
+        generation.on_message(name, ControlMessage.BEAT, "", 5.0)
     assert generation.next_check_s() == 10.0
-    generation.check(9.9)
+    generation.check_heartbeats(9.9)
     assert generation.state is GenerationState.READY
-    generation.check(10.0)
+    generation.check_heartbeats(10.0)
     assert (generation.state, generation.failed_child, generation.reason) == (
         GenerationState.FAILED,
         "apply",
@@ -50,7 +50,7 @@ def test_silence_of_one_child_fails_it() -> None:
 def test_a_busy_child_is_not_hung(busy_until_s, fails_at_s) -> None:
     generation = ready_generation()
     for now_s in range(1, 1000):
-        generation.check(now_s, lambda _name, busy=now_s <= busy_until_s: busy)
+        generation.check_heartbeats(now_s, lambda _name, busy=now_s <= busy_until_s: busy)
         if generation.state is GenerationState.FAILED:
             break
     assert now_s == fails_at_s
@@ -58,34 +58,34 @@ def test_a_busy_child_is_not_hung(busy_until_s, fails_at_s) -> None:
 
 def test_a_first_word_may_take_longer() -> None:
     generation = Generation(("apply", "raft"), 0.0, 2.0)
-    generation.heard("raft", ControlMessage.BEAT, "", 1.0)
+    generation.on_message("raft", ControlMessage.BEAT, "", 1.0)
     assert generation.next_check_s() == 3.0
-    while (now_s := generation.next_check_s()) is not None and now_s < FIRST_MESSAGE_LIMIT_S:
-        generation.heard("raft", ControlMessage.BEAT, "", now_s)
+    while (now_s := generation.next_check_s()) is not None and now_s < FIRST_MESSAGE_TIMEOUT_S:
+        generation.on_message("raft", ControlMessage.BEAT, "", now_s)
     assert generation.state is GenerationState.STARTING
-    generation.check(FIRST_MESSAGE_LIMIT_S)
-    assert (generation.failed_child, generation.reason) == ("apply", f"no heartbeat for {FIRST_MESSAGE_LIMIT_S:g} s")
+    generation.check_heartbeats(FIRST_MESSAGE_TIMEOUT_S)
+    assert (generation.failed_child, generation.reason) == ("apply", f"no heartbeat for {FIRST_MESSAGE_TIMEOUT_S:g} s")
 
 
 def test_a_long_operation_may_be_silent() -> None:
     generation = ready_generation()
-    generation.heard("raft", ControlMessage.LONG_BEGIN, "open the log", 1.0)
+    generation.on_message("raft", ControlMessage.LONG_BEGIN, "open the log", 1.0)
     for name in NAMES:
         if name != "raft":
-            generation.heard(name, ControlMessage.BEAT, "", 100.0)
-    generation.check(100.0)
+            generation.on_message(name, ControlMessage.BEAT, "", 100.0)
+    generation.check_heartbeats(100.0)
     assert generation.state is GenerationState.READY
     assert generation.next_check_s() == 110.0
-    generation.heard("raft", ControlMessage.LONG_END, "", 101.0)
+    generation.on_message("raft", ControlMessage.LONG_END, "", 101.0)
     assert generation.next_check_s() == 110.0
-    generation.check(111.0)
+    generation.check_heartbeats(111.0)
     assert generation.failed_child == "apply"
 
 
 def test_with_all_in_long_operations_nothing_is_due() -> None:
     generation = ready_generation()
     for name in NAMES:
-        generation.heard(name, ControlMessage.LONG_BEGIN, "x", 1.0)
+        generation.on_message(name, ControlMessage.LONG_BEGIN, "x", 1.0)
     assert generation.next_check_s() is None
 
 
@@ -102,78 +102,78 @@ def test_with_all_in_long_operations_nothing_is_due() -> None:
 def test_the_end_of_one_child_fails_it(last_error: str, status: int | None, reason: str) -> None:
     generation = ready_generation()
     if last_error:
-        generation.heard("watch", ControlMessage.FAILED, last_error, 1.0)
+        generation.on_message("watch", ControlMessage.FAILED, last_error, 1.0)
         assert generation.state is GenerationState.READY
-    generation.ended("watch", status)
+    generation.on_exit("watch", status)
     assert (generation.state, generation.failed_child, generation.reason) == (GenerationState.FAILED, "watch", reason)
 
 
 def test_the_first_reason_counts() -> None:
     generation = ready_generation()
-    generation.ended("raft", 1)
-    generation.ended("apply", -9)
-    generation.check(1000.0)
+    generation.on_exit("raft", 1)
+    generation.on_exit("apply", -9)
+    generation.check_heartbeats(1000.0)
     assert generation.failed_child == "raft"
 
 
 def test_finished_is_not_failed() -> None:
     generation = ready_generation()
-    generation.heard("raft", ControlMessage.FINISHED, "removed from the cluster", 1.0)
-    generation.ended("raft", 0)
+    generation.on_message("raft", ControlMessage.FINISHED, "removed from the cluster", 1.0)
+    generation.on_exit("raft", 0)
     assert (generation.state, generation.reason) == (GenerationState.FINISHED, "removed from the cluster")
 
 
 def test_a_wish_for_another_generation_is_no_failure() -> None:
     generation = ready_generation()
-    generation.heard("raft", ControlMessage.RESTART, "a snapshot is to be installed", 1.0)
-    generation.ended("raft", 0)
+    generation.on_message("raft", ControlMessage.RESTART, "a snapshot is to be installed", 1.0)
+    generation.on_exit("raft", 0)
     assert (generation.state, generation.reason) == (GenerationState.RESTARTING, "a snapshot is to be installed")
 
 
 def test_a_wish_after_a_failure_comes_too_late() -> None:
     generation = ready_generation()
-    generation.ended("apply", -9)
-    generation.heard("raft", ControlMessage.RESTART, "a snapshot is to be installed", 1.0)
+    generation.on_exit("apply", -9)
+    generation.on_message("raft", ControlMessage.RESTART, "a snapshot is to be installed", 1.0)
     assert (generation.state, generation.failed_child) == (GenerationState.FAILED, "apply")
 
 
 def test_a_word_that_is_not_a_childs_is_a_bug() -> None:
     with pytest.raises(AssertionError):
-        ready_generation().heard("raft", ControlMessage.STOP, "", 1.0)
+        ready_generation().on_message("raft", ControlMessage.STOP, "", 1.0)
 
 
 def test_generations_that_never_get_ready_end_the_member() -> None:
-    restarts = Restarts()
-    waits = [restarts.after_failure(was_ready=False, lived_s=0.1) for _ in range(UNREADY_MAX)]
+    restarts = RestartPolicy()
+    waits = [restarts.delay_after_failure(was_ready=False, uptime_s=0.1) for _ in range(MAX_UNREADY_GENERATIONS)]
     assert waits == [0.0, 0.1, None]
 
 
 def test_one_ready_generation_in_between_starts_the_count_again() -> None:
-    restarts = Restarts()
+    restarts = RestartPolicy()
     for _ in range(10):
-        assert restarts.after_failure(was_ready=False, lived_s=0.1) is not None
-        assert restarts.after_failure(was_ready=False, lived_s=0.1) is not None
-        assert restarts.after_failure(was_ready=True, lived_s=0.1) is not None
+        assert restarts.delay_after_failure(was_ready=False, uptime_s=0.1) is not None
+        assert restarts.delay_after_failure(was_ready=False, uptime_s=0.1) is not None
+        assert restarts.delay_after_failure(was_ready=True, uptime_s=0.1) is not None
 
 
 def test_generations_that_were_asked_for_never_end_the_member() -> None:
-    restarts = Restarts()
-    waits = [restarts.after_request(lived_s=0.1) for _ in range(8)]
+    restarts = RestartPolicy()
+    waits = [restarts.delay_after_request(uptime_s=0.1) for _ in range(8)]
     assert waits == [0.0, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0, 1.0]
-    assert restarts.after_request(lived_s=60.0) == 0.0
+    assert restarts.delay_after_request(uptime_s=60.0) == 0.0
 
 
 def test_one_that_was_asked_for_starts_the_count_of_failures_again() -> None:
-    restarts = Restarts()
+    restarts = RestartPolicy()
     for _ in range(10):
-        assert restarts.after_failure(was_ready=False, lived_s=0.1) is not None
-        assert restarts.after_failure(was_ready=False, lived_s=0.1) is not None
-        restarts.after_request(lived_s=0.1)
+        assert restarts.delay_after_failure(was_ready=False, uptime_s=0.1) is not None
+        assert restarts.delay_after_failure(was_ready=False, uptime_s=0.1) is not None
+        restarts.delay_after_request(uptime_s=0.1)
 
 
 def test_the_wait_grows_a_little_and_starts_again_after_a_long_life() -> None:
-    restarts = Restarts()
-    waits = [restarts.after_failure(was_ready=True, lived_s=1.0) for _ in range(8)]
+    restarts = RestartPolicy()
+    waits = [restarts.delay_after_failure(was_ready=True, uptime_s=1.0) for _ in range(8)]
     assert waits == [0.0, 0.1, *[READY_BACK_OFF_S] * 6]
-    assert restarts.after_failure(was_ready=True, lived_s=60.0) == 0.0
-    assert restarts.after_failure(was_ready=True, lived_s=1.0) == 0.0
+    assert restarts.delay_after_failure(was_ready=True, uptime_s=60.0) == 0.0
+    assert restarts.delay_after_failure(was_ready=True, uptime_s=1.0) == 0.0

@@ -213,4 +213,4 @@ def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path, monkeypatch: pyt
 def test_what_each_listener_serves(arguments: tuple[str, ...], places: list[tuple[str, ListenerKind]]) -> None:
     parsed = parse(["kvorum", *arguments], {}, lambda path: Path(path).read_bytes())
     assert isinstance(parsed, Start)
-    assert listeners.wanted(parsed.config) == [(Url("http", host), serves) for host, serves in places]
+    assert listeners.configured_listeners(parsed.config) == [(Url("http", host), serves) for host, serves in places]

@@ -14,12 +14,12 @@ import pytest
 
 from kvorum.node import datadir
 from kvorum.node.flags import Start, parse
-from kvorum.node.identity import MemberIdentity, bootstrap_bytes
-from kvorum.node.initial_cluster import read_initial_cluster
+from kvorum.node.identity import MemberIdentity, encode_bootstrap_entry
+from kvorum.node.initial_cluster import parse_initial_cluster
 from kvorum.node.processes import generation
 from kvorum.node.processes.child import Role
 from kvorum.node.processes.supervisor import ExitStatus, Supervisor
-from kvorum.node.start.first_start import founder
+from kvorum.node.start.first_start import bootstrap_identity
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from loadtest.harness.launcher import wait_until
@@ -94,9 +94,9 @@ class TestStart:
         """CL-3."""
         cluster = "--initial-cluster=b=http://127.0.0.1:2,m=http://127.0.0.1:1"
         member.start(cluster, "--initial-advertise-peer-urls=http://127.0.0.1:1")
-        identity = founder("m", read_initial_cluster(cluster.partition("=")[2]), "etcd-cluster")
+        identity = bootstrap_identity("m", parse_initial_cluster(cluster.partition("=")[2]), "etcd-cluster")
         report = member.report("raft0")
-        assert bytes.fromhex(report["founding"]) == bootstrap_bytes(identity)
+        assert bytes.fromhex(report["founding"]) == encode_bootstrap_entry(identity)
         assert report["member_id"] == identity.member_id
         assert report["remotes"] == [
             [first.id, list(first.peer_urls)] for first in identity.members if first.name == "b"

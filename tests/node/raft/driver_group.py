@@ -335,7 +335,7 @@ def founding(members: Sequence[int]) -> bytes:
 def founded(*members: int) -> Membership:
     """The membership of a group right after its founding."""
     membership = Membership()
-    membership.found(founding(members or (MEMBER,)))
+    membership.bootstrap(founding(members or (MEMBER,)))
     return membership
 
 

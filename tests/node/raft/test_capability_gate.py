@@ -31,7 +31,7 @@ def group(tmp_path):
 
 def publish(group, version_of_c, *, store_format=1, known_to=MEMBERS):
     membership = founded(*MEMBERS)
-    membership.note_store_format(store_format)
+    membership.set_store_format(store_format)
     for member, version in ((A, CURRENT), (B, CURRENT), (C, version_of_c)):
         membership.publish(Publish(member_id=member, name=f"m{member:x}", version=version).SerializeToString())
     for member in known_to:

@@ -37,7 +37,7 @@ PUT = batch(PutRequest(key=b"k", value=b"\0"), origin=FRONT, first=1)
 def test_a_removed_leader_hands_on_tells_the_others_and_ends(group: Group) -> None:
     leader = group.elect(A)
     for member in MEMBERS:
-        group[member].driver.membership.learn(Membership.restore(founded(*MEMBERS).state()).state())
+        group[member].driver.membership.copy_published(Membership.restore(founded(*MEMBERS).state()).state())
     group.clock.now_s += 10
     group.ask(B, Op.MEMBER_REMOVE, MemberChange(ID=A))
     group.settle()
@@ -179,7 +179,7 @@ def test_a_member_without_a_leader_refuses_by_the_rules_first(group: Group) -> N
     """M5, MA24: what it can tell by itself it tells; the rest would need a leader."""
     lonely = group.elect(A)
     for member in MEMBERS:
-        group[member].driver.membership.learn(Membership.restore(founded(*MEMBERS).state()).state())
+        group[member].driver.membership.copy_published(Membership.restore(founded(*MEMBERS).state()).state())
     group.network.cut = {B, C}
     group.tick(30)
     assert lonely.driver.state()["leader"] == 0
@@ -260,7 +260,7 @@ def test_no_grant_is_given_between_changes_asked_for_at_once(tmp_path: Path) -> 
 def test_promotions_are_counted_where_they_are_decided(group: Group) -> None:
     leader = group.elect(A)
     learner = group.add(D, ()).start()
-    learner.driver.membership.learn(founded(*MEMBERS).state())
+    learner.driver.membership.copy_published(founded(*MEMBERS).state())
     group.tick(60)  # until all have been connected for long enough
     group.ask(A, Op.MEMBER_ADD, MemberChange(ID=D, peerURLs=[url(D)], isLearner=True))
     group.network.cut = {D}

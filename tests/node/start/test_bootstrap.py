@@ -9,8 +9,14 @@ import pytest
 
 from kvorum.node.datadir import DataDirError, prepare
 from kvorum.node.identity import MemberIdentity, read_identity
-from kvorum.node.start.bootstrap import FOUNDER, JOINER, RemoteLookups, RemoteOptions, identify
-from kvorum.node.start.first_start import founder
+from kvorum.node.start.bootstrap import (
+    BOOTSTRAP_OPTIONS,
+    JOIN_OPTIONS,
+    RemoteLookups,
+    RemoteOptions,
+    load_or_create_identity,
+)
+from kvorum.node.start.first_start import bootstrap_identity
 from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
@@ -19,7 +25,7 @@ from tests.node.flags.parsed import config
 
 URLS = {"a": "http://a:1", "b": "http://b:1", "c": "http://c:1"}
 CLUSTER = ",".join(f"{name}={url}" for name, url in URLS.items())
-FOUNDED = founder("a", {name: parse_urls(url) for name, url in URLS.items()}, "etcd-cluster")
+FOUNDED = bootstrap_identity("a", {name: parse_urls(url) for name, url in URLS.items()}, "etcd-cluster")
 NEW = (f"--initial-cluster={CLUSTER}", "--initial-advertise-peer-urls=http://a:1")
 EXISTING = (f"--initial-cluster={CLUSTER}", "--initial-cluster-state=existing")
 
@@ -48,7 +54,7 @@ class Place:
         self.asked.clear()
         self.lines.clear()
         parsed = config("--name=a", f"--data-dir={self.data_dir}", *flags)
-        return identify(parsed, RemoteLookups(self._ask, self._resolve, self._discover), self._log)
+        return load_or_create_identity(parsed, RemoteLookups(self._ask, self._resolve, self._discover), self._log)
 
     def refusal(self, *flags: str) -> str:
         with pytest.raises(StartFailed) as raised:
@@ -81,11 +87,11 @@ def place(tmp_path: Path) -> Place:
 class TestFounding:
     def test_all_founders_agree_and_each_asks_the_others_first(self, place: Place) -> None:
         assert place.start(*NEW) == FOUNDED == place.stored
-        assert place.asked == [(["http://b:1", "http://c:1"], FOUNDER)]
+        assert place.asked == [(["http://b:1", "http://c:1"], BOOTSTRAP_OPTIONS)]
 
     def test_the_members_may_be_found_in_dns(self, place: Place) -> None:
         assert place.start("--discovery-srv=example.com", NEW[1]) == FOUNDED
-        assert place.asked == [(["http://b:1", "http://c:1"], FOUNDER)]
+        assert place.asked == [(["http://b:1", "http://c:1"], BOOTSTRAP_OPTIONS)]
 
     def test_a_member_alone_asks_nobody(self, place: Place) -> None:
         identity = place.start()
@@ -116,7 +122,7 @@ class TestFounding:
         """Of the flags nothing counts any more; the others are asked once again."""
         place.start(*NEW)
         assert place.start("--initial-cluster-state=existing", "--initial-cluster=x=http://x:1") == FOUNDED
-        assert place.asked == [(["http://b:1", "http://c:1"], FOUNDER)]
+        assert place.asked == [(["http://b:1", "http://c:1"], BOOTSTRAP_OPTIONS)]
 
     def test_one_whose_log_was_taken_away_does_not(self, place: Place) -> None:
         place.start(*NEW)
@@ -130,7 +136,7 @@ class TestJoining:
         identity = place.start(*EXISTING, "--initial-cluster-token=another")
         assert identity == (FOUNDED.member_id, 0xC, False, FOUNDED.members)
         assert place.stored == identity
-        assert place.asked == [(["http://b:1", "http://c:1"], JOINER)]
+        assert place.asked == [(["http://b:1", "http://c:1"], JOIN_OPTIONS)]
         assert place.lines == []
 
     def test_nobody_answers(self, place: Place) -> None:
@@ -160,7 +166,7 @@ class TestJoining:
 
     def test_one_that_has_run_before_is_warned(self, place: Place) -> None:
         place.remote = remote("a", "b", "c")
-        assert not place.start(*EXISTING).founder
+        assert not place.start(*EXISTING).bootstrapped
         assert [line["level"] for line in place.lines] == ["warn"]
         assert "add it again" in place.lines[0]["msg"]
 
@@ -202,7 +208,7 @@ class TestLaterStarts:
     def test_a_new_cluster_is_forced_only_upon_data(self, place: Place) -> None:
         """S41."""
         warning = "--force-new-cluster requires existing data, but this member has none"
-        assert place.start("--force-new-cluster").founder
+        assert place.start("--force-new-cluster").bootstrapped
         assert [line["msg"] for line in place.lines] == [warning]
         place.log_begins()
         place.start("--force-new-cluster")

@@ -11,7 +11,13 @@ import pytest
 from kvorum.net.resolver import ResolveFailed
 from kvorum.node.config import ClusterState, Config
 from kvorum.node.start import remote_http
-from kvorum.node.start.first_start import check_founder, check_joiner, check_not_founded, founder, joined
+from kvorum.node.start.first_start import (
+    bootstrap_identity,
+    check_bootstrap_flags,
+    check_join_flags,
+    check_not_bootstrapped,
+    join_identity,
+)
 from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember
 from kvorum.pb.rpc_pb2 import MemberAddRequest, MemberListRequest
 from kvorum.runtime.exit import StartFailed
@@ -34,11 +40,11 @@ def refusal(config: Config, remote: RemoteCluster | None = None) -> str:
     cluster = dict(config.initial_cluster)
     try:
         if config.initial_cluster_state is ClusterState.NEW:
-            check_founder(config.name, cluster, config.initial_advertise_peer_urls, no_address)
+            check_bootstrap_flags(config.name, cluster, config.initial_advertise_peer_urls, no_address)
         else:
-            check_joiner(config.name, cluster)
+            check_join_flags(config.name, cluster)
         if remote is not None:
-            joined(config.name, cluster, config.initial_cluster_token, config.max_learners, remote, no_address)
+            join_identity(config.name, cluster, config.initial_cluster_token, config.max_learners, remote, no_address)
     except StartFailed as error:
         return str(error)
     return ""
@@ -95,11 +101,11 @@ class TestFounder:
 
     def test_a_name_and_its_address_are_the_same_place(self) -> None:
         cluster = {"a": parse_urls("http://a:1")}
-        check_founder("a", cluster, parse_urls("http://10.0.0.1:1"), {"a": "10.0.0.1"}.__getitem__)
+        check_bootstrap_flags("a", cluster, parse_urls("http://10.0.0.1:1"), {"a": "10.0.0.1"}.__getitem__)
 
     def test_a_name_without_an_address(self) -> None:
         with pytest.raises(StartFailed) as raised:
-            check_founder("a", {"a": parse_urls("http://a:1")}, parse_urls("http://10.0.0.1:1"), no_address)
+            check_bootstrap_flags("a", {"a": parse_urls("http://a:1")}, parse_urls("http://10.0.0.1:1"), no_address)
         assert str(raised.value) == (
             "--initial-cluster has a=http://a:1 but missing from --initial-advertise-peer-urls=http://10.0.0.1:1 "
             '(failed to resolve "http://a:1" (lookup a: no such host))'
@@ -108,22 +114,22 @@ class TestFounder:
     @pytest.mark.parametrize("client_urls", [(), ("http://c:1",)])
     def test_a_cluster_that_has_seen_it_serve_is_not_founded_again(self, client_urls: tuple[str, ...]) -> None:
         """S39, CL-18: a member that is known but has never served may still found it with the others."""
-        identity = founder("a", {"a": parse_urls("http://a:1"), "b": parse_urls("http://b:1")}, "t")
+        identity = bootstrap_identity("a", {"a": parse_urls("http://a:1"), "b": parse_urls("http://b:1")}, "t")
         members = [RemoteMember(id_, name, urls, ("http://c:2",), False) for id_, name, urls in identity.members]
         own = next(i for i, member in enumerate(members) if member.id == identity.member_id)
         members[own] = members[own]._replace(client_urls=client_urls)
         remote = RemoteCluster(identity.cluster_id, tuple(members))
         if not client_urls:
-            check_not_founded(identity, remote)
+            check_not_bootstrapped(identity, remote)
             return
         with pytest.raises(StartFailed) as raised:
-            check_not_founded(identity, remote)
+            check_not_bootstrapped(identity, remote)
         assert str(raised.value) == f"member {identity.member_id:x} has already been bootstrapped"
 
     def test_another_cluster_at_the_same_place_is_no_obstacle(self) -> None:
-        identity = founder("a", {"a": parse_urls("http://a:1"), "b": parse_urls("http://b:1")}, "t")
+        identity = bootstrap_identity("a", {"a": parse_urls("http://a:1"), "b": parse_urls("http://b:1")}, "t")
         remote = RemoteCluster(0xC6AB534D07E8FCC4, (RemoteMember(7, "b", ("http://b:1",), (), False),))
-        assert check_not_founded(identity, remote) is None
+        assert check_not_bootstrapped(identity, remote) is None
 
 
 A = RemoteMember(0xA, "first", ("http://a:1",), ("http://c:1",), False)
@@ -141,7 +147,7 @@ class TestJoiner:
     def test_it_finds_itself_by_its_urls(self) -> None:
         """RR-3: ids and names of the others are the cluster's."""
         cluster = {"a": parse_urls("http://a:1"), "b": parse_urls("http://b:2,http://b:1")}
-        identity = joined("b", cluster, "any", 1, RemoteCluster(0xC, (A, B)), no_address)
+        identity = join_identity("b", cluster, "any", 1, RemoteCluster(0xC, (A, B)), no_address)
         assert identity[:3] == (0xB, 0xC, False)
         assert [tuple(member) for member in identity.members] == [
             (0xA, "first", ("http://a:1",)),
@@ -151,7 +157,7 @@ class TestJoiner:
     def test_by_addresses_where_the_texts_differ(self) -> None:
         cluster = {"a": parse_urls("http://10.0.0.1:1"), "b": parse_urls("http://10.0.0.2:1,http://b:2")}
         addresses = {"a": "10.0.0.1", "b": "10.0.0.2"}
-        identity = joined("b", cluster, "t", 1, RemoteCluster(0xC, (A, B)), addresses.__getitem__)
+        identity = join_identity("b", cluster, "t", 1, RemoteCluster(0xC, (A, B)), addresses.__getitem__)
         assert identity.member_id == 0xB
 
     def test_another_number_of_members(self) -> None:
@@ -182,7 +188,7 @@ class TestJoiner:
         same = RemoteMember(0xB, "", ("http://d:1",), (), False)
         addresses = {"a": "10.0.0.1", "d": "10.0.0.1", "b": "10.0.0.2"}
         with pytest.raises(StartFailed, match="no existing member found for local name"):
-            joined("b", cluster, "t", 1, RemoteCluster(0xC, (A, same)), addresses.__getitem__)
+            join_identity("b", cluster, "t", 1, RemoteCluster(0xC, (A, same)), addresses.__getitem__)
 
     def test_too_many_learners(self) -> None:
         text = self.join("b", BOTH, A._replace(is_learner=True), B._replace(is_learner=True))
@@ -226,14 +232,16 @@ class TestReference:
         listen = ("--listen-peer-urls=http://127.0.0.1:0", "--listen-client-urls=http://127.0.0.1:0")
         code, text = asked((*listen, "--advertise-client-urls=http://a:1", *arguments), {}, tmp_path)
         config = parsed(*arguments)
-        remote = remote_http.ask([first], config.peer_tls, 10.0, QUIET, Level.WARN)
+        remote = remote_http.fetch_cluster([first], config.peer_tls, 10.0, QUIET, Level.WARN)
         assert remote is not None
         assert code == 1
         assert words(refusal(config, remote)) == words(text)
 
     def test_its_members_are_understood(self, running: tuple[Server, str]) -> None:
         server, second = running
-        remote = remote_http.ask([f"http://{server.peer_address}"], parsed().peer_tls, 10.0, QUIET, Level.WARN)
+        remote = remote_http.fetch_cluster(
+            [f"http://{server.peer_address}"], parsed().peer_tls, 10.0, QUIET, Level.WARN
+        )
         assert remote is not None
         with Api(server.address) as api:
             listed = api(MemberListRequest())
@@ -242,11 +250,13 @@ class TestReference:
             (m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs)) for m in listed.members
         ]
         cluster = {"x": parse_urls(f"http://{server.peer_address}"), "y": parse_urls(second)}
-        identity = joined("y", cluster, "t", 1, remote, no_address)
+        identity = join_identity("y", cluster, "t", 1, remote, no_address)
         assert identity.member_id == next(m.id for m in remote.members if m.peer_urls == (second,))
 
     def test_kvorum_does_not_join_it(self, running: tuple[Server, str]) -> None:
         server, _ = running
-        remote = remote_http.ask([f"http://{server.peer_address}"], parsed().peer_tls, 10.0, QUIET, Level.WARN)
+        remote = remote_http.fetch_cluster(
+            [f"http://{server.peer_address}"], parsed().peer_tls, 10.0, QUIET, Level.WARN
+        )
         assert remote is not None
-        assert remote.incompatible == "its members do not run kvorum"
+        assert remote.incompatibility_reason == "its members do not run kvorum"

@@ -9,8 +9,8 @@ import pytest
 from kvorum.node.apply.mvcc.database import Cursor, Position
 from kvorum.node.corruption import PeerHash, StoreHash
 from kvorum.node.membership import TABLE
-from kvorum.node.start.initial_check import differing, read
-from kvorum.node.start.peer_hashes import OtherMember
+from kvorum.node.start.initial_check import count_hash_mismatches, read_hash_and_members
+from kvorum.node.start.peer_hashes import PeerMember
 from kvorum.pb.rpc_pb2 import Member
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from tests.node.apply.mvcc.store import StoreUnderTest
@@ -33,9 +33,9 @@ def test_what_is_compared_is_the_store_s_own_hash(tmp_path: Path) -> None:
     store.database.commit(Position(Cursor(2, 0, 2), store.revision, 0))
     expected = store.hash_kv()
     store.store.close()
-    assert read(str(tmp_path / "db")) == (
+    assert read_hash_and_members(str(tmp_path / "db")) == (
         StoreHash(expected.hash, expected.compact_revision, store.revision),
-        [OtherMember(5, ("http://a:1", "http://a:2"))],
+        [PeerMember(5, ("http://a:1", "http://a:2"))],
     )
 
 
@@ -52,8 +52,8 @@ class Asked:
                 raise ConnectionRefusedError(111, "Connection refused")
             return answers[url]
 
-        members = [OtherMember(ME, ("own",)), *(OtherMember(number, urls) for number, urls in enumerate(peers, 2))]
-        self.differing = differing(ME, OWN, members, ask, log)
+        members = [PeerMember(ME, ("own",)), *(PeerMember(number, urls) for number, urls in enumerate(peers, 2))]
+        self.differing = count_hash_mismatches(ME, OWN, members, ask, log)
         self.messages = [line["msg"] for line in lines]
 
 

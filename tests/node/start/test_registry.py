@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import orjson
 import pytest
 
-from kvorum.node.start.registry import Registered, join
+from kvorum.node.start.registry import Registration, join
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_urls
@@ -38,9 +38,9 @@ class Other:
     async def get(self, key: str) -> str | None:
         return self.keys[key][1] if key in self.keys else None
 
-    async def under(self, prefix: str) -> Sequence[Registered]:
+    async def get_prefix(self, prefix: str) -> Sequence[Registration]:
         found = sorted((key, *row) for key, row in self.keys.items() if key.startswith(prefix))
-        return [Registered(created, key, value) for key, created, value in found]
+        return [Registration(created, key, value) for key, created, value in found]
 
     async def put(self, key: str, value: str) -> None:
         self.write(key, value)

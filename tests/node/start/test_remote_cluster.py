@@ -18,7 +18,7 @@ from kvorum.net.self_signed import write_certificate
 from kvorum.node.config import PeerTls
 from kvorum.node.start import remote_http
 from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember, incompatibility, read_cluster_id, read_members
-from kvorum.node.start.remote_http import ANSWER_MAX_BYTES
+from kvorum.node.start.remote_http import RESPONSE_MAX_BYTES
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from tests.node.flags.parsed import config
 
@@ -186,7 +186,7 @@ class Asked:
     def __init__(self, *urls: str, tls: PeerTls | None = None, timeout_s: float = TIMEOUT_S) -> None:
         lines: list[dict[str, str]] = []
         log = Logger((lambda _level, line: lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
-        self.cluster = remote_http.ask(urls, tls or config().peer_tls, timeout_s, log, Level.WARN)
+        self.cluster = remote_http.fetch_cluster(urls, tls or config().peer_tls, timeout_s, log, Level.WARN)
         self.errors = [line["error"] for line in lines]
         assert all(line["msg"] == "failed to get cluster response" for line in lines)
 
@@ -229,8 +229,8 @@ class TestAsking:
             (says(page("301 Moved", b"Location: http://127.0.0.1:1/\r\n", b"")), "status 301"),
             (says(page("200 OK", b"X: 1\r\n" * 200, b"")), "got more than 100 headers"),
             (
-                says(page("200 OK", HEADERS, b" " * (ANSWER_MAX_BYTES + 1))),
-                f"the response exceeds {ANSWER_MAX_BYTES} bytes",
+                says(page("200 OK", HEADERS, b" " * (RESPONSE_MAX_BYTES + 1))),
+                f"the response exceeds {RESPONSE_MAX_BYTES} bytes",
             ),
             (pages(HEADERS, version=b"[]"), "invalid /version response"),
         ],

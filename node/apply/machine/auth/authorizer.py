@@ -13,7 +13,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.machine.auth.permissions import Intervals, Permissions
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.check import check_range
-from kvorum.node.guarded_txn import guarded_put
+from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import Op
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
@@ -139,7 +139,7 @@ class Authorizer:
     def _check_txn_body(self, caller: bytes, body: bytes) -> None:
         if caller:
             self._users.check_user(caller)
-        if (fields := guarded_put(body)) is not None:
+        if (fields := parse_guarded_put(body)) is not None:
             key, _, _, lease = fields
             permissions = self._users.permissions_for(caller)
             if not lease and permissions.write_parity(key) & permissions.read_parity(key) & 1:

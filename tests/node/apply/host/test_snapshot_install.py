@@ -8,7 +8,7 @@ import pytest
 from kvorum.node.apply.host.host import CannotOpen, ProcessHost
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.processes.child import Role
-from kvorum.node.snapshot_files import DECIDED, OUTGOING, RECEIVED, Files, place
+from kvorum.node.snapshot_files import COMMITTED, OUTGOING, RECEIVED, Files, snapshot_path
 from tests.node.apply.entries import MachineUnderTest, batch, founding, normal
 from tests.node.apply.mvcc.store import IDENTITY
 from tests.node.apply.shell import Lines, child_context
@@ -51,7 +51,7 @@ def host(tmp_path: Path) -> Iterator[HostUnderTest]:
 
 def test_its_own_when_nothing_else_was_decided(host: HostUnderTest) -> None:
     host.make(host.db, 3)
-    host.make(Path(place(str(host.snap), 9, RECEIVED)), 9)
+    host.make(Path(snapshot_path(str(host.snap), 9, RECEIVED)), 9)
     (host.snap / f"{OUTGOING}1").mkdir()
     assert host.opened() == 3
     assert [path.name for path in host.snap.iterdir()] == ["0000000000000009.received"]
@@ -59,7 +59,7 @@ def test_its_own_when_nothing_else_was_decided(host: HostUnderTest) -> None:
 
 def test_the_snapshot_that_was_decided(host: HostUnderTest) -> None:
     host.make(host.db, 3)
-    host.make(Path(place(str(host.snap), 9, DECIDED)), 9)
+    host.make(Path(snapshot_path(str(host.snap), 9, COMMITTED)), 9)
     assert host.opened() == 9
     assert host.log.has("installed a snapshot from the leader")
     assert list(host.snap.iterdir()) == []
@@ -67,18 +67,18 @@ def test_the_snapshot_that_was_decided(host: HostUnderTest) -> None:
 
 
 def test_a_member_that_joins_has_no_database(host: HostUnderTest) -> None:
-    host.make(Path(place(str(host.snap), 9, DECIDED)), 9)
+    host.make(Path(snapshot_path(str(host.snap), 9, COMMITTED)), 9)
     assert host.opened() == 9
 
 
 def test_a_snapshot_that_holds_something_else_does_not_start(host: HostUnderTest) -> None:
-    host.make(Path(place(str(host.snap), 9, DECIDED)), 8)
+    host.make(Path(snapshot_path(str(host.snap), 9, COMMITTED)), 8)
     with pytest.raises(CannotOpen, match="the snapshot for index 9 is at index 8"):
         host.opened()
 
 
 def test_a_disk_that_refuses_is_named(host: HostUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
-    host.make(Path(place(str(host.snap), 9, DECIDED)), 9)
+    host.make(Path(snapshot_path(str(host.snap), 9, COMMITTED)), 9)
 
     def refuse(_files: Files, old: str, new: str) -> None:
         raise PermissionError(f"rename {old} {new}")

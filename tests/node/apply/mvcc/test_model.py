@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from kvorum import errors
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.mvcc import compaction, deltas, engine, migration, past
-from kvorum.node.guarded_txn import guarded_put
+from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -125,7 +125,7 @@ class StoreMachine(RuleBasedStateMachine):
     def guarded_put(self, put: PutRequest, is_current: bool) -> None:
         live = self.model.live().get(put.key)
         request = guarded(put.key, live.mod_revision if live and is_current else 0, put.value + b"v", abs(put.lease))
-        reply = self.store.store.guarded_put(guarded_put(request.SerializeToString()))
+        reply = self.store.store.guarded_put(parse_guarded_put(request.SerializeToString()))
         if reply is None:
             self.txn(request)
         else:

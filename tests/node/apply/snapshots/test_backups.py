@@ -85,7 +85,7 @@ def names(directory: Path) -> list[str]:
 def read(path: str) -> Summary:
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        checksum.check(descriptor)
+        checksum.verify_checksum(descriptor)
         return summarize(BackupDatabase(descriptor))
     finally:
         os.close(descriptor)

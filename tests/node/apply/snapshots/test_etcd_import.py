@@ -16,7 +16,7 @@ from kvorum.node.apply.mvcc.rows import encode_revision_mark
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.snapshots.etcd_export import write_backup
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.writer import Row, write_database
 from kvorum.pb.etcd_log_pb2 import StoredLease
@@ -65,7 +65,7 @@ def lease_row(lease_id: int, ttl_s: int, left_s: int = 0) -> Row:
     ],
 )
 def test_rows_that_no_store_writes(tmp_path: Path, key: list[Row], lease: list[Row], reason: str) -> None:
-    with pytest.raises(Damaged, match=reason):
+    with pytest.raises(CorruptFile, match=reason):
         imported(content(key, lease), tmp_path / "db")
 
 
@@ -126,7 +126,7 @@ def test_alarms_stay_on(tmp_path: Path) -> None:
     machine = MachineUnderTest(tmp_path / "db")
     assert machine.alarms.active() == [alarm]
     machine.close()
-    with pytest.raises(Damaged, match="alarm ff cannot be read"):
+    with pytest.raises(CorruptFile, match="alarm ff cannot be read"):
         imported(content([KEEPS], alarm=[(b"\xff", b"")]), tmp_path / "other")
 
 
@@ -156,5 +156,5 @@ def test_a_changed_byte_is_taken_or_refused(changes: list[tuple[int, int, int]])
     with tempfile.TemporaryDirectory() as directory:
         try:
             imported(bytes(data), Path(directory, "db"))
-        except Damaged:
+        except CorruptFile:
             return

@@ -10,7 +10,7 @@ import pytest
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_wal_import import EtcdWalImport
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.etcd_log_pb2 import LogEntry, LoggedHeader, LoggedRequest
@@ -107,8 +107,8 @@ def test_releases_up_to_3_5_look_at_fewer_rights(database: Database) -> None:
 
 
 def test_a_version_that_is_none(database: Database) -> None:
-    with pytest.raises(Damaged, match="'next' is not a valid cluster version"):
+    with pytest.raises(CorruptFile, match="'next' is not a valid cluster version"):
         EtcdWalImport(database, "next")
     log = Log(database, "3.5.0")
-    with pytest.raises(Damaged, match="'' is not a valid cluster version"):
+    with pytest.raises(CorruptFile, match="'' is not a valid cluster version"):
         log(cluster_version_set=b"\xff")

@@ -14,7 +14,7 @@ from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.apply.v2 import accounts, listing, rows, window
 from kvorum.node.apply.v2.listing import Listing
 from kvorum.node.apply.v2.tree import Tree
-from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.page import CorruptFile
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.links import v2
 from kvorum.node.links.frames import Kind, Process
@@ -290,7 +290,7 @@ def test_a_damaged_bucket_is_rejected(member, tmp_path, row):
         def rows(self, name):
             return sorted(found.get(name, {}).items())
 
-    with closing(Database(str(tmp_path / "new"))) as database, pytest.raises(Damaged, match="v2 tree"):
+    with closing(Database(str(tmp_path / "new"))) as database, pytest.raises(CorruptFile, match="v2 tree"):
         EtcdImport(File(), database).run(0, [], Cursor(1, 0, 1))
 
 

@@ -13,7 +13,7 @@ from kvorum.node.front.dispatch.slow_log import METHODS, CallStats, SlowCallLog,
 from kvorum.node.links.frames import Kind, Process, pack_frame
 from kvorum.node.links.request_text import MAX_KEY_BYTES, MAX_TEXT_CHARS, format_request, range_count
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, MORE, REPLY, Op
-from kvorum.node.slow_log import LINES_PER_S, SlowLog
+from kvorum.node.slow_log import MAX_LINES_PER_S, SlowLog
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import (
@@ -191,16 +191,16 @@ def test_a_question_to_the_leader_is_told_from_when_it_was_asked() -> None:
 
 def test_a_member_that_is_behind_with_everything_tells_of_some() -> None:
     h = Harness()
-    for n in range(3 * LINES_PER_S):
+    for n in range(3 * MAX_LINES_PER_S):
         h.calls.propose(h.client, n, Op.PUT, b"\n\1a")
     h.turn()
     h.time += 1
-    for n in range(3 * LINES_PER_S):
+    for n in range(3 * MAX_LINES_PER_S):
         h.answer((n + 1, 0, b""))
-    assert len(h.methods()) == LINES_PER_S
+    assert len(h.methods()) == MAX_LINES_PER_S
     h.calls.propose(h.client, 0, Op.PUT, b"\n\1a")
     h.time += 1
-    h.answer((3 * LINES_PER_S + 1, 0, b""))
+    h.answer((3 * MAX_LINES_PER_S + 1, 0, b""))
     assert h.methods() == ["Put"]
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvorum.json.gateway import JsonGateway
-from kvorum.node.flags.command_line import HIDDEN
+from kvorum.node.flags.command_line import REDACTED
 from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import HealthChecks, OutcomeCallback
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
@@ -362,7 +362,7 @@ def test_ht16_accept_encoding(accept: str, zipped: bool) -> None:
 def test_ht17_debug_vars(world: World) -> None:
     exchange = world.ask("/debug/vars")
     assert exchange.reply_headers["content-type"] == "application/json; charset=utf-8"
-    assert exchange.json["cmdline"] == ["kvorum", "--name", "a", "--discovery-password", HIDDEN]
+    assert exchange.json["cmdline"] == ["kvorum", "--name", "a", "--discovery-password", REDACTED]
     assert exchange.json.keys() == {"cmdline", "file_descriptor_limit", "memstats", "raft.status"}
     assert exchange.json["raft.status"] == {
         "id": "8e9e05c52164694d",

@@ -9,7 +9,7 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.corruption import PeerHash, StoreHash
 from kvorum.node.raft.peers.http_routes import HASH_REQUEST_MAX_BYTES, PeerRoutes
-from kvorum.node.start.remote_http import ask_hash as ask_hash_of
+from kvorum.node.start.remote_http import fetch_hash as ask_hash_of
 from kvorum.wire.server import Server
 from tests.node.flags.parsed import config
 from tests.node.raft.peers.members import DEADLINE_S, run

@@ -5,7 +5,7 @@ from types import MappingProxyType
 import pytest
 
 from kvorum.errors import Code
-from kvorum.node.identity import REMOVED
+from kvorum.node.identity import MEMBER_REMOVED
 from kvorum.node.raft.peers.identity import URLS, PeerIdentity, StreamRejected, format_urls, sender_urls
 
 ME = PeerIdentity(cluster_id=0xC1, member_id=0xA, version="3.7.0")
@@ -61,7 +61,7 @@ def test_another_major_version_is_refused_with_both_versions(version: str) -> No
 
 
 def test_a_removed_member_is_told_so() -> None:
-    assert refusal(metadata(), frozenset((0xB,))) == (Code.FAILED_PRECONDITION, REMOVED)
+    assert refusal(metadata(), frozenset((0xB,))) == (Code.FAILED_PRECONDITION, MEMBER_REMOVED)
 
 
 def test_a_removed_member_of_another_cluster_is_of_another_cluster() -> None:

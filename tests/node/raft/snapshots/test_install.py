@@ -12,7 +12,17 @@ import pytest
 
 from kvorum.node import snapshot_files as places
 from kvorum.node.apply.host.snapshot_install import install_snapshot, remove_outgoing
-from kvorum.node.snapshot_files import DECIDED, RECEIVED, RECEIVING, Files, accept, decide, decided, place, settle
+from kvorum.node.snapshot_files import (
+    COMMITTED,
+    RECEIVED,
+    RECEIVING,
+    Files,
+    mark_committed,
+    mark_received,
+    pending_snapshot_index,
+    recover_snapshots,
+    snapshot_path,
+)
 
 OLD, NEW, NEWER = 5, 100, 200
 
@@ -40,7 +50,7 @@ class Faults(Files):
         self._step()
         assert Path(directory).is_dir()
 
-    def remove(self, path: str) -> None:
+    def remove_tree(self, path: str) -> None:
         """File by file, so that it can be left half done."""
         directory = Path(path)
         if directory.exists():
@@ -73,16 +83,16 @@ class Member:
         return int({(directory / name).read_text() for name in ("CURRENT", "000001.sst")}.pop())
 
     def receive(self, index: int, files: Files) -> None:
-        self.write(Path(place(str(self.snap), index, RECEIVING)), index)
-        accept(str(self.snap), index, files)
+        self.write(Path(snapshot_path(str(self.snap), index, RECEIVING)), index)
+        mark_received(str(self.snap), index, files)
 
     def commit(self, index: int, files: Faults) -> None:
         files._step()
         self.recorded = index
-        decide(str(self.snap), index, files)
+        mark_committed(str(self.snap), index, files)
 
     def raft(self, files: Files) -> None:
-        settle(str(self.snap), self.recorded, files)
+        recover_snapshots(str(self.snap), self.recorded, files)
 
     def apply(self, files: Files) -> int:
         """Returns the index of the database that was opened."""
@@ -100,7 +110,9 @@ class Member:
             opened = self.apply(files)
         if opened >= self.recorded:
             return opened
-        assert decided(str(self.snap), files) is not None, "the log begins behind a store that nothing replaces"
+        assert pending_snapshot_index(str(self.snap), files) is not None, (
+            "the log begins behind a store that nothing replaces"
+        )
         return None
 
     def start(self, *, apply_first: bool) -> int:
@@ -180,14 +192,14 @@ def test_an_old_generation_that_lives_on_does_not_meet_the_new_database(tmp_path
     member.receive(NEW, files)
     member.recorded = NEW
     assert member.generation(files, apply_first=True) is None
-    assert decided(str(member.snap), files) == NEW
+    assert pending_snapshot_index(str(member.snap), files) == NEW
     assert member.generation(files, apply_first=True) == NEW
 
 
 def test_a_snapshot_without_a_record_is_removed_at_the_start(tmp_path: Path) -> None:
     member = Member(tmp_path)
     member.receive(NEW, Faults())
-    member.write(Path(place(str(member.snap), NEWER, RECEIVING)), NEWER)
+    member.write(Path(snapshot_path(str(member.snap), NEWER, RECEIVING)), NEWER)
     member.recorded = 3  # of a compaction long ago
     assert member.start(apply_first=False) == OLD
     assert list(member.snap.iterdir()) == []
@@ -200,7 +212,7 @@ def test_a_refused_snapshot_half_removed_is_never_whole(tmp_path: Path) -> None:
         member = Member(tmp_path / str(steps))
         member.receive(NEW, Faults())
         try:
-            places.refuse(str(member.snap), NEW, Faults(steps))
+            places.discard_received(str(member.snap), NEW, Faults(steps))
             break
         except Ended:
             steps += 1
@@ -223,7 +235,7 @@ def test_only_the_newest_of_several_is_installed(tmp_path: Path) -> None:
     while True:
         member = Member(tmp_path / str(steps))
         for index in (NEW, NEWER):
-            member.write(Path(place(str(member.snap), index, DECIDED)), index)
+            member.write(Path(snapshot_path(str(member.snap), index, COMMITTED)), index)
         member.recorded = NEWER
         try:
             install_snapshot(str(member.db), str(member.snap), Faults(steps))
@@ -237,8 +249,8 @@ def test_only_the_newest_of_several_is_installed(tmp_path: Path) -> None:
 
 def test_a_decided_snapshot_that_comes_twice_is_not_renamed_onto_itself(tmp_path: Path) -> None:
     member = Member(tmp_path)
-    for suffix in (RECEIVED, DECIDED):
-        member.write(Path(place(str(member.snap), NEW, suffix)), NEW)
+    for suffix in (RECEIVED, COMMITTED):
+        member.write(Path(snapshot_path(str(member.snap), NEW, suffix)), NEW)
     member.recorded = NEW
     assert member.start(apply_first=False) == NEW
     assert list(member.snap.iterdir()) == []
@@ -265,13 +277,13 @@ def test_checkpoints_of_the_last_generation_are_removed(tmp_path: Path) -> None:
 def test_a_member_that_has_never_snapped_has_no_directory(tmp_path: Path) -> None:
     files = Files()
     nowhere = str(tmp_path / "snap")
-    settle(nowhere, 0, files)
+    recover_snapshots(nowhere, 0, files)
     remove_outgoing(nowhere, files)
-    assert decided(nowhere, files) is None
+    assert pending_snapshot_index(nowhere, files) is None
     assert install_snapshot(str(tmp_path / "db"), nowhere, files) is None
 
 
-@pytest.mark.parametrize("step", [accept, decide, places.refuse])
+@pytest.mark.parametrize("step", [mark_received, mark_committed, places.discard_received])
 def test_the_disk_s_refusal_is_raised(tmp_path: Path, step: Callable[[str, int, Files], None]) -> None:
     with pytest.raises(FileNotFoundError):
         step(str(tmp_path), NEW, Files())

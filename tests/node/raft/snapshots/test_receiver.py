@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.errors import Code
-from kvorum.node.identity import REMOVED
+from kvorum.node.identity import MEMBER_REMOVED
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.snapshots.receiver import RESUME_TIMEOUT_S, LogPosition
@@ -17,7 +17,7 @@ from kvorum.node.raft.snapshots.transfer import (
     encode_chunk,
     encode_header,
 )
-from kvorum.node.snapshot_files import DECIDED, FIGURES, RECEIVED, RECEIVING, place
+from kvorum.node.snapshot_files import COMMITTED, METRICS, RECEIVED, RECEIVING, snapshot_path
 from tests.node.raft.snapshots.snapshots import (
     CLUSTER,
     FOLLOWER,
@@ -46,7 +46,7 @@ class TestWhole:
         assert sender.ended == (Code.OK, "")
         assert receiver.received == [snap()]
         assert receiver.names() == [f"{INDEX:016x}{RECEIVED}"]
-        received = Path(place(str(receiver.snap), INDEX, RECEIVED))
+        received = Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))
         assert contents(received) == contents(checkpoint)
         assert received.stat().st_mode & 0o777 == 0o700
         assert {path.stat().st_mode & 0o777 for path in received.iterdir()} == {0o600}
@@ -69,7 +69,7 @@ class TestWhole:
     def test_decided_it_is_the_next_generation_s(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         whole(receiver, checkpoint)
         receiver.receiver.mark_for_install(INDEX)
-        assert receiver.names() == [f"{INDEX:016x}{DECIDED}", FIGURES]
+        assert receiver.names() == [f"{INDEX:016x}{COMMITTED}", METRICS]
         assert receiver.receiver.metrics()["etcd_server_snapshot_apply_in_progress_total"] == 1
 
     def test_refused_it_is_removed_and_another_may_come(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
@@ -84,7 +84,7 @@ class TestWhole:
         sender = SenderUnderTest(receiver)
         sender.say(header_of(snap(), empty))
         assert sender.code == Code.OK
-        assert contents(Path(place(str(receiver.snap), INDEX, RECEIVED))) == {"CURRENT": b"", "000001.log": b""}
+        assert contents(Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))) == {"CURRENT": b"", "000001.log": b""}
 
 
 class TestRefused:
@@ -113,7 +113,7 @@ class TestRefused:
             (PeerIdentity(CLUSTER + 1, LEADER).metadata(FOLLOWER), "belongs to cluster c1, not cluster c2"),
             (PeerIdentity(CLUSTER, LEADER).metadata(OTHER), "this is member 2, not member 3"),
             (PeerIdentity(CLUSTER, LEADER, "2.0.0").metadata(FOLLOWER), "uses API version"),
-            (PeerIdentity(CLUSTER, OTHER).metadata(FOLLOWER), REMOVED),
+            (PeerIdentity(CLUSTER, OTHER).metadata(FOLLOWER), MEMBER_REMOVED),
         ],
     )
     def test_strangers(self, receiver: ReceiverUnderTest, metadata: dict[str, str], text: str) -> None:
@@ -194,7 +194,7 @@ class TestResumed:
         assert second.place(checkpoint) == FilePosition(1, 2 * CHUNK_BYTES)
         second.stream_files(checkpoint)
         assert second.code == Code.OK
-        assert contents(Path(place(str(receiver.snap), INDEX, RECEIVED))) == contents(checkpoint)
+        assert contents(Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))) == contents(checkpoint)
         assert receiver.received == [snap()]
 
     def test_what_still_waits_for_the_disk_has_arrived(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
@@ -208,7 +208,7 @@ class TestResumed:
         assert second.place(checkpoint) == FilePosition(1, 2 * CHUNK_BYTES)
         receiver.aside.at_once = True
         second.stream_files(checkpoint)
-        assert contents(Path(place(str(receiver.snap), INDEX, RECEIVED))) == contents(checkpoint)
+        assert contents(Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))) == contents(checkpoint)
 
     def test_one_that_breaks_before_the_directory_is_there(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         receiver.aside.at_once = False
@@ -390,7 +390,7 @@ class TestAnother:
         second = SenderUnderTest(receiver)
         second.say(header_of(snap(), other))
         second.stream_files(other)
-        assert contents(Path(place(str(receiver.snap), INDEX, RECEIVED))) == contents(other)
+        assert contents(Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))) == contents(other)
 
     def test_the_old_one_s_writes_may_still_be_on_their_way(
         self, receiver: ReceiverUnderTest, checkpoint: Path, other: Path
@@ -404,7 +404,7 @@ class TestAnother:
         receiver.aside.at_once = True
         receiver.aside.run()
         second.stream_files(other)
-        assert contents(Path(place(str(receiver.snap), INDEX, RECEIVED))) == contents(other)
+        assert contents(Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))) == contents(other)
 
     def test_none_takes_the_place_of_one_that_is_whole(
         self, receiver: ReceiverUnderTest, checkpoint: Path, other: Path

@@ -14,7 +14,7 @@ from kvorum.node.raft.snapshots.receiver import QUEUE_BYTES
 from kvorum.node.raft.snapshots.sender import list_checkpoint_files
 from kvorum.node.raft.snapshots.spool import RESERVE_BYTES
 from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, FilePosition, encode_chunk, encode_header
-from kvorum.node.snapshot_files import FIGURES, RECEIVED, place
+from kvorum.node.snapshot_files import METRICS, RECEIVED, snapshot_path
 from tests.node.raft.snapshots.snapshots import (
     INDEX,
     ReceiverUnderTest,
@@ -138,7 +138,7 @@ class TestDisk:
         def fail(_files: places.Files, _path: str) -> None:
             raise OSError(errno.EIO, "broken")
 
-        monkeypatch.setattr(places.Files, "remove", fail)
+        monkeypatch.setattr(places.Files, "remove_tree", fail)
         sender.half_close()
         assert receiver.log.has("cannot remove a snapshot; it will be removed at the next start")
         monkeypatch.undo()
@@ -169,7 +169,7 @@ def test_what_waits_for_the_disk_is_bounded(receiver: ReceiverUnderTest, tmp_pat
         receiver.aside.run(1)
     assert most <= QUEUE_BYTES // CHUNK_BYTES + 1
     assert sender.code == Code.OK
-    assert contents(Path(place(str(receiver.snap), INDEX, RECEIVED))) == contents(big)
+    assert contents(Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))) == contents(big)
 
 
 def test_figures(receiver: ReceiverUnderTest, checkpoint: Path) -> None:
@@ -211,7 +211,7 @@ def test_what_was_counted_is_given_on_to_the_generation_that_begins_with_the_sna
     counted = receiver.receiver.metrics()
     following = ReceiverUnderTest(tmp_path / "follower")
     assert following.receiver.metrics() == counted | {"etcd_server_snapshot_apply_in_progress_total": 0}
-    assert FIGURES not in following.names()
+    assert METRICS not in following.names()
     whole(following, checkpoint, snap(INDEX + 1))
     figures = following.receiver.metrics()
     assert figures["etcd_network_snapshot_receive_success"] == [[["1"], 2]]
@@ -223,15 +223,15 @@ def test_what_was_counted_is_given_on_to_the_generation_that_begins_with_the_sna
 @pytest.mark.parametrize("given", [b"", b"\0" * 100, b"[]", b"{}", b'{"etcd_snap_db_fsync_duration_seconds": 1}'])
 def test_counts_that_cannot_be_read_are_lost(tmp_path: Path, given: bytes) -> None:
     (tmp_path / "snap").mkdir()
-    (tmp_path / "snap" / FIGURES).write_bytes(given)
+    (tmp_path / "snap" / METRICS).write_bytes(given)
     receiver = ReceiverUnderTest(tmp_path)
     assert receiver.receiver.metrics()["etcd_network_snapshot_receive_success"] == []
     assert receiver.names() == []
 
 
 def test_a_decision_does_not_hang_on_its_counts(receiver: ReceiverUnderTest, checkpoint: Path) -> None:
-    (receiver.snap / FIGURES).mkdir()
+    (receiver.snap / METRICS).mkdir()
     whole(receiver, checkpoint)
     receiver.receiver.mark_for_install(INDEX)
-    assert places.decided(str(receiver.snap), places.Files()) == INDEX
+    assert places.pending_snapshot_index(str(receiver.snap), places.Files()) == INDEX
     assert receiver.log.has("cannot save snapshot metrics")

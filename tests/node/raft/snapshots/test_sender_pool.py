@@ -25,7 +25,7 @@ from kvorum.node.raft.snapshots.sender import SNAPSHOT_CLIENT_LIMITS, SendFailed
 from kvorum.node.raft.snapshots.sender_pool import PROCESSES_MAX, SenderPool, backoff_after
 from kvorum.node.raft.snapshots.thread import WorkerThread
 from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, encode_position
-from kvorum.node.snapshot_files import RECEIVED, RECEIVING, place
+from kvorum.node.snapshot_files import RECEIVED, RECEIVING, snapshot_path
 from kvorum.telemetry.log import LogSettings
 from kvorum.wire.client import Channel
 from tests.node.apply.shell import Lines
@@ -96,11 +96,11 @@ class Follower:
 
     @property
     def received(self) -> Path:
-        return Path(place(str(self.under_test.snap), INDEX, RECEIVED))
+        return Path(snapshot_path(str(self.under_test.snap), INDEX, RECEIVED))
 
     @property
     def receiving(self) -> Path:
-        return Path(place(str(self.under_test.snap), INDEX, RECEIVING))
+        return Path(snapshot_path(str(self.under_test.snap), INDEX, RECEIVING))
 
 
 class Leader:

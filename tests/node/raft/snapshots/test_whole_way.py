@@ -11,7 +11,7 @@ from kvorum.node.apply.snapshots.checkpoint import Checkpoints
 from kvorum.node.processes.child import Role
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.snapshots.outgoing import OutgoingCheckpoints
-from kvorum.node.snapshot_files import FIGURES, Files, settle
+from kvorum.node.snapshot_files import METRICS, Files, recover_snapshots
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse, PutRequest
 from tests.node.apply.entries import MachineUnderTest, batch, founding, normal
@@ -88,17 +88,17 @@ def test_the_follower_has_the_leader_s_store(tmp_path: Path) -> None:
             processes.sending.close()
 
         for path in outgoing.expire(1e9):
-            Files().remove(path)
+            Files().remove_tree(path)
         assert list((tmp_path / "leader" / "snap").iterdir()) == []
 
         child = child_context(tmp_path / "follower" / "data", Role.APPLY)
         log = Lines()
         host = ProcessHost(child.config.db_path, child.config.snap_path, child.lifeline, log.logger)
-        settle(child.config.snap_path, snapshot.index, Files())
+        recover_snapshots(child.config.snap_path, snapshot.index, Files())
         store = host.open_store(Lessor(), IDENTITY)
         assert store.cursor.index == snapshot.index
         assert hash_kv(store) == hashes[snapshot.index]
-        assert [path.name for path in Path(child.config.snap_path).iterdir()] == [FIGURES], "raft takes it at its start"
+        assert [path.name for path in Path(child.config.snap_path).iterdir()] == [METRICS], "raft takes it at its start"
         state = MembershipState.FromString(snapshot.data)
         assert [member.ID for member in state.members] == [member.ID for member in leader.membership.members()]
         store.close()
