@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-WEIGHTLESS_SHARE: Final = 0.01
+UNWEIGHTED_SHARE: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,40 +34,39 @@ class Balancer:
         self.endpoints = tuple(endpoints)
         self._random = random
         self._inactive: set[int] = set()
-        self._turn = 0
+        self._round_robin = 0
 
     def pick(self) -> int | None:
         """The endpoint for a new connection; None if none is active."""
-        active = [place for place in range(len(self.endpoints)) if place not in self._inactive]
+        active = [index for index in range(len(self.endpoints)) if index not in self._inactive]
         if not active:
             return None
         endpoints = self.endpoints
-        lowest = min(endpoints[place].priority for place in active)
+        lowest = min(endpoints[index].priority for index in active)
         weighted: list[int] = []
-        weightless: list[int] = []
-        for place in active:
-            if endpoints[place].priority == lowest:
-                (weighted if endpoints[place].weight else weightless).append(place)
-        if weighted and not (weightless and self._random() < WEIGHTLESS_SHARE):
-            return self._draw(weighted)
-        place = weightless[self._turn % len(weightless)]
-        self._turn += 1
-        return place
+        unweighted: list[int] = []
+        for index in active:
+            if endpoints[index].priority == lowest:
+                (weighted if endpoints[index].weight else unweighted).append(index)
+        if weighted and not (unweighted and self._random() < UNWEIGHTED_SHARE):
+            return self._pick_weighted(weighted)
+        index = unweighted[self._round_robin % len(unweighted)]
+        self._round_robin += 1
+        return index
 
-    def deactivate(self, place: int) -> bool:
+    def deactivate(self, index: int) -> bool:
         """Take an endpoint out of rotation. Returns whether it was active."""
-        was_active = place not in self._inactive
-        self._inactive.add(place)
+        was_active = index not in self._inactive
+        self._inactive.add(index)
         return was_active
 
-    def activate(self, place: int) -> None:
-        """Return an endpoint to rotation."""
-        self._inactive.discard(place)
+    def activate(self, index: int) -> None:
+        self._inactive.discard(index)
 
-    def _draw(self, weighted: Sequence[int]) -> int:
-        left = self._random() * sum(self.endpoints[place].weight for place in weighted)
-        for place in weighted:
-            left -= self.endpoints[place].weight
-            if left < 0:
-                return place
+    def _pick_weighted(self, weighted: Sequence[int]) -> int:
+        remaining = self._random() * sum(self.endpoints[index].weight for index in weighted)
+        for index in weighted:
+            remaining -= self.endpoints[index].weight
+            if remaining < 0:
+                return index
         return weighted[-1]  # rounding error near the total weight

@@ -42,22 +42,20 @@ class Clusters:
         """The other cluster was left and has not reported itself inactive since. After a failover it may return, still
         active, with old data."""
 
-    def usable(self, index: int) -> bool:
+    def is_usable(self, index: int) -> bool:
         """Whether the member gets new connections."""
         return index in self.current and self._readiness[index] is Readiness.READY
 
     @property
-    def serving(self) -> bool:
-        """Whether any member is usable."""
-        return any(map(self.usable, self.current))
+    def is_serving(self) -> bool:
+        return any(map(self.is_usable, self.current))
 
-    def interval_s(self, index: int) -> float:
-        """The time between the member's probes."""
-        if not self.serving:
+    def probe_interval_s(self, index: int) -> float:
+        if not self.is_serving:
             return SEARCH_INTERVAL_S
         if index in self._other:
             return STANDBY_INTERVAL_S
-        return READY_INTERVAL_S if self.usable(index) else UNREADY_INTERVAL_S
+        return READY_INTERVAL_S if self.is_usable(index) else UNREADY_INTERVAL_S
 
     def report(self, index: int, readiness: Readiness) -> bool:
         """Record a probe's result. Returns whether the other cluster has come into use."""

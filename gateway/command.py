@@ -38,7 +38,7 @@ def start(call: Invocation) -> int:
     config = GatewayConfig(
         listen_addr=flags["listen-addr"],
         endpoints=daemon.trimmed(flags["endpoints"]),
-        endpoints_given="endpoints" in flags.changed,
+        has_explicit_endpoints="endpoints" in flags.changed,
         discovery_srv=flags["discovery-srv"],
         discovery_srv_name=flags["discovery-srv-name"],
         insecure_discovery=flags["insecure-discovery"],
@@ -54,11 +54,11 @@ def start(call: Invocation) -> int:
     if flags.arguments:
         log.warn("arguments without a flag are ignored", arguments=flags.arguments)
     try:
-        number = run(config, os.environ, log)
+        signal_number = run(config, os.environ, log)
     except (StartFailed, ListenFailed) as error:
         sys.stderr.write(f"{error}\n")
         return EXIT_FAILED
-    die_by(number)
+    die_by(signal_number)
     return 0
 
 

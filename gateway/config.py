@@ -17,11 +17,11 @@ Lookup = Callable[[str], Sequence[str]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GatewayConfig:
-    """The flags of `gateway start`. `endpoints_given` means that --endpoints was set explicitly."""
+    """The flags of `gateway start`. `has_explicit_endpoints` means that --endpoints was set explicitly."""
 
     listen_addr: str
     endpoints: tuple[str, ...]
-    endpoints_given: bool
+    has_explicit_endpoints: bool
     discovery_srv: str
     discovery_srv_name: str
     insecure_discovery: bool
@@ -33,21 +33,21 @@ class GatewayConfig:
     key: str = ""
 
 
-class Listen(NamedTuple):
+class ListenAddress(NamedTuple):
     """The resolved listen address: the host's first IP address and the port."""
 
     address: str
     port: int
 
 
-def read_endpoints(texts: Sequence[str]) -> tuple[Endpoint, ...]:
+def parse_endpoints(texts: Sequence[str]) -> tuple[Endpoint, ...]:
     """Parse --endpoints, each `host:port` or a URL. Raises StartFailed."""
-    return tuple(_read_endpoint(text) for text in texts)
+    return tuple(_parse_endpoint(text) for text in texts)
 
 
-def read_standby(config: GatewayConfig) -> tuple[Endpoint, ...]:
+def parse_standby_endpoints(config: GatewayConfig) -> tuple[Endpoint, ...]:
     """Parse --standby-endpoints and check the flags that go with it. Raises StartFailed."""
-    standby = read_endpoints(config.standby_endpoints)
+    standby = parse_endpoints(config.standby_endpoints)
     if not standby:
         if config.cacert or config.cert or config.key:
             raise StartFailed("--cacert, --cert and --key are for readiness probes, which require --standby-endpoints")
@@ -56,13 +56,13 @@ def read_standby(config: GatewayConfig) -> tuple[Endpoint, ...]:
         raise StartFailed("--standby-endpoints requires --endpoints, and cannot be combined with --discovery-srv")
     if bool(config.cert) != bool(config.key):
         raise StartFailed("--cert and --key must be given together")
-    for endpoint in read_endpoints(config.endpoints):
+    for endpoint in parse_endpoints(config.endpoints):
         if endpoint in standby:
             raise StartFailed(f"{endpoint} is in both --endpoints and --standby-endpoints")
     return standby
 
 
-def _read_endpoint(text: str) -> Endpoint:
+def _parse_endpoint(text: str) -> Endpoint:
     stripped = text.removeprefix("http://").removeprefix("https://").removesuffix("/")
     parts = split_host_port(stripped)
     if parts is None or not parts[0] or not _is_port(parts[1]) or int(parts[1]) == 0:
@@ -70,7 +70,7 @@ def _read_endpoint(text: str) -> Endpoint:
     return Endpoint(parts[0], int(parts[1]))
 
 
-def read_listen_addr(text: str, lookup: Lookup) -> Listen:
+def resolve_listen_addr(text: str, lookup: Lookup) -> ListenAddress:
     """Raises StartFailed."""
     parts = split_host_port(text)
     if parts is None:
@@ -84,20 +84,24 @@ def read_listen_addr(text: str, lookup: Lookup) -> Listen:
         raise StartFailed(f"failed to resolve listen host: {host}")
     if not _is_port(port):
         raise StartFailed(f"listen tcp: address {port}: invalid port")
-    return Listen(next((address for address in addresses if ":" not in address), addresses[0]), int(port))
+    return ListenAddress(next((address for address in addresses if ":" not in address), addresses[0]), int(port))
 
 
 def check_endpoints(
-    endpoints: Sequence[Endpoint], listen_addr: str, listen: Listen, lookup: Lookup, is_own: Callable[[str], bool]
+    endpoints: Sequence[Endpoint],
+    listen_addr: str,
+    listen: ListenAddress,
+    lookup: Lookup,
+    is_local: Callable[[str], bool],
 ) -> dict[str, Sequence[str]]:
     """Resolve all endpoints and check that none is the gateway itself. Returns addresses by host; raises StartFailed.
 
-    `is_own` tests whether an address is local, which matters when listening on a wildcard address.
+    `is_local` tests whether an address is local, which matters when listening on a wildcard address.
     """
     if not endpoints:
         raise StartFailed("no endpoints found")
-    found: dict[str, Sequence[str]] = {}
-    everywhere = listen.address in ("0.0.0.0", "::")
+    addresses_by_host: dict[str, Sequence[str]] = {}
+    is_wildcard = listen.address in ("0.0.0.0", "::")
     for endpoint in endpoints:
         try:
             addresses = lookup(endpoint.host)
@@ -105,16 +109,16 @@ def check_endpoints(
             addresses = ()
         if not addresses:
             raise StartFailed(f"failed to resolve endpoint host: {endpoint.host}")
-        found[endpoint.host] = addresses
+        addresses_by_host[endpoint.host] = addresses
         if endpoint.port != listen.port:
             continue
         for address in addresses:
-            if address == listen.address or (everywhere and is_own(address)):
+            if address == listen.address or (is_wildcard and is_local(address)):
                 raise StartFailed(
                     f"SRV or endpoint ({endpoint.host}:{endpoint.port}->{address}:{endpoint.port}) "
                     f"should not resolve to the gateway listen addr ({listen_addr})"
                 )
-    return found
+    return addresses_by_host
 
 
 def _is_port(text: str) -> bool:

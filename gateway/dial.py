@@ -21,16 +21,16 @@ from kvorum.net.tcp_keepalive import keep_alive
 DIAL_TIMEOUT_S: Final = 5.0
 """For one address."""
 
-NAME_AGE_S: Final = 10.0
+DNS_CACHE_TTL_S: Final = 10.0
 
-NO_ROOM: Final = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.ENOSPC))
+EXHAUSTION_ERRNOS: Final = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.ENOSPC))
 """Local resource exhaustion: descriptors, memory or epoll watches."""
 
-Dialed = Callable[[socket.socket | None, str, bool], None]
+DialCallback = Callable[[socket.socket | None, str, bool], None]
 """Receives the connected socket, or None with the reason and whether local resources ran out."""
 
 
-def prepare(sock: socket.socket) -> None:
+def configure_socket(sock: socket.socket) -> None:
     """Enable TCP_NODELAY and TCP keepalive."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -40,11 +40,11 @@ def prepare(sock: socket.socket) -> None:
 class _Dial:
     """A pending connection and the socket of its current attempt."""
 
-    __slots__ = ("address", "addresses", "done", "error", "port", "sock")
+    __slots__ = ("address", "addresses", "error", "on_done", "port", "sock")
 
-    def __init__(self, port: int, done: Dialed) -> None:
+    def __init__(self, port: int, on_done: DialCallback) -> None:
         self.port = port
-        self.done = done
+        self.on_done = on_done
         self.addresses: deque[str] = deque()
         self.address = ""
         self.sock: socket.socket | None = None
@@ -54,8 +54,8 @@ class _Dial:
 class Dialer:
     """A non-blocking dialer by host and port.
 
-    The event loop calls `on_event` for descriptors in `pending`, `on_time` at `due_s`, `on_lookups` when `wake_fd` is
-    readable, and `settle` after each batch of events.
+    The event loop calls `on_event` for descriptors in `pending`, `expire_attempts` at `next_deadline_s`, `on_lookups`
+    when `wake_fd` is readable, and `deliver_results` after each batch of events.
     """
 
     def __init__(self, epoll: select.epoll, lookup: Lookup, now: Callable[[], float]) -> None:
@@ -65,92 +65,93 @@ class Dialer:
         self._lookup = lookup
         self._now = now
         self._deadlines: deque[tuple[float, socket.socket, _Dial]] = deque()
-        self._ended: deque[tuple[_Dial, socket.socket | None, str, bool]] = deque()
-        self._dead: list[socket.socket] = []
+        self._results: deque[tuple[_Dial, socket.socket | None, str, bool]] = deque()
+        self._to_close: list[socket.socket] = []
         self._addresses: dict[str, tuple[float, Sequence[str]]] = {}
-        self._waiting: dict[str, list[_Dial]] = {}
-        self._found: deque[tuple[str, Sequence[str], str]] = deque()
+        self._awaiting_lookup: dict[str, list[_Dial]] = {}
+        self._lookup_results: deque[tuple[str, Sequence[str], str]] = deque()
         self._wake_lock = threading.Lock()
         epoll.register(self.wake_fd, select.EPOLLIN)
 
     @property
-    def due_s(self) -> float:
+    def next_deadline_s(self) -> float:
         """The deadline of the oldest attempt; infinity if there is none."""
         deadlines = self._deadlines
         while deadlines and deadlines[0][2].sock is not deadlines[0][1]:
             deadlines.popleft()  # already finished
         return deadlines[0][0] if deadlines else math.inf
 
-    def know(self, host: str, addresses: Sequence[str]) -> None:
-        """Cache freshly resolved addresses."""
+    def cache_addresses(self, host: str, addresses: Sequence[str]) -> None:
         self._addresses[host] = (self._now(), addresses)
 
-    def dial(self, host: str, port: int, done: Dialed) -> None:
-        """Connect. `done` is called once, by `settle`."""
-        dial = _Dial(port, done)
-        found_s, addresses = (self._now(), (host,)) if is_address(host) else self._addresses.get(host, (-math.inf, ()))
-        if self._now() - found_s < NAME_AGE_S:
+    def dial(self, host: str, port: int, on_done: DialCallback) -> None:
+        """Connect. `on_done` is called once, by `deliver_results`."""
+        dial = _Dial(port, on_done)
+        resolved_at_s, addresses = (
+            (self._now(), (host,)) if is_ip_address(host) else self._addresses.get(host, (-math.inf, ()))
+        )
+        if self._now() - resolved_at_s < DNS_CACHE_TTL_S:
             dial.addresses.extend(addresses)
             self._try_next(dial)
-        elif host in self._waiting:
-            self._waiting[host].append(dial)
+        elif host in self._awaiting_lookup:
+            self._awaiting_lookup[host].append(dial)
         else:
-            self._waiting[host] = [dial]
-            threading.Thread(target=self._look_up, args=(host,), daemon=True).start()
+            self._awaiting_lookup[host] = [dial]
+            threading.Thread(target=self._resolve, args=(host,), daemon=True).start()
 
     def on_event(self, fd: int) -> None:
         """Handle a finished attempt."""
         dial = self.pending[fd]
-        sock = self._take(dial)
+        sock = self._detach_socket(dial)
         code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code:
-            self._dead.append(sock)
-            self._failed(dial, code)
+            self._to_close.append(sock)
+            self._on_attempt_failed(dial, code)
         else:
-            self._ended.append((dial, sock, "", False))
+            self._results.append((dial, sock, "", False))
 
-    def on_time(self) -> None:
+    def expire_attempts(self) -> None:
         """Abort the attempts that have timed out."""
         now_s = self._now()
-        while self.due_s <= now_s:
+        while self.next_deadline_s <= now_s:
             dial = self._deadlines.popleft()[2]
-            self._dead.append(self._take(dial))
-            self._failed(dial, errno.ETIMEDOUT)
+            self._to_close.append(self._detach_socket(dial))
+            self._on_attempt_failed(dial, errno.ETIMEDOUT)
 
     def on_lookups(self) -> None:
         """Continue the dials whose names are resolved."""
         os.eventfd_read(self.wake_fd)
-        while self._found:
-            host, addresses, error = self._found.popleft()
+        while self._lookup_results:
+            host, addresses, error = self._lookup_results.popleft()
             addresses = addresses or self._addresses.get(host, (0.0, ()))[1]
             if addresses:  # also if stale, so that the next dials do not wait for unresponsive DNS servers
-                self.know(host, addresses)
-            for dial in self._waiting.pop(host):
+                self.cache_addresses(host, addresses)
+            for dial in self._awaiting_lookup.pop(host):
                 dial.addresses.extend(addresses)
                 dial.error = f"lookup {host}: {error}"
                 self._try_next(dial)
 
-    def settle(self) -> None:
+    def deliver_results(self) -> None:
         """Report results and close failed sockets. This is deferred so that no descriptor is reused within a batch."""
-        while self._ended:
-            dial, sock, error, local = self._ended.popleft()
-            dial.done(sock, error, local)
-        for sock in self._dead:
+        while self._results:
+            dial, sock, error, is_exhausted = self._results.popleft()
+            dial.on_done(sock, error, is_exhausted)
+        for sock in self._to_close:
             sock.close()
-        self._dead.clear()
+        self._to_close.clear()
 
     def close(self) -> None:
         """Abort all dials without calling their callbacks."""
         for dial in list(self.pending.values()):
-            self._dead.append(self._take(dial))
-        self._dead += [sock for _, sock, _, _ in self._ended if sock is not None]
-        self._ended.clear()
-        self.settle()
+            self._to_close.append(self._detach_socket(dial))
+        self._to_close += [sock for _, sock, _, _ in self._results if sock is not None]
+        self._results.clear()
+        self.deliver_results()
         with self._wake_lock:
             os.close(self.wake_fd)
             self.wake_fd = -1
 
-    def _look_up(self, host: str) -> None:
+    def _resolve(self, host: str) -> None:
         """Resolve a host. Runs in its own thread."""
         addresses: Sequence[str] = ()
         reason = "no such host"
@@ -158,7 +159,7 @@ class Dialer:
             addresses = self._lookup(host)
         except OSError as error:
             reason = (error.strerror or str(error)).lower()
-        self._found.append((host, addresses, reason))
+        self._lookup_results.append((host, addresses, reason))
         with self._wake_lock:
             if self.wake_fd >= 0:
                 os.eventfd_write(self.wake_fd, 1)
@@ -170,12 +171,12 @@ class Dialer:
             try:
                 sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
             except OSError as error:
-                if error.errno in NO_ROOM:
-                    self._ended.append((dial, None, (error.strerror or str(error)).lower(), True))
+                if error.errno in EXHAUSTION_ERRNOS:
+                    self._results.append((dial, None, (error.strerror or str(error)).lower(), True))
                     return
                 dial.error = _error_text(dial, error.errno or 0)
                 continue
-            prepare(sock)
+            configure_socket(sock)
             code = sock.connect_ex((address, dial.port))
             if code not in (0, errno.EINPROGRESS):
                 sock.close()
@@ -185,19 +186,19 @@ class Dialer:
                 self._epoll.register(sock.fileno(), select.EPOLLOUT)
             except OSError as error:
                 sock.close()
-                self._ended.append((dial, None, str(error), True))
+                self._results.append((dial, None, str(error), True))
                 return
             dial.sock = sock
             self.pending[sock.fileno()] = dial
             self._deadlines.append((self._now() + DIAL_TIMEOUT_S, sock, dial))
             return
-        self._ended.append((dial, None, dial.error, False))
+        self._results.append((dial, None, dial.error, False))
 
-    def _failed(self, dial: _Dial, code: int) -> None:
+    def _on_attempt_failed(self, dial: _Dial, code: int) -> None:
         dial.error = _error_text(dial, code)
         self._try_next(dial)
 
-    def _take(self, dial: _Dial) -> socket.socket:
+    def _detach_socket(self, dial: _Dial) -> socket.socket:
         sock = dial.sock
         assert sock is not None
         dial.sock = None
@@ -206,8 +207,7 @@ class Dialer:
         return sock
 
 
-def is_address(host: str) -> bool:
-    """Whether the host is an IP address."""
+def is_ip_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -216,6 +216,6 @@ def is_address(host: str) -> bool:
 
 
 def _error_text(dial: _Dial, code: int) -> str:
-    place = f"[{dial.address}]" if ":" in dial.address else dial.address
+    host = f"[{dial.address}]" if ":" in dial.address else dial.address
     reason = "i/o timeout" if code == errno.ETIMEDOUT else f"connect: {os.strerror(code).lower()}"
-    return f"dial tcp {place}:{dial.port}: {reason}"
+    return f"dial tcp {host}:{dial.port}: {reason}"

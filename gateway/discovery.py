@@ -23,19 +23,19 @@ def discover(config: GatewayConfig, services: Services, verify: Verify, log: Log
         records = client_services(domain, config.discovery_srv_name, services)
     except ResolveFailed as error:
         raise StartFailed(str(error)) from None
-    found = [
+    discovered = [
         (scheme, Endpoint(record.target.removesuffix("."), record.port, record.priority, record.weight))
         for scheme, record in records
     ]
-    endpoints = [f"{scheme}://{endpoint}" for scheme, endpoint in found]
+    endpoints = [f"{scheme}://{endpoint}" for scheme, endpoint in discovered]
     log.info("discovered cluster from SRV", srv_server=domain, endpoints=endpoints)
     if config.insecure_discovery:
-        return tuple(endpoint for _, endpoint in found)
+        return tuple(endpoint for _, endpoint in discovered)
 
     log.info("validating discovered SRV endpoints", srv_server=domain, endpoints=endpoints)
-    good: list[Endpoint] = []
+    verified: list[Endpoint] = []
     errors: list[str] = []
-    for (scheme, endpoint), text in zip(found, endpoints, strict=True):
+    for (scheme, endpoint), text in zip(discovered, endpoints, strict=True):
         if scheme != "https":
             errors.append(f'"{text}" is insecure')
             continue
@@ -44,10 +44,15 @@ def discover(config: GatewayConfig, services: Services, verify: Verify, log: Log
         except OSError as error:
             errors.append(f'"{text}" failed to dial ({error})')
         else:
-            good.append(endpoint)
-    texts = [f"https://{endpoint}" for endpoint in good]
+            verified.append(endpoint)
+    verified_urls = [f"https://{endpoint}" for endpoint in verified]
     if errors:
-        log.warn("failed to validate discovered endpoints", srv_server=domain, endpoints=texts, error=",".join(errors))
+        log.warn(
+            "failed to validate discovered endpoints",
+            srv_server=domain,
+            endpoints=verified_urls,
+            error=",".join(errors),
+        )
     else:
-        log.info("using validated discovered SRV endpoints", srv_server=domain, endpoints=texts)
-    return tuple(good)
+        log.info("using validated discovered SRV endpoints", srv_server=domain, endpoints=verified_urls)
+    return tuple(verified)

@@ -26,8 +26,7 @@ PATH: Final = "/health?exclude=NOSPACE"
 
 TIMEOUT_S: Final = 2.0
 
-BODY_BYTES: Final = 1024
-"""No more of a response is read."""
+MAX_BODY_BYTES: Final = 1024
 
 
 def probe(connection: http.client.HTTPConnection) -> tuple[Readiness, str]:
@@ -36,7 +35,7 @@ def probe(connection: http.client.HTTPConnection) -> tuple[Readiness, str]:
     try:
         connection.request("GET", PATH)
         with connection.getresponse() as response:
-            body = response.read(BODY_BYTES).decode(errors="replace").strip()
+            body = response.read(MAX_BODY_BYTES).decode(errors="replace").strip()
             if not response.isclosed():
                 connection.close()
     except (OSError, ValueError, http.client.HTTPException) as error:
@@ -52,7 +51,9 @@ def probe(connection: http.client.HTTPConnection) -> tuple[Readiness, str]:
     return Readiness.FAILING, f"status {response.status}: {body}"
 
 
-def connections(config: GatewayConfig, endpoints: Sequence[Endpoint], log: Logger) -> list[http.client.HTTPConnection]:
+def probe_connections(
+    config: GatewayConfig, endpoints: Sequence[Endpoint], log: Logger
+) -> list[http.client.HTTPConnection]:
     """An unopened connection for the probes of each endpoint. Raises StartFailed."""
     files = (config.cacert, config.cert, config.key)
     ca, certificate, key = (Path(file) if file else None for file in files)
@@ -64,14 +65,16 @@ def connections(config: GatewayConfig, endpoints: Sequence[Endpoint], log: Logge
         load()
     except UnusableFile as error:
         raise StartFailed(str(error)) from None
-    made: list[http.client.HTTPConnection] = []
+    connections: list[http.client.HTTPConnection] = []
     for text, endpoint in zip((*config.endpoints, *config.standby_endpoints), endpoints, strict=True):
         if text.startswith("https://") or (any(files) and not text.startswith("http://")):
             context = ReloadingContext(Reloadable(files, load, log))
-            made.append(http.client.HTTPSConnection(endpoint.host, endpoint.port, timeout=TIMEOUT_S, context=context))
+            connections.append(
+                http.client.HTTPSConnection(endpoint.host, endpoint.port, timeout=TIMEOUT_S, context=context)
+            )
         else:
-            made.append(http.client.HTTPConnection(endpoint.host, endpoint.port, timeout=TIMEOUT_S))
-    return made
+            connections.append(http.client.HTTPConnection(endpoint.host, endpoint.port, timeout=TIMEOUT_S))
+    return connections
 
 
 class Prober:
@@ -87,8 +90,8 @@ class Prober:
         self._addresses = [str(Endpoint(member.host, member.port)) for member in members]
         self._logged = [Readiness.UNKNOWN] * len(members)
         self._results: deque[tuple[int, Readiness, str]] = deque()
-        self._intervals_s = [clusters.interval_s(index) for index in range(len(members))]
-        self._due = [threading.Event() for _ in members]
+        self._intervals_s = [clusters.probe_interval_s(index) for index in range(len(members))]
+        self._wakeups = [threading.Event() for _ in members]
         for index, member in enumerate(members):
             threading.Thread(target=self._run, args=(index, member), daemon=True).start()
 
@@ -105,22 +108,22 @@ class Prober:
         if readiness is not self._logged[index]:
             self._logged[index] = readiness
             if readiness is Readiness.READY:
-                self._log.info("endpoint is ready", address=self._addresses[index], in_use=clusters.usable(index))
+                self._log.info("endpoint is ready", address=self._addresses[index], in_use=clusters.is_usable(index))
             else:
-                write = self._log.info if readiness is Readiness.INACTIVE else self._log.warn
-                write("endpoint is not ready", address=self._addresses[index], reason=reason)
+                log_at_level = self._log.info if readiness is Readiness.INACTIVE else self._log.warn
+                log_at_level("endpoint is not ready", address=self._addresses[index], reason=reason)
         if switched:
             self._log.warn("switched to the other cluster", endpoints=[self._addresses[i] for i in clusters.current])
-        for member, before_s in enumerate(self._intervals_s):
-            self._intervals_s[member] = clusters.interval_s(member)
-            if self._intervals_s[member] < before_s:
-                self._due[member].set()
+        for member, previous_s in enumerate(self._intervals_s):
+            self._intervals_s[member] = clusters.probe_interval_s(member)
+            if self._intervals_s[member] < previous_s:
+                self._wakeups[member].set()
         return switched
 
     def _run(self, index: int, connection: http.client.HTTPConnection) -> None:
-        due = self._due[index]
+        wakeup = self._wakeups[index]
         while True:
-            due.clear()
+            wakeup.clear()
             self._results.append((index, *probe(connection)))
             os.eventfd_write(self.wake_fd, 1)
-            due.wait(self._intervals_s[index])
+            wakeup.wait(self._intervals_s[index])

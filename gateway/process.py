@@ -19,8 +19,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.gateway.balance import Balancer, Endpoint
 from kvorum.gateway.clusters import Clusters, Readiness
-from kvorum.gateway.config import GatewayConfig, Listen, check_endpoints, read_endpoints, read_listen_addr, read_standby
-from kvorum.gateway.dial import NO_ROOM, Dialer, prepare
+from kvorum.gateway.config import (
+    GatewayConfig,
+    ListenAddress,
+    check_endpoints,
+    parse_endpoints,
+    parse_standby_endpoints,
+    resolve_listen_addr,
+)
+from kvorum.gateway.dial import EXHAUSTION_ERRNOS, Dialer, configure_socket
 from kvorum.gateway.relay import Relay
 from kvorum.net.listeners import bind_tcp, listen_failed, tcp_place
 from kvorum.runtime.fd_limits import FdMonitor, raise_fd_limit
@@ -39,17 +46,17 @@ PIPES_MAX: Final = 64
 SPARE_FDS: Final = 32
 """Reserved for the loop, logging, DNS lookups and probes."""
 
-FULL_RETRY_S: Final = 1.0
+ACCEPT_RETRY_S: Final = 1.0
 """Delay before accepting again after the system ran out of resources."""
 
-ACCEPTS_PER_TURN: Final = 64
-EVENTS_PER_TURN: Final = 512
+ACCEPTS_PER_ITERATION: Final = 64
+EVENTS_PER_ITERATION: Final = 512
 
-HOLD_S: Final = 10.0
+HOLD_TIMEOUT_S: Final = 10.0
 """How long a new connection waits for a ready member. Closing it would cost a gRPC client a second or more of reconnect
 backoff; the client's own connect timeout is 20 s."""
 
-STOP_S: Final = 5.0
+STOP_TIMEOUT_S: Final = 5.0
 """Time to flush buffered data after SIGTERM."""
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
@@ -62,7 +69,7 @@ class Capacity(NamedTuple):
     pipes: int
 
 
-def room(fds_max: int) -> Capacity:
+def capacity_for(fds_max: int) -> Capacity:
     """Two descriptors per connection; an eighth of all, at most, for pipes. At least one connection."""
     pipes = min(PIPES_MAX, fds_max // 16)
     return Capacity(max((fds_max - SPARE_FDS - 2 * pipes) // 2, 1), pipes)
@@ -74,7 +81,7 @@ class Gateway:
     def __init__(
         self,
         listener: socket.socket,
-        balance: Balancer,
+        balancer: Balancer,
         dialer: Dialer,
         relay: Relay,
         epoll: select.epoll,
@@ -89,7 +96,7 @@ class Gateway:
         """With a `prober`, readiness instead of reachability decides which endpoints are in rotation."""
         self._listener = listener
         self._listener_fd = listener.fileno()
-        self._balance = balance
+        self._balancer = balancer
         self._dialer = dialer
         self._relay = relay
         self._epoll = epoll
@@ -101,56 +108,56 @@ class Gateway:
         self._now = now
         self._dialing: set[socket.socket] = set()
         self._probes: deque[tuple[float, int]] = deque()
-        self._descriptors = FdMonitor(log, self._fds_taken)
+        self._fd_monitor = FdMonitor(log, self._fds_in_use)
         self._accepting = False
-        self._resume_s = -math.inf
-        self._told_that_none_is_active = False
+        self._resume_at_s = -math.inf
+        self._logged_no_active_endpoint = False
         self._signals: list[int] = []
         self._prober = prober
         self._held: deque[tuple[float, socket.socket]] = deque()
         """Clients that wait for a ready member, with their deadlines. They are also in `_dialing`."""
         if prober is not None:
             epoll.register(prober.wake_fd, select.EPOLLIN)
-            self._rotate(prober.clusters)
+            self._update_rotation(prober.clusters)
 
     def run(self) -> int:
         """Serve until a signal and return its number. The handlers stay installed, so later signals are harmless."""
-        woken, wake = socket.socketpair()
-        with woken, wake:
-            woken.setblocking(False)
-            wake.setblocking(False)
-            for number in STOP_SIGNALS:
-                signal.signal(number, self._on_signal)
-            signal.set_wakeup_fd(wake.fileno(), warn_on_full_buffer=False)
-            self._epoll.register(woken.fileno(), select.EPOLLIN)
+        wake_reader, wake_writer = socket.socketpair()
+        with wake_reader, wake_writer:
+            wake_reader.setblocking(False)
+            wake_writer.setblocking(False)
+            for signal_number in STOP_SIGNALS:
+                signal.signal(signal_number, self._on_signal)
+            signal.set_wakeup_fd(wake_writer.fileno(), warn_on_full_buffer=False)
+            self._epoll.register(wake_reader.fileno(), select.EPOLLIN)
             try:
-                self._accept_more()
+                self._start_accepting()
                 self._on_ready()  # a signal may follow immediately
                 while not self._signals:
-                    self._turn(math.inf)
-                woken.recv(4096)  # any later wake-up is another signal
+                    self._run_once(math.inf)
+                wake_reader.recv(4096)  # any later wake-up is another signal
                 self._stop()
             finally:
                 signal.set_wakeup_fd(-1)
                 self._close()
         return self._signals[0]
 
-    def _on_signal(self, number: int, _: FrameType | None) -> None:
-        self._signals.append(number)
+    def _on_signal(self, signal_number: int, _: FrameType | None) -> None:
+        self._signals.append(signal_number)
 
-    def _turn(self, until_s: float) -> None:
+    def _run_once(self, until_s: float) -> None:
         """Wait for events until `until_s` at the latest, and handle them."""
         relay, dialer = self._relay, self._dialer
         due_s = until_s
         if dialer.pending or self._probes or self._held or not self._accepting:
-            due_s = min(due_s, dialer.due_s, self._probes[0][0] if self._probes else math.inf)
+            due_s = min(due_s, dialer.next_deadline_s, self._probes[0][0] if self._probes else math.inf)
             if self._held:
                 due_s = min(due_s, self._held[0][0])
-            if not self._accepting and self._resume_s > -math.inf:
-                due_s = min(due_s, self._resume_s)
+            if not self._accepting and self._resume_at_s > -math.inf:
+                due_s = min(due_s, self._resume_at_s)
         timeout_s = -1.0 if due_s == math.inf else max(due_s - self._now(), 0.0)
         side_of, on_event = relay.sides.get, relay.on_event
-        for fd, events in self._epoll.poll(timeout_s, EVENTS_PER_TURN):
+        for fd, events in self._epoll.poll(timeout_s, EVENTS_PER_ITERATION):
             side = side_of(fd)
             if side is not None:
                 on_event(side, events)
@@ -164,56 +171,56 @@ class Gateway:
                 for result in self._prober.results():
                     self._on_readiness(*result)
         if due_s < math.inf:
-            dialer.on_time()
-            self._probe()
+            dialer.expire_attempts()
+            self._probe_inactive()
             while self._held and self._held[0][0] <= self._now():
                 self._reject(self._held.popleft()[1])
-        dialer.settle()
-        relay.close_dead()
+        dialer.deliver_results()
+        relay.close_finished()
         if not self._accepting and not self._signals:
-            self._accept_again()
+            self._maybe_resume_accepting()
 
     def _accept(self) -> None:
-        for _ in range(ACCEPTS_PER_TURN):
+        for _ in range(ACCEPTS_PER_ITERATION):
             if self._connections >= self._connections_max:
-                self._pause(f"all {self._connections_max} connections are in use")
+                self._pause_accepting(f"all {self._connections_max} connections are in use")
                 return
             try:
                 client, _ = self._listener.accept()
             except BlockingIOError:
                 return
             except OSError as error:
-                if error.errno in NO_ROOM:
-                    self._resume_s = self._now() + FULL_RETRY_S
-                    self._pause((error.strerror or str(error)).lower())
+                if error.errno in EXHAUSTION_ERRNOS:
+                    self._resume_at_s = self._now() + ACCEPT_RETRY_S
+                    self._pause_accepting((error.strerror or str(error)).lower())
                     return
                 continue  # it was broken before it was accepted (accept(2), "Error handling")
-            prepare(client)
+            configure_socket(client)
             self._dialing.add(client)
             if 2 * self._connections > self._connections_max:
-                self._descriptors.look(self._now())
-            self._serve(client)
+                self._fd_monitor.look(self._now())
+            self._dial_backend(client)
 
-    def _fds_taken(self) -> int:
+    def _fds_in_use(self) -> int:
         """The number of descriptors in use or reserved."""
         return resource.getrlimit(resource.RLIMIT_NOFILE)[0] - 2 * (self._connections_max - self._connections)
 
-    def _pause(self, reason: str) -> None:
+    def _pause_accepting(self, reason: str) -> None:
         """Leave further connections in the kernel's queue."""
         self._epoll.unregister(self._listener_fd)
         self._accepting = False
         self._log.warn("paused accepting connections", reason=reason, connections=self._connections)
 
-    def _accept_again(self) -> None:
+    def _maybe_resume_accepting(self) -> None:
         """Resume accepting once 2 % of the capacity is free, so that a full gateway does not flood the log."""
         free = self._connections_max - self._connections
-        if free < max(self._connections_max // 50, 1) or self._now() < self._resume_s:
+        if free < max(self._connections_max // 50, 1) or self._now() < self._resume_at_s:
             return
-        self._resume_s = -math.inf
+        self._resume_at_s = -math.inf
         self._log.info("accepting connections again", connections=self._connections)
-        self._accept_more()
+        self._start_accepting()
 
-    def _accept_more(self) -> None:
+    def _start_accepting(self) -> None:
         self._epoll.register(self._listener_fd, select.EPOLLIN)
         self._accepting = True
 
@@ -221,92 +228,92 @@ class Gateway:
     def _connections(self) -> int:
         return self._relay.connections + len(self._dialing)
 
-    def _serve(self, client: socket.socket) -> None:
+    def _dial_backend(self, client: socket.socket) -> None:
         """Pick and dial an endpoint for the client."""
-        place = self._balance.pick()
-        if place is None:
+        index = self._balancer.pick()
+        if index is None:
             if self._prober is None:
                 self._reject(client)
             else:
-                self._held.append((self._now() + HOLD_S, client))
+                self._held.append((self._now() + HOLD_TIMEOUT_S, client))
             return
-        endpoint = self._balance.endpoints[place]
-        self._dialer.dial(endpoint.host, endpoint.port, partial(self._dialed, client, place))
+        endpoint = self._balancer.endpoints[index]
+        self._dialer.dial(endpoint.host, endpoint.port, partial(self._on_dialed, client, index))
 
-    def _dialed(
-        self, client: socket.socket, place: int, backend: socket.socket | None, error: str, no_room: bool
+    def _on_dialed(
+        self, client: socket.socket, index: int, backend: socket.socket | None, error: str, is_exhausted: bool
     ) -> None:
         if client not in self._dialing:  # shutting down
             if backend is not None:
                 backend.close()
-        elif backend is not None and self._prober is not None and place not in self._prober.clusters.current:
+        elif backend is not None and self._prober is not None and index not in self._prober.clusters.current:
             backend.close()  # dialed before a switch
-            self._serve(client)
+            self._dial_backend(client)
         elif backend is not None:
             self._dialing.remove(client)
             try:
-                self._relay.join(client, backend)
+                self._relay.add_connection(client, backend)
             except OSError as failure:
                 self._log.error("cannot relay a connection", error=str(failure))
-        elif no_room:
-            self._log.error("cannot dial an endpoint", address=str(self._balance.endpoints[place]), error=error)
-            self._dismiss(client)
+        elif is_exhausted:
+            self._log.error("cannot dial an endpoint", address=str(self._balancer.endpoints[index]), error=error)
+            self._close_client(client)
         else:
             if self._prober is not None:
-                self._on_readiness(place, Readiness.FAILING, error)
-            elif self._balance.deactivate(place):
-                self._probes.append((self._now() + self._retry_delay_s, place))
-                self._tell_inactive("deactivated endpoint", place, error)
-            self._serve(client)
+                self._on_readiness(index, Readiness.FAILING, error)
+            elif self._balancer.deactivate(index):
+                self._probes.append((self._now() + self._retry_delay_s, index))
+                self._log_inactive("deactivated endpoint", index, error)
+            self._dial_backend(client)
 
     def _on_readiness(self, index: int, readiness: Readiness, reason: str) -> None:
         assert self._prober is not None
         if self._prober.report(index, readiness, reason):
-            self._relay.drop_all()
-        self._rotate(self._prober.clusters)
+            self._relay.close_all()
+        self._update_rotation(self._prober.clusters)
 
-    def _rotate(self, clusters: Clusters) -> None:
+    def _update_rotation(self, clusters: Clusters) -> None:
         """Put exactly the usable members in rotation, and connect the clients that waited for one."""
-        for index in range(len(self._balance.endpoints)):
-            if clusters.usable(index):
-                self._balance.activate(index)
+        for index in range(len(self._balancer.endpoints)):
+            if clusters.is_usable(index):
+                self._balancer.activate(index)
             else:
-                self._balance.deactivate(index)
-        if clusters.serving:
-            self._told_that_none_is_active = False
+                self._balancer.deactivate(index)
+        if clusters.is_serving:
+            self._logged_no_active_endpoint = False
             while self._held:
-                self._serve(self._held.popleft()[1])
+                self._dial_backend(self._held.popleft()[1])
 
     def _reject(self, client: socket.socket) -> None:
-        if not self._told_that_none_is_active:
-            self._told_that_none_is_active = True
+        if not self._logged_no_active_endpoint:
+            self._logged_no_active_endpoint = True
             self._log.error("no active endpoint; closing client connections")
-        self._dismiss(client)
+        self._close_client(client)
 
-    def _dismiss(self, client: socket.socket) -> None:
+    def _close_client(self, client: socket.socket) -> None:
         self._dialing.remove(client)
         client.close()
 
-    def _probe(self) -> None:
+    def _probe_inactive(self) -> None:
         """Probe inactive endpoints that are due. Each is activated or waits another interval."""
         now_s = self._now()
         while self._probes and self._probes[0][0] <= now_s:
-            _, place = self._probes.popleft()
-            endpoint = self._balance.endpoints[place]
-            self._dialer.dial(endpoint.host, endpoint.port, partial(self._probed, place))
+            _, index = self._probes.popleft()
+            endpoint = self._balancer.endpoints[index]
+            self._dialer.dial(endpoint.host, endpoint.port, partial(self._on_probed, index))
 
-    def _probed(self, place: int, sock: socket.socket | None, error: str, no_room: bool) -> None:
+    def _on_probed(self, index: int, sock: socket.socket | None, error: str, is_exhausted: bool) -> None:
         if sock is None:
-            self._probes.append((self._now() + self._retry_delay_s, place))
-            self._tell_inactive("failed to activate endpoint (stay inactive for another interval)", place, error)
+            self._probes.append((self._now() + self._retry_delay_s, index))
+            self._log_inactive("failed to activate endpoint (stay inactive for another interval)", index, error)
             return
         sock.close()
-        self._balance.activate(place)
-        self._told_that_none_is_active = False
-        self._log.info("activated", address=str(self._balance.endpoints[place]))
+        self._balancer.activate(index)
+        self._logged_no_active_endpoint = False
+        self._log.info("activated", address=str(self._balancer.endpoints[index]))
 
-    def _tell_inactive(self, msg: str, place: int, error: str) -> None:
-        address = str(self._balance.endpoints[place])
+    def _log_inactive(self, msg: str, index: int, error: str) -> None:
+        address = str(self._balancer.endpoints[index])
         self._log.warn(msg, address=address, interval=self._retry_delay_s, error=error)
 
     def _stop(self) -> None:
@@ -318,36 +325,35 @@ class Gateway:
             self._accepting = False
         self._listener.close()
         for client in list(self._dialing):
-            self._dismiss(client)
+            self._close_client(client)
         self._held.clear()
-        self._relay.end_all()
-        self._relay.close_dead()
-        until_s = self._now() + STOP_S
+        self._relay.shutdown_all()
+        self._relay.close_finished()
+        until_s = self._now() + STOP_TIMEOUT_S
         while self._relay.connections and self._now() < until_s and len(self._signals) == 1:
-            self._turn(until_s)
+            self._run_once(until_s)
 
     def _close(self) -> None:
         self._listener.close()
         self._relay.close()
         self._dialer.close()
         for client in list(self._dialing):
-            self._dismiss(client)
+            self._close_client(client)
         self._epoll.close()
 
 
-def listen(at: Listen) -> socket.socket:
+def listen(listen_address: ListenAddress) -> socket.socket:
     """Raises ListenFailed."""
-    listener = bind_tcp(at.address, at.port)
+    listener = bind_tcp(listen_address.address, listen_address.port)
     try:
         listener.listen(BACKLOG)
     except OSError as error:
         listener.close()
-        raise listen_failed(tcp_place(at.address, at.port), error) from None
+        raise listen_failed(tcp_place(listen_address.address, listen_address.port), error) from None
     return listener
 
 
-def is_own_address(address: str) -> bool:
-    """True if it is an address of this machine."""
+def is_local_address(address: str) -> bool:
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM) as probe:
         try:
             probe.bind((address, 0))
@@ -356,18 +362,18 @@ def is_own_address(address: str) -> bool:
         return True
 
 
-def look_up(host: str) -> list[str]:
+def resolve_host(host: str) -> list[str]:
     """The distinct addresses of a host. Raises OSError."""
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except UnicodeError:
         raise OSError(0, "no such host") from None  # not a valid DNS name
-    return list(dict.fromkeys(str(address[0]) for *_, address in found))
+    return list(dict.fromkeys(str(address[0]) for *_, address in infos))
 
 
 def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
     """Serve until one of STOP_SIGNALS and return its number. Raises StartFailed and ListenFailed."""
-    standby = read_standby(config)
+    standby = parse_standby_endpoints(config)
     endpoints: tuple[Endpoint, ...] = ()
     if config.discovery_srv:
         from kvorum.gateway.discovery import discover  # imports a large, rarely needed library
@@ -376,41 +382,41 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
 
         verify = verifier(config.trusted_ca_file, config.discovery_srv)
         endpoints = discover(config, srv_records, verify, log)
-    if not endpoints and (config.endpoints_given or not config.discovery_srv):
-        endpoints = read_endpoints(config.endpoints)
+    if not endpoints and (config.has_explicit_endpoints or not config.discovery_srv):
+        endpoints = parse_endpoints(config.endpoints)
     endpoints += standby
-    at = read_listen_addr(config.listen_addr, look_up)
-    found = check_endpoints(endpoints, config.listen_addr, at, look_up, is_own_address)
+    listen_address = resolve_listen_addr(config.listen_addr, resolve_host)
+    addresses_by_host = check_endpoints(endpoints, config.listen_addr, listen_address, resolve_host, is_local_address)
     fds_max = raise_fd_limit()
     prober = None
     if standby:
         from kvorum.gateway import probes  # imports TLS and HTTP, which relaying does not need
 
         clusters = Clusters(len(config.endpoints), len(standby))
-        prober = probes.Prober(clusters, probes.connections(config, endpoints, log), log)
+        prober = probes.Prober(clusters, probes.probe_connections(config, endpoints, log), log)
         fds_max -= len(endpoints)
-    limits = room(fds_max)
-    listener = listen(at)
+    limits = capacity_for(fds_max)
+    listener = listen(listen_address)
     epoll = select.epoll()
-    dialer = Dialer(epoll, look_up, time.monotonic)
-    for host, addresses in found.items():
-        dialer.know(host, addresses)
+    dialer = Dialer(epoll, resolve_host, time.monotonic)
+    for host, addresses in addresses_by_host.items():
+        dialer.cache_addresses(host, addresses)
     relay = Relay(epoll, limits.pipes)
-    balance = Balancer(endpoints, random.random)
+    balancer = Balancer(endpoints, random.random)
 
     def on_ready() -> None:
         notify_ready(environ, log)
         log.info(
             "ready to proxy client requests",
             endpoints=[str(endpoint) for endpoint in endpoints],
-            listen_addr=str(Endpoint(at.address, listener.getsockname()[1])),
+            listen_addr=str(Endpoint(listen_address.address, listener.getsockname()[1])),
             connections_max=limits.connections,
         )
 
     on_stopping = partial(notify_stopping, environ, log)
     gateway = Gateway(
         listener,
-        balance,
+        balancer,
         dialer,
         relay,
         epoll,

@@ -43,11 +43,22 @@ class Pipe(NamedTuple):
 class Side:
     """One socket of a relayed connection, and the direction that reads from it.
 
-    `peer` is the other side, deleted on close. Data not yet sent to it is in `pipe` (`pipe_bytes`) or `held`. `ended`
-    means that reading has finished, `shut` that writing has.
+    `peer` is the other side, deleted on close. Data not yet sent to it is in `pipe` (`pipe_bytes`) or `buffered`.
+    `read_closed` means that reading has finished, `write_closed` that writing has.
     """
 
-    __slots__ = ("ended", "fd", "held", "mask", "peer", "pipe", "pipe_bytes", "registered", "shut", "sock")
+    __slots__ = (
+        "buffered",
+        "fd",
+        "mask",
+        "peer",
+        "pipe",
+        "pipe_bytes",
+        "read_closed",
+        "registered",
+        "sock",
+        "write_closed",
+    )
 
     peer: "Side"
 
@@ -58,73 +69,73 @@ class Side:
         self.registered = False
         self.pipe: Pipe | None = None
         self.pipe_bytes = 0
-        self.held = b""
-        self.ended = False
-        self.shut = False
+        self.buffered = b""
+        self.read_closed = False
+        self.write_closed = False
 
 
 class Relay:
-    """The relay for all established connections. It owns their non-blocking sockets after `join`.
+    """The relay for all established connections. It owns their non-blocking sockets after `add_connection`.
 
-    The event loop calls `on_event` for descriptors in `sides`, and `close_dead` after each batch of events, so that no
-    descriptor is reused while the batch may hold events for it.
+    The event loop calls `on_event` for descriptors in `sides`, and `close_finished` after each batch of events, so that
+    no descriptor is reused while the batch may hold events for it.
     """
 
     def __init__(self, epoll: select.epoll, pipes_max: int) -> None:
         """Raises OSError if no pipe can be created."""
         self.sides: dict[int, Side] = {}
         self._epoll = epoll
-        self._dead: list[socket.socket] = []
+        self._to_close: list[socket.socket] = []
         self._pipes_max = pipes_max
-        self._kept = 0
-        self._free: list[Pipe] = []
-        self._shared = _make_pipe()
+        self._pipes_in_use = 0
+        self._free_pipes: list[Pipe] = []
+        self._shared_pipe = _make_pipe()
         self._read_bytes = PIPE_BYTES if pipes_max else SMALL_READ_BYTES
 
     @property
     def connections(self) -> int:
         """Connections not yet closed; each has two sockets."""
-        return (len(self.sides) + len(self._dead)) // 2
+        return (len(self.sides) + len(self._to_close)) // 2
 
-    def join(self, client: socket.socket, backend: socket.socket) -> None:
+    def add_connection(self, client: socket.socket, backend: socket.socket) -> None:
         """Relay between two connected sockets until both directions close.
 
         Closes them and raises OSError if they cannot be registered with epoll.
         """
-        one, other = Side(client), Side(backend)
-        one.peer, other.peer = other, one
-        for side in (one, other):
+        client_side, backend_side = Side(client), Side(backend)
+        client_side.peer, backend_side.peer = backend_side, client_side
+        for side in (client_side, backend_side):
             self.sides[side.fd] = side
         try:
-            for side in (one, other):
-                self._watch(side, IN)
+            for side in (client_side, backend_side):
+                self._set_mask(side, IN)
         except OSError:
-            self._close(one)
+            self._close(client_side)
             raise
 
     def on_event(self, side: Side, events: int) -> None:
         """Handle an epoll event: readable, writable or failed."""
         if events & OUT:
-            self._move(side.peer)
+            self._transfer(side.peer)
         if events & ~OUT and self.sides.get(side.fd) is side:
             if side.mask & IN:
-                self._move(side)
+                self._transfer(side)
             else:  # reading is paused, so this must be an error
                 self._abort(side)
 
-    def close_dead(self) -> None:
+    def close_finished(self) -> None:
         """Close the sockets of finished connections."""
-        for sock in self._dead:
+        for sock in self._to_close:
             sock.close()
-        self._dead.clear()
+        self._to_close.clear()
 
-    def end_all(self) -> None:
+    def shutdown_all(self) -> None:
         """Close all connections as if both sides had sent EOF. Buffered data is still sent."""
         for side in list(self.sides.values()):
-            if self.sides.get(side.fd) is side and not side.ended:
-                self._end(side)
+            if self.sides.get(side.fd) is side and not side.read_closed:
+                self._on_eof(side)
 
-    def drop_all(self) -> None:
+    def close_all(self) -> None:
         """Close all connections without waiting for buffered data."""
         for side in list(self.sides.values()):
             if self.sides.get(side.fd) is side:
@@ -132,123 +143,123 @@ class Relay:
 
     def close(self) -> None:
         """Close everything now."""
-        self.drop_all()
-        self.close_dead()
-        for pipe in (self._shared, *self._free):
+        self.close_all()
+        self.close_finished()
+        for pipe in (self._shared_pipe, *self._free_pipes):
             _close_pipe(pipe)
-        self._free.clear()
+        self._free_pipes.clear()
 
-    def _move(self, source: Side) -> None:
+    def _transfer(self, source: Side) -> None:
         """Move as much data from the source as its peer accepts.
 
         Reads only once, for fairness: at 4 MiB per iteration, eight saturated streams were 20 % slower. After a short
         read there is rarely more, and an empty read costs 3 us.
         """
         sink = source.peer
-        pipe = source.pipe or self._shared
-        left = source.pipe_bytes
+        pipe = source.pipe or self._shared_pipe
+        remaining = source.pipe_bytes
         has_read = False
         try:
-            if source.held and not self._send_held(source, sink):
+            if source.buffered and not self._send_buffered(source, sink):
                 return
             while True:
-                if left:
+                if remaining:
                     try:
-                        sent = _splice(pipe.read_fd, sink.fd, left, flags=_FLAGS)
+                        sent = _splice(pipe.read_fd, sink.fd, remaining, flags=_FLAGS)
                     except BlockingIOError:
                         sent = 0
-                    left -= sent
-                    if left:
-                        self._wait(source, sink, pipe, left)
+                    remaining -= sent
+                    if remaining:
+                        self._wait_for_writable(source, sink, pipe, remaining)
                         return
-                if has_read or source.ended:
+                if has_read or source.read_closed:
                     break
                 has_read = True
                 try:
-                    left = _splice(source.fd, pipe.write_fd, self._read_bytes, flags=_FLAGS)
+                    remaining = _splice(source.fd, pipe.write_fd, self._read_bytes, flags=_FLAGS)
                 except BlockingIOError:
                     break
-                if not left:
-                    source.ended = True
+                if not remaining:
+                    source.read_closed = True
         except OSError:
-            source.pipe_bytes = left
+            source.pipe_bytes = remaining
             self._abort(source)
             return
         if source.pipe is not None:
             source.pipe_bytes = 0
-            self._give_back(source)
-        if source.ended:
-            self._end(source)
+            self._release_pipe(source)
+        if source.read_closed:
+            self._on_eof(source)
         elif not source.mask & IN:
-            self._watch(source, source.mask | IN)
-            self._watch(sink, sink.mask & ~OUT)
+            self._set_mask(source, source.mask | IN)
+            self._set_mask(sink, sink.mask & ~OUT)
 
-    def _send_held(self, source: Side, sink: Side) -> bool:
+    def _send_buffered(self, source: Side, sink: Side) -> bool:
         """Send buffered data. Returns whether the buffer is empty."""
         try:
-            source.held = source.held[sink.sock.send(source.held) :]
+            source.buffered = source.buffered[sink.sock.send(source.buffered) :]
         except BlockingIOError:
             return False
-        return not source.held
+        return not source.buffered
 
-    def _wait(self, source: Side, sink: Side, pipe: Pipe, left: int) -> None:
-        """Keep `left` bytes in the pipe and pause reading until the sink is writable."""
+    def _wait_for_writable(self, source: Side, sink: Side, pipe: Pipe, remaining: int) -> None:
+        """Keep `remaining` bytes in the pipe and pause reading until the sink is writable."""
         if source.pipe is None:
-            other = self._take_pipe()
-            if other is None:
-                source.held = _drain(pipe, left)
-                left = 0
+            spare = self._acquire_pipe()
+            if spare is None:
+                source.buffered = _drain(pipe, remaining)
+                remaining = 0
             else:
                 source.pipe = pipe
-                self._shared = other
-        source.pipe_bytes = left
-        self._watch(source, source.mask & ~IN)
-        self._watch(sink, sink.mask | OUT)
+                self._shared_pipe = spare
+        source.pipe_bytes = remaining
+        self._set_mask(source, source.mask & ~IN)
+        self._set_mask(sink, sink.mask | OUT)
 
-    def _end(self, source: Side) -> None:
+    def _on_eof(self, source: Side) -> None:
         """Handle EOF from the source: half-close the sink once all data is sent."""
-        source.ended = True
+        source.read_closed = True
         sink = source.peer
-        if source.pipe_bytes or source.held or sink.shut:
+        if source.pipe_bytes or source.buffered or sink.write_closed:
             return
         try:
             sink.sock.shutdown(socket.SHUT_WR)
         except OSError:
             self._abort(source)
             return
-        sink.shut = True
-        if source.shut:
+        sink.write_closed = True
+        if source.write_closed:
             self._close(source)
             return
-        self._watch(source, source.mask & ~IN)
-        self._watch(sink, sink.mask & ~OUT)
+        self._set_mask(source, source.mask & ~IN)
+        self._set_mask(sink, sink.mask & ~OUT)
 
     def _abort(self, side: Side) -> None:
         """Reset the peer of a failed side."""
-        for each in (side, side.peer):
-            each.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+        for endpoint in (side, side.peer):
+            endpoint.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         self._close(side)
 
     def _close(self, side: Side) -> None:
         peer = side.peer
         del side.peer, peer.peer  # break the reference cycle
-        for each in (side, peer):
-            if each.pipe is not None:
-                self._give_back(each)
-            elif each.pipe_bytes:
-                _drain(self._shared, each.pipe_bytes)
-            del self.sides[each.fd]
-            if each.registered:
-                self._epoll.unregister(each.fd)
-            self._dead.append(each.sock)
+        for endpoint in (side, peer):
+            if endpoint.pipe is not None:
+                self._release_pipe(endpoint)
+            elif endpoint.pipe_bytes:
+                _drain(self._shared_pipe, endpoint.pipe_bytes)
+            del self.sides[endpoint.fd]
+            if endpoint.registered:
+                self._epoll.unregister(endpoint.fd)
+            self._to_close.append(endpoint.sock)
 
-    def _watch(self, side: Side, mask: int) -> None:
+    def _set_mask(self, side: Side, mask: int) -> None:
         """Set a side's epoll mask.
 
         Epoll reports errors even with an empty mask, which is wanted. But it would also report a hang-up endlessly
         while that side's data waits for the peer.
         """
-        if mask or not side.shut:
+        if mask or not side.write_closed:
             if not side.registered:
                 self._epoll.register(side.fd, mask)
                 side.registered = True
@@ -259,10 +270,10 @@ class Relay:
             side.registered = False
         side.mask = mask
 
-    def _take_pipe(self) -> Pipe | None:
-        if self._free:
-            pipe = self._free.pop()
-        elif self._kept >= self._pipes_max:
+    def _acquire_pipe(self) -> Pipe | None:
+        if self._free_pipes:
+            pipe = self._free_pipes.pop()
+        elif self._pipes_in_use >= self._pipes_max:
             return None
         else:
             try:
@@ -270,19 +281,19 @@ class Relay:
             except OSError:
                 self._read_bytes = SMALL_READ_BYTES
                 return None
-        self._kept += 1
-        if self._kept >= self._pipes_max:
+        self._pipes_in_use += 1
+        if self._pipes_in_use >= self._pipes_max:
             self._read_bytes = SMALL_READ_BYTES
         return pipe
 
-    def _give_back(self, source: Side) -> None:
+    def _release_pipe(self, source: Side) -> None:
         assert source.pipe is not None
-        if not source.pipe_bytes and len(self._free) < FREE_PIPES_MAX:
-            self._free.append(source.pipe)
+        if not source.pipe_bytes and len(self._free_pipes) < FREE_PIPES_MAX:
+            self._free_pipes.append(source.pipe)
         else:
             _close_pipe(source.pipe)
         source.pipe = None
-        self._kept -= 1
+        self._pipes_in_use -= 1
         self._read_bytes = PIPE_BYTES
 
 

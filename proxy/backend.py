@@ -16,7 +16,7 @@ from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays
-from kvorum.proxy.large_reads import LargeReads, Unheld
+from kvorum.proxy.large_reads import LargeReads, NonHoldingUpstream
 from kvorum.proxy.lease.keep_alive import KeepAliveService
 from kvorum.proxy.watch.service import WatchService
 from kvorum.wire.reply_budget import ReplyBudget
@@ -45,15 +45,15 @@ class PassThrough:
         self._relays = relays
 
     def unary(self) -> dict[str, UnaryHandler]:
-        passed = [path for path in paths.UNARY if path not in (*_BLOCKING, *_INTERCEPTED)]
-        return calls.pass_through(self._upstream.call, self._callers, passed)
+        forwarded_paths = [path for path in paths.UNARY if path not in (*_BLOCKING, *_INTERCEPTED)]
+        return calls.pass_through(self._upstream.call, self._callers, forwarded_paths)
 
     def streams(self) -> dict[str, StreamOpen]:
-        return self._relays.of([path for path in (*paths.STREAMING, *_BLOCKING) if path not in _INTERCEPTED])
+        return self._relays.handlers_for([path for path in (*paths.STREAMING, *_BLOCKING) if path not in _INTERCEPTED])
 
 
 class Backend:
-    """`unary` and `streams` hold the handlers by gRPC path. See `CachedReads` for `ordered` and `owned`."""
+    """`unary` and `streams` hold the handlers by gRPC path. See `CachedReads` for `ordered` and `read_owned`."""
 
     def __init__(
         self,
@@ -63,16 +63,19 @@ class Backend:
         budget: ReplyBudget,
         *,
         ordered: bool,
-        owned: Callable[[bytes], bytes | None] | None = None,
-        unheld: Unheld | None = None,
+        read_owned: Callable[[bytes], bytes | None] | None = None,
+        non_holding: NonHoldingUpstream | None = None,
     ) -> None:
         loop = asyncio.get_running_loop()
         invalidator = Invalidator(cache)
         transport = InvalidatingUpstream(upstream, invalidator)
         self._relays = Relays(transport, callers, budget)
         large_reads = LargeReads(transport.call, callers, budget)
-        if unheld is not None:
-            large_reads.unheld, large_reads.call_with_slot = unheld, InvalidatingUpstream(unheld, invalidator).call
+        if non_holding is not None:
+            large_reads.non_holding, large_reads.call_with_slot = (
+                non_holding,
+                InvalidatingUpstream(non_holding, invalidator).call,
+            )
         self.keep_alives = KeepAliveService(
             transport, callers, now=time.monotonic, call_soon=loop.call_soon, call_later=loop.call_later
         )
@@ -84,7 +87,7 @@ class Backend:
         self.streams: dict[str, StreamOpen] = {}
         self.add(PassThrough(transport, callers, self._relays))
         self.add(large_reads)
-        self.add(CachedReads(large_reads, callers, invalidator, ordered=ordered, owned=owned))
+        self.add(CachedReads(large_reads, callers, invalidator, ordered=ordered, read_owned=read_owned))
         self.add(self.keep_alives)
         self.add(self.watches)
 

@@ -24,35 +24,35 @@ class CallLog:
 
     def unary(self, handlers: Mapping[str, UnaryHandler]) -> dict[str, UnaryHandler]:
         """Wraps unary handlers with logging."""
-        return {path: self._unary(path, handler) for path, handler in handlers.items()}
+        return {path: self._wrap_unary(path, handler) for path, handler in handlers.items()}
 
     def streams(self, openers: Mapping[str, StreamOpen]) -> dict[str, StreamOpen]:
         """Wraps stream handlers with logging."""
-        return {path: self._stream(path, opener) for path, opener in openers.items()}
+        return {path: self._wrap_stream(path, opener) for path, opener in openers.items()}
 
-    def _unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
+    def _wrap_unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
         def handle(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-            ended = partial(self._write, "unary", path, connection.peer, self._now())
-            handler(ObservedSink(connection, ended), stream_id, head, message)  # type: ignore[arg-type]  # as good as one
+            on_end = partial(self._log_call, "unary", path, connection.peer, self._now())
+            handler(ObservedSink(connection, on_end), stream_id, head, message)  # type: ignore[arg-type]  # duck-typed wrapper
 
         return handle
 
-    def _stream(self, path: str, opener: StreamOpen) -> StreamOpen:
+    def _wrap_stream(self, path: str, opener: StreamOpen) -> StreamOpen:
         def open_(stream: ServerStream, head: Head) -> StreamHandler | None:
-            ended = partial(self._write, "streaming", path, stream.connection.peer, self._now())
-            observed = ObservedStream(stream, ended)
-            handler = opener(observed, head)  # type: ignore[arg-type]  # as good as one
+            on_end = partial(self._log_call, "streaming", path, stream.connection.peer, self._now())
+            observed = ObservedStream(stream, on_end)
+            handler = opener(observed, head)  # type: ignore[arg-type]  # duck-typed wrapper
             return None if handler is None else ObservedHandler(handler, observed)
 
         return open_
 
-    def _write(self, kind: str, path: str, peer: str, began_s: float, code: int, text: str) -> None:
+    def _log_call(self, kind: str, path: str, peer: str, started_s: float, code: int, text: str) -> None:
         service, _, method = path[1:].partition("/")
         self._logger.info(
             f"finished {kind} call with code {CODE_NAMES[Code(code)]}",
             grpc_service=service,
             grpc_method=method,
             remote=peer,
-            took=format_duration(int((self._now() - began_s) * 1e9)),
+            took=format_duration(int((self._now() - started_s) * 1e9)),
             **({"error": text} if code else {}),
         )

@@ -9,23 +9,23 @@ from typing import Final
 from kvorum.client.transport.upstream import encode
 from kvorum.errors import ApiError, Code, Status
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, enter
-from kvorum.proxy.tenants.tenant import OPEN, Tenant
+from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
+from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Tenant
 from kvorum.proxy.tenants.tenants import Tenants
-from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens, named_user, plain_token
+from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens, jwt_username, strip_bearer
 from kvorum.wire import grpc
 from kvorum.wire.calls import Fields
 from kvorum.wire.head import Head
 from kvorum.wire.reply_budget import connection_of
 from kvorum.wire.server_connection import ServerConnection
 
-PASSED_ON: Final = ("token", "authorization", "hasleader", "client-api-version")
+FORWARDED_METADATA: Final = ("token", "authorization", "hasleader", "client-api-version")
 """Metadata keys that are forwarded to members."""
 
 _BLANKS: Final = " \t\v\f"
 """Whitespace around a value is insignificant (gRPC over HTTP/2, "ASCII-Value") and must not be forwarded."""
 
-MOST_CALLERS: Final = 4096
+MAX_CALLERS: Final = 4096
 
 NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to this caller")
 REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has changed")
@@ -34,7 +34,7 @@ REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has chan
 class Caller:
     """A client identity. Calls with equal identities may share upstream calls."""
 
-    __slots__ = ("hasleader", "keyspace", "metadata", "namespace", "plain", "tenant", "token")
+    __slots__ = ("hasleader", "is_unscoped", "keyspace", "metadata", "namespace", "tenant", "token")
 
     def __init__(
         self, token: str, hasleader: bool, metadata: Fields, namespace: Namespace | None, tenant: Tenant | None
@@ -46,8 +46,8 @@ class Caller:
         self.namespace = namespace
         self.tenant = tenant
         self.keyspace = "" if tenant is None else tenant.keyspace
-        self.plain = namespace is None and tenant is None
-        """Whether calls can skip `enter`, because it would change nothing."""
+        self.is_unscoped = namespace is None and tenant is None
+        """Whether calls can skip `admit`, because it would change nothing."""
 
     @property
     def prefix(self) -> bytes:
@@ -58,17 +58,17 @@ class Caller:
         """Whose share of the reply budget a call on this connection uses."""
         return self.tenant or connection_of(connection) or connection
 
-    def enter(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
+    def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
         """Admits a call. Returns the upstream request and an optional response filter.
 
         Raises ApiError if the call is denied, and AdmissionPending if the decision must wait.
         """
         if self.tenant is not None:
-            return self.tenant.enter(path, message)
-        return (message, None) if self.namespace is None else enter(self.namespace, path, message)
+            return self.tenant.admit(path, message)
+        return (message, None) if self.namespace is None else rewrite_request(self.namespace, path, message)
 
 
-class _Seen:
+class _CachedCaller:
     """A connection's most recent caller, and the data that identified it."""
 
     __slots__ = ("authority", "caller", "generation", "metadata")
@@ -98,75 +98,76 @@ class Callers:
         """The caller. Raises ApiError if it is denied or not yet identified."""
         try:
             return self.resolve_or_wait(connection, head)
-        except AdmissionPending as later:
-            later.join(_leave, 0)
+        except AdmissionPending as pending:
+            pending.enqueue(_ignore_retry, 0)
             raise ApiError(NOT_CHECKED) from None
 
     def resolve_or_wait(self, connection: ServerConnection, head: Head) -> Caller:
         """The caller. Raises ApiError if it is denied, and AdmissionPending if it is not yet identified."""
-        seen = connection.context
+        cached = connection.context
         # Equal header blocks share one decoded head, so an identity check suffices (0.1 us; hashing takes 0.9 us).
         if (
-            seen is not None
-            and seen.metadata is head.metadata
-            and seen.authority is head.authority
-            and seen.generation == self.generation
+            cached is not None
+            and cached.metadata is head.metadata
+            and cached.authority is head.authority
+            and cached.generation == self.generation
         ):
-            caller: Caller = seen.caller
+            caller: Caller = cached.caller
             return caller
         caller = self._find(connection, head)
         if caller.tenant is not None or self._tenants is None:  # otherwise it is valid only for public methods
-            connection.context = _Seen(head.metadata, head.authority, self.generation, caller)
+            connection.context = _CachedCaller(head.metadata, head.authority, self.generation, caller)
         return caller
 
-    def within(self, keyspace: str) -> Callers:
+    def for_keyspace(self, keyspace: str) -> Callers:
         """A view that admits only the callers of this keyspace; "" is the default one."""
         return _KeyspaceCallers(self, keyspace)
 
-    def forget(self) -> None:
-        """Invalidates all cached resolutions."""
+    def invalidate(self) -> None:
         self.generation += 1
         self._callers.clear()
 
     def _find(self, connection: ServerConnection, head: Head) -> Caller:
         metadata = head.metadata
-        passed = {
-            name: [str(value).strip(_BLANKS) for value in metadata[name]] for name in PASSED_ON if name in metadata
+        forwarded = {
+            name: [str(value).strip(_BLANKS) for value in metadata[name]]
+            for name in FORWARDED_METADATA
+            if name in metadata
         }
-        fields = encode(passed)
-        token = next((passed[name][0] for name in PASSED_ON[:2] if name in passed), "")
-        hasleader = "true" in passed.get("hasleader", ())
+        fields = encode(forwarded)
+        token = next((forwarded[name][0] for name in FORWARDED_METADATA[:2] if name in forwarded), "")
+        hasleader = "true" in forwarded.get("hasleader", ())
         if self._tenants is not None:
             owner = self._tenants.find(None, connection.peer_common_name, head.authority)
             if owner is not None and owner.keyspace:  # its users and tokens mean nothing in the default keyspace
                 return Caller(token, hasleader, fields, None, owner)
-            if head.path in OPEN:
+            if head.path in PUBLIC_METHODS:
                 return Caller(token, hasleader, fields, None, None)
         key = (fields, head.authority, connection.peer_common_name)
         caller = self._callers.get(key)
         if caller is None:
             namespace, tenant = self._namespace, None
             if self._tenants is not None:
-                tenant = self._tenant(connection, head, token, fields)
+                tenant = self._find_tenant(connection, head, token, fields)
                 namespace = tenant.namespace
-            if len(self._callers) >= MOST_CALLERS:
+            if len(self._callers) >= MAX_CALLERS:
                 self._callers.clear()
             caller = self._callers[key] = Caller(token, hasleader, fields, namespace, tenant)
         return caller
 
-    def _tenant(self, connection: ServerConnection, head: Head, token: str, fields: Fields) -> Tenant:
+    def _find_tenant(self, connection: ServerConnection, head: Head, token: str, fields: Fields) -> Tenant:
         tenants, tokens = self._tenants, self._tokens
         assert tenants is not None
         assert tokens is not None
         user = None
-        if token and tenants.knows_users:
-            plain = plain_token(token)
-            user = tokens.user_of(plain)
+        if token and tenants.has_user_tenants:
+            bare_token = strip_bearer(token)
+            user = tokens.user_of(bare_token)
             if user is None:
-                named = named_user(plain)
-                if named is None:
-                    raise AdmissionPending(partial(tokens.find, plain, tenants.users, fields))
-                raise AdmissionPending(partial(tokens.check, plain, named, fields))
+                claimed_user = jwt_username(bare_token)
+                if claimed_user is None:
+                    raise AdmissionPending(partial(tokens.probe_users, bare_token, tenants.users, fields))
+                raise AdmissionPending(partial(tokens.verify_user, bare_token, claimed_user, fields))
         tenant = tenants.find(user, connection.peer_common_name, head.authority)
         if tenant is None:
             raise ApiError(NO_TENANT)
@@ -186,9 +187,9 @@ class _KeyspaceCallers(Callers):
             raise ApiError(REASSIGNED)
         return caller
 
-    def forget(self) -> None:
-        self._all.forget()
+    def invalidate(self) -> None:
+        self._all.invalidate()
 
 
-def _leave(_status: Status | None) -> None:
+def _ignore_retry(_status: Status | None) -> None:
     """No-op callback for a call that failed before its caller was identified."""

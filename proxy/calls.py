@@ -27,10 +27,10 @@ from kvorum.wire.routes import CancelReason, StreamHandler, StreamOpen, UnaryHan
 from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
 
-ENDLESS: Final = frozenset({LOCK, CAMPAIGN, OBSERVE, HEALTH_WATCH})
+UNBOUNDED_CALLS: Final = frozenset({LOCK, CAMPAIGN, OBSERVE, HEALTH_WATCH})
 """Calls that may run indefinitely."""
 
-REPEATABLE_STREAMS: Final = frozenset({RANGE_STREAM, SNAPSHOT, OBSERVE, HEALTH_WATCH})
+IDEMPOTENT_STREAMS: Final = frozenset({RANGE_STREAM, SNAPSHOT, OBSERVE, HEALTH_WATCH})
 """Streaming calls that are safe to retry."""
 
 ACCEPTED_S: Final = 1.0
@@ -40,7 +40,7 @@ RETRY_PAUSE_S: Final = 0.02
 """Avoids a tight retry loop when a member rejects streams."""
 
 
-def answer(connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes) -> None:
+def respond(connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes) -> None:
     """Send the upstream response to the client."""
     if code:
         connection.fail(stream_id, code, text)
@@ -48,39 +48,41 @@ def answer(connection: ServerConnection, stream_id: int, code: int, text: str, m
         connection.reply(stream_id, message)
 
 
-def answer_through(
+def respond_filtered(
     response_filter: ResponseFilter, connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes
 ) -> None:
-    """Like `answer`, through a response filter."""
-    answer(connection, stream_id, *response_filter.settle(code, text, message))
+    """Like `respond`, through a response filter."""
+    respond(connection, stream_id, *response_filter.filter_unary(code, text, message))
 
 
 def pass_through(call: Call, callers: Callers, paths: Iterable[str]) -> dict[str, UnaryHandler]:
     """Unary handlers that forward through `call`. Messages are parsed only if the namespace requires it."""
-    return {path: _passing(call, callers, path) for path in paths}
+    return {path: _forwarding_handler(call, callers, path) for path in paths}
 
 
-def _passing(call: Call, callers: Callers, path: str) -> UnaryHandler:
+def _forwarding_handler(call: Call, callers: Callers, path: str) -> UnaryHandler:
     resolve = callers.resolve_or_wait
 
     def handle(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
         try:
             caller = resolve(connection, head)
-            request, response_filter = (message, None) if caller.plain else caller.enter(path, message)
+            request, response_filter = (message, None) if caller.is_unscoped else caller.admit(path, message)
         except ApiError as error:
             connection.fail(stream_id, *error.status)
-        except AdmissionPending as later:
-            later.join(again(handle, connection, stream_id, head, message), len(message))
+        except AdmissionPending as pending:
+            pending.enqueue(retry_callback(handle, connection, stream_id, head, message), len(message))
         else:
-            done = partial(answer, connection, stream_id)
+            done = partial(respond, connection, stream_id)
             if response_filter is not None:
-                done = partial(answer_through, response_filter, connection, stream_id)
+                done = partial(respond_filtered, response_filter, connection, stream_id)
             call(path, request, done, caller.metadata, head.timeout_s)
 
     return handle
 
 
-def again(handler: UnaryHandler, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> Retry:
+def retry_callback(
+    handler: UnaryHandler, connection: ServerConnection, stream_id: int, head: Head, message: bytes
+) -> Retry:
     """A callback that restarts a unary call unless its client has gone."""
 
     def retry(status: Status | None) -> None:
@@ -106,17 +108,17 @@ class Relays:
         self.callers = callers
         self.open: set[Relay] = set()
 
-    def of(self, paths: Iterable[str]) -> dict[str, StreamOpen]:
+    def handlers_for(self, paths: Iterable[str]) -> dict[str, StreamOpen]:
         """Stream handlers for these paths."""
-        return {path: self._opening(path) for path in paths}
+        return {path: self._opener(path) for path in paths}
 
     def stop(self, status: Status) -> None:
         """Close the calls that would otherwise run indefinitely."""
         for relay in list(self.open):
-            if relay.path in ENDLESS:
+            if relay.path in UNBOUNDED_CALLS:
                 relay.end(status)
 
-    def _opening(self, path: str) -> StreamOpen:
+    def _opener(self, path: str) -> StreamOpen:
         def open_relay(stream: ServerStream, head: Head) -> StreamHandler:
             relay = Relay(self, stream, head, path)
             self.open.add(relay)
@@ -137,7 +139,7 @@ class Relay:
         self._caller: Caller | None = None
         self._loop = asyncio.get_running_loop()
         self._deadline_at = None if head.timeout_s is None else self._loop.time() + head.timeout_s
-        self._give_up_at = self._asked_at = 0.0
+        self._retry_deadline = self._sent_at = 0.0
         self._message: bytes | None = None
         self._response_filter: ResponseFilter | None = None
         self._cancelled = False
@@ -149,22 +151,22 @@ class Relay:
             self.end(Status(Code.INTERNAL, "grpc: more than one message in a unary request"))
             return
         self._message = message
-        self._enter(message)
+        self._admit(message)
 
-    def _enter(self, message: bytes) -> None:
+    def _admit(self, message: bytes) -> None:
         try:
             self._caller = self._relays.callers.resolve_or_wait(self.stream.connection, self._head)
-            self._message, self._response_filter = self._caller.enter(self.path, message)
+            self._message, self._response_filter = self._caller.admit(self.path, message)
         except ApiError as error:
             self.end(error.status)
-        except AdmissionPending as later:
-            later.join(partial(self._enter_again, message), len(message))
+        except AdmissionPending as pending:
+            pending.enqueue(partial(self._retry_admission, message), len(message))
         else:
             if self._caller.tenant is not None:
                 self._caller.tenant.streams[self] = self.end
             connection = self.stream.connection
             if self._budget is None:
-                self._ask()
+                self._open_upstream()
             elif not self._budget.add_waiter(self._caller.budget_client(connection), connection, self._start):
                 self.end(REQUEST_TOO_MANY_REQUESTS)
 
@@ -176,21 +178,21 @@ class Relay:
         if self._caller.tenant is not None and (error := self._caller.tenant.read_rate_error(self.path)):
             self.end(error.status)
         else:
-            self._count()
-            self._ask()
+            self._charge_budget()
+            self._open_upstream()
         return False
 
-    def _count(self) -> None:
+    def _charge_budget(self) -> None:
         if self._budget is not None:
             assert self._caller is not None
             connection = self.stream.connection
             self._budget.count(self._caller.budget_client(connection), connection, self.stream.id, STREAM_BYTES)
 
-    def _enter_again(self, message: bytes, status: Status | None) -> None:
+    def _retry_admission(self, message: bytes, status: Status | None) -> None:
         if status is not None:
             self.end(status)
         elif not self._cancelled:
-            self._enter(message)
+            self._admit(message)
 
     def on_half_close(self) -> None:
         if self._message is None:
@@ -213,7 +215,7 @@ class Relay:
                 self.end(error.status)
                 return
         self.stream.send(message)
-        self._count()
+        self._charge_budget()
         if not self.stream.writable and self._call is not None:
             self._call.pause_reading()
 
@@ -223,11 +225,11 @@ class Relay:
         if call is None:
             return
         unsent = call.connection is None
-        unanswered = call.head is None and self.path in REPEATABLE_STREAMS
-        rejected = text in NOT_ACTIVE and self._can_move()
-        if rejected and self._loop.time() > self._asked_at + ACCEPTED_S:
-            self._give_up_at = 0.0  # a waiting call may outlast several moves
-        if code == Code.UNAVAILABLE and (unsent or unanswered or rejected) and self._may_repeat():
+        got_no_response = call.head is None and self.path in IDEMPOTENT_STREAMS
+        rejected = text in NOT_ACTIVE and self._can_fail_over()
+        if rejected and self._loop.time() > self._sent_at + ACCEPTED_S:
+            self._retry_deadline = 0.0  # a waiting call may outlast several moves
+        if code == Code.UNAVAILABLE and (unsent or got_no_response or rejected) and self._may_retry():
             self._loop.call_later(RETRY_PAUSE_S, self._retry)
         else:
             if self._response_filter is not None:
@@ -251,41 +253,43 @@ class Relay:
                 self._response_filter.end(Code.CANCELLED)
             call.cancel()
 
-    def _ask(self) -> None:
+    def _open_upstream(self) -> None:
         assert self._message is not None
         assert self._caller is not None
-        self._asked_at = self._loop.time()
-        timeout_s = None if self._deadline_at is None else self._deadline_at - self._asked_at
-        call = self._call = self._relays.upstream.open(self.path, _Replies(self), self._caller.metadata, timeout_s)
+        self._sent_at = self._loop.time()
+        timeout_s = None if self._deadline_at is None else self._deadline_at - self._sent_at
+        call = self._call = self._relays.upstream.open(
+            self.path, _UpstreamHandler(self), self._caller.metadata, timeout_s
+        )
         call.send(self._message)
         call.half_close()
 
     def _retry(self) -> None:
         if not self._cancelled:
-            self._ask()
+            self._open_upstream()
         elif self._response_filter is not None:
             self._response_filter.end(Code.CANCELLED)
 
-    def _can_move(self) -> bool:
+    def _can_fail_over(self) -> bool:
         """Whether the call can start again at the active cluster."""
         if self._replied or (self._deadline_at is not None and self._loop.time() + MARGIN_S >= self._deadline_at):
             return False
         if self.path not in (LOCK, CAMPAIGN):
-            return self.path in REPEATABLE_STREAMS
+            return self.path in IDEMPOTENT_STREAMS
         # It may have written its key. With the same lease a retry finds that key; with a new one it queues behind it.
         try:
             return bool((LockRequest if self.path == LOCK else CampaignRequest).FromString(self._message or b"").lease)
         except DecodeError:
             return False
 
-    def _may_repeat(self) -> bool:
+    def _may_retry(self) -> bool:
         now = self._loop.time()
-        if not self._give_up_at:
-            self._give_up_at = now + PATIENCE_S
-        return now < self._give_up_at
+        if not self._retry_deadline:
+            self._retry_deadline = now + PATIENCE_S
+        return now < self._retry_deadline
 
 
-class _Replies:
+class _UpstreamHandler:
     """The upstream side of a relayed call."""
 
     def __init__(self, relay: Relay) -> None:

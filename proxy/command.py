@@ -11,7 +11,15 @@ from kvorum.cli.daemon import run, trimmed
 from kvorum.cli.flags import STRINGS, UINT, UINT32, BadFlag, Flag, ParsedFlags, duration, number, switch, text
 from kvorum.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, or_never_s
 from kvorum.net.ciphers import openssl_ciphers
-from kvorum.proxy.config import Keepalive, ListenTls, ProxyConfig, UpstreamTls, check, read_endpoints, read_metrics_addr
+from kvorum.proxy.config import (
+    Keepalive,
+    ListenTls,
+    ProxyConfig,
+    UpstreamTls,
+    check_config,
+    read_endpoints,
+    read_metrics_addr,
+)
 from kvorum.runtime.exit import StartFailed, die_by
 from kvorum.telemetry.log import Level, Logger, LogSettings
 from kvorum.wire.frames import UNLIMITED_STREAMS
@@ -77,8 +85,8 @@ def start(call: Invocation) -> int:
     if extra := flags.arguments:
         raise BadFlag(f"Got unexpected extra argument{'s' if len(extra) > 1 else ''} ({' '.join(extra)})")
     try:
-        config = read(flags)
-        check(config)
+        config = read_config(flags)
+        check_config(config)
         from kvorum.proxy.supervisor import serve  # a slow import, so the flags are validated first
 
         logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
@@ -90,7 +98,7 @@ def start(call: Invocation) -> int:
         return EXIT_FAILED
 
 
-def read(flags: ParsedFlags) -> ProxyConfig:
+def read_config(flags: ParsedFlags) -> ProxyConfig:
     """Convert flags to a configuration. Raises StartFailed."""
     dial_s, dial_timeout_s = flags["dial-keepalive-time"] / 1e9, flags["dial-keepalive-timeout"] / 1e9
     return ProxyConfig(
@@ -149,13 +157,13 @@ def _listen_tls(flags: ParsedFlags) -> ListenTls | None:
         key_file = f"{flags['data-dir']}/fixtures/proxy/key.pem"
     if bool(cert_file) != bool(key_file):
         raise StartFailed(f"KeyFile and CertFile must both be present[key: {key_file}, cert: {cert_file}]")
-    least, most = flags["tls-min-version"], flags["tls-max-version"]
-    for version in (least, most):
+    min_version, max_version = flags["tls-min-version"], flags["tls-max-version"]
+    for version in (min_version, max_version):
         if version and version not in TLS_VERSIONS:
             raise StartFailed(f'unexpected TLS version "{version}" (must be one of: TLS1.2, TLS1.3)')
-    if most and most < (least or TLS_VERSIONS[0]):
-        raise StartFailed(f"min version ({least}) is greater than max version ({most})")
-    if least == "TLS1.3" and suites:
+    if max_version and max_version < (min_version or TLS_VERSIONS[0]):
+        raise StartFailed(f"min version ({min_version}) is greater than max version ({max_version})")
+    if min_version == "TLS1.3" and suites:
         raise StartFailed("cipher suites cannot be configured when only TLS1.3 is enabled")
     try:
         ciphers = openssl_ciphers(suites)
@@ -167,8 +175,8 @@ def _listen_tls(flags: ParsedFlags) -> ListenTls | None:
         trusted_ca_file=flags["trusted-ca-file"],
         crl_file=flags["client-crl-file"],
         ciphers=ciphers,
-        min_version=least or TLS_VERSIONS[0],
-        max_version=most,
+        min_version=min_version or TLS_VERSIONS[0],
+        max_version=max_version,
     )
 
 

@@ -19,7 +19,7 @@ class UpstreamTls:
     skip_verify: bool
 
     @property
-    def wanted(self) -> bool:
+    def is_enabled(self) -> bool:
         """Whether endpoints without a scheme use TLS."""
         return bool(self.cert_file or self.key_file or self.ca_file or self.skip_verify)
 
@@ -86,7 +86,7 @@ class ProxyConfig:
     debug: bool
 
 
-def check(config: ProxyConfig) -> None:
+def check_config(config: ProxyConfig) -> None:
     """Raises StartFailed."""
     if config.resolver_prefix and config.resolver_ttl_s < 1:
         raise StartFailed(f"invalid resolver-ttl {config.resolver_ttl_s}")
@@ -122,11 +122,11 @@ def check(config: ProxyConfig) -> None:
         raise StartFailed("--experimental-leasing-prefix and --namespaces-file cannot be used together")
     if config.workers < 1:
         raise StartFailed(f"invalid workers {config.workers}")
-    if config.workers > 1 and (_ends_in_port_0(config.listen_addr) or config.listen_addr.startswith("unix:")):
+    if config.workers > 1 and (_has_port_zero(config.listen_addr) or config.listen_addr.startswith("unix:")):
         raise StartFailed(f"--workers={config.workers} needs a --listen-addr with a port")
 
 
-def _ends_in_port_0(address: str) -> bool:
+def _has_port_zero(address: str) -> bool:
     return address.rpartition(":")[2].strip("0") == ""
 
 

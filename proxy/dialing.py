@@ -4,7 +4,7 @@ from typing import Final
 
 from kvorum.client.transport.upstream import DialOptions
 from kvorum.proxy.config import ProxyConfig, UpstreamTls
-from kvorum.proxy.tls import connecting
+from kvorum.proxy.tls import reloading_upstream_context
 from kvorum.telemetry.log import Logger
 from kvorum.wire.limits import ClientLimits
 
@@ -12,11 +12,11 @@ CONNECT_TIMEOUT_S: Final = 5.0
 BACKOFF_MAX_S: Final = 1.0
 """The proxy is close to the members and serves many clients, so it reconnects sooner than a client would."""
 
-WAITING_CALLS: Final = 100_000
+MAX_WAITING_CALLS: Final = 100_000
 """Limit on calls that are queued, each until its timeout, while no member is reachable."""
 
 
-def dialing(config: ProxyConfig, logger: Logger, files: UpstreamTls | None = None) -> DialOptions:
+def dial_options(config: ProxyConfig, logger: Logger, files: UpstreamTls | None = None) -> DialOptions:
     """`files` replaces the TLS flags."""
     files = files or config.upstream_tls
     limits = ClientLimits(
@@ -26,7 +26,7 @@ def dialing(config: ProxyConfig, logger: Logger, files: UpstreamTls | None = Non
         keepalive_without_streams=config.keepalive.permit_without_stream,
         connect_timeout_s=CONNECT_TIMEOUT_S,
         backoff_max_s=BACKOFF_MAX_S,
-        waiting_calls=WAITING_CALLS,
+        waiting_calls=MAX_WAITING_CALLS,
     )
-    tls = connecting(files, logger)
-    return DialOptions(limits, tls if files.wanted else None, tls)
+    tls = reloading_upstream_context(files, logger)
+    return DialOptions(limits, tls if files.is_enabled else None, tls)

@@ -32,13 +32,13 @@ MANY_KEYS: Final = 8
 """A call that returns fewer is sent immediately. The transaction of a lock returns two."""
 
 
-class Unheld(Transport, Protocol):
+class NonHoldingUpstream(Transport, Protocol):
     """A keyspace's transport for calls with a slot. If it held them, a frozen keyspace would keep the slot."""
 
     def now(self) -> float:
         """Monotonic seconds."""
 
-    def hold(self, retry: Retry, size_bytes: int, since: float, timeout_s: float | None, text: str) -> bool:
+    def hold(self, retry: Retry, size_bytes: int, held_since: float, timeout_s: float | None, text: str) -> bool:
         """Holds a call that has failed with this text, unless that is no rejection."""
 
 
@@ -47,32 +47,39 @@ class LargeReads:
 
     def __init__(self, call: Call, callers: Callers, budget: ReplyBudget) -> None:
         self.call = self.call_with_slot = call
-        self.unheld: Unheld | None = None
+        self.non_holding: NonHoldingUpstream | None = None
         self.budget = budget
         self.known_large: set[int] = set()
         """Hashes of the requests whose last reply was large."""
         self._resolve = callers.resolve_or_wait
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The handlers, by path."""
-        return {kind.path: partial(self._handle, kind) for kind in (_Txn, _DeleteRange)}
+        return {call_type.path: partial(self._handle, call_type) for call_type in (_Txn, _DeleteRange)}
 
     def streams(self) -> dict[str, StreamOpen]:
         """RangeStream is a `Relay`."""
         return {}
 
     def _handle(
-        self, kind: type[_Txn | _DeleteRange], connection: ServerConnection, stream_id: int, head: Head, message: bytes
+        self,
+        call_type: type[_Txn | _DeleteRange],
+        connection: ServerConnection,
+        stream_id: int,
+        head: Head,
+        message: bytes,
     ) -> None:
         try:
             caller = self._resolve(connection, head)
-            request, response_filter = (message, None) if caller.plain else caller.enter(kind.path, message)
+            request, response_filter = (message, None) if caller.is_unscoped else caller.admit(call_type.path, message)
         except ApiError as error:
             connection.fail(stream_id, *error.status)
-        except AdmissionPending as later:
-            later.join(calls.again(partial(self._handle, kind), connection, stream_id, head, message), len(message))
+        except AdmissionPending as pending:
+            pending.enqueue(
+                calls.retry_callback(partial(self._handle, call_type), connection, stream_id, head, message),
+                len(message),
+            )
         else:
-            call = kind(self, connection, stream_id, head, caller, request, response_filter)
+            call = call_type(self, connection, stream_id, head, caller, request, response_filter)
             if response_filter is not None and caller.tenant is not None and call.may_return_many_keys():
                 call.defer()
             else:
@@ -87,10 +94,10 @@ class BudgetedCall:
         "_connection",
         "_has_slot",
         "_head",
+        "_held_since",
         "_reads",
         "_request",
         "_response_filter",
-        "_since",
         "_stream_id",
     )
 
@@ -114,7 +121,7 @@ class BudgetedCall:
         self._request = request
         self._response_filter = response_filter
         self._has_slot = False
-        self._since = 0.0  # of its first rejection
+        self._held_since = 0.0  # of its first rejection
 
     def send(self) -> None:
         """Forwards the request, now or in the client's turn."""
@@ -130,8 +137,8 @@ class BudgetedCall:
             self._respond(code, text, reply)
             return
         if not code:
-            self._remember(len(reply))
-        elif self._has_slot and self._is_held(text):
+            self._record_size(len(reply))
+        elif self._has_slot and self._try_hold(text):
             self._has_slot = False
             self._reads.budget.release(self._client)
             return
@@ -141,16 +148,16 @@ class BudgetedCall:
             or not self._is_idempotent()
         ):
             self._respond(code, text, reply)
-            self._count_reply()
+            self._charge_reply()
         else:
             self.defer()
 
-    def _is_held(self, text: str) -> bool:
-        unheld = self._reads.unheld
-        if unheld is None:
+    def _try_hold(self, text: str) -> bool:
+        non_holding = self._reads.non_holding
+        if non_holding is None:
             return False
-        self._since = self._since or unheld.now()
-        return unheld.hold(self._on_released, len(self._request), self._since, self._head.timeout_s, text)
+        self._held_since = self._held_since or non_holding.now()
+        return non_holding.hold(self._on_released, len(self._request), self._held_since, self._head.timeout_s, text)
 
     def _on_released(self, error: Status | None) -> None:
         if error is None:
@@ -163,14 +170,14 @@ class BudgetedCall:
 
     def _respond(self, code: int, text: str, reply: bytes) -> None:
         if self._response_filter is not None:
-            code, text, reply = self._response_filter.settle(code, text, reply)
-        calls.answer(self._connection, self._stream_id, code, text, reply)
+            code, text, reply = self._response_filter.filter_unary(code, text, reply)
+        calls.respond(self._connection, self._stream_id, code, text, reply)
 
     @property
     def _client(self) -> Hashable:
         return self._caller.budget_client(self._connection)
 
-    def _remember(self, size_bytes: int) -> None:
+    def _record_size(self, size_bytes: int) -> None:
         known = self._reads.known_large
         if size_bytes <= PIECEWISE_BYTES:
             known.discard(hash(self._request))
@@ -195,7 +202,7 @@ class BudgetedCall:
         self.send()
         return True
 
-    def _count_reply(self) -> None:
+    def _charge_reply(self) -> None:
         budget = self._reads.budget
         budget.count(self._client, self._connection, self._stream_id)
         if self._has_slot:
@@ -209,7 +216,7 @@ class _Txn(BudgetedCall):
     path = TXN
 
     def may_return_many_keys(self) -> bool:
-        return _keys_of_txn(TxnRequest.FromString(self._request)) >= MANY_KEYS
+        return _max_keys_of_txn(TxnRequest.FromString(self._request)) >= MANY_KEYS
 
     def _is_idempotent(self) -> bool:
         request = TxnRequest.FromString(self._request)
@@ -222,24 +229,24 @@ class _DeleteRange(BudgetedCall):
     path = DELETE_RANGE
 
     def may_return_many_keys(self) -> bool:
-        return _keys_of_delete(DeleteRangeRequest.FromString(self._request)) >= MANY_KEYS
+        return _max_keys_of_delete(DeleteRangeRequest.FromString(self._request)) >= MANY_KEYS
 
     def _is_idempotent(self) -> bool:
         return False
 
 
-def _keys_of_txn(request: TxnRequest) -> int:
+def _max_keys_of_txn(request: TxnRequest) -> int:
     """How many keys the reply may hold; an unlimited range counts as MANY_KEYS."""
-    return max(sum(map(_keys_of_operation, request.success)), sum(map(_keys_of_operation, request.failure)))
+    return max(sum(map(_max_keys_of_operation, request.success)), sum(map(_max_keys_of_operation, request.failure)))
 
 
-def _keys_of_delete(request: DeleteRangeRequest) -> int:
+def _max_keys_of_delete(request: DeleteRangeRequest) -> int:
     if not request.prev_kv:
         return 0
     return MANY_KEYS if request.range_end else 1
 
 
-def _keys_of_operation(operation: RequestOp) -> int:
+def _max_keys_of_operation(operation: RequestOp) -> int:
     match operation.WhichOneof("request"):
         case "request_put":
             return int(operation.request_put.prev_kv)
@@ -248,7 +255,7 @@ def _keys_of_operation(operation: RequestOp) -> int:
                 return 1
             return read.limit if read.limit > 0 else MANY_KEYS
         case "request_delete_range":
-            return _keys_of_delete(operation.request_delete_range)
+            return _max_keys_of_delete(operation.request_delete_range)
         case "request_txn":
-            return _keys_of_txn(operation.request_txn)
+            return _max_keys_of_txn(operation.request_txn)
     return 0

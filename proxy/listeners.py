@@ -61,7 +61,7 @@ def bind_url(url: Url) -> BoundSocket:
     return _bind_unix(url.socket_path) if url.is_unix else _bind_tcp(*url.address, reuse_port=False)
 
 
-def forget(address: str) -> None:
+def unlink_socket(address: str) -> None:
     """Remove the file of a unix socket."""
     if address.startswith("unix:"):
         Path(address.removeprefix("unix:").removeprefix("//")).unlink(missing_ok=True)

@@ -91,12 +91,12 @@ BIDIRECTIONAL: Final = frozenset({WATCH, KEEP_ALIVE})
 SERVER_STREAMS: Final = frozenset({RANGE_STREAM, SNAPSHOT, OBSERVE, HEALTH_WATCH})
 
 
-def add(one: Any, other: Any) -> Any:
+def add(first: Any, second: Any) -> Any:
     """The sum of two values of the same series."""
-    if not isinstance(one, list):
-        return one + other
-    sums = {tuple(values): number for values, number in one}
-    for values, number in other:
+    if not isinstance(first, list):
+        return first + second
+    sums = {tuple(values): number for values, number in first}
+    for values, number in second:
         sums[tuple(values)] = sums.get(tuple(values), 0) + number
     return [[list(values), number] for values, number in sums.items()]
 
@@ -105,8 +105,8 @@ def total(parts: Iterable[MetricValues]) -> MetricValues:
     """The sum of each series over all parts."""
     sums: MetricValues = {}
     for part in parts:
-        for name, figure in part.items():
-            sums[name] = add(sums[name], figure) if name in sums else figure
+        for name, value in part.items():
+            sums[name] = add(sums[name], value) if name in sums else value
     return sums
 
 
@@ -114,7 +114,7 @@ def grpc_metrics(routes: Mapping[str, Route]) -> MetricValues:
     """The transport's per-method counters."""
     started, handled, received, sent = [], [], [], []
     for path, route in routes.items():
-        labels = [_kind(path), route.service, route.method]
+        labels = [_grpc_type(path), route.service, route.method]
         started.append([labels, route.started])
         received.append([labels, route.received])
         sent.append([labels, route.sent_messages])
@@ -129,7 +129,7 @@ def grpc_metrics(routes: Mapping[str, Route]) -> MetricValues:
     }
 
 
-def _kind(path: str) -> str:
+def _grpc_type(path: str) -> str:
     if path in SERVER_STREAMS:
         return "server_stream"
     return "bidi_stream" if path in BIDIRECTIONAL else "unary"

@@ -22,14 +22,14 @@ from kvorum.json.gateway import JsonGateway
 from kvorum.methods import RANGE
 from kvorum.proxy import metrics
 from kvorum.proxy.config import ProxyConfig
-from kvorum.proxy.dialing import dialing
+from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.listeners import BACKLOG, BoundSocket
 from kvorum.proxy.metrics import MetricValues
 from kvorum.proxy.services import Services
-from kvorum.proxy.tls import PAGES, connecting, listening
+from kvorum.proxy.tls import HTTP1_ALPN, reloading_listen_context, reloading_upstream_context
 from kvorum.proxy.worker_context import WorkerContext
 from kvorum.proxy.worker_metrics import WorkerMetrics
 from kvorum.runtime import malloc
@@ -53,23 +53,25 @@ class Proxy:
         self._worker = worker
         self._logger = logger
         self._loop = asyncio.get_running_loop()
-        self._listen_tls = listening(config.listen_tls, logger) if config.listen_tls is not None else None
-        self._fetch_tls = connecting(config.upstream_tls, logger, PAGES)
-        self._refusals = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
+        self._listen_tls = (
+            reloading_listen_context(config.listen_tls, logger) if config.listen_tls is not None else None
+        )
+        self._fetch_tls = reloading_upstream_context(config.upstream_tls, logger, HTTP1_ALPN)
+        self._rejection_log = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
         self._tasks: set[asyncio.Task[None]] = set()
         self._rendering = asyncio.Lock()
         self._listeners: list[asyncio.Server | TlsListener] = []
 
-        self.upstream = Upstream(Endpoints(config.endpoints, random.choice), dialing(config, logger), logger)
-        self._probes = HealthProber(self.upstream)
+        self.upstream = Upstream(Endpoints(config.endpoints, random.choice), dial_options(config, logger), logger)
+        self._prober = HealthProber(self.upstream)
         self._sync: EndpointSync | None = None
         if config.endpoints_auto_sync_interval_s > 0:
             self._sync = EndpointSync(self.upstream, config.endpoints_auto_sync_interval_s, logger)
 
         self.services = Services(worker, self.upstream, self._spawn, logger)
-        self._siblings = WorkerMetrics(worker.run_dir, worker.index, config.workers, self.figures)
+        self._worker_metrics = WorkerMetrics(worker.run_dir, worker.index, config.workers, self.metrics)
         routes = partial(
-            HttpRoutes, self.upstream, self.services.keyspaces, self._spawn, self._own_metrics, self._tls_of
+            HttpRoutes, self.upstream, self.services.keyspaces, self._spawn, self._render_metrics, self._tls_of
         )
         pages, operator_pages = routes(is_client_port=True), routes(is_client_port=False)
         limits = server_limits(config)
@@ -77,7 +79,7 @@ class Proxy:
         self._gateway: JsonGateway | None = None
         http: HttpRoutes | ConsoleHttp = pages
         if config.enable_console:
-            http = self._console(pages, limits)
+            http = self._build_console(pages, limits)
         self.server = Server(
             unary=self.services.unary,
             streams=self.services.streams,
@@ -95,12 +97,12 @@ class Proxy:
         """Serve the clients that connect."""
         worker = self._worker
         self.services.start()
-        await self._siblings.open()
-        await self._open(self.server, worker.clients, self._listen_tls)
+        await self._worker_metrics.open()
+        await self._serve_socket(self.server, worker.clients, self._listen_tls)
         if worker.metrics is not None:
             url = worker.config.metrics_addr
             assert url is not None
-            await self._open(self._metrics_server, worker.metrics, self._listen_tls if url.is_secure else None)
+            await self._serve_socket(self._metrics_server, worker.metrics, self._listen_tls if url.is_secure else None)
 
     def reload(self) -> None:
         """Reload the configuration on SIGHUP."""
@@ -113,14 +115,14 @@ class Proxy:
         self._worker.clients.close()
         if self._worker.metrics is not None:
             self._worker.metrics.close()
-        self._probes.close()
+        self._prober.close()
         if self._sync is not None:
             self._sync.close()
-        self._siblings.close()
+        self._worker_metrics.close()
         await self.server.stop_accepting()
-        left = asyncio.Event()
-        self.services.stop(left.set)
-        await asyncio.gather(self.server.shutdown(DRAIN_S), self._metrics_server.shutdown(DRAIN_S), left.wait())
+        released = asyncio.Event()
+        self.services.stop(released.set)
+        await asyncio.gather(self.server.shutdown(DRAIN_S), self._metrics_server.shutdown(DRAIN_S), released.wait())
         for task in self._tasks:
             task.cancel()
         if self._tasks:
@@ -129,16 +131,15 @@ class Proxy:
         self._side_thread.close()
         self.services.close()
 
-    def figures(self) -> MetricValues:
-        """This worker's metrics."""
-        parts = [self._own_figures(), self.services.figures(), metrics.grpc_metrics(self.server.routes)]
+    def metrics(self) -> MetricValues:
+        parts = [self._connection_metrics(), self.services.metrics(), metrics.grpc_metrics(self.server.routes)]
         if self._gateway is not None:
             parts.append(metrics.grpc_metrics(self._gateway.routes))
         return metrics.total(parts)
 
     # Internals.
 
-    def _console(self, pages: HttpRoutes, limits: ServerLimits) -> ConsoleHttp:
+    def _build_console(self, pages: HttpRoutes, limits: ServerLimits) -> ConsoleHttp:
         """Adds the console and the JSON API in front of the other HTTP endpoints."""
         services, now = self.services, self._loop.time
         self._gateway = JsonGateway(
@@ -148,22 +149,22 @@ class Proxy:
             run_in_thread=self._side_thread.run,
             message_bytes=limits.message_bytes,
         )
-        use = UsageEndpoint(services.callers, services.unary[RANGE], self._siblings.figures, self._spawn, now)
-        return ConsoleHttp(pages, self._gateway, use, has_tenants=bool(self._config.namespaces_file))
+        usage = UsageEndpoint(services.callers, services.unary[RANGE], self._worker_metrics.metrics, self._spawn, now)
+        return ConsoleHttp(pages, self._gateway, usage, has_tenants=bool(self._config.namespaces_file))
 
-    async def _open(self, server: Server, place: BoundSocket, tls: Reloadable[ssl.SSLContext] | None) -> None:
-        sock = place.socket()
-        opened: asyncio.Server | TlsListener
+    async def _serve_socket(self, server: Server, bound: BoundSocket, tls: Reloadable[ssl.SSLContext] | None) -> None:
+        sock = bound.socket()
+        listener: asyncio.Server | TlsListener
         if tls is not None:
             sock.listen(BACKLOG)
-            opened = TlsListener(sock, tls, server.protocol_factory, self._refusals, self._logger)
+            listener = TlsListener(sock, tls, server.protocol_factory, self._rejection_log, self._logger)
         elif sock.family == socket.AF_UNIX:
-            opened = await self._loop.create_unix_server(server.protocol_factory, sock=sock, backlog=BACKLOG)
+            listener = await self._loop.create_unix_server(server.protocol_factory, sock=sock, backlog=BACKLOG)
         else:
-            opened = await self._loop.create_server(server.protocol_factory, sock=sock, backlog=BACKLOG)
-        self._listeners.append(opened)
+            listener = await self._loop.create_server(server.protocol_factory, sock=sock, backlog=BACKLOG)
+        self._listeners.append(listener)
 
-    def _own_figures(self) -> MetricValues:
+    def _connection_metrics(self) -> MetricValues:
         return {
             "kvorum_grpc_proxy_endpoint_changes_total": self.upstream.changes,
             "kvorum_grpc_proxy_endpoint_serving": int(self.upstream.serving),
@@ -173,32 +174,32 @@ class Proxy:
             "kvorum_grpc_proxy_client_sent_bytes_total": self.server.bytes_sent,
         }
 
-    async def _own_metrics(self) -> bytes:
-        figures = await self._siblings.figures()
+    async def _render_metrics(self) -> bytes:
+        values = await self._worker_metrics.metrics()
         async with self._rendering:
-            return await self._loop.run_in_executor(None, _render, figures)
+            return await self._loop.run_in_executor(None, _render, values)
 
     def _tls_of(self, endpoint: Endpoint) -> ssl.SSLContext | None:
-        wanted = self._config.upstream_tls.wanted if endpoint.secure is None else endpoint.secure
-        return self._fetch_tls if wanted else None
+        uses_tls = self._config.upstream_tls.is_enabled if endpoint.secure is None else endpoint.secure
+        return self._fetch_tls if uses_tls else None
 
-    def _spawn(self, work: Awaitable[None]) -> asyncio.Task[None]:
-        assert isinstance(work, Coroutine)
-        task = self._loop.create_task(work)
+    def _spawn(self, coroutine: Awaitable[None]) -> asyncio.Task[None]:
+        assert isinstance(coroutine, Coroutine)
+        task = self._loop.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler({"message": "a task failed", "exception": error})
 
 
-def _render(figures: MetricValues) -> bytes:
+def _render(values: MetricValues) -> bytes:
     from kvorum.proxy.http.exporter import render  # imports a large library
 
-    return render(figures)
+    return render(values)
 
 
 def server_limits(config: ProxyConfig) -> ServerLimits:

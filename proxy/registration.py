@@ -41,30 +41,30 @@ from kvorum.timers import CallLater
 from kvorum.wire.calls import Fields, UnaryDone
 from kvorum.wire.routes import UnaryHandler
 
-MOST_PROXIES: Final = 10_000
+MAX_PROXIES: Final = 10_000
 RETRY_S: Final = 1.0
 REVOKE_TIMEOUT_S: Final = 1.0
 
 _ADD: Final = 0
 
 
-def registered_value(address: str, name: str) -> bytes:
+def encode_registration(address: str, name: str) -> bytes:
     """The value of a proxy's registration key."""
     metadata = orjson.dumps({"name": name}).decode()
     return orjson.dumps({"Op": _ADD, "Addr": address, "Metadata": metadata})
 
 
-def registered_member(value: bytes) -> Member | None:
+def decode_registration(value: bytes) -> Member | None:
     """Parses a registration; None if it is invalid."""
     try:
         update = orjson.loads(value)
         if not isinstance(update, dict) or update.get("Op", _ADD) != _ADD:
             return None
         address, metadata = update.get("Addr"), update.get("Metadata")
-        told = orjson.loads(metadata) if isinstance(metadata, str) and metadata else {}
+        fields = orjson.loads(metadata) if isinstance(metadata, str) and metadata else {}
     except orjson.JSONDecodeError:
         return None
-    name = told.get("name", "") if isinstance(told, dict) else ""
+    name = fields.get("name", "") if isinstance(fields, dict) else ""
     if not isinstance(address, str) or not isinstance(name, str):
         return None
     return Member(name=name, clientURLs=[address])
@@ -116,14 +116,14 @@ class Registry:
         """Start listing and watching."""
         if self._stopped:
             return
-        request = RangeRequest(key=self._prefix, range_end=end_of_prefix(self._prefix), limit=MOST_PROXIES)
+        request = RangeRequest(key=self._prefix, range_end=end_of_prefix(self._prefix), limit=MAX_PROXIES)
         self._upstream.call(RANGE, request.SerializeToString(), read_as(RangeResponse, self._on_read), (), PATIENCE_S)
 
     def stop(self) -> None:
         self._stopped = True
-        self.move()
+        self.reconnect()
 
-    def move(self) -> None:
+    def reconnect(self) -> None:
         """Move the stream to the new active endpoint, since the old one may hang."""
         if self._stream is not None:
             self._stream.cancel()
@@ -135,12 +135,12 @@ class Registry:
             self._logger.warn("cannot read the registered proxies", error=text)
             self._call_later(RETRY_S, self.start)
             return
-        before = set(self._members)
+        previous_keys = set(self._members)
         self._members = {}
         for kv in response.kvs:
             self._put(kv.key, kv.value)
-        for key in sorted(before - set(self._members)):
-            self._tell(key)
+        for key in sorted(previous_keys - set(self._members)):
+            self._notify_deleted(key)
         self._watch(response.header.revision + 1)
 
     def _watch(self, start_revision: int) -> None:
@@ -161,7 +161,7 @@ class Registry:
                 self._put(event.kv.key, event.kv.value)
             else:
                 self._members.pop(event.kv.key, None)
-                self._tell(event.kv.key)
+                self._notify_deleted(event.kv.key)
 
     def _on_end(self, _text: str) -> None:
         self._stream = None
@@ -169,18 +169,18 @@ class Registry:
             self._call_later(RETRY_S, self.start)
 
     def _put(self, key: bytes, value: bytes) -> None:
-        member = registered_member(value)
+        member = decode_registration(value)
         if member is None:
             self._logger.warn("invalid proxy registration", key=key.decode("utf-8", "backslashreplace"))
-        elif key in self._members or len(self._members) < MOST_PROXIES:
+        elif key in self._members or len(self._members) < MAX_PROXIES:
             self._members[key] = member
 
-    def _tell(self, key: bytes) -> None:
+    def _notify_deleted(self, key: bytes) -> None:
         if self.on_deleted is not None:
             self.on_deleted(key)
 
 
-class OwnKey:
+class Registration:
     """This proxy's registration key and its lease."""
 
     def __init__(
@@ -195,7 +195,7 @@ class OwnKey:
         self._lease = 0
         self._attempt = 0
         self._stream: Stream | None = None
-        self._asked = False
+        self._is_renewing = False
         self._stopped = False
 
     def start(self) -> None:
@@ -208,14 +208,14 @@ class OwnKey:
     def stop(self, done: Callable[[], None]) -> None:
         """Deregister. `done` is called on completion or after a short timeout."""
         self._stopped = True
-        self.move()
+        self.reconnect()
         if not self._lease:
             done()
             return
         request = LeaseRevokeRequest(ID=self._lease).SerializeToString()
         self._upstream.call(LEASE_REVOKE, request, lambda _code, _text, _message: done(), (), REVOKE_TIMEOUT_S)
 
-    def move(self) -> None:
+    def reconnect(self) -> None:
         """Send renewals to the new active endpoint."""
         if self._stream is not None:
             self._stream.cancel()
@@ -252,9 +252,9 @@ class OwnKey:
     def _fail(self, text: str) -> None:
         self._logger.warn("failed to register", error=text)
         self._attempt += 1
-        self._call_later(RETRY_S, partial(self._start_again, self._attempt))
+        self._call_later(RETRY_S, partial(self._retry_start, self._attempt))
 
-    def _start_again(self, attempt: int) -> None:
+    def _retry_start(self, attempt: int) -> None:
         if not self._stopped and attempt == self._attempt:
             self.start()
 
@@ -266,14 +266,14 @@ class OwnKey:
             return
         if self._stream is None:
             self._stream = self._upstream.open(KEEP_ALIVE, _Handler(self._on_renewed, self._on_end), ())
-        self._asked = True
+        self._is_renewing = True
         self._stream.send(LeaseKeepAliveRequest(ID=self._lease).SerializeToString())
 
     def _on_renewed(self, message: bytes) -> None:
         response = LeaseKeepAliveResponse.FromString(message)
         if self._stopped or response.ID != self._lease:
             return
-        self._asked = False
+        self._is_renewing = False
         if response.TTL > 0:
             self._renew_later(self._attempt)
         else:
@@ -282,8 +282,8 @@ class OwnKey:
 
     def _on_end(self, _text: str) -> None:
         self._stream = None
-        if self._asked and not self._stopped:
-            self._asked = False
+        if self._is_renewing and not self._stopped:
+            self._is_renewing = False
             self._call_later(RETRY_S, partial(self._renew, self._attempt))
 
 

@@ -26,13 +26,13 @@ from kvorum.proxy.call_log import CallLog
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.keyspaces.service import KeyspaceService, Spawn
 from kvorum.proxy.metrics import Measure, MetricValues, total
-from kvorum.proxy.registration import MemberList, OwnKey, Registry, registered_value
+from kvorum.proxy.registration import MemberList, Registration, Registry, encode_registration
 from kvorum.proxy.tenants.service import TenantService
 from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.tenants.tracking import UsageTracker
-from kvorum.proxy.worker_context import WorkerContext, knows_certificates
+from kvorum.proxy.worker_context import WorkerContext, requires_client_cert
 from kvorum.telemetry.log import Logger
 from kvorum.wire.reply_budget import ReplyBudget
 
@@ -49,11 +49,11 @@ class Services:
 
         # Caller identification.
         tenants = tokens = None
-        self._shares: SharedUsage | None = None
+        self._shared_usage: SharedUsage | None = None
         if worker.namespaces is not None:
             if worker.run_dir is not None:
-                self._shares = SharedUsage(f"{worker.run_dir}/tenants", worker.index, config.workers)
-            tenants, tokens = Tenants(loop.time, self._shares), Tokens(upstream)
+                self._shared_usage = SharedUsage(f"{worker.run_dir}/tenants", worker.index, config.workers)
+            tenants, tokens = Tenants(loop.time, self._shared_usage), Tokens(upstream)
         self.callers = Callers(os.fsencode(config.namespace), tenants, tokens)
 
         # Layers in front of the upstream.
@@ -71,26 +71,26 @@ class Services:
                 call_later=loop.call_later,
                 logger=logger,
             )
-        callers = self.callers if tenants is None else self.callers.within("")
+        callers = self.callers if tenants is None else self.callers.for_keyspace("")
         backend = Backend(
             self.leasing or upstream,
             callers,
             cache,
             ReplyBudget(loop.call_later, loop.time),
             ordered=config.serializable_ordering,
-            owned=self.leasing.read if self.leasing is not None else None,
+            read_owned=self.leasing.read if self.leasing is not None else None,
         )
-        upstream.on_change(backend.watches.move)
+        upstream.on_change(backend.watches.reconnect)
         self.unary, self.streams = backend.unary, backend.streams
-        self._at_stop: list[Callable[[], None]] = [partial(backend.stop, errors.STOPPED)]
+        self._stop_callbacks: list[Callable[[], None]] = [partial(backend.stop, errors.STOPPED)]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
-        self._at_reload: list[Callable[[], None]] = []
+        self._reload_callbacks: list[Callable[[], None]] = []
         """Called on SIGHUP."""
-        self._measures: list[Measure] = [cache.figures, backend.watches.figures]
+        self._metric_sources: list[Measure] = [cache.metrics, backend.watches.metrics]
         """Metric sources besides the transport. Every name must be in `metrics.SERIES`."""
 
         self._registry: Registry | None = None
-        self._registration: OwnKey | None = None
+        self._registration: Registration | None = None
         member_list = self._member_list() if config.advertise_client_url else None
         if member_list is not None:
             backend.unary.update(member_list.unary(upstream, callers))
@@ -99,8 +99,8 @@ class Services:
         if tenants is not None and tokens is not None and pool is not None:
             assert worker.namespaces is not None
             keyspaces = self.keyspaces = KeyspaceService(worker, self.callers, pool, spawn, logger, member_list)
-            tracking = UsageTracker(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
-            upstream.on_change(tracking.move)
+            tracker = UsageTracker(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
+            upstream.on_change(tracker.reconnect)
             tenancy = TenantService(
                 config.namespaces_file,
                 worker.namespaces,
@@ -108,9 +108,9 @@ class Services:
                 tokens,
                 callers,
                 upstream,
-                tracking,
+                tracker,
                 logger,
-                knows_certificates=knows_certificates(config),
+                requires_client_cert=requires_client_cert(config),
                 is_first_worker=worker.index == 0,
                 on_file=keyspaces.apply,
             )
@@ -118,12 +118,12 @@ class Services:
             backend.unary[LEASE_REVOKE] = tenancy.guard_revoke(backend.unary[LEASE_REVOKE])
             self.unary = {path: keyspaces.unary(path, handler) for path, handler in backend.unary.items()}
             self.streams = {path: keyspaces.stream(path, handler) for path, handler in backend.streams.items()}
-            self._at_stop += [tenancy.stop, keyspaces.stop]
-            self._at_reload.append(tenancy.reload)
-            self._measures += [tenancy.figures, keyspaces.figures]
+            self._stop_callbacks += [tenancy.stop, keyspaces.stop]
+            self._reload_callbacks.append(tenancy.reload)
+            self._metric_sources += [tenancy.metrics, keyspaces.metrics]
 
         if self.leasing is not None:
-            self._measures.append(self.leasing.figures)
+            self._metric_sources.append(self.leasing.figures)
         if config.log_calls:
             log = CallLog(logger, loop.time)
             self.unary, self.streams = log.unary(self.unary), log.streams(self.streams)
@@ -139,55 +139,54 @@ class Services:
 
     def reload(self) -> None:
         """Reload the configuration on SIGHUP."""
-        for reload in self._at_reload:
+        for reload in self._reload_callbacks:
             reload()
 
-    def stop(self, left: Callable[[], None]) -> None:
-        """Close all streams. `left` is called once the registration and leased keys are released."""
-        for stop in self._at_stop:
+    def stop(self, on_released: Callable[[], None]) -> None:
+        """Close all streams. `on_released` is called once the registration and leased keys are released."""
+        for stop in self._stop_callbacks:
             stop()
         if self._registry is not None:
             self._registry.stop()
-        known = [one for one in (self._registration, self.leasing) if one is not None]
-        waiting = set(known)
+        holders = [holder for holder in (self._registration, self.leasing) if holder is not None]
+        waiting = set(holders)
 
-        def gone(one: OwnKey | LeasingTransport) -> None:
-            waiting.remove(one)
+        def on_stopped(holder: Registration | LeasingTransport) -> None:
+            waiting.remove(holder)
             if not waiting:
-                left()
+                on_released()
 
-        for one in known:
-            one.stop(partial(gone, one))
-        if not known:
-            left()
+        for holder in holders:
+            holder.stop(partial(on_stopped, holder))
+        if not holders:
+            on_released()
 
     def close(self) -> None:
         """Release resources after the last call has finished."""
-        if self._shares is not None:
-            self._shares.close()
+        if self._shared_usage is not None:
+            self._shared_usage.close()
 
-    def figures(self) -> MetricValues:
-        """The services' metrics."""
-        return total([measure() for measure in self._measures])
+    def metrics(self) -> MetricValues:
+        return total([measure() for measure in self._metric_sources])
 
     def _member_list(self) -> MemberList:
         """Builds the MemberList handler. The first worker registers on behalf of all workers."""
         config = self._worker.config
         name = socket.gethostname()
-        later = asyncio.get_running_loop().call_later
+        call_later = asyncio.get_running_loop().call_later
         if config.resolver_prefix:
             prefix = os.fsencode(f"{config.namespace}{config.resolver_prefix}/")
-            registry = self._registry = Registry(self._upstream, prefix, call_later=later, logger=self._logger)
-            self._upstream.on_change(registry.move)
+            registry = self._registry = Registry(self._upstream, prefix, call_later=call_later, logger=self._logger)
+            self._upstream.on_change(registry.reconnect)
             if self._worker.index == 0:
-                registration = self._registration = OwnKey(
+                registration = self._registration = Registration(
                     self._upstream,
                     prefix + config.advertise_client_url.encode(),
-                    registered_value(config.advertise_client_url, name),
+                    encode_registration(config.advertise_client_url, name),
                     config.resolver_ttl_s,
-                    call_later=later,
+                    call_later=call_later,
                     logger=self._logger,
                 )
                 registry.on_deleted = registration.on_deleted
-                self._upstream.on_change(registration.move)
+                self._upstream.on_change(registration.reconnect)
         return MemberList(config.advertise_client_url, name, self._registry)

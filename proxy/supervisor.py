@@ -26,7 +26,7 @@ from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.process import DRAIN_S, run
 from kvorum.proxy.tenants.namespaces_file import NamespacesFile
 from kvorum.proxy.tls import listen_context, upstream_context
-from kvorum.proxy.worker_context import WorkerContext, namespaces_file
+from kvorum.proxy.worker_context import WorkerContext, load_namespaces_file
 from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.fd_limits import FdMonitor, raise_fd_limit
 from kvorum.runtime.lifeline import TEXT_MAX_BYTES, ControlMessage, Lifeline, decode, encode, tie_to_parent
@@ -39,11 +39,11 @@ from kvorum.urls import parse_url
 
 EXIT_FAILED: Final = 1
 READY: Final = "started gRPC proxy"
-BEAT_S: Final = 1.0
-SILENCE_S: Final = 10.0
-FIRST_MESSAGE_S: Final = 30.0
+HEARTBEAT_INTERVAL_S: Final = 1.0
+HEARTBEAT_TIMEOUT_S: Final = 10.0
+STARTUP_TIMEOUT_S: Final = 30.0
 STOP_LIMIT_S: Final = DRAIN_S + 5.0
-UNREADY_MAX: Final = 3
+MAX_START_FAILURES: Final = 3
 """Consecutive start-up failures allowed per worker."""
 
 RESTART_WAIT_S: Final = 0.2
@@ -51,37 +51,37 @@ RESTART_WAIT_S: Final = 0.2
 
 def serve(config: ProxyConfig, logger: Logger) -> int:
     """Serve until a signal or failure. Returns an exit code or a negated signal number. Raises StartFailed."""
-    if config.upstream_tls.wanted:
-        _check(lambda: upstream_context(config.upstream_tls))
-    namespaces = namespaces_file(config)
+    if config.upstream_tls.is_enabled:
+        _check_tls_files(lambda: upstream_context(config.upstream_tls))
+    namespaces = load_namespaces_file(config)
     config = _with_endpoints(config, logger)
     if config.auto_tls:
         _provide_certificate(config, logger)
     listen_tls = config.listen_tls
     if listen_tls is not None:
-        _check(lambda: listen_context(listen_tls))
+        _check_tls_files(lambda: listen_context(listen_tls))
         if listen_tls.crl_file and not listen_tls.trusted_ca_file:
             logger.warn("the CRL has no effect: client certificates are not required", crl_file=listen_tls.crl_file)
     raise_fd_limit()
-    places = listeners.bind_clients(config.listen_addr, config.workers)
+    sockets = listeners.bind_clients(config.listen_addr, config.workers)
     metrics = listeners.bind_url(config.metrics_addr) if config.metrics_addr is not None else None
     logger.info("listening for gRPC proxy client requests", address=config.listen_addr)
     try:
         if config.workers == 1:
-            return _serve_single(WorkerContext(config, 0, None, places[0], metrics, namespaces), logger)
-        return Supervisor(config, places, metrics, namespaces, logger).run()
+            return _serve_single(WorkerContext(config, 0, None, sockets[0], metrics, namespaces), logger)
+        return Supervisor(config, sockets, metrics, namespaces, logger).run()
     finally:
-        for place in (*places, *([metrics] if metrics is not None else [])):
-            place.close()
-        listeners.forget(config.listen_addr)
+        for bound in (*sockets, *([metrics] if metrics is not None else [])):
+            bound.close()
+        listeners.unlink_socket(config.listen_addr)
         if config.metrics_addr is not None and config.metrics_addr.is_unix:
-            listeners.forget(f"unix:{config.metrics_addr.socket_path}")
+            listeners.unlink_socket(f"unix:{config.metrics_addr.socket_path}")
 
 
-def _check(read: Callable[[], object]) -> None:
+def _check_tls_files(load: Callable[[], object]) -> None:
     """Check that the TLS files are usable."""
     try:
-        read()
+        load()
     except OSError as error:
         raise StartFailed(str(error)) from None
 
@@ -92,8 +92,10 @@ def _with_endpoints(config: ProxyConfig, logger: Logger) -> ProxyConfig:
     from kvorum.client.transport.discovery import discover
     from kvorum.net.srv import srv_records  # imports a large library
 
-    found = discover(config.discovery_srv, config.discovery_srv_name, config.insecure_discovery, srv_records, logger)
-    return replace(config, endpoints=found)
+    endpoints = discover(
+        config.discovery_srv, config.discovery_srv_name, config.insecure_discovery, srv_records, logger
+    )
+    return replace(config, endpoints=endpoints)
 
 
 def _provide_certificate(config: ProxyConfig, logger: Logger) -> None:
@@ -106,22 +108,22 @@ def _provide_certificate(config: ProxyConfig, logger: Logger) -> None:
         raise StartFailed(str(error)) from None
 
 
-def _watch_descriptors(logger: Logger) -> None:
+def _monitor_fds(logger: Logger) -> None:
     """Start monitoring file descriptor usage on the running loop."""
     loop = asyncio.get_running_loop()
-    watch = FdMonitor(logger)
+    monitor = FdMonitor(logger)
 
-    def look() -> None:
-        watch.look(time.monotonic())
-        loop.call_later(BEAT_S, look)
+    def check() -> None:
+        monitor.look(time.monotonic())
+        loop.call_later(HEARTBEAT_INTERVAL_S, check)
 
-    look()
+    check()
 
 
 # Single process.
 
 
-class _Signals:
+class _SignalControl:
     """The `Control` of a single-process proxy, driven by signals."""
 
     def __init__(self, worker: WorkerContext, logger: Logger) -> None:
@@ -142,7 +144,7 @@ class _Signals:
         for number in STOP_SIGNALS:
             loop.add_signal_handler(number, on_stop, number)
         loop.add_signal_handler(signal.SIGHUP, reload)
-        _watch_descriptors(self._logger)
+        _monitor_fds(self._logger)
 
     def ready(self) -> None:
         self.was_ready = True
@@ -152,17 +154,17 @@ class _Signals:
 
 def _serve_single(worker: WorkerContext, logger: Logger) -> int:
     """After a failure, drop all connections and restart with fresh state."""
-    unready = 0
+    start_failures = 0
     while True:
-        control = _Signals(worker, logger)
+        control = _SignalControl(worker, logger)
         try:
             run(worker, logger, control)
         except Exception as error:
             logger.error("the proxy failed", error=repr(error), stacktrace=traceback.format_exc())
         if control.received is not None:
             return -control.received
-        unready = 0 if control.was_ready else unready + 1
-        if unready == UNREADY_MAX:
+        start_failures = 0 if control.was_ready else start_failures + 1
+        if start_failures == MAX_START_FAILURES:
             logger.fatal("the proxy cannot be started")
             return EXIT_FAILED
         gc.enable()
@@ -191,12 +193,12 @@ class _ParentControl:
 
         def beat() -> None:
             lifeline.beat(time.monotonic())
-            loop.call_later(BEAT_S, beat)
+            loop.call_later(HEARTBEAT_INTERVAL_S, beat)
 
         loop.add_reader(lifeline.fileno(), on_control_message)
         loop.add_signal_handler(signal.SIGHUP, reload)
         beat()
-        _watch_descriptors(self._logger)
+        _monitor_fds(self._logger)
 
     def ready(self) -> None:
         self._lifeline.ready()
@@ -217,13 +219,13 @@ def run_worker(worker: WorkerContext, lifeline: Lifeline, parent_pid: int) -> No
 
 
 @dataclass(slots=True)
-class _Running:
+class _WorkerProcess:
     index: int
     process: ChildProcess
-    line: socket.socket
+    control_socket: socket.socket
     activity: Activity
-    heard_s: float
-    limit_s: float = FIRST_MESSAGE_S
+    last_message_s: float
+    timeout_s: float = STARTUP_TIMEOUT_S
     ready: bool = False
     reload_missed: bool = False
     """SIGHUP arrived before the worker could handle it."""
@@ -235,21 +237,21 @@ class Supervisor:
     def __init__(
         self,
         config: ProxyConfig,
-        places: list[BoundSocket],
+        sockets: list[BoundSocket],
         metrics: BoundSocket | None,
         namespaces: NamespacesFile | None,
         logger: Logger,
     ) -> None:
         self._config = config
-        self._places = places
+        self._sockets = sockets
         self._metrics = metrics
         self._namespaces = namespaces
         self._logger = logger
-        self._workers: dict[int, _Running] = {}
-        self._unready: dict[int, int] = {}
-        self._due: dict[int, float] = {}
+        self._workers: dict[int, _WorkerProcess] = {}
+        self._start_failures: dict[int, int] = {}
+        self._restart_at: dict[int, float] = {}
         """Restart times of dead workers."""
-        self._said_ready = False
+        self._reported_ready = False
         self._awake_s = AwakeClock(time.monotonic)
         self._signal: int | None = None
 
@@ -259,16 +261,16 @@ class Supervisor:
         wake_r, wake_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         numbers = (*STOP_SIGNALS, signal.SIGHUP)
         handlers = {number: signal.signal(number, lambda _number, _frame: None) for number in numbers}
-        before = signal.set_wakeup_fd(wake_w, warn_on_full_buffer=False)
+        previous_wakeup_fd = signal.set_wakeup_fd(wake_w, warn_on_full_buffer=False)
         try:
             return self._run(run_dir, wake_r)
         finally:
             for worker in self._workers.values():
                 worker.process.kill()
             for worker in list(self._workers.values()):
-                self._forget(worker)
+                self._reap(worker)
             run_dir.remove()
-            signal.set_wakeup_fd(before)
+            signal.set_wakeup_fd(previous_wakeup_fd)
             for number, handler in handlers.items():
                 signal.signal(number, handler)
             os.close(wake_r)
@@ -286,62 +288,62 @@ class Supervisor:
             self._start(index, run_dir)
         while self._signal is None:
             now = self._awake_s()
-            for index in [index for index, at in self._due.items() if at <= now]:
-                del self._due[index]
+            for index in [index for index, restart_at in self._restart_at.items() if restart_at <= now]:
+                del self._restart_at[index]
                 self._start(index, run_dir)
-            if not self._turn(wake, RESTART_WAIT_S if self._due else BEAT_S):
+            if not self._run_once(wake, RESTART_WAIT_S if self._restart_at else HEARTBEAT_INTERVAL_S):
                 return EXIT_FAILED
         self._logger.info("received signal; shutting down", signal=signal.Signals(self._signal).name)
         notify_stopping(os.environ, self._logger)
-        until = time.monotonic() + STOP_LIMIT_S
-        for place in (*self._places, *([self._metrics] if self._metrics is not None else [])):
-            place.close()
+        deadline = time.monotonic() + STOP_LIMIT_S
+        for bound in (*self._sockets, *([self._metrics] if self._metrics is not None else [])):
+            bound.close()
         for worker in self._workers.values():
-            _tell_stop(worker.line)
-        while self._workers and (left_s := until - time.monotonic()) > 0:
-            self._turn(wake, left_s)
+            _send_stop(worker.control_socket)
+        while self._workers and (remaining_s := deadline - time.monotonic()) > 0:
+            self._run_once(wake, remaining_s)
         return -self._signal
 
     def _start(self, index: int, run_dir: SocketDir) -> None:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        ours.setblocking(False)
-        with theirs:
+        parent_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        parent_socket.setblocking(False)
+        with child_socket:
             worker = WorkerContext(
-                self._config, index, run_dir.address, self._places[index], self._metrics, self._namespaces
+                self._config, index, run_dir.address, self._sockets[index], self._metrics, self._namespaces
             )
-            arguments = (worker, Lifeline(theirs.fileno(), BEAT_S), os.getpid())
+            arguments = (worker, Lifeline(child_socket.fileno(), HEARTBEAT_INTERVAL_S), os.getpid())
             process = ChildProcess(run_worker, arguments, f"kvorum-proxy{index}", run_dir.inherited_fds)
             process.start()
         assert process.pid is not None
-        self._workers[index] = _Running(index, process, ours, Activity(process.pid), self._awake_s())
+        self._workers[index] = _WorkerProcess(index, process, parent_socket, Activity(process.pid), self._awake_s())
 
-    def _turn(self, wake: int, timeout_s: float) -> bool:
+    def _run_once(self, wake: int, timeout_s: float) -> bool:
         """One loop iteration. Returns False if the proxy must exit."""
         poll = select.poll()
         poll.register(wake, select.POLLIN)
         for worker in self._workers.values():
             poll.register(worker.process.sentinel, select.POLLIN)
-            poll.register(worker.line, select.POLLIN)
+            poll.register(worker.control_socket, select.POLLIN)
         ready = {fd for fd, _ in poll.poll(int(timeout_s * 1000) + 1)}
         if wake in ready:
             for number in os.read(wake, 4096):
-                self._take(number)
+                self._on_signal(number)
         now = self._awake_s()
         for worker in list(self._workers.values()):
-            if worker.line.fileno() in ready:
-                self._hear(worker, now)
+            if worker.control_socket.fileno() in ready:
+                self._read_messages(worker, now)
             if worker.process.sentinel in ready:
-                if not self._on_ended(worker, now):
+                if not self._on_exited(worker, now):
                     return False
-            elif SILENCE_S / 2 < now - worker.heard_s <= BUSY_LIMIT_S and worker.activity.is_busy():
-                worker.limit_s = max(worker.limit_s, now - worker.heard_s + SILENCE_S)
-            elif now - worker.heard_s > worker.limit_s:
+            elif HEARTBEAT_TIMEOUT_S / 2 < now - worker.last_message_s <= BUSY_LIMIT_S and worker.activity.is_busy():
+                worker.timeout_s = max(worker.timeout_s, now - worker.last_message_s + HEARTBEAT_TIMEOUT_S)
+            elif now - worker.last_message_s > worker.timeout_s:
                 self._logger.error("killing an unresponsive worker", worker=worker.index)
-                worker.heard_s = now
+                worker.last_message_s = now
                 worker.process.kill()
         return True
 
-    def _take(self, number: int) -> None:
+    def _on_signal(self, number: int) -> None:
         if number in STOP_SIGNALS:
             self._signal = self._signal or number
         elif number == signal.SIGHUP:
@@ -349,62 +351,62 @@ class Supervisor:
 
     def _reload(self) -> None:
         with contextlib.suppress(StartFailed):  # the workers log the error and keep their configuration
-            self._namespaces = namespaces_file(self._config)
+            self._namespaces = load_namespaces_file(self._config)
         for worker in self._workers.values():
             if worker.ready:
-                _tell_reload(worker)
+                _send_reload(worker)
             else:
                 worker.reload_missed = True
 
-    def _hear(self, worker: _Running, now: float) -> None:
+    def _read_messages(self, worker: _WorkerProcess, now: float) -> None:
         while True:
             try:
-                packet = worker.line.recv(TEXT_MAX_BYTES + 1)
+                packet = worker.control_socket.recv(TEXT_MAX_BYTES + 1)
             except BlockingIOError:
                 return
             except ConnectionError:
                 return
             if not packet:
                 return
-            worker.heard_s = now
-            worker.limit_s = SILENCE_S
+            worker.last_message_s = now
+            worker.timeout_s = HEARTBEAT_TIMEOUT_S
             if decode(packet)[0] is ControlMessage.READY:
                 worker.ready = True
                 if worker.reload_missed:
-                    _tell_reload(worker)
-                self._unready.pop(worker.index, None)
-                if not self._said_ready and all(one.ready for one in self._workers.values()):
-                    self._said_ready = True
+                    _send_reload(worker)
+                self._start_failures.pop(worker.index, None)
+                if not self._reported_ready and all(other.ready for other in self._workers.values()):
+                    self._reported_ready = True
                     self._logger.info(READY, address=self._config.listen_addr, workers=self._config.workers)
                     notify_ready(os.environ, self._logger)
 
-    def _on_ended(self, worker: _Running, now: float) -> bool:
-        self._forget(worker)
+    def _on_exited(self, worker: _WorkerProcess, now: float) -> bool:
+        self._reap(worker)
         if self._signal is not None:
             return True
-        failed = 0 if worker.ready else self._unready.get(worker.index, 0) + 1
-        self._unready[worker.index] = failed
+        failed = 0 if worker.ready else self._start_failures.get(worker.index, 0) + 1
+        self._start_failures[worker.index] = failed
         self._logger.error("a worker exited", worker=worker.index, was_ready=worker.ready)
-        if failed == UNREADY_MAX:
+        if failed == MAX_START_FAILURES:
             self._logger.fatal("a worker cannot be started", worker=worker.index)
             return False
-        self._due[worker.index] = now + RESTART_WAIT_S
+        self._restart_at[worker.index] = now + RESTART_WAIT_S
         return True
 
-    def _forget(self, worker: _Running) -> None:
+    def _reap(self, worker: _WorkerProcess) -> None:
         worker.process.join()
         worker.process.close()
-        worker.line.close()
+        worker.control_socket.close()
         del self._workers[worker.index]
 
 
-def _tell_reload(worker: _Running) -> None:
+def _send_reload(worker: _WorkerProcess) -> None:
     assert worker.process.pid is not None
     os.kill(worker.process.pid, signal.SIGHUP)
 
 
-def _tell_stop(line: socket.socket) -> None:
+def _send_stop(control_socket: socket.socket) -> None:
     try:
-        line.send(encode(ControlMessage.STOP))
+        control_socket.send(encode(ControlMessage.STOP))
     except OSError:
         return  # it has exited, or will be killed at the deadline

@@ -13,17 +13,17 @@ HEAD_BYTES: Final = 46
 """The largest encoded header, which is the first field of every response."""
 
 
-class Terms:
+class TermTracker:
     """One backend's latest header. It is parsed only when an earlier one is reused."""
 
     def __init__(self) -> None:
         self.head = b""
         """The first HEAD_BYTES of the latest response."""
 
-    def raised(self, response: bytes) -> bytes:
+    def with_latest_term(self, response: bytes) -> bytes:
         """An earlier response, or only its header field, with at least the latest response's term."""
         old, new = _header_field(response), _header_field(self.head)
-        return _raised(old, new) + response[len(old) :] if old and new else response
+        return _raise_term(old, new) + response[len(old) :] if old and new else response
 
 
 def _header_field(response: bytes) -> bytes:
@@ -31,7 +31,7 @@ def _header_field(response: bytes) -> bytes:
 
 
 @lru_cache(16)
-def _raised(old: bytes, new: bytes) -> bytes:
+def _raise_term(old: bytes, new: bytes) -> bytes:
     try:
         header, latest = ResponseHeader.FromString(old[2:]), ResponseHeader.FromString(new[2:])
     except DecodeError:

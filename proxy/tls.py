@@ -14,7 +14,7 @@ from kvorum.wire.tls import Reloadable, ReloadingContext, UnusableFile
 from kvorum.wire.tls.files import read_revoked
 from kvorum.wire.tls.guard import Guard
 
-PAGES: Final = ("http/1.1",)
+HTTP1_ALPN: Final = ("http/1.1",)
 """The ALPN protocols for HTTP requests to members."""
 
 
@@ -50,13 +50,13 @@ def listen_context(tls: ListenTls) -> ssl.SSLContext:
     )
 
 
-def connecting(tls: UpstreamTls, log: Logger, alpn: tuple[str, ...] = ("h2",)) -> ssl.SSLContext:
+def reloading_upstream_context(tls: UpstreamTls, log: Logger, alpn: tuple[str, ...] = ("h2",)) -> ssl.SSLContext:
     """`upstream_context`, reloaded for new connections. They fail until the files have loaded once."""
     files = (tls.cert_file, tls.key_file, tls.ca_file)
     return ReloadingContext(Reloadable(files, lambda: upstream_context(tls, alpn), log))
 
 
-def listening(tls: ListenTls, log: Logger) -> Reloadable[ssl.SSLContext]:
+def reloading_listen_context(tls: ListenTls, log: Logger) -> Reloadable[ssl.SSLContext]:
     """`listen_context`, reloaded when the files change."""
     files = (tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
     return Reloadable(files, lambda: listen_context(tls), log)

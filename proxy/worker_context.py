@@ -25,16 +25,16 @@ class WorkerContext:
     """The last valid contents of the namespaces file."""
 
 
-def knows_certificates(config: ProxyConfig) -> bool:
+def requires_client_cert(config: ProxyConfig) -> bool:
     """Whether every client must present a certificate from a trusted CA."""
     return config.listen_tls is not None and bool(config.listen_tls.trusted_ca_file)
 
 
-def namespaces_file(config: ProxyConfig) -> NamespacesFile | None:
+def load_namespaces_file(config: ProxyConfig) -> NamespacesFile | None:
     """Loads `--namespaces-file`. Raises StartFailed."""
     if not config.namespaces_file:
         return None
     try:
-        return read_namespaces_file(config.namespaces_file, knows_certificates=knows_certificates(config))
+        return read_namespaces_file(config.namespaces_file, requires_client_cert=requires_client_cert(config))
     except NamespacesFileError as error:
         raise StartFailed(str(error)) from None

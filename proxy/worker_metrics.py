@@ -14,7 +14,7 @@ import orjson
 from kvorum.proxy.metrics import Measure, MetricValues, total
 
 TIMEOUT_S: Final = 2.0
-ANSWER_BYTES: Final = 16 * 1024 * 1024
+MAX_RESPONSE_BYTES: Final = 16 * 1024 * 1024
 
 
 class WorkerMetrics:
@@ -32,34 +32,34 @@ class WorkerMetrics:
         if self._run_dir is not None:
             path = Path(self._path(self._index))
             path.unlink(missing_ok=True)  # left by this worker's predecessor
-            self._server = await asyncio.start_unix_server(self._answer, str(path))
+            self._server = await asyncio.start_unix_server(self._serve, str(path))
 
     def close(self) -> None:
         if self._server is not None:
             self._server.close()
 
-    async def figures(self) -> MetricValues:
+    async def metrics(self) -> MetricValues:
         """The sums over all workers that respond in time."""
-        others = [self._ask(index) for index in range(self._count) if index != self._index]
-        answers = await asyncio.gather(*others)
-        parts = [self._measure(), *(part for part in answers if part is not None)]
+        others = [self._fetch(index) for index in range(self._count) if index != self._index]
+        responses = await asyncio.gather(*others)
+        parts = [self._measure(), *(part for part in responses if part is not None)]
         return {**total(parts), "kvorum_grpc_proxy_workers": len(parts)}
 
     def _path(self, index: int) -> str:
         return f"{self._run_dir}/figures-{index}"
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(orjson.dumps(self._measure()))
         writer.close()
 
-    async def _ask(self, index: int) -> MetricValues | None:
+    async def _fetch(self, index: int) -> MetricValues | None:
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                reader, writer = await asyncio.open_unix_connection(self._path(index), limit=ANSWER_BYTES)
+                reader, writer = await asyncio.open_unix_connection(self._path(index), limit=MAX_RESPONSE_BYTES)
                 try:
-                    figures: MetricValues = orjson.loads(await reader.read())
+                    values: MetricValues = orjson.loads(await reader.read())
                 finally:
                     writer.close()
         except (OSError, TimeoutError, orjson.JSONDecodeError):
             return None  # it is restarting; a metric shows how many workers reported
-        return figures
+        return values

@@ -57,9 +57,9 @@ class _RoutedUpstream(Upstream):
         channel.route = self._route
         return channel
 
-    def try_again(self, ticket: PendingCall, text: str = "") -> bool:
+    def try_again(self, pending_call: PendingCall, text: str = "") -> bool:
         if text not in NOT_ACTIVE:
-            return super().try_again(ticket, text)
+            return super().try_again(pending_call, text)
         self._on_stale()
         return False
 

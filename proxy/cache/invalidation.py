@@ -26,12 +26,12 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.cache.range_cache import RangeCache
-from kvorum.proxy.terms import HEAD_BYTES, Terms
+from kvorum.proxy.terms import HEAD_BYTES, TermTracker
 
 SERIALIZABLE: Final = b"8\x01"
 """The encoding of `serializable = true` in a RangeRequest."""
 
-LOOK_BYTES: Final = 4096
+MAX_PARSED_BYTES: Final = 4096
 """Larger responses are not parsed for revisions: that would cost more than it saves."""
 
 
@@ -60,16 +60,16 @@ def is_serializable(request: bytes) -> bool:
         return False
 
 
-def serializable(message: bytes) -> bytes:
+def to_serializable(message: bytes) -> bytes:
     """The serializable form of a RangeRequest, with fields in order as clients encode them."""
     if lone_key(message) is not None:
         return message + SERIALIZABLE
-    asked = RangeRequest.FromString(message)
-    asked.serializable = True
-    return asked.SerializeToString()
+    parsed_request = RangeRequest.FromString(message)
+    parsed_request.serializable = True
+    return parsed_request.SerializeToString()
 
 
-def linearizable(request: bytes) -> bytes:
+def to_linearizable(request: bytes) -> bytes:
     """The linearizable form of a RangeRequest."""
     parsed = RangeRequest.FromString(request)
     parsed.serializable = False
@@ -81,18 +81,18 @@ class Invalidator:
 
     def __init__(self, cache: RangeCache) -> None:
         self.cache = cache
-        self.terms = Terms()
-        self._wanted = False
+        self.terms = TermTracker()
+        self._has_serializable_reads = False
 
-    def ask(self, prefix: bytes, message: bytes, now: float) -> tuple[bytes | None, bool]:
+    def lookup(self, prefix: bytes, message: bytes, now: float) -> tuple[bytes | None, bool]:
         """Returns (cached response or None, whether the read is serializable) for the client's original request."""
         cache = self.cache
-        kept = cache.get(prefix, message, now)
-        if kept is not None:
-            return kept, True
+        cached = cache.get(prefix, message, now)
+        if cached is not None:
+            return cached, True
         if not is_serializable(message):
             return None, False
-        self._wanted = True
+        self._has_serializable_reads = True
         cache.misses += 1
         return None, True
 
@@ -102,47 +102,47 @@ class Invalidator:
         message: bytes,
         request: bytes,
         reply: bytes,
-        shown: bytes,
+        client_reply: bytes,
         now: float,
         *,
-        is_for_all: bool = True,
+        is_shareable: bool = True,
     ) -> None:
-        """Handles a Range response, and caches it if `is_for_all`. `message` and `shown` are the client's request and
-        response; `request` and `reply` are the member's, whose keys include the namespace."""
+        """Handles a Range response, and caches it if `is_shareable`. `message` and `client_reply` are the client's
+        request and response; `request` and `reply` are the member's, whose keys include the namespace."""
         cache = self.cache
         self.terms.head = reply[:HEAD_BYTES]
-        if not self._wanted and not cache.listens:
-            cache.saw(header_revision(reply))
+        if not self._has_serializable_reads and not cache.needs_keys:
+            cache.observe_revision(header_revision(reply))
             return
-        kept_for = message if is_serializable(message) else serializable(message)
-        if is_for_all and cache.confirm((prefix, kept_for), shown, now):
+        cache_request = message if is_serializable(message) else to_serializable(message)
+        if is_shareable and cache.renew((prefix, cache_request), client_reply, now):
             return
         revision = header_revision(reply)
         try:
-            asked = RangeRequest.FromString(request)
-            found = RangeResponse.FromString(reply) if len(reply) <= LOOK_BYTES else None
+            parsed_request = RangeRequest.FromString(request)
+            response = RangeResponse.FromString(reply) if len(reply) <= MAX_PARSED_BYTES else None
         except DecodeError:
             return  # the client cannot parse it either
-        if asked.revision <= 0:
-            self._saw_range(asked, found, revision)
-        if is_for_all:
+        if parsed_request.revision <= 0:
+            self._observe_range(parsed_request, response, revision)
+        if is_shareable:
             cache.put(
-                (prefix, kept_for),
-                asked.key,
-                asked.range_end,
+                (prefix, cache_request),
+                parsed_request.key,
+                parsed_request.range_end,
                 revision,
-                shown,
+                client_reply,
                 now,
-                at_revision=max(asked.revision, 0),
+                at_revision=max(parsed_request.revision, 0),
             )
-        cache.saw(revision)
+        cache.observe_revision(revision)
 
-    def on_first_part(self, path: str, message: bytes) -> None:
+    def on_first_response(self, path: str, message: bytes) -> None:
         """Handles the first response of a streaming call."""
         if path == paths.RANGE_STREAM:
             revision = RangeStreamResponse.FromString(message).range_response.header.revision
-            self.cache.saw_range(b"\0", b"\0", revision)  # regardless of the requested range
-            self.cache.saw(revision)
+            self.cache.observe_range(b"\0", b"\0", revision)  # regardless of the requested range
+            self.cache.observe_revision(revision)
         else:
             self.on_reply(path, b"", message)
 
@@ -150,24 +150,24 @@ class Invalidator:
         """Handles a WatchResponse with full keys, before it is delivered."""
         cache = self.cache
         self.terms.head = message[:HEAD_BYTES]
-        if not cache.listens:
-            cache.saw(header_revision(message))
+        if not cache.needs_keys:
+            cache.observe_revision(header_revision(message))
             return
         for event in WatchResponse.FromString(message).events:
-            cache.saw_key(event.kv.key, event.kv.mod_revision)
-            cache.saw(event.kv.mod_revision)
+            cache.observe_key(event.kv.key, event.kv.mod_revision)
+            cache.observe_revision(event.kv.mod_revision)
 
     def on_reply(self, path: str, request: bytes, reply: bytes) -> None:
         """Handles the response to any call but Range, with full keys."""
         cache = self.cache
         self.terms.head = reply[:HEAD_BYTES]
         revision = header_revision(reply)
-        cache.saw(revision)
-        if cache.listens:
-            lesson = ON_SUCCESS.get(path)
-            if lesson is not None:
+        cache.observe_revision(revision)
+        if cache.needs_keys:
+            invalidate = ON_SUCCESS.get(path)
+            if invalidate is not None:
                 try:
-                    lesson(self, request, reply, revision)
+                    invalidate(self, request, reply, revision)
                 except DecodeError:
                     cache.clear()  # the effect of the call is unknown
 
@@ -175,106 +175,106 @@ class Invalidator:
         """Handles a failed call."""
         if code == errors.COMPACTED.code and text == errors.COMPACTED.message:
             if path == paths.RANGE:
-                self.cache.saw_compaction(RangeRequest.FromString(request).revision + 1)
+                self.cache.observe_compaction(RangeRequest.FromString(request).revision + 1)
         elif code == errors.USER_EMPTY.code and text == errors.USER_EMPTY.message:
             self.cache.clear()  # authentication was enabled: cached responses are no longer public
-        elif not was_rejected(code, text) and path in ON_SUCCESS and self.cache.listens:
-            loss = ON_UNKNOWN_OUTCOME.get(path)
-            if loss is None:
+        elif not was_rejected(code, text) and path in ON_SUCCESS and self.cache.needs_keys:
+            invalidate = ON_UNKNOWN_OUTCOME.get(path)
+            if invalidate is None:
                 self.cache.clear()
                 return
             try:
-                loss(self, request)
+                invalidate(self, request)
             except DecodeError:
                 return  # the member could not parse it either
 
-    def _saw_range(self, asked: RangeRequest, found: RangeResponse | None, revision: int) -> None:
-        """`found` is None if the response was not parsed."""
-        if asked.range_end:
-            self.cache.saw_range(asked.key, asked.range_end, revision)
+    def _observe_range(self, parsed_request: RangeRequest, response: RangeResponse | None, revision: int) -> None:
+        """`response` is None if the response was not parsed."""
+        if parsed_request.range_end:
+            self.cache.observe_range(parsed_request.key, parsed_request.range_end, revision)
         else:
             # Entries cached since the key's last change are still valid.
-            since = found.kvs[0].mod_revision if found is not None and found.kvs else revision
-            self.cache.saw_key(asked.key, since)
+            since = response.kvs[0].mod_revision if response is not None and response.kvs else revision
+            self.cache.observe_key(parsed_request.key, since)
 
     # Invalidation after each kind of successful call.
 
-    def put(self, request: bytes, _reply: bytes, revision: int) -> None:
-        self.cache.saw_key(PutRequest.FromString(request).key, revision)
+    def after_put(self, request: bytes, _reply: bytes, revision: int) -> None:
+        self.cache.observe_key(PutRequest.FromString(request).key, revision)
 
-    def delete_range(self, request: bytes, _reply: bytes, revision: int) -> None:
-        asked = DeleteRangeRequest.FromString(request)
-        self.cache.saw_range(asked.key, asked.range_end, revision)
+    def after_delete_range(self, request: bytes, _reply: bytes, revision: int) -> None:
+        parsed_request = DeleteRangeRequest.FromString(request)
+        self.cache.observe_range(parsed_request.key, parsed_request.range_end, revision)
 
-    def txn(self, request: bytes, reply: bytes, revision: int) -> None:
-        self._txn(TxnRequest.FromString(request), TxnResponse.FromString(reply), revision)
+    def after_txn(self, request: bytes, reply: bytes, revision: int) -> None:
+        self._invalidate_txn(TxnRequest.FromString(request), TxnResponse.FromString(reply), revision)
 
-    def _txn(self, request: TxnRequest, reply: TxnResponse, revision: int) -> None:
+    def _invalidate_txn(self, request: TxnRequest, reply: TxnResponse, revision: int) -> None:
         operations = request.success if reply.succeeded else request.failure
-        for operation, answer in zip(operations, reply.responses, strict=False):
+        for operation, response in zip(operations, reply.responses, strict=False):
             match operation.WhichOneof("request"):
                 case "request_put":
-                    self.cache.saw_key(operation.request_put.key, revision)
+                    self.cache.observe_key(operation.request_put.key, revision)
                 case "request_delete_range":
-                    asked = operation.request_delete_range
-                    self.cache.saw_range(asked.key, asked.range_end, revision)
+                    parsed_request = operation.request_delete_range
+                    self.cache.observe_range(parsed_request.key, parsed_request.range_end, revision)
                 case "request_range" if operation.request_range.revision <= 0:
-                    self._saw_range(operation.request_range, answer.response_range, revision)
+                    self._observe_range(operation.request_range, response.response_range, revision)
                 case "request_txn":
-                    self._txn(operation.request_txn, answer.response_txn, revision)
+                    self._invalidate_txn(operation.request_txn, response.response_txn, revision)
 
-    def compact(self, request: bytes, _reply: bytes, _revision: int) -> None:
-        self.cache.saw_compaction(CompactionRequest.FromString(request).revision)
+    def after_compact(self, request: bytes, _reply: bytes, _revision: int) -> None:
+        self.cache.observe_compaction(CompactionRequest.FromString(request).revision)
 
-    def revoke(self, _request: bytes, _reply: bytes, revision: int) -> None:
+    def after_revoke(self, _request: bytes, _reply: bytes, revision: int) -> None:
         # Any key may have been attached to the lease after it was cached.
-        self.cache.saw_range(b"\0", b"\0", revision)
+        self.cache.observe_range(b"\0", b"\0", revision)
 
-    def lock(self, _request: bytes, reply: bytes, revision: int) -> None:
-        self.cache.saw_key(LockResponse.FromString(reply).key, revision)
+    def after_lock(self, _request: bytes, reply: bytes, revision: int) -> None:
+        self.cache.observe_key(LockResponse.FromString(reply).key, revision)
 
-    def unlock(self, request: bytes, _reply: bytes, revision: int) -> None:
-        self.cache.saw_key(UnlockRequest.FromString(request).key, revision)
+    def after_unlock(self, request: bytes, _reply: bytes, revision: int) -> None:
+        self.cache.observe_key(UnlockRequest.FromString(request).key, revision)
 
-    def campaign(self, _request: bytes, reply: bytes, revision: int) -> None:
-        self.cache.saw_key(CampaignResponse.FromString(reply).leader.key, revision)
+    def after_campaign(self, _request: bytes, reply: bytes, revision: int) -> None:
+        self.cache.observe_key(CampaignResponse.FromString(reply).leader.key, revision)
 
-    def proclaim(self, request: bytes, _reply: bytes, revision: int) -> None:
-        self.cache.saw_key(ProclaimRequest.FromString(request).leader.key, revision)
+    def after_proclaim(self, request: bytes, _reply: bytes, revision: int) -> None:
+        self.cache.observe_key(ProclaimRequest.FromString(request).leader.key, revision)
 
-    def resign(self, request: bytes, _reply: bytes, revision: int) -> None:
-        self.cache.saw_key(ResignRequest.FromString(request).leader.key, revision)
+    def after_resign(self, request: bytes, _reply: bytes, revision: int) -> None:
+        self.cache.observe_key(ResignRequest.FromString(request).leader.key, revision)
 
-    def permissions(self, _request: bytes, _reply: bytes, _revision: int) -> None:
+    def after_permission_change(self, _request: bytes, _reply: bytes, _revision: int) -> None:
         self.cache.clear()
 
     # Invalidation after a failed call.
 
-    def lost_put(self, request: bytes) -> None:
-        self.cache.lost_sight(PutRequest.FromString(request).key, b"")
+    def after_unknown_put(self, request: bytes) -> None:
+        self.cache.invalidate_range(PutRequest.FromString(request).key, b"")
 
-    def lost_delete(self, request: bytes) -> None:
-        asked = DeleteRangeRequest.FromString(request)
-        self.cache.lost_sight(asked.key, asked.range_end)
+    def after_unknown_delete(self, request: bytes) -> None:
+        parsed_request = DeleteRangeRequest.FromString(request)
+        self.cache.invalidate_range(parsed_request.key, parsed_request.range_end)
 
 
 ON_SUCCESS: Final[dict[str, Callable[[Invalidator, bytes, bytes, int], None]]] = {
-    paths.PUT: Invalidator.put,
-    paths.DELETE_RANGE: Invalidator.delete_range,
-    paths.TXN: Invalidator.txn,
-    paths.COMPACT: Invalidator.compact,
-    paths.LEASE_REVOKE: Invalidator.revoke,
-    paths.LOCK: Invalidator.lock,
-    paths.UNLOCK: Invalidator.unlock,
-    paths.CAMPAIGN: Invalidator.campaign,
-    paths.PROCLAIM: Invalidator.proclaim,
-    paths.RESIGN: Invalidator.resign,
-    **dict.fromkeys(paths.PERMISSION_CHANGES, Invalidator.permissions),
+    paths.PUT: Invalidator.after_put,
+    paths.DELETE_RANGE: Invalidator.after_delete_range,
+    paths.TXN: Invalidator.after_txn,
+    paths.COMPACT: Invalidator.after_compact,
+    paths.LEASE_REVOKE: Invalidator.after_revoke,
+    paths.LOCK: Invalidator.after_lock,
+    paths.UNLOCK: Invalidator.after_unlock,
+    paths.CAMPAIGN: Invalidator.after_campaign,
+    paths.PROCLAIM: Invalidator.after_proclaim,
+    paths.RESIGN: Invalidator.after_resign,
+    **dict.fromkeys(paths.PERMISSION_CHANGES, Invalidator.after_permission_change),
 }
 """Invalidation handlers by gRPC path. Each takes (request, response, revision)."""
 
 ON_UNKNOWN_OUTCOME: Final[dict[str, Callable[[Invalidator, bytes], None]]] = {
-    paths.PUT: Invalidator.lost_put,
-    paths.DELETE_RANGE: Invalidator.lost_delete,
+    paths.PUT: Invalidator.after_unknown_put,
+    paths.DELETE_RANGE: Invalidator.after_unknown_delete,
 }
 """Invalidation handlers for writes with an unknown outcome. Writes not listed invalidate everything."""

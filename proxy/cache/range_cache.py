@@ -40,7 +40,7 @@ MAX_AGE_S: Final = 5.0
 MAX_NOTES: Final = 128
 """Range notes retained. Entries that were not checked against a discarded note are evicted."""
 
-MAX_ODD_RANGES: Final = 64
+MAX_ARBITRARY_RANGES: Final = 64
 """Limit on entries that cover neither a single key nor a prefix: each costs a comparison per invalidated key."""
 
 EntryKey = tuple[bytes, bytes]
@@ -52,10 +52,10 @@ class CachedReply:
 
     __slots__ = (
         "at_revision",
+        "checked_note",
         "end",
-        "fresh_until",
+        "expires_at",
         "key",
-        "looked_at",
         "reply",
         "revision",
         "size",
@@ -70,8 +70,8 @@ class CachedReply:
         revision: int,
         reply: bytes,
         at_revision: int,
-        fresh_until: float,
-        looked_at: int,
+        expires_at: float,
+        checked_note: int,
     ) -> None:
         self.key = key
         self.start = start
@@ -81,8 +81,8 @@ class CachedReply:
         self.reply = reply
         self.at_revision = at_revision
         """The requested revision; 0 means the latest."""
-        self.fresh_until = fresh_until
-        self.looked_at = looked_at
+        self.expires_at = expires_at
+        self.checked_note = checked_note
         """The number of the last note that the entry was checked against."""
         self.size = len(key[0]) + len(key[1]) + len(reply) + ENTRY_BYTES
 
@@ -90,8 +90,8 @@ class CachedReply:
 class CachePool:
     """One capacity for the caches of all keyspaces. The cache that was filled least recently is evicted first."""
 
-    def __init__(self, bound_bytes: int = CACHE_BYTES) -> None:
-        self._bound_bytes = bound_bytes
+    def __init__(self, max_bytes: int = CACHE_BYTES) -> None:
+        self._max_bytes = max_bytes
         self._caches: OrderedDict[RangeCache, None] = OrderedDict()
         self.size_bytes = 0
 
@@ -100,7 +100,7 @@ class CachePool:
         self.size_bytes += size_bytes
         self._caches[cache] = None
         self._caches.move_to_end(cache)
-        while self.size_bytes > self._bound_bytes:
+        while self.size_bytes > self._max_bytes:
             next(iter(self._caches)).evict()
 
     def remove(self, cache: RangeCache, size_bytes: int) -> None:
@@ -117,30 +117,30 @@ class RangeCache:
         self, size_bytes: int = CACHE_BYTES, shared: SharedInvalidations | None = None, pool: CachePool | None = None
     ) -> None:
         """`shared` holds the other workers' invalidations; None with a single worker."""
-        self._bound_bytes = size_bytes
+        self._max_bytes = size_bytes
         self._shared = shared
         self._pool = pool
-        self._cleared = 0
+        self._seen_clears = 0
         self._entries: OrderedDict[EntryKey, CachedReply] = OrderedDict()
         # Entries for the latest revision, indexed by the keys that they cover.
         self._keys: dict[bytes, list[CachedReply]] = {}
         self._prefixes: dict[bytes, list[CachedReply]] = {}
         self._prefix_lengths: dict[int, int] = {}
-        self._odd: dict[EntryKey, CachedReply] = {}
+        self._arbitrary_ranges: dict[EntryKey, CachedReply] = {}
         # (start, end) -> (revision, number), the oldest note first.
         self._notes: OrderedDict[tuple[bytes, bytes], tuple[int, int]] = OrderedDict()
-        self._noted = 0
-        self._forgotten = 0
+        self._last_note = 0
+        self._last_discarded_note = 0
         """The number of the last discarded note."""
         self._compacted = 0
-        self.newest = 0
+        self.max_revision = 0
         """The highest revision seen in any response."""
         self.size_bytes = 0
         self.hits = 0
         self.misses = 0
 
     @property
-    def listens(self) -> bool:
+    def needs_keys(self) -> bool:
         """Whether the cache needs the keys of calls as well as their revisions."""
         return bool(self._entries) or self._shared is not None
 
@@ -154,9 +154,9 @@ class RangeCache:
         if entry is None:
             return None
         if (
-            now >= entry.fresh_until
-            or (entry.looked_at != self._noted and not self._holds(entry))
-            or (self._shared is not None and not self._holds_elsewhere(entry, self._shared))
+            now >= entry.expires_at
+            or (entry.checked_note != self._last_note and not self._is_valid(entry))
+            or (self._shared is not None and not self._is_valid_across_workers(entry, self._shared))
         ):
             if key in self._entries:
                 self._drop(entry)
@@ -165,15 +165,15 @@ class RangeCache:
         self.hits += 1
         return entry.reply
 
-    def confirm(self, key: EntryKey, reply: bytes, now: float) -> bool:
+    def renew(self, key: EntryKey, reply: bytes, now: float) -> bool:
         """Renews the entry if this exact response is cached at the latest known revision; returns whether it did.
 
         For unchanged data this replaces `put` at a tenth of the cost.
         """
         entry = self._entries.get(key)
-        if entry is None or entry.reply != reply or entry.revision < self.newest:
+        if entry is None or entry.reply != reply or entry.revision < self.max_revision:
             return False
-        entry.fresh_until = max(entry.fresh_until, now + MAX_AGE_S)
+        entry.expires_at = max(entry.expires_at, now + MAX_AGE_S)
         return True
 
     def put(
@@ -187,27 +187,27 @@ class RangeCache:
         *,
         at_revision: int = 0,
     ) -> bool:
-        """Caches a response under `key`; returns whether it is cacheable. Call `saw_key` or `saw_range` first.
+        """Caches a response under `key`; returns whether it is cacheable. Call `observe_key` or `observe_range` first.
 
         `revision` is the response's; `at_revision` is the requested one, 0 for the latest.
         """
         # The transport bounds the request, so an entry exceeds its share by at most one message.
-        if len(reply) > self._bound_bytes // MAX_SHARE or len(key[1]) > self._bound_bytes // MAX_SHARE:
+        if len(reply) > self._max_bytes // MAX_SHARE or len(key[1]) > self._max_bytes // MAX_SHARE:
             return False
-        if at_revision < self._compacted if at_revision else revision < self.newest:
+        if at_revision < self._compacted if at_revision else revision < self.max_revision:
             return False
         entries = self._entries
         old = entries.get(key)
         if old is not None:
             self._drop(old)
-        entry = CachedReply(key, start, end, revision, reply, at_revision, now + MAX_AGE_S, self._noted)
+        entry = CachedReply(key, start, end, revision, reply, at_revision, now + MAX_AGE_S, self._last_note)
         entries[key] = entry
         self.size_bytes += entry.size
         if not at_revision:
-            self._index(entry)
+            self._add_to_index(entry)
         if self._pool is not None:
             self._pool.add(self, entry.size)
-        while self.size_bytes > self._bound_bytes:
+        while self.size_bytes > self._max_bytes:
             self.evict()
         return True
 
@@ -217,70 +217,72 @@ class RangeCache:
 
     # Invalidation.
 
-    def saw(self, revision: int) -> None:
+    def observe_revision(self, revision: int) -> None:
         """Records the header revision of a response. Called for every response."""
-        if revision > self.newest:
-            self.newest = revision
+        if revision > self.max_revision:
+            self.max_revision = revision
 
-    def saw_key(self, key: bytes, since: int) -> None:
-        """Records that the key changed at revision `since`, or is known to be at least that new."""
+    def observe_key(self, key: bytes, min_revision: int) -> None:
+        """Records that the key changed at revision `min_revision`, or is known to be at least that new."""
         if self._shared is not None:
-            self._shared.note_key(key, since)
+            self._shared.note_key(key, min_revision)
         if not self._entries:
             return
-        held = self._keys.get(key)
-        if held is not None:
-            self._drop_older(held, since)
+        bucket = self._keys.get(key)
+        if bucket is not None:
+            self._drop_older(bucket, min_revision)
         if self._prefixes:
             # Cached prefixes have few distinct lengths, and each length costs one lookup.
             for length in list(self._prefix_lengths):
-                held = self._prefixes.get(key[:length]) if length <= len(key) else None
-                if held is not None:
-                    self._drop_older(held, since)
-        if self._odd:
-            self._drop_older([entry for entry in self._odd.values() if covers(entry.start, entry.end, key)], since)
+                bucket = self._prefixes.get(key[:length]) if length <= len(key) else None
+                if bucket is not None:
+                    self._drop_older(bucket, min_revision)
+        if self._arbitrary_ranges:
+            self._drop_older(
+                [entry for entry in self._arbitrary_ranges.values() if covers(entry.start, entry.end, key)],
+                min_revision,
+            )
 
-    def saw_range(self, start: bytes, end: bytes, revision: int) -> None:
+    def observe_range(self, start: bytes, end: bytes, revision: int) -> None:
         """All keys of the range are known as of `revision`."""
         if not end:
-            self.saw_key(start, revision)
+            self.observe_key(start, revision)
             return
         if self._shared is not None:
             self._shared.note_range(revision)
         if not self._entries:
             return
-        known = self._notes.get((start, end))
+        note = self._notes.get((start, end))
         # Entries cached after that note have at least its revision.
-        if known is None or known[0] < revision:
-            self._note(start, end, revision)
+        if note is None or note[0] < revision:
+            self._add_note(start, end, revision)
 
-    def lost_sight(self, start: bytes, end: bytes) -> None:
+    def invalidate_range(self, start: bytes, end: bytes) -> None:
         """Invalidates a range after a write with an unknown outcome."""
         if self._shared is not None:
             # Other workers' entries may be newer than any revision that this worker has seen.
             self._shared.note_clear()
         if not end:
-            self.saw_key(start, self.newest + 1)
+            self.observe_key(start, self.max_revision + 1)
             return
         if self._entries:
-            self._note(start, end, self.newest + 1)
+            self._add_note(start, end, self.max_revision + 1)
 
-    def saw_compaction(self, revision: int) -> None:
+    def observe_compaction(self, revision: int) -> None:
         """Records a compaction at this revision."""
         if self._shared is not None:
             self._shared.note_compaction(revision)
         if revision > self._compacted:
             self._compacted = revision
-            self._noted += 1
+            self._last_note += 1
 
     def clear(self) -> None:
         """Evicts all entries, as after a permission change."""
         if self._shared is not None:
             self._shared.note_clear()
-        self._forget_all()
+        self._evict_all()
 
-    def figures(self) -> dict[str, int]:
-        """The cache's part of the metrics."""
+    def metrics(self) -> dict[str, int]:
         return {
             "etcd_grpc_proxy_cache_hits_total": self.hits,
             "etcd_grpc_proxy_cache_misses_total": self.misses,
@@ -290,72 +292,72 @@ class RangeCache:
 
     # Internals.
 
-    def _forget_all(self) -> None:
+    def _evict_all(self) -> None:
         self._entries.clear()
         self._keys.clear()
         self._prefixes.clear()
         self._prefix_lengths.clear()
-        self._odd.clear()
+        self._arbitrary_ranges.clear()
         self._notes.clear()
-        self._forgotten = self._noted
+        self._last_discarded_note = self._last_note
         if self._pool is not None:
             self._pool.remove(self, self.size_bytes)
         self.size_bytes = 0
 
-    def _note(self, start: bytes, end: bytes, revision: int) -> None:
+    def _add_note(self, start: bytes, end: bytes, revision: int) -> None:
         notes = self._notes
-        place = (start, end)
-        if place in notes:
-            del notes[place]
+        key_range = (start, end)
+        if key_range in notes:
+            del notes[key_range]
         elif len(notes) >= MAX_NOTES:
-            self._forgotten = notes.popitem(last=False)[1][1]
-        self._noted += 1
-        notes[place] = (revision, self._noted)
+            self._last_discarded_note = notes.popitem(last=False)[1][1]
+        self._last_note += 1
+        notes[key_range] = (revision, self._last_note)
 
-    def _holds(self, entry: CachedReply) -> bool:
+    def _is_valid(self, entry: CachedReply) -> bool:
         """Whether an entry is still valid, given the notes added since its last check."""
         if entry.at_revision:
             if entry.at_revision < self._compacted:
                 return False
         else:
-            if entry.looked_at < self._forgotten:
+            if entry.checked_note < self._last_discarded_note:
                 return False
             for (start, end), (revision, number) in reversed(self._notes.items()):
-                if number <= entry.looked_at:
+                if number <= entry.checked_note:
                     break
                 if entry.revision < revision and overlap(entry.start, entry.end, start, end):
                     return False
-        entry.looked_at = self._noted
+        entry.checked_note = self._last_note
         return True
 
-    def _holds_elsewhere(self, entry: CachedReply, shared: SharedInvalidations) -> bool:
+    def _is_valid_across_workers(self, entry: CachedReply, shared: SharedInvalidations) -> bool:
         """Whether an entry is still valid, given the other workers' invalidations."""
-        if shared.cleared != self._cleared:
-            self._cleared = shared.cleared
-            self._forget_all()
+        if shared.clear_count != self._seen_clears:
+            self._seen_clears = shared.clear_count
+            self._evict_all()
             return False
         if entry.at_revision:
-            return entry.at_revision >= shared.compacted
-        return entry.revision >= (shared.any if entry.end else shared.key(entry.start))
+            return entry.at_revision >= shared.compact_revision
+        return entry.revision >= (shared.min_range_revision if entry.end else shared.min_key_revision(entry.start))
 
-    def _drop_older(self, entries: Iterable[CachedReply], since: int) -> None:
-        for entry in [entry for entry in entries if entry.revision < since]:
+    def _drop_older(self, entries: Iterable[CachedReply], min_revision: int) -> None:
+        for entry in [entry for entry in entries if entry.revision < min_revision]:
             self._drop(entry)
 
-    def _index(self, entry: CachedReply) -> None:
+    def _add_to_index(self, entry: CachedReply) -> None:
         if not entry.end:
             self._keys.setdefault(entry.start, []).append(entry)
         elif is_prefix(entry.start, entry.end):
-            held = self._prefixes.get(entry.start)
-            if held is None:
-                held = self._prefixes[entry.start] = []
+            bucket = self._prefixes.get(entry.start)
+            if bucket is None:
+                bucket = self._prefixes[entry.start] = []
                 length = len(entry.start)
                 self._prefix_lengths[length] = self._prefix_lengths.get(length, 0) + 1
-            held.append(entry)
+            bucket.append(entry)
         else:
-            if len(self._odd) >= MAX_ODD_RANGES:
-                self._drop(next(iter(self._odd.values())))
-            self._odd[entry.key] = entry
+            if len(self._arbitrary_ranges) >= MAX_ARBITRARY_RANGES:
+                self._drop(next(iter(self._arbitrary_ranges.values())))
+            self._arbitrary_ranges[entry.key] = entry
 
     def _drop(self, entry: CachedReply) -> None:
         del self._entries[entry.key]
@@ -365,21 +367,21 @@ class RangeCache:
         if entry.at_revision:
             return
         if not entry.end:
-            held = self._keys[entry.start]
-            held.remove(entry)
-            if not held:
+            bucket = self._keys[entry.start]
+            bucket.remove(entry)
+            if not bucket:
                 del self._keys[entry.start]
         elif is_prefix(entry.start, entry.end):
-            held = self._prefixes[entry.start]
-            held.remove(entry)
-            if not held:
+            bucket = self._prefixes[entry.start]
+            bucket.remove(entry)
+            if not bucket:
                 del self._prefixes[entry.start]
                 length = len(entry.start)
                 self._prefix_lengths[length] -= 1
                 if not self._prefix_lengths[length]:
                     del self._prefix_lengths[length]
         else:
-            del self._odd[entry.key]
+            del self._arbitrary_ranges[entry.key]
 
 
 def is_prefix(start: bytes, end: bytes) -> bool:

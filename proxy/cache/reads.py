@@ -10,7 +10,7 @@ from kvorum.client.transport.interfaces import Transport
 from kvorum.errors import ApiError, Code
 from kvorum.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WATCH
 from kvorum.proxy import calls
-from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, header_revision, is_serializable, linearizable
+from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, header_revision, is_serializable, to_linearizable
 from kvorum.proxy.cache.range_cache import CACHE_BYTES, MAX_SHARE
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.large_reads import BudgetedCall, LargeReads
@@ -23,7 +23,7 @@ from kvorum.wire.reply_budget import COUNTED_BYTES, connection_of
 from kvorum.wire.routes import StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
 
-_LEARNT_STREAMS: Final = frozenset({RANGE_STREAM, LOCK, CAMPAIGN})
+_OBSERVED_STREAMS: Final = frozenset({RANGE_STREAM, LOCK, CAMPAIGN})
 
 
 class InvalidatingUpstream:
@@ -41,9 +41,8 @@ class InvalidatingUpstream:
         metadata: Fields | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """See Upstream."""
         if path in ON_SUCCESS:
-            done = partial(self._learn, path, message, done)
+            done = partial(self._on_response, path, message, done)
         self._upstream.call(path, message, done, metadata, timeout_s)
 
     def open(
@@ -53,14 +52,13 @@ class InvalidatingUpstream:
         metadata: Fields | None = None,
         timeout_s: float | None = None,
     ) -> ClientStream:
-        """See Upstream."""
         if path == WATCH:
             handler = _WatchObserver(self._invalidator, handler)
-        elif path in _LEARNT_STREAMS:
+        elif path in _OBSERVED_STREAMS:
             handler = _StreamObserver(self._invalidator, path, handler)
         return self._upstream.open(path, handler, metadata, timeout_s)
 
-    def _learn(self, path: str, request: bytes, done: UnaryDone, code: int, text: str, reply: bytes) -> None:
+    def _on_response(self, path: str, request: bytes, done: UnaryDone, code: int, text: str, reply: bytes) -> None:
         if code:
             self._invalidator.on_failure(path, request, code, text)
         else:
@@ -81,7 +79,7 @@ class _StreamObserver:
     def on_message(self, message: bytes) -> None:
         if self._first:
             self._first = False
-            self._invalidator.on_first_part(self._path, message)
+            self._invalidator.on_first_response(self._path, message)
         self._handler.on_message(message)
 
     def on_end(self, code: int, text: str, trailers: grpc.Metadata) -> None:
@@ -104,7 +102,7 @@ class _WatchObserver:
         self._handler.on_end(code, text, trailers)
 
 
-def is_anybody(caller: Caller) -> bool:
+def can_share_cache(caller: Caller) -> bool:
     """Whether this caller may share cached responses with others.
 
     Only a member can check a token's current permissions, or that there is a leader if the caller requires one (WP10).
@@ -126,17 +124,16 @@ class CachedReads:
         invalidator: Invalidator,
         *,
         ordered: bool,
-        owned: Callable[[bytes], bytes | None] | None = None,
+        read_owned: Callable[[bytes], bytes | None] | None = None,
     ) -> None:
-        """`owned` returns the response for a key that this proxy owns through key leasing, or None."""
+        """`read_owned` returns the response for a key that this proxy owns through key leasing, or None."""
         self._reads = reads
         self._resolve = callers.resolve_or_wait
         self._invalidator = invalidator
         self._ordered = ordered
-        self._owned = owned
+        self._read_owned = read_owned
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The handler, by path."""
         return {RANGE: self._handle}
 
     def streams(self) -> dict[str, StreamOpen]:
@@ -147,52 +144,52 @@ class CachedReads:
         invalidator = self._invalidator
         try:
             caller = self._resolve(connection, head)
-            request, response_filter = (message, None) if caller.plain else caller.enter(RANGE, message)
+            request, response_filter = (message, None) if caller.is_unscoped else caller.admit(RANGE, message)
         except ApiError as error:
             connection.fail(stream_id, *error.status)
             return
-        except AdmissionPending as later:
-            later.join(calls.again(self._handle, connection, stream_id, head, message), len(message))
+        except AdmissionPending as pending:
+            pending.enqueue(calls.retry_callback(self._handle, connection, stream_id, head, message), len(message))
             return
         serializable = False
-        if is_anybody(caller):
-            if self._owned is not None:
-                reply = self._owned(request)
+        if can_share_cache(caller):
+            if self._read_owned is not None:
+                reply = self._read_owned(request)
                 if reply is not None:
-                    _show(connection, stream_id, response_filter, 0, "", reply)
+                    _send_response(connection, stream_id, response_filter, 0, "", reply)
                     return
-            kept, serializable = invalidator.ask(caller.prefix, message, connection.now)
-            if kept is not None:
+            cached, serializable = invalidator.lookup(caller.prefix, message, connection.now)
+            if cached is not None:
                 if response_filter is not None:
                     response_filter.end(0)
                 if caller.tenant is not None:
-                    caller.tenant.read.charge(len(kept))
-                connection.reply(stream_id, kept)
+                    caller.tenant.read_rate.charge(len(cached))
+                connection.reply(stream_id, cached)
                 return
         elif self._ordered and not caller.hasleader:
             serializable = is_serializable(message)
-        call = _Range(self._reads, connection, stream_id, head, caller, request, response_filter)
+        call = _RangeCall(self._reads, connection, stream_id, head, caller, request, response_filter)
         call.invalidator, call.message, call.pieces = invalidator, message, None
-        call.seen = invalidator.cache.newest if serializable and self._ordered else 0
+        call.min_revision = invalidator.cache.max_revision if serializable and self._ordered else 0
         call.send()
 
 
-class _Range(BudgetedCall):
+class _RangeCall(BudgetedCall):
     """A Range call that is forwarded to a member."""
 
-    __slots__ = ("invalidator", "message", "pieces", "seen")
+    __slots__ = ("invalidator", "message", "min_revision", "pieces")
 
     path = RANGE
     invalidator: Invalidator
     message: bytes
     """The request as the client sent it."""
-    seen: int
+    min_revision: int
     """A reply with a lower revision is stale."""
     pieces: RangeChunks | None
 
     def receive_pieces(self, size_bytes: int) -> Callable[[bytes | memoryview], None]:
         """See PIECEWISE_BYTES."""
-        self._remember(size_bytes)
+        self._record_size(size_bytes)
         self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._connection)
         self.pieces = RangeChunks(self._response_filter)
         return self._consume
@@ -215,7 +212,7 @@ class _Range(BudgetedCall):
             if not code and not reply:  # otherwise it failed, or a retry at another member arrived unchunked
                 self._on_pieces(pieces)
                 return
-        if self.seen and not code and header_revision(reply) < self.seen:
+        if self.min_revision and not code and header_revision(reply) < self.min_revision:
             self._send_linearizable()
         elif len(reply) <= COUNTED_BYTES and not self._has_slot:
             self._respond(code, text, reply)
@@ -223,18 +220,24 @@ class _Range(BudgetedCall):
             super().__call__(code, text, reply)
 
     def _send_linearizable(self) -> None:
-        self.seen = 0
-        self._request = linearizable(self._request)
+        self.min_revision = 0
+        self._request = to_linearizable(self._request)
         self.send()
 
     def _respond(self, code: int, text: str, reply: bytes) -> None:
         if code:
             self.invalidator.on_failure(RANGE, self._request, code, text)
         caller, connection = self._caller, self._connection
-        shown = _show(connection, self._stream_id, self._response_filter, code, text, reply)
-        if shown is not None:
+        client_reply = _send_response(connection, self._stream_id, self._response_filter, code, text, reply)
+        if client_reply is not None:
             self.invalidator.on_range(
-                caller.prefix, self.message, self._request, reply, shown, connection.now, is_for_all=is_anybody(caller)
+                caller.prefix,
+                self.message,
+                self._request,
+                reply,
+                client_reply,
+                connection.now,
+                is_shareable=can_share_cache(caller),
             )
 
     def _on_pieces(self, received: RangeChunks) -> None:
@@ -243,7 +246,7 @@ class _Range(BudgetedCall):
         except ApiError as error:
             self(*error.status, b"")
             return
-        if header_revision(pieces[0]) < self.seen:
+        if header_revision(pieces[0]) < self.min_revision:
             self._send_linearizable()
             return
         caller, connection, stream_id = self._caller, self._connection, self._stream_id
@@ -255,15 +258,15 @@ class _Range(BudgetedCall):
                 connection.reply_piece(stream_id, memoryview(piece), number == len(pieces))
         else:
             connection.reply(stream_id, b"".join(pieces))
-        is_cached = is_anybody(caller) and size_bytes <= CACHE_BYTES // MAX_SHARE
-        shown = b"".join(pieces) if is_cached else b""
+        is_cached = can_share_cache(caller) and size_bytes <= CACHE_BYTES // MAX_SHARE
+        client_reply = b"".join(pieces) if is_cached else b""
         self.invalidator.on_range(
-            caller.prefix, self.message, self._request, pieces[0], shown, connection.now, is_for_all=is_cached
+            caller.prefix, self.message, self._request, pieces[0], client_reply, connection.now, is_shareable=is_cached
         )
-        self._count_reply()
+        self._charge_reply()
 
 
-def _show(
+def _send_response(
     connection: ServerConnection,
     stream_id: int,
     response_filter: ResponseFilter | None,
@@ -273,7 +276,7 @@ def _show(
 ) -> bytes | None:
     """Responds to the client. Returns the response sent, or None after an error."""
     if response_filter is not None:
-        code, text, reply = response_filter.settle(code, text, reply)
+        code, text, reply = response_filter.filter_unary(code, text, reply)
     if code:
         connection.fail(stream_id, code, text)
         return None

@@ -28,8 +28,8 @@ _CLEARED: Final = 3
 """The number of full invalidations."""
 _KEYS: Final = 8
 
-PLACES: Final = 1 << 16
-KEYSPACE_PLACES: Final = 1 << 10
+SLOTS: Final = 1 << 16
+KEYSPACE_SLOTS: Final = 1 << 10
 
 
 class SharedInvalidations:
@@ -41,68 +41,68 @@ class SharedInvalidations:
         self._mask = len(self._own) - _KEYS - 1
         self._others = regions[:index] + regions[index + 1 :]
 
-    def note_key(self, key: bytes, revision: int) -> None:
+    def note_key(self, min_key_revision: bytes, revision: int) -> None:
         """Publishes that the key is at least as new as this revision."""
-        self._raise(_KEYS + (crc32(key) & self._mask), revision)
-        self._raise(_ANY, revision)
+        self._raise_to(_KEYS + (crc32(min_key_revision) & self._mask), revision)
+        self._raise_to(_ANY, revision)
 
     def note_range(self, revision: int) -> None:
         """Publishes that a range was seen at this revision."""
-        self._raise(_RANGES, revision)
-        self._raise(_ANY, revision)
+        self._raise_to(_RANGES, revision)
+        self._raise_to(_ANY, revision)
 
     def note_compaction(self, revision: int) -> None:
         """Publishes a compaction."""
-        self._raise(_COMPACTED, revision)
+        self._raise_to(_COMPACTED, revision)
 
     def note_clear(self) -> None:
         """Invalidates all entries."""
         self._own[_CLEARED] += 1
 
-    def key(self, key: bytes) -> int:
+    def min_key_revision(self, min_key_revision: bytes) -> int:
         """The minimum valid revision for an entry of this key."""
-        place = _KEYS + (crc32(key) & self._mask)
-        return max([max(other[place], other[_RANGES]) for other in self._others])
+        slot = _KEYS + (crc32(min_key_revision) & self._mask)
+        return max([max(other[slot], other[_RANGES]) for other in self._others])
 
     @property
-    def any(self) -> int:
+    def min_range_revision(self) -> int:
         """The minimum valid revision for a range entry."""
         return max([other[_ANY] for other in self._others])
 
     @property
-    def compacted(self) -> int:
+    def compact_revision(self) -> int:
         """The minimum valid revision for a historical entry."""
         return max([other[_COMPACTED] for other in self._others])
 
     @property
-    def cleared(self) -> int:
+    def clear_count(self) -> int:
         """A counter that changes with each full invalidation."""
         return sum([other[_CLEARED] for other in self._others])
 
-    def _raise(self, place: int, revision: int) -> None:
+    def _raise_to(self, slot: int, revision: int) -> None:
         own = self._own
-        if revision > own[place]:
-            own[place] = revision
+        if revision > own[slot]:
+            own[slot] = revision
 
 
-def region_bytes(places: int = PLACES) -> int:
+def region_bytes(slots: int = SLOTS) -> int:
     """The size of one worker's region."""
-    return 8 * (_KEYS + places)
+    return 8 * (_KEYS + slots)
 
 
-def open_shared(path: Path, index: int, count: int, places: int = PLACES) -> SharedInvalidations:
+def open_shared(path: Path, index: int, count: int, slots: int = SLOTS) -> SharedInvalidations:
     """Maps the file that `count` workers share, creating it if necessary. Raises OSError."""
-    size_bytes = region_bytes(places)
+    size_bytes = region_bytes(slots)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH)  # the mapping keeps a duplicate of the descriptor, and so the lock
         if not os.fstat(descriptor).st_nlink:  # another worker has just removed it
-            return open_shared(path, index, count, places)
+            return open_shared(path, index, count, slots)
         os.ftruncate(descriptor, count * size_bytes)
         mapped = memoryview(mmap.mmap(descriptor, count * size_bytes))
     finally:
         os.close(descriptor)
-    regions = [mapped[at : at + size_bytes].cast("Q") for at in range(0, count * size_bytes, size_bytes)]
+    regions = [mapped[offset : offset + size_bytes].cast("Q") for offset in range(0, count * size_bytes, size_bytes)]
     return SharedInvalidations(regions, index)
 
 

@@ -20,14 +20,14 @@ from kvorum.methods import RANGE
 from kvorum.net.http_paths import redirect
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.callers import Callers
-from kvorum.proxy.http.json_calls import CALL, JsonConnection
+from kvorum.proxy.http.json_calls import STREAM_ID, JsonConnection
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.metrics import MetricValues
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.wire.exchange import JSON, Exchange, Request
 from kvorum.wire.routes import UnaryHandler
 
-USE: Final = f"{ROOT}/api/use"
+USAGE_PATH: Final = f"{ROOT}/api/use"
 """The endpoint for the caller's usage and limits."""
 
 SUBTREES: Final = (PREFIX.rstrip("/"), ROOT)
@@ -40,18 +40,17 @@ CROSS_ORIGIN: Final = "cross-origin request rejected: the Origin header does not
 class ConsoleHttp:
     """The HTTP router of the client port: console, JSON gateway, and `pages` for all other paths."""
 
-    def __init__(self, pages: HttpRoutes, gateway: JsonGateway, use: UsageEndpoint, *, has_tenants: bool) -> None:
+    def __init__(self, pages: HttpRoutes, gateway: JsonGateway, usage: UsageEndpoint, *, has_tenants: bool) -> None:
         self._pages = pages
         self._gateway = gateway
-        self._use = use
-        self._served = ServerKind.TO_TENANTS if has_tenants else ServerKind.BY_PROXY
+        self._usage = usage
+        self._server_kind = ServerKind.TO_TENANTS if has_tenants else ServerKind.BY_PROXY
 
     def handle(self, exchange: Exchange) -> None:
-        """Serve one request."""
         request = Request(exchange)
-        elsewhere = redirect(exchange.method, exchange.target, SUBTREES)
-        if elsewhere is not None:
-            exchange.respond(*elsewhere)
+        redirection = redirect(exchange.method, exchange.target, SUBTREES)
+        if redirection is not None:
+            exchange.respond(*redirection)
         elif request.path.startswith((PREFIX, BETA_PREFIX)):
             if request.is_cross_origin:
                 request.text(403, CROSS_ORIGIN)
@@ -62,112 +61,111 @@ class ConsoleHttp:
                 self._pages.handle(exchange)
         elif not request.only("GET"):
             pass
-        elif request.path == USE:
-            self._use.show(request)
+        elif request.path == USAGE_PATH:
+            self._usage.serve(request)
         else:
-            send_file(request, self._served)
+            send_file(request, self._server_kind)
 
 
 class UsageEndpoint:
     """The console's usage endpoint. A caller is authorized by a read through `range_`, the proxy's own handler.
 
-    `figures` returns the metrics of all workers, `spawn` runs a coroutine, and `now` is the loop's clock.
+    `metrics` returns the metrics of all workers, `spawn` runs a coroutine, and `now` is the loop's clock.
     """
 
     def __init__(
         self,
         callers: Callers,
         range_: UnaryHandler,
-        figures: Callable[[], Awaitable[MetricValues]],
+        metrics: Callable[[], Awaitable[MetricValues]],
         spawn: Callable[[Awaitable[None]], object],
         now: Callable[[], float],
     ) -> None:
         self._callers = callers
         self._range = range_
-        self._figures = figures
+        self._figures = metrics
         self._spawn = spawn
         self._now = now
 
-    def show(self, request: Request) -> None:
-        """Serve a request."""
+    def serve(self, request: Request) -> None:
         try:
             metadata = metadata_of(request.exchange.headers)
         except ValueError as error:
             refuse(request, Code.INVALID_ARGUMENT, f"invalid binary header {error}")
             return
         head: Any = JsonHead(RANGE, metadata, None, request.header(b"host") or "")
-        connection: Any = JsonConnection(request.exchange, self._now(), _Counting(self, request, head))
-        self._range(connection, CALL, head, COUNT_ALL)
+        connection: Any = JsonConnection(request.exchange, self._now(), _KeyCountSink(self, request, head))
+        self._range(connection, STREAM_ID, head, COUNT_ALL)
 
     def on_counted(self, request: Request, head: Any, keys: int | None) -> None:
         """Continue with the key count, which is None if the user may not read all keys."""
         connection: Any = JsonConnection(request.exchange, self._now())
         try:
-            tenant = self._callers.resolve(connection, head)
+            caller = self._callers.resolve(connection, head)
         except ApiError as error:
             refuse(request, *error.status)
         else:
-            self._spawn(self._say(request, tenant.tenant, keys))
+            self._spawn(self._send_usage(request, caller.tenant, keys))
 
-    async def _say(self, request: Request, tenant: Tenant | None, keys: int | None) -> None:
-        figures = await self._figures()
-        said = use_of_proxy(figures) if tenant is None else use_of_tenant(tenant, figures)
+    async def _send_usage(self, request: Request, tenant: Tenant | None, keys: int | None) -> None:
+        metrics = await self._figures()
+        usage = proxy_usage(metrics) if tenant is None else tenant_usage(tenant, metrics)
         if keys is not None:
-            said["keys"] = keys
-        request.respond(200, (JSON, NO_STORE, *GUARDS), orjson.dumps({"at": self._now(), **said}))
+            usage["keys"] = keys
+        request.respond(200, (JSON, NO_STORE, *GUARDS), orjson.dumps({"at": self._now(), **usage}))
 
 
-class _Counting:
+class _KeyCountSink:
     """The response sink for the count of the caller's keys."""
 
-    def __init__(self, use: UsageEndpoint, request: Request, head: Any) -> None:
-        self._use = use
+    def __init__(self, usage: UsageEndpoint, request: Request, head: Any) -> None:
+        self._usage = usage
         self._request = request
         self._head = head
 
     def reply(self, _stream_id: int, message: bytes) -> None:
-        self._use.on_counted(self._request, self._head, RangeResponse.FromString(message).count)
+        self._usage.on_counted(self._request, self._head, RangeResponse.FromString(message).count)
 
     def fail(self, _stream_id: int, code: int, text: str) -> None:
         if Status(Code(code), text) == errors.PERMISSION_DENIED:  # the cluster did authenticate the user
-            self._use.on_counted(self._request, self._head, None)
+            self._usage.on_counted(self._request, self._head, None)
         else:
             refuse(self._request, code, text)
 
 
-def use_of_tenant(tenant: Tenant, figures: MetricValues) -> dict[str, Any]:
+def tenant_usage(tenant: Tenant, metrics: MetricValues) -> dict[str, Any]:
     """One tenant's limits, and its usage across all workers."""
 
-    def own(name: str) -> int | None:
-        return next((number for labels, number in figures.get(name, ()) if labels == [tenant.name]), None)
+    def tenant_value(name: str) -> int | None:
+        return next((number for labels, number in metrics.get(name, ()) if labels == [tenant.name]), None)
 
     return {
         "tenant": tenant.name,
         **({"keyspace": tenant.keyspace} if tenant.keyspace else {}),
-        "requests": own("kvorum_grpc_proxy_tenant_requests_total"),
-        "watches": own("kvorum_grpc_proxy_tenant_watches"),
-        "keys": own("kvorum_grpc_proxy_tenant_keys"),
-        "bytes": own("kvorum_grpc_proxy_tenant_bytes"),
-        "leases": own("kvorum_grpc_proxy_tenant_leases"),
-        "written_bytes": own("kvorum_grpc_proxy_tenant_written_bytes_total"),
-        "read_bytes": own("kvorum_grpc_proxy_tenant_read_bytes_total"),
+        "requests": tenant_value("kvorum_grpc_proxy_tenant_requests_total"),
+        "watches": tenant_value("kvorum_grpc_proxy_tenant_watches"),
+        "keys": tenant_value("kvorum_grpc_proxy_tenant_keys"),
+        "bytes": tenant_value("kvorum_grpc_proxy_tenant_bytes"),
+        "leases": tenant_value("kvorum_grpc_proxy_tenant_leases"),
+        "written_bytes": tenant_value("kvorum_grpc_proxy_tenant_written_bytes_total"),
+        "read_bytes": tenant_value("kvorum_grpc_proxy_tenant_read_bytes_total"),
         "limits": asdict(tenant.limits),
         "refused": {
             limit: count
-            for (name, limit), count in figures.get("kvorum_grpc_proxy_tenant_refused_total", ())
+            for (name, limit), count in metrics.get("kvorum_grpc_proxy_tenant_refused_total", ())
             if name == tenant.name
         },
     }
 
 
-def use_of_proxy(figures: MetricValues) -> dict[str, Any]:
+def proxy_usage(metrics: MetricValues) -> dict[str, Any]:
     """Usage totals of a proxy without tenants."""
     return {
         "tenant": None,
-        "requests": sum(number for _, number in figures["grpc_server_started_total"]),
-        "clients": figures["kvorum_grpc_proxy_client_connections"],
-        "shared_watches": figures["etcd_grpc_proxy_watchers_coalescing_total"],
-        "cache_hits": figures["etcd_grpc_proxy_cache_hits_total"],
-        "cache_misses": figures["etcd_grpc_proxy_cache_misses_total"],
-        "workers": figures["kvorum_grpc_proxy_workers"],
+        "requests": sum(number for _, number in metrics["grpc_server_started_total"]),
+        "clients": metrics["kvorum_grpc_proxy_client_connections"],
+        "shared_watches": metrics["etcd_grpc_proxy_watchers_coalescing_total"],
+        "cache_hits": metrics["etcd_grpc_proxy_cache_hits_total"],
+        "cache_misses": metrics["etcd_grpc_proxy_cache_misses_total"],
+        "workers": metrics["kvorum_grpc_proxy_workers"],
     }

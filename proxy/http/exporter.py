@@ -22,18 +22,17 @@ class ProxyCollector(Collector):
     """A Prometheus collector with one metric family per series that has a value."""
 
     def __init__(self) -> None:
-        self.figures: MetricValues = {}
+        self.metrics: MetricValues = {}
 
     def collect(self) -> Iterator[Metric]:
-        """The families."""
         for name, series in SERIES.items():
-            if name not in self.figures:
+            if name not in self.metrics:
                 continue
-            numbers = self.figures[name] if series.labels else [[(), self.figures[name]]]
+            samples = self.metrics[name] if series.labels else [[(), self.metrics[name]]]
             # The library's family classes would rename counters and do not support gauges ending in `_total`.
             metric = Metric(name, series.help, "counter" if series.is_counter else "gauge")
             metric.samples = [
-                Sample(name, dict(zip(series.labels, values, strict=True)), number) for values, number in numbers
+                Sample(name, dict(zip(series.labels, values, strict=True)), number) for values, number in samples
             ]
             yield metric
 
@@ -45,10 +44,10 @@ PlatformCollector(_REGISTRY)
 TolerantProcessCollector(registry=_REGISTRY)
 
 
-def render(figures: MetricValues) -> bytes:
+def render(metrics: MetricValues) -> bytes:
     """The metrics, including process metrics, in text format 0.0.4. Not thread-safe."""
-    unknown = figures.keys() - SERIES.keys()
+    unknown = metrics.keys() - SERIES.keys()
     assert not unknown, f"figures without a series: {unknown}"
-    _COLLECTOR.figures = figures
+    _COLLECTOR.metrics = metrics
     # The library appends `_total` to each counter's family name, even if it already ends so.
     return page_of(_REGISTRY).replace(b"_total_total ", b"_total ")

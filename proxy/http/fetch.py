@@ -12,7 +12,7 @@ from kvorum.client.transport.endpoints import Endpoint
 from kvorum.urls import split_host_port
 
 TIMEOUT_S: Final = 10.0
-BODY_BYTES: Final = 64 * 1024 * 1024
+MAX_BODY_BYTES: Final = 64 * 1024 * 1024
 _READ_BYTES: Final = 256 * 1024
 
 
@@ -59,8 +59,8 @@ async def _fetch(endpoint: Endpoint, path: str, tls: ssl.SSLContext | None) -> b
             elif isinstance(event, h11.Data):
                 parts_read.append(bytes(event.data))
                 size += len(event.data)
-                if size > BODY_BYTES:
-                    raise FetchFailed(f"{address}{path}: more than {BODY_BYTES} bytes")
+                if size > MAX_BODY_BYTES:
+                    raise FetchFailed(f"{address}{path}: more than {MAX_BODY_BYTES} bytes")
             else:
                 return b"".join(parts_read)
     finally:

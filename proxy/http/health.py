@@ -17,55 +17,55 @@ from kvorum.wire.calls import ClientStream
 GET_TIMEOUT_S: Final = 1.0
 WATCH_TIMEOUT_S: Final = 3.0
 
-Done = Callable[[str | None], None]
+HealthCallback = Callable[[str | None], None]
 """Receives None if healthy, otherwise the reason."""
 
 _GET: Final = RangeRequest(key=b"a").SerializeToString()
 _CREATE: Final = WatchRequest(create_request=WatchCreateRequest(key=b"a")).SerializeToString()
-_SERVED: Final = (errors.PERMISSION_DENIED.message, errors.USER_EMPTY.message)
+_HEALTHY_ERRORS: Final = (errors.PERMISSION_DENIED.message, errors.USER_EMPTY.message)
 """Authentication errors count as healthy, because the checks send no token."""
 
 
-def check_get(upstream: Upstream, done: Done) -> None:
+def check_get(upstream: Upstream, done: HealthCallback) -> None:
     """Check that the key `a` can be read."""
 
-    def answered(code: int, text: str, message: bytes) -> None:
+    def on_response(code: int, text: str, message: bytes) -> None:
         if code == Code.DEADLINE_EXCEEDED:
             text = "context deadline exceeded"
-        done(f"GET ERROR:{text}" if code and text not in _SERVED else None)
+        done(f"GET ERROR:{text}" if code and text not in _HEALTHY_ERRORS else None)
 
-    upstream.call(RANGE, _GET, answered, None, GET_TIMEOUT_S)
+    upstream.call(RANGE, _GET, on_response, None, GET_TIMEOUT_S)
 
 
-def check_all(upstream: Upstream, done: Done) -> None:
+def check_get_and_watch(upstream: Upstream, done: HealthCallback) -> None:
     """Check that the key `a` can be read and watched."""
 
-    def read(reason: str | None) -> None:
+    def on_read(reason: str | None) -> None:
         if reason is None:
-            _CreatedWatch(upstream, done)
+            _ProbeWatch(upstream, done)
         else:
             done(reason)
 
-    check_get(upstream, read)
+    check_get(upstream, on_read)
 
 
-class _CreatedWatch:
+class _ProbeWatch:
     """A probe watch, canceled as soon as it is created or rejected."""
 
-    def __init__(self, upstream: Upstream, done: Done) -> None:
-        self._done: Done | None = done
+    def __init__(self, upstream: Upstream, done: HealthCallback) -> None:
+        self._done: HealthCallback | None = done
         self._stream: ClientStream | None = upstream.open(WATCH, self, None, WATCH_TIMEOUT_S)
         self._stream.send(_CREATE)
 
     def on_message(self, message: bytes) -> None:
         reply = WatchResponse.FromString(message)
         if reply.created:
-            reason = reply.cancel_reason if reply.canceled and reply.cancel_reason not in _SERVED else None
+            reason = reply.cancel_reason if reply.canceled and reply.cancel_reason not in _HEALTHY_ERRORS else None
             self._end(f"WATCH ERROR:{reason}" if reason else None)
 
     def on_end(self, code: int, text: str, trailers: grpc.Metadata) -> None:
         self._stream = None
-        self._end(None if text in _SERVED else f"WATCH ERROR:{text or Code(code).name}")
+        self._end(None if text in _HEALTHY_ERRORS else f"WATCH ERROR:{text or Code(code).name}")
 
     def on_writable(self) -> None:
         """A single request needs no flow control."""

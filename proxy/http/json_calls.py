@@ -12,7 +12,7 @@ from kvorum.json.call import JsonHead
 from kvorum.wire.exchange import Exchange
 from kvorum.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 
-CALL: Final = 0
+STREAM_ID: Final = 0
 """The stream id of a connection's only call."""
 
 
@@ -21,7 +21,7 @@ class JsonConnection:
 
     __slots__ = ("_sink", "context", "now", "peer", "peer_common_name")
 
-    streams: Collection[int] = (CALL,)
+    streams: Collection[int] = (STREAM_ID,)
     """Disconnects are not detected: a briefly queued call is executed regardless."""
 
     def __init__(self, exchange: Exchange, now: float, sink: Any = None) -> None:
@@ -71,13 +71,13 @@ def streams_for_json(openers: Mapping[str, StreamOpen], now: Callable[[], float]
 def _unary(handler: UnaryHandler, now: Callable[[], float]) -> UnaryHandler:
     def handle(sink: Any, _token: int, head: JsonHead, message: bytes) -> None:
         connection = JsonConnection(sink.connection, now(), sink)
-        handler(connection, CALL, head, message)  # type: ignore[arg-type]  # as much of one as handlers need
+        handler(connection, STREAM_ID, head, message)  # type: ignore[arg-type]  # duck-typed stand-in
 
-    return handle  # type: ignore[return-value]  # what the gateway calls with its own sink and head
+    return handle  # type: ignore[return-value]  # the gateway passes its own sink and head
 
 
 def _stream(opener: StreamOpen, now: Callable[[], float]) -> StreamOpen:
     def open_(stream: Any, head: JsonHead) -> StreamHandler | None:
-        return opener(JsonStream(stream, now()), head)  # type: ignore[arg-type]  # as much of one as handlers need
+        return opener(JsonStream(stream, now()), head)  # type: ignore[arg-type]  # duck-typed stand-in
 
     return open_  # type: ignore[return-value]  # as above

@@ -19,7 +19,7 @@ from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.wire.exchange import JSON, NO_SNIFF, TEXT, Exchange
 
-METRICS: Final = (b"Content-Type", b"text/plain; version=0.0.4")
+METRICS_CONTENT_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4")
 HEALTHY: Final = b'{"health":"true","reason":""}'
 
 
@@ -44,10 +44,9 @@ class HttpRoutes:
         self._tls = tls
 
     def handle(self, exchange: Exchange) -> None:
-        """Serve one request."""
-        elsewhere = redirect(exchange.method, exchange.target)
-        if elsewhere is not None:
-            exchange.respond(*elsewhere)
+        redirection = redirect(exchange.method, exchange.target)
+        if redirection is not None:
+            exchange.respond(*redirection)
             return
         try:
             path = urlsplit(exchange.target).path
@@ -68,7 +67,7 @@ class HttpRoutes:
         elif path == "/health":
             health.check_get(self._upstream, lambda reason: _send_health(exchange, reason))
         elif path == "/proxy/health":
-            health.check_all(self._upstream, lambda reason: _send_health(exchange, reason))
+            health.check_get_and_watch(self._upstream, lambda reason: _send_health(exchange, reason))
         elif path == "/proxy/metrics":
             self._spawn(self._send_own_metrics(exchange))
         else:
@@ -80,7 +79,7 @@ class HttpRoutes:
         except LOAD_ERRORS as error:
             exchange.respond(503, (TEXT, NO_SNIFF), f"cannot render the metrics: {error}\n".encode())
         else:
-            exchange.respond(200, (METRICS,), page)
+            exchange.respond(200, (METRICS_CONTENT_TYPE,), page)
 
     async def _send_member_metrics(self, exchange: Exchange) -> None:
         """Serve the metrics of the first member that responds, trying them in random order."""
@@ -91,7 +90,7 @@ class HttpRoutes:
                 page = await fetch(endpoint, "/metrics", self._tls(endpoint))
             except FetchFailed:
                 continue
-            exchange.respond(200, (METRICS,), page)
+            exchange.respond(200, (METRICS_CONTENT_TYPE,), page)
             return
         exchange.respond(500, (TEXT, NO_SNIFF), b"Internal server error\n")
 

@@ -20,7 +20,7 @@ from kvorum.errors import Code
 from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
 from kvorum.proxy.config import ProxyConfig
-from kvorum.proxy.dialing import dialing
+from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.keyspaces.routing import Copy, Route
 from kvorum.proxy.tenants.namespaces_file import ClusterEntry
 from kvorum.telemetry.log import Logger
@@ -40,8 +40,8 @@ class _ClusterUpstream(Upstream):
 
     serves_any_keyspace = True
 
-    def try_again(self, ticket: PendingCall, text: str = "") -> bool:
-        return text not in NOT_ACTIVE and super().try_again(ticket, text)
+    def try_again(self, pending_call: PendingCall, text: str = "") -> bool:
+        return text not in NOT_ACTIVE and super().try_again(pending_call, text)
 
     def on_rejection(self, endpoint: object) -> None:
         """The keyspace's transport looks for the active copy."""
@@ -65,14 +65,14 @@ class Cluster:
         self._logger = logger
         self._on_change = on_change
         endpoints = Endpoints(entry.endpoints, random.choice)
-        self.upstream = _ClusterUpstream(endpoints, dialing(config, logger, entry.tls), logger)
+        self.upstream = _ClusterUpstream(endpoints, dial_options(config, logger, entry.tls), logger)
         self.budget = ReplyBudget(loop.call_later, loop.time)
         """Per cluster, because a read from a hung cluster keeps its slot."""
         self.copies: dict[str, list[Copy]] = {}
         """By name. They stay while the cluster is unreachable."""
         self.error: str | None = None
         """Of the last poll; empty after a success, and None before the first."""
-        self.operator: Fields = ()
+        self.operator_metadata: Fields = ()
         """The metadata that admits a call to a keyspace."""
         self._token: Fields = ()
         self._digest: int | None = None
@@ -95,22 +95,22 @@ class Cluster:
 
     async def run(self) -> None:
         """Polls until cancelled, and then disconnects."""
-        due_at, pause_s = 0.0, URGENT_POLL_S
+        due_at, backoff_s = 0.0, URGENT_POLL_S
         try:
             while True:
                 names, self._urgent = self._urgent, set()
                 self._wake.clear()
                 if not names or self._loop.time() >= due_at:
                     names, due_at = set(), self._loop.time() + POLL_S
-                began_at = self._loop.time()
+                started_at = self._loop.time()
                 error = await self._poll(names)
                 if names:
-                    self._polled_at |= dict.fromkeys(names, began_at)
+                    self._polled_at |= dict.fromkeys(names, started_at)
                 else:
-                    self._all_polled_at, self._polled_at = began_at, {}
-                self._report(error)
-                pause_s = min(2 * pause_s, POLL_S) if self.error else URGENT_POLL_S
-                await asyncio.sleep(pause_s)
+                    self._all_polled_at, self._polled_at = started_at, {}
+                self._set_error(error)
+                backoff_s = min(2 * backoff_s, POLL_S) if self.error else URGENT_POLL_S
+                await asyncio.sleep(backoff_s)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(due_at):
                         await self._wake.wait()
@@ -137,7 +137,7 @@ class Cluster:
             return f"malformed response: {error}"
         return ""
 
-    def _report(self, error: str) -> None:
+    def _set_error(self, error: str) -> None:
         if error != self.error:
             self.error = error
             if error:
@@ -150,7 +150,7 @@ class Cluster:
         self._token = ()
         reply = await self._call(methods.AUTHENTICATE, AuthenticateRequest(name=user, password=password))
         token = AuthenticateResponse.FromString(reply).token
-        self._token, self.operator = encode({"token": token}), encode({keyspaces.OPERATOR_TOKEN: token})
+        self._token, self.operator_metadata = encode({"token": token}), encode({keyspaces.OPERATOR_TOKEN: token})
 
     async def _read_catalog(self, names: set[str]) -> None:
         """Reads the entries with these names, or all."""
@@ -158,19 +158,23 @@ class Cluster:
         page = first = Catalog.FromString(await self._call(methods.OPERATOR_LIST, request))
         if not names and first.digest == self._digest:
             return
-        found: dict[str, list[Copy]] = {}
+        copies_by_name: dict[str, list[Copy]] = {}
         while True:
-            for entry in (one.entry for one in page.keyspaces):
+            for entry in (item.entry for item in page.keyspaces):
                 route = Route(self.entry.name, page.header.cluster_id, entry.id, entry.lineage, entry.epoch)
-                found.setdefault(entry.name, []).append(Copy(route, entry.state, entry.version))
+                copies_by_name.setdefault(entry.name, []).append(Copy(route, entry.state, entry.version))
             if not (page.more and page.keyspaces):
                 break
             request = ListRequest(names=names, after_id=page.keyspaces[-1].entry.id)
             page = Catalog.FromString(await self._call(methods.OPERATOR_LIST, request))
-        changed = [name for name in names or {*found, *self.copies} if found.get(name) != self.copies.get(name)]
+        changed = [
+            name
+            for name in names or {*copies_by_name, *self.copies}
+            if copies_by_name.get(name) != self.copies.get(name)
+        ]
         for name in changed:
-            if name in found:
-                self.copies[name] = found[name]
+            if name in copies_by_name:
+                self.copies[name] = copies_by_name[name]
             else:
                 del self.copies[name]
         if not names:

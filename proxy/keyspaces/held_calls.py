@@ -44,14 +44,14 @@ class HeldCalls:
         self._size_bytes = 0
         self._is_ticking = False
 
-    def hold(self, retry: Retry, size_bytes: int, give_up_at: float, error: Status) -> None:
-        """`retry` gets None, or `error` at `give_up_at`; never within this call."""
+    def hold(self, retry: Retry, size_bytes: int, deadline: float, error: Status) -> None:
+        """`retry` gets None, or `error` at `deadline`; never within this call."""
         size_bytes += CALL_BYTES
         if self._size_bytes >= KEYSPACE_BYTES or self._total.size_bytes >= WORKER_BYTES:
             self._call_later(0, lambda: retry(errors.REQUEST_TOO_MANY_REQUESTS))
             return
-        self._calls.append((retry, size_bytes, give_up_at, error))
-        self._count(size_bytes)
+        self._calls.append((retry, size_bytes, deadline, error))
+        self._add_bytes(size_bytes)
         if not self._is_ticking:
             self._is_ticking = True
             self.refresh()
@@ -60,26 +60,26 @@ class HeldCalls:
     def release(self, error: Status | None = None) -> None:
         """Retries all calls in order of arrival, or fails them."""
         calls, self._calls = self._calls, []
-        self._count(-self._size_bytes)
+        self._add_bytes(-self._size_bytes)
         for retry, *_ in calls:
             retry(error)
 
-    def _tick(self, number: int) -> None:
+    def _tick(self, tick_count: int) -> None:
         now = self._now()
         expired = [call for call in self._calls if call[2] <= now]
         if expired:
             self._calls = [call for call in self._calls if call[2] > now]
         for retry, size_bytes, _, error in expired:
-            self._count(-size_bytes)
+            self._add_bytes(-size_bytes)
             retry(error)
-        if number % RETRY_TICKS == 0:
+        if tick_count % RETRY_TICKS == 0:
             self.release()
         self._is_ticking = bool(self._calls)
         if self._is_ticking:
-            if number < URGENT_TICKS or number % RETRY_TICKS == 0:
+            if tick_count < URGENT_TICKS or tick_count % RETRY_TICKS == 0:
                 self.refresh()
-            self._call_later(TICK_S, lambda: self._tick(number + 1))
+            self._call_later(TICK_S, lambda: self._tick(tick_count + 1))
 
-    def _count(self, size_bytes: int) -> None:
+    def _add_bytes(self, size_bytes: int) -> None:
         self._size_bytes += size_bytes
         self._total.size_bytes += size_bytes

@@ -27,7 +27,7 @@ class Copy(NamedTuple):
     version: int
 
 
-def choose(name: str, copies: Sequence[Copy], previous: Route | None, *, all_responded: bool) -> Route | Status:
+def choose_route(name: str, copies: Sequence[Copy], previous: Route | None, *, all_responded: bool) -> Route | Status:
     """The route, or the error for the tenant: UNAVAILABLE if waiting may help. `previous` is the last route chosen."""
     serving = [copy.route for copy in copies if copy.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)]
     if len({route.lineage for route in serving}) > 1:

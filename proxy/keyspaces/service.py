@@ -16,15 +16,15 @@ from kvorum.client.transport.endpoints import Endpoint
 from kvorum.errors import ApiError, Code, Status
 from kvorum.proxy.backend import Backend
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
-from kvorum.proxy.cache.shared import KEYSPACE_PLACES, open_shared, remove_unmapped
+from kvorum.proxy.cache.shared import KEYSPACE_SLOTS, open_shared, remove_unmapped
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.config import UpstreamTls
-from kvorum.proxy.dialing import dialing
+from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.keyspaces.cluster import POLL_S, Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls, HeldTotal
-from kvorum.proxy.keyspaces.routing import Route, choose
-from kvorum.proxy.keyspaces.survey import Survey
-from kvorum.proxy.keyspaces.transport import KeyspaceTransport, UnheldTransport, patience_s
+from kvorum.proxy.keyspaces.routing import Route, choose_route
+from kvorum.proxy.keyspaces.survey import EndpointSurvey
+from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
 from kvorum.proxy.metrics import MetricValues, total
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
 from kvorum.proxy.registration import MemberList
@@ -90,7 +90,9 @@ class KeyspaceService:
         self._logger = logger
         self._loop = asyncio.get_running_loop()
         self._entries: dict[str, ClusterEntry] = {}
-        self._surveys: dict[tuple[tuple[Endpoint, ...], UpstreamTls | None], tuple[Survey, asyncio.Task[None]]] = {}
+        self._surveys: dict[
+            tuple[tuple[Endpoint, ...], UpstreamTls | None], tuple[EndpointSurvey, asyncio.Task[None]]
+        ] = {}
         self._missing_check: asyncio.TimerHandle | None = None
         self._clusters: dict[str, Cluster] = {}
         self._pollers: dict[str, asyncio.Task[None]] = {}
@@ -98,7 +100,7 @@ class KeyspaceService:
         self._keyspaces: dict[str, _Keyspace] = {}
         self._held = HeldTotal()
         self._first_poll_until = 0.0
-        self._dropped = 0
+        self._dropped_backends = 0
         self._counts = Counter[str]()
         """Includes the counters of dropped backends and caches."""
 
@@ -115,58 +117,65 @@ class KeyspaceService:
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. A cluster with unchanged endpoints and TLS settings keeps its connection."""
         config = self._worker.config
-        before, self._owners = self._owners, {one.keyspace: one.name for one in file.tenants if one.keyspace}
-        for name in [name for name in self._keyspaces if self._owners.get(name) != before[name]]:
+        previous_owners, self._owners = (
+            self._owners,
+            {item.keyspace: item.name for item in file.tenants if item.keyspace},
+        )
+        for name in [name for name in self._keyspaces if self._owners.get(name) != previous_owners[name]]:
             keyspace = self._keyspaces.pop(name)
             self._disconnect(keyspace, ROUTE_CHANGED)
             self._drop_cache(keyspace)
             keyspace.held.release(ROUTE_CHANGED)
         entries = file.clusters or (ClusterEntry("default", tuple(config.endpoints)),)
         self._entries = {
-            one.name: replace(one, operator=one.operator or file.operator) for one in entries if self._owners
+            item.name: replace(item, operator=item.operator or file.operator) for item in entries if self._owners
         }
-        wanted = {(one.endpoints, one.tls) for one in self._entries.values()}
-        for key in self._surveys.keys() - wanted:
+        survey_keys = {(item.endpoints, item.tls) for item in self._entries.values()}
+        for key in self._surveys.keys() - survey_keys:
             self._surveys.pop(key)[1].cancel()
-        for endpoints, tls in wanted - self._surveys.keys():
-            survey = Survey(endpoints, dialing(config, self._logger, tls), self._connect)
+        for endpoints, tls in survey_keys - self._surveys.keys():
+            survey = EndpointSurvey(endpoints, dial_options(config, self._logger, tls), self._connect)
             self._surveys[endpoints, tls] = survey, self._spawn(survey.run())
         self._connect()
         if self._missing_check is not None:
             self._missing_check.cancel()
         if self._owners and self._worker.index == 0:
-            self._warn_of_missing(self._loop.time())
+            self._warn_missing_keyspaces(self._loop.time())
 
     def _connect(self) -> None:
         """Connects to each entry's cluster, or to each of them if its endpoints belong to several."""
-        wanted: dict[str, ClusterEntry] = {}
+        desired: dict[str, ClusterEntry] = {}
         ids: dict[str, int] = {}
         for entry in self._entries.values():
             groups = self._surveys[entry.endpoints, entry.tls][0].groups
             if not groups:
-                wanted[entry.name] = entry
+                desired[entry.name] = entry
             for cluster_id, endpoints in groups.items():
                 name = f"{entry.name}/{cluster_id:x}"
-                wanted[name], ids[name] = replace(entry, name=name, endpoints=endpoints), cluster_id
-        polled = [(name, copies) for one in self._clusters.values() for name, copies in one.copies.items()]
+                desired[name], ids[name] = replace(entry, name=name, endpoints=endpoints), cluster_id
+        polled = [(name, copies) for item in self._clusters.values() for name, copies in item.copies.items()]
         for name, cluster in list(self._clusters.items()):
-            new, old = wanted.get(name), cluster.entry
+            new, old = desired.get(name), cluster.entry
             if new is not None and new.tls == old.tls and (new.endpoints == old.endpoints or name in ids):
                 if new.endpoints != old.endpoints:
                     cluster.upstream.replace(new.endpoints)
                 cluster.entry = new
             else:
                 del self._clusters[name]
-                self._loop.call_later(patience_s(None), self._pollers.pop(name).cancel)  # calls in flight may finish
-        if wanted and not self._clusters:
+                self._loop.call_later(
+                    hold_timeout_s(None), self._pollers.pop(name).cancel
+                )  # calls in flight may finish
+        if desired and not self._clusters:
             self._first_poll_until = self._loop.time() + FIRST_POLL_S
             self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
-        for name in wanted.keys() - self._clusters.keys():
-            cluster = self._clusters[name] = Cluster(wanted[name], self._worker.config, self._logger, self._route_all)
+        for name in desired.keys() - self._clusters.keys():
+            cluster = self._clusters[name] = Cluster(desired[name], self._worker.config, self._logger, self._route_all)
             for keyspace, copies in polled:  # or an older or unrelated copy would win until the first poll
                 route = copies[0].route
                 if route.cluster == name or route.cluster_id == ids.get(name):
-                    cluster.copies[keyspace] = [one._replace(route=one.route._replace(cluster=name)) for one in copies]
+                    cluster.copies[keyspace] = [
+                        item._replace(route=item.route._replace(cluster=name)) for item in copies
+                    ]
             cluster.upstream.on_change(partial(self._move_watches, name))
             self._pollers[name] = self._spawn(cluster.run())
         self._route_all()
@@ -176,17 +185,17 @@ class KeyspaceService:
         polled = all(cluster.error == "" for cluster in self._clusters.values())
         return polled and all(survey.is_complete for survey, _ in self._surveys.values())
 
-    def _warn_of_missing(self, since: float) -> None:
-        """Logs the file's keyspaces that no cluster has, once all catalogs have been read after `since`."""
+    def _warn_missing_keyspaces(self, held_since: float) -> None:
+        """Logs the file's keyspaces that no cluster has, once all catalogs have been read after `held_since`."""
         clusters = self._clusters.values()
         missing = [name for name in self._owners if not any(name in cluster.copies for cluster in clusters)]
         if not missing:
             return
-        if self._knows_all_catalogs and not any(cluster.is_outdated(missing[0], since) for cluster in clusters):
+        if self._knows_all_catalogs and not any(cluster.is_outdated(missing[0], held_since) for cluster in clusters):
             for name in missing:
                 self._logger.warn("a tenant's keyspace does not exist", tenant=self._owners[name], keyspace=name)
         else:
-            self._missing_check = self._loop.call_later(POLL_S, self._warn_of_missing, since)
+            self._missing_check = self._loop.call_later(POLL_S, self._warn_missing_keyspaces, held_since)
 
     def stop(self) -> None:
         """Closes long-lived streams at shutdown."""
@@ -195,42 +204,49 @@ class KeyspaceService:
             if keyspace.backend is not None:
                 keyspace.backend.stop(errors.STOPPED)
 
-    def figures(self) -> MetricValues:
+    def metrics(self) -> MetricValues:
         """Totals of all keyspaces, and the state of each cluster."""
         if not self.is_used:
             return dict(self._counts)
-        own: MetricValues = {
+        base: MetricValues = {
             "kvorum_grpc_proxy_keyspace_held_bytes": self._held.size_bytes,
             "kvorum_grpc_proxy_keyspace_route_changes_total": 0,
-            "kvorum_grpc_proxy_cluster_up": [[[name], int(one.error == "")] for name, one in self._clusters.items()],
+            "kvorum_grpc_proxy_cluster_up": [[[name], int(item.error == "")] for name, item in self._clusters.items()],
         }
-        caches = [one.cache.figures() for one in self._keyspaces.values() if one.cache is not None]
-        watches = [one.backend.watches.figures() for one in self._keyspaces.values() if one.backend is not None]
-        return total([own, dict(self._counts), *caches, *watches])
+        caches = [item.cache.metrics() for item in self._keyspaces.values() if item.cache is not None]
+        watches = [item.backend.watches.metrics() for item in self._keyspaces.values() if item.backend is not None]
+        return total([base, dict(self._counts), *caches, *watches])
 
     # Dispatch.
 
     def unary(self, path: str, default: UnaryHandler) -> UnaryHandler:
         """The handler of a method. `default` serves the callers without a keyspace."""
 
-        def handle(connection: ServerConnection, stream_id: int, head: Head, message: bytes, since: float = 0) -> None:
+        def handle(
+            connection: ServerConnection, stream_id: int, head: Head, message: bytes, held_since: float = 0
+        ) -> None:
             keyspace = self._find(connection, head) if self._owners else None
             if keyspace is None:
                 default(connection, stream_id, head, message)
             elif keyspace.backend is not None:
                 keyspace.backend.unary[path](connection, stream_id, head, message)
             else:
-                since = since or self._loop.time()
-                resume = partial(retry, connection, stream_id, head, message, since)
-                self._hold(keyspace, resume, len(message), head, since)
+                held_since = held_since or self._loop.time()
+                resume = partial(retry, connection, stream_id, head, message, held_since)
+                self._hold(keyspace, resume, len(message), head, held_since)
 
         def retry(
-            connection: ServerConnection, stream_id: int, head: Head, message: bytes, since: float, error: Status | None
+            connection: ServerConnection,
+            stream_id: int,
+            head: Head,
+            message: bytes,
+            held_since: float,
+            error: Status | None,
         ) -> None:
             if error is not None:
                 connection.fail(stream_id, *error)
             elif stream_id in connection.streams:
-                handle(connection, stream_id, head, message, since)
+                handle(connection, stream_id, head, message, held_since)
 
         return handle
 
@@ -247,13 +263,13 @@ class KeyspaceService:
             retry(keyspace, held, head, self._loop.time(), None)
             return held
 
-        def retry(keyspace: _Keyspace, held: HeldStream, head: Head, since: float, error: Status | None) -> None:
+        def retry(keyspace: _Keyspace, held: HeldStream, head: Head, held_since: float, error: Status | None) -> None:
             if error is not None:
                 held.release(error)
             elif keyspace.backend is not None:
                 held.release(keyspace.backend.streams[path])
             else:
-                self._hold(keyspace, partial(retry, keyspace, held, head, since), 0, head, since)
+                self._hold(keyspace, partial(retry, keyspace, held, head, held_since), 0, head, held_since)
 
         return open_stream
 
@@ -269,14 +285,14 @@ class KeyspaceService:
             self._route(name, keyspace)
         return keyspace
 
-    def _hold(self, keyspace: _Keyspace, retry: Retry, size_bytes: int, head: Head, since: float) -> None:
-        wait_s, error = patience_s(head.timeout_s), keyspace.error
+    def _hold(self, keyspace: _Keyspace, retry: Retry, size_bytes: int, head: Head, held_since: float) -> None:
+        wait_s, error = hold_timeout_s(head.timeout_s), keyspace.error
         if error.code != Code.UNAVAILABLE:
-            if any(cluster.is_outdated(keyspace.name, since) for cluster in self._clusters.values()):
+            if any(cluster.is_outdated(keyspace.name, held_since) for cluster in self._clusters.values()):
                 error = Status(Code.UNAVAILABLE, error.message)
             else:
                 wait_s = min(wait_s, CONFIRM_S)
-        keyspace.held.hold(retry, size_bytes, since + wait_s, error)
+        keyspace.held.hold(retry, size_bytes, held_since + wait_s, error)
 
     # Routes.
 
@@ -301,7 +317,7 @@ class KeyspaceService:
             or not all(survey.has_run for survey, _ in self._surveys.values())
         ):
             copies = []
-        route = choose(name, copies, keyspace.route, all_responded=self._knows_all_catalogs)
+        route = choose_route(name, copies, keyspace.route, all_responded=self._knows_all_catalogs)
         if isinstance(route, Status):
             if route != keyspace.error and route.code != Code.UNAVAILABLE:
                 self._logger.warn("cannot route a keyspace", keyspace=name, error=route.message)
@@ -329,10 +345,10 @@ class KeyspaceService:
         keyspace.cache.clear()
         keyspace.transport.connect(cluster, route)
         ordered = self._worker.config.serializable_ordering
-        callers = self._callers.within(name)
-        unheld = UnheldTransport(keyspace.transport)
+        callers = self._callers.for_keyspace(name)
+        non_holding = NonHoldingTransport(keyspace.transport)
         keyspace.backend = Backend(
-            keyspace.transport, callers, keyspace.cache, cluster.budget, ordered=ordered, unheld=unheld
+            keyspace.transport, callers, keyspace.cache, cluster.budget, ordered=ordered, non_holding=non_holding
         )
         if self._member_list is not None:
             keyspace.backend.unary.update(self._member_list.unary(keyspace.transport, callers))
@@ -343,13 +359,13 @@ class KeyspaceService:
             backend.watches.stop(ROUTE_CHANGED)
             backend.keep_alives.stop(ROUTE_CHANGED)
             keyspace.transport.disconnect()
-            self._keep_counters(backend.watches.figures())
-            self._dropped += 1
-            if self._dropped == SWEEP_BACKENDS:
-                self._loop.call_soon(self._sweep)
+            self._retain_counters(backend.watches.metrics())
+            self._dropped_backends += 1
+            if self._dropped_backends == SWEEP_BACKENDS:
+                self._loop.call_soon(self._collect_garbage)
 
-    def _sweep(self) -> None:
-        self._dropped = 0
+    def _collect_garbage(self) -> None:
+        self._dropped_backends = 0
         gc.collect()
         if self._worker.run_dir is not None:
             try:
@@ -361,19 +377,19 @@ class KeyspaceService:
         worker, shared = self._worker, None
         if worker.run_dir is not None and worker.config.workers > 1:
             path = Path(worker.run_dir) / f"seen-{route.lineage:x}"
-            shared = open_shared(path, worker.index, worker.config.workers, KEYSPACE_PLACES)
+            shared = open_shared(path, worker.index, worker.config.workers, KEYSPACE_SLOTS)
         return RangeCache(shared=shared, pool=self._pool)
 
     def _drop_cache(self, keyspace: _Keyspace) -> None:
         cache, keyspace.cache = keyspace.cache, None
         if cache is not None:
             cache.clear()
-            self._keep_counters(cache.figures())
+            self._retain_counters(cache.metrics())
 
-    def _keep_counters(self, figures: dict[str, int]) -> None:
-        self._counts.update({name: figures[name] for name in _COUNTERS if name in figures})
+    def _retain_counters(self, metrics: dict[str, int]) -> None:
+        self._counts.update({name: metrics[name] for name in _COUNTERS if name in metrics})
 
     def _move_watches(self, cluster: str) -> None:
         for keyspace in list(self._keyspaces.values()):
             if keyspace.backend is not None and keyspace.route is not None and keyspace.route.cluster == cluster:
-                keyspace.backend.watches.move()
+                keyspace.backend.watches.reconnect()

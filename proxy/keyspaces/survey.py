@@ -26,24 +26,27 @@ WITHOUT_KEYSPACES: Final = 0
 _NO_ENTRY: Final = ListRequest(names=[""]).SerializeToString()
 
 
-def group(endpoints: Sequence[Endpoint], ids: Mapping[Endpoint, int]) -> dict[int, tuple[Endpoint, ...]]:
+def group_by_cluster(endpoints: Sequence[Endpoint], ids: Mapping[Endpoint, int]) -> dict[int, tuple[Endpoint, ...]]:
     """The endpoints of each cluster with keyspaces, by cluster ID. Empty unless they belong to several clusters."""
-    found = set(ids.values())
-    if len(found) < 2:
+    cluster_ids = set(ids.values())
+    if len(cluster_ids) < 2:
         return {}
-    return {id_: tuple(one for one in endpoints if ids.get(one) == id_) for id_ in found - {WITHOUT_KEYSPACES}}
+    return {
+        id_: tuple(member_endpoint for member_endpoint in endpoints if ids.get(member_endpoint) == id_)
+        for id_ in cluster_ids - {WITHOUT_KEYSPACES}
+    }
 
 
-class Survey:
+class EndpointSurvey:
     """Queries each endpoint's cluster ID once per connection, since only a restart can change it."""
 
-    def __init__(self, endpoints: Sequence[Endpoint], dialing: DialOptions, on_change: Callable[[], None]) -> None:
+    def __init__(self, endpoints: Sequence[Endpoint], dial_options: DialOptions, on_change: Callable[[], None]) -> None:
         self._endpoints = tuple(dict.fromkeys(endpoints))
-        self._dialing = dialing
+        self._dial_options = dial_options
         self._on_change = on_change
         self._ids: dict[Endpoint, int] = {}
         self.groups: dict[int, tuple[Endpoint, ...]] = {}
-        """See `group`."""
+        """See `group_by_cluster`."""
         self.has_run = len(self._endpoints) < 2
         self.is_complete = self.has_run
         """Whether no endpoint can belong to an unknown cluster."""
@@ -53,14 +56,16 @@ class Survey:
         if self.is_complete:
             return
         muted = Logger((), Level.FATAL, LogFormat.JSON)  # the clusters' own connections log the same errors
-        upstream = Upstream(Endpoints(self._endpoints, random.choice), self._dialing, muted)
+        upstream = Upstream(Endpoints(self._endpoints, random.choice), self._dial_options, muted)
         try:
             while True:
-                before = dict(self._ids)
-                await asyncio.gather(*(self._identify(upstream, one) for one in self._endpoints))
-                if self._ids != before or not self.has_run:
+                previous = dict(self._ids)
+                await asyncio.gather(
+                    *(self._identify(upstream, member_endpoint) for member_endpoint in self._endpoints)
+                )
+                if self._ids != previous or not self.has_run:
                     self.has_run = True
-                    self.groups = group(self._endpoints, self._ids)
+                    self.groups = group_by_cluster(self._endpoints, self._ids)
                     self.is_complete = len(self._ids) == len(self._endpoints)
                     self._on_change()
                 await asyncio.sleep(INTERVAL_S)

@@ -24,7 +24,7 @@ from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
 REJECTIONS: Final = NOT_ACTIVE | {errors.OPERATOR_REQUIRED.message}
 
 
-def patience_s(timeout_s: float | None) -> float:
+def hold_timeout_s(timeout_s: float | None) -> float:
     """How long a call may be held. It fails before its deadline, so that the client learns that it was not applied."""
     return PATIENCE_S if timeout_s is None else min(PATIENCE_S, timeout_s - min(MARGIN_S, timeout_s / 4))
 
@@ -49,7 +49,7 @@ class KeyspaceTransport:
         self.loop = asyncio.get_running_loop()
         self.cluster: Cluster | None = None
         self.paths = _Paths("")
-        self.streams: dict[_Responses, ClientStream] = {}
+        self.streams: dict[_StreamObserver, ClientStream] = {}
 
     def connect(self, cluster: Cluster, route: Route) -> None:
         """Sends further calls to this copy."""
@@ -67,26 +67,26 @@ class KeyspaceTransport:
     def call(
         self, path: str, message: bytes, done: UnaryDone, metadata: Fields | None = None, timeout_s: float | None = None
     ) -> None:
-        """See Upstream."""
         _Call(self, path, message, done, metadata or (), timeout_s).send(timeout_s)
 
     def open(
         self, path: str, handler: CallHandler, metadata: Fields | None = None, timeout_s: float | None = None
     ) -> ClientStream:
-        """See Upstream."""
         cluster = self.cluster
         if cluster is None:
             self.held.refresh()
             stream = ClientStream(path, (), None, handler)
             self.loop.call_soon(stream.finish, *errors.NO_KEYSPACE, grpc.NO_METADATA)
             return stream
-        responses = _Responses(self, handler)
-        stream = cluster.upstream.open(self.paths[path], responses, (metadata or ()) + cluster.operator, timeout_s)
-        self.streams[responses] = stream
+        observer = _StreamObserver(self, handler)
+        stream = cluster.upstream.open(
+            self.paths[path], observer, (metadata or ()) + cluster.operator_metadata, timeout_s
+        )
+        self.streams[observer] = stream
         return stream
 
 
-class UnheldTransport:
+class NonHoldingTransport:
     """A view of a KeyspaceTransport that leaves rejections to the caller. See `Unheld`."""
 
     def __init__(self, transport: KeyspaceTransport) -> None:
@@ -97,17 +97,19 @@ class UnheldTransport:
     def call(
         self, path: str, message: bytes, done: UnaryDone, metadata: Fields | None = None, timeout_s: float | None = None
     ) -> None:
-        """See Upstream."""
         transport, cluster = self._transport, self._transport.cluster
         if cluster is None:
             transport.loop.call_soon(done, *errors.NO_KEYSPACE, b"")
         else:
-            cluster.upstream.call(transport.paths[path], message, done, (metadata or ()) + cluster.operator, timeout_s)
+            cluster.upstream.call(
+                transport.paths[path], message, done, (metadata or ()) + cluster.operator_metadata, timeout_s
+            )
 
-    def hold(self, retry: Retry, size_bytes: int, since: float, timeout_s: float | None, text: str) -> bool:
-        """See `Unheld`."""
+    def hold(self, retry: Retry, size_bytes: int, held_since: float, timeout_s: float | None, text: str) -> bool:
         if text in REJECTIONS:
-            self._transport.held.hold(retry, size_bytes, since + patience_s(timeout_s), Status(Code.UNAVAILABLE, text))
+            self._transport.held.hold(
+                retry, size_bytes, held_since + hold_timeout_s(timeout_s), Status(Code.UNAVAILABLE, text)
+            )
         return text in REJECTIONS
 
 
@@ -144,7 +146,9 @@ class _Call:
             self._hold(errors.NO_KEYSPACE.message)
         else:
             paths = self._paths = self._transport.paths
-            cluster.upstream.call(paths[self._path], self._message, self, self._metadata + cluster.operator, timeout_s)
+            cluster.upstream.call(
+                paths[self._path], self._message, self, self._metadata + cluster.operator_metadata, timeout_s
+            )
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
         if not code or text not in REJECTIONS:
@@ -155,8 +159,8 @@ class _Call:
             self._retry(None)
 
     def _hold(self, text: str) -> None:
-        give_up_at = self._started_at + patience_s(self._timeout_s)
-        self._transport.held.hold(self._retry, len(self._message), give_up_at, Status(Code.UNAVAILABLE, text))
+        deadline = self._started_at + hold_timeout_s(self._timeout_s)
+        self._transport.held.hold(self._retry, len(self._message), deadline, Status(Code.UNAVAILABLE, text))
 
     def _retry(self, error: Status | None) -> None:
         if error is not None:
@@ -166,7 +170,7 @@ class _Call:
             self.send(None if self._timeout_s is None else self._timeout_s - elapsed_s)
 
 
-class _Responses:
+class _StreamObserver:
     """Observes the end of a stream. Its owner opens it again after a rejection."""
 
     def __init__(self, transport: KeyspaceTransport, handler: CallHandler) -> None:

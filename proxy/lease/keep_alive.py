@@ -21,7 +21,7 @@ from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, Lea
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.lease.renewals import Renewals
-from kvorum.proxy.terms import HEAD_BYTES, Terms
+from kvorum.proxy.terms import HEAD_BYTES, TermTracker
 from kvorum.timers import CallLater, CallSoon, Timer
 from kvorum.wire import grpc
 from kvorum.wire.calls import ClientStream, Fields, UnaryDone
@@ -38,93 +38,97 @@ MAX_WAITING: Final = 100_000
 SEND_LEASES: Final = 1000
 """Renewals per write (16 kB). Writability is checked between writes."""
 
-STALLED_S: Final = 15.0
+STALL_TIMEOUT_S: Final = 15.0
 """An upstream stream that is unresponsive for this long is replaced. A member's request timeout is 7 s."""
 
-FIRST_PAUSE_S: Final = 0.05
-LAST_PAUSE_S: Final = 1.0
+MIN_BACKOFF_S: Final = 0.05
+MAX_BACKOFF_S: Final = 1.0
 """Bounds of the exponential backoff between upstream streams that yield no response."""
 
-_TRANSPORT: Final = frozenset((Code.OK, Code.CANCELLED, Code.UNAVAILABLE, Code.INTERNAL, Code.RESOURCE_EXHAUSTED))
+_TRANSPORT_CODES: Final = frozenset((Code.OK, Code.CANCELLED, Code.UNAVAILABLE, Code.INTERNAL, Code.RESOURCE_EXHAUSTED))
 """Status codes that indicate a transport failure, unless the message is an API error."""
 
 
 class KeepAliveStream:
     """One client's LeaseKeepAlive stream."""
 
-    def __init__(self, source: _Source, stream: ServerStream, number: int) -> None:
-        self._source = source
+    def __init__(self, shared: _SharedUpstream, stream: ServerStream, stream_number: int) -> None:
+        self._shared = shared
         self._stream = stream
-        self._number = number
+        self._stream_number = stream_number
         self._first_token = 0
-        self._asks: deque[int] = deque()  # the leases, by token
-        self._answers: deque[bytes | None] = deque()
+        self._lease_ids: deque[int] = deque()  # the leases, by token
+        self._responses: deque[bytes | None] = deque()
         self._half_closed = False
-        self._ended = False
+        self._is_closed = False
 
     def on_message(self, message: bytes) -> None:
-        if self._ended:
+        if self._is_closed:
             return
         try:
             lease_id = LeaseKeepAliveRequest.FromString(message).ID
         except DecodeError as error:
             self.end(*unmarshal_error(error))
             return
-        source = self._source
-        answer = source.renewals.ask(self._number, self._first_token + len(self._asks), lease_id, source.service.now())
-        self._asks.append(lease_id)
-        self._answers.append(answer and source.service.terms.raised(answer))
-        if len(self._answers) == MAX_PENDING:
+        shared = self._shared
+        response = shared.renewals.on_keep_alive(
+            self._stream_number, self._first_token + len(self._lease_ids), lease_id, shared.service.now()
+        )
+        self._lease_ids.append(lease_id)
+        self._responses.append(response and shared.service.terms.with_latest_term(response))
+        if len(self._responses) == MAX_PENDING:
             self._stream.pause_reading()
-        if answer is None:
-            source.service.waiting += 1
-            if source.service.waiting > MAX_WAITING:
+        if response is None:
+            shared.service.waiting += 1
+            if shared.service.waiting > MAX_WAITING:
                 self.end(*errors.REQUEST_TOO_MANY_REQUESTS)
-            source.wake()
+            shared.schedule_flush()
         else:
-            self._send()
+            self._send_responses()
 
     def on_half_close(self) -> None:
         self._half_closed = True
-        if not self._answers:
+        if not self._responses:
             self.end(0, "")
 
     def on_cancel(self, reason: CancelReason | None) -> None:
-        self._ended = True
-        unanswered = [lease_id for lease_id, answer in zip(self._asks, self._answers, strict=True) if answer is None]
-        self._source.service.waiting -= len(unanswered)
-        self._source.leave(self._number, unanswered)
+        self._is_closed = True
+        pending_leases = [
+            lease_id for lease_id, response in zip(self._lease_ids, self._responses, strict=True) if response is None
+        ]
+        self._shared.service.waiting -= len(pending_leases)
+        self._shared.remove_client(self._stream_number, pending_leases)
 
     def on_writable(self) -> None:
-        self._send()
+        self._send_responses()
 
     def reply(self, token: int, message: bytes) -> None:
         """Delivers the response to request `token`."""
-        self._source.service.waiting -= 1
-        self._answers[token - self._first_token] = message
-        self._send()
+        self._shared.service.waiting -= 1
+        self._responses[token - self._first_token] = message
+        self._send_responses()
 
     def end(self, code: int, text: str) -> None:
         """Closes the stream."""
-        if not self._ended:
+        if not self._is_closed:
             self.on_cancel(None)
             self._stream.end(code, text)
 
-    def _send(self) -> None:
-        answers = self._answers
-        full = len(answers) >= MAX_PENDING
-        while not self._ended and answers and (answer := answers[0]) is not None and self._stream.writable:
-            self._stream.send(answer)
-            answers.popleft()
-            self._asks.popleft()
+    def _send_responses(self) -> None:
+        responses = self._responses
+        full = len(responses) >= MAX_PENDING
+        while not self._is_closed and responses and (response := responses[0]) is not None and self._stream.writable:
+            self._stream.send(response)
+            responses.popleft()
+            self._lease_ids.popleft()
             self._first_token += 1
-        if full and len(answers) < MAX_PENDING and not self._ended:
+        if full and len(responses) < MAX_PENDING and not self._is_closed:
             self._stream.resume_reading()
-        if self._half_closed and not answers:
+        if self._half_closed and not responses:
             self.end(0, "")
 
 
-class _Source:
+class _SharedUpstream:
     """The upstream stream shared by callers with the same token and require-leader setting."""
 
     def __init__(self, service: KeepAliveService, caller: Caller) -> None:
@@ -132,116 +136,116 @@ class _Source:
         self.renewals = Renewals()
         self.clients: dict[int, KeepAliveStream] = {}
         self.metadata = caller.metadata
-        self._wants_leader = caller.hasleader
+        self._requires_leader = caller.hasleader
         self._stream: ClientStream | None = None
         self._flush_armed = False
-        self._pause_s = 0.0
-        self._pause: Timer | None = None
+        self._backoff_s = 0.0
+        self._backoff_timer: Timer | None = None
         self._timer: Timer | None = None
         self._timer_at = 0.0
 
     @property
-    def idle(self) -> bool:
-        return not self.clients and self.renewals.idle
+    def is_idle(self) -> bool:
+        return not self.clients and self.renewals.is_idle
 
-    def join(self, client: KeepAliveStream, number: int) -> None:
+    def add_client(self, client: KeepAliveStream, stream_number: int) -> None:
         """A client's stream was opened."""
-        self.clients[number] = client
-        if self._wants_leader:
-            self.wake()
+        self.clients[stream_number] = client
+        if self._requires_leader:
+            self.schedule_flush()
 
-    def leave(self, number: int, unanswered: list[int]) -> None:
+    def remove_client(self, stream_number: int, pending_leases: list[int]) -> None:
         """A client's stream was closed."""
-        self.clients.pop(number, None)
-        self.renewals.leave(number, unanswered)
-        if self.idle:
+        self.clients.pop(stream_number, None)
+        self.renewals.remove_stream(stream_number, pending_leases)
+        if self.is_idle:
             self.close()
 
-    def wake(self) -> None:
+    def schedule_flush(self) -> None:
         """Schedules a send. The renewals of one event loop iteration share a write."""
-        if not self._flush_armed and self._pause is None:
+        if not self._flush_armed and self._backoff_timer is None:
             self._flush_armed = True
             self.service.call_soon(self._flush)
 
     def close(self) -> None:
         """Closes the upstream stream and cancels the timers."""
-        self.service.drop(self)
+        self.service.remove_upstream(self)
         stream, self._stream = self._stream, None
         if stream is not None:
             stream.cancel()
-        for timer in (self._timer, self._pause):
+        for timer in (self._timer, self._backoff_timer):
             if timer is not None:
                 timer.cancel()
-        self._timer = self._pause = None
+        self._timer = self._backoff_timer = None
 
     def _flush(self) -> None:
         self._flush_armed = False
         renewals = self.renewals
-        if self._pause is not None or self.idle:
+        if self._backoff_timer is not None or self.is_idle:
             return
         if self._stream is None:
-            if not renewals.wanted and not (self._wants_leader and self.clients):
+            if not renewals.needs_stream and not (self._requires_leader and self.clients):
                 return
-            handler = _Answers(self)
+            handler = _ResponseHandler(self)
             handler.stream = self._stream = self.service.upstream.open(KEEP_ALIVE, handler, self.metadata)
         stream = self._stream
-        while renewals.queued and stream is self._stream and stream.writable:
+        while renewals.has_queued and stream is self._stream and stream.writable:
             now = self.service.now()
-            leases = renewals.take(now, SEND_LEASES)
+            leases = renewals.take_due(now, SEND_LEASES)
             stream.send_framed(
                 b"".join([grpc.frame(LeaseKeepAliveRequest(ID=lease_id).SerializeToString()) for lease_id in leases])
             )
-        self._arm()
+        self._arm_timer()
 
-    def _arm(self) -> None:
+    def _arm_timer(self) -> None:
         """Schedules `_tick` for the next deadline."""
-        at = self.renewals.due_at
+        due_at = self.renewals.due_at
         sent_at = self.renewals.oldest_sent_at
-        if sent_at is not None and (at is None or sent_at + STALLED_S < at):
-            at = sent_at + STALLED_S
-        if at is None or (self._timer is not None and self._timer_at <= at):
+        if sent_at is not None and (due_at is None or sent_at + STALL_TIMEOUT_S < due_at):
+            due_at = sent_at + STALL_TIMEOUT_S
+        if due_at is None or (self._timer is not None and self._timer_at <= due_at):
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_at = at
-        self._timer = self.service.call_later(max(0.0, at - self.service.now()), self._tick)
+        self._timer_at = due_at
+        self._timer = self.service.call_later(max(0.0, due_at - self.service.now()), self._tick)
 
     def _tick(self) -> None:
         self._timer = None
         now = self.service.now()
         self.renewals.tick(now)
         sent_at = self.renewals.oldest_sent_at
-        if sent_at is not None and now >= sent_at + STALLED_S and self._stream is not None:
+        if sent_at is not None and now >= sent_at + STALL_TIMEOUT_S and self._stream is not None:
             self._stream.cancel()
-        if self.idle:
+        if self.is_idle:
             self.close()
             return
-        self._arm()
-        if self.renewals.queued:
-            self.wake()
+        self._arm_timer()
+        if self.renewals.has_queued:
+            self.schedule_flush()
 
     # Upstream stream callbacks.
 
-    def answer(self, stream: ClientStream | None, message: bytes) -> None:
+    def on_response(self, stream: ClientStream | None, message: bytes) -> None:
         if stream is None or stream is not self._stream:
             return
         try:
-            asks = self.renewals.answered(LeaseKeepAliveResponse.FromString(message))
+            requests = self.renewals.on_response(LeaseKeepAliveResponse.FromString(message))
         except (DecodeError, ValueError):  # later responses cannot be matched to their requests
             stream.cancel()
             return
-        self._pause_s = 0.0
+        self._backoff_s = 0.0
         self.service.terms.head = message[:HEAD_BYTES]
         clients = self.clients
-        for number, token in asks:
-            client = clients.get(number)
+        for stream_number, token in requests:
+            client = clients.get(stream_number)
             if client is not None:
                 client.reply(token, message)
-        if self.renewals.queued:
-            self.wake()
-        self._arm()
+        if self.renewals.has_queued:
+            self.schedule_flush()
+        self._arm_timer()
 
-    def ended(self, stream: ClientStream | None, code: int, text: str) -> None:
+    def on_stream_end(self, stream: ClientStream | None, code: int, text: str) -> None:
         if stream is not self._stream:
             return
         self._stream = None
@@ -249,42 +253,42 @@ class _Source:
         if code == Code.UNAUTHENTICATED or (
             code == Code.UNAVAILABLE and text.startswith("etcdserver: ") and text != errors.STOPPED.message
         ):
-            failed = renewals.fail()
-        elif code in _TRANSPORT:
+            failed = renewals.fail_waiting()
+        elif code in _TRANSPORT_CODES:
             failed = []
-            renewals.lost()
+            renewals.on_stream_lost()
         else:
-            failed = renewals.refused()
-        leaderless = self._wants_leader and (code, text) == errors.NO_LEADER
-        numbers = list(self.clients) if leaderless else [number for number, _ in failed]
-        pause_s, self._pause_s = self._pause_s, min(max(FIRST_PAUSE_S, 2 * self._pause_s), LAST_PAUSE_S)
-        self._pause = self.service.call_later(pause_s, self._resume)
-        for number in numbers:
-            client = self.clients.get(number)
+            failed = renewals.on_rejected()
+        leaderless = self._requires_leader and (code, text) == errors.NO_LEADER
+        stream_numbers = list(self.clients) if leaderless else [stream_number for stream_number, _ in failed]
+        backoff_s, self._backoff_s = self._backoff_s, min(max(MIN_BACKOFF_S, 2 * self._backoff_s), MAX_BACKOFF_S)
+        self._backoff_timer = self.service.call_later(backoff_s, self._resume)
+        for stream_number in stream_numbers:
+            client = self.clients.get(stream_number)
             if client is not None:
                 client.end(code, text)
 
     def _resume(self) -> None:
-        self._pause = None
-        self.wake()
+        self._backoff_timer = None
+        self.schedule_flush()
 
 
-class _Answers:
+class _ResponseHandler:
     """The response handler of one upstream stream."""
 
-    def __init__(self, source: _Source) -> None:
-        self._source = source
+    def __init__(self, shared: _SharedUpstream) -> None:
+        self._shared = shared
         self.stream: ClientStream | None = None
 
     def on_message(self, message: bytes) -> None:
-        self._source.answer(self.stream, message)
+        self._shared.on_response(self.stream, message)
 
     def on_end(self, code: int, text: str, _trailers: grpc.Metadata) -> None:
         stream, self.stream = self.stream, None
-        self._source.ended(stream, code, text)
+        self._shared.on_stream_end(stream, code, text)
 
     def on_writable(self) -> None:
-        self._source.wake()
+        self._shared.schedule_flush()
 
 
 class KeepAliveService:
@@ -306,12 +310,12 @@ class KeepAliveService:
         self.now = now
         self.call_soon = call_soon
         self.call_later = call_later
-        self.terms = Terms()
+        self.terms = TermTracker()
         self.waiting = 0
         """The number of pending keep-alives."""
         self._callers = callers
-        self._sources: dict[Fields, _Source] = {}
-        self._numbers = 0
+        self._upstreams: dict[Fields, _SharedUpstream] = {}
+        self._last_stream_number = 0
 
     def unary(self) -> dict[str, UnaryHandler]:
         """The LeaseRevoke handler."""
@@ -321,24 +325,24 @@ class KeepAliveService:
         """The LeaseKeepAlive handler."""
         return {KEEP_ALIVE: self._open}
 
-    def forget(self, lease_id: int) -> None:
+    def discard_lease(self, lease_id: int) -> None:
         """The lease has been revoked."""
-        for source in self._sources.values():
-            source.renewals.forget(lease_id)
-            if source.renewals.queued:
-                source.wake()
+        for shared in self._upstreams.values():
+            shared.renewals.discard(lease_id)
+            if shared.renewals.has_queued:
+                shared.schedule_flush()
 
     def stop(self, status: Status) -> None:
         """Closes all streams with this status."""
-        for source in list(self._sources.values()):
-            for client in list(source.clients.values()):
+        for shared in list(self._upstreams.values()):
+            for client in list(shared.clients.values()):
                 client.end(*status)
-            source.close()
+            shared.close()
 
-    def drop(self, source: _Source) -> None:
+    def remove_upstream(self, shared: _SharedUpstream) -> None:
         """The source is closed."""
-        if self._sources.get(source.metadata) is source:
-            del self._sources[source.metadata]
+        if self._upstreams.get(shared.metadata) is shared:
+            del self._upstreams[shared.metadata]
 
     def _open(self, stream: ServerStream, head: Head) -> StreamHandler | None:
         try:
@@ -346,21 +350,21 @@ class KeepAliveService:
         except ApiError as error:
             stream.end(*error.status)
             return None
-        source = self._sources.get(caller.metadata)
-        if source is None:
-            source = self._sources[caller.metadata] = _Source(self, caller)
-        self._numbers += 1
-        client = KeepAliveStream(source, stream, self._numbers)
-        source.join(client, self._numbers)
+        shared = self._upstreams.get(caller.metadata)
+        if shared is None:
+            shared = self._upstreams[caller.metadata] = _SharedUpstream(self, caller)
+        self._last_stream_number += 1
+        client = KeepAliveStream(shared, stream, self._last_stream_number)
+        shared.add_client(client, self._last_stream_number)
         return client
 
     def _revoke(self, path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> None:
-        self.upstream.call(path, message, partial(self._revoked, message, done), metadata, timeout_s)
+        self.upstream.call(path, message, partial(self._on_revoked, message, done), metadata, timeout_s)
 
-    def _revoked(self, message: bytes, done: UnaryDone, code: int, text: str, reply: bytes) -> None:
+    def _on_revoked(self, message: bytes, done: UnaryDone, code: int, text: str, reply: bytes) -> None:
         # Also after an error: the revoke may have been done, or the lease may be unknown.
         try:
-            self.forget(LeaseRevokeRequest.FromString(message).ID)
+            self.discard_lease(LeaseRevokeRequest.FromString(message).ID)
         except DecodeError:
             assert code, "a member cannot read more than the proxy"
         done(code, text, reply)

@@ -34,7 +34,7 @@ MAX_LEASES: Final = 100_000
 MAX_IN_FLIGHT: Final = 10_000
 """Renewals in flight. Further ones are queued."""
 
-Ask = tuple[int, int]
+KeepAliveRef = tuple[int, int]
 """A keep-alive request: (stream number, request token within the stream)."""
 
 
@@ -42,12 +42,12 @@ class _Lease:
     """The state of a lease that has pending requests or was renewed within the last interval."""
 
     __slots__ = (
-        "asked_at",
         "due_at",
         "header",
         "heap_at",
-        "owed",
+        "needs_renewal",
         "renewed_at",
+        "requested_at",
         "sent_at",
         "served",
         "ttl_s",
@@ -65,9 +65,9 @@ class _Lease:
         """That response's header, encoded: a message object would cost another 500 bytes per lease."""
         self.renewed_at = 0.0
         """When that renewal was sent: the member renewed no earlier."""
-        self.asked_at = 0.0
+        self.requested_at = 0.0
         """Time of the last request that was served locally or joined a renewal in flight."""
-        self.owed = False
+        self.needs_renewal = False
         """Whether there was such a request since the last renewal."""
         self.sent_at: float | None = None
         """When the renewal in flight was sent."""
@@ -76,10 +76,10 @@ class _Lease:
         self.heap_at = -1.0
         """The time of the valid heap entry; -1 if there is none."""
 
-    def asks(self) -> list[Ask]:
+    def waiting_requests(self) -> list[KeepAliveRef]:
         return [(stream, token) for stream, tokens in self.waiting.items() for token in tokens]
 
-    def wait(self, stream: int, tokens: list[int]) -> None:
+    def add_waiter(self, stream: int, tokens: list[int]) -> None:
         waiting = self.waiting.get(stream)
         if waiting is None:
             self.waiting[stream] = tokens
@@ -100,17 +100,17 @@ class Renewals:
         """The number of renewals sent."""
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether nothing is in flight, tracked or owed."""
         return not self._leases and not self._in_flight
 
     @property
-    def queued(self) -> bool:
-        """Whether `take` may return renewals."""
+    def has_queued(self) -> bool:
+        """Whether `take_due` may return renewals."""
         return bool(self._queue) and len(self._in_flight) < self._window
 
     @property
-    def wanted(self) -> bool:
+    def needs_stream(self) -> bool:
         """Whether the upstream stream is needed now."""
         return bool(self._queue or self._in_flight)
 
@@ -124,49 +124,49 @@ class Renewals:
         """When `tick` has something to do."""
         return self._heap[0][0] if self._heap else None
 
-    def ask(self, stream: int, token: int, lease_id: int, now: float) -> bytes | None:
+    def on_keep_alive(self, stream: int, token: int, lease_id: int, now: float) -> bytes | None:
         """Handles a keep-alive. Returns an encoded response, or None if it must wait for a renewal."""
         lease = self._leases.get(lease_id)
         if lease is None:
             lease = self._leases[lease_id] = _Lease()
         if lease.ttl_s and lease.sent_at is None and lease_id not in self._queue:
-            left_s = int(lease.renewed_at + lease.ttl_s - now)
-            if left_s >= 1 and stream not in lease.served:
+            remaining_s = int(lease.renewed_at + lease.ttl_s - now)
+            if remaining_s >= 1 and stream not in lease.served:
                 lease.served.add(stream)
-                lease.owed = True
-                lease.asked_at = now
+                lease.needs_renewal = True
+                lease.requested_at = now
                 # Encoded protobuf fields can be concatenated.
-                return lease.header + LeaseKeepAliveResponse(ID=lease_id, TTL=left_s).SerializeToString()
+                return lease.header + LeaseKeepAliveResponse(ID=lease_id, TTL=remaining_s).SerializeToString()
             if now < lease.renewed_at + REPEAT_S:
                 if not lease.waiting:
-                    self._look_at(lease_id, lease, lease.renewed_at + REPEAT_S)
-                lease.wait(stream, [token])
+                    self._schedule_check(lease_id, lease, lease.renewed_at + REPEAT_S)
+                lease.add_waiter(stream, [token])
                 return None
-        lease.wait(stream, [token])
+        lease.add_waiter(stream, [token])
         if lease.sent_at is None:
             self._queue[lease_id] = None
         else:
-            lease.asked_at = now
+            lease.requested_at = now
         return None
 
-    def leave(self, stream: int, lease_ids: Iterable[int]) -> None:
+    def remove_stream(self, stream: int, lease_ids: Iterable[int]) -> None:
         """Drops a closed stream's pending requests, and renewals that no other stream needs."""
         for lease_id in lease_ids:
             lease = self._leases.get(lease_id)
             if lease is not None and lease.waiting.pop(stream, None) is not None:
-                self._drop_unwanted(lease_id, lease)
+                self._drop_if_unneeded(lease_id, lease)
 
-    def take(self, now: float, limit: int) -> list[int]:
+    def take_due(self, now: float, limit: int) -> list[int]:
         """The leases to be renewed now, at most `limit` of them, for the caller to send in this order."""
         taken: list[int] = []
-        room = min(limit, self._window - len(self._in_flight))
-        while self._queue and len(taken) < room:
+        capacity = min(limit, self._window - len(self._in_flight))
+        while self._queue and len(taken) < capacity:
             lease_id = next(iter(self._queue))
             del self._queue[lease_id]
             lease = self._leases[lease_id]
             if not lease.waiting:
-                assert lease.owed and lease.ttl_s
-                if now >= lease.asked_at + lease.ttl_s:  # the upstream outage outlasted every promised TTL
+                assert lease.needs_renewal and lease.ttl_s
+                if now >= lease.requested_at + lease.ttl_s:  # the upstream outage outlasted every promised TTL
                     del self._leases[lease_id]
                     continue
             lease.sent_at = now
@@ -175,7 +175,7 @@ class Renewals:
         self.renewals += len(taken)
         return taken
 
-    def answered(self, reply: LeaseKeepAliveResponse) -> list[Ask]:
+    def on_response(self, reply: LeaseKeepAliveResponse) -> list[KeepAliveRef]:
         """Returns the requests that an upstream response completes. Raises ValueError if it is out of order."""
         if not self._in_flight or self._in_flight[0][0] != reply.ID:
             raise ValueError(f"out-of-order response for lease {reply.ID:016x}")
@@ -184,39 +184,39 @@ class Renewals:
             self._window = MAX_IN_FLIGHT
         sent_at, lease.sent_at = lease.sent_at, None
         assert sent_at is not None
-        asks = lease.asks()
+        requests = lease.waiting_requests()
         if self._leases.get(lease_id) is not lease:  # revoked since it was sent
-            return asks
+            return requests
         if reply.TTL <= 0 or len(self._leases) > MAX_LEASES:
             del self._leases[lease_id]
-            return asks
+            return requests
         lease.ttl_s = reply.TTL
         lease.header = LeaseKeepAliveResponse(header=reply.header).SerializeToString()
         lease.renewed_at = sent_at
-        lease.owed = lease.asked_at > sent_at  # a member would have renewed once more
+        lease.needs_renewal = lease.requested_at > sent_at  # a member would have renewed once more
         lease.served = set(lease.waiting)
         lease.waiting.clear()
-        self._look_at(lease_id, lease, sent_at + min(reply.TTL / 3, MAX_INTERVAL_S))
-        return asks
+        self._schedule_check(lease_id, lease, sent_at + min(reply.TTL / 3, MAX_INTERVAL_S))
+        return requests
 
-    def lost(self) -> None:
+    def on_stream_lost(self) -> None:
         """Handles a transport failure: renewals in flight return to the front of the queue."""
-        again: dict[int, None] = {}
+        requeued: dict[int, None] = {}
         while self._in_flight:
             lease_id, lease = self._in_flight.popleft()
             lease.sent_at = None
-            known = self._leases.setdefault(lease_id, lease)
-            if known is not lease:  # requested again after it was revoked
+            tracked = self._leases.setdefault(lease_id, lease)
+            if tracked is not lease:  # requested again after it was revoked
                 for stream, tokens in lease.waiting.items():
-                    known.wait(stream, tokens)
-            if known.sent_at is None:
-                again[lease_id] = None
-        again.update(self._queue)
-        self._queue = again
-        for lease_id in list(again):
-            self._drop_unwanted(lease_id, self._leases[lease_id])
+                    tracked.add_waiter(stream, tokens)
+            if tracked.sent_at is None:
+                requeued[lease_id] = None
+        requeued.update(self._queue)
+        self._queue = requeued
+        for lease_id in list(requeued):
+            self._drop_if_unneeded(lease_id, self._leases[lease_id])
 
-    def refused(self) -> list[Ask]:
+    def on_rejected(self) -> list[KeepAliveRef]:
         """Handles an upstream error caused by one renewal in flight. Returns the requests to fail.
 
         If several are in flight the cause is unknown, so none fails yet and they are resent one at a time.
@@ -224,28 +224,28 @@ class Renewals:
         if len(self._in_flight) != 1:
             if self._in_flight:
                 self._window = 1
-            self.lost()
+            self.on_stream_lost()
             return []
         lease_id, lease = self._in_flight.popleft()
         if self._leases.get(lease_id) is lease:
             del self._leases[lease_id]
         if not self._queue:
             self._window = MAX_IN_FLIGHT
-        return lease.asks()
+        return lease.waiting_requests()
 
-    def fail(self) -> list[Ask]:
+    def fail_waiting(self) -> list[KeepAliveRef]:
         """Returns all waiting requests, after an upstream error that applies to all. Owed renewals remain owed."""
         self._window = MAX_IN_FLIGHT
-        self.lost()
-        asks: list[Ask] = []
+        self.on_stream_lost()
+        requests: list[KeepAliveRef] = []
         for lease_id, lease in list(self._leases.items()):
             if lease.waiting:
-                asks += lease.asks()
+                requests += lease.waiting_requests()
                 lease.waiting.clear()
-                self._drop_unwanted(lease_id, lease)
-        return asks
+                self._drop_if_unneeded(lease_id, lease)
+        return requests
 
-    def forget(self, lease_id: int) -> None:
+    def discard(self, lease_id: int) -> None:
         """Drops a revoked lease's state. A response in flight may be stale too."""
         lease = self._leases.pop(lease_id, None)
         if lease is None:
@@ -260,31 +260,31 @@ class Renewals:
         """Queues owed renewals that are due, and drops idle leases."""
         heap = self._heap
         while heap and heap[0][0] <= now:
-            at, lease_id = heappop(heap)
+            check_at, lease_id = heappop(heap)
             lease = self._leases.get(lease_id)
-            if lease is None or lease.heap_at != at:
+            if lease is None or lease.heap_at != check_at:
                 continue
             lease.heap_at = -1.0
-            if lease.due_at > at:
-                self._look_at(lease_id, lease, lease.due_at)
+            if lease.due_at > check_at:
+                self._schedule_check(lease_id, lease, lease.due_at)
             elif lease.sent_at is not None or lease_id in self._queue:
                 continue  # its response schedules the next check
-            elif lease.waiting or lease.owed:
+            elif lease.waiting or lease.needs_renewal:
                 self._queue[lease_id] = None
             else:
                 del self._leases[lease_id]
 
-    def _drop_unwanted(self, lease_id: int, lease: _Lease) -> None:
+    def _drop_if_unneeded(self, lease_id: int, lease: _Lease) -> None:
         """Drops a lease that has no waiting request and is owed no renewal."""
-        if lease.waiting or lease.owed or lease.sent_at is not None:
+        if lease.waiting or lease.needs_renewal or lease.sent_at is not None:
             return
         self._queue.pop(lease_id, None)
         if not lease.ttl_s or lease.heap_at < 0:
             del self._leases[lease_id]
 
-    def _look_at(self, lease_id: int, lease: _Lease, at: float) -> None:
+    def _schedule_check(self, lease_id: int, lease: _Lease, check_at: float) -> None:
         """Schedules a check of the lease. A later time is pushed only when the earlier heap entry is due."""
-        lease.due_at = at
-        if lease.heap_at < 0 or at < lease.heap_at:
-            lease.heap_at = at
-            heappush(self._heap, (at, lease_id))
+        lease.due_at = check_at
+        if lease.heap_at < 0 or check_at < lease.heap_at:
+            lease.heap_at = check_at
+            heappush(self._heap, (check_at, lease_id))

@@ -45,7 +45,7 @@ from kvorum.proxy.namespaces.namespace import Namespace
 StripReply = Callable[[Namespace, bytes], bytes]
 """Strips the namespace from a response. Raises DecodeError or ForeignKeyError."""
 
-Look = Callable[[Any], None]
+InspectRequest = Callable[[Any], None]
 """Inspects a request after its keys are prefixed. May raise ApiError."""
 
 
@@ -53,7 +53,7 @@ class MethodRewrite(Protocol):
     """The namespace rewrite for one gRPC method."""
 
     def __call__(
-        self, namespace: Namespace, message: bytes, look: Look | None = None, /
+        self, namespace: Namespace, message: bytes, inspect: InspectRequest | None = None, /
     ) -> tuple[bytes, StripReply | None]:
         """Returns the upstream request and the function that strips its response. Raises ApiError."""
 
@@ -68,7 +68,7 @@ def parse_request(message_type: Any, message: bytes) -> Any:
     return request
 
 
-def _stripped(message_type: type[Message], strip: Callable[[Namespace, Any], None]) -> StripReply:
+def _stripper(message_type: type[Message], strip: Callable[[Namespace, Any], None]) -> StripReply:
     parse = message_type.FromString
 
     def strip_reply(namespace: Namespace, reply: bytes) -> bytes:
@@ -80,62 +80,68 @@ def _stripped(message_type: type[Message], strip: Callable[[Namespace, Any], Non
     return strip_reply
 
 
-def _call(
+def _rewriter(
     request_type: type[Message],
     prefix: Callable[[Namespace, Any], None],
     strip_reply: StripReply | None = None,
-    shows: Callable[[Any], bool] = lambda _request: True,
+    may_return_keys: Callable[[Any], bool] = lambda _request: True,
 ) -> MethodRewrite:
-    """`shows(request)` returns whether the response may contain a key."""
+    """`may_return_keys(request)` returns whether the response may contain a key."""
 
-    def outwards(namespace: Namespace, message: bytes, look: Look | None = None, /) -> tuple[bytes, StripReply | None]:
+    def rewrite(
+        namespace: Namespace, message: bytes, inspect: InspectRequest | None = None, /
+    ) -> tuple[bytes, StripReply | None]:
         request = parse_request(request_type, message)
         prefix(namespace, request)
-        if look is not None:
-            look(request)
-        return request.SerializeToString(), strip_reply if strip_reply is not None and shows(request) else None
+        if inspect is not None:
+            inspect(request)
+        return request.SerializeToString(), strip_reply if strip_reply is not None and may_return_keys(
+            request
+        ) else None
 
-    return outwards
+    return rewrite
 
 
-def _names_no_key(_namespace: Namespace, _request: Any) -> None:
+def _prefix_nothing(_namespace: Namespace, _request: Any) -> None:
     """No-op rewrite for methods that have keys only in the response."""
 
 
-strip_range: Final = _stripped(RangeResponse, kv.strip_range)
-strip_range_stream: Final = _stripped(RangeStreamResponse, kv.strip_range_stream)
-strip_put: Final = _stripped(PutResponse, kv.strip_put)
-strip_delete_range: Final = _stripped(DeleteRangeResponse, kv.strip_delete_range)
-strip_txn: Final = _stripped(TxnResponse, kv.strip_txn)
-_strip_leader: Final = _stripped(LeaderResponse, locks.strip_leader)
+strip_range: Final = _stripper(RangeResponse, kv.strip_range)
+strip_range_stream: Final = _stripper(RangeStreamResponse, kv.strip_range_stream)
+strip_put: Final = _stripper(PutResponse, kv.strip_put)
+strip_delete_range: Final = _stripper(DeleteRangeResponse, kv.strip_delete_range)
+strip_txn: Final = _stripper(TxnResponse, kv.strip_txn)
+_strip_leader: Final = _stripper(LeaderResponse, locks.strip_leader)
 
 UNARY: Final[dict[str, MethodRewrite]] = {
-    paths.RANGE: _call(RangeRequest, kv.prefix_range, strip_range, lambda range_: not range_.count_only),
-    paths.PUT: _call(PutRequest, kv.prefix_put, strip_put, lambda put: put.prev_kv),
-    paths.DELETE_RANGE: _call(
+    paths.RANGE: _rewriter(RangeRequest, kv.prefix_range, strip_range, lambda range_: not range_.count_only),
+    paths.PUT: _rewriter(PutRequest, kv.prefix_put, strip_put, lambda put: put.prev_kv),
+    paths.DELETE_RANGE: _rewriter(
         DeleteRangeRequest, kv.prefix_delete_range, strip_delete_range, lambda delete: delete.prev_kv
     ),
-    paths.TXN: _call(TxnRequest, kv.prefix_txn, strip_txn, kv.shows_keys),
-    paths.TIME_TO_LIVE: _call(
+    paths.TXN: _rewriter(TxnRequest, kv.prefix_txn, strip_txn, kv.may_return_keys),
+    paths.TIME_TO_LIVE: _rewriter(
         LeaseTimeToLiveRequest,
-        _names_no_key,
-        _stripped(LeaseTimeToLiveResponse, lease.strip_time_to_live),
-        lambda ask: ask.keys,
+        _prefix_nothing,
+        _stripper(LeaseTimeToLiveResponse, lease.strip_time_to_live),
+        lambda request: request.keys,
     ),
-    paths.ROLE_GRANT_PERMISSION: _call(AuthRoleGrantPermissionRequest, auth.prefix_grant),
-    paths.ROLE_REVOKE_PERMISSION: _call(AuthRoleRevokePermissionRequest, auth.prefix_revoke),
-    paths.ROLE_GET: _call(AuthRoleGetRequest, _names_no_key, _stripped(AuthRoleGetResponse, auth.strip_role)),
-    paths.LOCK: _call(LockRequest, locks.prefix_lock, _stripped(LockResponse, locks.strip_lock)),
-    paths.UNLOCK: _call(UnlockRequest, locks.prefix_unlock),
-    paths.CAMPAIGN: _call(CampaignRequest, locks.prefix_campaign, _stripped(CampaignResponse, locks.strip_campaign)),
-    paths.PROCLAIM: _call(ProclaimRequest, locks.prefix_proclaim),
-    paths.LEADER: _call(LeaderRequest, locks.prefix_leader, _strip_leader),
-    paths.RESIGN: _call(ResignRequest, locks.prefix_resign),
+    paths.ROLE_GRANT_PERMISSION: _rewriter(AuthRoleGrantPermissionRequest, auth.prefix_grant),
+    paths.ROLE_REVOKE_PERMISSION: _rewriter(AuthRoleRevokePermissionRequest, auth.prefix_revoke),
+    paths.ROLE_GET: _rewriter(AuthRoleGetRequest, _prefix_nothing, _stripper(AuthRoleGetResponse, auth.strip_role)),
+    paths.LOCK: _rewriter(LockRequest, locks.prefix_lock, _stripper(LockResponse, locks.strip_lock)),
+    paths.UNLOCK: _rewriter(UnlockRequest, locks.prefix_unlock),
+    paths.CAMPAIGN: _rewriter(
+        CampaignRequest, locks.prefix_campaign, _stripper(CampaignResponse, locks.strip_campaign)
+    ),
+    paths.PROCLAIM: _rewriter(ProclaimRequest, locks.prefix_proclaim),
+    paths.LEADER: _rewriter(LeaderRequest, locks.prefix_leader, _strip_leader),
+    paths.RESIGN: _rewriter(ResignRequest, locks.prefix_resign),
 }
 """The unary methods that carry keys, by path."""
 
 SERVER_STREAMS: Final[dict[str, MethodRewrite]] = {
-    paths.RANGE_STREAM: _call(RangeRequest, kv.prefix_range, strip_range_stream),
-    paths.OBSERVE: _call(LeaderRequest, locks.prefix_leader, _strip_leader),
+    paths.RANGE_STREAM: _rewriter(RangeRequest, kv.prefix_range, strip_range_stream),
+    paths.OBSERVE: _rewriter(LeaderRequest, locks.prefix_leader, _strip_leader),
 }
 """The server-streaming methods that carry keys. Each response is stripped."""

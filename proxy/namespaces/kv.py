@@ -104,21 +104,21 @@ def _strip_operation(namespace: Namespace, operation: ResponseOp) -> None:
             strip_txn(namespace, operation.response_txn)
 
 
-def shows_keys(request: TxnRequest) -> bool:
+def may_return_keys(request: TxnRequest) -> bool:
     """Whether the reply to a transaction may name a key."""
     for branch in (request.success, request.failure):
         for operation in branch:
             match operation.WhichOneof("request"):
                 case "request_put":
-                    shows = operation.request_put.prev_kv
+                    has_keys = operation.request_put.prev_kv
                 case "request_delete_range":
-                    shows = operation.request_delete_range.prev_kv
+                    has_keys = operation.request_delete_range.prev_kv
                 case "request_range":
-                    shows = not operation.request_range.count_only
+                    has_keys = not operation.request_range.count_only
                 case "request_txn":
-                    shows = shows_keys(operation.request_txn)
+                    has_keys = may_return_keys(operation.request_txn)
                 case _:
-                    shows = False
-            if shows:
+                    has_keys = False
+            if has_keys:
                 return True
     return False

@@ -28,32 +28,34 @@ class RangeChunks:
         """The next bytes of the reply."""
         self._buffer += data
         if len(self._buffer) >= PIECE_BYTES:
-            self._cut(len(self._buffer) if self._response_filter is None else _whole_fields(self._buffer))
+            self._emit_piece(
+                len(self._buffer) if self._response_filter is None else _complete_fields_length(self._buffer)
+            )
 
     def finish(self) -> list[bytes]:
         """The reply for the caller."""
-        self._cut(len(self._buffer))
+        self._emit_piece(len(self._buffer))
         return self._pieces
 
-    def _cut(self, size_bytes: int) -> None:
+    def _emit_piece(self, size_bytes: int) -> None:
         if size_bytes:
             piece = bytes(memoryview(self._buffer)[:size_bytes])
             del self._buffer[:size_bytes]
             self._pieces.append(piece if self._response_filter is None else self._response_filter.reply(piece))
 
 
-def _whole_fields(data: bytearray) -> int:
+def _complete_fields_length(data: bytearray) -> int:
     """The length of the complete fields at the start. It stops at a kind of field that no RangeResponse has."""
     end = 0
     size = len(data)
     while end + _MAX_HEAD_BYTES <= size and (kind := data[end] & 0x87) in (_VARINT, _LENGTH_DELIMITED):
-        at = end + 1
-        number = data[at] & 0x7F
-        while data[at] & 0x80 and at + 1 < end + _MAX_HEAD_BYTES:
-            at += 1
-            number |= (data[at] & 0x7F) << 7 * (at - end - 1)
-        after = at + 1 + (number if kind == _LENGTH_DELIMITED else 0)
-        if after > size:
+        offset = end + 1
+        number = data[offset] & 0x7F
+        while data[offset] & 0x80 and offset + 1 < end + _MAX_HEAD_BYTES:
+            offset += 1
+            number |= (data[offset] & 0x7F) << 7 * (offset - end - 1)
+        field_end = offset + 1 + (number if kind == _LENGTH_DELIMITED else 0)
+        if field_end > size:
             break
-        end = after
+        end = field_end
     return end

@@ -12,26 +12,27 @@ from kvorum.errors import ApiError, Code, Status
 from kvorum.proxy.namespaces.calls import SERVER_STREAMS, UNARY, MethodRewrite, StripReply
 from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
 
-OUTWARDS: Final[dict[str, MethodRewrite]] = {**UNARY, **SERVER_STREAMS}
+REWRITES: Final[dict[str, MethodRewrite]] = {**UNARY, **SERVER_STREAMS}
 
 Retry = Callable[[Status | None], None]
 """Called once: with None to restart the call, or with the status to fail it with."""
 
 
-Join = Callable[[Retry, int], None]
+Enqueue = Callable[[Retry, int], None]
 """Queues a retry callback, given the bytes that the call holds. May invoke it immediately."""
 
 
 class AdmissionPending(Exception):
-    """The admission decision is not available yet. Queue the call with `join(retry, size_bytes)`."""
+    """The admission decision is not available yet. Queue the call with `enqueue(retry, size_bytes)`."""
 
-    def __init__(self, join: Join) -> None:
+    def __init__(self, enqueue: Enqueue) -> None:
         super().__init__("not known yet")
-        self.join = join
+        self.enqueue = enqueue
 
 
 class ResponseFilter:
-    """The filter for one call's responses. Call `reply` per message, then `end`; `settle` does both for unary calls."""
+    """The filter for one call's responses. Call `reply` per message, then `end`; `filter_unary` does both for unary
+    calls."""
 
     __slots__ = ("_namespace", "_strip")
 
@@ -55,7 +56,7 @@ class ResponseFilter:
     def end(self, code: int) -> None:
         """The call finished with this gRPC code; CANCELLED if the client left."""
 
-    def settle(self, code: int, text: str, message: bytes) -> tuple[int, str, bytes]:
+    def filter_unary(self, code: int, text: str, message: bytes) -> tuple[int, str, bytes]:
         """Filters the outcome of a unary call."""
         if not code:
             try:
@@ -67,10 +68,10 @@ class ResponseFilter:
         return code, text, message
 
 
-def enter(namespace: Namespace, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
+def rewrite_request(namespace: Namespace, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
     """Returns the upstream request and an optional response filter. Raises ApiError."""
-    outwards = OUTWARDS.get(path)
-    if outwards is None:
+    rewrite = REWRITES.get(path)
+    if rewrite is None:
         return message, None
-    message, strip = outwards(namespace, message)
+    message, strip = rewrite(namespace, message)
     return message, None if strip is None else ResponseFilter(namespace, strip)

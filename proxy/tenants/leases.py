@@ -19,12 +19,12 @@ from kvorum.client.transport.replies import read_as
 from kvorum.methods import TIME_TO_LIVE
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from kvorum.proxy.tenants.shared_usage import Field, UsageRow
-from kvorum.proxy.tenants.usage import SURELY_NOT_MADE, UNKNOWN_OUTCOME_S
+from kvorum.proxy.tenants.usage import NOT_APPLIED_CODES, UNKNOWN_OUTCOME_S
 from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
 from kvorum.wire.calls import UnaryDone
 
-ROUND_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 CHECKS_IN_FLIGHT: Final = 32
 
 EARLY_CHECKS: Final = 200
@@ -44,9 +44,9 @@ class Lease:
 class TenantLeases:
     """The leases that one worker has granted to one tenant."""
 
-    def __init__(self, share: UsageRow, now: Callable[[], float]) -> None:
-        self._counts = share.column(Field.LEASES)
-        self._rejections = share.column(Field.LEASE_REJECTIONS)
+    def __init__(self, usage_row: UsageRow, now: Callable[[], float]) -> None:
+        self._counts = usage_row.column(Field.LEASES)
+        self._rejections = usage_row.column(Field.LEASE_REJECTIONS)
         self._rejections_seen = self._rejections.total()
         self._now = now
         self._leases: dict[int, Lease] = {}  # the least recently checked first
@@ -94,7 +94,7 @@ class TenantLeases:
     def _on_granted(self, lease: Lease, ttl_s: int, is_new: bool, code: int) -> None:
         if not code:
             self.on_ttl(lease, max(ttl_s, 0))
-        elif is_new and code in SURELY_NOT_MADE:
+        elif is_new and code in NOT_APPLIED_CODES:
             self.on_ttl(lease, -1)
         else:
             lease.check_at = self._now() + UNKNOWN_OUTCOME_S
@@ -117,7 +117,7 @@ class TenantLeases:
             lease.check_at, lease.is_confirmed = self._now() + ttl_s, True
         self._publish()
 
-    def to_check(self) -> list[Lease]:
+    def due_for_check(self) -> list[Lease]:
         """The leases to query in this round."""
         now, leases = self._now(), self._leases.values()
         due = [lease for lease in leases if lease.check_at <= now]
@@ -147,17 +147,17 @@ class LeaseChecks:
         self._queue: list[tuple[TenantLeases, Lease]] = []
         self._in_flight = 0
         self._last_error = ""
-        self._timer = call_later(ROUND_S, self._round)
+        self._timer = call_later(POLL_INTERVAL_S, self._poll)
 
     def close(self) -> None:
         """Stops polling."""
         self._timer.cancel()
         self._queue.clear()
 
-    def _round(self) -> None:
-        self._timer = self._call_later(ROUND_S, self._round)
+    def _poll(self) -> None:
+        self._timer = self._call_later(POLL_INTERVAL_S, self._poll)
         if not self._in_flight:
-            self._queue = [(leases, lease) for leases in self._tenants() if leases for lease in leases.to_check()]
+            self._queue = [(leases, lease) for leases in self._tenants() if leases for lease in leases.due_for_check()]
             self._send()
 
     def _send(self) -> None:

@@ -19,9 +19,9 @@ from kvorum import keyspaces
 from kvorum.client.transport.endpoints import Endpoint, parse_endpoint
 from kvorum.proxy.config import UpstreamTls
 
-MOST_TENANTS: Final = 10_000
-MOST_CLUSTERS: Final = 256
-MOST_NAMESPACE_BYTES: Final = 1024
+MAX_TENANTS: Final = 10_000
+MAX_CLUSTERS: Final = 256
+MAX_NAMESPACE_BYTES: Final = 1024
 
 _SIZE: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,9})?)\s*([a-z]+)")
 _UNITS: Final = {"b": 1} | {
@@ -72,7 +72,7 @@ class TenantEntry:
 
 
 @dataclass(frozen=True, slots=True)
-class Reader:
+class Account:
     """An account of the proxy: the reader, which measures the storage of all namespaces, or an operator."""
 
     user: str
@@ -86,7 +86,7 @@ class ClusterEntry:
     name: str
     endpoints: tuple[Endpoint, ...]
     tls: UpstreamTls | None = None
-    operator: Reader | None = None
+    operator: Account | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,9 +94,9 @@ class NamespacesFile:
     """The validated contents of the namespaces file."""
 
     tenants: tuple[TenantEntry, ...]
-    reader: Reader | None = None
+    reader: Account | None = None
     clusters: tuple[ClusterEntry, ...] = ()
-    operator: Reader | None = None
+    operator: Account | None = None
 
 
 def parse_namespaces_file(text: str | bytes, path: str) -> NamespacesFile:
@@ -105,20 +105,20 @@ def parse_namespaces_file(text: str | bytes, path: str) -> NamespacesFile:
         root = yaml.compose(text, Loader=yaml.SafeLoader)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        where = f"{path}:{mark.line + 1}" if mark is not None else path
+        location = f"{path}:{mark.line + 1}" if mark is not None else path
         has_nbsp = "\xa0" in (text if isinstance(text, str) else text.decode(errors="replace"))
         hint = "; the file contains a no-break space (U+00A0)" if has_nbsp else ""
-        raise NamespacesFileError(f"{where}: invalid YAML: {error.problem or error.context}{hint}") from None
+        raise NamespacesFileError(f"{location}: invalid YAML: {error.problem or error.context}{hint}") from None
     except (yaml.YAMLError, UnicodeDecodeError) as error:
         raise NamespacesFileError(f"{path}: invalid YAML: {str(error).splitlines()[0]}") from None
     except RecursionError:  # the parser overflows at a few hundred levels
         raise NamespacesFileError(f"{path}: invalid YAML: nested too deeply") from None
     if root is None:
         raise NamespacesFileError(f"{path}: the file is empty")
-    return _File(path).read(root)
+    return _FileParser(path).read(root)
 
 
-def _text_of(node: yaml.Node) -> str:
+def _describe_node(node: yaml.Node) -> str:
     """Describes a node for error messages."""
     if isinstance(node, yaml.ScalarNode):
         return f'"{node.value}"' if len(node.value) <= 40 else f'"{node.value[:40]}…"'
@@ -133,7 +133,7 @@ def _unquoted(node: yaml.Node) -> yaml.Node:
     return node
 
 
-class _File:
+class _FileParser:
     """A reader of YAML nodes that reports errors with their position."""
 
     def __init__(self, path: str) -> None:
@@ -145,8 +145,8 @@ class _File:
         nodes = self._items(fields["tenants"], "tenants")
         if not nodes:
             raise self._error(fields["tenants"], "tenants", "has no tenant")
-        if len(nodes) > MOST_TENANTS:
-            raise self._error(fields["tenants"], "tenants", f"has {len(nodes)} tenants; the maximum is {MOST_TENANTS}")
+        if len(nodes) > MAX_TENANTS:
+            raise self._error(fields["tenants"], "tenants", f"has {len(nodes)} tenants; the maximum is {MAX_TENANTS}")
         tenants = [self._tenant(node, f"tenants[{index}]") for index, node in enumerate(nodes)]
         self._check_unique(nodes, tenants)
         self._check_overlap(nodes, tenants)
@@ -157,110 +157,115 @@ class _File:
         clusters = self._clusters(fields["clusters"]) if "clusters" in fields else ()
         return NamespacesFile(tuple(tenants), reader, clusters, self._account(fields.get("operator"), "operator"))
 
-    def _account(self, node: yaml.Node | None, where: str) -> Reader | None:
+    def _account(self, node: yaml.Node | None, location: str) -> Account | None:
         if node is None:
             return None
-        fields = self._fields(node, where, required=("user", "password"))
-        user = self._string(fields["user"], f"{where}.user")
-        return Reader(user, self._string(fields["password"], f"{where}.password", empty=True))
+        fields = self._fields(node, location, required=("user", "password"))
+        user = self._string(fields["user"], f"{location}.user")
+        return Account(user, self._string(fields["password"], f"{location}.password", allow_empty=True))
 
     def _clusters(self, node: yaml.Node) -> tuple[ClusterEntry, ...]:
         items = self._items(node, "clusters")
-        if not 1 <= len(items) <= MOST_CLUSTERS:
-            raise self._error(node, "clusters", f"must have 1 to {MOST_CLUSTERS} clusters; omit it to use --endpoints")
+        if not 1 <= len(items) <= MAX_CLUSTERS:
+            raise self._error(node, "clusters", f"must have 1 to {MAX_CLUSTERS} clusters; omit it to use --endpoints")
         clusters: dict[str, ClusterEntry] = {}
         for index, item in enumerate(items):
-            where = f"clusters[{index}]"
-            fields = self._fields(item, where, required=("name", "endpoints"), optional=("tls", "operator"))
-            name = self._string(fields["name"], f"{where}.name")
+            location = f"clusters[{index}]"
+            fields = self._fields(item, location, required=("name", "endpoints"), optional=("tls", "operator"))
+            name = self._string(fields["name"], f"{location}.name")
             if name in clusters:
-                raise self._error(item, f"{where}.name", f'"{name}" is given twice')
+                raise self._error(item, f"{location}.name", f'"{name}" is given twice')
             clusters[name] = ClusterEntry(
                 name,
-                self._endpoints(fields["endpoints"], f"{where}.endpoints"),
-                self._tls(fields["tls"], f"{where}.tls") if "tls" in fields else None,
-                self._account(fields.get("operator"), f"{where}.operator"),
+                self._endpoints(fields["endpoints"], f"{location}.endpoints"),
+                self._tls(fields["tls"], f"{location}.tls") if "tls" in fields else None,
+                self._account(fields.get("operator"), f"{location}.operator"),
             )
         return tuple(clusters.values())
 
-    def _endpoints(self, node: yaml.Node, where: str) -> tuple[Endpoint, ...]:
+    def _endpoints(self, node: yaml.Node, location: str) -> tuple[Endpoint, ...]:
         try:
-            endpoints = [parse_endpoint(self._string(item, where)) for item in self._items(node, where)]
+            endpoints = [parse_endpoint(self._string(item, location)) for item in self._items(node, location)]
         except ValueError as error:
-            raise self._error(node, where, str(error)) from None
+            raise self._error(node, location, str(error)) from None
         if not endpoints:
-            raise self._error(node, where, "has no endpoint")
+            raise self._error(node, location, "has no endpoint")
         return tuple(dict.fromkeys(endpoints))
 
-    def _tls(self, node: yaml.Node, where: str) -> UpstreamTls:
+    def _tls(self, node: yaml.Node, location: str) -> UpstreamTls:
         names, skip = ("cacert", "cert", "key"), "insecure_skip_tls_verify"
-        fields = self._fields(node, where, optional=(*names, skip))
-        ca, cert, key = (self._string(fields[name], f"{where}.{name}") if name in fields else "" for name in names)
+        fields = self._fields(node, location, optional=(*names, skip))
+        ca, cert, key = (self._string(fields[name], f"{location}.{name}") if name in fields else "" for name in names)
         if bool(cert) != bool(key):
-            raise self._error(node, where, "cert and key must be given together")
-        skips = skip in fields and self._flag(fields[skip], f"{where}.{skip}")
+            raise self._error(node, location, "cert and key must be given together")
+        skips = skip in fields and self._boolean(fields[skip], f"{location}.{skip}")
         if not (ca or cert or skips):
-            raise self._error(node, where, "needs cacert or cert; for the system's CAs, use https:// endpoints instead")
+            raise self._error(
+                node, location, "needs cacert or cert; for the system's CAs, use https:// endpoints instead"
+            )
         return UpstreamTls(ca_file=ca, cert_file=cert, key_file=key, skip_verify=skips)
 
-    def _keyspace(self, fields: dict[str, yaml.Node], where: str) -> str:
-        name = self._string(fields["keyspace"], f"{where}.keyspace")
+    def _keyspace(self, fields: dict[str, yaml.Node], location: str) -> str:
+        name = self._string(fields["keyspace"], f"{location}.keyspace")
         if not keyspaces.is_name(name):
-            raise self._error(fields["keyspace"], f"{where}.keyspace", keyspaces.NAME_RULE)
+            raise self._error(fields["keyspace"], f"{location}.keyspace", keyspaces.NAME_RULE)
         if "namespace" in fields:
-            raise self._error(fields["namespace"], where, "set either namespace or keyspace, not both")
+            raise self._error(fields["namespace"], location, "set either namespace or keyspace, not both")
         if "users" in fields:
             text = "a keyspace has users of its own: identify the tenant by common_names, authorities or default"
-            raise self._error(fields["users"], f"{where}.users", text)
-        limits = self._fields(fields["limits"], f"{where}.limits", optional=LIMIT_NAMES) if "limits" in fields else {}
+            raise self._error(fields["users"], f"{location}.users", text)
+        limits = (
+            self._fields(fields["limits"], f"{location}.limits", optional=LIMIT_NAMES) if "limits" in fields else {}
+        )
         for limit in ("keys", "bytes", "leases"):
             if limit in limits:
                 text = f"the keyspace's quota limits keys, bytes and leases: kvorumctl keyspace update {name} --quota"
-                raise self._error(limits[limit], f"{where}.limits.{limit}", text)
+                raise self._error(limits[limit], f"{location}.limits.{limit}", text)
         return name
 
-    def _tenant(self, node: yaml.Node, where: str) -> TenantEntry:
+    def _tenant(self, node: yaml.Node, location: str) -> TenantEntry:
         lists = ("users", "common_names", "authorities")
         fields = self._fields(
-            node, where, required=("name",), optional=("namespace", *lists, "default", "limits", "keyspace")
+            node, location, required=("name",), optional=("namespace", *lists, "default", "limits", "keyspace")
         )
-        keyspace = self._keyspace(fields, where) if "keyspace" in fields else ""
+        keyspace = self._keyspace(fields, location) if "keyspace" in fields else ""
         if not keyspace and "namespace" not in fields:
-            raise self._error(node, where, 'the field "namespace" is missing; set it or "keyspace"')
+            raise self._error(node, location, 'the field "namespace" is missing; set it or "keyspace"')
         names = {
             name: tuple(
-                self._string(item, f"{where}.{name}[{index}]")
-                for index, item in enumerate(self._items(fields[name], f"{where}.{name}"))
+                self._string(item, f"{location}.{name}[{index}]")
+                for index, item in enumerate(self._items(fields[name], f"{location}.{name}"))
             )
             for name in lists
             if name in fields
         }
-        default = self._flag(fields["default"], f"{where}.default") if "default" in fields else False
+        default = self._boolean(fields["default"], f"{location}.default") if "default" in fields else False
         if not default and not any(names.values()):
             raise self._error(
-                node, where, "no client maps to this tenant: set users, common_names, authorities or default"
+                node, location, "no client maps to this tenant: set users, common_names, authorities or default"
             )
         return TenantEntry(
-            name=self._string(fields["name"], f"{where}.name"),
+            name=self._string(fields["name"], f"{location}.name"),
             keyspace=keyspace,
-            namespace=b"" if keyspace else self._namespace(fields["namespace"], f"{where}.namespace"),
+            namespace=b"" if keyspace else self._namespace(fields["namespace"], f"{location}.namespace"),
             users=names.get("users", ()),
             common_names=names.get("common_names", ()),
             authorities=tuple(authority.lower() for authority in names.get("authorities", ())),
             default=default,
-            limits=self._limits(fields["limits"], f"{where}.limits") if "limits" in fields else NO_LIMITS,
+            limits=self._limits(fields["limits"], f"{location}.limits") if "limits" in fields else NO_LIMITS,
         )
 
-    def _limits(self, node: yaml.Node, where: str) -> Limits:
+    def _limits(self, node: yaml.Node, location: str) -> Limits:
         readers: dict[str, Callable[[yaml.Node, str], Any]] = {
             "requests_per_second": self._rate,
             "bytes": self._size,
             "write_bytes_per_second": self._byte_rate,
             "read_bytes_per_second": self._byte_rate,
         }
-        fields = self._fields(node, where, optional=LIMIT_NAMES)
+        fields = self._fields(node, location, optional=LIMIT_NAMES)
         limits = {
-            name: readers.get(name, self._count)(_unquoted(value), f"{where}.{name}") for name, value in fields.items()
+            name: readers.get(name, self._count)(_unquoted(value), f"{location}.{name}")
+            for name, value in fields.items()
         }
         return Limits(**limits)
 
@@ -281,8 +286,8 @@ class _File:
                 for value in values(tenant):
                     other = first.setdefault(value, index)
                     if other != index or values(tenant).count(value) > 1:
-                        shown = "the default" if field == "default" else f'"{value}"'
-                        text = f"{shown} is already {self._who(tenants[other], other)}"
+                        description = "the default" if field == "default" else f'"{value}"'
+                        text = f"{description} is already {self._describe_tenant(tenants[other], other)}"
                         raise self._error(nodes[index], f"tenants[{index}].{field}", text)
 
     def _check_overlap(self, nodes: list[yaml.Node], tenants: list[TenantEntry]) -> None:
@@ -291,15 +296,15 @@ class _File:
         for before, after in itertools.pairwise(order):
             # In sorted order, a prefix of any later namespace is also a prefix of the next one.
             if tenants[after].namespace.startswith(tenants[before].namespace):
-                later, earlier = max(before, after), min(before, after)
+                pending, earlier = max(before, after), min(before, after)
                 text = (
-                    f"{tenants[later].namespace!r} overlaps the namespace {tenants[earlier].namespace!r} "
-                    f"of {self._who(tenants[earlier], earlier)}: none may be a prefix of another"
+                    f"{tenants[pending].namespace!r} overlaps the namespace {tenants[earlier].namespace!r} "
+                    f"of {self._describe_tenant(tenants[earlier], earlier)}: none may be a prefix of another"
                 )
-                raise self._error(nodes[later], f"tenants[{later}].namespace", text)
+                raise self._error(nodes[pending], f"tenants[{pending}].namespace", text)
 
     @staticmethod
-    def _who(tenant: TenantEntry, index: int) -> str:
+    def _describe_tenant(tenant: TenantEntry, index: int) -> str:
         return f'tenants[{index}] "{tenant.name}"'
 
     # Values.
@@ -308,28 +313,28 @@ class _File:
         return NamespacesFileError(f"{self._path}:{node.start_mark.line + 1}: {field + ': ' if field else ''}{text}")
 
     def _fields(
-        self, node: yaml.Node, where: str, *, required: tuple[str, ...] = (), optional: tuple[str, ...] = ()
+        self, node: yaml.Node, location: str, *, required: tuple[str, ...] = (), optional: tuple[str, ...] = ()
     ) -> dict[str, yaml.Node]:
         if not isinstance(node, yaml.MappingNode):
-            raise self._error(node, where, f"must be a mapping, not {_text_of(node)}")
+            raise self._error(node, location, f"must be a mapping, not {_describe_node(node)}")
         known = (*required, *optional)
         fields: dict[str, yaml.Node] = {}
         for key, value in node.value:
             name = key.value if isinstance(key, yaml.ScalarNode) else None
             if name not in known:
-                shown = _text_of(key)
-                raise self._error(key, where, f"unknown field {shown}; expected one of {', '.join(known)}")
+                description = _describe_node(key)
+                raise self._error(key, location, f"unknown field {description}; expected one of {', '.join(known)}")
             if name in fields:
-                raise self._error(key, where, f'the field "{name}" is given twice')
+                raise self._error(key, location, f'the field "{name}" is given twice')
             fields[name] = value
         for name in required:
             if name not in fields:
-                raise self._error(node, where, f'the field "{name}" is missing')
+                raise self._error(node, location, f'the field "{name}" is missing')
         return fields
 
-    def _items(self, node: yaml.Node, where: str) -> list[yaml.Node]:
+    def _items(self, node: yaml.Node, location: str) -> list[yaml.Node]:
         if not isinstance(node, yaml.SequenceNode):
-            raise self._error(node, where, f"must be a list, not {_text_of(node)}")
+            raise self._error(node, location, f"must be a list, not {_describe_node(node)}")
         return list(node.value)
 
     def _scalars(self, node: yaml.Node, tags: tuple[str, ...]) -> Iterator[Any]:
@@ -346,52 +351,54 @@ class _File:
             finally:
                 loader.dispose()
 
-    def _string(self, node: yaml.Node, where: str, *, empty: bool = False) -> str:
+    def _string(self, node: yaml.Node, location: str, *, allow_empty: bool = False) -> str:
         for value in self._scalars(node, ("str",)):
-            if value or empty:
+            if value or allow_empty:
                 return str(value)
-            raise self._error(node, where, "must not be empty")
-        raise self._error(node, where, f"must be a string, not {_text_of(node)}; quote it to make it a string")
+            raise self._error(node, location, "must not be empty")
+        raise self._error(node, location, f"must be a string, not {_describe_node(node)}; quote it to make it a string")
 
-    def _namespace(self, node: yaml.Node, where: str) -> bytes:
+    def _namespace(self, node: yaml.Node, location: str) -> bytes:
         for value in self._scalars(node, ("str", "binary")):
             namespace = value.encode() if isinstance(value, str) else bytes(value)
             if not namespace:
-                raise self._error(node, where, "must not be empty")
-            if len(namespace) > MOST_NAMESPACE_BYTES:
-                raise self._error(node, where, f"has {len(namespace)} bytes; the maximum is {MOST_NAMESPACE_BYTES}")
+                raise self._error(node, location, "must not be empty")
+            if len(namespace) > MAX_NAMESPACE_BYTES:
+                raise self._error(node, location, f"has {len(namespace)} bytes; the maximum is {MAX_NAMESPACE_BYTES}")
             return namespace
-        raise self._error(node, where, f"must be a string, not {_text_of(node)}; quote it to make it a string")
+        raise self._error(node, location, f"must be a string, not {_describe_node(node)}; quote it to make it a string")
 
-    def _flag(self, node: yaml.Node, where: str) -> bool:
+    def _boolean(self, node: yaml.Node, location: str) -> bool:
         for value in self._scalars(node, ("bool",)):
             return bool(value)
-        raise self._error(node, where, f"must be true or false, not {_text_of(node)}")
+        raise self._error(node, location, f"must be true or false, not {_describe_node(node)}")
 
-    def _count(self, node: yaml.Node, where: str) -> int:
+    def _count(self, node: yaml.Node, location: str) -> int:
         for value in self._scalars(node, ("int",)):
             if 0 <= value < 1 << 62:
                 return int(value)
-        raise self._error(node, where, f"must be a non-negative integer, not {_text_of(node)}")
+        raise self._error(node, location, f"must be a non-negative integer, not {_describe_node(node)}")
 
-    def _size(self, node: yaml.Node, where: str) -> int:
+    def _size(self, node: yaml.Node, location: str) -> int:
         for text in self._scalars(node, ("str",)):
-            found = _SIZE.fullmatch(text.strip().lower())
-            if found is None or found[2] not in _UNITS:
-                raise self._error(node, where, f"must be a size such as 4096, 500kB or 64MiB, not {_text_of(node)}")
-            size_bytes: int = math.ceil(Fraction(found[1]) * _UNITS[found[2]])
+            match = _SIZE.fullmatch(text.strip().lower())
+            if match is None or match[2] not in _UNITS:
+                raise self._error(
+                    node, location, f"must be a size such as 4096, 500kB or 64MiB, not {_describe_node(node)}"
+                )
+            size_bytes: int = math.ceil(Fraction(match[1]) * _UNITS[match[2]])
             if size_bytes >= 1 << 62:
-                raise self._error(node, where, f"{_text_of(node)} is too large")
+                raise self._error(node, location, f"{_describe_node(node)} is too large")
             return size_bytes
-        return self._count(node, where)
+        return self._count(node, location)
 
-    def _byte_rate(self, node: yaml.Node, where: str) -> int:
-        if size_bytes := self._size(node, where):
+    def _byte_rate(self, node: yaml.Node, location: str) -> int:
+        if size_bytes := self._size(node, location):
             return size_bytes
-        raise self._error(node, where, "must be above 0; omit it for no limit")
+        raise self._error(node, location, "must be above 0; omit it for no limit")
 
-    def _rate(self, node: yaml.Node, where: str) -> float:
+    def _rate(self, node: yaml.Node, location: str) -> float:
         for value in self._scalars(node, ("int", "float")):
             if 0 < value <= 1e9 and math.isfinite(value):
                 return float(value)
-        raise self._error(node, where, f"must be a number above 0, not {_text_of(node)}")
+        raise self._error(node, location, f"must be a number above 0, not {_describe_node(node)}")

@@ -22,35 +22,35 @@ class TokenBucket:
     Rejected requests take no token, so a tenant over its limit still gets its full rate.
     """
 
-    __slots__ = ("_at", "_level", "capacity", "rate")
+    __slots__ = ("_refilled_at", "_tokens", "capacity", "rate")
 
     def __init__(self, rate: float, now: float) -> None:
         self.rate = rate
         self.capacity = max(rate, 1.0)
-        self._level = self.capacity
-        self._at = now
+        self._tokens = self.capacity
+        self._refilled_at = now
 
     def set_rate(self, rate: float) -> None:
         """Changes the rate, keeping existing tokens up to the new capacity."""
         self.rate = rate
         self.capacity = max(rate, 1.0)
-        self._level = min(self._level, self.capacity)
+        self._tokens = min(self._tokens, self.capacity)
 
     def take(self, now: float) -> bool:
         """Takes a token if one is available at monotonic time `now`."""
-        level = self._level + (now - self._at) * self.rate
-        if level > self.capacity:
-            level = self.capacity
-        self._at = now
-        if level < 1.0:
-            self._level = level
+        available = self._tokens + (now - self._refilled_at) * self.rate
+        if available > self.capacity:
+            available = self.capacity
+        self._refilled_at = now
+        if available < 1.0:
+            self._tokens = available
             return False
-        self._level = level - 1.0
+        self._tokens = available - 1.0
         return True
 
     def spend(self, tokens: float) -> None:
         """Deducts tokens that other workers used. The debt is capped at one second's worth."""
-        self._level = max(self._level - tokens, -self.capacity)
+        self._tokens = max(self._tokens - tokens, -self.capacity)
 
 
 class ByteRate:
@@ -77,12 +77,12 @@ class ByteRate:
 
     @property
     def is_exceeded(self) -> bool:
-        return self.limit is not None and self._paid_at.greatest() >= int(self._now() * _SECOND_NS) + _SECOND_NS
+        return self.limit is not None and self._paid_at.maximum() >= int(self._now() * _SECOND_NS) + _SECOND_NS
 
     def charge(self, size_bytes: int) -> None:
         self.total_bytes += size_bytes
         if self.limit is not None:
-            start = max(self._paid_at.greatest(), int(self._now() * _SECOND_NS))
+            start = max(self._paid_at.maximum(), int(self._now() * _SECOND_NS))
             self._paid_at.set(min(start + int(size_bytes * _SECOND_NS // self.limit), _NEVER_NS))
 
 
@@ -101,22 +101,22 @@ class Pacer:
             self._rate.charge(1)
             return True
         self._waiting[client] = resume
-        self._arm(call_later)
+        self._arm_timer(call_later)
         return False
 
-    def leave(self, client: object) -> None:
+    def cancel(self, client: object) -> None:
         """Drops the client's waiting request, if any."""
         self._waiting.pop(client, None)
 
-    def _arm(self, call_later: CallLater) -> None:
+    def _arm_timer(self, call_later: CallLater) -> None:
         if self._waiting and not self._has_timer:
             self._has_timer = True
-            pause_s = 1 / self._rate.limit if self._rate.limit else 0
-            call_later(min(max(pause_s, _MIN_PAUSE_S), _MAX_PAUSE_S), lambda: self._release(call_later))
+            delay_s = 1 / self._rate.limit if self._rate.limit else 0
+            call_later(min(max(delay_s, _MIN_PAUSE_S), _MAX_PAUSE_S), lambda: self._release(call_later))
 
     def _release(self, call_later: CallLater) -> None:
         while self._waiting and not self._rate.is_exceeded:
             self._rate.charge(1)
             self._waiting.pop(next(iter(self._waiting)))()
         self._has_timer = False
-        self._arm(call_later)
+        self._arm_timer(call_later)

@@ -22,7 +22,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from kvorum.proxy.callers import Callers
-from kvorum.proxy.calls import again, answer
+from kvorum.proxy.calls import respond, retry_callback
 from kvorum.proxy.namespaces.lease import has_foreign_keys
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.tenants.leases import LeaseChecks
@@ -37,21 +37,21 @@ from kvorum.wire.routes import StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
 from kvorum.wire.tls import UnusableFile
 
-MOST_FILE_BYTES: Final = 16 << 20
+MAX_FILE_BYTES: Final = 16 << 20
 
 
-def read_namespaces_file(path: str, *, knows_certificates: bool) -> NamespacesFile:
-    """Raises NamespacesFileError. `knows_certificates` means that clients must present a certificate."""
+def read_namespaces_file(path: str, *, requires_client_cert: bool) -> NamespacesFile:
+    """Raises NamespacesFileError. `requires_client_cert` means that clients must present a certificate."""
     try:
         with Path(path).open("rb") as opened:
-            text = opened.read(MOST_FILE_BYTES + 1)
+            text = opened.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise NamespacesFileError(f"{path}: {error.strerror}") from None
-    if len(text) > MOST_FILE_BYTES:
-        raise NamespacesFileError(f"{path}: larger than {MOST_FILE_BYTES} bytes")
+    if len(text) > MAX_FILE_BYTES:
+        raise NamespacesFileError(f"{path}: larger than {MAX_FILE_BYTES} bytes")
     file = parse_namespaces_file(text, path)
     for index, tenant in enumerate(file.tenants):
-        if tenant.common_names and not knows_certificates:
+        if tenant.common_names and not requires_client_cert:
             raise NamespacesFileError(f"{path}: tenants[{index}].common_names: needs --trusted-ca-file")
     for index, cluster in enumerate(file.clusters):
         if cluster.tls is not None:
@@ -73,25 +73,25 @@ class TenantService:
         tokens: Tokens,
         callers: Callers,
         upstream: Upstream,
-        tracking: UsageTracker,
+        tracker: UsageTracker,
         logger: Logger,
         *,
-        knows_certificates: bool,
+        requires_client_cert: bool,
         is_first_worker: bool,
         on_file: Callable[[NamespacesFile], None],
     ) -> None:
         self._on_file = on_file
         self._path = path
-        self._knows_certificates = knows_certificates
+        self._requires_client_cert = requires_client_cert
         self._tenants = tenants
         self._tokens = tokens
         self._callers = callers
         self._upstream = upstream
-        self._tracking = tracking
+        self._tracker = tracker
         self._logger = logger
         self._is_first_worker = is_first_worker
         self._lease_checks = LeaseChecks(
-            lambda: (tenant.leases for tenant in tenants.all), tracking.call, tracking.call_later, logger
+            lambda: (tenant.leases for tenant in tenants.all), tracker.call, tracker.call_later, logger
         )
         self._apply(file)
 
@@ -106,7 +106,7 @@ class TenantService:
     def reload(self) -> None:
         """Reload the file. An invalid file leaves the configuration unchanged."""
         try:
-            file = read_namespaces_file(self._path, knows_certificates=self._knows_certificates)
+            file = read_namespaces_file(self._path, requires_client_cert=self._requires_client_cert)
         except NamespacesFileError as error:
             self._logger.error(
                 "cannot reload the namespaces file; keeping the previous configuration", error=str(error)
@@ -118,30 +118,34 @@ class TenantService:
     def stop(self) -> None:
         """Shut down the service."""
         for tenant in self._tenants.all:
-            tenant.end_waiting(errors.STOPPED)
+            tenant.fail_waiting(errors.STOPPED)
         self._lease_checks.close()
-        self._tracking.close()
+        self._tracker.close()
 
-    def figures(self) -> dict[str, Any]:
+    def metrics(self) -> dict[str, Any]:
         """Per-tenant metrics. Every worker tracks the same storage usage, so only one reports it."""
         tenants = list(self._tenants.all)
-        figures: dict[str, Any] = {
+        values: dict[str, Any] = {
             "kvorum_grpc_proxy_tenant_requests_total": [[[tenant.name], tenant.requests] for tenant in tenants],
             "kvorum_grpc_proxy_tenant_refused_total": [
-                [[tenant.name, limit], count] for tenant in tenants for limit, count in tenant.refused.items()
+                [[tenant.name, limit], count] for tenant in tenants for limit, count in tenant.rejections.items()
             ],
             "kvorum_grpc_proxy_tenant_watches": [[[tenant.name], tenant.watches] for tenant in tenants],
-            "kvorum_grpc_proxy_tenant_written_bytes_total": [[[one.name], one.written.total_bytes] for one in tenants],
-            "kvorum_grpc_proxy_tenant_read_bytes_total": [[[one.name], one.read.total_bytes] for one in tenants],
+            "kvorum_grpc_proxy_tenant_written_bytes_total": [
+                [[item.name], item.write_rate.total_bytes] for item in tenants
+            ],
+            "kvorum_grpc_proxy_tenant_read_bytes_total": [
+                [[item.name], item.read_rate.total_bytes] for item in tenants
+            ],
             "kvorum_grpc_proxy_tenant_leases": [
-                [[one.name], len(one.leases)] for one in tenants if one.limits.leases is not None
+                [[item.name], len(item.leases)] for item in tenants if item.limits.leases is not None
             ],
         }
         if self._is_first_worker:
-            known = [(tenant.name, tenant.usage) for tenant in tenants if tenant.usage is not None]
-            figures["kvorum_grpc_proxy_tenant_keys"] = [[[name], usage.keys] for name, usage in known]
-            figures["kvorum_grpc_proxy_tenant_bytes"] = [[[name], usage.bytes] for name, usage in known]
-        return figures
+            tracked = [(tenant.name, tenant.usage) for tenant in tenants if tenant.usage is not None]
+            values["kvorum_grpc_proxy_tenant_keys"] = [[[name], usage.keys] for name, usage in tracked]
+            values["kvorum_grpc_proxy_tenant_bytes"] = [[[name], usage.bytes] for name, usage in tracked]
+        return values
 
     def guard_revoke(self, revoke: UnaryHandler) -> UnaryHandler:
         """Wraps LeaseRevoke to deny revoking a lease that has keys outside the tenant's namespace."""
@@ -157,8 +161,8 @@ class TenantService:
             except ApiError as error:
                 connection.fail(stream_id, *error.status)
                 return
-            except AdmissionPending as later:
-                later.join(again(handle, connection, stream_id, head, message), len(message))
+            except AdmissionPending as pending:
+                pending.enqueue(retry_callback(handle, connection, stream_id, head, message), len(message))
                 return
             except DecodeError as error:
                 connection.fail(stream_id, *unmarshal_error(error))
@@ -172,16 +176,16 @@ class TenantService:
                 elif stream_id in connection.streams:
                     revoke(connection, stream_id, head, message)
 
-            ask = LeaseTimeToLiveRequest(ID=lease_id, keys=True).SerializeToString()
-            read = read_as(LeaseTimeToLiveResponse, done)
-            self._upstream.call(TIME_TO_LIVE, ask, read, caller.metadata, head.timeout_s)
+            request = LeaseTimeToLiveRequest(ID=lease_id, keys=True).SerializeToString()
+            on_reply = read_as(LeaseTimeToLiveResponse, done)
+            self._upstream.call(TIME_TO_LIVE, request, on_reply, caller.metadata, head.timeout_s)
 
         return handle
 
     def _authenticate(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
         try:
             user = AuthenticateRequest.FromString(message).name
-            tenant = self._tenants.of_user(user)
+            tenant = self._tenants.for_user(user)
             if tenant is not None:
                 tenant.count_request(AUTHENTICATE)
         except DecodeError as error:
@@ -196,12 +200,12 @@ class TenantService:
         self, user: str, connection: ServerConnection, stream_id: int, code: int, text: str, reply: AuthenticateResponse
     ) -> None:
         if code == 0:
-            self._tokens.learn(reply.token, user)
-        answer(connection, stream_id, code, text, reply.SerializeToString())
+            self._tokens.remember(reply.token, user)
+        respond(connection, stream_id, code, text, reply.SerializeToString())
 
     def _apply(self, file: NamespacesFile) -> None:
         self._tenants.apply(file)
-        self._tokens.forget_strangers()
-        self._callers.forget()
+        self._tokens.evict_unlisted()
+        self._callers.invalidate()
         self._on_file(file)
-        self._tracking.follow(self._tenants.all, file.reader)
+        self._tracker.track(self._tenants.all, file.reader)

@@ -15,7 +15,7 @@ from enum import IntEnum
 from typing import Final, Protocol
 
 ROWS: Final = 16384
-"""Exceeds `MOST_TENANTS`, because the rows of removed tenants are not reused."""
+"""Exceeds `MAX_TENANTS`, because the rows of removed tenants are not reused."""
 
 _TAG_BYTES: Final = 8
 
@@ -33,14 +33,14 @@ class Field(IntEnum):
 
 
 class Column:
-    """One field of a row across all workers; `own` and `of_all` are indexes of `words`."""
+    """One field of a row across all workers; `own` and `all_indexes` are indexes of `words`."""
 
-    __slots__ = ("_of_all", "_own", "_words")
+    __slots__ = ("_all_indexes", "_own", "_words")
 
-    def __init__(self, words: memoryview[int] | list[int], own: int, of_all: range) -> None:
+    def __init__(self, words: memoryview[int] | list[int], own: int, all_indexes: range) -> None:
         self._words = words
         self._own = own
-        self._of_all = of_all
+        self._all_indexes = all_indexes
 
     def set(self, value: int) -> None:
         self._words[self._own] = value
@@ -49,10 +49,10 @@ class Column:
         self._words[self._own] += count
 
     def total(self) -> int:
-        return sum([self._words[at] for at in self._of_all])
+        return sum([self._words[offset] for offset in self._all_indexes])
 
-    def greatest(self) -> int:
-        return max([self._words[at] for at in self._of_all])
+    def maximum(self) -> int:
+        return max([self._words[offset] for offset in self._all_indexes])
 
 
 class UsageRow(Protocol):
@@ -65,7 +65,7 @@ class UsageRow(Protocol):
     def add_request(self) -> None:
         """Counts a request that this worker admitted."""
 
-    def take_others(self) -> int:
+    def take_other_requests(self) -> int:
         """How many requests other workers admitted since the last call."""
 
     def add_watches(self, count: int) -> None:
@@ -86,7 +86,7 @@ class LocalRow:
     def add_request(self) -> None:
         """There is no other worker to inform."""
 
-    def take_others(self) -> int:
+    def take_other_requests(self) -> int:
         return 0
 
     def add_watches(self, count: int) -> None:
@@ -136,10 +136,10 @@ class SharedUsage:
         fcntl.flock(self._fd, fcntl.LOCK_EX)
         try:
             for step in range(ROWS):
-                at = (tag + step) % ROWS * self._row_words
-                if words[at] in (0, tag):
-                    words[at] = tag
-                    return SharedRow(words, at + 1, self._index, self._count)
+                offset = (tag + step) % ROWS * self._row_words
+                if words[offset] in (0, tag):
+                    words[offset] = tag
+                    return SharedRow(words, offset + 1, self._index, self._count)
         finally:
             fcntl.flock(self._fd, fcntl.LOCK_UN)
         raise AssertionError("more tenants than rows")
@@ -148,19 +148,19 @@ class SharedUsage:
 class SharedRow:
     """A `UsageRow` in shared memory, with the workers' fields stored consecutively."""
 
-    __slots__ = ("_of_all", "_others", "_own", "_seen", "_watches", "_words")
+    __slots__ = ("_all_indexes", "_others", "_own", "_seen", "_watches", "_words")
 
-    def __init__(self, words: memoryview[int], at: int, index: int, count: int) -> None:
+    def __init__(self, words: memoryview[int], offset: int, index: int, count: int) -> None:
         self._words = words
-        self._of_all = range(at, at + len(Field) * count, len(Field))
-        self._own = self._of_all[index]
-        self._others = [other for other in self._of_all if other != self._own]
+        self._all_indexes = range(offset, offset + len(Field) * count, len(Field))
+        self._own = self._all_indexes[index]
+        self._others = [other for other in self._all_indexes if other != self._own]
         self._watches = self.column(Field.WATCHES)
         self._seen = self._others_requests()
 
     def _others_requests(self) -> int:
         words = self._words
-        return sum([words[at] for at in self._others])
+        return sum([words[offset] for offset in self._others])
 
     @property
     def watches(self) -> int:
@@ -169,7 +169,7 @@ class SharedRow:
     def add_request(self) -> None:
         self._words[self._own] += 1
 
-    def take_others(self) -> int:
+    def take_other_requests(self) -> int:
         requests = self._others_requests()
         taken, self._seen = requests - self._seen, requests
         return taken
@@ -178,4 +178,6 @@ class SharedRow:
         self._watches.add(count)
 
     def column(self, field: Field) -> Column:
-        return Column(self._words, self._own + field, range(self._of_all.start + field, self._of_all.stop, len(Field)))
+        return Column(
+            self._words, self._own + field, range(self._all_indexes.start + field, self._all_indexes.stop, len(Field))
+        )

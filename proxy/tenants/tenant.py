@@ -29,20 +29,20 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.proxy.namespaces import kv
 from kvorum.proxy.namespaces.calls import StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.response_filter import OUTWARDS, AdmissionPending, ResponseFilter, Retry
+from kvorum.proxy.namespaces.response_filter import REWRITES, AdmissionPending, ResponseFilter, Retry
 from kvorum.proxy.tenants.leases import TenantLeases
 from kvorum.proxy.tenants.namespaces_file import LIMIT_NAMES, TenantEntry
 from kvorum.proxy.tenants.rate import ByteRate, Pacer, TokenBucket
 from kvorum.proxy.tenants.shared_usage import Field, LocalRow, UsageRow
-from kvorum.proxy.tenants.usage import SURELY_NOT_MADE, Growth, Usage
+from kvorum.proxy.tenants.usage import NOT_APPLIED_CODES, Growth, Usage
 
-OPEN: Final = frozenset({paths.HEALTH_CHECK, paths.HEALTH_WATCH, paths.AUTHENTICATE})
+PUBLIC_METHODS: Final = frozenset({paths.HEALTH_CHECK, paths.HEALTH_WATCH, paths.AUTHENTICATE})
 """Methods open to all clients, including those without a tenant."""
 
 ALLOWED: Final = frozenset(
     {
-        *OUTWARDS,
-        *OPEN,
+        *REWRITES,
+        *PUBLIC_METHODS,
         paths.WATCH,
         paths.LEASE_GRANT,
         paths.KEEP_ALIVE,
@@ -56,9 +56,9 @@ ALLOWED: Final = frozenset(
 """Methods that tenants may call. The others affect the whole cluster: compaction, membership, users and roles,
 whole-store operations, defragmentation and listing leases."""
 
-ALLOWED_IN_KEYSPACE: Final = keyspaces.METHODS | OPEN
+ALLOWED_IN_KEYSPACE: Final = keyspaces.METHODS | PUBLIC_METHODS
 
-MOST_WAITING_BYTES: Final = 16 << 20
+MAX_WAITING_BYTES: Final = 16 << 20
 WAITING_OVERHEAD_BYTES: Final = 1024
 """Bounds a tenant's calls that wait for a usage refresh, each counted as its message plus the overhead. Further calls
 are decided on the current counts."""
@@ -104,7 +104,7 @@ _METERED: Final[dict[str, tuple[Any, Callable[[Any], bool]]]] = {
     paths.TIME_TO_LIVE: (LeaseTimeToLiveRequest, lambda request: request.keys),
     paths.PUT: (PutRequest, lambda request: request.prev_kv),
     paths.DELETE_RANGE: (DeleteRangeRequest, lambda request: request.prev_kv),
-    paths.TXN: (TxnRequest, kv.shows_keys),
+    paths.TXN: (TxnRequest, kv.may_return_keys),
     paths.LOCK: (LockRequest, lambda _request: False),
     paths.CAMPAIGN: (CampaignRequest, lambda _request: False),
     paths.PROCLAIM: (ProclaimRequest, lambda _request: False),
@@ -129,17 +129,17 @@ def _written_bytes(request: Any, usage: Usage | None) -> int:
     size_bytes: int = request.ByteSize()
     if usage is not None and isinstance(request, PutRequest) and request.ignore_value:
         # The old value is stored again.
-        size_bytes += usage.size_of(request.key) if usage.is_followed else UNKNOWN_VALUE_BYTES
+        size_bytes += usage.size_of(request.key) if usage.is_watched else UNKNOWN_VALUE_BYTES
     return size_bytes
 
 
-def _metered(rate: ByteRate, strip: StripReply, namespace: Namespace, reply: bytes) -> bytes:
+def _strip_and_charge(rate: ByteRate, strip: StripReply, namespace: Namespace, reply: bytes) -> bytes:
     reply = strip(namespace, reply)
     rate.charge(len(reply))
     return reply
 
 
-def _reporting_lease(
+def _strip_and_report_lease(
     path: str, report: Callable[[int], None], strip: StripReply, namespace: Namespace, reply: bytes
 ) -> bytes:
     report(_LEASE_OF_REPLY[path](reply))
@@ -149,9 +149,9 @@ def _reporting_lease(
 class Tenant:
     """One worker's state for a tenant. `now` returns monotonic seconds."""
 
-    def __init__(self, entry: TenantEntry, now: Callable[[], float], share: UsageRow | None = None) -> None:
+    def __init__(self, entry: TenantEntry, now: Callable[[], float], usage_row: UsageRow | None = None) -> None:
         self._now = now
-        self._share: UsageRow = LocalRow() if share is None else share
+        self._usage_row: UsageRow = LocalRow() if usage_row is None else usage_row
         self.name: Final = entry.name
         self.namespace: Namespace | None = None
         self.keyspace = ""
@@ -160,17 +160,17 @@ class Tenant:
         self.usage: Usage | None = None
         """Tracked only if keys, bytes or the write rate are limited."""
         self._bucket: TokenBucket | None = None
-        self.written = ByteRate(self._share.column(Field.WRITES_PAID_AT), now)
-        self.read = ByteRate(self._share.column(Field.READS_PAID_AT), now)
-        self.creates = Pacer(self._share.column(Field.CREATES_PAID_AT), now)
+        self.write_rate = ByteRate(self._usage_row.column(Field.WRITES_PAID_AT), now)
+        self.read_rate = ByteRate(self._usage_row.column(Field.READS_PAID_AT), now)
+        self.create_pacer = Pacer(self._usage_row.column(Field.CREATES_PAID_AT), now)
         """New watches have an allowance of their own: after a reconnect, they would use up that of all calls."""
-        self.leases = TenantLeases(self._share, now)
+        self.leases = TenantLeases(self._usage_row, now)
         self.watches = 0
         """Open now, in this worker."""
         self.streams: dict[object, Callable[[Status], None]] = {}
         """Open streams, with callbacks that close them if the tenant is removed or changed."""
         self.requests = 0
-        self.refused = dict.fromkeys(LIMIT_NAMES, 0)
+        self.rejections = dict.fromkeys(LIMIT_NAMES, 0)
         """Rejected calls, by limit name."""
         self._waiting: list[Retry] = []
         self._waiting_bytes = 0
@@ -183,10 +183,10 @@ class Tenant:
         """Applies a new configuration."""
         assert entry.name == self.name
         self.limits = entry.limits
-        self.written.set_limit(entry.limits.write_bytes_per_second)
-        self.read.set_limit(entry.limits.read_bytes_per_second)
+        self.write_rate.set_limit(entry.limits.write_bytes_per_second)
+        self.read_rate.set_limit(entry.limits.read_bytes_per_second)
         rate = entry.limits.requests_per_second
-        self.creates.set_limit(rate)
+        self.create_pacer.set_limit(rate)
         if rate is None:
             self._bucket = None
         elif self._bucket is None:
@@ -198,12 +198,12 @@ class Tenant:
             self.namespace, self.keyspace = Namespace(entry.namespace) if entry.namespace else None, entry.keyspace
             self.end_streams(Status(Code.UNAVAILABLE, f'the namespace of tenant "{self.name}" has changed'))
         self._limits_storage = entry.limits.keys is not None or entry.limits.bytes is not None
-        if self.keyspace or (not self._limits_storage and self.written.limit is None):
+        if self.keyspace or (not self._limits_storage and self.write_rate.limit is None):
             self.usage = None
         elif self.usage is None or moved:
             self.usage = Usage(len(entry.namespace))
 
-    def enter(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
+    def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
         """Admits a call. Returns the upstream request and an optional response filter.
 
         Raises ApiError if the call is denied, and AdmissionPending if the usage must be refreshed first.
@@ -212,71 +212,69 @@ class Tenant:
             self.count_request(path)
         namespace = self.namespace
         if namespace is None:
-            return message, self._enter_keyspace(path, message)
+            return message, self._admit_keyspace(path, message)
         if path == ALARM:
             _check_alarm(message)
-        outwards = OUTWARDS.get(path)
-        if outwards is None:
-            return self._enter_without_keys(namespace, path, message)
+        rewrite = REWRITES.get(path)
+        if rewrite is None:
+            return self._admit_keyless(namespace, path, message)
         requests: list[Any] = []
-        sent, strip = outwards(namespace, message, requests.append)
+        upstream_request, strip = rewrite(namespace, message, requests.append)
         if strip is not None:
             if error := self.read_rate_error(path):
                 raise error
-            strip = partial(_metered, self.read, strip)
+            strip = partial(_strip_and_charge, self.read_rate, strip)
         lease_limit = self.limits.leases if path in _LEASE_OF_REPLY and not requests[0].lease else None
         if lease_limit is not None and not self.leases.admits(lease_limit):
-            raise self._over("leases", lease_limit)
+            raise self._limit_error("leases", lease_limit)
         growth = self._admit_write(path, requests[0], len(message)) if path in _GROWTH else None
         if lease_limit is not None:
             assert strip is not None
-            strip = partial(_reporting_lease, path, self.leases.grant_implicit(), strip)
+            strip = partial(_strip_and_report_lease, path, self.leases.grant_implicit(), strip)
         if growth is not None:
             assert self.usage is not None
-            return sent, UsageFilter(namespace, strip, self.usage, growth, self._now)
-        return sent, None if strip is None else ResponseFilter(namespace, strip)
+            return upstream_request, UsageFilter(namespace, strip, self.usage, growth, self._now)
+        return upstream_request, None if strip is None else ResponseFilter(namespace, strip)
 
-    def _enter_keyspace(self, path: str, message: bytes) -> ResponseFilter | None:
+    def _admit_keyspace(self, path: str, message: bytes) -> ResponseFilter | None:
         """Applies the byte rates. Requests stay unchanged, and the member enforces the quota."""
-        kind = _METERED.get(path)
-        if kind is None:
+        metering = _METERED.get(path)
+        if metering is None:
             return None
-        request = parse_request(kind[0], message)
-        shows_keys = kind[1](request)
-        if shows_keys and (error := self.read_rate_error(path)):
+        request = parse_request(metering[0], message)
+        may_return_keys = metering[1](request)
+        if may_return_keys and (error := self.read_rate_error(path)):
             raise error
         if path in _GROWTH:
             self._admit_write(path, request, len(message))
-        return ReadMeter(self.read) if shows_keys else None
+        return ReadMeter(self.read_rate) if may_return_keys else None
 
     def read_rate_error(self, path: str) -> ApiError | None:
         """Rejects a call that returns keys while the tenant is over its rate. A queued call is checked again."""
-        if self.read.is_exceeded and path in READS:
-            return self._over("read_bytes_per_second", self.read.limit)
+        if self.read_rate.is_exceeded and path in READS:
+            return self._limit_error("read_bytes_per_second", self.read_rate.limit)
         return None
 
     def _admit_write(self, path: str, request: Any, size_bytes: int) -> Growth | None:
-        """Charges a write to the limits, or raises as `enter`. Returns its growth where storage is limited."""
+        """Charges a write to the limits, or raises as `admit`. Returns its growth where storage is limited."""
         usage, growth = self.usage, None
-        written_bytes = _written_bytes(request, _UNTRACKED if self.keyspace and self.written.limit else usage)
-        if written_bytes and self.written.is_exceeded:
-            raise self._over("write_bytes_per_second", self.written.limit)
+        written_bytes = _written_bytes(request, _UNTRACKED if self.keyspace and self.write_rate.limit else usage)
+        if written_bytes and self.write_rate.is_exceeded:
+            raise self._limit_error("write_bytes_per_second", self.write_rate.limit)
         if usage is not None and self._limits_storage:
             growth = _GROWTH[path](usage, request)
             self._check_growth(usage, growth, size_bytes)
-            usage.hold(growth)
-        self.written.charge(written_bytes)
+            usage.reserve(growth)
+        self.write_rate.charge(written_bytes)
         return growth
 
-    def _enter_without_keys(
-        self, namespace: Namespace, path: str, message: bytes
-    ) -> tuple[bytes, ResponseFilter | None]:
+    def _admit_keyless(self, namespace: Namespace, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
         limit = self.limits.leases
         if path == paths.LEASE_GRANT and limit is not None:
             request = parse_request(LeaseGrantRequest, message)
             on_end = self.leases.grant(request, limit)
             if on_end is None:
-                raise self._over("leases", limit)
+                raise self._limit_error("leases", limit)
             return request.SerializeToString(), LeaseFilter(namespace, on_end)
         if path == paths.LEASE_REVOKE and self.leases:
             lease_id = parse_request(LeaseRevokeRequest, message).ID
@@ -296,19 +294,19 @@ class Tenant:
         bucket = self._bucket
         if bucket is None:
             return
-        share = self._share
-        others = share.take_others()
+        usage_row = self._usage_row
+        others = usage_row.take_other_requests()
         if others:
             bucket.spend(others)
         if not bucket.take(self._now()):
             # Clients log in before they reopen a stream, and give up its watches unless the error is UNAVAILABLE.
             code = Code.UNAVAILABLE if path == paths.AUTHENTICATE else Code.RESOURCE_EXHAUSTED
-            raise self._over("requests_per_second", f"{bucket.rate:g}", code)
-        share.add_request()
+            raise self._limit_error("requests_per_second", f"{bucket.rate:g}", code)
+        usage_row.add_request()
 
-    def _over(self, limit: str, most: object, code: Code = Code.RESOURCE_EXHAUSTED) -> ApiError:
-        self.refused[limit] += 1
-        text = f'tenant "{self.name}" is over its limit: {limit} is {most}'
+    def _limit_error(self, limit: str, maximum: object, code: Code = Code.RESOURCE_EXHAUSTED) -> ApiError:
+        self.rejections[limit] += 1
+        text = f'tenant "{self.name}" is over its limit: {limit} is {maximum}'
         return ApiError(Status(code, text))
 
     # Watches.
@@ -316,16 +314,16 @@ class Tenant:
     def open_watch(self) -> None:
         """Counts a new watch. Raises ApiError at the limit."""
         self.requests += 1
-        most = self.limits.watches
-        if most is not None and self._share.watches >= most:
-            raise self._over("watches", most)
+        maximum = self.limits.watches
+        if maximum is not None and self._usage_row.watches >= maximum:
+            raise self._limit_error("watches", maximum)
         self.watches += 1
-        self._share.add_watches(1)
+        self._usage_row.add_watches(1)
 
     def close_watches(self, count: int) -> None:
         """Deducts closed watches."""
         self.watches -= count
-        self._share.add_watches(-count)
+        self._usage_row.add_watches(-count)
 
     def end_streams(self, status: Status) -> None:
         """Closes all of the tenant's streams."""
@@ -335,21 +333,21 @@ class Tenant:
     # Keys and bytes.
 
     def _check_growth(self, usage: Usage, growth: Growth, size_bytes: int) -> None:
-        is_final = self._refreshed is not None or self._waiting_bytes + size_bytes > MOST_WAITING_BYTES
-        if usage.revision is None or not (usage.is_followed or self._refreshed):
+        is_final = self._refreshed is not None or self._waiting_bytes + size_bytes > MAX_WAITING_BYTES
+        if usage.revision is None or not (usage.is_watched or self._refreshed):
             if is_final:
                 text = f'the storage usage of tenant "{self.name}" is temporarily unknown'
                 raise ApiError(Status(Code.UNAVAILABLE, text))
-            raise AdmissionPending(self._join)
-        limit = usage.fits(growth, self.limits.keys, self.limits.bytes)
+            raise AdmissionPending(self._enqueue)
+        limit = usage.exceeded_limit(growth, self.limits.keys, self.limits.bytes)
         if limit is None:
             return
         if is_final:
-            raise self._over(limit, getattr(self.limits, limit))
+            raise self._limit_error(limit, getattr(self.limits, limit))
         # Recent deletes may not be counted yet, so refresh before rejecting.
-        raise AdmissionPending(self._join)
+        raise AdmissionPending(self._enqueue)
 
-    def _join(self, retry: Retry, size_bytes: int) -> None:
+    def _enqueue(self, retry: Retry, size_bytes: int) -> None:
         self._waiting.append(retry)
         self._waiting_bytes += size_bytes + WAITING_OVERHEAD_BYTES
         if self.on_waiting is not None:
@@ -361,16 +359,17 @@ class Tenant:
         self._waiting_bytes = 0
         return waiting
 
-    def resume(self, waiting: list[Retry], *, found: bool) -> None:
-        """Retries or fails calls after a refresh. `found` means that the usage is current as of the refresh's start."""
-        self._refreshed = found
+    def resume(self, waiting: list[Retry], *, is_current: bool) -> None:
+        """Retries or fails calls after a refresh. `is_current` means that the usage is current as of the refresh's
+        start."""
+        self._refreshed = is_current
         try:
             for retry in waiting:
                 retry(None)
         finally:
             self._refreshed = None
 
-    def end_waiting(self, status: Status) -> None:
+    def fail_waiting(self, status: Status) -> None:
         """Fails waiting calls when the tenant is removed or the proxy stops."""
         for retry in self.take_waiting():
             retry(status)
@@ -425,8 +424,8 @@ class UsageFilter(ResponseFilter):
         return super().reply(message)
 
     def end(self, code: int) -> None:
-        if code in SURELY_NOT_MADE:
-            self._usage.on_refused(self._growth)
+        if code in NOT_APPLIED_CODES:
+            self._usage.release(self._growth)
         elif code == 0 and self._revision is not None:
             self._usage.on_acknowledged(self._growth, self._revision)
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from kvorum.errors import Code, Status
-from kvorum.proxy.tenants.namespaces_file import NamespacesFile, Reader
+from kvorum.proxy.tenants.namespaces_file import Account, NamespacesFile
 from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenant import Tenant
 
@@ -13,27 +13,29 @@ from kvorum.proxy.tenants.tenant import Tenant
 class Tenants:
     """One worker's registry of tenants and their usage."""
 
-    def __init__(self, now: Callable[[], float], shares: SharedUsage | None = None) -> None:
-        """`shares` holds the other workers' usage; None with a single worker."""
+    def __init__(self, now: Callable[[], float], shared_usage: SharedUsage | None = None) -> None:
+        """`shared_usage` holds the other workers' usage; None with a single worker."""
         self._now = now
-        self._shares = shares
+        self._shared_usage = shared_usage
         self._by_name: dict[str, Tenant] = {}
         self._by_user: dict[str, Tenant] = {}
         self._by_common_name: dict[str, Tenant] = {}
         self._by_authority: dict[str, Tenant] = {}
         self._default: Tenant | None = None
-        self.reader: Reader | None = None
+        self.reader: Account | None = None
 
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. Tenants that keep their name keep their usage."""
-        before = self._by_name
+        previous = self._by_name
         self._by_name, self._by_user, self._by_common_name, self._by_authority = {}, {}, {}, {}
         self._default = None
         self.reader = file.reader
         for entry in file.tenants:
-            tenant = before.get(entry.name)
+            tenant = previous.get(entry.name)
             if tenant is None:
-                tenant = Tenant(entry, self._now, None if self._shares is None else self._shares.row(entry.name))
+                tenant = Tenant(
+                    entry, self._now, None if self._shared_usage is None else self._shared_usage.row(entry.name)
+                )
             else:
                 tenant.update(entry)
             self._by_name[entry.name] = tenant
@@ -42,10 +44,10 @@ class Tenants:
             self._by_authority.update(dict.fromkeys(entry.authorities, tenant))
             if entry.default:
                 self._default = tenant
-        for name, tenant in before.items():
+        for name, tenant in previous.items():
             if name not in self._by_name:
                 status = Status(Code.PERMISSION_DENIED, f'tenant "{name}" is no longer served')
-                tenant.end_waiting(status)
+                tenant.fail_waiting(status)
                 tenant.end_streams(status)
 
     @property
@@ -53,7 +55,7 @@ class Tenants:
         return self._by_name.values()
 
     @property
-    def knows_users(self) -> bool:
+    def has_user_tenants(self) -> bool:
         """Whether any tenant is identified by user."""
         return bool(self._by_user)
 
@@ -62,7 +64,7 @@ class Tenants:
         """The users that the file names."""
         return self._by_user.keys()
 
-    def of_user(self, user: str) -> Tenant | None:
+    def for_user(self, user: str) -> Tenant | None:
         """The tenant that lists this user, ignoring the default tenant."""
         return self._by_user.get(user)
 
@@ -74,10 +76,10 @@ class Tenants:
         if tenant is None and common_name is not None:
             tenant = self._by_common_name.get(common_name)
         if tenant is None and self._by_authority:
-            asked = authority.lower()
-            tenant = self._by_authority.get(asked)
+            lowered = authority.lower()
+            tenant = self._by_authority.get(lowered)
             if tenant is None:
-                host, colon, port = asked.rpartition(":")
+                host, colon, port = lowered.rpartition(":")
                 if colon and port.isdigit():
                     tenant = self._by_authority.get(host)
         return tenant if tenant is not None else self._default

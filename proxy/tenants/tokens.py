@@ -26,37 +26,37 @@ from kvorum.pb.rpc_pb2 import AuthStatusRequest, AuthStatusResponse, AuthUserGet
 from kvorum.proxy.namespaces.response_filter import Retry
 from kvorum.wire.calls import Fields
 
-MOST_TOKENS: Final = 65536
-MOST_TRIED: Final = 256
+MAX_TOKENS: Final = 65536
+MAX_PROBED_USERS: Final = 256
 """Maximum users to probe. If the file has more, unknown tokens are rejected as expired and clients log in again."""
 
 ROOT: Final = "root"
-STRANGER: Final = ""
+UNLISTED_USER: Final = ""
 """Stands for any user that the file does not list."""
 
-MOST_CHECKS: Final = 256
+MAX_CHECKS: Final = 256
 """Maximum concurrent token checks."""
 
-MOST_WAITING_BYTES: Final = 16 << 20
+MAX_WAITING_BYTES: Final = 16 << 20
 WAITING_OVERHEAD_BYTES: Final = 1024
 """Bounds the calls that wait for checks, each counted as its message plus the overhead."""
 
 CHECK_TIMEOUT_S: Final = 5.0
-MOST_TOKEN_CHARACTERS: Final = 8192
+MAX_TOKEN_CHARACTERS: Final = 8192
 
 
 NOT_CHECKED: Final = Status(Code.UNAVAILABLE, "the token cannot be checked at the moment")
 
 
-def plain_token(value: str) -> str:
+def strip_bearer(value: str) -> str:
     """The token in the value of `token` or `authorization` (A15)."""
     return value.removeprefix("Bearer ")
 
 
-def named_user(token: str) -> str | None:
+def jwt_username(token: str) -> str | None:
     """The user that a JSON web token names (A14); None for any other token. Nothing is verified."""
     parts = token.split(".")
-    if len(parts) != 3 or len(token) > MOST_TOKEN_CHARACTERS:
+    if len(parts) != 3 or len(token) > MAX_TOKEN_CHARACTERS:
         return None
     try:
         header, claims = (orjson.loads(base64.urlsafe_b64decode(part + "=" * (-len(part) % 4))) for part in parts[:2])
@@ -77,11 +77,11 @@ class Tokens:
         self._checks: dict[str, list[tuple[Retry, int]]] = {}
         self._waiting_bytes = 0
 
-    def learn(self, token: str, user: str) -> None:
+    def remember(self, token: str, user: str) -> None:
         """Records a token that the cluster issued to the user."""
         self._users[token] = user
         self._users.move_to_end(token)
-        if len(self._users) > MOST_TOKENS:
+        if len(self._users) > MAX_TOKENS:
             self._users.popitem(last=False)
 
     def user_of(self, token: str) -> str | None:
@@ -90,30 +90,30 @@ class Tokens:
             self._users.move_to_end(token)
         return user
 
-    def forget_strangers(self) -> None:
+    def evict_unlisted(self) -> None:
         """Drops tokens of unlisted users, whom a reloaded file may now list."""
-        for token in [token for token, user in self._users.items() if user == STRANGER]:
+        for token in [token for token, user in self._users.items() if user == UNLISTED_USER]:
             del self._users[token]
 
-    def check(self, token: str, user: str, metadata: Fields, retry: Retry, size_bytes: int) -> None:
+    def verify_user(self, token: str, user: str, metadata: Fields, retry: Retry, size_bytes: int) -> None:
         """Verify with the cluster that the token belongs to this user, then call `retry`."""
-        if self._is_first(token, retry, size_bytes):
-            _Check(self, token, (user,), metadata).begin()
+        if self._enqueue_check(token, retry, size_bytes):
+            _TokenCheck(self, token, (user,), metadata).begin()
 
-    def find(self, token: str, users: Iterable[str], metadata: Fields, retry: Retry, size_bytes: int) -> None:
+    def probe_users(self, token: str, users: Iterable[str], metadata: Fields, retry: Retry, size_bytes: int) -> None:
         """Find which of these users owns the token, if any, then call `retry`."""
-        tried = (ROOT, *itertools.islice(users, MOST_TRIED + 1))
-        if len(tried) > MOST_TRIED + 1:
+        candidates = (ROOT, *itertools.islice(users, MAX_PROBED_USERS + 1))
+        if len(candidates) > MAX_PROBED_USERS + 1:
             retry(errors.INVALID_AUTH_TOKEN)
-        elif self._is_first(token, retry, size_bytes):
-            _Check(self, token, tried, metadata).begin()
+        elif self._enqueue_check(token, retry, size_bytes):
+            _TokenCheck(self, token, candidates, metadata).begin()
 
-    def _is_first(self, token: str, retry: Retry, size_bytes: int) -> bool:
+    def _enqueue_check(self, token: str, retry: Retry, size_bytes: int) -> bool:
         """Whether to start a check. Otherwise `retry` joins the check in flight or is called immediately."""
         waiting = self._checks.get(token)
         size_bytes += WAITING_OVERHEAD_BYTES
-        if self._waiting_bytes + size_bytes > MOST_WAITING_BYTES or (
-            waiting is None and len(self._checks) >= MOST_CHECKS
+        if self._waiting_bytes + size_bytes > MAX_WAITING_BYTES or (
+            waiting is None and len(self._checks) >= MAX_CHECKS
         ):
             retry(NOT_CHECKED)
             return False
@@ -124,7 +124,7 @@ class Tokens:
         self._checks[token] = [(retry, size_bytes)]
         return True
 
-    def ask(self, path: str, request: Any, done: Callable[[int, str, bytes], None], metadata: Fields) -> None:
+    def call(self, path: str, request: Any, done: Callable[[int, str, bytes], None], metadata: Fields) -> None:
         """Makes a call with the token being checked."""
         self._upstream.call(path, request.SerializeToString(), done, metadata, CHECK_TIMEOUT_S)
 
@@ -136,7 +136,7 @@ class Tokens:
             retry(status)
 
 
-class _Check:
+class _TokenCheck:
     """The check of one token, which probes users in order. If root is the first of several, access to it must be
     denied: only then is the token limited to its own user."""
 
@@ -145,10 +145,10 @@ class _Check:
         self._token = token
         self._users = users
         self._metadata = metadata
-        self._tried = 0
+        self._user_index = 0
 
     def begin(self) -> None:
-        self._tokens.ask(AUTH_STATUS, AuthStatusRequest(), self._on_status, self._metadata)
+        self._tokens.call(AUTH_STATUS, AuthStatusRequest(), self._on_status, self._metadata)
 
     def _on_status(self, code: int, _text: str, reply: bytes) -> None:
         # With authentication disabled, members ignore tokens, so success would prove nothing. With it enabled, only
@@ -159,14 +159,14 @@ class _Check:
             self._end(errors.INVALID_AUTH_TOKEN if code in (0, Code.UNAUTHENTICATED) else NOT_CHECKED)
 
     def _try_next(self) -> None:
-        request = AuthUserGetRequest(name=self._users[self._tried])
-        self._tokens.ask(USER_GET, request, self._on_user, self._metadata)
+        request = AuthUserGetRequest(name=self._users[self._user_index])
+        self._tokens.call(USER_GET, request, self._on_user, self._metadata)
 
     def _on_user(self, code: int, text: str, _reply: bytes) -> None:
-        status, alone = Status(code, text), len(self._users) == 1
+        status, is_only_candidate = Status(code, text), len(self._users) == 1
         if code == 0:
-            if self._tried or alone:
-                self._tokens.learn(self._token, self._users[self._tried])
+            if self._user_index or is_only_candidate:
+                self._tokens.remember(self._token, self._users[self._user_index])
                 self._end(None)
             else:
                 self._end(errors.INVALID_AUTH_TOKEN)  # it can get any user
@@ -174,14 +174,14 @@ class _Check:
             self._end(NOT_CHECKED)
         elif status == errors.AUTH_OLD_REVISION:
             self._end(status)
-        elif alone or status not in (errors.PERMISSION_DENIED, errors.USER_NOT_FOUND):
+        elif is_only_candidate or status not in (errors.PERMISSION_DENIED, errors.USER_NOT_FOUND):
             self._end(errors.INVALID_AUTH_TOKEN)
         else:
-            self._tried += 1
-            if self._tried < len(self._users):
+            self._user_index += 1
+            if self._user_index < len(self._users):
                 self._try_next()
             else:
-                self._tokens.learn(self._token, STRANGER)
+                self._tokens.remember(self._token, UNLISTED_USER)
                 self._end(None)
 
     def _end(self, status: Status | None) -> None:

@@ -34,7 +34,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.namespaces.response_filter import Retry
-from kvorum.proxy.tenants.namespaces_file import Reader
+from kvorum.proxy.tenants.namespaces_file import Account
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.tenants.usage import Usage
 from kvorum.ranges import FROM_KEY
@@ -43,7 +43,7 @@ from kvorum.timers import CallLater, Timer
 from kvorum.wire.calls import Fields, UnaryDone
 
 FIRST_PAGE_KEYS: Final = 16
-MOST_PAGE_KEYS: Final = 4096
+MAX_PAGE_KEYS: Final = 4096
 PAGE_BYTES: Final = 512 << 10
 """The page limit grows while pages are smaller than this, which suits both many keys and large values."""
 
@@ -66,12 +66,12 @@ class UsageTracker:
         self.call_later = call_later
         self.now = now
         self.logger = logger
-        self._followers: dict[int, UsageWatch] = {}
+        self._by_watch_id: dict[int, UsageWatch] = {}
         self._by_tenant: dict[Tenant, UsageWatch] = {}
         self._next_id = 1
-        self._reader: Reader | None = None
+        self._reader: Account | None = None
         self._token: Fields | None = None
-        self._unauthenticated: list[Callable[[], None]] = []
+        self._awaiting_token: list[Callable[[], None]] = []
         self._stream: Stream | None = None
         self._timer: Timer | None = None
         self._reopening: Timer | None = None
@@ -79,24 +79,24 @@ class UsageTracker:
         """Watches that resume once the cluster's revision is known."""
         self._closed = False
 
-    def follow(self, tenants: Iterable[Tenant], reader: Reader | None) -> None:
+    def track(self, tenants: Iterable[Tenant], reader: Account | None) -> None:
         """Track exactly those of these tenants that have limits."""
         if reader != self._reader:
             self._reader, self._token = reader, None
-        wanted = {tenant: tenant.usage for tenant in tenants if tenant.usage is not None}
+        limited = {tenant: tenant.usage for tenant in tenants if tenant.usage is not None}
         waiting: list[Retry] = []
-        for tenant, follower in list(self._by_tenant.items()):
-            if wanted.get(tenant) is not follower.usage:
-                waiting += follower.stop()
-                del self._by_tenant[tenant], self._followers[follower.watch_id]
-        for tenant, usage in wanted.items():
+        for tenant, usage_watch in list(self._by_tenant.items()):
+            if limited.get(tenant) is not usage_watch.usage:
+                waiting += usage_watch.stop()
+                del self._by_tenant[tenant], self._by_watch_id[usage_watch.watch_id]
+        for tenant, usage in limited.items():
             if tenant not in self._by_tenant:
-                follower = UsageWatch(self, tenant, usage, self._next_id)
+                usage_watch = UsageWatch(self, tenant, usage, self._next_id)
                 self._next_id += 1
-                self._by_tenant[tenant] = self._followers[follower.watch_id] = follower
+                self._by_tenant[tenant] = self._by_watch_id[usage_watch.watch_id] = usage_watch
                 tenant.on_waiting = self._on_waiting
-                follower.read()
-        if self._timer is None and self._followers:
+                usage_watch.start_listing()
+        if self._timer is None and self._by_watch_id:
             self._timer = self.call_later(TICK_S, self._tick)
         for retry in waiting:
             retry(None)
@@ -104,18 +104,18 @@ class UsageTracker:
     def close(self) -> None:
         """Stop tracking."""
         self._closed = True
-        for follower in self._by_tenant.values():
-            for retry in follower.stop():
+        for usage_watch in self._by_tenant.values():
+            for retry in usage_watch.stop():
                 retry(errors.STOPPED)
         self._by_tenant.clear()
-        self._followers.clear()
+        self._by_watch_id.clear()
         for timer in (self._timer, self._reopening):
             if timer is not None:
                 timer.cancel()
         if self._stream is not None:
             self._stream.cancel()
 
-    def move(self) -> None:
+    def reconnect(self) -> None:
         """Move the stream to the new active endpoint, since the old one may hang."""
         if self._stream is not None:
             self._stream.cancel()
@@ -123,24 +123,24 @@ class UsageTracker:
     @property
     def ready(self) -> bool:
         """Whether the usage of every limited tenant is known."""
-        return all(follower.usage.revision is not None for follower in self._by_tenant.values())
+        return all(usage_watch.usage.revision is not None for usage_watch in self._by_tenant.values())
 
     # Used by `UsageWatch`.
 
-    def call(self, path: str, message: bytes, done: UnaryDone, *, repeated: bool = False) -> None:
+    def call(self, path: str, message: bytes, done: UnaryDone, *, is_retry: bool = False) -> None:
         """Make a unary call with the reader account. A rejected token is renewed once."""
         if self._reader is not None and self._token is None:
-            self._authenticate(lambda: self.call(path, message, done, repeated=repeated))
+            self._authenticate(lambda: self.call(path, message, done, is_retry=is_retry))
             return
 
         def on_done(code: int, text: str, reply: bytes) -> None:
             if self._closed:
                 return
-            if self._reader is not None and _is_refused_token(code, text):
+            if self._reader is not None and _is_rejected_token(code, text):
                 if self._token is token:
                     self._token = None
-                if not repeated:
-                    self.call(path, message, done, repeated=True)
+                if not is_retry:
+                    self.call(path, message, done, is_retry=True)
                     return
             done(code, text, reply)
 
@@ -152,14 +152,14 @@ class UsageTracker:
         if self._closed or self._reopening is not None:
             return
         if self._stream is None:
-            self._stream = self._upstream.open(WATCH, _Replies(self), self._token or ())
+            self._stream = self._upstream.open(WATCH, _StreamHandler(self), self._token or ())
         self._stream.send(request.SerializeToString())
 
-    def ask_progress(self) -> None:
+    def request_progress(self) -> None:
         if self._stream is not None:
             self._stream.send(WatchRequest(progress_request=WatchProgressRequest()).SerializeToString())
 
-    def start_again(self) -> None:
+    def restart_stream(self) -> None:
         """Replace the stream, for a new token or member."""
         if self._stream is not None:
             stream, self._stream = self._stream, None
@@ -174,68 +174,68 @@ class UsageTracker:
             response = WatchResponse.FromString(message)
         except DecodeError as error:
             self.logger.warn("malformed watch response", error=str(error))
-            self.start_again()
+            self.restart_stream()
             return
         if response.watch_id == -1 and not response.created and not response.canceled:
-            for follower in self._followers.values():
-                follower.on_progress(response.header.revision)
+            for usage_watch in self._by_watch_id.values():
+                usage_watch.on_progress(response.header.revision)
             return
-        found = self._followers.get(response.watch_id)
-        if found is not None:
-            found.on_reply(response)
+        target = self._by_watch_id.get(response.watch_id)
+        if target is not None:
+            target.on_reply(response)
         elif response.watch_id == -1:
             # A create was rejected, and the response does not identify it.
             self.logger.warn("cannot watch the storage usage of tenants", reason=response.cancel_reason)
-            self.start_again()
+            self.restart_stream()
         elif not response.canceled:
             self.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=response.watch_id)))
 
     def on_stream_end(self) -> None:
         """Schedule a replacement for the lost stream."""
         self._stream = self._resuming = None
-        for follower in self._followers.values():
-            follower.usage.is_followed = False
+        for usage_watch in self._by_watch_id.values():
+            usage_watch.usage.is_watched = False
         if not self._closed and self._reopening is None:
             self._reopening = self.call_later(RETRY_S, self._reopen)
 
     def _reopen(self) -> None:
         self._reopening = None
-        known = [follower for follower in self._followers.values() if follower.usage.revision is not None]
-        if known:
-            self._resuming = known
-            known[0].ask_revision(partial(self._resume, known))
+        listed = [usage_watch for usage_watch in self._by_watch_id.values() if usage_watch.usage.revision is not None]
+        if listed:
+            self._resuming = listed
+            listed[0].query_revision(partial(self._resume, listed))
 
-    def _resume(self, followers: list[UsageWatch], code: int, _text: str, reply: RangeResponse) -> None:
+    def _resume(self, usage_watches: list[UsageWatch], code: int, _text: str, reply: RangeResponse) -> None:
         """Resume watches with the cluster's current revision, or retry the query."""
-        if self._resuming is not followers:
+        if self._resuming is not usage_watches:
             return
         self._resuming = None
         if code:
             self.on_stream_end()
             return
         revision = reply.header.revision
-        for follower in followers:
-            follower.resume(revision)
+        for usage_watch in usage_watches:
+            usage_watch.resume(revision)
 
     def _on_waiting(self, tenant: Tenant) -> None:
-        follower = self._by_tenant.get(tenant)
-        if follower is not None:
-            follower.refresh()
+        usage_watch = self._by_tenant.get(tenant)
+        if usage_watch is not None:
+            usage_watch.refresh()
 
     def _tick(self) -> None:
         self._timer = self.call_later(TICK_S, self._tick)
         now = self.now()
         behind = False
-        for follower in self._followers.values():
-            follower.usage.expire(now)
-            behind = behind or follower.usage.waits_for is not None
+        for usage_watch in self._by_watch_id.values():
+            usage_watch.usage.expire(now)
+            behind = behind or usage_watch.usage.awaited_revision is not None
         if behind:
-            self.ask_progress()
+            self.request_progress()
 
-    def _authenticate(self, then: Callable[[], None]) -> None:
+    def _authenticate(self, on_done: Callable[[], None]) -> None:
         """Get a token, then continue even on failure: the next call reports the error."""
-        self._unauthenticated.append(then)
-        if len(self._unauthenticated) > 1:
+        self._awaiting_token.append(on_done)
+        if len(self._awaiting_token) > 1:
             return
         reader = self._reader
         assert reader is not None
@@ -252,9 +252,9 @@ class UsageTracker:
                 )
             if reader == self._reader:
                 self._token = ((b"token", token.encode()),) if token else ()
-            waiting, self._unauthenticated = self._unauthenticated, []
-            for go_on in waiting:
-                go_on()
+            waiting, self._awaiting_token = self._awaiting_token, []
+            for callback in waiting:
+                callback()
 
         request = AuthenticateRequest(name=reader.user, password=reader.password)
         read = read_as(AuthenticateResponse, done)
@@ -264,8 +264,8 @@ class UsageTracker:
 class UsageWatch:
     """The list-and-watch loop for one tenant's namespace."""
 
-    def __init__(self, tracking: UsageTracker, tenant: Tenant, usage: Usage, watch_id: int) -> None:
-        self._tracking = tracking
+    def __init__(self, tracker: UsageTracker, tenant: Tenant, usage: Usage, watch_id: int) -> None:
+        self._tracker = tracker
         self._tenant = tenant
         assert tenant.namespace is not None
         self._range = tenant.namespace.interval(FROM_KEY, FROM_KEY)
@@ -279,52 +279,52 @@ class UsageWatch:
     def stop(self) -> list[Retry]:
         """Stop tracking the tenant and return its waiting calls."""
         self._stopped = True
-        if self.usage.is_followed:
-            self._tracking.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=self.watch_id)))
+        if self.usage.is_watched:
+            self._tracker.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=self.watch_id)))
         waiting = [*(self._refreshing or ()), *self._tenant.take_waiting()]
         self._refreshing = None
         return waiting
 
     # Reading.
 
-    def read(self) -> None:
+    def start_listing(self) -> None:
         """Read the namespace from its beginning, then watch it."""
         if not self._stopped:
-            self.usage.begin_reading()
-            self._ask_page(self._range[0], 0, FIRST_PAGE_KEYS)
+            self.usage.begin_listing()
+            self._request_page(self._range[0], 0, FIRST_PAGE_KEYS)
 
-    def _ask_page(self, key: bytes, revision: int, most_keys: int) -> None:
+    def _request_page(self, key: bytes, revision: int, max_keys: int) -> None:
         def done(code: int, text: str, page: RangeResponse) -> None:
             if self._stopped:
                 return
             if code:
                 self._fail(text)
             else:
-                self._on_page(page, revision, most_keys)
+                self._on_page(page, revision, max_keys)
 
-        request = RangeRequest(key=key, range_end=self._range[1], limit=most_keys, revision=revision)
-        self._tracking.call(RANGE, request.SerializeToString(), read_as(RangeResponse, done))
+        request = RangeRequest(key=key, range_end=self._range[1], limit=max_keys, revision=revision)
+        self._tracker.call(RANGE, request.SerializeToString(), read_as(RangeResponse, done))
 
-    def _on_page(self, page: RangeResponse, revision: int, most_keys: int) -> None:
+    def _on_page(self, page: RangeResponse, revision: int, max_keys: int) -> None:
         self.usage.on_page(page.kvs)
         revision = revision or page.header.revision
         if page.more and page.kvs:
             size = page.ByteSize()
             if size < PAGE_BYTES:
-                most_keys = min(most_keys * 2, MOST_PAGE_KEYS)
+                max_keys = min(max_keys * 2, MAX_PAGE_KEYS)
             elif size > 4 * PAGE_BYTES:
-                most_keys = max(most_keys // 2, 1)
-            self._ask_page(page.kvs[-1].key + b"\0", revision, most_keys)
+                max_keys = max(max_keys // 2, 1)
+            self._request_page(page.kvs[-1].key + b"\0", revision, max_keys)
         else:
-            self.usage.end_reading(revision)
+            self.usage.end_listing(revision)
             self.watch()
-            self._check_look()
+            self._check_refresh()
 
     def _fail(self, text: str) -> None:
-        tracking = self._tracking
-        tracking.logger.warn("cannot measure a tenant's storage usage", tenant=self._tenant.name, error=text)
-        self.usage.lose()
-        tracking.call_later(RETRY_S, self.read)
+        tracker = self._tracker
+        tracker.logger.warn("cannot measure a tenant's storage usage", tenant=self._tenant.name, error=text)
+        self.usage.mark_unknown()
+        tracker.call_later(RETRY_S, self.start_listing)
 
     # Watching.
 
@@ -339,53 +339,53 @@ class UsageWatch:
             watch_id=self.watch_id,
             fragment=True,
         )
-        self._tracking.send(WatchRequest(create_request=create))
+        self._tracker.send(WatchRequest(create_request=create))
 
-    def ask_revision(self, done: Callable[[int, str, RangeResponse], None]) -> None:
+    def query_revision(self, done: Callable[[int, str, RangeResponse], None]) -> None:
         """Query a lower bound of the cluster's revision."""
         request = RangeRequest(key=self._range[0], range_end=self._range[1], count_only=True, limit=1)
-        self._tracking.call(RANGE, request.SerializeToString(), read_as(RangeResponse, done))
+        self._tracker.call(RANGE, request.SerializeToString(), read_as(RangeResponse, done))
 
     def resume(self, revision: int) -> None:
         """Resume after a lost stream, given a recent revision of the cluster."""
         if self._stopped or self.usage.revision is None:
             return
         if revision < self.usage.revision:
-            self._tracking.logger.warn("the cluster was restored to an earlier revision", tenant=self._tenant.name)
-            self.usage.forget()
-            self.read()
+            self._tracker.logger.warn("the cluster was restored to an earlier revision", tenant=self._tenant.name)
+            self.usage.reset()
+            self.start_listing()
         else:
             self.watch()
 
     def on_reply(self, response: WatchResponse) -> None:
         if response.canceled:
-            self.usage.is_followed = False
+            self.usage.is_watched = False
             if response.compact_revision:
-                self.usage.lose()
-                self.read()
+                self.usage.mark_unknown()
+                self.start_listing()
             else:
                 reason = response.cancel_reason
-                self._tracking.logger.warn(
+                self._tracker.logger.warn(
                     "cannot watch a tenant's storage usage", tenant=self._tenant.name, reason=reason
                 )
-                self._tracking.start_again()
+                self._tracker.restart_stream()
             return
         if response.created:
-            self.usage.is_followed = True
+            self.usage.is_watched = True
         events = response.events
         if events:
             # In a historical response the header is ahead of the events; a fragment's last revision is incomplete.
             revision = 0 if response.fragment else events[-1].kv.mod_revision
             self.usage.on_events(events, revision)
-            self._check_look()
+            self._check_refresh()
         elif not response.created:
             self.on_progress(response.header.revision)
 
     def on_progress(self, revision: int) -> None:
         """Handle a progress response, which applies only if the watch existed when it was sent."""
-        if self.usage.is_followed:
+        if self.usage.is_watched:
             self.usage.on_progress(revision)
-            self._check_look()
+            self._check_refresh()
 
     # Refreshes.
 
@@ -398,69 +398,69 @@ class UsageWatch:
             return
         self._refreshing = refreshing
         self._target = None
-        tracking = self._tracking
+        tracker = self._tracker
 
         def done(code: int, _text: str, reply: RangeResponse) -> None:
             if self._refreshing is not refreshing:
                 return
             if code:
-                self._end_look(found=False)
+                self._end_refresh(is_current=False)
                 return
             self._target = reply.header.revision
             self._await_target()
 
-        def give_up() -> None:
+        def on_timeout() -> None:
             if self._refreshing is refreshing:
-                self._end_look(found=False)
+                self._end_refresh(is_current=False)
 
-        tracking.call_later(REFRESH_TIMEOUT_S, give_up)
-        self.ask_revision(done)
+        tracker.call_later(REFRESH_TIMEOUT_S, on_timeout)
+        self.query_revision(done)
 
-    def _check_look(self) -> None:
+    def _check_refresh(self) -> None:
         if self._refreshing is not None and self._target is not None and (self.usage.revision or 0) >= self._target:
-            self._end_look(found=True)
+            self._end_refresh(is_current=True)
 
     def _await_target(self) -> None:
         """Request progress until the target revision is reached."""
         refreshing = self._refreshing
-        self._check_look()
+        self._check_refresh()
         if self._refreshing is not None and self._refreshing is refreshing:
-            self._tracking.ask_progress()
-            self._tracking.call_later(
+            self._tracker.request_progress()
+            self._tracker.call_later(
                 PROGRESS_S, lambda: self._await_target() if self._refreshing is refreshing else None
             )
 
-    def _end_look(self, *, found: bool) -> None:
+    def _end_refresh(self, *, is_current: bool) -> None:
         refreshing, self._refreshing = self._refreshing, None
         self._pausing = True  # limits the refreshes that a retrying tenant can cause
-        self._tracking.call_later(REFRESH_PAUSE_S, self._end_pause)
+        self._tracker.call_later(REFRESH_PAUSE_S, self._end_pause)
         if refreshing:
-            self._tenant.resume(refreshing, found=found)
+            self._tenant.resume(refreshing, is_current=is_current)
 
     def _end_pause(self) -> None:
         self._pausing = False
         self.refresh()
 
 
-class _Replies:
+class _StreamHandler:
     """The response handler of the shared watch stream."""
 
-    def __init__(self, tracking: UsageTracker) -> None:
-        self._tracking: UsageTracker | None = tracking
+    def __init__(self, tracker: UsageTracker) -> None:
+        self._tracker: UsageTracker | None = tracker
 
     def on_message(self, message: bytes) -> None:
-        if self._tracking is not None:
-            self._tracking.on_reply(message)
+        if self._tracker is not None:
+            self._tracker.on_reply(message)
 
     def on_end(self, code: int, text: str, trailers: object) -> None:
-        tracking, self._tracking = self._tracking, None
-        if tracking is not None:
-            tracking.on_stream_end()
+        tracker, self._tracker = self._tracker, None
+        if tracker is not None:
+            tracker.on_stream_end()
 
     def on_writable(self) -> None:
         """The requests are too small to need flow control."""
 
 
-def _is_refused_token(code: int, text: str) -> bool:
+def _is_rejected_token(code: int, text: str) -> bool:
     """Includes a missing token: the login may have failed while no member was reachable."""
     return Status(code, text) in (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY)

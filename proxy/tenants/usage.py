@@ -16,7 +16,7 @@ from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 
-SURELY_NOT_MADE: Final = frozenset(Code) - {
+NOT_APPLIED_CODES: Final = frozenset(Code) - {
     *(Code.OK, Code.CANCELLED, Code.UNKNOWN, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNAVAILABLE)
 }
 """Status codes that guarantee that a write was not applied."""
@@ -47,20 +47,20 @@ class Usage:
     def __init__(self, prefix_bytes: int) -> None:
         self._prefix_bytes = prefix_bytes
         self._sizes: dict[bytes, int] = {}
-        self._reading: dict[bytes, int] | None = None
-        self._expected: dict[bytes, list[int]] = {}  # [largest pending size, writes in flight]
+        self._listing: dict[bytes, int] | None = None
+        self._reserved: dict[bytes, list[int]] = {}  # [largest pending size, writes in flight]
         self._acknowledged: list[tuple[int, int, Growth]] = []
         self._unknown: list[tuple[float, int, Growth]] = []
         self._sequence = 0
         self.revision: int | None = None
         """The last revision counted; None until the namespace is listed."""
-        self.is_followed = False
+        self.is_watched = False
         """Whether the watch is live. Otherwise the counts may be stale."""
         self.bytes = 0
         """Bytes known to be stored."""
-        self.held_keys = 0
+        self.reserved_keys = 0
         """Reserved for writes in flight."""
-        self.held_bytes = 0
+        self.reserved_bytes = 0
 
     @property
     def keys(self) -> int:
@@ -73,55 +73,57 @@ class Usage:
 
     # Stored data.
 
-    def begin_reading(self) -> None:
+    def begin_listing(self) -> None:
         """Starts a listing, which replaces the current counts when it completes."""
-        self._reading = {}
+        self._listing = {}
 
     def on_page(self, kvs: Iterable[KeyValue]) -> None:
         """Adds one page of the listing."""
-        assert self._reading is not None
-        cut = self._prefix_bytes
+        assert self._listing is not None
+        prefix_bytes = self._prefix_bytes
         for kv in kvs:
             key = kv.key
-            self._reading[key] = len(key) - cut + len(kv.value)
+            self._listing[key] = len(key) - prefix_bytes + len(kv.value)
 
-    def end_reading(self, revision: int) -> None:
+    def end_listing(self, revision: int) -> None:
         """Completes the listing at this revision."""
-        assert self._reading is not None
-        self._sizes, self._reading = self._reading, None
+        assert self._listing is not None
+        self._sizes, self._listing = self._listing, None
         self.bytes = sum(self._sizes.values())
-        self.held_keys = sum(key not in self._sizes for key in self._expected)
-        self.held_bytes = sum(max(0, expected[0] - self._sizes.get(key, 0)) for key, expected in self._expected.items())
+        self.reserved_keys = sum(key not in self._sizes for key in self._reserved)
+        self.reserved_bytes = sum(
+            max(0, reservation[0] - self._sizes.get(key, 0)) for key, reservation in self._reserved.items()
+        )
         self.revision = revision
-        self._release(revision)
+        self._release_through(revision)
 
-    def lose(self) -> None:
+    def mark_unknown(self) -> None:
         """Marks the usage as unknown until the next listing."""
         self.revision = None
-        self.is_followed = False
-        self._reading = None
+        self.is_watched = False
+        self._listing = None
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discards the counts after a restore, since the revisions of acknowledged writes will be reused."""
-        self.lose()
+        self.mark_unknown()
         for _, _, growth in self._acknowledged:
-            self.on_refused(growth)
+            self.release(growth)
         self._acknowledged.clear()
 
     def on_events(self, events: Iterable[Event], revision: int) -> None:
         """Applies ordered events, which are complete up to `revision`."""
         sizes = self._sizes
-        cut = self._prefix_bytes
+        prefix_bytes = self._prefix_bytes
         for event in events:
             kv = event.kv
             key = kv.key
-            size = len(key) - cut + len(kv.value) if event.type == Event.PUT else 0
-            before = sizes.get(key, 0)
-            self.bytes += size - before
-            expected = self._expected.get(key)
-            if expected is not None:
-                self._recount(expected[0], before, -1)
-                self._recount(expected[0], size, 1)
+            size = len(key) - prefix_bytes + len(kv.value) if event.type == Event.PUT else 0
+            old_size = sizes.get(key, 0)
+            self.bytes += size - old_size
+            reservation = self._reserved.get(key)
+            if reservation is not None:
+                self._recount(reservation[0], old_size, -1)
+                self._recount(reservation[0], size, 1)
             if size:
                 sizes[key] = size
             else:
@@ -132,12 +134,12 @@ class Usage:
         """Records that all events up to `revision` have arrived."""
         if self.revision is not None and revision > self.revision:
             self.revision = revision
-            self._release(revision)
+            self._release_through(revision)
 
     # Writes in flight.
 
     @property
-    def waits_for(self) -> int | None:
+    def awaited_revision(self) -> int | None:
         """The lowest revision of an acknowledged write that is not counted yet, or None."""
         return self._acknowledged[0][0] if self._acknowledged else None
 
@@ -182,59 +184,59 @@ class Usage:
             self._add(growth, request.key, len(request.key) - self._prefix_bytes + len(request.value))
 
     def _add(self, growth: Growth, key: bytes, size: int) -> None:
-        known = max(self._sizes.get(key, 0), growth.sizes.get(key, 0))
-        expected = self._expected.get(key)
-        if expected is not None and expected[0] > known:
-            known = expected[0]
-        if not known:  # a key has at least one byte
+        known_size = max(self._sizes.get(key, 0), growth.sizes.get(key, 0))
+        reservation = self._reserved.get(key)
+        if reservation is not None and reservation[0] > known_size:
+            known_size = reservation[0]
+        if not known_size:  # a key has at least one byte
             growth.keys += 1
-        if size > known:
-            growth.bytes += size - known
+        if size > known_size:
+            growth.bytes += size - known_size
         growth.sizes[key] = max(size, growth.sizes.get(key, 0))
 
-    def fits(self, growth: Growth, most_keys: int | None, most_bytes: int | None) -> str | None:
+    def exceeded_limit(self, growth: Growth, max_keys: int | None, max_bytes: int | None) -> str | None:
         """The limit that a write would exceed, or None. A write without growth always fits."""
-        if growth.keys and most_keys is not None and len(self._sizes) + self.held_keys + growth.keys > most_keys:
+        if growth.keys and max_keys is not None and len(self._sizes) + self.reserved_keys + growth.keys > max_keys:
             return "keys"
-        if growth.bytes and most_bytes is not None and self.bytes + self.held_bytes + growth.bytes > most_bytes:
+        if growth.bytes and max_bytes is not None and self.bytes + self.reserved_bytes + growth.bytes > max_bytes:
             return "bytes"
         return None
 
-    def hold(self, growth: Growth) -> None:
+    def reserve(self, growth: Growth) -> None:
         """Reserves space for a write that is being sent."""
         for key, size in growth.sizes.items():
-            known = self._sizes.get(key, 0)
-            expected = self._expected.get(key)
-            if expected is None:
-                self._expected[key] = [size, 1]
-                self._recount(size, known, 1)
+            known_size = self._sizes.get(key, 0)
+            reservation = self._reserved.get(key)
+            if reservation is None:
+                self._reserved[key] = [size, 1]
+                self._recount(size, known_size, 1)
             else:
-                expected[1] += 1
-                if size > expected[0]:
-                    self._recount(expected[0], known, -1)
-                    expected[0] = size
-                    self._recount(size, known, 1)
+                reservation[1] += 1
+                if size > reservation[0]:
+                    self._recount(reservation[0], known_size, -1)
+                    reservation[0] = size
+                    self._recount(size, known_size, 1)
 
-    def on_refused(self, growth: Growth) -> None:
+    def release(self, growth: Growth) -> None:
         """Releases the reservation of a write that was rejected or is now counted."""
         for key in growth.sizes:
-            expected = self._expected[key]
-            expected[1] -= 1
-            if not expected[1]:
-                self._recount(expected[0], self._sizes.get(key, 0), -1)
-                del self._expected[key]
+            reservation = self._reserved[key]
+            reservation[1] -= 1
+            if not reservation[1]:
+                self._recount(reservation[0], self._sizes.get(key, 0), -1)
+                del self._reserved[key]
 
-    def _recount(self, expected: int, known: int, sign: int) -> None:
+    def _recount(self, reservation: int, known_size: int, sign: int) -> None:
         """Adds or subtracts a key's reservation beyond its stored size."""
-        if not known:
-            self.held_keys += sign
-        if expected > known:
-            self.held_bytes += sign * (expected - known)
+        if not known_size:
+            self.reserved_keys += sign
+        if reservation > known_size:
+            self.reserved_bytes += sign * (reservation - known_size)
 
     def on_acknowledged(self, growth: Growth, revision: int) -> None:
         """Records that the write took effect, if at all, at or before `revision`."""
         if self.revision is not None and revision <= self.revision:
-            self.on_refused(growth)
+            self.release(growth)
         else:
             self._sequence += 1
             heapq.heappush(self._acknowledged, (revision, self._sequence, growth))
@@ -247,8 +249,8 @@ class Usage:
     def expire(self, now: float) -> None:
         """Releases old reservations with an unknown outcome: those writes are lost or counted by now."""
         while self._unknown and self._unknown[0][0] <= now:
-            self.on_refused(heapq.heappop(self._unknown)[2])
+            self.release(heapq.heappop(self._unknown)[2])
 
-    def _release(self, revision: int) -> None:
+    def _release_through(self, revision: int) -> None:
         while self._acknowledged and self._acknowledged[0][0] <= revision:
-            self.on_refused(heapq.heappop(self._acknowledged)[2])
+            self.release(heapq.heappop(self._acknowledged)[2])

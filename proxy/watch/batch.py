@@ -23,7 +23,7 @@ class ReplyKind(Enum):
     """The kind of an upstream WatchResponse."""
 
     CREATED = auto()
-    REFUSED = auto()
+    REJECTED = auto()
     """Both created and canceled: the create was rejected."""
     CANCELED = auto()
     PROGRESS = auto()
@@ -33,7 +33,7 @@ class ReplyKind(Enum):
 
 def kind_of(reply: WatchResponse) -> ReplyKind:
     if reply.created:
-        return ReplyKind.REFUSED if reply.canceled else ReplyKind.CREATED
+        return ReplyKind.REJECTED if reply.canceled else ReplyKind.CREATED
     if reply.canceled:
         return ReplyKind.CANCELED
     return ReplyKind.EVENTS if reply.events else ReplyKind.PROGRESS
@@ -67,10 +67,12 @@ class Batch:
         if self.last < revision:
             return None
         events = WatchResponse.FromString(b"".join(self.reply.tails)).events
-        left = [event for event in events if event.kv.mod_revision >= revision]
-        tail = WatchResponse(events=left).SerializeToString()
+        remaining = [event for event in events if event.kv.mod_revision >= revision]
+        tail = WatchResponse(events=remaining).SerializeToString()
         fragment = self.reply.pieces > 1
-        return Batch(left[0].kv.mod_revision, self.last, _reply(self.reply.header, tail, len(left), fragment))
+        return Batch(
+            remaining[0].kv.mod_revision, self.last, _build_reply(self.reply.header, tail, len(remaining), fragment)
+        )
 
 
 def batch_of(reply: WatchResponse, namespace: Namespace | None, *, fragment: bool) -> Batch:
@@ -84,10 +86,10 @@ def batch_of(reply: WatchResponse, namespace: Namespace | None, *, fragment: boo
     reply.ClearField("header")
     reply.watch_id = 0
     reply.fragment = False
-    return Batch(first, last, _reply(header, reply.SerializeToString(), count, fragment))
+    return Batch(first, last, _build_reply(header, reply.SerializeToString(), count, fragment))
 
 
-def _reply(header: bytes, tail: bytes, events: int, fragment: bool) -> Reply:
+def _build_reply(header: bytes, tail: bytes, events: int, fragment: bool) -> Reply:
     overhead_bytes = len(header) + MAX_ID_FIELD_BYTES
     if fragment and events > 1 and overhead_bytes + len(tail) >= FRAGMENT_BYTES:
         return Reply(header, split_events(tail, overhead_bytes, FRAGMENT_BYTES), events)

@@ -45,33 +45,33 @@ class CohortMember(Protocol):
 class StreamWatches:
     """Several watches of one stream in one cohort."""
 
-    __slots__ = ("fields", "lines")
+    __slots__ = ("by_length_cache", "fields")
 
     def __init__(self, fields: Iterable[bytes]) -> None:
         self.fields: dict[bytes, None] = dict.fromkeys(fields)
-        self.lines: list[list[bytes]] | None = None
+        self.by_length_cache: list[list[bytes]] | None = None
         """The ID fields grouped by length; None if they must be regrouped."""
 
     def add(self, ids: Ids) -> None:
-        self.lines = None
+        self.by_length_cache = None
         if isinstance(ids, bytes):
             self.fields[ids] = None
         else:
             self.fields.update(ids.fields)
 
     def discard(self, fields: Iterable[bytes]) -> None:
-        self.lines = None
+        self.by_length_cache = None
         for field in fields:
             del self.fields[field]
 
-    def sorted(self) -> list[list[bytes]]:
-        lines = self.lines
-        if lines is None:
+    def grouped_by_length(self) -> list[list[bytes]]:
+        groups = self.by_length_cache
+        if groups is None:
             by_length: dict[int, list[bytes]] = {}
             for field in self.fields:
                 by_length.setdefault(len(field), []).append(field)
-            lines = self.lines = [by_length[length] for length in sorted(by_length)]
-        return lines
+            groups = self.by_length_cache = [by_length[length] for length in sorted(by_length)]
+        return groups
 
 
 Ids = bytes | StreamWatches
@@ -82,26 +82,28 @@ def count_of(ids: Ids) -> int:
     return 1 if isinstance(ids, bytes) else len(ids.fields)
 
 
-def give(wire: Wire, ids: Ids, reply: Reply) -> Ids | None:
+def send_to_watches(wire: Wire, ids: Ids, reply: Reply) -> Ids | None:
     """Sends a response to watches of one stream. Returns those skipped because the stream is full."""
     if isinstance(ids, bytes):
         return None if wire.offer(reply.framed(ids), reply.pieces) else ids
-    lines = ids.sorted()
-    for number, line in enumerate(lines):
-        at = 0
-        for framed, count in reply.chunks(line):
+    groups = ids.grouped_by_length()
+    for number, same_length in enumerate(groups):
+        offset = 0
+        for framed, count in reply.chunks(same_length):
             if not wire.offer(framed, count * reply.pieces):
-                return StreamWatches([field for fields in (line[at:], *lines[number + 1 :]) for field in fields])
-            at += count
+                return StreamWatches(
+                    [field for fields in (same_length[offset:], *groups[number + 1 :]) for field in fields]
+                )
+            offset += count
     return None
 
 
-def without(ids: Ids, rest: Ids) -> Ids | None:
-    """The watches that are not among `rest`; None for none."""
-    if isinstance(ids, bytes) or isinstance(rest, bytes):
-        assert ids == rest
+def without(ids: Ids, skipped: Ids) -> Ids | None:
+    """The watches that are not among `skipped`; None for none."""
+    if isinstance(ids, bytes) or isinstance(skipped, bytes):
+        assert ids == skipped
         return None
-    ids.discard(rest.fields)
+    ids.discard(skipped.fields)
     return ids if ids.fields else None
 
 
@@ -110,7 +112,7 @@ class CohortPhase(Enum):
 
     LIVE = auto()
     """In sync with the group: receives events as they arrive."""
-    LATER = auto()
+    FUTURE = auto()
     """Its first revision is in the future."""
     BEHIND = auto()
     """Catching up through its own upstream watch."""
@@ -121,11 +123,11 @@ class CohortPhase(Enum):
 class Cohort:
     """Watches with the same spec and next revision. That is `next`, or for a live cohort the group's position + 1."""
 
-    __slots__ = ("group", "members", "next", "place", "size", "upstream")
+    __slots__ = ("group", "members", "next", "phase", "size", "upstream")
 
-    def __init__(self, group: Group, place: CohortPhase, next_revision: int) -> None:
+    def __init__(self, group: Group, phase: CohortPhase, next_revision: int) -> None:
         self.group = group
-        self.place = place
+        self.phase = phase
         self.next = next_revision
         self.members: dict[CohortMember, Ids] = {}
         self.size = 0
@@ -136,14 +138,14 @@ class Cohort:
     def add(self, stream: CohortMember, ids: Ids) -> None:
         """Adds a stream's watches that are at this cohort's revision."""
         members = self.members
-        have = members.get(stream)
-        if have is None:
+        existing = members.get(stream)
+        if existing is None:
             members[stream] = ids
-        elif isinstance(have, bytes):
-            bunch = members[stream] = StreamWatches((have,))
-            bunch.add(ids)
+        elif isinstance(existing, bytes):
+            merged = members[stream] = StreamWatches((existing,))
+            merged.add(ids)
         else:
-            have.add(ids)
+            existing.add(ids)
         if isinstance(ids, bytes):
             stream.watches[ids] = self
             self.size += 1
@@ -153,16 +155,16 @@ class Cohort:
 
     def discard(self, stream: CohortMember, id_field: bytes) -> None:
         """Removes a canceled watch. The caller updates the stream's entry."""
-        have = self.members[stream]
-        if isinstance(have, bytes):
+        existing = self.members[stream]
+        if isinstance(existing, bytes):
             del self.members[stream]
         else:
-            have.discard((id_field,))
-            if not have.fields:
+            existing.discard((id_field,))
+            if not existing.fields:
                 del self.members[stream]
         self.size -= 1
 
-    def leave(self, stream: CohortMember) -> int:
+    def remove_stream(self, stream: CohortMember) -> int:
         """Removes a closed stream and returns its number of watches."""
         ids = self.members.pop(stream, None)
         if ids is None:
@@ -171,17 +173,17 @@ class Cohort:
         self.size -= count
         return count
 
-    def take(self, stream: CohortMember, rest: Ids) -> None:
+    def remove_watches(self, stream: CohortMember, skipped: Ids) -> None:
         """Removes watches that move to another cohort."""
-        have = self.members[stream]
-        self.size -= count_of(rest)
-        if isinstance(have, bytes) or len(have.fields) == count_of(rest):
+        existing = self.members[stream]
+        self.size -= count_of(skipped)
+        if isinstance(existing, bytes) or len(existing.fields) == count_of(skipped):
             del self.members[stream]
         else:
-            assert isinstance(rest, StreamWatches)
-            have.discard(rest.fields)
+            assert isinstance(skipped, StreamWatches)
+            existing.discard(skipped.fields)
 
-    def absorb(self, other: Cohort) -> None:
+    def merge(self, other: Cohort) -> None:
         """Merges another cohort that is at the same revision."""
         members, other.members = other.members, {}
         other.size = 0
@@ -207,8 +209,8 @@ class Cohort:
                 if not wire.offer(framed, pieces):
                     missed.append((stream, ids))
             else:
-                rest = give(wire, ids, reply)
-                if rest is not None:
-                    missed.append((stream, rest))
+                skipped = send_to_watches(wire, ids, reply)
+                if skipped is not None:
+                    missed.append((stream, skipped))
         # skip streams that have closed
         return [(stream, ids) for stream, ids in missed if stream in members]

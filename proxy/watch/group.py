@@ -15,14 +15,14 @@ from typing import Final, Protocol
 
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.watch.batch import Batch, batch_of
-from kvorum.proxy.watch.cohort import Cohort, CohortMember, CohortPhase, Ids, count_of, give, without
+from kvorum.proxy.watch.cohort import Cohort, CohortMember, CohortPhase, Ids, count_of, send_to_watches, without
 from kvorum.proxy.watch.spec import FRAGMENT, Spec
 from kvorum.proxy.watch.upstream_stream import UpstreamWatch
 
-KEPT_BYTES: Final = 4 << 20
+MAX_BUFFER_BYTES: Final = 4 << 20
 """Limit of one group's event buffer, which serves blocked streams and pending creates."""
 
-ALL_KEPT_BYTES: Final = 64 << 20
+MAX_TOTAL_BUFFER_BYTES: Final = 64 << 20
 """Limit for all groups. At either limit the oldest batches are evicted and watches catch up from upstream."""
 
 _STALE_STARTS: Final = 64
@@ -31,7 +31,7 @@ _STALE_STARTS: Final = 64
 class GroupOwner(Protocol):
     """The session interface that groups need."""
 
-    def open_live(self, group: Group, *, exact: bool) -> UpstreamWatch:
+    def open_live(self, acquire_group: Group, *, exact: bool) -> UpstreamWatch:
         """Creates the group's upstream watch, from its position on."""
         ...
 
@@ -42,13 +42,13 @@ class GroupOwner(Protocol):
     def close_upstream(self, upstream: UpstreamWatch) -> None:
         """Cancels an upstream watch."""
 
-    def drop(self, group: Group) -> None:
+    def drop(self, acquire_group: Group) -> None:
         """Removes an unused group."""
 
     def count_events(self, events: int, watches: int) -> None:
         """Counts events delivered to this many watches."""
 
-    def keep(self, size_bytes: int) -> bool:
+    def reserve_buffer(self, size_bytes: int) -> bool:
         """Reserves buffer space and returns whether it is available. A negative size releases space."""
         ...
 
@@ -58,44 +58,44 @@ class Group:
 
     __slots__ = (
         "__weakref__",
-        "_kept_bytes",
+        "_buffer_bytes",
         "_starts",
         "behind",
+        "buffer",
         "floor",
+        "future",
         "holds",
-        "home",
-        "kept",
-        "later",
         "live",
-        "notified",
+        "owner",
         "position",
+        "progress_watches",
         "spec",
         "upstream",
         "users",
     )
 
-    def __init__(self, home: GroupOwner, spec: Spec) -> None:
-        self.home = home
+    def __init__(self, owner: GroupOwner, spec: Spec) -> None:
+        self.owner = owner
         self.spec = spec
         self.upstream: UpstreamWatch | None = None
         self.position = 0
         """The revision up to which live watches are complete; 0 before the first one joins."""
         self.live = Cohort(self, CohortPhase.LIVE, 0)
-        self.later: dict[int, Cohort] = {}
+        self.future: dict[int, Cohort] = {}
         self._starts: list[int] = []
-        """A heap of the keys of `later`, including stale ones."""
+        """A heap of the keys of `future`, including stale ones."""
         self.behind: dict[int, Cohort] = {}
         """By the revision each needs next."""
-        self.kept: deque[Batch] = deque()
+        self.buffer: deque[Batch] = deque()
         self.floor = 0
         """The buffer holds all events after this revision."""
         self.holds = 0
         """Pending creates and parked cohorts, which need new events buffered."""
         self.users = 0
         """Watches plus pending creates."""
-        self.notified: dict[CohortMember, dict[bytes, int]] = {}
+        self.progress_watches: dict[CohortMember, dict[bytes, int]] = {}
         """Watches with progress notifications, and their start revisions."""
-        self._kept_bytes = 0
+        self._buffer_bytes = 0
 
     # Membership.
 
@@ -106,106 +106,106 @@ class Group:
     def join(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
         """Adds watches that have received all events before `next_revision`."""
         if self.upstream is None:
-            self.upstream = self.home.open_live(self, exact=False)
+            self.upstream = self.owner.open_live(self, exact=False)
         if next_revision > self.position:
-            self._place(stream, ids, next_revision)
+            self._assign_cohort(stream, ids, next_revision)
         elif next_revision > self.floor:
             self._replay(stream, ids, next_revision)
         else:
             cohort = self.behind.get(next_revision)
             if cohort is None:
                 cohort = self.behind[next_revision] = Cohort(self, CohortPhase.BEHIND, next_revision)
-                cohort.upstream = self.home.open_behind(cohort)
+                cohort.upstream = self.owner.open_behind(cohort)
             cohort.add(stream, ids)
 
-    def _place(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
+    def _assign_cohort(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
         if next_revision <= self.position + 1:
             self.live.add(stream, ids)
             return
-        self._later_cohort(next_revision).add(stream, ids)
+        self._future_cohort(next_revision).add(stream, ids)
 
-    def _later_cohort(self, start: int) -> Cohort:
-        cohort = self.later.get(start)
+    def _future_cohort(self, start: int) -> Cohort:
+        cohort = self.future.get(start)
         if cohort is None:
-            cohort = self.later[start] = Cohort(self, CohortPhase.LATER, start)
+            cohort = self.future[start] = Cohort(self, CohortPhase.FUTURE, start)
             heappush(self._starts, start)
-            if len(self._starts) > 2 * len(self.later) + _STALE_STARTS:
-                self._starts = sorted(self.later)
+            if len(self._starts) > 2 * len(self.future) + _STALE_STARTS:
+                self._starts = sorted(self.future)
         return cohort
 
-    def _take_later(self, last: int) -> Iterator[tuple[int, Cohort]]:
+    def _take_future(self, last: int) -> Iterator[tuple[int, Cohort]]:
         """Removes and yields the cohorts that start at or before `last`, in order."""
         starts = self._starts
         while starts and starts[0] <= last:
             start = heappop(starts)
-            cohort = self.later.pop(start, None)
+            cohort = self.future.pop(start, None)
             if cohort is not None:
                 yield start, cohort
 
     def _replay(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
         """Replays the buffer from a revision, after which the watches are live."""
-        for batch in self.kept:
-            wanted = batch.since(next_revision)
-            if wanted is None:
+        for batch in self.buffer:
+            part = batch.since(next_revision)
+            if part is None:
                 continue
-            self.home.count_events(batch.reply.events, count_of(ids))
-            rest = give(stream.wire, ids, wanted.reply)
-            if rest is not None:
-                stream.park(self, rest, max(next_revision, batch.first))
-                given = without(ids, rest)
-                if given is not None:
-                    stream.park(self, given, batch.last + 1)
+            self.owner.count_events(batch.reply.events, count_of(ids))
+            skipped = send_to_watches(stream.wire, ids, part.reply)
+            if skipped is not None:
+                stream.park(self, skipped, max(next_revision, batch.first))
+                delivered = without(ids, skipped)
+                if delivered is not None:
+                    stream.park(self, delivered, batch.last + 1)
                 return
             next_revision = batch.last + 1
-        self._place(stream, ids, self.position + 1)
+        self._assign_cohort(stream, ids, self.position + 1)
 
     def discard(self, cohort: Cohort, stream: CohortMember, id_field: bytes) -> None:
         """Removes a canceled watch."""
         cohort.discard(stream, id_field)
-        self.forget_notified(stream, id_field)
-        self.tidy(cohort)
+        self.remove_progress_watch(stream, id_field)
+        self.drop_if_empty(cohort)
         self.release_users(1)
 
-    def leave(self, cohort: Cohort, stream: CohortMember) -> None:
+    def remove_stream(self, cohort: Cohort, stream: CohortMember) -> None:
         """Removes a closed stream from a cohort."""
-        count = cohort.leave(stream)
-        self.notified.pop(stream, None)
-        self.tidy(cohort)
+        count = cohort.remove_stream(stream)
+        self.progress_watches.pop(stream, None)
+        self.drop_if_empty(cohort)
         self.release_users(count)
 
-    def tidy(self, cohort: Cohort) -> None:
+    def drop_if_empty(self, cohort: Cohort) -> None:
         """Drops a cohort if it is empty."""
         if cohort.size:
             return
-        if cohort.place is CohortPhase.LATER:
-            if self.later.get(cohort.next) is cohort:
-                del self.later[cohort.next]
-        elif cohort.place is CohortPhase.BEHIND:
+        if cohort.phase is CohortPhase.FUTURE:
+            if self.future.get(cohort.next) is cohort:
+                del self.future[cohort.next]
+        elif cohort.phase is CohortPhase.BEHIND:
             if self.behind.get(cohort.next) is cohort:
                 del self.behind[cohort.next]
-            self._close(cohort)
+            self._close_upstream(cohort)
 
     def release_users(self, count: int) -> None:
         self.users -= count
         if not self.users:
-            self.home.drop(self)
+            self.owner.drop(self)
 
     def dispose(self) -> None:
         """Releases the buffer and breaks reference cycles."""
-        self.forget_kept()
+        self.clear_buffer()
         del self.live.group
 
-    def _close(self, cohort: Cohort) -> None:
+    def _close_upstream(self, cohort: Cohort) -> None:
         upstream, cohort.upstream = cohort.upstream, None
         if upstream is not None:
-            self.home.close_upstream(upstream)
+            self.owner.close_upstream(upstream)
 
-    def forget_notified(self, stream: CohortMember, id_field: bytes) -> None:
-        fields = self.notified.get(stream)
+    def remove_progress_watch(self, stream: CohortMember, id_field: bytes) -> None:
+        fields = self.progress_watches.get(stream)
         if fields is not None:
             fields.pop(id_field, None)
             if not fields:
-                del self.notified[stream]
+                del self.progress_watches[stream]
 
     # Event buffer.
 
@@ -215,30 +215,30 @@ class Group:
 
     def release(self) -> None:
         self.holds -= 1
-        if not self.holds and self.kept:
-            self.forget_kept()
+        if not self.holds and self.buffer:
+            self.clear_buffer()
 
-    def forget_kept(self) -> None:
+    def clear_buffer(self) -> None:
         """Drops the buffer. Watches that needed it catch up from upstream."""
-        if self.kept:
-            self.floor = self.kept[-1].last
-            self.home.keep(-self._kept_bytes)
-            self._kept_bytes = 0
-            self.kept.clear()
+        if self.buffer:
+            self.floor = self.buffer[-1].last
+            self.owner.reserve_buffer(-self._buffer_bytes)
+            self._buffer_bytes = 0
+            self.buffer.clear()
 
-    def _keep(self, batch: Batch) -> None:
+    def _buffer_batch(self, batch: Batch) -> None:
         size_bytes = batch.size_bytes
-        while self.kept and self._kept_bytes + size_bytes > KEPT_BYTES:
-            oldest = self.kept.popleft()
+        while self.buffer and self._buffer_bytes + size_bytes > MAX_BUFFER_BYTES:
+            oldest = self.buffer.popleft()
             self.floor = oldest.last
-            self._kept_bytes -= oldest.size_bytes
-            self.home.keep(-oldest.size_bytes)
-        if size_bytes > KEPT_BYTES or not self.home.keep(size_bytes):
-            self.forget_kept()
+            self._buffer_bytes -= oldest.size_bytes
+            self.owner.reserve_buffer(-oldest.size_bytes)
+        if size_bytes > MAX_BUFFER_BYTES or not self.owner.reserve_buffer(size_bytes):
+            self.clear_buffer()
             self.floor = batch.last
             return
-        self.kept.append(batch)
-        self._kept_bytes += size_bytes
+        self.buffer.append(batch)
+        self._buffer_bytes += size_bytes
 
     # Upstream responses.
 
@@ -246,54 +246,54 @@ class Group:
         """Events of the group's own upstream watch."""
         spec = self.spec
         whole = batch_of(message, spec.namespace, fragment=spec.flags & FRAGMENT != 0)
-        before = self.position
-        batch = whole.since(before + 1)
+        previous_position = self.position
+        batch = whole.since(previous_position + 1)
         if batch is None:
             return  # nothing new: some versions repeat events after a slow stream (X16)
         self.position = batch.last
-        kept = self.holds > 0
-        if kept:
-            self._keep(batch)
-        if self.later:
-            self._give_later(batch)
+        is_buffering = self.holds > 0
+        if is_buffering:
+            self._buffer_batch(batch)
+        if self.future:
+            self._deliver_to_future(batch)
         live = self.live
-        self.home.count_events(batch.reply.events, live.size)
+        self.owner.count_events(batch.reply.events, live.size)
         missed = live.deliver(batch)
-        if missed and not kept:
-            self._keep(batch)
-        elif not kept:
+        if missed and not is_buffering:
+            self._buffer_batch(batch)
+        elif not is_buffering:
             self.floor = batch.last
-        for stream, rest in missed:
-            live.take(stream, rest)
-            stream.park(self, rest, batch.first)
+        for stream, skipped in missed:
+            live.remove_watches(stream, skipped)
+            stream.park(self, skipped, batch.first)
         self._promote()
 
-    def _give_later(self, batch: Batch) -> None:
+    def _deliver_to_future(self, batch: Batch) -> None:
         """Serves future cohorts whose start revision is before or within the batch."""
         within: list[Cohort] = []
-        for start, cohort in self._take_later(batch.last):
+        for start, cohort in self._take_future(batch.last):
             if start <= batch.first:
-                self.live.absorb(cohort)
+                self.live.merge(cohort)
                 continue
             part = batch.since(start)
             assert part is not None
-            self._serve(cohort, part)
+            self._deliver_or_park(cohort, part)
             within.append(cohort)
         for cohort in within:  # these already have the batch that live watches get next
-            self._later_cohort(batch.last + 1).absorb(cohort)
+            self._future_cohort(batch.last + 1).merge(cohort)
 
-    def _serve(self, cohort: Cohort, batch: Batch) -> None:
+    def _deliver_or_park(self, cohort: Cohort, batch: Batch) -> None:
         """Delivers a batch to a cohort that is not live, and parks watches on full streams."""
-        self.home.count_events(batch.reply.events, cohort.size)
-        for stream, rest in cohort.deliver(batch):
-            cohort.take(stream, rest)
-            stream.park(self, rest, max(cohort.next, batch.first))
+        self.owner.count_events(batch.reply.events, cohort.size)
+        for stream, skipped in cohort.deliver(batch):
+            cohort.remove_watches(stream, skipped)
+            stream.park(self, skipped, max(cohort.next, batch.first))
 
     def _promote(self) -> None:
         """Makes cohorts live if they start at the next revision."""
-        if self.later:
-            for _, cohort in self._take_later(self.position + 1):
-                self.live.absorb(cohort)
+        if self.future:
+            for _, cohort in self._take_future(self.position + 1):
+                self.live.merge(cohort)
 
     def on_progress(self, revision: int) -> None:
         """Records that the upstream watch is complete up to a revision."""
@@ -301,10 +301,10 @@ class Group:
             self.position = revision
             self._promote()
 
-    def notify(self, revision: int, header: bytes) -> None:
+    def notify_progress(self, revision: int, header: bytes) -> None:
         """Sends a progress notification to the live watches that requested them (WP2, WP4)."""
         live = self.live
-        for stream, fields in list(self.notified.items()):
+        for stream, fields in list(self.progress_watches.items()):
             for field, start in list(fields.items()):
                 if stream.watches.get(field) is live and revision >= start:
                     if not stream.wire.writable:
@@ -318,7 +318,7 @@ class Group:
         spec = self.spec
         batch = batch_of(message, spec.namespace, fragment=spec.flags & FRAGMENT != 0).since(cohort.next)
         if batch is not None:
-            self._serve(cohort, batch)
+            self._deliver_or_park(cohort, batch)
             self.advance(cohort, batch.last + 1)
 
     def advance(self, cohort: Cohort, next_revision: int) -> None:
@@ -329,59 +329,59 @@ class Group:
             del self.behind[cohort.next]
         cohort.next = next_revision
         if not cohort.size:
-            self._close(cohort)
+            self._close_upstream(cohort)
             return
         if next_revision > self.floor:
-            self._close(cohort)
+            self._close_upstream(cohort)
             members, cohort.members = cohort.members, {}
             cohort.size = 0
             for stream, ids in members.items():
                 self.join(stream, ids, next_revision)
             return
-        same = self.behind.get(next_revision)
-        if same is None:
+        existing = self.behind.get(next_revision)
+        if existing is None:
             self.behind[next_revision] = cohort
             return
-        same.absorb(cohort)
-        self._close(cohort)
+        existing.merge(cohort)
+        self._close_upstream(cohort)
 
     # Cancellation.
 
-    def on_ended(self, reply: WatchResponse) -> None:
+    def on_canceled(self, reply: WatchResponse) -> None:
         """Propagates a member's cancellation of the upstream watch to the clients."""
         self.upstream = None
         compacted = reply.compact_revision
-        ended: list[Cohort] = []
+        canceled: list[Cohort] = []
         if not compacted or compacted > self.position + 1:
-            ended.append(self.live)
+            canceled.append(self.live)
             self.live = Cohort(self, CohortPhase.LIVE, 0)
-        ended += [cohort for _, cohort in self._take_later(compacted - 1 if compacted else sys.maxsize)]
+        canceled += [cohort for _, cohort in self._take_future(compacted - 1 if compacted else sys.maxsize)]
         if compacted > self.position + 1:
-            self.forget_kept()
+            self.clear_buffer()
             self.position = self.floor = compacted - 1
-        for cohort in ended:
-            self._end(cohort, reply)
+        for cohort in canceled:
+            self._cancel_cohort(cohort, reply)
         # Retrying a rejected create would fail again, so that is left to the next watch that joins.
         if compacted and self.users and self.upstream is None:
             self._promote()
-            self.upstream = self.home.open_live(self, exact=True)
+            self.upstream = self.owner.open_live(self, exact=True)
 
-    def on_behind_ended(self, cohort: Cohort, reply: WatchResponse) -> None:
-        """Like `on_ended`, for a lagging cohort."""
+    def on_behind_canceled(self, cohort: Cohort, reply: WatchResponse) -> None:
+        """Like `on_canceled`, for a lagging cohort."""
         cohort.upstream = None
         if 0 < reply.compact_revision <= cohort.next:
-            cohort.upstream = self.home.open_behind(cohort)
+            cohort.upstream = self.owner.open_behind(cohort)
             return
         if self.behind.get(cohort.next) is cohort:
             del self.behind[cohort.next]
-        self._end(cohort, reply)
+        self._cancel_cohort(cohort, reply)
 
-    def _end(self, cohort: Cohort, reply: WatchResponse) -> None:
+    def _cancel_cohort(self, cohort: Cohort, reply: WatchResponse) -> None:
         members, cohort.members = cohort.members, {}
         cohort.size = 0
         for stream, ids in members.items():
             fields = [ids] if isinstance(ids, bytes) else list(ids.fields)
             for field in fields:
-                self.forget_notified(stream, field)
+                self.remove_progress_watch(stream, field)
                 stream.end_watch(field, reply)
             self.release_users(len(fields))

@@ -79,7 +79,7 @@ class WatchService:
             namespace = self._namespaces[prefix] = Namespace(prefix)
         return namespace
 
-    def on_stream_ended(self, stream: WatchStream, session: WatchSession) -> None:
+    def on_stream_closed(self, stream: WatchStream, session: WatchSession) -> None:
         """Removes a closed stream, and its session if it was the last."""
         session.remove(stream)
         if not session.streams:
@@ -92,10 +92,10 @@ class WatchService:
             for stream in list(session.streams):
                 stream.end(Code(status.code), status.message)
 
-    def move(self) -> None:
+    def reconnect(self) -> None:
         """Moves the upstream streams to the new active endpoint."""
         for session in list(self._sessions.values()):
-            session.move()
+            session.reconnect()
 
     # Metrics.
 
@@ -104,7 +104,7 @@ class WatchService:
         """The number of upstream watches."""
         return sum(session.upstream_watches for session in self._sessions.values())
 
-    def figures(self) -> dict[str, int]:
+    def metrics(self) -> dict[str, int]:
         """The numbers of upstream watches and events that coalescing saves."""
         return {
             "etcd_grpc_proxy_watchers_coalescing_total": max(0, self.shared.watches - self.upstream_watches),

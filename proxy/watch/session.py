@@ -30,13 +30,13 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvorum.proxy.terms import Terms
+from kvorum.proxy.terms import TermTracker
 from kvorum.proxy.watch.batch import header_field
 from kvorum.proxy.watch.cohort import Cohort
-from kvorum.proxy.watch.group import ALL_KEPT_BYTES, Group
-from kvorum.proxy.watch.spec import Spec, refusal_text
+from kvorum.proxy.watch.group import MAX_TOTAL_BUFFER_BYTES, Group
+from kvorum.proxy.watch.spec import Spec, rejection_text
 from kvorum.proxy.watch.upstream_stream import UpstreamStream, UpstreamWatch, UpstreamWatchStream
-from kvorum.proxy.watch.versions import keeps_progress_promise, version_of
+from kvorum.proxy.watch.versions import has_ordered_progress, version_of
 from kvorum.timers import CallLater, CallSoon, Timer
 from kvorum.wire.calls import CallHandler, Fields
 
@@ -44,25 +44,25 @@ if TYPE_CHECKING:
     from kvorum.proxy.watch.stream import WatchStream
 
 
-MOST_ASKS: Final = 2000
+MAX_BATCH_REQUESTS: Final = 2000
 """Creates and cancels handled per event loop iteration (5 ms)."""
-MOST_RANGES: Final = 1000
-RANGES_OF_TXN: Final = 100
+MAX_RANGES: Final = 1000
+RANGES_PER_TXN: Final = 100
 """Below the 128 operations that a member allows by default."""
 
-RETRY_FIRST_S: Final = 0.05
-RETRY_MOST_S: Final = 2.0
+RETRY_MIN_S: Final = 0.05
+RETRY_MAX_S: Final = 2.0
 """Bounds of the exponential backoff for failed streams and calls."""
 
-PROGRESS_FIRST_S: Final = 0.02
-PROGRESS_MOST_S: Final = 1.0
+PROGRESS_MIN_S: Final = 0.02
+PROGRESS_MAX_S: Final = 1.0
 """Bounds of the exponential backoff between progress requests while a client waits."""
 PROGRESS_TIMEOUT_S: Final = 1.0
 """A client's progress request is dropped after this time (WP6), unless its stream is behind."""
 REFRESH_S: Final = 10.0
 """Interval of background progress requests, which keep the groups' positions ahead of compaction."""
 
-REFUSALS: Final = frozenset(
+PERMANENT_CODES: Final = frozenset(
     {
         Code.INVALID_ARGUMENT,
         Code.NOT_FOUND,
@@ -103,9 +103,9 @@ class SessionContext:
         self.call_soon = call_soon
         self.call_later = call_later
         self.now = now
-        self.terms = Terms()
-        self.kept_bytes = 0
-        self.max_kept_bytes = ALL_KEPT_BYTES
+        self.terms = TermTracker()
+        self.buffered_bytes = 0
+        self.max_buffered_bytes = MAX_TOTAL_BUFFER_BYTES
         self.watches = 0
         """The number of client watches."""
         self.events_coalesced = 0
@@ -117,14 +117,14 @@ class RequestKind(Enum):
 
     CREATE = auto()
     CANCEL = auto()
-    REFUSE = auto()
+    REJECT = auto()
     PROGRESS = auto()
 
 
 class QueuedRequest:
     """A client's watch request, queued to be handled in order."""
 
-    __slots__ = ("given_up", "group", "id_field", "key_range", "kind", "reason", "size_bytes", "start", "stream")
+    __slots__ = ("group", "id_field", "is_canceled", "key_range", "kind", "reason", "size_bytes", "start", "stream")
 
     def __init__(self, kind: RequestKind, stream: WatchStream, key_range: Range | None, size_bytes: int) -> None:
         self.kind = kind
@@ -136,11 +136,11 @@ class QueuedRequest:
         self.group: Group | None = None
         self.start = 0
         self.reason = ""
-        self.given_up = False
+        self.is_canceled = False
         """Whether the create was canceled before its response."""
 
 
-Checked = tuple[bytes, int] | Status
+CheckResult = tuple[bytes, int] | Status
 """The encoded header and its revision, or the status that denies the read."""
 
 
@@ -154,50 +154,50 @@ class WatchSession:
         self.groups: dict[Spec, Group] = {}
         self.header = b""
         """The header from the last successful check; empty before the first."""
-        self._asks: deque[QueuedRequest] = deque()
+        self._requests: deque[QueuedRequest] = deque()
         self._batch: list[QueuedRequest] = []
-        self._checked: dict[Range, Checked] = {}
+        self._checked: dict[Range, CheckResult] = {}
         self._open_checks = 0
-        self._armed = False
+        self._is_scheduled = False
         self._closed = False
         self._timers: dict[str, Timer] = {}
         self._live = UpstreamWatchStream(self, self._open_stream)
         self._behind = UpstreamWatchStream(self, self._open_stream)
-        self._pauses = {self._live: RETRY_FIRST_S, self._behind: RETRY_FIRST_S}
-        self._check_pause_s = RETRY_FIRST_S
+        self._backoffs_s = {self._live: RETRY_MIN_S, self._behind: RETRY_MIN_S}
+        self._check_backoff_s = RETRY_MIN_S
         self._waiting: dict[WatchStream, tuple[float, int]] = {}
         """Streams that await progress: (deadline, progress requests already sent on the live stream)."""
-        self._told = 0
+        self._progress_revision = 0
         """The greatest revision of a progress reply."""
-        self._reached = 0
+        self._min_revision = 0
         """A revision that the cluster had reached before the current checks were sent."""
-        self._progress_pause_s = PROGRESS_FIRST_S
-        self._answers_progress: bool | None = None
+        self._progress_backoff_s = PROGRESS_MIN_S
+        self._has_ordered_progress: bool | None = None
         """Whether the member orders progress responses after events; None if not known yet."""
-        self._learning = False
+        self._is_querying_version = False
         self._needs_leader = False
 
     # Client streams.
 
-    def group(self, spec: Spec) -> Group:
+    def acquire_group(self, spec: Spec) -> Group:
         """Finds or creates the group for a spec, and counts the caller as a user."""
-        group = self.groups.get(spec)
-        if group is None:
-            group = self.groups[spec] = Group(self, spec)
-        group.users += 1
-        group.hold()
-        return group
+        acquire_group = self.groups.get(spec)
+        if acquire_group is None:
+            acquire_group = self.groups[spec] = Group(self, spec)
+        acquire_group.users += 1
+        acquire_group.hold()
+        return acquire_group
 
     def require_leader(self) -> None:
         """Keeps the live stream open even without watches, because its end reports the loss of the leader (PX17)."""
         self._needs_leader = True
         self._reopen(self._live)
 
-    def ask(self, ask: QueuedRequest) -> None:
+    def enqueue(self, request: QueuedRequest) -> None:
         """Queues a request."""
-        self._asks.append(ask)
-        if not self._armed and not self._batch:
-            self._armed = True
+        self._requests.append(request)
+        if not self._is_scheduled and not self._batch:
+            self._is_scheduled = True
             self._shared.call_soon(self._next_batch)
 
     def remove(self, stream: WatchStream) -> None:
@@ -213,9 +213,9 @@ class WatchSession:
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
-        for group in list(self.groups.values()):
-            self.drop(group)
-        self._asks.clear()
+        for acquire_group in list(self.groups.values()):
+            self.drop(acquire_group)
+        self._requests.clear()
         self._batch.clear()
 
     @property
@@ -226,29 +226,31 @@ class WatchSession:
     # Batched creates and cancels.
 
     def _next_batch(self) -> None:
-        self._armed = False
-        if self._closed or self._batch or not self._asks:
+        self._is_scheduled = False
+        if self._closed or self._batch or not self._requests:
             return
-        asks, batch = self._asks, self._batch
+        requests, batch = self._requests, self._batch
         ranges: dict[Range, None] = {}
-        spare: Range | None = None
-        while asks and len(batch) < MOST_ASKS and len(ranges) < MOST_RANGES:
-            ask = asks.popleft()
-            batch.append(ask)
-            if ask.kind in (RequestKind.CREATE, RequestKind.REFUSE):
-                assert ask.key_range is not None
-                ranges[ask.key_range] = None
-            elif ask.key_range is not None:
-                spare = ask.key_range
-        if not ranges and spare is not None:
-            ranges[spare] = None
+        fallback_range: Range | None = None
+        while requests and len(batch) < MAX_BATCH_REQUESTS and len(ranges) < MAX_RANGES:
+            enqueue = requests.popleft()
+            batch.append(enqueue)
+            if enqueue.kind in (RequestKind.CREATE, RequestKind.REJECT):
+                assert enqueue.key_range is not None
+                ranges[enqueue.key_range] = None
+            elif enqueue.key_range is not None:
+                fallback_range = enqueue.key_range
+        if not ranges and fallback_range is not None:
+            ranges[fallback_range] = None
         self._checked.clear()
-        self._reached = max([self._told, *(ask.group.position for ask in batch if ask.group is not None)])
-        wanted = list(ranges)
-        if not wanted:
-            self._answer_batch()
-        for at in range(0, len(wanted), RANGES_OF_TXN):
-            self._check(wanted[at : at + RANGES_OF_TXN])
+        self._min_revision = max(
+            [self._progress_revision, *(enqueue.group.position for enqueue in batch if enqueue.group is not None)]
+        )
+        to_check = list(ranges)
+        if not to_check:
+            self._respond_to_batch()
+        for offset in range(0, len(to_check), RANGES_PER_TXN):
+            self._check(to_check[offset : offset + RANGES_PER_TXN])
 
     def _check(self, ranges: list[Range]) -> None:
         """Queries the revision and the caller's read permission for the ranges."""
@@ -257,220 +259,226 @@ class WatchSession:
 
     def _send_check(self, ranges: list[Range]) -> None:
         done = read_as(TxnResponse, partial(self._on_checked, ranges))
-        self._shared.upstream.call(TXN, check_message(ranges), done, self.metadata, PATIENCE_S)
+        self._shared.upstream.call(TXN, permission_check_txn(ranges), done, self.metadata, PATIENCE_S)
 
     def _on_checked(self, ranges: list[Range], code: int, text: str, reply: TxnResponse) -> None:
         if self._closed:
             return
-        refused = is_refusal(code, text)
-        if code and not refused:
+        is_permanent = is_permanent_error(code, text)
+        if code and not is_permanent:
             if text == errors.NO_LEADER.message or (code, text) in errors.NOT_ACTIVE:
                 self._end_streams(code, text)
                 return
-            self._later(f"check {id(ranges)}", self._check_pause_s, lambda: self._send_check(ranges))
-            self._check_pause_s = min(self._check_pause_s * 2, RETRY_MOST_S)
+            self._set_timer(f"check {id(ranges)}", self._check_backoff_s, lambda: self._send_check(ranges))
+            self._check_backoff_s = min(self._check_backoff_s * 2, RETRY_MAX_S)
             return
-        self._check_pause_s = RETRY_FIRST_S
+        self._check_backoff_s = RETRY_MIN_S
         if code and len(ranges) > 1:
-            for one in ranges:  # one is denied, or there are too many for a transaction
-                self._check([one])
+            for item in ranges:  # one is denied, or there are too many for a transaction
+                self._check([item])
         elif code:
             self._checked[ranges[0]] = Status(code, text)
         else:
             checked = (header_field(reply.header), reply.header.revision)
             self.header = checked[0]
             self._checked.update(dict.fromkeys(ranges, checked))
-            if reply.header.revision < self._reached:
-                self._check_restored(ranges[0][0], self._reached)
+            if reply.header.revision < self._min_revision:
+                self._check_restored(ranges[0][0], self._min_revision)
         self._open_checks -= 1
         if not self._open_checks:
-            self._answer_batch()
+            self._respond_to_batch()
 
-    def _check_restored(self, key: bytes, reached: int) -> None:
+    def _check_restored(self, key: bytes, min_revision: int) -> None:
         """The member is behind what this session has seen. A linearizable read tells lag from a restore, after which
         the groups' positions would hide new events."""
 
         def done(code: int, _text: str, reply: RangeResponse) -> None:
-            if not code and reply.header.revision < reached:
+            if not code and reply.header.revision < min_revision:
                 self._end_streams(*RESTORED)
 
-        request = RangeRequest(key=key, count_only=True).SerializeToString()
-        self._shared.upstream.call(RANGE, request, read_as(RangeResponse, done), self.metadata, PATIENCE_S)
+        range_request = RangeRequest(key=key, count_only=True).SerializeToString()
+        self._shared.upstream.call(RANGE, range_request, read_as(RangeResponse, done), self.metadata, PATIENCE_S)
 
-    def _learn_header(self) -> None:
+    def _fetch_header(self) -> None:
         """Fetches a header before any check has succeeded: the Go client requires one even in a rejection."""
 
         def done(_code: int, _text: str, status: StatusResponse) -> None:
             if not self._closed:
                 self.header = header_field(status.header)
-                self._answer_batch()
+                self._respond_to_batch()
 
         self._shared.upstream.call(STATUS, b"", read_as(StatusResponse, done), self.metadata, PATIENCE_S)
 
-    def _answer_batch(self) -> None:
+    def _respond_to_batch(self) -> None:
         if not self.header:
-            self._learn_header()
+            self._fetch_header()
             return
-        self.header = self._shared.terms.raised(self.header)
-        for ask in self._batch:
-            stream = ask.stream
-            if ask.kind is RequestKind.CREATE:
-                self._answer_create(ask)
-            elif not stream.ended:
-                if ask.kind is RequestKind.CANCEL:
-                    stream.answer_cancel(self.header, ask.id_field)
-                elif ask.kind is RequestKind.REFUSE:
-                    assert ask.key_range is not None
-                    checked = self._checked[ask.key_range]  # a permission error takes precedence (W25)
-                    reason = refusal_text(*checked) if isinstance(checked, Status) else ask.reason
-                    stream.answer_refused(self.header, reason)
+        self.header = self._shared.terms.with_latest_term(self.header)
+        for enqueue in self._batch:
+            stream = enqueue.stream
+            if enqueue.kind is RequestKind.CREATE:
+                self._respond_to_create(enqueue)
+            elif not stream.is_closed:
+                if enqueue.kind is RequestKind.CANCEL:
+                    stream.send_canceled(self.header, enqueue.id_field)
+                elif enqueue.kind is RequestKind.REJECT:
+                    assert enqueue.key_range is not None
+                    checked = self._checked[enqueue.key_range]  # a permission error takes precedence (W25)
+                    reason = rejection_text(*checked) if isinstance(checked, Status) else enqueue.reason
+                    stream.send_rejected(self.header, reason)
                 else:
-                    self._want_progress(stream)
-            stream.settle(ask.size_bytes)
+                    self._await_progress(stream)
+            stream.complete_request(enqueue.size_bytes)
         self._batch.clear()
-        if self._asks and not self._armed:
-            self._armed = True
+        if self._requests and not self._is_scheduled:
+            self._is_scheduled = True
             self._shared.call_soon(self._next_batch)
 
-    def _answer_create(self, ask: QueuedRequest) -> None:
-        stream, group = ask.stream, ask.group
-        assert group is not None and ask.key_range is not None
-        checked = self._checked[ask.key_range]
-        if stream.ended:
-            group.release_users(1)
+    def _respond_to_create(self, enqueue: QueuedRequest) -> None:
+        stream, acquire_group = enqueue.stream, enqueue.group
+        assert acquire_group is not None and enqueue.key_range is not None
+        checked = self._checked[enqueue.key_range]
+        if stream.is_closed:
+            acquire_group.release_users(1)
         elif isinstance(checked, Status):
-            stream.answer_denied(ask, self.header, checked)
-            group.release_users(1)
+            stream.send_denied(enqueue, self.header, checked)
+            acquire_group.release_users(1)
         else:
             header, revision = checked
-            stream.answer_created(ask, header)
-            if ask.given_up or stream.ended:
-                group.release_users(1)
+            stream.send_created(enqueue, header)
+            if enqueue.is_canceled or stream.is_closed:
+                acquire_group.release_users(1)
             else:
-                if not group.position:
-                    group.begin(revision)
-                group.join(stream, ask.id_field, ask.start or revision + 1)
-        group.release()
+                if not acquire_group.position:
+                    acquire_group.begin(revision)
+                acquire_group.join(stream, enqueue.id_field, enqueue.start or revision + 1)
+        acquire_group.release()
 
     # Progress.
 
-    def _want_progress(self, stream: WatchStream) -> None:
+    def _await_progress(self, stream: WatchStream) -> None:
         """Handles a client's progress request."""
-        if len(stream.watches) > len(stream.asked):  # no response without an established watch (WP7)
-            self._waiting[stream] = (self._shared.now() + PROGRESS_TIMEOUT_S, self._live.requests)
-            if not self._live.is_asking or "progress" not in self._timers:
-                self._ask_progress_soon()
+        if len(stream.watches) > len(stream.pending_creates):  # no response without an established watch (WP7)
+            self._waiting[stream] = (self._shared.now() + PROGRESS_TIMEOUT_S, self._live.progress_requests)
+            if not self._live.is_progress_pending or "progress" not in self._timers:
+                self._restart_progress_requests()
 
-    def _ask_progress_soon(self) -> None:
-        self._progress_pause_s = PROGRESS_FIRST_S
-        self._ask_progress()
+    def _restart_progress_requests(self) -> None:
+        self._progress_backoff_s = PROGRESS_MIN_S
+        self._request_progress()
 
-    def _ask_progress(self) -> None:
+    def _request_progress(self) -> None:
         """Requests progress on the upstream streams that need it, until no client is waiting."""
-        self._drop_timer("progress")
+        self._cancel_timer("progress")
         if self._waiting:
             now = self._shared.now()
-            for stream in [one for one, (until, _) in self._waiting.items() if until < now]:
-                _, asked_after = self._waiting.pop(stream)
+            for stream in [item for item, (deadline, _) in self._waiting.items() if deadline < now]:
+                _, sent_before = self._waiting.pop(stream)
                 if stream.is_catching_up:
-                    self._waiting[stream] = (now + PROGRESS_TIMEOUT_S + PROGRESS_MOST_S, asked_after)
+                    self._waiting[stream] = (now + PROGRESS_TIMEOUT_S + PROGRESS_MAX_S, sent_before)
                 else:
                     stream.on_progress_timeout()
         behind = any(watch.created_after >= 0 for watch in self._behind.watches)
         if not self._waiting and not self._behind.watches:
             return
-        if self._answers_progress is None:
-            self._learn_version()
-        elif self._answers_progress:
+        if self._has_ordered_progress is None:
+            self._fetch_version()
+        elif self._has_ordered_progress:
             if self._waiting:
-                self._live.ask_progress()
+                self._live.request_progress()
             if behind:
-                self._behind.ask_progress()
-        self._later("progress", self._progress_pause_s, self._ask_progress)
-        self._progress_pause_s = min(self._progress_pause_s * 2, PROGRESS_MOST_S)
+                self._behind.request_progress()
+        self._set_timer("progress", self._progress_backoff_s, self._request_progress)
+        self._progress_backoff_s = min(self._progress_backoff_s * 2, PROGRESS_MAX_S)
 
-    def _learn_version(self) -> None:
-        if self._learning:
+    def _fetch_version(self) -> None:
+        if self._is_querying_version:
             return
-        self._learning = True
+        self._is_querying_version = True
 
         def done(code: int, _text: str, status: StatusResponse) -> None:
-            self._learning = False
+            self._is_querying_version = False
             if not self._closed and not code:
-                self._answers_progress = keeps_progress_promise(version_of(status))
-                self._ask_progress_soon()
+                self._has_ordered_progress = has_ordered_progress(version_of(status))
+                self._restart_progress_requests()
 
         self._shared.upstream.call(STATUS, b"", read_as(StatusResponse, done), self.metadata, PATIENCE_S)
 
     def _refresh(self) -> None:
         """Advances the groups' positions while there are no events."""
-        if self._answers_progress:
-            self._live.ask_progress()
-        elif self._answers_progress is None:
-            self._learn_version()
-        self._later("refresh", REFRESH_S, self._refresh)
+        if self._has_ordered_progress:
+            self._live.request_progress()
+        elif self._has_ordered_progress is None:
+            self._fetch_version()
+        self._set_timer("refresh", REFRESH_S, self._refresh)
 
-    def on_upstream_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
-        if line is not self._live:
+    def on_upstream_progress(
+        self, upstream_stream: UpstreamWatchStream, covered: int, revision: int, header: bytes
+    ) -> None:
+        if upstream_stream is not self._live:
             return
-        if revision < self._told:
+        if revision < self._progress_revision:
             return  # this member lags behind the previous one; another response will follow
-        self._told = revision
-        asked_since = False
-        for stream, (_, asked_after) in list(self._waiting.items()):
-            if asked_after >= covered:
-                asked_since = True
+        self._progress_revision = revision
+        has_newer_waiter = False
+        for stream, (_, sent_before) in list(self._waiting.items()):
+            if sent_before >= covered:
+                has_newer_waiter = True
             elif stream.is_complete(revision):
                 del self._waiting[stream]
-                stream.answer_progress(header)
-        if asked_since:
-            self._ask_progress_soon()  # the others wait for the timer: they are behind
+                stream.send_progress(header)
+        if has_newer_waiter:
+            self._restart_progress_requests()  # the others wait for the timer: they are behind
 
     # Upstream streams.
 
-    def _open_stream(self, line: UpstreamWatchStream) -> UpstreamStream:
-        return self._shared.upstream.open(WATCH, line, self.metadata)
+    def _open_stream(self, upstream_stream: UpstreamWatchStream) -> UpstreamStream:
+        return self._shared.upstream.open(WATCH, upstream_stream, self.metadata)
 
-    def on_upstream_message(self, line: UpstreamWatchStream) -> None:
-        self._pauses[line] = RETRY_FIRST_S
+    def on_upstream_message(self, upstream_stream: UpstreamWatchStream) -> None:
+        self._backoffs_s[upstream_stream] = RETRY_MIN_S
 
-    def on_upstream_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
+    def on_upstream_lost(self, upstream_stream: UpstreamWatchStream, code: int, text: str) -> None:
         if self._closed:
             return
-        if is_refusal(code, text) or text == errors.NO_LEADER.message:
+        if is_permanent_error(code, text) or text == errors.NO_LEADER.message:
             self._end_streams(code, text)
             return
-        self._answers_progress = None
-        if line is self._live:
-            self._waiting = {stream: (until, 0) for stream, (until, _) in self._waiting.items()}
-        self._later(f"line {id(line)}", self._pauses[line], lambda: self._reopen(line))
-        self._pauses[line] = min(self._pauses[line] * 2, RETRY_MOST_S)
+        self._has_ordered_progress = None
+        if upstream_stream is self._live:
+            self._waiting = {stream: (deadline, 0) for stream, (deadline, _) in self._waiting.items()}
+        self._set_timer(
+            f"line {id(upstream_stream)}", self._backoffs_s[upstream_stream], lambda: self._reopen(upstream_stream)
+        )
+        self._backoffs_s[upstream_stream] = min(self._backoffs_s[upstream_stream] * 2, RETRY_MAX_S)
 
     def on_login_needed(self) -> None:
         self._end_streams(*LOGIN_NEEDED)
 
-    def _reopen(self, line: UpstreamWatchStream) -> None:
-        if (line.watches or (self._needs_leader and line is self._live)) and not line.is_open:
-            line.open()
-            if line is self._behind or self._waiting:
-                self._ask_progress_soon()
+    def _reopen(self, upstream_stream: UpstreamWatchStream) -> None:
+        if (
+            upstream_stream.watches or (self._needs_leader and upstream_stream is self._live)
+        ) and not upstream_stream.is_open:
+            upstream_stream.open()
+            if upstream_stream is self._behind or self._waiting:
+                self._restart_progress_requests()
 
-    def move(self) -> None:
+    def reconnect(self) -> None:
         """Moves the upstream streams to the new active endpoint."""
-        self._answers_progress = None
-        for line in (self._live, self._behind):
-            if line.is_open:
-                line.close()
-                self._reopen(line)
+        self._has_ordered_progress = None
+        for upstream_stream in (self._live, self._behind):
+            if upstream_stream.is_open:
+                upstream_stream.close()
+                self._reopen(upstream_stream)
 
     def _end_streams(self, code: int, text: str) -> None:
         """Closes client streams when the member rejects their credentials or lacks a required leader."""
         for stream in list(self.streams):
             stream.end(code, text)
 
-    def _later(self, name: str, delay_s: float, callback: Callable[[], None]) -> None:
+    def _set_timer(self, name: str, delay_s: float, callback: Callable[[], None]) -> None:
         """Sets or replaces a named timer."""
-        self._drop_timer(name)
+        self._cancel_timer(name)
 
         def fire() -> None:
             self._timers.pop(name, None)
@@ -478,61 +486,61 @@ class WatchSession:
 
         self._timers[name] = self._shared.call_later(delay_s, fire)
 
-    def _drop_timer(self, name: str) -> None:
+    def _cancel_timer(self, name: str) -> None:
         timer = self._timers.pop(name, None)
         if timer is not None:
             timer.cancel()
 
     # The `GroupOwner` interface.
 
-    def open_live(self, group: Group, *, exact: bool) -> UpstreamWatch:
-        return self._open(self._live, UpstreamWatch(group, None, exact=exact))
+    def open_live(self, acquire_group: Group, *, exact: bool) -> UpstreamWatch:
+        return self._open(self._live, UpstreamWatch(acquire_group, None, exact=exact))
 
     def open_behind(self, cohort: Cohort) -> UpstreamWatch:
         watch = self._open(self._behind, UpstreamWatch(cohort.group, cohort, exact=True))
-        if "progress" not in self._timers or self._progress_pause_s > PROGRESS_FIRST_S:
-            self._progress_pause_s = PROGRESS_FIRST_S
-            self._later("progress", PROGRESS_FIRST_S, self._ask_progress)
+        if "progress" not in self._timers or self._progress_backoff_s > PROGRESS_MIN_S:
+            self._progress_backoff_s = PROGRESS_MIN_S
+            self._set_timer("progress", PROGRESS_MIN_S, self._request_progress)
         return watch
 
-    def _open(self, line: UpstreamWatchStream, watch: UpstreamWatch) -> UpstreamWatch:
-        line.create(watch)
-        if not line.is_open and f"line {id(line)}" not in self._timers:
-            line.open()
+    def _open(self, upstream_stream: UpstreamWatchStream, watch: UpstreamWatch) -> UpstreamWatch:
+        upstream_stream.create(watch)
+        if not upstream_stream.is_open and f"line {id(upstream_stream)}" not in self._timers:
+            upstream_stream.open()
         if "refresh" not in self._timers:
-            self._later("refresh", REFRESH_S, self._refresh)
+            self._set_timer("refresh", REFRESH_S, self._refresh)
         return watch
 
     def close_upstream(self, watch: UpstreamWatch) -> None:
         (self._live if watch.cohort is None else self._behind).cancel(watch)
 
-    def drop(self, group: Group) -> None:
-        if self.groups.get(group.spec) is not group:
+    def drop(self, acquire_group: Group) -> None:
+        if self.groups.get(acquire_group.spec) is not acquire_group:
             return
-        del self.groups[group.spec]
-        upstream, group.upstream = group.upstream, None
+        del self.groups[acquire_group.spec]
+        upstream, acquire_group.upstream = acquire_group.upstream, None
         if upstream is not None:
             self.close_upstream(upstream)
-        group.dispose()
+        acquire_group.dispose()
 
     def count_events(self, events: int, watches: int) -> None:
         if watches > 1:
             self._shared.events_coalesced += events * (watches - 1)
 
-    def keep(self, size_bytes: int) -> bool:
+    def reserve_buffer(self, size_bytes: int) -> bool:
         shared = self._shared
-        if size_bytes > 0 and shared.kept_bytes + size_bytes > shared.max_kept_bytes:
+        if size_bytes > 0 and shared.buffered_bytes + size_bytes > shared.max_buffered_bytes:
             return False
-        shared.kept_bytes += size_bytes
+        shared.buffered_bytes += size_bytes
         return True
 
 
-def is_refusal(code: int, text: str) -> bool:
+def is_permanent_error(code: int, text: str) -> bool:
     """Whether a retry would fail too. A learner's rejection is retried, because the endpoint will change."""
-    return code in REFUSALS and text != errors.NOT_SUPPORTED_FOR_LEARNER.message
+    return code in PERMANENT_CODES and text != errors.NOT_SUPPORTED_FOR_LEARNER.message
 
 
-def check_message(ranges: list[Range]) -> bytes:
+def permission_check_txn(ranges: list[Range]) -> bytes:
     """A transaction that requires read permission on the ranges but reads nothing, since no version is below 0. Its
     ranges are serializable, so the member serves it locally."""
     operations = [

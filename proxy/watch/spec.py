@@ -62,6 +62,6 @@ def id_field_of(watch_id: int) -> bytes:
     return _FIELDS[watch_id] if 0 <= watch_id < _SHARED_FIELDS else watch_id_field(watch_id)
 
 
-def refusal_text(code: int, text: str) -> str:
+def rejection_text(code: int, text: str) -> str:
     """Formats a call's error as the cancel reason of a rejected create (W25, W26)."""
     return f"rpc error: code = {CODE_NAMES[code]} desc = {text}"

@@ -15,7 +15,7 @@ from kvorum.proxy.watch.batch import header_field
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.session import QueuedRequest, RequestKind, WatchSession
-from kvorum.proxy.watch.spec import Spec, flags_of, id_field_of, refusal_text
+from kvorum.proxy.watch.spec import Spec, flags_of, id_field_of, rejection_text
 from kvorum.ranges import FROM_KEY
 from kvorum.watch_replies import (
     CANCELED,
@@ -49,14 +49,14 @@ class WatchStream:
         "_parked",
         "_pending",
         "_pending_bytes",
-        "_progress_owed",
+        "_progress_pending",
         "_reading",
         "_service",
         "_session",
         "_tenant",
-        "asked",
-        "ended",
+        "is_closed",
         "namespace",
+        "pending_creates",
         "watches",
         "wire",
     )
@@ -76,10 +76,10 @@ class WatchStream:
         self._session = session
         self.wire = wire
         self.namespace = namespace
-        self.ended = False
+        self.is_closed = False
         self.watches: dict[bytes, Cohort | None] = {}
         """Cohorts by ID field. None reserves the ID of a pending or compacted watch (W15)."""
-        self.asked: dict[bytes, QueuedRequest] = {}
+        self.pending_creates: dict[bytes, QueuedRequest] = {}
         self._parked: dict[tuple[Spec, int], Cohort] = {}
         self._last_start = 0
         """The highest start revision of any watch."""
@@ -89,7 +89,7 @@ class WatchStream:
         self._delayed: list[bytes] = []
         """A create that waits for the tenant's rate, and any requests that arrived before reading was paused."""
         self._reading = True
-        self._progress_owed = False
+        self._progress_pending = False
 
     # Transport callbacks.
 
@@ -105,10 +105,10 @@ class WatchStream:
         self._handle(delayed[0], is_paced=True)
         for message in delayed[1:]:
             self.on_message(message)
-        self._read_on()
+        self._maybe_resume_reading()
 
     def _handle(self, message: bytes, *, is_paced: bool) -> None:
-        if self.ended:
+        if self.is_closed:
             return
         try:
             request = WatchRequest.FromString(message)
@@ -118,14 +118,14 @@ class WatchStream:
         kind = request.WhichOneof("request_union")
         if kind == "create_request":
             tenant, call_later = self._tenant, self._service.shared.call_later
-            if is_paced or tenant is None or tenant.creates.take(self, self._resume_delayed, call_later):
+            if is_paced or tenant is None or tenant.create_pacer.take(self, self._resume_delayed, call_later):
                 self._create(request.create_request, len(message))
             else:  # clients treat a rejected create as final
                 self._delayed.append(message)
         elif kind == "cancel_request":
             self._cancel(request.cancel_request.watch_id, len(message))
         elif kind == "progress_request":
-            self._ask(QueuedRequest(RequestKind.PROGRESS, self, None, len(message)))
+            self._enqueue(QueuedRequest(RequestKind.PROGRESS, self, None, len(message)))
         if self._reading and self._is_full():
             self._reading = False
             self.wire.pause_reading()
@@ -139,7 +139,7 @@ class WatchStream:
 
     def on_writable(self) -> None:
         """Resumes each parked watch from its revision."""
-        if self.ended:
+        if self.is_closed:
             return
         parked, self._parked = self._parked, {}
         for cohort in parked.values():
@@ -147,12 +147,12 @@ class WatchStream:
             (ids,) = cohort.members.values()
             group.join(self, ids, cohort.next)
             group.release()
-            if self.ended:
+            if self.is_closed:
                 return
-        if self._progress_owed:
-            self._progress_owed = False
-            self._ask(QueuedRequest(RequestKind.PROGRESS, self, None, 0))
-        self._read_on()
+        if self._progress_pending:
+            self._progress_pending = False
+            self._enqueue(QueuedRequest(RequestKind.PROGRESS, self, None, 0))
+        self._maybe_resume_reading()
 
     # Requests.
 
@@ -168,32 +168,32 @@ class WatchStream:
             reason = EMPTY_RANGE
         elif watch_id and id_field in self.watches:
             reason = DUPLICATE_ID
-        elif (over := self._admit()) is not None:
-            reason = over
+        elif (limit_error := self._admit()) is not None:
+            reason = limit_error
         else:
             if not watch_id:
-                id_field = self._free_id()
+                id_field = self._next_free_id()
             namespace = self.namespace
             if namespace is not None:
                 key, range_end = namespace.watch_interval(key, range_end)
-            group = self._session.group(Spec(key, range_end, flags_of(request), namespace))
-            ask = QueuedRequest(RequestKind.CREATE, self, group.spec[:2], size_bytes)
-            ask.id_field = id_field
-            ask.group = group
-            ask.start = start
+            group = self._session.acquire_group(Spec(key, range_end, flags_of(request), namespace))
+            queued = QueuedRequest(RequestKind.CREATE, self, group.spec[:2], size_bytes)
+            queued.id_field = id_field
+            queued.group = group
+            queued.start = start
             if start > self._last_start:
                 self._last_start = start
             self.watches[id_field] = None
-            self.asked[id_field] = ask
+            self.pending_creates[id_field] = queued
             if request.progress_notify:
-                group.notified.setdefault(self, {})[id_field] = start
-            self._ask(ask)
+                group.progress_watches.setdefault(self, {})[id_field] = start
+            self._enqueue(queued)
             return
         if self.namespace is not None:
             key = self.namespace.key(key)
-        ask = QueuedRequest(RequestKind.REFUSE, self, (key, b""), size_bytes)
-        ask.reason = reason
-        self._ask(ask)
+        queued = QueuedRequest(RequestKind.REJECT, self, (key, b""), size_bytes)
+        queued.reason = reason
+        self._enqueue(queued)
 
     def _admit(self) -> str | None:
         """Counts a new watch, or returns the reason for rejecting it."""
@@ -202,11 +202,11 @@ class WatchStream:
             try:
                 tenant.open_watch()
             except ApiError as error:
-                return refusal_text(*error.status)
+                return rejection_text(*error.status)
         self._service.shared.watches += 1
         return None
 
-    def _dismiss(self, watches: int = 1) -> None:
+    def _deduct_watches(self, watches: int = 1) -> None:
         """Deducts closed watches."""
         self._service.shared.watches -= watches
         if self._tenant is not None:
@@ -215,7 +215,7 @@ class WatchStream:
     def _end_for_tenant(self, status: Status) -> None:
         self.end(*status)
 
-    def _free_id(self) -> bytes:
+    def _next_free_id(self) -> bytes:
         """The next automatic id: a counter of the stream's own that skips ids in use (W3)."""
         while (id_field := id_field_of(self._next_id)) in self.watches:
             self._next_id += 1
@@ -232,77 +232,77 @@ class WatchStream:
             group = cohort.group
             key_range = group.spec[:2]
             group.discard(cohort, self, id_field)
-            if cohort.place is CohortPhase.PARKED and not cohort.size:
+            if cohort.phase is CohortPhase.PARKED and not cohort.size:
                 del self._parked[group.spec, cohort.next]
                 group.release()
-            self._dismiss()
+            self._deduct_watches()
         else:
-            create = self.asked.pop(id_field, None)
+            create = self.pending_creates.pop(id_field, None)
             if create is not None:
                 assert create.group is not None
-                create.given_up = True
-                create.group.forget_notified(self, id_field)
-                self._dismiss()
-        ask = QueuedRequest(RequestKind.CANCEL, self, key_range, size_bytes)
-        ask.id_field = id_field
-        self._ask(ask)
+                create.is_canceled = True
+                create.group.remove_progress_watch(self, id_field)
+                self._deduct_watches()
+        queued = QueuedRequest(RequestKind.CANCEL, self, key_range, size_bytes)
+        queued.id_field = id_field
+        self._enqueue(queued)
 
-    def _ask(self, ask: QueuedRequest) -> None:
+    def _enqueue(self, queued: QueuedRequest) -> None:
         self._pending += 1
-        self._pending_bytes += ask.size_bytes
-        self._session.ask(ask)
+        self._pending_bytes += queued.size_bytes
+        self._session.enqueue(queued)
 
     def _is_full(self) -> bool:
         is_at_limit = self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES
         return is_at_limit or bool(self._delayed) or not self.wire.writable
 
-    def settle(self, size_bytes: int) -> None:
+    def complete_request(self, size_bytes: int) -> None:
         """Marks a pending request as completed."""
         self._pending -= 1
         self._pending_bytes -= size_bytes
         if not self._reading:
-            self._read_on()
+            self._maybe_resume_reading()
 
-    def _read_on(self) -> None:
-        if not self._reading and not self.ended and not self._is_full() and self._pending <= MAX_PENDING // 2:
+    def _maybe_resume_reading(self) -> None:
+        if not self._reading and not self.is_closed and not self._is_full() and self._pending <= MAX_PENDING // 2:
             self._reading = True
             self.wire.resume_reading()
 
     # Responses.
 
-    def answer_created(self, ask: QueuedRequest, header: bytes) -> None:
-        self.wire.send(header + ask.id_field + CREATED)
-        if not ask.given_up:
-            self.asked.pop(ask.id_field, None)
+    def send_created(self, queued: QueuedRequest, header: bytes) -> None:
+        self.wire.send(header + queued.id_field + CREATED)
+        if not queued.is_canceled:
+            self.pending_creates.pop(queued.id_field, None)
 
-    def answer_denied(self, ask: QueuedRequest, header: bytes, status: Status) -> None:
+    def send_denied(self, queued: QueuedRequest, header: bytes, status: Status) -> None:
         """Rejects a create for lack of read permission (W25)."""
-        if not ask.given_up:
-            assert ask.group is not None
-            del self.asked[ask.id_field]
-            del self.watches[ask.id_field]
-            ask.group.forget_notified(self, ask.id_field)
-            self._dismiss()
-        self.wire.send(refused(header, refusal_text(*status)))
+        if not queued.is_canceled:
+            assert queued.group is not None
+            del self.pending_creates[queued.id_field]
+            del self.watches[queued.id_field]
+            queued.group.remove_progress_watch(self, queued.id_field)
+            self._deduct_watches()
+        self.wire.send(refused(header, rejection_text(*status)))
 
-    def answer_refused(self, header: bytes, reason: str) -> None:
+    def send_rejected(self, header: bytes, reason: str) -> None:
         self.wire.send(refused(header, reason))
 
-    def answer_cancel(self, header: bytes, id_field: bytes) -> None:
+    def send_canceled(self, header: bytes, id_field: bytes) -> None:
         self.wire.send(header + id_field + CANCELED)
 
-    def answer_progress(self, header: bytes) -> None:
+    def send_progress(self, header: bytes) -> None:
         """Reports that all watches are complete up to the header's revision (WP6)."""
         # Sent even if the stream is full: its requests are then not read, which bounds these responses (WP9).
         self.wire.send(header + watch_id_field(NO_WATCH))
 
     @property
     def is_catching_up(self) -> bool:
-        return any(cohort is not None and cohort.place is CohortPhase.BEHIND for cohort in self.watches.values())
+        return any(cohort is not None and cohort.phase is CohortPhase.BEHIND for cohort in self.watches.values())
 
     def on_progress_timeout(self) -> None:
         """A progress request is still unanswered. If flow control is the cause, it is repeated later (WP9)."""
-        self._progress_owed = bool(self._parked)
+        self._progress_pending = bool(self._parked)
 
     def is_complete(self, revision: int) -> bool:
         """Whether all watches are live and at exactly this revision, and none starts just after it (WP4). If a watch is
@@ -310,14 +310,14 @@ class WatchStream:
         if not self.watches or revision + 1 == self._last_start:
             return False
         return all(
-            cohort is not None and cohort.place is CohortPhase.LIVE and cohort.group.position == revision
+            cohort is not None and cohort.phase is CohortPhase.LIVE and cohort.group.position == revision
             for cohort in set(self.watches.values())
         )
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
         """Cancels a watch because a member canceled its upstream watch."""
         header = header_field(reply.header) if reply.HasField("header") else b""
-        self._dismiss()
+        self._deduct_watches()
         if reply.compact_revision:
             self.watches[id_field] = None
             self.wire.send(canceled_compacted(header, id_field, reply.compact_revision))
@@ -329,10 +329,10 @@ class WatchStream:
 
     def park(self, group: Group, ids: Ids, next_revision: int) -> None:
         """Suspends watches until the stream is writable."""
-        place = (group.spec, next_revision)
-        cohort = self._parked.get(place)
+        key = (group.spec, next_revision)
+        cohort = self._parked.get(key)
         if cohort is None:
-            cohort = self._parked[place] = Cohort(group, CohortPhase.PARKED, next_revision)
+            cohort = self._parked[key] = Cohort(group, CohortPhase.PARKED, next_revision)
             group.hold()
         cohort.add(self, ids)
 
@@ -340,31 +340,31 @@ class WatchStream:
 
     def end(self, code: int, text: str) -> None:
         """Closes the stream with a status."""
-        if not self.ended:
+        if not self.is_closed:
             self._close()
             self.wire.end(code, text)
 
     def _close(self) -> None:
-        if self.ended:
+        if self.is_closed:
             return
-        self.ended = True
-        self._dismiss(len(self.watches) - self._dead())
+        self.is_closed = True
+        self._deduct_watches(len(self.watches) - self._count_compacted())
         if self._tenant is not None:
             del self._tenant.streams[self]
-            self._tenant.creates.leave(self)
+            self._tenant.create_pacer.cancel(self)
         for cohort in set(self.watches.values()):
             if cohort is not None:
-                cohort.group.leave(cohort, self)
-                if cohort.place is CohortPhase.PARKED:
+                cohort.group.remove_stream(cohort, self)
+                if cohort.phase is CohortPhase.PARKED:
                     cohort.group.release()
-        for ask in self.asked.values():
-            assert ask.group is not None
-            ask.group.notified.pop(self, None)
+        for queued in self.pending_creates.values():
+            assert queued.group is not None
+            queued.group.progress_watches.pop(self, None)
         self.watches.clear()
-        self.asked.clear()
+        self.pending_creates.clear()
         self._parked.clear()
-        self._service.on_stream_ended(self, self._session)
+        self._service.on_stream_closed(self, self._session)
 
-    def _dead(self) -> int:
+    def _count_compacted(self) -> int:
         """The number of watches canceled by a compaction."""
-        return sum(cohort is None for cohort in self.watches.values()) - len(self.asked)
+        return sum(cohort is None for cohort in self.watches.values()) - len(self.pending_creates)

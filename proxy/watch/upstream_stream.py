@@ -27,10 +27,10 @@ NO_WATCH: Final = -1
 SEND_BYTES: Final = 32 << 10
 """Requests are batched up to about this size."""
 
-MOST_OPEN_REQUESTS: Final = 4
+MAX_OPEN_REQUESTS: Final = 4
 """Earlier progress requests that still count as pending. Without a limit, a member that drops them would make every
 later response look stale."""
-PROGRESS_ASK: Final = grpc.frame(WatchRequest(progress_request=WatchProgressRequest()).SerializeToString())
+PROGRESS_REQUEST: Final = grpc.frame(WatchRequest(progress_request=WatchProgressRequest()).SerializeToString())
 
 LOGIN_ERRORS: Final = (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY)
 """Errors that a client overcomes by logging in again."""
@@ -39,14 +39,14 @@ LOGIN_ERRORS: Final = (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, erro
 class UpstreamWatch:
     """A watch on a member, serving a group or a lagging cohort."""
 
-    __slots__ = ("closed", "cohort", "created_after", "exact", "group", "number")
+    __slots__ = ("closed", "cohort", "created_after", "exact", "group", "watch_id")
 
     def __init__(self, group: Group, cohort: Cohort | None, *, exact: bool) -> None:
         self.group = group
         self.cohort = cohort
         self.exact = exact
         """Whether it must start exactly at the next needed revision."""
-        self.number = 0
+        self.watch_id = 0
         """Its ID on the stream; 0 until the create is sent."""
         self.created_after = -1
         """The number of progress requests sent before it was created; -1 until then."""
@@ -77,13 +77,15 @@ class UpstreamStream(Protocol):
 class StreamOwner(Protocol):
     """The receiver of notifications that concern the whole upstream stream."""
 
-    def on_upstream_message(self, line: UpstreamWatchStream) -> None:
+    def on_upstream_message(self, upstream_stream: UpstreamWatchStream) -> None:
         """A message arrived, so the stream is healthy."""
 
-    def on_upstream_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
+    def on_upstream_progress(
+        self, upstream_stream: UpstreamWatchStream, covered: int, revision: int, header: bytes
+    ) -> None:
         """All watches created before progress request `covered` are complete up to the revision."""
 
-    def on_upstream_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
+    def on_upstream_lost(self, upstream_stream: UpstreamWatchStream, code: int, text: str) -> None:
         """The stream was closed."""
 
     def on_login_needed(self) -> None:
@@ -97,13 +99,13 @@ class UpstreamWatchStream:
         self._owner = owner
         self._open_stream = open_stream
         self._stream: UpstreamStream | None = None
-        self._next_number = 1
+        self._next_watch_id = 1
         self._queue: deque[UpstreamWatch | bytes] = deque()
-        self._unanswered: deque[UpstreamWatch] = deque()
-        self._by_number: dict[int, UpstreamWatch] = {}
+        self._pending_creates: deque[UpstreamWatch] = deque()
+        self._by_id: dict[int, UpstreamWatch] = {}
         self.watches: dict[UpstreamWatch, None] = {}
         """All wanted watches, including those not created yet."""
-        self.requests = 0
+        self.progress_requests = 0
         """Progress requests sent on this stream."""
         self._first_open_request = 0
         """The oldest pending progress request; 0 if there is none."""
@@ -113,25 +115,25 @@ class UpstreamWatchStream:
         return self._stream is not None
 
     @property
-    def is_asking(self) -> bool:
+    def is_progress_pending(self) -> bool:
         """Whether a progress request is pending."""
         return self._first_open_request > 0
 
     def open(self) -> None:
         """Opens the stream and creates all watches on it."""
         assert self._stream is None
-        self._next_number = 1
+        self._next_watch_id = 1
         self._queue.clear()
-        self._unanswered.clear()
-        self._by_number.clear()
-        self.requests = self._first_open_request = 0
+        self._pending_creates.clear()
+        self._by_id.clear()
+        self.progress_requests = self._first_open_request = 0
         for watch in self.watches:
-            watch.number = 0
+            watch.watch_id = 0
             watch.exact = watch.exact and watch.created_after < 0
             watch.created_after = -1
             self._queue.append(watch)
         self._stream = self._open_stream(self)
-        self._pump()
+        self._flush_queue()
 
     def close(self) -> None:
         """Closes the stream, if open, without notifying the owner."""
@@ -149,35 +151,37 @@ class UpstreamWatchStream:
         self.watches[watch] = None
         if self._stream is not None:
             self._queue.append(watch)
-            self._pump()
+            self._flush_queue()
 
     def cancel(self, watch: UpstreamWatch) -> None:
         """Cancels a watch."""
         if watch.closed:
             return
-        self._forget(watch)
-        if watch.number and self._stream is not None:
-            request = WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch.number))
+        self._remove(watch)
+        if watch.watch_id and self._stream is not None:
+            request = WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch.watch_id))
             self._queue.append(grpc.frame(request.SerializeToString()))
-            self._pump()
+            self._flush_queue()
 
-    def _forget(self, watch: UpstreamWatch) -> None:
+    def _remove(self, watch: UpstreamWatch) -> None:
         watch.closed = True
         del self.watches[watch]
-        if watch.number:
-            self._by_number.pop(watch.number, None)
+        if watch.watch_id:
+            self._by_id.pop(watch.watch_id, None)
 
-    def ask_progress(self) -> None:
+    def request_progress(self) -> None:
         """Sends a progress request, which the member may ignore."""
         if self._stream is None:
             return
         # Earlier requests may not have been dropped, so the next response may belong to any of them.
-        self.requests += 1
-        self._first_open_request = max(self._first_open_request or self.requests, self.requests - MOST_OPEN_REQUESTS)
-        self._queue.append(PROGRESS_ASK)
-        self._pump()
+        self.progress_requests += 1
+        self._first_open_request = max(
+            self._first_open_request or self.progress_requests, self.progress_requests - MAX_OPEN_REQUESTS
+        )
+        self._queue.append(PROGRESS_REQUEST)
+        self._flush_queue()
 
-    def _pump(self) -> None:
+    def _flush_queue(self) -> None:
         """Sends queued requests while the stream is writable."""
         stream, queue = self._stream, self._queue
         while queue and stream is not None and stream.writable:
@@ -188,11 +192,11 @@ class UpstreamWatchStream:
                 if isinstance(item, UpstreamWatch):
                     if item.closed:
                         continue
-                    number = item.number = self._next_number
-                    self._next_number += 1
-                    self._by_number[number] = item
-                    self._unanswered.append(item)
-                    item = grpc.frame(create_message(item.group.spec, number, item.start))
+                    watch_id = item.watch_id = self._next_watch_id
+                    self._next_watch_id += 1
+                    self._by_id[watch_id] = item
+                    self._pending_creates.append(item)
+                    item = grpc.frame(create_message(item.group.spec, watch_id, item.start))
                 parts.append(item)
                 size_bytes += len(item)
             if parts:
@@ -201,7 +205,7 @@ class UpstreamWatchStream:
     # Transport callbacks.
 
     def on_writable(self) -> None:
-        self._pump()
+        self._flush_queue()
 
     def on_end(self, code: int, text: str, trailers: grpc.Metadata) -> None:
         if self._stream is not None:
@@ -220,7 +224,7 @@ class UpstreamWatchStream:
         self._owner.on_upstream_message(self)
         kind = kind_of(reply)
         if kind is ReplyKind.EVENTS:
-            watch = self._by_number.get(reply.watch_id)
+            watch = self._by_id.get(reply.watch_id)
             if watch is not None:
                 if watch.cohort is None:
                     watch.group.on_events(reply)
@@ -229,51 +233,51 @@ class UpstreamWatchStream:
         elif kind is ReplyKind.PROGRESS:
             self._on_progress(reply)
         elif kind is ReplyKind.CREATED:
-            watch = self._by_number.get(reply.watch_id)
+            watch = self._by_id.get(reply.watch_id)
             if watch is not None:
-                watch.created_after = self.requests
-                self._answered(watch)
-            elif all(one.number != reply.watch_id for one in self._unanswered):
+                watch.created_after = self.progress_requests
+                self._on_create_response(watch)
+            elif all(pending.watch_id != reply.watch_id for pending in self._pending_creates):
                 # etcd's proxy does this (PX9); responses cannot be attributed on such a stream
                 self.close()
                 text = f"etcdserver: watch {reply.watch_id} was created without a request: is this endpoint a member?"
                 self._owner.on_upstream_lost(self, Code.UNIMPLEMENTED, text)
-        elif kind is ReplyKind.REFUSED:
-            refused = self._by_number.get(reply.watch_id)
-            if refused is not None:
-                self._answered(refused)
-            elif self._unanswered:  # a rejected create has no ID (W25), but responses are in order
-                refused = self._unanswered.popleft()
-            if refused is not None:
-                self._on_ended(refused, reply)
+        elif kind is ReplyKind.REJECTED:
+            rejected = self._by_id.get(reply.watch_id)
+            if rejected is not None:
+                self._on_create_response(rejected)
+            elif self._pending_creates:  # a rejected create has no ID (W25), but responses are in order
+                rejected = self._pending_creates.popleft()
+            if rejected is not None:
+                self._on_canceled(rejected, reply)
         else:
-            canceled = self._by_number.get(reply.watch_id)
+            canceled = self._by_id.get(reply.watch_id)
             if canceled is not None:
-                self._on_ended(canceled, reply)
+                self._on_canceled(canceled, reply)
 
-    def _answered(self, watch: UpstreamWatch) -> None:
-        if self._unanswered and self._unanswered[0] is watch:
-            self._unanswered.popleft()
-        elif watch in self._unanswered:
-            self._unanswered.remove(watch)
+    def _on_create_response(self, watch: UpstreamWatch) -> None:
+        if self._pending_creates and self._pending_creates[0] is watch:
+            self._pending_creates.popleft()
+        elif watch in self._pending_creates:
+            self._pending_creates.remove(watch)
 
     def _on_progress(self, reply: WatchResponse) -> None:
         revision = reply.header.revision
         header = header_field(reply.header)
         if reply.watch_id != NO_WATCH:
-            watch = self._by_number.get(reply.watch_id)
+            watch = self._by_id.get(reply.watch_id)
             if watch is None:
                 return
             if watch.cohort is None:
                 watch.group.on_progress(revision)
-                watch.group.notify(revision, header)
+                watch.group.notify_progress(revision, header)
             else:
                 watch.group.advance(watch.cohort, revision + 1)
             return
         covered = self._first_open_request
         if not covered:
             return
-        self._first_open_request = covered + 1 if covered < self.requests else 0
+        self._first_open_request = covered + 1 if covered < self.progress_requests else 0
         # Only watches created before the request are certainly covered: the response may be reordered with a later
         # watch's `created`.
         for watch in list(self.watches):
@@ -284,7 +288,7 @@ class UpstreamWatchStream:
                     watch.group.advance(watch.cohort, revision + 1)
         self._owner.on_upstream_progress(self, covered, revision, header)
 
-    def _on_ended(self, watch: UpstreamWatch, reply: WatchResponse) -> None:
+    def _on_canceled(self, watch: UpstreamWatch, reply: WatchResponse) -> None:
         """Handles a watch that the member canceled or rejected."""
         if watch.closed:
             return
@@ -292,8 +296,8 @@ class UpstreamWatchStream:
             self.close()
             self._owner.on_login_needed()
             return
-        self._forget(watch)
+        self._remove(watch)
         if watch.cohort is None:
-            watch.group.on_ended(reply)
+            watch.group.on_canceled(reply)
         else:
-            watch.group.on_behind_ended(watch.cohort, reply)
+            watch.group.on_behind_canceled(watch.cohort, reply)

@@ -15,10 +15,10 @@ _NUMBERS: Final = re.compile(r"(\d+)\.(\d+)\.(\d+)")
 
 def version_of(status: StatusResponse) -> tuple[int, ...]:
     """The version in a StatusResponse; () if it cannot be parsed."""
-    found = _NUMBERS.match(status.version)
-    return tuple(map(int, found.groups())) if found is not None else ()
+    match = _NUMBERS.match(status.version)
+    return tuple(map(int, match.groups())) if match is not None else ()
 
 
-def keeps_progress_promise(version: tuple[int, ...]) -> bool:
+def has_ordered_progress(version: tuple[int, ...]) -> bool:
     """Whether a progress response always follows all events up to its revision (WP5)."""
     return version >= ORDERED_PROGRESS

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 import pytest
 
 from kvorum.gateway.balance import Endpoint
-from kvorum.gateway.config import Listen, check_endpoints, read_endpoints, read_listen_addr
-from kvorum.gateway.process import SPARE_FDS, is_own_address, room
+from kvorum.gateway.config import ListenAddress, check_endpoints, parse_endpoints, resolve_listen_addr
+from kvorum.gateway.process import SPARE_FDS, capacity_for, is_local_address
 from kvorum.runtime.exit import StartFailed
 
 HOSTS = {
@@ -31,7 +31,7 @@ def own(address: str) -> bool:
 
 class TestEndpoints:
     def test_schemes_are_cut(self) -> None:
-        assert read_endpoints(["http://a:1", "https://b:2/", "c:3", "[::1]:4"]) == (
+        assert parse_endpoints(["http://a:1", "https://b:2/", "c:3", "[::1]:4"]) == (
             Endpoint("a", 1),
             Endpoint("b", 2),
             Endpoint("c", 3),
@@ -43,20 +43,20 @@ class TestEndpoints:
     )
     def test_what_is_no_host_and_port_is_refused(self, text: str) -> None:
         with pytest.raises(StartFailed, match=f'^error parsing endpoint "{re.escape(text)}"$'):
-            read_endpoints(["ok:1", text])
+            parse_endpoints(["ok:1", text])
 
 
 class TestListenAddr:
     @pytest.mark.parametrize(
         ("text", "at"),
         [
-            ("127.0.0.1:23790", Listen("127.0.0.1", 23790)),
-            ("here:0", Listen("127.0.0.1", 0)),
-            ("[::]:1", Listen("::", 1)),
+            ("127.0.0.1:23790", ListenAddress("127.0.0.1", 23790)),
+            ("here:0", ListenAddress("127.0.0.1", 0)),
+            ("[::]:1", ListenAddress("::", 1)),
         ],
     )
-    def test_a_host_with_ipv4_listens_there(self, text: str, at: Listen) -> None:
-        assert read_listen_addr(text, lookup) == at
+    def test_a_host_with_ipv4_listens_there(self, text: str, at: ListenAddress) -> None:
+        assert resolve_listen_addr(text, lookup) == at
 
     @pytest.mark.parametrize(
         ("text", "error"),
@@ -70,12 +70,12 @@ class TestListenAddr:
     )
     def test_errors(self, text: str, error: str) -> None:
         with pytest.raises(StartFailed, match=f"^{re.escape(error)}$"):
-            read_listen_addr(text, lookup)
+            resolve_listen_addr(text, lookup)
 
 
 class TestChecks:
     def check(self, endpoints: Sequence[Endpoint], listen_addr: str) -> dict[str, Sequence[str]]:
-        return check_endpoints(endpoints, listen_addr, read_listen_addr(listen_addr, lookup), lookup, own)
+        return check_endpoints(endpoints, listen_addr, resolve_listen_addr(listen_addr, lookup), lookup, own)
 
     def test_the_addresses_that_were_found_are_kept(self) -> None:
         assert self.check([Endpoint("there", 1), Endpoint("here", 2)], "127.0.0.1:1") == {
@@ -101,13 +101,13 @@ class TestChecks:
             self.check([], "127.0.0.1:2")
 
     def test_own_addresses_are_those_that_can_be_bound(self) -> None:
-        assert is_own_address("127.0.0.1")
-        assert not is_own_address("192.0.2.1")
+        assert is_local_address("127.0.0.1")
+        assert not is_local_address("192.0.2.1")
 
 
 @pytest.mark.parametrize("fds_max", [16, 64, 100, 1024, 20_000, 1 << 20])
 def test_descriptors_that_are_planned_for_exist(fds_max: int) -> None:
-    limits = room(fds_max)
+    limits = capacity_for(fds_max)
     assert limits.connections >= 1
     assert 0 <= limits.pipes <= 64
     if fds_max >= 64:

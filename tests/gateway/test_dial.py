@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from kvorum.gateway.dial import DIAL_TIMEOUT_S, NAME_AGE_S, Dialer, is_address
+from kvorum.gateway.dial import DIAL_TIMEOUT_S, DNS_CACHE_TTL_S, Dialer, is_ip_address
 from kvorum.net.tcp_keepalive import GONE_S, PROBE_S
 from tests.gateway.backends import TIMEOUT_S, Backend
 
@@ -40,7 +40,7 @@ class Bench:
 
     def run(self, count: int) -> None:
         """Until so many dials have ended."""
-        self.dialer.settle()
+        self.dialer.deliver_results()
         while len(self.ended) < count:
             events = self.epoll.poll(TIMEOUT_S)
             assert events
@@ -50,7 +50,7 @@ class Bench:
                 else:
                     assert fd == self.dialer.wake_fd
                     self.dialer.on_lookups()
-            self.dialer.settle()
+            self.dialer.deliver_results()
 
     def result(self, host: str, port: int) -> tuple[str, str, bool]:
         """Dial and wait: the address that was reached, or why none was."""
@@ -102,20 +102,20 @@ def test_the_addresses_of_a_name_are_tried_in_order(bench: Bench, backend: Backe
 
 
 def test_a_name_is_looked_up_again_when_its_addresses_are_old(bench: Bench, backend: Backend) -> None:
-    bench.dialer.know("infra0", [UNUSED])
+    bench.dialer.cache_addresses("infra0", [UNUSED])
     bench.names["infra0"] = ["127.0.0.1"]
-    bench.now_s += NAME_AGE_S / 2
+    bench.now_s += DNS_CACHE_TTL_S / 2
     assert bench.result("infra0", backend.port)[0] == ""
     assert bench.asked == []
-    bench.now_s += NAME_AGE_S
+    bench.now_s += DNS_CACHE_TTL_S
     assert bench.result("infra0", backend.port)[0] == "127.0.0.1"
     assert bench.result("infra0", backend.port)[0] == "127.0.0.1"
     assert bench.asked == ["infra0"]
 
 
 def test_the_last_addresses_stay_while_names_cannot_be_looked_up(bench: Bench, backend: Backend) -> None:
-    bench.dialer.know("infra0", ["127.0.0.1"])
-    bench.now_s += 2 * NAME_AGE_S
+    bench.dialer.cache_addresses("infra0", ["127.0.0.1"])
+    bench.now_s += 2 * DNS_CACHE_TTL_S
     for _ in range(3):
         assert bench.result("infra0", backend.port)[0] == "127.0.0.1"
     assert bench.asked == ["infra0"]
@@ -142,15 +142,15 @@ def test_an_address_that_does_not_answer_is_given_up_in_time(bench: Bench, backe
         for filler in (first, second):
             filler.setblocking(False)
             filler.connect_ex((UNUSED, port))
-        bench.dialer.know("infra0", [UNUSED])
-        assert bench.dialer.due_s == float("inf")
+        bench.dialer.cache_addresses("infra0", [UNUSED])
+        assert bench.dialer.next_deadline_s == float("inf")
         bench.dial("infra0", port)
-        assert bench.dialer.due_s == bench.now_s + DIAL_TIMEOUT_S
+        assert bench.dialer.next_deadline_s == bench.now_s + DIAL_TIMEOUT_S
         bench.now_s += DIAL_TIMEOUT_S
-        bench.dialer.on_time()
+        bench.dialer.expire_attempts()
         bench.run(1)
         assert bench.ended == [(None, f"dial tcp {UNUSED}:{port}: i/o timeout", False)]
-        assert bench.dialer.due_s == float("inf")
+        assert bench.dialer.next_deadline_s == float("inf")
 
 
 def test_closing_gives_up_what_is_under_way(backend: Backend) -> None:
@@ -164,7 +164,7 @@ def test_closing_gives_up_what_is_under_way(backend: Backend) -> None:
 
 
 def test_addresses_and_names() -> None:
-    assert is_address("127.0.0.1")
-    assert is_address("::1")
-    assert not is_address("localhost")
-    assert not is_address("127.1")
+    assert is_ip_address("127.0.0.1")
+    assert is_ip_address("::1")
+    assert not is_ip_address("localhost")
+    assert not is_ip_address("127.1")

@@ -30,7 +30,7 @@ def config(insecure: bool = False, name: str = "") -> GatewayConfig:
     return GatewayConfig(
         listen_addr="127.0.0.1:23790",
         endpoints=("127.0.0.1:2379",),
-        endpoints_given=False,
+        has_explicit_endpoints=False,
         discovery_srv="example.com",
         discovery_srv_name=name,
         insecure_discovery=insecure,

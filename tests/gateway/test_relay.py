@@ -44,7 +44,7 @@ class Bench:
         client, inner = tcp_pair()
         outer, backend = tcp_pair()
         self.ends += [client, backend]
-        self.relay.join(inner, outer)
+        self.relay.add_connection(inner, outer)
         return client, backend
 
     def turn(self, timeout_s: float = 0.0) -> int:
@@ -54,7 +54,7 @@ class Bench:
             side = self.relay.sides.get(fd)
             if side is not None:
                 self.relay.on_event(side, mask)
-        self.relay.close_dead()
+        self.relay.close_finished()
         return len(events)
 
     def settle(self) -> None:
@@ -223,7 +223,7 @@ def test_pipes_are_bounded_and_what_has_none_is_held_in_little_memory() -> None:
         sides = list(bench.relay.sides.values())
         assert sum(side.pipe is not None for side in sides) == 2
         assert max(side.pipe_bytes for side in sides) <= PIPE_BYTES
-        held = [len(side.held) for side in sides if side.held]
+        held = [len(side.buffered) for side in sides if side.buffered]
         assert len(held) == 4
         assert max(held) <= SMALL_READ_BYTES
     finally:
@@ -248,9 +248,9 @@ def test_ending_all_sends_what_was_read_before(bench: Bench) -> None:
     idle, idle_backend = bench.connect()
     client, backend = bench.connect()
     bench.fill(client)
-    waiting = sum(side.pipe_bytes + len(side.held) for side in bench.relay.sides.values())
+    waiting = sum(side.pipe_bytes + len(side.buffered) for side in bench.relay.sides.values())
     assert waiting
-    bench.relay.end_all()
+    bench.relay.shutdown_all()
     bench.settle()
     assert bench.relay.connections == 1
     assert bench.read(idle, 1) == bench.read(idle_backend, 1) == b""

@@ -27,7 +27,7 @@ def after(*results):
 
 
 def usable(clusters):
-    return [index for index in range(4) if clusters.usable(index)]
+    return [index for index in range(4) if clusters.is_usable(index)]
 
 
 def test_only_ready_members_of_one_cluster_are_used():
@@ -62,9 +62,9 @@ def test_a_failback_needs_no_probe_of_the_replica_state():
 
 def test_probes_are_fast_only_while_no_member_is_usable():
     clusters = after(READY, FAILING, INACTIVE, INACTIVE)
-    assert (clusters.interval_s(0), clusters.interval_s(2)) == (READY_INTERVAL_S, STANDBY_INTERVAL_S)
+    assert (clusters.probe_interval_s(0), clusters.probe_interval_s(2)) == (READY_INTERVAL_S, STANDBY_INTERVAL_S)
     clusters.report(0, INACTIVE)
-    assert {clusters.interval_s(index) for index in range(4)} == {SEARCH_INTERVAL_S}
+    assert {clusters.probe_interval_s(index) for index in range(4)} == {SEARCH_INTERVAL_S}
 
 
 class Member(Backend):

@@ -32,7 +32,7 @@ async def front_of(upstream: Upstream) -> AsyncIterator[Front]:
     callers = Callers()
     relays = Relays(upstream, callers)
     unary = pass_through(upstream.call, callers, (RANGE, PUT))
-    server = Server(unary=unary, streams=relays.of((RANGE_STREAM, LOCK, OBSERVE)))
+    server = Server(unary=unary, streams=relays.handlers_for((RANGE_STREAM, LOCK, OBSERVE)))
     sock = reusable(0)
     listener = await asyncio.get_running_loop().create_server(server.protocol_factory, sock=sock)
     channel = Channel(f"127.0.0.1:{sock.getsockname()[1]}")

@@ -68,7 +68,7 @@ DEFAULTS = {
 def test_defaults(started: list[ProxyConfig]) -> None:
     config = config_of(started)
     assert {name: getattr(config, name) for name in DEFAULTS} == DEFAULTS
-    assert not config.upstream_tls.wanted
+    assert not config.upstream_tls.is_enabled
     assert dataclasses.astuple(config.keepalive) == (None, 20.0, False, 5.0, 7200.0, 20.0)
 
 
@@ -119,7 +119,7 @@ def test_every_setting_has_a_flag(started: list[ProxyConfig]) -> None:
     assert config.listen_addr == "0.0.0.0:1234"
     assert str(config.metrics_addr) == "http://127.0.0.1:9000"
     assert (config.resolver_prefix, config.resolver_ttl_s) == ("/proxies", 60)
-    assert config.upstream_tls.wanted and config.upstream_tls.skip_verify
+    assert config.upstream_tls.is_enabled and config.upstream_tls.skip_verify
     assert config.listen_tls is not None
     assert config.listen_tls.ciphers == ("ECDHE-RSA-AES128-GCM-SHA256", "ECDHE-RSA-AES256-GCM-SHA384")
     assert (config.listen_tls.max_version, config.listen_tls.crl_file) == ("TLS1.3", "crl")

@@ -32,7 +32,7 @@ def burst(path: str, request: Message) -> tuple[Mock, Tenant]:
     budget = ReplyBudget(clock.call_later, clock.time)
     peer = ServerPeer(
         unary=LargeReads(upstream.call, callers, budget).unary(),
-        streams=Relays(upstream, callers, budget).of([RANGE_STREAM]),
+        streams=Relays(upstream, callers, budget).handlers_for([RANGE_STREAM]),
     ).started()
     peer.feed(*(peer.request(2 * number + 1, request.SerializeToString(), path) for number in range(CALLS)))
     return upstream, tenant
@@ -63,7 +63,7 @@ def test_queued_calls_are_held_to_the_read_rate() -> None:
     upstream, tenant = burst(TXN, PUT_AND_LIST)
     reply = TxnResponse(responses=[{"response_range": {"kvs": [{"key": b"a/k", "value": bytes(10_000)}]}}])
     upstream.call.call_args.args[2](0, "", reply.SerializeToString())
-    assert (upstream.call.call_count, tenant.refused["read_bytes_per_second"]) == (1, CALLS - 1)
+    assert (upstream.call.call_count, tenant.rejections["read_bytes_per_second"]) == (1, CALLS - 1)
 
 
 def test_range_streams_wait_for_the_budget() -> None:

@@ -22,7 +22,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvorum.proxy.registration import OwnKey, Registry, registered_member, registered_value
+from kvorum.proxy.registration import Registration, Registry, decode_registration, encode_registration
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
@@ -35,16 +35,16 @@ LOGGER = Logger((lambda _level, _line: None,), Level.INFO, LogFormat.JSON)
 
 
 def test_PX25_what_is_written() -> None:
-    value = registered_value("10.0.0.1:23790", "host")
+    value = encode_registration("10.0.0.1:23790", "host")
     assert value == b'{"Op":0,"Addr":"10.0.0.1:23790","Metadata":"{\\"name\\":\\"host\\"}"}'
-    assert registered_member(value) == Member(name="host", clientURLs=["10.0.0.1:23790"])
+    assert decode_registration(value) == Member(name="host", clientURLs=["10.0.0.1:23790"])
 
 
 @pytest.mark.parametrize(
     "value", [b"", b"{", b"[]", b'{"Op":1,"Addr":"a"}', b'{"Op":0}', b'{"Addr":"a","Metadata":"{"}', b"\xff"]
 )
 def test_what_is_no_registration(value: bytes) -> None:
-    assert registered_member(value) is None
+    assert decode_registration(value) is None
 
 
 class Registering:
@@ -53,7 +53,9 @@ class Registering:
     def __init__(self) -> None:
         self.upstream = FakeUpstream()
         self.clock = Clock()
-        self.registration = OwnKey(self.upstream, b"p/me", b"value", 6, call_later=self.clock.call_later, logger=LOGGER)
+        self.registration = Registration(
+            self.upstream, b"p/me", b"value", 6, call_later=self.clock.call_later, logger=LOGGER
+        )
 
     def register(self, lease: int) -> None:
         self.upstream.answer(LEASE_GRANT, LeaseGrantResponse(ID=lease, TTL=6))
@@ -115,7 +117,7 @@ def test_a_lost_stream_is_opened_again_and_asks_once(registering: Registering) -
 def test_another_endpoint_gets_the_renewals(registering: Registering) -> None:
     registering.register(7)
     registering.clock.advance(2.0)
-    registering.registration.move()  # the ask there may never be answered
+    registering.registration.reconnect()  # the ask there may never be answered
     registering.clock.advance(1.0)
     assert len(registering.upstream.streams[1].take()) == 1
 
@@ -147,13 +149,13 @@ def test_the_registry_follows() -> None:
     registry.start()
     upstream.refuse(RANGE, 14, "away")
     clock.advance(1.0)
-    kvs = [{"key": b"p/b", "value": registered_value("b:1", "hb")}, {"key": b"p/x", "value": b"junk"}]
+    kvs = [{"key": b"p/b", "value": encode_registration("b:1", "hb")}, {"key": b"p/x", "value": b"junk"}]
     read = RangeRequest.FromString(upstream.answer(RANGE, RangeResponse(header={"revision": 5}, kvs=kvs)))
     assert (read.key, read.range_end) == (b"p/", b"p0")
     stream = upstream.streams[0]
     assert stream.path == WATCH
     assert WatchRequest.FromString(stream.take()[0]).create_request.start_revision == 6
-    put = Event(kv={"key": b"p/a", "value": registered_value("a:1", "ha"), "mod_revision": 7})
+    put = Event(kv={"key": b"p/a", "value": encode_registration("a:1", "ha"), "mod_revision": 7})
     delete = Event(type=Event.DELETE, kv={"key": b"p/b", "mod_revision": 8})
     stream.handler.on_message(WatchResponse(events=[put]).SerializeToString())
     assert [member.name for member in registry.members] == ["ha", "hb"]
@@ -162,7 +164,10 @@ def test_the_registry_follows() -> None:
     assert deleted == [b"p/b"]
     stream.end(14, "lost")
     clock.advance(1.0)
-    kvs = [{"key": b"p/a", "value": registered_value("a:1", "ha")}, {"key": b"p/c", "value": registered_value("c", "")}]
+    kvs = [
+        {"key": b"p/a", "value": encode_registration("a:1", "ha")},
+        {"key": b"p/c", "value": encode_registration("c", "")},
+    ]
     upstream.answer(RANGE, RangeResponse(header={"revision": 3}, kvs=kvs))  # restored: its revisions begin anew
     assert WatchRequest.FromString(upstream.streams[1].take()[0]).create_request.start_revision == 4
     assert [member.clientURLs[0] for member in registry.members] == ["a:1", "c"]
@@ -228,7 +233,7 @@ def test_PX25_GP9_registered_proxies_show_each_other(pair: tuple[Kind, Server]) 
                     wait_for(lambda api=api: addresses(api) == {"one.test:1", "two.test:1"})  # type: ignore[misc]
             kvs = direct(RangeRequest(key=b"reg/___proxies/", range_end=b"reg/___proxies0")).kvs
             assert [kv.key for kv in kvs] == [b"reg/___proxies/one.test:1", b"reg/___proxies/two.test:1"]
-            assert registered_member(kvs[0].value) == Member(name=socket.gethostname(), clientURLs=["one.test:1"])
+            assert decode_registration(kvs[0].value) == Member(name=socket.gethostname(), clientURLs=["one.test:1"])
             assert direct(LeaseTimeToLiveRequest(ID=kvs[0].lease)).grantedTTL == 60
         if kind is Kind.KVORUM:  # the reference leaves its key to the lease's end
             wait_for(lambda: addresses(first) == {"one.test:1"})

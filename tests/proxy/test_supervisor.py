@@ -45,7 +45,7 @@ class Lives:
             control.ready()
         if life != "ends":
             raise RuntimeError(life)
-        assert isinstance(control, supervisor._Signals)
+        assert isinstance(control, supervisor._SignalControl)
         control.received = signal.SIGTERM
 
 

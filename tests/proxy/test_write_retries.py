@@ -92,7 +92,7 @@ def test_expired_read_gets_deadline_exceeded():
 def test_early_deadline_of_an_upstream_is_not_forwarded_for_a_write():
     peer = held_call(PUT, b"5S")
     assert advance(peer, 4.99) == []
-    peer.core.fail(1, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+    peer.core.fail_waiting(1, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
     assert advance(peer, 1) == [errors.TIMEOUT]
 
 
@@ -100,7 +100,7 @@ def test_early_deadline_of_an_upstream_is_not_forwarded_for_a_write():
 def test_write_that_was_never_proposed_keeps_its_status(timeout):
     peer = held_call(PUT, timeout)
     advance(peer, 7)
-    peer.core.fail(1, *NEVER_PROPOSED)
+    peer.core.fail_waiting(1, *NEVER_PROPOSED)
     assert advance(peer, 0) == [NEVER_PROPOSED]
 
 

@@ -354,34 +354,34 @@ class Upstream:
         ticket.channel = channel = self._channel if endpoint is None else self.channel(endpoint)
         channel.launch(ticket, now)
 
-    def try_again(self, ticket: PendingCall, text: str = "") -> bool:
+    def try_again(self, pending_call: PendingCall, text: str = "") -> bool:
         """A call ended with UNAVAILABLE: whether it will be retried."""
-        if self._closed or ticket.pinned:
+        if self._closed or pending_call.pinned:
             return False
         if text in NOT_ACTIVE:
-            self.search.on_rejection(self._endpoint_of.get(ticket.channel))
-            ticket.give_up_at = ticket.give_up_at or self.loop.time() + PATIENCE_S
-            return self.search.hold(ticket, text, ticket.give_up_at)
-        if ticket.head is not None:
+            self.search.on_rejection(self._endpoint_of.get(pending_call.channel))
+            pending_call.give_up_at = pending_call.give_up_at or self.loop.time() + PATIENCE_S
+            return self.search.hold(pending_call, text, pending_call.give_up_at)
+        if pending_call.head is not None:
             # The member returned this error. Each other member is tried once.
-            ticket.answers += 1
-            if not self._is_idempotent(ticket.path) or ticket.answers >= len(self.endpoints.all):
+            pending_call.answers += 1
+            if not self._is_idempotent(pending_call.path) or pending_call.answers >= len(self.endpoints.all):
                 return False
-            endpoint = self._endpoint_of.get(ticket.channel)
+            endpoint = self._endpoint_of.get(pending_call.channel)
             others = [one for one in self.endpoints.all if one != endpoint]
-            channel = self.channel(others[(ticket.answers - 1) % len(others)])
-        elif ticket.connection is not None and not self._is_idempotent(ticket.path):
+            channel = self.channel(others[(pending_call.answers - 1) % len(others)])
+        elif pending_call.connection is not None and not self._is_idempotent(pending_call.path):
             return False  # it may have been acted on
         else:
             channel = self._channel
         now = self.loop.time()
-        if not ticket.give_up_at:
-            ticket.give_up_at = now + PATIENCE_S
-        if now >= ticket.give_up_at:
+        if not pending_call.give_up_at:
+            pending_call.give_up_at = now + PATIENCE_S
+        if now >= pending_call.give_up_at:
             return False  # a call whose own deadline has passed goes on, and ends by that at once
-        ticket.restart()
-        ticket.channel = channel
-        channel.launch(ticket, now)
+        pending_call.restart()
+        pending_call.channel = channel
+        channel.launch(pending_call, now)
         return True
 
     def on_rejection(self, endpoint: Endpoint) -> None:

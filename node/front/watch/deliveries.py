@@ -322,7 +322,7 @@ class Deliveries:
         """A stream with a pending tick has closed. It is removed at that tick, or once half the entries are stale."""
         self._stale_ticks += 1
         if self._stale_ticks > MIN_STALE_TICKS and self._stale_ticks * 2 > len(self._ticks):
-            self._ticks = [tick for tick in self._ticks if not tick[2].ended]
+            self._ticks = [tick for tick in self._ticks if not tick[2].closed]
             heapify(self._ticks)
             self._stale_ticks = 0
 

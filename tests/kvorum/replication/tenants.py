@@ -13,7 +13,7 @@ from kvorum.errors import ApiError, Status
 from kvorum.node.links.requests import ADDRESS
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import CatalogEntry, DescribeRequest, Settings
-from kvorum.proxy.keyspaces.routing import Copy, Route, choose
+from kvorum.proxy.keyspaces.routing import Copy, Route, choose_route
 from kvorum.replication.interfaces import ReplicationError
 from tests.kvorum.replication.fleet import NAME, Scope, now
 
@@ -44,7 +44,7 @@ class Client:
                 is_current = draw.random() < max(0.7, self.polls)
                 self.views[cluster_id] = len(versions) - 1 if is_current else draw.randrange(len(versions))
         copies = [copy for cluster_id, at in self.views.items() for copy in world.catalogs[cluster_id][at]]
-        route = choose(NAME, copies, self.route, all_responded=True)
+        route = choose_route(NAME, copies, self.route, all_responded=True)
         if isinstance(route, Status):
             return
         self.route = route

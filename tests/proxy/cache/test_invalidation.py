@@ -40,9 +40,9 @@ from kvorum.proxy.cache.invalidation import (
     Invalidator,
     header_revision,
     is_serializable,
-    linearizable,
     lone_key,
-    serializable,
+    to_linearizable,
+    to_serializable,
 )
 from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
@@ -87,8 +87,8 @@ def test_requests_are_told_apart_by_their_bytes() -> None:
     assert not is_serializable(get(b"8\x01"))
     assert not is_serializable(b"8\x01\xff")
     for asked in (get(b"k"), get(b"k", range_end=b"l", limit=5, keys_only=True), get(b"8\x01")):
-        assert is_serializable(serializable(asked))
-        assert linearizable(serializable(asked)) == asked
+        assert is_serializable(to_serializable(asked))
+        assert to_linearizable(to_serializable(asked)) == asked
 
 
 class Upstream:
@@ -184,7 +184,7 @@ def test_a_linearizable_read_goes_upstream_and_refreshes(proxy: Proxy) -> None:
 
 def test_before_anybody_reads_serializably_nothing_is_kept(proxy: Proxy) -> None:
     proxy.ask(get(b"k"), found(6, b"k"))
-    assert len(proxy.cache) == 0 and proxy.cache.newest == 6
+    assert len(proxy.cache) == 0 and proxy.cache.max_revision == 6
 
 
 def test_a_namespace_has_replies_of_its_own(proxy: Proxy) -> None:
@@ -348,7 +348,7 @@ def test_a_stream_of_parts_shows_its_revision_at_its_first(proxy: Proxy) -> None
     handler.on_message(second)
     handler.on_end(0, "", {})
     assert parts == [first, second, b"end"]
-    assert not proxy.kept(message) and proxy.cache.newest == 6
+    assert not proxy.kept(message) and proxy.cache.max_revision == 6
 
 
 def test_ordered_an_older_answer_is_asked_for_again_as_a_linearizable_read() -> None:

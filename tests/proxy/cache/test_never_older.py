@@ -167,7 +167,7 @@ class Cached(RuleBasedStateMachine):
         learner = self.learner if serializable or lag else self.teacher
         kept = None
         if is_for_all:
-            kept, known = learner.ask(b"", message, self.now)
+            kept, known = learner.lookup(b"", message, self.now)
             assert known is serializable
         if kept is not None:
             event("hit")
@@ -196,7 +196,7 @@ class Cached(RuleBasedStateMachine):
             if not asked.revision:
                 self.show(RangeResponse.FromString(arrived.reply), asked.key, asked.range_end)
             message, reply = arrived.message, arrived.reply
-            arrived.learner.on_range(b"", message, message, reply, reply, self.now, is_for_all=arrived.is_for_all)
+            arrived.learner.on_range(b"", message, message, reply, reply, self.now, is_shareable=arrived.is_for_all)
 
     def done(self, path: str, request: bytes, reply: bytes, told: bool, touched: Callable[[], list[bytes]]) -> None:
         """A write through the proxy has been done; it may be that its answer is lost."""
@@ -317,7 +317,7 @@ class Cached(RuleBasedStateMachine):
         latest = {entry.key for entry in entries if not entry.at_revision}
         indexed = [entry.key for held in self.cache._keys.values() for entry in held]
         indexed += [entry.key for held in self.cache._prefixes.values() for entry in held]
-        indexed += self.cache._odd
+        indexed += self.cache._arbitrary_ranges
         assert len(indexed) == len(latest) and set(indexed) == latest
         lengths = {len(start) for start in self.cache._prefixes}
         assert lengths == set(self.cache._prefix_lengths)

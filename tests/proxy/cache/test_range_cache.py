@@ -7,7 +7,7 @@ import gc
 import pytest
 
 from kvorum.proxy.cache import range_cache
-from kvorum.proxy.cache.range_cache import CACHE_BYTES, MAX_AGE_S, MAX_NOTES, MAX_ODD_RANGES, RangeCache
+from kvorum.proxy.cache.range_cache import CACHE_BYTES, MAX_AGE_S, MAX_ARBITRARY_RANGES, MAX_NOTES, RangeCache
 
 
 class Kept:
@@ -29,7 +29,7 @@ class Kept:
     ) -> bool:
         key = (b"", name.encode())
         kept = self.cache.put(key, start, end, revision, reply, at, at_revision=at_revision)
-        self.cache.saw(revision)
+        self.cache.observe_revision(revision)
         return kept
 
     def has(self, *names: str, now: float = 0.0) -> list[bool]:
@@ -58,8 +58,8 @@ def test_a_reply_is_used_for_a_while(kept: Kept) -> None:
 
 def test_a_reply_at_a_revision_is_of_the_past_and_used_for_a_while_too(kept: Kept) -> None:
     kept.put("a", b"a", at_revision=3)
-    kept.cache.saw_key(b"a", 9)
-    kept.cache.saw_range(b"a", b"b", 9)
+    kept.cache.observe_key(b"a", 9)
+    kept.cache.observe_range(b"a", b"b", 9)
     assert kept.has("a", now=MAX_AGE_S - 0.01) == [True]
     assert kept.has("a", now=MAX_AGE_S) == [False]
 
@@ -74,7 +74,7 @@ def test_a_change_drops_what_is_older_and_holds_the_key(kept: Kept, revision: in
     kept.put("other key", b"ab/d")
     kept.put("other prefix", b"ab/d", b"ab/e")
     kept.put("below", b"a", b"ab")
-    kept.cache.saw_key(b"ab/c", revision)
+    kept.cache.observe_key(b"ab/c", revision)
     assert kept.has("key", "prefix", "all", "interval", "from") == [stays] * 5
     assert kept.has("other key", "other prefix", "below") == [True] * 3
 
@@ -85,16 +85,16 @@ def test_what_is_learnt_of_a_range_drops_what_overlaps_it(kept: Kept) -> None:
     kept.put("odd", b"bb", b"x")
     kept.put("outside", b"a")
     kept.put("end", b"c")
-    kept.cache.saw_range(b"b", b"c", 5)
+    kept.cache.observe_range(b"b", b"c", 5)
     assert kept.has("key", "prefix", "odd", "outside", "end") == [True] * 5
-    kept.cache.saw_range(b"b", b"c", 6)
+    kept.cache.observe_range(b"b", b"c", 6)
     assert kept.has("key", "prefix", "odd", "outside", "end") == [False, False, False, True, True]
 
 
 def test_what_was_kept_after_a_note_is_not_compared_with_it(kept: Kept) -> None:
     kept.put("a", b"a")
-    kept.cache.saw_range(b"a", b"b", 9)
-    kept.cache.saw(9)
+    kept.cache.observe_range(b"a", b"b", 9)
+    kept.cache.observe_revision(9)
     assert kept.put("b", b"b", revision=9)
     kept.put("a", b"a", revision=9)
     assert kept.has("a", "b") == [True, True]
@@ -104,21 +104,21 @@ def test_only_so_many_notes_are_kept(kept: Kept) -> None:
     kept.put("old", b"old")
     kept.put("looked at", b"looked at")
     for number in range(MAX_NOTES):
-        kept.cache.saw_range(b"x%d" % number, b"x%d/" % number, 6)
+        kept.cache.observe_range(b"x%d" % number, b"x%d/" % number, 6)
     assert kept.has("looked at") == [True]
-    kept.cache.saw_range(b"y", b"z", 6)  # the first note is gone
+    kept.cache.observe_range(b"y", b"z", 6)  # the first note is gone
     assert kept.has("old", "looked at") == [False, True]
 
 
 def test_a_range_that_is_read_again_and_again_is_one_note(kept: Kept) -> None:
     kept.put("old", b"old")
     for revision in range(6, 6 + 3 * MAX_NOTES):
-        kept.cache.saw_range(b"x", b"y", revision)
+        kept.cache.observe_range(b"x", b"y", revision)
     assert kept.has("old") == [True]
 
 
 def test_a_reply_older_than_what_was_seen_is_not_kept(kept: Kept) -> None:
-    kept.cache.saw(7)
+    kept.cache.observe_revision(7)
     assert not kept.put("a", b"a", revision=6)
     assert kept.put("a", b"a", revision=7)
     assert kept.put("past", b"a", revision=6, at_revision=2)
@@ -128,7 +128,7 @@ def test_a_compaction_ends_older_revisions(kept: Kept) -> None:
     for revision in (2, 3, 4):
         kept.put(f"at {revision}", b"a", at_revision=revision)
     kept.put("latest", b"a")
-    kept.cache.saw_compaction(3)
+    kept.cache.observe_compaction(3)
     assert kept.has("at 2", "at 3", "at 4", "latest") == [False, True, True, True]
     assert not kept.put("at 2", b"a", at_revision=2)  # it was under way
 
@@ -137,10 +137,10 @@ def test_a_write_with_an_unknown_end_drops_what_it_may_have_changed(kept: Kept) 
     for _ in range(2):  # also the second time at the same revision
         kept.put("a", b"a")
         kept.put("b", b"b")
-        kept.cache.lost_sight(b"a", b"")
+        kept.cache.invalidate_range(b"a", b"")
         assert kept.has("a", "b") == [False, True]
         kept.put("a", b"a")
-        kept.cache.lost_sight(b"a", b"c")
+        kept.cache.invalidate_range(b"a", b"c")
         assert kept.has("a", "b") == [False, False]
 
 
@@ -161,29 +161,29 @@ def test_a_reply_kept_again_replaces_the_first(kept: Kept) -> None:
     kept.put("a", b"a", reply=b"2", revision=6)
     assert len(kept.cache) == 1
     assert kept.cache.get(b"", b"a", 0.0) == b"2"
-    kept.cache.saw_key(b"a", 7)
+    kept.cache.observe_key(b"a", 7)
     assert len(kept.cache) == 0 and kept.cache.size_bytes == 0
 
 
 def test_the_same_reply_again_is_kept_for_longer(kept: Kept) -> None:
     kept.put("a", b"a", reply=b"1")
-    assert not kept.cache.confirm((b"", b"b"), b"1", 4.0)
-    assert not kept.cache.confirm((b"", b"a"), b"2", 4.0)
-    assert kept.cache.confirm((b"", b"a"), b"1", 4.0)
+    assert not kept.cache.renew((b"", b"b"), b"1", 4.0)
+    assert not kept.cache.renew((b"", b"a"), b"2", 4.0)
+    assert kept.cache.renew((b"", b"a"), b"1", 4.0)
     assert kept.has("a", now=4.0 + MAX_AGE_S - 0.01) == [True]
 
 
 def test_a_reply_of_a_member_that_lags_confirms_nothing(kept: Kept) -> None:
     kept.put("a", b"a", reply=b"1")
-    kept.cache.saw(6)
-    assert not kept.cache.confirm((b"", b"a"), b"1", 4.0)
+    kept.cache.observe_revision(6)
+    assert not kept.cache.renew((b"", b"a"), b"1", 4.0)
 
 
 def test_ranges_that_are_no_prefix_are_few(kept: Kept) -> None:
-    for number in range(MAX_ODD_RANGES + 1):
+    for number in range(MAX_ARBITRARY_RANGES + 1):
         kept.put(f"{number}", b"a%d" % number, b"z")
     assert kept.has("0", "1") == [False, True]
-    assert len(kept.cache) == MAX_ODD_RANGES
+    assert len(kept.cache) == MAX_ARBITRARY_RANGES
 
 
 def test_clear(kept: Kept) -> None:
@@ -191,19 +191,19 @@ def test_clear(kept: Kept) -> None:
     kept.put("p", b"p", b"q")
     kept.put("o", b"o", b"z")
     kept.put("at", b"o", at_revision=1)
-    kept.cache.saw_range(b"a", b"b", 6)
+    kept.cache.observe_range(b"a", b"b", 6)
     kept.cache.clear()
     assert kept.has("a", "p", "o", "at") == [False] * 4
-    assert kept.cache.figures()["kvorum_grpc_proxy_cache_bytes"] == 0
+    assert kept.cache.metrics()["kvorum_grpc_proxy_cache_bytes"] == 0
     kept.put("a", b"a", revision=6)
-    kept.cache.saw_key(b"a", 7)
+    kept.cache.observe_key(b"a", 7)
     assert kept.has("a") == [False]
 
 
 def test_figures(kept: Kept) -> None:
     kept.put("a", b"a")
     kept.has("a")
-    figures = kept.cache.figures()
+    figures = kept.cache.metrics()
     assert figures["etcd_grpc_proxy_cache_hits_total"] == figures["etcd_grpc_proxy_cache_keys_total"] == 1
     assert figures["kvorum_grpc_proxy_cache_bytes"] == range_cache.ENTRY_BYTES + len(b"a" + b"reply")
 
@@ -215,7 +215,7 @@ def test_the_core_makes_no_cyclic_garbage(kept: Kept) -> None:
         for revision in range(6, 100):
             kept.put(f"{revision}", b"a", revision=revision)
             kept.put("p", b"a", b"b", revision=revision)
-            kept.cache.saw_range(b"a", b"b", revision)
+            kept.cache.observe_range(b"a", b"b", revision)
             kept.has("p", f"{revision}")
         kept.cache.clear()
         assert gc.collect() == 0

@@ -65,7 +65,7 @@ class Front:
         unary = pass_through(self.member.call, self.callers, (RANGE, PUT, LEASE_LEASES))
         gateway = JsonGateway(
             unary=unary_for_json(unary, self.now),
-            streams=streams_for_json(Relays(self.member, self.callers).of((OBSERVE,)), self.now),
+            streams=streams_for_json(Relays(self.member, self.callers).handlers_for((OBSERVE,)), self.now),
             call_later=self.clock.call_later,
             run_in_thread=run_inline,
             message_bytes=1000,

@@ -7,8 +7,8 @@ from kvorum.errors import Code
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
 from kvorum.proxy.keyspaces.held_calls import KEYSPACE_BYTES, HeldCalls, HeldTotal
-from kvorum.proxy.keyspaces.routing import Copy, Route, choose
-from kvorum.proxy.keyspaces.survey import WITHOUT_KEYSPACES, group
+from kvorum.proxy.keyspaces.routing import Copy, Route, choose_route
+from kvorum.proxy.keyspaces.survey import WITHOUT_KEYSPACES, group_by_cluster
 from kvorum.proxy.tenants.namespaces_file import NamespacesFileError, parse_namespaces_file
 
 OLD, NEW = Route("east", 1, 10, 7, 1), Route("west", 2, 20, 7, 2)
@@ -31,12 +31,12 @@ OLD, NEW = Route("east", 1, 10, 7, 1), Route("west", 2, 20, 7, 2)
 )
 def test_choice(copies, previous, expected):
     listed = [Copy(route, CatalogEntry.State.Value(state), 1) for route, state in copies.items()]
-    chosen = choose("a", listed, previous, all_responded=True)
+    chosen = choose_route("a", listed, previous, all_responded=True)
     assert expected in chosen.message if isinstance(expected, str) else chosen == expected
 
 
 def test_a_keyspace_may_exist_in_an_unreachable_cluster():
-    assert choose("a", [], None, all_responded=False).code == errors.Code.UNAVAILABLE
+    assert choose_route("a", [], None, all_responded=False).code == errors.Code.UNAVAILABLE
 
 
 def test_held_calls_are_bounded_by_bytes_and_deadline():
@@ -91,10 +91,10 @@ def test_invalid_files(text, error):
 def test_a_copy_is_not_chosen_beside_a_later_epoch_or_the_replica_of_the_previous_lineage():
     old, later, unrelated = Route("a", 1, 1, 7, 1), Route("b", 2, 2, 7, 9), Route("c", 3, 3, 8, 1)
     superseded = [Copy(old, CatalogEntry.ACTIVE, 1), Copy(later, CatalogEntry.RETIRED, 1)]
-    assert "latest epoch" in choose("k", superseded, None, all_responded=True).message
+    assert "latest epoch" in choose_route("k", superseded, None, all_responded=True).message
     moving = [Copy(unrelated, CatalogEntry.ACTIVE, 1), Copy(later, CatalogEntry.REPLICA, 1)]
-    assert choose("k", moving, later, all_responded=True).code == Code.UNAVAILABLE
-    assert choose("k", moving[:1], later, all_responded=False) == unrelated
+    assert choose_route("k", moving, later, all_responded=True).code == Code.UNAVAILABLE
+    assert choose_route("k", moving[:1], later, all_responded=False) == unrelated
 
 
 @pytest.mark.parametrize(
@@ -107,4 +107,4 @@ def test_a_copy_is_not_chosen_beside_a_later_epoch_or_the_replica_of_the_previou
     ids=["one cluster", "source and standby", "etcd and standby"],
 )
 def test_endpoints_are_grouped_by_cluster(ids, groups):
-    assert group("abc", ids) == groups
+    assert group_by_cluster("abc", ids) == groups

@@ -16,7 +16,7 @@ from kvorum.methods import LEASE_REVOKE
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.lease import keep_alive
-from kvorum.proxy.lease.keep_alive import FIRST_PAUSE_S, LAST_PAUSE_S, MAX_PENDING, STALLED_S, KeepAliveService
+from kvorum.proxy.lease.keep_alive import MAX_BACKOFF_S, MAX_PENDING, MIN_BACKOFF_S, STALL_TIMEOUT_S, KeepAliveService
 from kvorum.wire import grpc
 from kvorum.wire.calls import Fields
 from kvorum.wire.head import Head
@@ -258,7 +258,7 @@ def test_asks_wait_for_upstream_and_are_repeated(proxy: Proxy) -> None:
     assert len(proxy.upstreams) == 2 and proxy.upstream.asked == [2]
     for _ in range(8):
         proxy.upstream.end(Code.UNAVAILABLE, "connection error: refused")
-        proxy.wait(LAST_PAUSE_S)
+        proxy.wait(MAX_BACKOFF_S)
     assert len(proxy.upstreams) == 10
     proxy.upstream.answer((2, 6))
     assert stream.answers == [(1, 5), (2, 6)] and stream.ended is None
@@ -277,15 +277,15 @@ def test_pauses_between_attempts_grow(proxy: Proxy) -> None:
         while len(proxy.upstreams) == opened:
             proxy.wait(0.01)
         pauses.append(round(proxy.clock.now - began, 2))
-    assert pauses[0] == 0.01 and pauses[-1] == LAST_PAUSE_S and pauses == sorted(pauses)
-    assert pauses[1] == pytest.approx(FIRST_PAUSE_S)
+    assert pauses[0] == 0.01 and pauses[-1] == MAX_BACKOFF_S and pauses == sorted(pauses)
+    assert pauses[1] == pytest.approx(MIN_BACKOFF_S)
 
 
 def test_an_upstream_that_does_not_answer_is_given_up(proxy: Proxy) -> None:
     handler, stream = proxy.client()
     ask(handler, 1)
     proxy.turn()
-    proxy.wait(STALLED_S - 0.1)
+    proxy.wait(STALL_TIMEOUT_S - 0.1)
     assert not proxy.upstream.cancelled
     proxy.wait(0.2)
     assert proxy.upstreams[0].cancelled and proxy.upstreams[1].asked == [1]

@@ -13,7 +13,7 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.mvcc_pb2 import KeyValue
-from kvorum.proxy.tenants.leases import ROUND_S, LeaseChecks
+from kvorum.proxy.tenants.leases import POLL_INTERVAL_S, LeaseChecks
 from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenant import Tenant
@@ -46,12 +46,12 @@ def workers(tmp_path: Path, clock: Clock) -> Iterator[Workers]:
 
 def admits(tenant: Tenant, path: str, request: Message, reply: bytes = b"", code: int = 0) -> bool:
     try:
-        _, passage = tenant.enter(path, request.SerializeToString())
+        _, passage = tenant.admit(path, request.SerializeToString())
     except ApiError as error:
         assert error.status.code == Code.RESOURCE_EXHAUSTED
         return False
     if passage is not None:
-        passage.settle(code, "", reply)
+        passage.filter_unary(code, "", reply)
     return True
 
 
@@ -64,13 +64,13 @@ def test_rewriting_one_key_is_held_to_the_rate(workers: Workers, clock: Clock, p
     for step in range(1000):
         admits(tenants[step % 2], path, write)
         clock.advance(0.1)
-    assert 500_000 <= sum(tenant.written.total_bytes for tenant in tenants) <= 500_000 + 5000 + 10_010
+    assert 500_000 <= sum(tenant.write_rate.total_bytes for tenant in tenants) <= 500_000 + 5000 + 10_010
 
 
 def test_a_tenant_over_its_write_rate_may_read_and_delete(workers: Workers) -> None:
     tenant, _ = workers(write_bytes_per_second=10)
     assert [admits(tenant, PUT, LARGE_PUT) for _ in range(2)] == [True, False]
-    assert tenant.refused["write_bytes_per_second"] == 1
+    assert tenant.rejections["write_bytes_per_second"] == 1
     assert admits(tenant, RANGE, rpc.RangeRequest(key=b"k"))
     assert admits(tenant, DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k"))
     assert admits(tenant, TXN, rpc.TxnRequest(success=[{"request_delete_range": {"key": b"k"}}]))
@@ -82,10 +82,10 @@ def test_a_tenant_over_its_write_rate_may_read_and_delete(workers: Workers) -> N
 def test_a_put_that_keeps_the_value_is_charged_for_it(workers: Workers, keys: int | None) -> None:
     tenant, _ = workers(write_bytes_per_second=5000, keys=keys)
     assert tenant.usage is not None
-    tenant.usage.begin_reading()
+    tenant.usage.begin_listing()
     tenant.usage.on_page([KeyValue(key=b"a/k", value=bytes(10_000))])
-    tenant.usage.end_reading(2)
-    tenant.usage.is_followed = True
+    tenant.usage.end_listing(2)
+    tenant.usage.is_watched = True
     assert [admits(tenant, PUT, rpc.PutRequest(key=b"k", ignore_value=True)) for _ in range(2)] == [True, False]
 
 
@@ -120,7 +120,7 @@ class Cluster:
 
 def test_grants_in_flight_count_and_failed_or_revoked_ones_do_not(workers: Workers) -> None:
     one, other = workers(leases=2)
-    one.enter(LEASE_GRANT, GRANT.SerializeToString())
+    one.admit(LEASE_GRANT, GRANT.SerializeToString())
     assert admits(other, LEASE_GRANT, GRANT, code=Code.OUT_OF_RANGE)
     assert admits(other, LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=60))
     assert not admits(one, LEASE_GRANT, GRANT)
@@ -145,7 +145,7 @@ def test_a_lease_counts_until_the_cluster_reports_it_gone(workers: Workers, cloc
     clock.advance(60)
     assert len(tenant.leases) == 1
     cluster.status = (0, "")
-    clock.advance(ROUND_S)
+    clock.advance(POLL_INTERVAL_S)
     assert admits(tenant, LEASE_GRANT, GRANT)
 
 
@@ -154,7 +154,7 @@ def test_a_rejection_makes_all_workers_find_leases_revoked_elsewhere(workers: Wo
     Cluster(tenants, clock, -1)
     assert admits(one, LEASE_GRANT, GRANT)
     assert not admits(other, LEASE_GRANT, GRANT)
-    clock.advance(ROUND_S)
+    clock.advance(POLL_INTERVAL_S)
     assert admits(other, LEASE_GRANT, GRANT)
 
 
@@ -189,7 +189,7 @@ def test_implicit_leases_count(workers: Workers, clock: Clock, path: str, kind: 
     assert admits(other, path, kind(name=b"x", lease=31), reply.SerializeToString())
     assert admits(one, LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=31))
     assert admits(one, path, kind(name=b"x"), code=Code.CANCELLED)
-    clock.advance(SESSION_TTL_S - ROUND_S)
+    clock.advance(SESSION_TTL_S - POLL_INTERVAL_S)
     assert not admits(one, LEASE_GRANT, GRANT)
-    clock.advance(2 * ROUND_S)
+    clock.advance(2 * POLL_INTERVAL_S)
     assert admits(one, LEASE_GRANT, GRANT)

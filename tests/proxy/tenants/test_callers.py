@@ -39,7 +39,7 @@ class Door:
 
     def apply(self, text: str) -> None:
         self.tenants.apply(parse_namespaces_file(text, "f"))
-        self.callers.forget()
+        self.callers.invalidate()
 
     def caller(
         self,
@@ -69,8 +69,8 @@ class Door:
 
 def test_a_user_comes_before_a_certificate_and_that_before_an_authority() -> None:
     door = Door()
-    door.tokens.learn("t", "alice")
-    door.tokens.learn("u", "bob")
+    door.tokens.remember("t", "alice")
+    door.tokens.remember("u", "bob")
     assert door.tenant(token="t", name="cn", authority="proxy.test") == "by-user"
     assert door.tenant(authorization="Bearer t") == "by-user"
     assert door.tenant(token="u", name="cn", authority="proxy.test") == "by-name"
@@ -99,7 +99,7 @@ def test_blanks_around_metadata_are_no_part_of_it() -> None:
 
 def test_the_default_is_for_everybody_else() -> None:
     door = Door(FILE + DEFAULT)
-    door.tokens.learn("u", "bob")
+    door.tokens.remember("u", "bob")
     assert door.tenant(token="u") == "rest"
     assert door.tenant(name="cn") == "by-name"
 
@@ -109,7 +109,7 @@ def test_a_token_that_is_not_known_makes_nobody_the_default() -> None:
     outcome: list[Status | None] = []
     with pytest.raises(AdmissionPending) as raised:
         door.caller(token="stranger")
-    raised.value.join(outcome.append, 0)
+    raised.value.enqueue(outcome.append, 0)
     door.upstream.refuse(AUTH_STATUS, *errors.INVALID_AUTH_TOKEN)
     assert outcome == [errors.INVALID_AUTH_TOKEN]
 
@@ -119,7 +119,7 @@ def test_a_token_that_came_another_way_is_tried_with_the_file_s_users() -> None:
     outcome: list[Status | None] = []
     with pytest.raises(AdmissionPending) as raised:
         door.caller(token="simple.7")
-    raised.value.join(outcome.append, 0)
+    raised.value.enqueue(outcome.append, 0)
     door.upstream.answer(AUTH_STATUS, AuthStatusResponse(enabled=True))
     door.upstream.refuse(USER_GET, *errors.PERMISSION_DENIED)  # root
     door.upstream.answer(USER_GET, AuthUserGetResponse())
@@ -137,7 +137,7 @@ def test_a_json_web_token_waits_for_the_cluster_s_word() -> None:
     outcome: list[Status | None] = []
     with pytest.raises(AdmissionPending) as raised:
         door.caller(token=JWT)
-    raised.value.join(outcome.append, 0)
+    raised.value.enqueue(outcome.append, 0)
     door.upstream.answer(AUTH_STATUS, AuthStatusResponse(enabled=True))
     door.upstream.answer(USER_GET, AuthUserGetResponse())
     assert outcome == [None]

@@ -3,10 +3,10 @@
 import pytest
 
 from kvorum.proxy.tenants.namespaces_file import (
+    Account,
     Limits,
     NamespacesFile,
     NamespacesFileError,
-    Reader,
     TenantEntry,
     parse_namespaces_file,
 )
@@ -57,7 +57,7 @@ tenants:
             ),
             TenantEntry(name="rest", namespace=b"\xff\xff\xff\xff", default=True),
         ),
-        Reader("counter", ""),
+        Account("counter", ""),
     )
 
 

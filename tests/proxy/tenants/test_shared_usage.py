@@ -25,8 +25,8 @@ def test_a_worker_s_requests_are_taken_once_by_each_other(workers: list[SharedUs
     one.add_request()
     one.add_request()
     three.add_request()
-    assert [row.take_others() for row in (one, two, three)] == [1, 3, 2]
-    assert [row.take_others() for row in (one, two, three)] == [0, 0, 0]
+    assert [row.take_other_requests() for row in (one, two, three)] == [1, 3, 2]
+    assert [row.take_other_requests() for row in (one, two, three)] == [0, 0, 0]
 
 
 def test_watches_are_those_of_all(workers: list[SharedUsage]) -> None:
@@ -52,7 +52,7 @@ def test_the_watches_of_a_worker_that_died_are_gone(workers: list[SharedUsage], 
     again = SharedUsage(str(tmp_path / "tenants"), 1, 3)
     try:
         assert one.watches == 3
-        assert one.take_others() == 1
+        assert one.take_other_requests() == 1
         again.row("alpha").add_watches(1)
         assert one.watches == 4
     finally:
@@ -68,7 +68,7 @@ def test_limits_hold_for_all_workers_together(workers: list[SharedUsage]) -> Non
         count = 0
         for number in range(calls):
             try:
-                tenants[number % 3].enter(RANGE, b"")
+                tenants[number % 3].admit(RANGE, b"")
             except ApiError as error:
                 assert error.status.code == Code.RESOURCE_EXHAUSTED
             else:

@@ -10,7 +10,14 @@ from kvorum.errors import Code, Status
 from kvorum.methods import AUTH_STATUS, USER_GET
 from kvorum.pb.rpc_pb2 import AuthStatusResponse, AuthUserGetRequest, AuthUserGetResponse
 from kvorum.proxy.tenants import tokens as tokens_module
-from kvorum.proxy.tenants.tokens import NOT_CHECKED, STRANGER, WAITING_OVERHEAD_BYTES, Tokens, named_user, plain_token
+from kvorum.proxy.tenants.tokens import (
+    NOT_CHECKED,
+    UNLISTED_USER,
+    WAITING_OVERHEAD_BYTES,
+    Tokens,
+    jwt_username,
+    strip_bearer,
+)
 from tests.proxy.fakes import FakeUpstream
 
 METADATA = ((b"token", b"t"),)
@@ -22,7 +29,7 @@ def token_of(header: object, claims: object) -> str:
 
 
 def test_A14_the_user_that_a_json_web_token_names() -> None:
-    assert named_user(token_of({"alg": "RS256"}, {"username": "alice", "exp": 1})) == "alice"
+    assert jwt_username(token_of({"alg": "RS256"}, {"username": "alice", "exp": 1})) == "alice"
 
 
 @pytest.mark.parametrize(
@@ -42,21 +49,21 @@ def test_A14_the_user_that_a_json_web_token_names() -> None:
     ],
 )
 def test_what_names_nobody(token: str) -> None:
-    assert named_user(token) is None
+    assert jwt_username(token) is None
 
 
 def test_A15_a_bearer_token_is_the_token() -> None:
-    assert plain_token("Bearer abc") == "abc"
-    assert plain_token("abc") == "abc"
+    assert strip_bearer("Bearer abc") == "abc"
+    assert strip_bearer("abc") == "abc"
 
 
 def test_what_the_cluster_gave_out_is_known_and_the_oldest_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tokens_module, "MOST_TOKENS", 2)
+    monkeypatch.setattr(tokens_module, "MAX_TOKENS", 2)
     tokens = Tokens(FakeUpstream())
-    tokens.learn("a", "alice")
-    tokens.learn("b", "bob")
+    tokens.remember("a", "alice")
+    tokens.remember("b", "bob")
     assert tokens.user_of("a") == "alice"
-    tokens.learn("c", "carol")
+    tokens.remember("c", "carol")
     assert [tokens.user_of(token) for token in "abc"] == ["alice", None, "carol"]
 
 
@@ -67,7 +74,7 @@ class Checking:
         self.outcomes: list[Status | None] = []
 
     def check(self, token: str = "t") -> None:
-        self.tokens.check(token, "alice", METADATA, self.outcomes.append, 0)
+        self.tokens.verify_user(token, "alice", METADATA, self.outcomes.append, 0)
 
     def is_on(self) -> None:
         self.upstream.answer(AUTH_STATUS, AuthStatusResponse(enabled=True))
@@ -129,8 +136,8 @@ def test_a_cluster_that_cannot_be_asked() -> None:
 
 
 def test_checks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tokens_module, "MOST_CHECKS", 2)
-    monkeypatch.setattr(tokens_module, "MOST_WAITING_BYTES", 3 * WAITING_OVERHEAD_BYTES)
+    monkeypatch.setattr(tokens_module, "MAX_CHECKS", 2)
+    monkeypatch.setattr(tokens_module, "MAX_WAITING_BYTES", 3 * WAITING_OVERHEAD_BYTES)
     checking = Checking()
     for token in ("a", "b", "c"):
         checking.check(token)
@@ -145,7 +152,7 @@ class Finding(Checking):
 
     def __init__(self, users: tuple[str, ...] = ("alice", "bob")) -> None:
         super().__init__()
-        self.tokens.find("t", users, METADATA, self.outcomes.append, 0)
+        self.tokens.probe_users("t", users, METADATA, self.outcomes.append, 0)
 
     def tried(self, answer: Status | None) -> str:
         """Whom the cluster is asked for next, and answers so."""
@@ -181,9 +188,9 @@ def test_a_token_of_none_of_them_is_a_stranger_s_until_the_file_is_read_again() 
     for answer in (errors.PERMISSION_DENIED, errors.USER_NOT_FOUND, errors.PERMISSION_DENIED):
         finding.tried(answer)
     assert finding.outcomes == [None]
-    assert finding.tokens.user_of("t") == STRANGER
-    finding.tokens.learn("u", "alice")
-    finding.tokens.forget_strangers()
+    assert finding.tokens.user_of("t") == UNLISTED_USER
+    finding.tokens.remember("u", "alice")
+    finding.tokens.evict_unlisted()
     assert [finding.tokens.user_of(token) for token in "tu"] == [None, "alice"]
 
 
@@ -206,7 +213,7 @@ def test_a_token_that_cannot_be_tried_is_not_tried_further(answer: Status, outco
 
 
 def test_so_many_users_are_not_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tokens_module, "MOST_TRIED", 2)
+    monkeypatch.setattr(tokens_module, "MAX_PROBED_USERS", 2)
     assert Finding().upstream.waits(AUTH_STATUS) == 1
     finding = Finding(("alice", "bob", "carol"))
     assert finding.outcomes == [errors.INVALID_AUTH_TOKEN]

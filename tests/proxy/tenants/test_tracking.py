@@ -20,7 +20,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
 from kvorum.proxy.tenants import tenant as tenant_module
-from kvorum.proxy.tenants.namespaces_file import Limits, NamespacesFile, Reader, TenantEntry
+from kvorum.proxy.tenants.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tracking import (
     FIRST_PAGE_KEYS,
@@ -36,13 +36,13 @@ from tests.fakes import Clock
 from tests.proxy.fakes import FakeStream, FakeUpstream
 
 LOGGER = Logger((lambda _level, _line: None,), Level.INFO, LogFormat.JSON)
-READER = Reader("counter", "secret")
+READER = Account("counter", "secret")
 
 
 class Followed:
     """One limited tenant, followed, among fakes."""
 
-    def __init__(self, *, keys: int | None = 2, size: int | None = None, reader: Reader | None = None) -> None:
+    def __init__(self, *, keys: int | None = 2, size: int | None = None, reader: Account | None = None) -> None:
         self.upstream = FakeUpstream()
         self.clock = Clock()
         self.tracking = UsageTracker(
@@ -53,7 +53,7 @@ class Followed:
             (TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(keys=keys, bytes=size)),), reader
         )
         self.tenants.apply(self.file)
-        self.tracking.follow(self.tenants.all, reader)
+        self.tracking.track(self.tenants.all, reader)
         (self.tenant,) = self.tenants.all
 
     @property
@@ -95,7 +95,7 @@ class Followed:
         return self.create()
 
     def put(self, key: bytes) -> ResponseFilter | None:
-        _, passage = self.tenant.enter(PUT, PutRequest(key=key).SerializeToString())
+        _, passage = self.tenant.admit(PUT, PutRequest(key=key).SerializeToString())
         return passage
 
     def put_later(self, key: bytes) -> list[Status | None]:
@@ -112,7 +112,7 @@ class Followed:
 
         with pytest.raises(AdmissionPending) as raised:
             self.put(key)
-        raised.value.join(retry, 0)
+        raised.value.enqueue(retry, 0)
         return outcome
 
 
@@ -167,7 +167,7 @@ def test_a_cluster_that_was_restored_to_an_earlier_state_is_read_anew() -> None:
     followed.started([b"k", b"l"])
     passage = followed.put(b"k")
     assert passage is not None
-    passage.settle(0, "", PutResponse(header={"revision": 12}).SerializeToString())
+    passage.filter_unary(0, "", PutResponse(header={"revision": 12}).SerializeToString())
     followed.stream.end(14, "lost")
     followed.reopen(3)
     assert not followed.tracking.ready
@@ -178,13 +178,13 @@ def test_a_cluster_that_was_restored_to_an_earlier_state_is_read_anew() -> None:
     assert outcome == [None]
     usage = followed.tenant.usage
     assert usage is not None
-    assert (usage.keys, usage.revision, usage.waits_for) == (1, 3, None)
+    assert (usage.keys, usage.revision, usage.awaited_revision) == (1, 3, None)
 
 
 def test_another_endpoint_gets_the_watches() -> None:
     followed = Followed()
     followed.started([])
-    followed.tracking.move()
+    followed.tracking.reconnect()
     assert followed.stream.ended
     followed.reopen()
     followed.create()
@@ -248,7 +248,7 @@ def test_no_call_is_refused_before_a_look_that_began_after_it() -> None:
     assert len(followed.stream.take()) == 1  # a member that is behind says nothing: asked again
     followed.tell(WatchResponse(watch_id=-1, header={"revision": 12}))
     assert outcome == [Status(Code.RESOURCE_EXHAUSTED, 'tenant "a" is over its limit: keys is 1')]
-    assert followed.tenant.refused["keys"] == 1
+    assert followed.tenant.rejections["keys"] == 1
 
 
 def test_a_look_finds_what_was_deleted() -> None:
@@ -277,7 +277,7 @@ def test_a_look_that_takes_too_long_ends_with_what_is_known() -> None:
 
 
 def test_calls_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tenant_module, "MOST_WAITING_BYTES", 2 * tenant_module.WAITING_OVERHEAD_BYTES)
+    monkeypatch.setattr(tenant_module, "MAX_WAITING_BYTES", 2 * tenant_module.WAITING_OVERHEAD_BYTES)
     followed = Followed(keys=1)
     followed.started([b"k"])
     followed.put_later(b"l")  # looked at already
@@ -306,8 +306,8 @@ def test_before_the_namespace_was_read_writes_wait_and_end_as_unavailable() -> N
     followed.clock.advance(REFRESH_TIMEOUT_S)
     assert outcome == [Status(Code.UNAVAILABLE, 'the storage usage of tenant "a" is temporarily unknown')]
     with pytest.raises(ApiError):  # what needs no figure does not wait
-        followed.tenant.enter("/etcdserverpb.KV/Compact", b"")
-    followed.tenant.enter("/etcdserverpb.KV/DeleteRange", b"")
+        followed.tenant.admit("/etcdserverpb.KV/Compact", b"")
+    followed.tenant.admit("/etcdserverpb.KV/DeleteRange", b"")
 
 
 def test_before_the_namespace_was_read_writes_wait_and_go_on() -> None:
@@ -325,14 +325,14 @@ def test_acknowledged_writes_that_changed_nothing_are_let_go_by_a_progress_reque
     passage = followed.put(b"k")
     assert passage is not None
     reply = PutResponse(header={"revision": 15}).SerializeToString()
-    assert passage.settle(0, "", reply) == (0, "", reply)
+    assert passage.filter_unary(0, "", reply) == (0, "", reply)
     usage = followed.tenant.usage
     assert usage is not None
-    assert usage.held_keys == 1
+    assert usage.reserved_keys == 1
     followed.clock.advance(TICK_S)
     assert len(followed.stream.take()) == 1
     followed.tell(WatchResponse(watch_id=-1, header={"revision": 15}))
-    assert usage.held_keys == 0
+    assert usage.reserved_keys == 0
     followed.clock.advance(TICK_S)
     assert followed.stream.take() == []
 
@@ -345,9 +345,9 @@ def test_what_an_answer_says_of_a_write(code: Code, held: int) -> None:
     followed.started([])
     passage = followed.put(b"k")
     assert passage is not None
-    passage.settle(code, "", PutResponse(header={"revision": 15}).SerializeToString())
+    passage.filter_unary(code, "", PutResponse(header={"revision": 15}).SerializeToString())
     assert followed.tenant.usage is not None
-    assert followed.tenant.usage.held_keys == held
+    assert followed.tenant.usage.reserved_keys == held
 
 
 def test_a_changed_limit_is_followed_on_and_none_is_followed_no_more() -> None:
@@ -357,7 +357,7 @@ def test_a_changed_limit_is_followed_on_and_none_is_followed_no_more() -> None:
     def apply(limits: Limits) -> None:
         entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=limits)
         followed.tenants.apply(NamespacesFile((entry,)))
-        followed.tracking.follow(followed.tenants.all, None)
+        followed.tracking.track(followed.tenants.all, None)
 
     apply(Limits(keys=2))
     assert followed.put(b"l") is not None

@@ -28,23 +28,23 @@ def event(key: bytes, value: bytes | None) -> Event:
 
 def known(*kvs: KeyValue, revision: int = 10) -> Usage:
     usage = Usage(2)
-    usage.begin_reading()
+    usage.begin_listing()
     usage.on_page(kvs)
-    usage.end_reading(revision)
+    usage.end_listing(revision)
     return usage
 
 
 def figures(usage: Usage) -> tuple[int, int, int, int]:
-    return usage.keys, usage.bytes, usage.held_keys, usage.held_bytes
+    return usage.keys, usage.bytes, usage.reserved_keys, usage.reserved_bytes
 
 
 def test_nothing_is_known_before_the_namespace_was_read() -> None:
     usage = Usage(2)
     assert usage.revision is None
-    usage.begin_reading()
+    usage.begin_listing()
     usage.on_page([kv(b"a", b"1")])
     assert usage.revision is None
-    usage.end_reading(7)
+    usage.end_listing(7)
     assert usage.revision == 7
     assert figures(usage) == (1, 2, 0, 0)
 
@@ -62,20 +62,20 @@ def test_a_write_counts_from_when_it_leaves_until_its_events_have_come() -> None
     usage = known()
     growth = usage.growth_of_put(put(b"a", b"12"))
     assert (growth.keys, growth.bytes) == (1, 3)
-    usage.hold(growth)
+    usage.reserve(growth)
     assert figures(usage) == (0, 0, 1, 3)
     usage.on_acknowledged(growth, 11)
-    assert usage.waits_for == 11
+    assert usage.awaited_revision == 11
     assert figures(usage) == (0, 0, 1, 3)
     usage.on_events([event(b"a", b"12")], 11)
     assert figures(usage) == (1, 3, 0, 0)
-    assert usage.waits_for is None
+    assert usage.awaited_revision is None
 
 
 def test_a_write_whose_events_come_before_its_answer_does_not_count_twice() -> None:
     usage = known()
     growth = usage.growth_of_put(put(b"a", b"12"))
-    usage.hold(growth)
+    usage.reserve(growth)
     usage.on_events([event(b"a", b"12")], 11)
     assert figures(usage) == (1, 3, 0, 0)
     usage.on_acknowledged(growth, 11)
@@ -85,48 +85,48 @@ def test_a_write_whose_events_come_before_its_answer_does_not_count_twice() -> N
 def test_a_refused_write_counts_no_more() -> None:
     usage = known()
     growth = usage.growth_of_put(put(b"a"))
-    usage.hold(growth)
-    usage.on_refused(growth)
+    usage.reserve(growth)
+    usage.release(growth)
     assert figures(usage) == (0, 0, 0, 0)
 
 
 def test_a_write_of_unknown_outcome_counts_for_a_while() -> None:
     usage = known()
     growth = usage.growth_of_put(put(b"a"))
-    usage.hold(growth)
+    usage.reserve(growth)
     usage.on_unknown(growth, now=100.0)
     usage.expire(100.0 + UNKNOWN_OUTCOME_S - 0.1)
-    assert usage.held_keys == 1
+    assert usage.reserved_keys == 1
     usage.expire(100.0 + UNKNOWN_OUTCOME_S)
-    assert usage.held_keys == 0
+    assert usage.reserved_keys == 0
 
 
 def test_a_write_that_changed_nothing_is_forgotten_at_the_next_progress() -> None:
     usage = known()
     growth = usage.growth_of_put(put(b"a"))
-    usage.hold(growth)
+    usage.reserve(growth)
     usage.on_acknowledged(growth, 12)
     usage.on_progress(11)
-    assert usage.held_keys == 1
+    assert usage.reserved_keys == 1
     usage.on_progress(12)
-    assert usage.held_keys == 0
+    assert usage.reserved_keys == 0
 
 
 def test_only_what_grows_is_measured_against_a_limit() -> None:
     usage = known(kv(b"a", b"123"))
-    assert usage.fits(usage.growth_of_put(put(b"a", b"1")), 1, 4) is None
-    assert usage.fits(usage.growth_of_put(put(b"a", b"1234")), 1, 4) == "bytes"
-    assert usage.fits(usage.growth_of_put(put(b"b")), 1, None) == "keys"
-    assert usage.fits(usage.growth_of_put(put(b"b")), 2, 5) is None
-    assert usage.fits(usage.growth_of_put(PutRequest(key=b"t/b", ignore_value=True)), 0, 0) is None
-    assert usage.fits(usage.growth_of_put(put(b"b")), None, None) is None
+    assert usage.exceeded_limit(usage.growth_of_put(put(b"a", b"1")), 1, 4) is None
+    assert usage.exceeded_limit(usage.growth_of_put(put(b"a", b"1234")), 1, 4) == "bytes"
+    assert usage.exceeded_limit(usage.growth_of_put(put(b"b")), 1, None) == "keys"
+    assert usage.exceeded_limit(usage.growth_of_put(put(b"b")), 2, 5) is None
+    assert usage.exceeded_limit(usage.growth_of_put(PutRequest(key=b"t/b", ignore_value=True)), 0, 0) is None
+    assert usage.exceeded_limit(usage.growth_of_put(put(b"b")), None, None) is None
 
 
 def test_the_next_write_of_a_key_on_its_way_is_an_update() -> None:
     usage = known()
-    usage.hold(usage.growth_of_put(put(b"a", b"12")))
-    assert usage.fits(usage.growth_of_put(put(b"a", b"34")), 1, 3) is None
-    assert usage.fits(usage.growth_of_put(put(b"b")), 1, None) == "keys"
+    usage.reserve(usage.growth_of_put(put(b"a", b"12")))
+    assert usage.exceeded_limit(usage.growth_of_put(put(b"a", b"34")), 1, 3) is None
+    assert usage.exceeded_limit(usage.growth_of_put(put(b"b")), 1, None) == "keys"
 
 
 def test_a_transaction_adds_what_the_larger_branch_adds() -> None:
@@ -148,12 +148,12 @@ def test_a_transaction_adds_what_the_larger_branch_adds() -> None:
 def test_reading_again_replaces_what_was_known() -> None:
     usage = known(kv(b"a", b"1"))
     growth = usage.growth_of_put(put(b"b", b"1"))
-    usage.hold(growth)
-    usage.lose()
+    usage.reserve(growth)
+    usage.mark_unknown()
     assert usage.revision is None
-    usage.begin_reading()
+    usage.begin_listing()
     usage.on_page([kv(b"b", b"1"), kv(b"c")])
-    usage.end_reading(20)
+    usage.end_listing(20)
     assert figures(usage) == (2, 3, 0, 0)
     usage.on_acknowledged(growth, 15)
     assert figures(usage) == (2, 3, 0, 0)
@@ -197,8 +197,8 @@ class OneProxy(RuleBasedStateMachine):
     @rule(key=KEYS, value=VALUES)
     def write(self, key: bytes, value: bytes) -> None:
         growth = self.usage.growth_of_put(put(key, value))
-        if self.usage.fits(growth, MOST_KEYS, MOST_BYTES) is None:
-            self.usage.hold(growth)
+        if self.usage.exceeded_limit(growth, MOST_KEYS, MOST_BYTES) is None:
+            self.usage.reserve(growth)
             self.leaving.append((key, value, growth))
 
     @rule(key=KEYS)
@@ -213,7 +213,7 @@ class OneProxy(RuleBasedStateMachine):
             self.cluster.write(key, value)
             self.unanswered.append((self.cluster.revision, growth))
         else:
-            self.usage.on_refused(growth)
+            self.usage.release(growth)
 
     @precondition(lambda self: self.unanswered)
     @rule()
@@ -229,10 +229,10 @@ class OneProxy(RuleBasedStateMachine):
 
     @rule()
     def read_again(self) -> None:
-        self.usage.lose()
-        self.usage.begin_reading()
+        self.usage.mark_unknown()
+        self.usage.begin_listing()
         self.usage.on_page([kv(key, value) for key, value in self.cluster.keys.items()])
-        self.usage.end_reading(self.cluster.revision)
+        self.usage.end_listing(self.cluster.revision)
 
     @invariant()
     def the_cluster_holds_no_more_than_the_limits(self) -> None:

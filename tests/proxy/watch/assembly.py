@@ -237,7 +237,7 @@ class ProxyWorld:
             call_later=self.member.clock.call_later,
             now=self.member.clock.time,
         )
-        self.upstream.listeners.append(self.service.move)
+        self.upstream.listeners.append(self.service.reconnect)
         self.fronts = [self]
 
     def __getattr__(self, name: str) -> Any:

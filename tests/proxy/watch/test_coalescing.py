@@ -37,7 +37,7 @@ def test_ten_thousand_watches_of_a_key_are_one_upstream_watch_on_one_stream(worl
     at = world.put()
     world.run()
     assert all(revisions(client.take()) == [at] * 100 for client in clients)
-    figures = world.service.figures()
+    figures = world.service.metrics()
     assert figures["etcd_grpc_proxy_watchers_coalescing_total"] == 9_999
     assert figures["etcd_grpc_proxy_events_coalescing_total"] == 9_999
 
@@ -183,7 +183,7 @@ def test_the_last_stream_to_go_takes_the_upstream_streams_with_it(world: ProxyWo
         stream.on_cancel(None)
     assert not world.service._sessions and client.status is None
     assert all(end.handler is None for end in world.upstream.ends)
-    assert world.service.figures() == {
+    assert world.service.metrics() == {
         "etcd_grpc_proxy_watchers_coalescing_total": 0,
         "etcd_grpc_proxy_events_coalescing_total": 0,
     }
@@ -256,7 +256,7 @@ def test_many_future_starts_come_and_go(world: ProxyWorld) -> None:
     client.take()
     (session,) = world.service._sessions.values()
     (group,) = session.groups.values()
-    assert len(group._starts) <= 2 * len(group.later) + 64
+    assert len(group._starts) <= 2 * len(group.future) + 64
     at = [world.put() for _ in range(20)]
     world.run()
     got = client.take()

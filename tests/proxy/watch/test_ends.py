@@ -17,7 +17,7 @@ from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.service import WatchService
 from kvorum.proxy.watch.session import WatchSession
-from kvorum.proxy.watch.spec import refusal_text
+from kvorum.proxy.watch.spec import rejection_text
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import UpstreamWatchStream
 from tests.fakes import Head
@@ -106,7 +106,7 @@ def test_a_stream_that_ends_before_its_answer_leaves_nothing(world: ProxyWorld) 
     world.run()
     assert (world.upstream_watches, world.service.shared.watches) == (1, 1)
     (session,) = world.service._sessions.values()
-    assert [group.notified for group in session.groups.values()] == [{}]
+    assert [group.progress_watches for group in session.groups.values()] == [{}]
 
 
 def test_W15_W16_a_compacted_watch_keeps_its_id_and_stops_progress_until_it_is_canceled(world: ProxyWorld) -> None:
@@ -323,7 +323,7 @@ def test_a_watch_that_outlives_its_token_closes_the_stream(world: ProxyWorld, er
     world.upstream.switch()
     handler = world.upstream.ends[-1].handler
     assert handler is not None
-    refusal = WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=refusal_text(*error))
+    refusal = WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=rejection_text(*error))
     handler.on_message(refusal.SerializeToString())
     world.run()
     for client in clients:

@@ -37,8 +37,8 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_replies, "CHUNK_BYTES", 100)
     monkeypatch.setattr(batch, "FRAGMENT_BYTES", 300)
     monkeypatch.setattr(upstream_stream, "SEND_BYTES", 50)
-    monkeypatch.setattr(session, "MOST_ASKS", 3)
-    monkeypatch.setattr(session, "RANGES_OF_TXN", 2)
+    monkeypatch.setattr(session, "MAX_BATCH_REQUESTS", 3)
+    monkeypatch.setattr(session, "RANGES_PER_TXN", 2)
 
 
 class Script:
@@ -47,7 +47,7 @@ class Script:
     def __init__(self, mark_bytes: int, kept_bytes: int, all_kept_bytes: int) -> None:
         self.world = ProxyWorld(fronts=2, ring_bytes=2500)
         self.world.upstream.most_ranges = 1 if kept_bytes == 600 else 128
-        self.world.service.shared.max_kept_bytes = all_kept_bytes
+        self.world.service.shared.max_buffered_bytes = all_kept_bytes
         self.mark_bytes = mark_bytes
         self.kept_bytes = kept_bytes
         self.streams = [self.open(), self.open(), self.open()]
@@ -115,21 +115,21 @@ class Script:
             assert stream.client.handler is not None
             stream.client.handler.on_cancel(None)
         shared = world.service.shared
-        assert (shared.kept_bytes, shared.watches, world.service.upstream_watches) == (0, 0, 0)
+        assert (shared.buffered_bytes, shared.watches, world.service.upstream_watches) == (0, 0, 0)
         world.settle()
         assert world.upstream_watches == 0
 
 
 def play_all(sizes: tuple[int, int, int], steps: list[tuple[str, int, int, int]]) -> None:
-    kept_bytes = group.KEPT_BYTES
-    group.KEPT_BYTES = sizes[1]  # type: ignore[misc]  # a limit made small
+    kept_bytes = group.MAX_BUFFER_BYTES
+    group.MAX_BUFFER_BYTES = sizes[1]  # type: ignore[misc]  # a limit made small
     try:
         script = Script(*sizes)
         for name, a, b, c in steps:
             script.play(name, a, b, c)
         script.finish()
     finally:
-        group.KEPT_BYTES = kept_bytes  # type: ignore[misc]
+        group.MAX_BUFFER_BYTES = kept_bytes  # type: ignore[misc]
 
 
 @pytest.mark.parametrize("sizes", SIZES, ids=str)

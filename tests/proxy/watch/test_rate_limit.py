@@ -45,7 +45,7 @@ def test_creates_over_the_rate_are_delayed_in_order(world):
 def test_delayed_creates_do_not_use_up_the_rate_of_calls(world):
     with_creates(world, 40)
     for _ in range(10):
-        world.tenant.enter(RANGE, b"")
+        world.tenant.admit(RANGE, b"")
 
 
 def test_streams_take_turns_and_a_closed_one_leaves_the_queue(world):

@@ -13,7 +13,7 @@ from kvorum.proxy.watch.cohort import Cohort, CohortPhase
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.session import REFRESH_S
 from kvorum.proxy.watch.spec import Spec
-from kvorum.proxy.watch.upstream_stream import MOST_OPEN_REQUESTS, UpstreamStream, UpstreamWatch, UpstreamWatchStream
+from kvorum.proxy.watch.upstream_stream import MAX_OPEN_REQUESTS, UpstreamStream, UpstreamWatch, UpstreamWatchStream
 from kvorum.wire.grpc import Metadata
 from tests.proxy.watch.assembly import ProxyWorld
 from tests.proxy.watch.test_coalescing import opened, revisions
@@ -243,13 +243,13 @@ def test_WP5_a_progress_reply_that_overtakes_is_not_taken_for_a_later_watch() ->
     cohort = Cohort(group, CohortPhase.BEHIND, 3)
     created = WatchResponse(header=ResponseHeader(revision=9), created=True, watch_id=1).SerializeToString()
     progress = WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString()
-    line.ask_progress()
+    line.request_progress()
     line.create(UpstreamWatch(group, cohort, exact=True))
     line.on_message(created)
     line.on_message(progress)
     assert (owner.covered, group.advanced) == ([1], 0)
-    line.ask_progress()  # may have been dropped, or not
-    line.ask_progress()
+    line.request_progress()  # may have been dropped, or not
+    line.request_progress()
     line.on_message(progress)
     assert (owner.covered, group.advanced) == ([1, 2], 10)
 
@@ -259,10 +259,10 @@ def test_WP5_a_late_progress_reply_is_not_taken_for_that_to_the_next_request() -
     line = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, PatientStream()))
     line.open()
     progress = WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString()
-    line.ask_progress()
-    line.ask_progress()
+    line.request_progress()
+    line.request_progress()
     line.on_message(progress)
-    line.ask_progress()
+    line.request_progress()
     line.on_message(progress)
     line.on_message(progress)
     line.on_message(progress)  # nobody asked for this one
@@ -274,9 +274,9 @@ def test_a_member_that_drops_progress_requests_is_understood_soon_after() -> Non
     line = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, PatientStream()))
     line.open()
     for _ in range(100):
-        line.ask_progress()
+        line.request_progress()
     line.on_message(WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString())
-    assert owner.covered == [100 - MOST_OPEN_REQUESTS]
+    assert owner.covered == [100 - MAX_OPEN_REQUESTS]
 
 
 def test_a_progress_reply_that_nobody_asked_for_means_nothing() -> None:

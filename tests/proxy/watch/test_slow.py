@@ -40,7 +40,7 @@ def test_a_full_stream_delays_nobody_and_is_given_what_was_kept(world: ProxyWorl
     assert client.most_buffered_bytes < 600
     assert drained(world, client) == at
     assert world.upstream.ends[0].requests == 1, "no upstream watch was made for it"
-    assert world.service.shared.kept_bytes == 0
+    assert world.service.shared.buffered_bytes == 0
 
 
 def test_watches_of_one_stream_are_cut_between_them(world: ProxyWorld, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,15 +69,15 @@ def test_beyond_what_is_kept_it_catches_up_from_upstream(
     world: ProxyWorld, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     if limit == "group":
-        monkeypatch.setattr(group, "KEPT_BYTES", 2000)
+        monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 2000)
     else:
-        world.service.shared.max_kept_bytes = 2000
+        world.service.shared.max_buffered_bytes = 2000
     client, other = slow(world), opened(world)
     at = []
     for _ in range(50):
         at.append(world.put(value=b"v" * 100))
         world.settle()
-        assert world.service.shared.kept_bytes <= 2000
+        assert world.service.shared.buffered_bytes <= 2000
     assert revisions(other.take()) == at
     assert drained(world, client) == at
     world.pass_time(2)
@@ -87,16 +87,16 @@ def test_beyond_what_is_kept_it_catches_up_from_upstream(
 def test_one_that_never_reads_holds_a_bounded_part_of_what_came(
     world: ProxyWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(group, "KEPT_BYTES", 3000)
+    monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 3000)
     client = slow(world)
     for _ in range(200):
         world.put(value=b"v" * 100)
         world.settle()
-        assert world.service.shared.kept_bytes <= 3000
+        assert world.service.shared.buffered_bytes <= 3000
     assert client.most_buffered_bytes < 600
     assert client.handler is not None
     client.handler.on_cancel(None)
-    assert world.service.shared.kept_bytes == 0
+    assert world.service.shared.buffered_bytes == 0
 
 
 def test_a_parked_watch_can_be_canceled(world: ProxyWorld) -> None:
@@ -109,13 +109,13 @@ def test_a_parked_watch_can_be_canceled(world: ProxyWorld) -> None:
     assert replies[-1].canceled and revisions(replies) == at[: len(replies) - 1]
     world.run()
     assert client.take() == []
-    assert (world.service.shared.kept_bytes, world.upstream_watches) == (0, 0)
+    assert (world.service.shared.buffered_bytes, world.upstream_watches) == (0, 0)
 
 
 def test_WE10_a_compaction_while_it_is_parked_ends_it_when_nothing_is_kept(
     world: ProxyWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(group, "KEPT_BYTES", 0)
+    monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 0)
     client = slow(world)
     at = [world.put(value=b"v" * 100) for _ in range(10)]
     world.run()
@@ -170,7 +170,7 @@ def test_a_future_start_that_is_missed_is_not_held_against_it(
     world: ProxyWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It needs nothing from before its start, however long the group's position had stood still."""
-    monkeypatch.setattr(group, "KEPT_BYTES", 0)
+    monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 0)
     client = slow(world, start_revision=20)
     client.create(b"other")
     world.run()
