@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvorum.gateway.config import Lookup
-from kvorum.net.tcp_keepalive import keep_alive
+from kvorum.net.tcp_keepalive import enable_keepalive
 
 DIAL_TIMEOUT_S: Final = 5.0
 """For one address."""
@@ -34,7 +34,7 @@ def configure_socket(sock: socket.socket) -> None:
     """Enable TCP_NODELAY and TCP keepalive."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    keep_alive(sock)
+    enable_keepalive(sock)
 
 
 class _Dial:

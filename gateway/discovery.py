@@ -8,7 +8,7 @@ from collections.abc import Callable
 from kvorum.gateway.balance import Endpoint
 from kvorum.gateway.config import GatewayConfig
 from kvorum.net.resolver import ResolveFailed
-from kvorum.net.srv import Services, client_services
+from kvorum.net.srv import SrvLookup, client_srv_records
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Logger
 
@@ -16,11 +16,11 @@ Verify = Callable[[Endpoint], None]
 """Raises OSError if an endpoint cannot be trusted."""
 
 
-def discover(config: GatewayConfig, services: Services, verify: Verify, log: Logger) -> tuple[Endpoint, ...]:
+def discover(config: GatewayConfig, services: SrvLookup, verify: Verify, log: Logger) -> tuple[Endpoint, ...]:
     """The endpoints of the domain, in the order of the records. Raises StartFailed when it has no records."""
     domain = config.discovery_srv
     try:
-        records = client_services(domain, config.discovery_srv_name, services)
+        records = client_srv_records(domain, config.discovery_srv_name, services)
     except ResolveFailed as error:
         raise StartFailed(str(error)) from None
     discovered = [

@@ -29,7 +29,7 @@ from kvorum.gateway.config import (
 )
 from kvorum.gateway.dial import EXHAUSTION_ERRNOS, Dialer, configure_socket
 from kvorum.gateway.relay import Relay
-from kvorum.net.listeners import bind_tcp, listen_failed, tcp_place
+from kvorum.net.listeners import bind_tcp, format_tcp_address, listen_error
 from kvorum.runtime.fd_limits import FdMonitor, raise_fd_limit
 from kvorum.runtime.systemd import notify_ready, notify_stopping
 from kvorum.telemetry.log import Logger
@@ -349,7 +349,7 @@ def listen(listen_address: ListenAddress) -> socket.socket:
         listener.listen(BACKLOG)
     except OSError as error:
         listener.close()
-        raise listen_failed(tcp_place(listen_address.address, listen_address.port), error) from None
+        raise listen_error(format_tcp_address(listen_address.address, listen_address.port), error) from None
     return listener
 
 

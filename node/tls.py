@@ -4,14 +4,14 @@ import ssl
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvorum.net.self_signed import CertificateFailed, provide_certificate
+from kvorum.net.self_signed import CertificateFailed, ensure_certificate
 from kvorum.node.config import ClientTls, Config, PeerTls
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 from kvorum.wire import tls as wire
 from kvorum.wire.tls import Reloadable, ReloadingContext, UnusableFile
-from kvorum.wire.tls.files import check_readable, read_revoked
-from kvorum.wire.tls.guard import Guard
+from kvorum.wire.tls.files import check_readable, read_revoked_serials
+from kvorum.wire.tls.guard import PeerPolicy
 
 
 def server_context(tls: ClientTls | PeerTls) -> ssl.SSLContext:
@@ -82,7 +82,7 @@ def prepare(config: Config, log: Logger) -> None:
 
 def _ensure_certificate(tls: ClientTls | PeerTls, urls: Sequence[Url], years: int, log: Logger) -> None:
     try:
-        provide_certificate(tls.cert_file, tls.key_file, urls, years, log)
+        ensure_certificate(tls.cert_file, tls.key_file, urls, years, log)
     except CertificateFailed as error:
         raise UnusableFile(str(error)) from None
 
@@ -94,6 +94,6 @@ def _check_listener(tls: ClientTls | PeerTls, log: Logger) -> None:
         log.warn("the CRL has no effect: client certificates are not required", crl_file=tls.crl_file)
 
 
-def _guard(tls: ClientTls | PeerTls) -> Guard:
-    revoked = read_revoked(Path(tls.crl_file)) if tls.crl_file else frozenset[int]()
-    return Guard(tls.allowed_cns, tls.allowed_hostnames, revoked)
+def _guard(tls: ClientTls | PeerTls) -> PeerPolicy:
+    revoked = read_revoked_serials(Path(tls.crl_file)) if tls.crl_file else frozenset[int]()
+    return PeerPolicy(tls.allowed_cns, tls.allowed_hostnames, revoked)

@@ -186,7 +186,7 @@ class Relay:
         if self._budget is not None:
             assert self._caller is not None
             connection = self.stream.connection
-            self._budget.count(self._caller.budget_client(connection), connection, self.stream.id, STREAM_BYTES)
+            self._budget.track_reply(self._caller.budget_client(connection), connection, self.stream.id, STREAM_BYTES)
 
     def _retry_admission(self, message: bytes, status: Status | None) -> None:
         if status is not None:

@@ -22,7 +22,7 @@ from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, Retry
 from kvorum.wire.calls import CANCELLED_TEXT, PIECEWISE_BYTES
 from kvorum.wire.head import Head
-from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget, is_gone
+from kvorum.wire.reply_budget import LARGE_REPLY_BYTES, ReplyBudget, is_call_closed
 from kvorum.wire.routes import StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
 
@@ -133,7 +133,7 @@ class BudgetedCall:
             call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
-        if len(reply) <= COUNTED_BYTES and not self._has_slot:
+        if len(reply) <= LARGE_REPLY_BYTES and not self._has_slot:
             self._respond(code, text, reply)
             return
         if not code:
@@ -192,7 +192,7 @@ class BudgetedCall:
             self._respond(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
 
     def _start(self) -> bool:
-        if is_gone(self._connection, self._stream_id):
+        if is_call_closed(self._connection, self._stream_id):
             self._respond(Code.CANCELLED, CANCELLED_TEXT, b"")
             return False
         if self._caller.tenant is not None and (error := self._caller.tenant.read_rate_error(self.path)):
@@ -204,7 +204,7 @@ class BudgetedCall:
 
     def _charge_reply(self) -> None:
         budget = self._reads.budget
-        budget.count(self._client, self._connection, self._stream_id)
+        budget.track_reply(self._client, self._connection, self._stream_id)
         if self._has_slot:
             self._has_slot = False
             budget.release(self._client)

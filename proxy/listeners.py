@@ -7,7 +7,7 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from kvorum.net.listeners import ListenFailed, bind_tcp, bind_unix, listen_failed, tcp_place
+from kvorum.net.listeners import ListenFailed, bind_tcp, bind_unix, format_tcp_address, listen_error
 from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.lifeline import inherit
 from kvorum.urls import Url, split_host_port
@@ -76,7 +76,7 @@ def _bind_tcp(host: str, port: str, *, reuse_port: bool) -> BoundSocket:
             sock.listen(BACKLOG)
         except OSError as error:
             sock.close()
-            raise listen_failed(tcp_place(host, int(port or "0")), error) from None
+            raise listen_error(format_tcp_address(host, int(port or "0")), error) from None
     except ListenFailed as error:
         raise StartFailed(str(error)) from None
     return BoundSocket(sock.detach())

@@ -87,7 +87,7 @@ class Proxy:
             http1=http,
             # Browsers and curl use non-gRPC HTTP/2 only over TLS (HT21).
             http2=http if self._listen_tls is not None else None,
-            on_violation=RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic).tell,
+            on_violation=RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic).report,
         )
         self._metrics_server = Server(unary={}, streams={}, limits=limits, http1=operator_pages, http2=operator_pages)
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from kvorum.net.self_signed import CertificateFailed, provide_certificate
+from kvorum.net.self_signed import CertificateFailed, ensure_certificate
 from kvorum.proxy import listeners
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.listeners import BoundSocket
@@ -103,7 +103,7 @@ def _provide_certificate(config: ProxyConfig, logger: Logger) -> None:
     assert tls is not None
     try:
         urls = [] if config.listen_addr.startswith("unix:") else [parse_url(f"https://{config.listen_addr}")]
-        provide_certificate(tls.cert_file, tls.key_file, urls, config.self_signed_cert_validity_years, logger)
+        ensure_certificate(tls.cert_file, tls.key_file, urls, config.self_signed_cert_validity_years, logger)
     except (CertificateFailed, ValueError) as error:
         raise StartFailed(str(error)) from None
 

@@ -11,8 +11,8 @@ from kvorum.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.telemetry.log import Logger
 from kvorum.wire import tls as wire
 from kvorum.wire.tls import Reloadable, ReloadingContext, UnusableFile
-from kvorum.wire.tls.files import read_revoked
-from kvorum.wire.tls.guard import Guard
+from kvorum.wire.tls.files import read_revoked_serials
+from kvorum.wire.tls.guard import PeerPolicy
 
 HTTP1_ALPN: Final = ("http/1.1",)
 """The ALPN protocols for HTTP requests to members."""
@@ -39,14 +39,14 @@ def upstream_context(tls: UpstreamTls, alpn: tuple[str, ...] = ("h2",)) -> ssl.S
 
 def listen_context(tls: ListenTls) -> ssl.SSLContext:
     """The context for client connections. Raises UnusableFile."""
-    revoked = read_revoked(Path(tls.crl_file)) if tls.crl_file else frozenset[int]()
+    revoked = read_revoked_serials(Path(tls.crl_file)) if tls.crl_file else frozenset[int]()
     return wire.server_context(
         Path(tls.cert_file),
         Path(tls.key_file),
         client_ca=Path(tls.trusted_ca_file) if tls.trusted_ca_file else None,
         ciphers=":".join(tls.ciphers) or None,
         versions=(tls.min_version, tls.max_version or None),
-        guard=Guard(revoked=revoked),
+        guard=PeerPolicy(revoked=revoked),
     )
 
 

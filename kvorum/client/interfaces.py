@@ -109,10 +109,10 @@ class OpenCall(Protocol):
         """The next message; None when the server has ended the call with OK, RpcError when with anything else.
         Raises TimeoutError if none has arrived by `until` (monotonic clock), up to a second late."""
 
-    def take(self) -> bytes:
+    def pop(self) -> bytes:
         """Remove and return the first of `pending`."""
 
-    def take_all(self) -> None:
+    def clear_pending(self) -> None:
         """Mark all of `pending` as read."""
 
     def cancel(self) -> None:

@@ -222,10 +222,10 @@ class AsyncWatchReplies:
             except DecodeError:
                 joined = None
             if joined is not None and not (joined.created or joined.canceled or joined.fragment):
-                call.take_all()
+                call.clear_pending()
                 return self._told(self._core.from_watch(joined))
             self._singly = len(call.pending) - 1
-        reply = self._parse(call, call.take())
+        reply = self._parse(call, call.pop())
         return None if reply is None else self._told(reply)
 
     def _told(self, reply: rpc.WatchResponse) -> rpc.WatchResponse | None:

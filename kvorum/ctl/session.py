@@ -280,10 +280,10 @@ def connect(kind: type[C], given: dict[str, Any]) -> C:
 def discovered(domain: str, suffix: str, insecure: bool) -> tuple[str, ...]:
     """The endpoints in a domain's SRV records, if any. Raises CommandFailed."""
     from kvorum.net.resolver import ResolveFailed
-    from kvorum.net.srv import client_services, srv_records
+    from kvorum.net.srv import client_srv_records, srv_records
 
     try:
-        records = client_services(domain, suffix, srv_records)
+        records = client_srv_records(domain, suffix, srv_records)
     except ResolveFailed as error:
         raise CommandFailed(str(error)) from None
     urls = [f"{scheme}://{record.target.removesuffix('.')}:{record.port}" for scheme, record in records]

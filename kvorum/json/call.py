@@ -10,7 +10,7 @@ import orjson
 from kvorum.errors import Code
 from kvorum.json import messages as json_messages
 from kvorum.json.messages import JsonError
-from kvorum.json.objects import JsonObjects
+from kvorum.json.objects import JsonObjectSplitter
 from kvorum.json.routes import JsonRoute
 from kvorum.runtime.side_thread import RunInThread
 from kvorum.timers import CallLater
@@ -42,7 +42,7 @@ REPLY_HEADERS: Final[Fields] = (JSON, (b"Grpc-Metadata-Content-Type", b"applicat
 """The headers of every response (J13)."""
 
 _METADATA_PREFIX: Final = b"grpc-metadata-"
-_KEPT: Final = (b"authorization", b"traceparent", b"tracestate")
+_FORWARDED_HEADERS: Final = (b"authorization", b"traceparent", b"tracestate")
 _LINE_BREAKS: Final = re.compile(r"[\r\n]+")
 
 
@@ -65,7 +65,7 @@ class Traffic:
         self.sent_bytes = 0
 
 
-THREAD_BYTES: Final = 64 * 1024
+THREAD_THRESHOLD_BYTES: Final = 64 * 1024
 """Larger responses are converted to JSON in a thread: 64 KiB of small keys take 1.3 ms, and 10,000 keys 30 ms, of which
 one library call holds the GIL for 1 ms."""
 
@@ -79,23 +79,23 @@ class CallSettings(NamedTuple):
     traffic: Traffic
 
     @property
-    def text_bytes(self) -> int:
+    def max_json_bytes(self) -> int:
         """The maximum JSON size of a message, allowing for base64 (4/3) and escapes."""
         return 2 * self.message_bytes + 65_536
 
 
-def request_message(objects: JsonObjects, route: JsonRoute) -> bytes:
+def request_message(objects: JsonObjectSplitter, route: JsonRoute) -> bytes:
     """Converts the first object in a unary request's body to protobuf (J9, J10). Raises JsonError."""
     message = route.request()
     text = objects.next()
     if text is not None:
         json_messages.decode(json_messages.parse(text), message)
-    elif objects.pending:
+    elif objects.has_leftover:
         raise JsonError("unexpected end of JSON input")
     return message.SerializeToString()
 
 
-def too_large(size_bytes: int, limit_bytes: int) -> tuple[int, str]:
+def too_large_status(size_bytes: int, limit_bytes: int) -> tuple[int, str]:
     """The status for an oversized request (P4)."""
     return Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size_bytes} vs. {limit_bytes})"
 
@@ -107,24 +107,23 @@ def metadata_of(headers: Fields) -> grpc.Metadata:
     """
     fields = []
     for name, value in headers:
-        if name in _KEPT:
+        if name in _FORWARDED_HEADERS:
             fields.append((name, value))
         elif name.startswith(_METADATA_PREFIX) and len(name) > len(_METADATA_PREFIX):
             fields.append((name[len(_METADATA_PREFIX) :], value))
     return grpc.decode_metadata(fields) if fields else grpc.NO_METADATA
 
 
-def status_of(code: int) -> int:
-    """The HTTP status of a gRPC code."""
+def http_status_of(code: int) -> int:
     return HTTP_STATUS.get(Code(code), 500) if code in Code._value2member_map_ else 500
 
 
-def refuse(request: Request, code: int, text: str) -> None:
+def respond_with_error(request: Request, code: int, text: str) -> None:
     """Sends an error response (J14)."""
     headers: tuple[tuple[bytes, bytes], ...] = (JSON,)
     if code == Code.UNAUTHENTICATED:
         headers = (JSON, (b"WWW-Authenticate", _LINE_BREAKS.sub(" ", text).encode("ascii", "replace")))
-    request.respond(status_of(code), headers, error_body(code, text))
+    request.respond(http_status_of(code), headers, error_body(code, text))
 
 
 def error_body(code: int, text: str) -> bytes:

@@ -58,13 +58,13 @@ def to_dict(message: Message) -> dict[str, Any]:
     kind = type(message)
     fields = _BY_NUMBER.get(kind)
     if fields is None:
-        _describe(kind)
+        _cache_fields(kind)
         fields = _BY_NUMBER[kind]
     values: dict[str, Any] = {}
     for descriptor, value in message.ListFields():
         field = fields[descriptor.number]
-        one = field.encode
-        values[field.name] = [one(item) for item in value] if field.repeated else one(value)
+        encode_value = field.encode
+        values[field.name] = [encode_value(item) for item in value] if field.repeated else encode_value(value)
     return values
 
 
@@ -89,7 +89,7 @@ def _decode(value: Any, message: Message, depth: int) -> None:
         raise JsonError("exceeded max recursion depth")
     fields = _BY_JSON_NAME.get(kind)
     if fields is None:
-        _describe(kind)
+        _cache_fields(kind)
         fields = _BY_JSON_NAME[kind]
     seen: set[str] = set()
     for name, item in value.items():
@@ -111,23 +111,23 @@ def _decode(value: Any, message: Message, depth: int) -> None:
                 for element in item:
                     _decode(element, target.add(), depth + 1)
             else:
-                target.extend([_scalar(field, name, element) for element in item])
+                target.extend([_decode_scalar(field, name, element) for element in item])
         elif field.message:
             target = getattr(message, field.name)
             target.SetInParent()
             _decode(item, target, depth + 1)
         else:
-            setattr(message, field.name, _scalar(field, name, item))
+            setattr(message, field.name, _decode_scalar(field, name, item))
 
 
-def _scalar(field: _Field, name: str, value: Any) -> Any:
+def _decode_scalar(field: _Field, name: str, value: Any) -> Any:
     try:
         return field.decode(value)
     except ValueError as error:
         raise JsonError(f"invalid value for field {name}: {error}") from None
 
 
-def _describe(kind: type[Message]) -> None:
+def _cache_fields(kind: type[Message]) -> None:
     by_name: dict[str, _Field] = {}
     by_number: dict[int, _Field] = {}
     for descriptor_field in kind.DESCRIPTOR.fields:
@@ -157,20 +157,20 @@ def _codec(field: Any) -> tuple[Callable[[Any], Any], Callable[[Any], Any]]:
     if kind == FieldDescriptor.TYPE_BYTES:
         return decode_bytes, lambda value: b64encode(value).decode()
     if kind == FieldDescriptor.TYPE_STRING:
-        return _decode_string, _same
+        return _decode_string, _identity
     if kind == FieldDescriptor.TYPE_BOOL:
-        return _decode_bool, _same
+        return _decode_bool, _identity
     if kind in _SIGNED_64:
         return _integer_decoder(-(1 << 63), 1 << 63), str
     if kind in _UNSIGNED_64:
         return _integer_decoder(0, 1 << 64), str
     if kind in _SIGNED_32:
-        return _integer_decoder(-(1 << 31), 1 << 31), _same
+        return _integer_decoder(-(1 << 31), 1 << 31), _identity
     assert kind in _UNSIGNED_32, f"{field.full_name}: the API has no field of this type"
-    return _integer_decoder(0, 1 << 32), _same
+    return _integer_decoder(0, 1 << 32), _identity
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
@@ -215,10 +215,10 @@ def _integer(value: Any) -> int:
     raise ValueError("expected an integer in range")
 
 
-def _integer_decoder(least: int, end: int) -> Callable[[Any], int]:
+def _integer_decoder(minimum: int, end: int) -> Callable[[Any], int]:
     def decode_integer(value: Any) -> int:
         number = _integer(value)
-        if not least <= number < end:
+        if not minimum <= number < end:
             raise ValueError(f"{number} is out of range")
         return number
 

@@ -20,7 +20,7 @@ from kvorum.wire.exchange import Exchange, Fields, field_values
 
 VERSION: Final = "13"
 
-MOST_UNSENT_BYTES: Final = 32 << 20
+MAX_UNSENT_BYTES: Final = 32 << 20
 """Limit on responses buffered for a sender that ignores `writable`. Exceeding it aborts the connection."""
 
 CLOSE_WAIT_S: Final = 2.0
@@ -33,8 +33,7 @@ class BadHandshakeError(Exception):
     """An invalid WebSocket handshake, with the HTTP status and text to return."""
 
 
-def asks_for_socket(headers: Fields) -> bool:
-    """Whether the request is a WebSocket upgrade."""
+def is_websocket_upgrade(headers: Fields) -> bool:
     return "websocket" in _tokens(headers, b"upgrade") and "upgrade" in _tokens(headers, b"connection")
 
 
@@ -46,14 +45,14 @@ def accept(exchange: Exchange) -> Fields:
         raise BadHandshakeError(405, "Method Not Allowed\n")
     if field_values(headers, b"sec-websocket-version") != [VERSION] or len(keys) != 1 or not keys[0]:
         raise BadHandshakeError(400, "Bad Request\n")
-    answer = [
+    response_headers = [
         (b"Upgrade", b"websocket"),
         (b"Connection", b"Upgrade"),
         (b"Sec-WebSocket-Accept", generate_accept_token(keys[0])),
     ]
     if _tokens(headers, b"sec-websocket-protocol")[:1] == [_BEARER]:
-        answer.append((b"Sec-WebSocket-Protocol", b"Bearer"))
-    return answer
+        response_headers.append((b"Sec-WebSocket-Protocol", b"Bearer"))
+    return response_headers
 
 
 def call_headers(headers: Fields) -> list[tuple[bytes, bytes]]:
@@ -65,9 +64,9 @@ def call_headers(headers: Fields) -> list[tuple[bytes, bytes]]:
         token = offered[1]
     for value in field_values(headers, b"cookie"):
         for part in value.split(";"):
-            name, _, given = part.strip().partition("=")
+            name, _, cookie_value = part.strip().partition("=")
             if name == "token":
-                token = given.strip('"')
+                token = cookie_value.strip('"')
     if not token:
         return list(headers)
     others = [field for field in headers if field[0] != b"authorization"]
@@ -87,21 +86,21 @@ class JsonSocket(asyncio.Protocol):
     def __init__(
         self,
         handshake: Exchange,
-        begin: Callable[[JsonSocket], None],
+        start_call: Callable[[JsonSocket], None],
         call_later: CallLater,
         *,
         one_message: bool,
         limit_bytes: int,
     ) -> None:
-        """`begin` starts the call after the upgrade. `one_message` ends the body after the first message, since the
-        client cannot half-close. `limit_bytes` is the maximum message size."""
+        """`start_call` starts the call after the upgrade. `one_message` ends the body after the first message, since
+        the client cannot half-close. `limit_bytes` is the maximum message size."""
         self.target = handshake.target
         self.peer = handshake.peer
         self.peer_common_name = handshake.peer_common_name
         self.headers = call_headers(handshake.headers)
         self.on_disconnect: Callable[[], None] | None = None
         self.on_writable: Callable[[], None] | None = None
-        self._begin = begin
+        self._start_call = start_call
         self._call_later = call_later
         self._one_message = one_message
         self._limit_bytes = limit_bytes
@@ -118,7 +117,7 @@ class JsonSocket(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have asyncio's methods but do not subclass its types.
         self._transport = cast(asyncio.Transport, transport)
-        self._begin(self)
+        self._start_call(self)
 
     def data_received(self, data: bytes) -> None:
         if self._socket.state not in (ConnectionState.OPEN, ConnectionState.LOCAL_CLOSING):
@@ -132,7 +131,7 @@ class JsonSocket(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._leave()
+        self._notify_disconnect()
 
     def pause_writing(self) -> None:
         self._congested = True
@@ -146,21 +145,17 @@ class JsonSocket(asyncio.Protocol):
 
     @property
     def ended(self) -> bool:
-        """See Exchange."""
         return self._transport is None
 
     @property
     def writable(self) -> bool:
-        """See Exchange."""
         return self._transport is not None and not self._congested
 
     def abort(self) -> None:
-        """See Exchange."""
         if self._transport is not None:
             self._transport.abort()
 
     def stream_body(self, on_chunk: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
-        """See Exchange."""
         self._on_chunk = on_chunk
         self._on_end = on_end
 
@@ -170,7 +165,6 @@ class JsonSocket(asyncio.Protocol):
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """See Exchange."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
 
@@ -191,7 +185,7 @@ class JsonSocket(asyncio.Protocol):
 
     def finish(self) -> None:
         """See Exchange: begins the closing handshake."""
-        self._forget_call()
+        self._clear_callbacks()
         self._close(CloseReason.NORMAL_CLOSURE)
 
     def switch(self, _headers: Fields, _protocol: asyncio.Protocol) -> bool:
@@ -219,7 +213,7 @@ class JsonSocket(asyncio.Protocol):
         data = event.data.encode() if isinstance(event, TextMessage) else bytes(event.data)
         self._message_bytes += len(data)
         if self._message_bytes > self._limit_bytes:
-            self._leave()
+            self._notify_disconnect()
             self._close(CloseReason.MESSAGE_TOO_BIG)
             return
         self._on_chunk(data)
@@ -236,7 +230,7 @@ class JsonSocket(asyncio.Protocol):
 
     def _on_close(self, event: CloseConnection) -> None:
         """Handles the client's close frame, or a protocol error, for which `event` is the close frame to send."""
-        self._leave()
+        self._notify_disconnect()
         if self._socket.state is ConnectionState.OPEN:
             self._close(event.code, event.reason or "")
         elif self._socket.state is ConnectionState.REMOTE_CLOSING:
@@ -257,15 +251,15 @@ class JsonSocket(asyncio.Protocol):
         transport = self._transport
         if transport is not None and not transport.is_closing():
             transport.write(data)
-            if transport.get_write_buffer_size() > MOST_UNSENT_BYTES:
+            if transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
                 transport.abort()
 
-    def _leave(self) -> None:
+    def _notify_disconnect(self) -> None:
         """Notifies the call, once, that the client is disconnected or being dropped."""
         on_disconnect = self.on_disconnect
-        self._forget_call()
+        self._clear_callbacks()
         if on_disconnect is not None:
             on_disconnect()
 
-    def _forget_call(self) -> None:
+    def _clear_callbacks(self) -> None:
         self.on_disconnect = self.on_writable = self._on_chunk = self._on_end = None

@@ -5,7 +5,7 @@ from typing import Final
 
 from kvorum.urls import quote
 
-_OPENSSL: Final = {
+_OPENSSL_NAMES: Final = {
     "TLS_RSA_WITH_AES_128_CBC_SHA": "AES128-SHA",
     "TLS_RSA_WITH_AES_256_CBC_SHA": "AES256-SHA",
     "TLS_RSA_WITH_AES_128_CBC_SHA256": "AES128-SHA256",
@@ -27,7 +27,7 @@ _OPENSSL: Final = {
     "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305": "ECDHE-ECDSA-CHACHA20-POLY1305",
 }
 
-_TLS13: Final = frozenset(("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"))
+_TLS13_SUITES: Final = frozenset(("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"))
 
 
 def openssl_ciphers(names: Sequence[str]) -> tuple[str, ...]:
@@ -36,6 +36,6 @@ def openssl_ciphers(names: Sequence[str]) -> tuple[str, ...]:
     Raises ValueError for an unknown name.
     """
     for name in names:
-        if name not in _OPENSSL and name not in _TLS13:
+        if name not in _OPENSSL_NAMES and name not in _TLS13_SUITES:
             raise ValueError(f"unexpected TLS cipher suite {quote(name)}")
-    return tuple(_OPENSSL[name] for name in names if name in _OPENSSL)
+    return tuple(_OPENSSL_NAMES[name] for name in names if name in _OPENSSL_NAMES)

@@ -15,14 +15,12 @@ MOVED_PERMANENTLY: Final = 301
 TEMPORARY_REDIRECT: Final = 307
 """Unlike 301 it keeps method and body."""
 
-_HTML: Final = (b"Content-Type", b"text/html; charset=utf-8")
-_KEPT: Final = "/%:@!$&'()*+,;=-._~?"
+_HTML_CONTENT_TYPE: Final = (b"Content-Type", b"text/html; charset=utf-8")
+_SAFE_CHARS: Final = "/%:@!$&'()*+,;=-._~?"
 """Characters that need no escaping in a path or query."""
 
 
 class Redirect(NamedTuple):
-    """A complete redirect response."""
-
     status: int
     headers: tuple[tuple[bytes, bytes], ...]
     body: bytes
@@ -45,21 +43,21 @@ def redirect(
             return None
     if method == "CONNECT" or ("//" not in path and "/." not in path and path and path not in subtrees):
         return None
-    cleaned = clean(path)
+    cleaned = clean_path(path)
     if cleaned in subtrees:
         cleaned += "/"
     if cleaned == path:
         return None
-    location = quote(f"{cleaned}?{query}" if query else cleaned, safe=_KEPT, encoding="latin-1")
-    to = (b"Location", location.encode())
+    location = quote(f"{cleaned}?{query}" if query else cleaned, safe=_SAFE_CHARS, encoding="latin-1")
+    location_header = (b"Location", location.encode())
     if method not in ("GET", "HEAD"):
-        return Redirect(status, (to,), b"")
+        return Redirect(status, (location_header,), b"")
     escaped = location.replace("&", "&amp;").replace("'", "&#x27;")  # `quote` leaves no other HTML syntax
     body = f'<a href="{escaped}">{HTTPStatus(status).phrase}</a>.\n\n'
-    return Redirect(status, (_HTML, to), body.encode())
+    return Redirect(status, (_HTML_CONTENT_TYPE, location_header), body.encode())
 
 
-def clean(path: str) -> str:
+def clean_path(path: str) -> str:
     """The path without empty, `.` and `..` segments; a trailing slash is preserved."""
     cleaned = posixpath.normpath("/" + path.lstrip("/"))
     return cleaned + "/" if path.endswith("/") and cleaned != "/" else cleaned

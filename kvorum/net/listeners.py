@@ -18,7 +18,7 @@ def bind_tcp(host: str, port: int, *, reuse_port: bool = False, dual_stack: bool
             return _bind_wildcard(port, reuse_port)
         return _bind(host, port, reuse_port)
     except OSError as error:
-        raise listen_failed(tcp_place(host, port), error) from None
+        raise listen_error(format_tcp_address(host, port), error) from None
 
 
 def _bind_wildcard(port: int, reuse_port: bool) -> socket.socket:
@@ -58,29 +58,27 @@ def bind_unix(path: str) -> socket.socket:
         sock.bind(path)
     except OSError as error:
         sock.close()
-        raise listen_failed(f"unix {path}", error) from None
+        raise listen_error(f"unix {path}", error) from None
     sock.setblocking(False)
     return sock
 
 
-def unmapped(host: str) -> str:
+def strip_ipv4_mapping(host: str) -> str:
     """A remote address without the `::ffff:` that a dual-stack socket puts before IPv4 addresses."""
     return host.removeprefix("::ffff:") if "." in host else host
 
 
-def address_text(name: object) -> str:
+def format_socket_address(name: object) -> str:
     """Formats a socket address for logs: `host:port`, or a Unix socket's path, which is usually empty."""
     if isinstance(name, tuple):
-        host, port = unmapped(name[0]), name[1]
+        host, port = strip_ipv4_mapping(name[0]), name[1]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return name if isinstance(name, str) else ""
 
 
-def tcp_place(host: str, port: int) -> str:
-    """Formats a TCP listen address for messages."""
+def format_tcp_address(host: str, port: int) -> str:
     return f"tcp [{host}]:{port}" if ":" in host else f"tcp {host}:{port}"
 
 
-def listen_failed(place: str, error: OSError) -> ListenFailed:
-    """The error for a failure to listen on `place`."""
-    return ListenFailed(f"listen {place}: bind: {(error.strerror or str(error)).lower()}")
+def listen_error(address: str, error: OSError) -> ListenFailed:
+    return ListenFailed(f"listen {address}: bind: {(error.strerror or str(error)).lower()}")

@@ -7,7 +7,7 @@ from typing import Final
 
 from kvorum.wire.log import Log
 
-PATIENCE_S: Final = 30.0
+TIMEOUT_S: Final = 30.0
 """The default timeout for all lookups together, measured from the first."""
 
 RETRY_S: Final = 1.0
@@ -21,38 +21,38 @@ class ResolveFailed(Exception):
 
 
 class Resolver:
-    """A function from a host's name to its address, IPv4 if it has one; asks once for each name that has one.
+    """Resolves a host name to an address, preferring IPv4. Successful lookups are cached.
 
-    The arguments after `patience_s` are for tests.
+    The arguments after `timeout_s` are for tests.
     """
 
     def __init__(
         self,
         log: Log,
-        patience_s: float = PATIENCE_S,
+        timeout_s: float = TIMEOUT_S,
         lookup: Callable[[str], list[str]] | None = None,
         now: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
         self._log = log
         self._lookup = lookup or _lookup
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._now = now
         self._sleep = sleep
         self._addresses: dict[str, str] = {}
-        self._until_s: float | None = None
+        self._deadline_s: float | None = None
 
     def __call__(self, host: str) -> str:
         """Resolves a host. Raises ResolveFailed after the timeout."""
-        if self._until_s is None:
-            self._until_s = self._now() + self._patience_s
+        if self._deadline_s is None:
+            self._deadline_s = self._now() + self._timeout_s
         while host not in self._addresses:
             try:
                 addresses = self._lookup(host)
             except OSError as error:
                 reason = f"lookup {host}: {(error.strerror or str(error)).lower()}"
                 self._log.warn("failed to resolve URL Host", host=host, retry_interval_s=RETRY_S, error=reason)
-                if self._now() + RETRY_S > self._until_s:
+                if self._now() + RETRY_S > self._deadline_s:
                     raise ResolveFailed(reason) from None
                 self._sleep(RETRY_S)
                 continue

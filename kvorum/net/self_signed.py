@@ -23,7 +23,7 @@ class CertificateFailed(Exception):
     """No certificate could be made; the text says why."""
 
 
-def provide_certificate(cert_file: str, key_file: str, urls: Sequence[Url], years: int, log: Logger) -> None:
+def ensure_certificate(cert_file: str, key_file: str, urls: Sequence[Url], years: int, log: Logger) -> None:
     """Creates the certificate and key, if missing, for the hosts of the TLS listeners in `urls`. Raises
     CertificateFailed."""
     if Path(cert_file).exists() and Path(key_file).exists():
@@ -62,13 +62,13 @@ def write_certificate(cert_file: str, key_file: str, hosts: Sequence[str], valid
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .sign(key, hashes.SHA256())
     )
-    private = key.private_bytes(
+    key_pem = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     directory = Path(cert_file).parent
     directory.mkdir(0o700, parents=True, exist_ok=True)
-    _write(key_file, private)
-    _write(cert_file, certificate.public_bytes(serialization.Encoding.PEM))
+    _write_private_file(key_file, key_pem)
+    _write_private_file(cert_file, certificate.public_bytes(serialization.Encoding.PEM))
 
 
 def _alternative_name(host: str) -> "x509.GeneralName":
@@ -80,6 +80,6 @@ def _alternative_name(host: str) -> "x509.GeneralName":
         return x509.DNSName(host)
 
 
-def _write(path: str, data: bytes) -> None:
+def _write_private_file(path: str, data: bytes) -> None:
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "wb") as file:
         file.write(data)

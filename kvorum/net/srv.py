@@ -26,19 +26,19 @@ class SrvRecord(NamedTuple):
     weight: int
 
 
-Services = Callable[[str], Sequence[SrvRecord]]
+SrvLookup = Callable[[str], Sequence[SrvRecord]]
 """All records of a name; raises ResolveFailed."""
 
 
-def client_services(domain: str, suffix: str, services: Services) -> list[tuple[str, SrvRecord]]:
+def client_srv_records(domain: str, suffix: str, lookup_srv: SrvLookup) -> list[tuple[str, SrvRecord]]:
     """(scheme, record) for a domain's client endpoints: first `_etcd-client-ssl._tcp` (TLS), then `_etcd-client._tcp`.
     --discovery-srv-name appends `suffix` to both names. Raises ResolveFailed if the domain has neither."""
-    ending = f"-{suffix}" if suffix else ""
+    name_suffix = f"-{suffix}" if suffix else ""
     found: list[tuple[str, SrvRecord]] = []
     failures: list[str] = []
     for scheme, service in (("https", "etcd-client-ssl"), ("http", "etcd-client")):
         try:
-            records = services(f"_{service}{ending}._tcp.{domain}")
+            records = lookup_srv(f"_{service}{name_suffix}._tcp.{domain}")
         except ResolveFailed as error:
             failures.append(str(error))
             continue
@@ -62,13 +62,13 @@ def srv_records(name: str, resolver: Resolver | None = None) -> list[SrvRecord]:
     reason = "no such host"
     for candidate in names:
         try:
-            answer = resolver.resolve(candidate, "SRV", lifetime=LIFETIME_S)
+            response = resolver.resolve(candidate, "SRV", lifetime=LIFETIME_S)
         except (NXDOMAIN, NoAnswer):
             reason = "no such host"
         except DNSException as error:
             reason = str(error)
         else:
-            records = [record for record in answer if isinstance(record, SRV)]
+            records = [record for record in response if isinstance(record, SRV)]
             records.sort(key=lambda record: (record.priority, -record.weight, record.target.to_text(), record.port))
             return [
                 SrvRecord(record.target.to_text(), record.port, record.priority, record.weight) for record in records
@@ -84,11 +84,15 @@ def _candidates(name: Name, resolver: Resolver) -> list[Name]:
     if name.is_absolute():
         return [name]
     suffixes = resolver.search or [resolver.domain]
-    below = [name + suffix for suffix in suffixes if suffix != root and _fits(name, suffix)]
+    with_suffixes = [name + suffix for suffix in suffixes if suffix != root and _fits_name_limit(name, suffix)]
     dots = len(name) - 1
-    itself = name + root
-    return [itself, *below] if dots >= (1 if resolver.ndots is None else resolver.ndots) else [*below, itself]
+    absolute = name + root
+    return (
+        [absolute, *with_suffixes]
+        if dots >= (1 if resolver.ndots is None else resolver.ndots)
+        else [*with_suffixes, absolute]
+    )
 
 
-def _fits(name: Name, suffix: Name) -> bool:
+def _fits_name_limit(name: Name, suffix: Name) -> bool:
     return sum(len(label) + 1 for label in (*name.labels, *suffix.labels)) <= NAME_MAX_BYTES

@@ -9,19 +9,19 @@ from typing import Final, Protocol
 
 from kvorum.runtime.platforms import keepalive_options
 
-PROBE_S: Final = 30
+PROBE_INTERVAL_S: Final = 30
 """The idle time before the first probe, and the interval between probes."""
 
-GONE_S: Final = 120
+DEAD_PEER_TIMEOUT_S: Final = 120
 """The time after which an unresponsive peer is dropped, allowing for several lost probes. It also disconnects a live
 client that leaves pending data unread for this long, so it must not be short."""
 
 TCP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
-_OPTIONS: Final = keepalive_options(PROBE_S, GONE_S)
+_OPTIONS: Final = keepalive_options(PROBE_INTERVAL_S, DEAD_PEER_TIMEOUT_S)
 
 
 class Socket(Protocol):
-    """A socket, or what an event loop gives for one."""
+    """A socket, or an event loop's wrapper of one."""
 
     @property
     def family(self) -> int: ...
@@ -29,7 +29,7 @@ class Socket(Protocol):
     def setsockopt(self, level: int, name: int, value: int, /) -> None: ...
 
 
-def keep_alive(sock: Socket) -> None:
+def enable_keepalive(sock: Socket) -> None:
     """Makes the kernel close the connection if the peer vanishes. Unix sockets do not need it."""
     if sock.family not in TCP_FAMILIES:
         return

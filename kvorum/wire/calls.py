@@ -53,7 +53,7 @@ the consumer for a `grpc.ChunkReader`."""
 class ClientCall(Stream):
     """A call, before and after it has a connection and a stream id."""
 
-    __slots__ = ("connection", "deadline_at", "fields", "head", "path", "reader", "refusals")
+    __slots__ = ("connection", "deadline_at", "fields", "head", "path", "reader", "unprocessed_retries")
 
     message: bytes | None = None
     """The request, if it is a single message."""
@@ -64,12 +64,12 @@ class ClientCall(Stream):
         self.fields = fields
         self.deadline_at = deadline_at
         """On the event loop's clock."""
-        self.refusals = 0
+        self.unprocessed_retries = 0
         self.connection: ClientConnection | None = None
         self.head: ReplyHead | None = None
         self.reader: grpc.MessageReader | None = None
 
-    def begin(self, connection: "ClientConnection") -> None:
+    def send_initial_messages(self, connection: "ClientConnection") -> None:
         """Sends pending messages, after the headers."""
         raise NotImplementedError
 
@@ -95,7 +95,7 @@ class UnaryClientCall(ClientCall):
     __slots__ = ("done", "message", "reply")
 
     def __init__(self, path: str, fields: Fields, deadline_at: float | None, message: bytes, done: UnaryDone) -> None:
-        # All fields are set here or in `start` and `begin`: unset fields are free, while calling the base class's
+        # All fields are set here or in `start` and `send_initial_messages`: unset fields are free, while calling the base class's
         # __init__ costs 0.15 us.
         self.remote_closed = False
         self.local_closed = False
@@ -106,7 +106,7 @@ class UnaryClientCall(ClientCall):
         self.path = path
         self.fields = fields
         self.deadline_at = deadline_at
-        self.refusals = 0
+        self.unprocessed_retries = 0
         self.connection = None
         self.head = None
         self.reader = None
@@ -114,7 +114,7 @@ class UnaryClientCall(ClientCall):
         self.reply: bytes | None = None
         self.done: UnaryDone | None = done
 
-    def begin(self, connection: "ClientConnection") -> None:
+    def send_initial_messages(self, connection: "ClientConnection") -> None:
         self.tail = None
         self.queue_offset = 0
         assert self.message is not None
@@ -129,8 +129,7 @@ class UnaryClientCall(ClientCall):
                 return grpc.ChunkReader(size_bytes, receive_pieces(size_bytes))
         return super().new_reader(start, limit_bytes)
 
-    def restart(self) -> None:
-        """Forget the connection, so that the call can be started on another."""
+    def reset_for_retry(self) -> None:
         self.connection = None
         self.head = self.reader = None
         self.remote_closed = self.local_closed = self.throttled = False
@@ -141,7 +140,7 @@ class UnaryClientCall(ClientCall):
     def on_message(self, message: bytes) -> None:
         if self.reply is not None:
             assert self.connection is not None
-            self.connection.abandon(self, Code.INTERNAL, "grpc: more than one message in a unary reply")
+            self.connection.abort_call(self, Code.INTERNAL, "grpc: more than one message in a unary reply")
             return
         self.reply = message
 
@@ -165,14 +164,14 @@ class UnaryClientCall(ClientCall):
 class ClientStream(ClientCall):
     """A streaming call, to which its owner writes requests."""
 
-    __slots__ = ("_early", "_half_closed", "handler", "initial_metadata")
+    __slots__ = ("_half_closed", "_unsent", "handler", "initial_metadata")
 
     def __init__(self, path: str, fields: Fields, deadline_at: float | None, handler: CallHandler) -> None:
         super().__init__(path, fields, deadline_at)
         self.handler: CallHandler | None = handler
         self.initial_metadata: grpc.Metadata = grpc.NO_METADATA
         """The server's headers, available after the first message or the final status."""
-        self._early: list[bytes] = []
+        self._unsent: list[bytes] = []
         self._half_closed = False
 
     @property
@@ -189,7 +188,7 @@ class ClientStream(ClientCall):
     @property
     def buffered_bytes(self) -> int:
         """Bytes waiting for a connection, flow control or the socket."""
-        return self.queued_bytes + sum([len(data) for data in self._early])
+        return self.queued_bytes + sum([len(data) for data in self._unsent])
 
     def send(self, message: bytes) -> None:
         """Sends a message, or drops it if the call has finished. If the sender ignores `writable`, the call fails with
@@ -202,7 +201,7 @@ class ClientStream(ClientCall):
         if self.handler is None:
             return
         if self.connection is None:
-            self._early.append(framed)
+            self._unsent.append(framed)
         elif not self.local_closed:
             self.connection.send_stream_data(self, framed)
 
@@ -219,7 +218,7 @@ class ClientStream(ClientCall):
         if self.handler is None:
             return
         if self.connection is not None:
-            self.connection.abandon(self, Code.CANCELLED, CANCELLED_TEXT)
+            self.connection.abort_call(self, Code.CANCELLED, CANCELLED_TEXT)
         else:
             self.finish(Code.CANCELLED, CANCELLED_TEXT, grpc.NO_METADATA)
 
@@ -234,9 +233,9 @@ class ClientStream(ClientCall):
             if self.connection is not None:
                 self.connection.resume(self)
 
-    def begin(self, connection: "ClientConnection") -> None:
-        early, self._early = self._early, []
-        for framed in early:
+    def send_initial_messages(self, connection: "ClientConnection") -> None:
+        unsent, self._unsent = self._unsent, []
+        for framed in unsent:
             connection.send_stream_data(self, framed)
         if self._half_closed:
             connection.half_close(self)
@@ -250,7 +249,7 @@ class ClientStream(ClientCall):
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
         handler, self.handler = self.handler, None
         if handler is not None:
-            self._early = []
+            self._unsent = []
             handler.on_end(code, text, trailers)
 
     @property

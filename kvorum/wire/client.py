@@ -32,11 +32,11 @@ from kvorum.wire.limits import ClientLimits
 
 _TICK_S = 1.0
 _EXPIRE_S = 0.01
-_REFUSED_PAUSES_S = (0, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)
-_CLOSE_S = 1.0  # for the server to read the final frames
+_UNPROCESSED_BACKOFF_S = (0, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)
+_CLOSE_TIMEOUT_S = 1.0  # for the server to read the final frames
 _READ_AHEAD_BYTES = 256 * 1024
 
-GivenMetadata = Mapping[str, str | bytes | Iterable[str | bytes]]
+MetadataInput = Mapping[str, str | bytes | Iterable[str | bytes]]
 
 
 class Channel:
@@ -63,16 +63,15 @@ class Channel:
         self._server_name = server_name
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[ClientCall] = deque()
-        self._refused: dict[ClientCall, asyncio.TimerHandle] = {}
-        """Calls that wait to be retried."""
+        self._retry_timers: dict[ClientCall, asyncio.TimerHandle] = {}
         self._protocol: ClientProtocol | None = None
         """The connection for new calls."""
         self._dialing: ClientProtocol | None = None
         """A connection that is established but not ready yet."""
-        self._going: set[ClientProtocol] = set()
+        self._retiring: set[ClientProtocol] = set()
         self._connecting: asyncio.Task[None] | None = None
         self._failures = 0
-        self._not_before = 0.0
+        self._reconnect_at = 0.0
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._expires_at = math.inf
         """A lower bound on the deadlines of all calls."""
@@ -98,32 +97,34 @@ class Channel:
         path: str,
         message: bytes,
         done: UnaryDone,
-        metadata: GivenMetadata | None = None,
+        metadata: MetadataInput | None = None,
         timeout_s: float | None = None,
     ) -> UnaryClientCall:
         """Starts a unary call; `done` gets (code, text, message), never synchronously. Raises ValueError for invalid
         metadata."""
         now = time.monotonic()
         call = UnaryClientCall(
-            path, self._fields(metadata), None if timeout_s is None else now + timeout_s, message, done
+            path, self._encode_metadata(metadata), None if timeout_s is None else now + timeout_s, message, done
         )
         self.launch(call, now)
         return call
 
     def cancel(self, call: ClientCall) -> None:
         """Cancels a call; its owner gets CANCELLED."""
-        self._end(call, Code.CANCELLED, CANCELLED_TEXT)
+        self._fail_call(call, Code.CANCELLED, CANCELLED_TEXT)
 
     def open(
         self,
         path: str,
         handler: CallHandler,
-        metadata: GivenMetadata | None = None,
+        metadata: MetadataInput | None = None,
         timeout_s: float | None = None,
     ) -> ClientStream:
         """A streaming call whose replies go to the handler."""
         now = time.monotonic()
-        call = ClientStream(path, self._fields(metadata), None if timeout_s is None else now + timeout_s, handler)
+        call = ClientStream(
+            path, self._encode_metadata(metadata), None if timeout_s is None else now + timeout_s, handler
+        )
         self.launch(call, now)
         return call
 
@@ -132,19 +133,19 @@ class Channel:
         monotonic time."""
         deadline_at = call.deadline_at
         if deadline_at is not None and deadline_at < self._expires_at:
-            self._expire_at(deadline_at, now)
+            self._schedule_deadline_scan(deadline_at, now)
         protocol = self._protocol
         if protocol is not None and not self._waiting and protocol.connection.start(call, now):
             return
         if self._closed:
-            self._loop.call_soon(self._end, call, Code.CANCELLED, "grpc: the client connection is closing")
+            self._loop.call_soon(self._fail_call, call, Code.CANCELLED, "grpc: the client connection is closing")
         elif len(self._waiting) >= self.limits.waiting_calls:
-            self._loop.call_soon(self._end, call, Code.RESOURCE_EXHAUSTED, "grpc: too many waiting calls")
+            self._loop.call_soon(self._fail_call, call, Code.RESOURCE_EXHAUSTED, "grpc: too many waiting calls")
         else:
             self._waiting.append(call)
             self._connect()
 
-    def gather(self) -> None:
+    def defer_flush(self) -> None:
         """Optional, before sends that `flush` follows immediately: no other flush is scheduled for them."""
         if self._protocol is not None:
             self._protocol.connection.dirty = True
@@ -163,12 +164,12 @@ class Channel:
     # Calls as coroutines.
 
     async def unary(
-        self, path: str, message: bytes, metadata: GivenMetadata | None = None, timeout_s: float | None = None
+        self, path: str, message: bytes, metadata: MetadataInput | None = None, timeout_s: float | None = None
     ) -> bytes:
         """Makes a unary call and returns the response. Raises RpcError, or ValueError for invalid metadata."""
         future: asyncio.Future[bytes] = self._loop.create_future()
 
-        def done(code: int, text: str, reply: bytes) -> None:
+        def on_done(code: int, text: str, reply: bytes) -> None:
             if future.done():
                 return
             if code:
@@ -176,14 +177,14 @@ class Channel:
             else:
                 future.set_result(reply)
 
-        call = self.call(path, message, done, metadata, timeout_s)
+        call = self.call(path, message, on_done, metadata, timeout_s)
         try:
             return await future
         except asyncio.CancelledError:
             self.cancel(call)
             raise
 
-    def stream(self, path: str, metadata: GivenMetadata | None = None, timeout_s: float | None = None) -> "Call":
+    def stream(self, path: str, metadata: MetadataInput | None = None, timeout_s: float | None = None) -> "Call":
         """A streaming call: `send`, `half_close`, and the replies by `async for`."""
         inbox = _Inbox()
         return Call(self, self.open(path, inbox, metadata, timeout_s), inbox)
@@ -197,9 +198,9 @@ class Channel:
         self._fail_waiting(Code.CANCELLED, "grpc: the client connection is closing")
         protocols = self._protocols()
         for protocol in protocols:
-            protocol.leave()
+            protocol.close()
         if protocols:
-            await asyncio.wait([protocol.lost for protocol in protocols], timeout=_CLOSE_S)
+            await asyncio.wait([protocol.lost for protocol in protocols], timeout=_CLOSE_TIMEOUT_S)
             for protocol in protocols:
                 protocol.abort()
             await asyncio.wait([protocol.lost for protocol in protocols])
@@ -210,28 +211,28 @@ class Channel:
     # Internals.
 
     @staticmethod
-    def _fields(metadata: GivenMetadata | None) -> tuple[tuple[bytes, bytes], ...]:
+    def _encode_metadata(metadata: MetadataInput | None) -> tuple[tuple[bytes, bytes], ...]:
         return tuple(grpc.encode_metadata(metadata)) if metadata else ()
 
-    def _end(self, call: ClientCall, code: int, text: str) -> None:
+    def _fail_call(self, call: ClientCall, code: int, text: str) -> None:
         """Fails a call locally, in any state."""
         if call.finished:
             return
         if call.connection is not None:
-            call.connection.abandon(call, code, text)
+            call.connection.abort_call(call, code, text)
         else:
-            if call in self._refused:
-                self._refused.pop(call).cancel()
+            if call in self._retry_timers:
+                self._retry_timers.pop(call).cancel()
             elif call in self._waiting:
                 self._waiting.remove(call)
             call.finish(code, text, grpc.NO_METADATA)
 
     def _fail_waiting(self, code: int, text: str) -> None:
         waiting, self._waiting = self._waiting, deque()
-        refused, self._refused = self._refused, {}
-        for timer in refused.values():
+        retrying, self._retry_timers = self._retry_timers, {}
+        for timer in retrying.values():
             timer.cancel()
-        for call in (*waiting, *refused):
+        for call in (*waiting, *retrying):
             call.finish(code, text, grpc.NO_METADATA)
 
     def _start_waiting(self) -> None:
@@ -242,59 +243,60 @@ class Channel:
             if not call.finished:
                 protocol.connection.start(call, self._loop.time())
 
-    def _unprocessed(self, call: ClientCall) -> bool:
+    def _retry_unprocessed(self, call: ClientCall) -> bool:
         if not isinstance(call, UnaryClientCall) or self._closed:
             return False
-        if call.refusals == len(_REFUSED_PAUSES_S):
-            call.refusals = 0  # its owner may launch it again
+        if call.unprocessed_retries == len(_UNPROCESSED_BACKOFF_S):
+            call.unprocessed_retries = 0  # its owner may launch it again
             return False
-        call.restart()
-        self._refused[call] = self._loop.call_later(_REFUSED_PAUSES_S[call.refusals], self._retry, call)
-        call.refusals += 1
+        call.reset_for_retry()
+        self._retry_timers[call] = self._loop.call_later(
+            _UNPROCESSED_BACKOFF_S[call.unprocessed_retries], self._retry, call
+        )
+        call.unprocessed_retries += 1
         return True
 
     def _retry(self, call: ClientCall) -> None:
-        del self._refused[call]
+        del self._retry_timers[call]
         self._waiting.append(call)
         self._connect()
 
     def _protocols(self) -> list[ClientProtocol]:
-        """All of the channel's connections."""
-        return [*self._going, *[one for one in (self._protocol, self._dialing) if one is not None]]
+        return [*self._retiring, *[protocol for protocol in (self._protocol, self._dialing) if protocol is not None]]
 
     def _connect(self) -> None:
         """Ensures that waiting calls get a usable connection."""
         protocol = self._protocol
-        if protocol is not None and protocol.connection.going:
+        if protocol is not None and protocol.connection.is_retired:
             self._protocol = None
-            self._going.add(protocol)
+            self._retiring.add(protocol)
         if self._protocol is not None:
             self._start_waiting()
         if self._connecting is None and not self._closed and self._wants_connection():
-            self._connecting = self._loop.create_task(self._attempts())
+            self._connecting = self._loop.create_task(self._connect_with_backoff())
 
     def _wants_connection(self) -> bool:
-        return bool(self._waiting) if self._protocol is None else self._protocol.connection.wears_out
+        return bool(self._waiting) if self._protocol is None else self._protocol.connection.is_low_on_stream_ids
 
-    async def _attempts(self) -> None:
+    async def _connect_with_backoff(self) -> None:
         """Retries until connected or no call is waiting."""
         try:
             while self._wants_connection():
-                pause_s = self._not_before - self._loop.time()
-                if pause_s > 0:
-                    await asyncio.sleep(pause_s)
+                delay_s = self._reconnect_at - self._loop.time()
+                if delay_s > 0:
+                    await asyncio.sleep(delay_s)
                 try:
                     async with asyncio.timeout(self.limits.connect_timeout_s):
-                        protocol = await self._attempt()
+                        protocol = await self._try_connect()
                         await protocol.became_ready
                 except (OSError, ValueError, OverflowError) as error:
                     # The latter two are raised for invalid names and ports.
-                    reason = _reason(error)
+                    reason = _describe_error(error)
                     if self._dialing is not None:
                         self._dialing.abort()
                         self._dialing = None
                     self._back_off()
-                    usable = self._protocol is not None and not self._protocol.connection.worn_out
+                    usable = self._protocol is not None and not self._protocol.connection.is_out_of_stream_ids
                     if not usable:
                         if self._on_lost is not None:
                             self._on_lost(self, reason)
@@ -307,15 +309,15 @@ class Channel:
         finally:
             self._connecting = None
 
-    async def _attempt(self) -> ClientProtocol:
+    async def _try_connect(self) -> ClientProtocol:
         try:
-            return await self._made()
+            return await self._dial()
         except BaseException:
             if self._dialing is not None:
-                self._dialing.forsake()
+                self._dialing.abort_cancelled_attempt()
             raise
 
-    async def _made(self) -> ClientProtocol:
+    async def _dial(self) -> ClientProtocol:
         """Connects and writes the preface."""
         if self.address.startswith("unix:"):
             path = self.address.removeprefix("unix:")
@@ -330,15 +332,15 @@ class Channel:
         local = self._local_host
         failure: OSError | None = None
         # a missing port becomes 0, which has no listener
-        for place, number in await self._places(host, int(port or 0)):
+        for ip, port_number in await self._resolve(host, int(port or 0)):
             try:
                 _, protocol = await self._loop.create_connection(
                     self._new_protocol,
-                    place,
-                    number,
+                    ip,
+                    port_number,
                     ssl=self._tls,
                     server_hostname=name,
-                    local_addr=(local, 0) if local and (":" in local) == (":" in place) else None,
+                    local_addr=(local, 0) if local and (":" in local) == (":" in ip) else None,
                 )
             except OSError as error:
                 failure = error
@@ -347,21 +349,21 @@ class Channel:
         assert failure is not None, "a name without addresses is an error"
         raise failure
 
-    async def _places(self, host: str, port: int) -> list[tuple[str, int]]:
+    async def _resolve(self, host: str, port: int) -> list[tuple[str, int]]:
         """Resolves a host, and is safe to cancel. uvloop's `create_connection` could resolve it too, but when cancelled
         it leaks the resolver's error to the loop's exception handler."""
-        found = await self._loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        places: list[tuple[str, int]] = []
-        for family, _, _, _, address in found:
+        address_infos = await self._loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        addresses: list[tuple[str, int]] = []
+        for family, _, _, _, address in address_infos:
             scope = f"%{address[3]}" if family == socket.AF_INET6 and len(address) == 4 and address[3] else ""
-            places.append((f"{address[0]}{scope}", port))
-        return places
+            addresses.append((f"{address[0]}{scope}", port))
+        return addresses
 
     def _back_off(self) -> None:
         limits = self.limits
-        pause_s = min(limits.backoff_first_s * 2**self._failures, limits.backoff_max_s)
+        delay_s = min(limits.backoff_first_s * 2**self._failures, limits.backoff_max_s)
         self._failures = min(self._failures + 1, 30)
-        self._not_before = self._loop.time() + pause_s * random.uniform(0.8, 1.2)
+        self._reconnect_at = self._loop.time() + delay_s * random.uniform(0.8, 1.2)
 
     def _new_protocol(self) -> ClientProtocol:
         return ClientProtocol(self)
@@ -379,31 +381,30 @@ class Channel:
             scheme="http" if self._tls is None else "https",
             user_agent=f"kvorum/{__version__}",
             on_ready=self._start_waiting,
-            unprocessed=self._unprocessed,
+            on_unprocessed=self._retry_unprocessed,
             keepalive_factor=self._keepalive_factor,
         )
 
-    def ready(self, protocol: ClientProtocol) -> None:
+    def on_connection_ready(self, protocol: ClientProtocol) -> None:
         """Routes new calls to this connection, which is now ready."""
         self._dialing = None
-        before, self._protocol = self._protocol, protocol
-        if before is not None:
-            self._going.add(before)
-            before.retire()
+        previous, self._protocol = self._protocol, protocol
+        if previous is not None:
+            self._retiring.add(previous)
+            previous.retire()
         if self._tick_timer is None:
             self._tick_timer = self._loop.call_later(_TICK_S, self._tick)
         self._start_waiting()
 
-    def losing(self, protocol: ClientProtocol, reason: str) -> None:
+    def on_connection_closing(self, protocol: ClientProtocol, reason: str) -> None:
         """The connection is lost; its calls have not failed yet."""
         if self._on_lost is not None and self._protocol is protocol:
             self._on_lost(self, reason)
 
-    def gone(self, protocol: ClientProtocol) -> None:
-        """The connection is lost."""
+    def on_connection_lost(self, protocol: ClientProtocol) -> None:
         if protocol.connection.too_many_pings:
             self._keepalive_factor *= 2
-        self._going.discard(protocol)
+        self._retiring.discard(protocol)
         if self._protocol is protocol:
             self._protocol = None
         elif self._dialing is protocol:
@@ -411,7 +412,7 @@ class Channel:
         if self._waiting:
             self._connect()
 
-    def _expire_at(self, deadline_at: float, now: float) -> None:
+    def _schedule_deadline_scan(self, deadline_at: float, now: float) -> None:
         """Schedules a scan of all deadlines at `deadline_at`, at most once per `_EXPIRE_S`."""
         at = max(deadline_at, now + _EXPIRE_S)
         if at < self._expires_at:
@@ -427,11 +428,13 @@ class Channel:
         self._expires_at = math.inf
         now = self._loop.time()
         calls = [call for protocol in self._protocols() for call in protocol.connection.streams.values()]
-        timed = [call for call in (*calls, *self._waiting, *self._refused) if call.deadline_at is not None]
+        timed = [call for call in (*calls, *self._waiting, *self._retry_timers) if call.deadline_at is not None]
         for call in timed:
             if call.deadline_at <= now:
-                self._end(call, Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)
-        self._expire_at(min([call.deadline_at for call in timed if call.deadline_at > now], default=math.inf), now)
+                self._fail_call(call, Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)
+        self._schedule_deadline_scan(
+            min([call.deadline_at for call in timed if call.deadline_at > now], default=math.inf), now
+        )
 
     def _tick(self) -> None:
         self._tick_timer = None
@@ -440,14 +443,13 @@ class Channel:
         for protocol in protocols:
             protocol.connection.tick(now)
             protocol.write()
-        if self._protocol is not None and self._protocol.connection.wears_out:
+        if self._protocol is not None and self._protocol.connection.is_low_on_stream_ids:
             self._connect()
         if protocols:
             self._tick_timer = self._loop.call_later(_TICK_S, self._tick)
 
 
-def _reason(error: Exception) -> str:
-    """A readable reason for a connection failure."""
+def _describe_error(error: Exception) -> str:
     if isinstance(error, socket.gaierror):
         return f"{error.strerror}".lower()
     if isinstance(error, OSError) and error.errno is not None and not isinstance(error, ssl.SSLError):
@@ -457,25 +459,25 @@ def _reason(error: Exception) -> str:
 
 
 class _Inbox:
-    """Replies of a streaming call until a coroutine takes them."""
+    """Buffers a streaming call's responses until a coroutine reads them."""
 
     def __init__(self) -> None:
         self.messages: deque[bytes] = deque()
         self.held_bytes = 0
-        self.end: tuple[int, str, grpc.Metadata] | None = None
+        self.status: tuple[int, str, grpc.Metadata] | None = None
         self.changed = asyncio.Event()
-        self.paused: Callable[[], None] | None = None
+        self.pause_reading: Callable[[], None] | None = None
 
     def on_message(self, message: bytes) -> None:
         if not self.messages:
             self.changed.set()
         self.messages.append(message)
         self.held_bytes += len(message) + 64
-        if self.held_bytes > _READ_AHEAD_BYTES and self.paused is not None:
-            self.paused()
+        if self.held_bytes > _READ_AHEAD_BYTES and self.pause_reading is not None:
+            self.pause_reading()
 
     def on_end(self, code: int, text: str, trailers: grpc.Metadata) -> None:
-        self.end = (code, text, trailers)
+        self.status = (code, text, trailers)
         self.changed.set()
 
     def on_writable(self) -> None:
@@ -492,7 +494,7 @@ class Call:
         self._inbox = inbox
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        inbox.paused = stream.pause_reading
+        inbox.pause_reading = stream.pause_reading
 
     @property
     def address(self) -> str:
@@ -512,11 +514,11 @@ class Call:
     async def send(self, message: bytes) -> None:
         """Sends a message once the stream is writable. Raises RpcError if the call has finished."""
         inbox = self._inbox
-        while inbox.end is None and self._stream.connection is not None and not self._stream.writable:
+        while inbox.status is None and self._stream.connection is not None and not self._stream.writable:
             inbox.changed.clear()
             await inbox.changed.wait()
-        if inbox.end is not None:
-            raise RpcError(*inbox.end)
+        if inbox.status is not None:
+            raise RpcError(*inbox.status)
         self._stream.send(message)
 
     def half_close(self) -> None:
@@ -534,30 +536,30 @@ class Call:
         TimeoutError if no message has arrived by `until` (monotonic clock)."""
         inbox = self._inbox
         while not inbox.messages:
-            if inbox.end is not None:
-                if inbox.end[0]:
-                    raise RpcError(*inbox.end)
+            if inbox.status is not None:
+                if inbox.status[0]:
+                    raise RpcError(*inbox.status)
                 return None
             if until is not None and until < self._timer_at:  # one timer serves many reads
                 self._wake_at(until)
             inbox.changed.clear()
             await inbox.changed.wait()
-        return self.take()
+        return self.pop()
 
     def _wake_at(self, until: float) -> None:
-        left_s = until - time.monotonic()
-        if left_s <= 0:
+        remaining_s = until - time.monotonic()
+        if remaining_s <= 0:
             raise TimeoutError
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = until
-        self._timer = asyncio.get_running_loop().call_later(left_s, self._wake)
+        self._timer = asyncio.get_running_loop().call_later(remaining_s, self._wake)
 
     def _wake(self) -> None:
         self._timer, self._timer_at = None, math.inf
         self._inbox.changed.set()
 
-    def take(self) -> bytes:
+    def pop(self) -> bytes:
         """Pops the next message from `pending`."""
         inbox = self._inbox
         message = inbox.messages.popleft()
@@ -566,7 +568,7 @@ class Call:
             self._stream.resume_reading()
         return message
 
-    def take_all(self) -> None:
+    def clear_pending(self) -> None:
         """Marks all of `pending` as consumed."""
         self._inbox.messages.clear()
         self._inbox.held_bytes = 0

@@ -5,8 +5,8 @@ import ssl
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from kvorum.wire.client_connection import ClientConnection
-from kvorum.wire.direct_write import hand_over, plain_descriptor
-from kvorum.wire.sockets import prepare
+from kvorum.wire.direct_write import plain_descriptor, write_direct_or_buffer
+from kvorum.wire.sockets import set_tcp_options
 
 if TYPE_CHECKING:
     from kvorum.wire.client import Channel
@@ -25,7 +25,7 @@ class ClientProtocol(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._flush_scheduled = False
-        self._refusal: str | None = None
+        self._abort_reason: str | None = None
         self._descriptor = -1
         self.became_ready: asyncio.Future[None] = self._loop.create_future()
         """Resolves when the server's SETTINGS arrive; fails with ConnectionError if the connection closes first."""
@@ -33,39 +33,39 @@ class ClientProtocol(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        prepare(transport, self._channel.limits.unsent_bytes)
+        set_tcp_options(transport, self._channel.limits.unsent_bytes)
         self._transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)
         self._descriptor = plain_descriptor(transport)
         session: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
         self.connection = self._channel.new_connection(self)
         if session is not None and session.selected_alpn_protocol() != "h2":
-            self._refusal = "the server does not offer HTTP/2"
+            self._abort_reason = "the server does not offer HTTP/2"
             self._transport.abort()
         else:
             self.write()
 
     def data_received(self, data: bytes) -> None:
         connection = self.connection
-        ended: list[Any] = []
-        connection.ended = ended
+        finished_calls: list[Any] = []
+        connection.finished_calls = finished_calls
         try:
             connection.receive(bytes(data), self._loop.time())  # Windows' default loop passes a bytearray
         finally:
-            connection.ended = None
+            connection.finished_calls = None
         if connection.ready and not self.became_ready.done():
             self.became_ready.set_result(None)
-            self._channel.ready(self)
-        going_on = iter(ended)
+            self._channel.on_connection_ready(self)
+        to_resume = iter(finished_calls)
         try:
-            for call in going_on:
+            for call in to_resume:
                 call.go_on()
         except BaseException:  # an interrupted task must not affect the others
-            for call in going_on:
+            for call in to_resume:
                 self._loop.call_soon(call.go_on)
             self.wake(connection)
             raise
         self.write()
-        connection.room()
+        connection.notify_if_ready()
 
     def pause_writing(self) -> None:
         self.connection.set_congested(True)
@@ -73,25 +73,25 @@ class ClientProtocol(asyncio.Protocol):
     def resume_writing(self) -> None:
         self.connection.set_congested(False)
         self.write()
-        self.connection.room()
+        self.connection.notify_if_ready()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.lost.done():
             return
-        text = str(exc) if exc is not None else self.connection.going_text or "connection closed by the server"
-        if self.connection.fault is not None:
-            text = self.connection.fault.text
-        if self._refusal is not None:
-            text = self._refusal
-        self._channel.losing(self, text)
-        self.connection.lost(text)
+        text = str(exc) if exc is not None else self.connection.goaway_text or "connection closed by the server"
+        if self.connection.violation is not None:
+            text = self.connection.violation.text
+        if self._abort_reason is not None:
+            text = self._abort_reason
+        self._channel.on_connection_closing(self, text)
+        self.connection.on_connection_lost(text)
         self._transport = None
         if not self.became_ready.done():
             self.became_ready.set_exception(ConnectionError(text))
             # The future may have no waiter left.
             self.became_ready.exception()
         self.lost.set_result(None)
-        self._channel.gone(self)
+        self._channel.on_connection_lost(self)
 
     def wake(self, connection: Any) -> None:
         """The connection has output."""
@@ -106,11 +106,11 @@ class ClientProtocol(asyncio.Protocol):
         if transport is None or transport.is_closing():
             connection.out.clear()
             return
-        data = connection.take()
+        data = connection.take_output()
         if data:
-            hand_over(self._descriptor, transport, data)
-        if connection.unfinished:
-            self._loop.call_soon(self._next_turn)
+            write_direct_or_buffer(self._descriptor, transport, data)
+        if connection.has_more_output:
+            self._loop.call_soon(self._continue_writing)
         elif connection.closed or connection.drained:
             transport.close()
 
@@ -122,19 +122,18 @@ class ClientProtocol(asyncio.Protocol):
     def abort(self, reason: str | None = None) -> None:
         """Aborts the connection; its calls fail with `reason`, if given."""
         if reason is not None:
-            self._refusal = reason
+            self._abort_reason = reason
         if self._transport is not None:
             self._transport.abort()
 
-    def forsake(self) -> None:
+    def abort_cancelled_attempt(self) -> None:
         """Handles an attempt that was cancelled just after connecting: uvloop closes the socket without a callback, and
         its descriptor may be reused."""
         self.abort()
         self.connection_lost(ConnectionAbortedError("the connection attempt was cancelled"))
 
-    def leave(self) -> None:
-        """Close the connection."""
-        self.connection.leave()
+    def close(self) -> None:
+        self.connection.close_with_goaway()
         self.write()
         # A second close detaches asyncio's TLS transport from its connection; `abort` then raises or does nothing.
         if self._transport is not None and not self._transport.is_closing():
@@ -144,7 +143,7 @@ class ClientProtocol(asyncio.Protocol):
         self._flush_scheduled = False
         self.write()
 
-    def _next_turn(self) -> None:
-        self.connection.next_turn()
+    def _continue_writing(self) -> None:
+        self.connection.refill_output()
         self.write()
-        self.connection.room()
+        self.connection.notify_if_ready()

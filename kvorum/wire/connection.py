@@ -16,12 +16,12 @@ from kvorum.wire.receive_windows import ReceiveWindows
 
 __all__ = ["Connection", "ProtocolViolation"]
 
-_VARIED_HEADS: Final = 16
+_MAX_TIMEOUT_BLOCKS: Final = 16
 """Cached header blocks with a grpc-timeout: calls that start together often have the same one."""
 
 _INPUT_GAP_S: Final = 0.1
 
-_RESET_MEMORY: Final = 1024  # ids of locally reset streams, whose late frames are not protocol errors
+_MAX_RESET_IDS: Final = 1024  # ids of locally reset streams, whose late frames are not protocol errors
 
 
 class Connection(ReceiveWindows):
@@ -34,48 +34,48 @@ class Connection(ReceiveWindows):
         "_preface",
         "_recv_window",
         "_reset_ids",
-        "_rest",
         "_settings_seen",
-        "_varied_blocks",
+        "_timeout_blocks",
+        "_unparsed",
         "encoder",
-        "fault",
         "goaway_sent",
         "last_received",
         "peer_max_streams",
+        "violation",
     )
 
     def __init__(self, limits: ConnectionLimits, wake: Callable[[Any], None], now: float) -> None:
         super().__init__(limits, wake, now)
         self.last_received = now
-        self.fault: ProtocolViolation | None = None
+        self.violation: ProtocolViolation | None = None
         self.goaway_sent: int | None = None
         """Last stream id of the last GOAWAY we sent."""
         self.peer_max_streams = frames.UNLIMITED_STREAMS
         self.encoder = hpack.Encoder()
         self._decoder = hpack.Decoder(limits.header_list_bytes, varying=None if self.is_client else b"grpc-timeout")
         self._block_cache: dict[bytes, Any] = {}
-        self._varied_blocks: list[bytes] = []
+        self._timeout_blocks: list[bytes] = []
         self._key_cache: dict[hpack.Key, Any] = {}
-        self._rest = b""
+        self._unparsed = b""
         self._preface = b"" if self.is_client else frames.PREFACE
         self._settings_seen = False
         self._recv_window = limits.connection_window_bytes
         self._reset_ids: dict[int, None] = {}
         if self.is_client:
             self.out.append(frames.PREFACE)
-        self.out.append(frames.settings(self._own_settings()))
+        self.out.append(frames.settings(self._initial_settings()))
         self.out.append(frames.window_update(0, limits.connection_window_bytes - frames.DEFAULT_WINDOW))
 
     # Subclass hooks.
 
-    def _own_settings(self) -> dict[int, int]:
+    def _initial_settings(self) -> dict[int, int]:
         return {frames.INITIAL_WINDOW_SIZE: self.limits.stream_window_bytes}
 
-    def _interpret(self, fields: list[hpack.Field] | None) -> Any:
+    def _parse_headers(self, fields: list[hpack.Field] | None) -> Any:
         """Parses a header block into an immutable value that equal blocks share. `fields` is None if too large."""
         raise NotImplementedError
 
-    def _vary(self, head: Any, timeout: bytes) -> Any:
+    def _with_timeout(self, head: Any, timeout: bytes) -> Any:
         """A copy of `head` with this grpc-timeout."""
         raise NotImplementedError
 
@@ -91,7 +91,7 @@ class Connection(ReceiveWindows):
         """Payload of a DATA frame: `data[start:end]`. The stream's window is already charged."""
         raise NotImplementedError
 
-    def _is_premature(self, stream: Any) -> bool:
+    def _is_premature_reset(self, stream: Any) -> bool:
         """Whether the peer's RST_STREAM of an open stream may be an attack."""
         raise NotImplementedError
 
@@ -132,9 +132,9 @@ class Connection(ReceiveWindows):
             self._on_input_gap(now - self.last_received)
         self.now = self.last_received = now
         self.dirty = True
-        if self._rest:
-            data = self._rest + data
-            self._rest = b""
+        if self._unparsed:
+            data = self._unparsed + data
+            self._unparsed = b""
         pos = 0
         size = len(data)
         unpack_head = frames.unpack_head
@@ -145,7 +145,7 @@ class Connection(ReceiveWindows):
                 if size < len(self._preface):
                     if data != self._preface[:size]:
                         raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "bad preface")
-                    self._rest = data
+                    self._unparsed = data
                     return
                 if not data.startswith(self._preface):
                     raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "bad preface")
@@ -204,40 +204,40 @@ class Connection(ReceiveWindows):
                 else:
                     handle = _HANDLERS.get(kind)
                     if handle is None:
-                        self._charge(1)
+                        self._charge_control_frames(1)
                     else:
                         handle(self, flags, stream_id, data, start, end)
                 pos = end
                 if self.closed:
                     return
-        except ProtocolViolation as fault:
-            self._fail(fault)
+        except ProtocolViolation as violation:
+            self._fail(violation)
             return
         if pos < size:
-            self._rest = data[pos:] if pos else data
+            self._unparsed = data[pos:] if pos else data
         if self.unfinished_bytes or self._is_throttling:
             self._regulate()  # first, so that a smaller stream window precedes more connection window
         if self._recv_window < self.limits.connection_window_bytes >> 1:
             self.out.append(frames.window_update(0, self.limits.connection_window_bytes - self._recv_window))
             self._recv_window = self.limits.connection_window_bytes
 
-    def lost(self, text: str) -> None:
+    def on_connection_lost(self, text: str) -> None:
         """Fails every open stream, because the transport is lost or closing."""
         self.closed = True
         for stream in list(self.streams.values()):
-            self._forget(stream)
+            self._remove_stream(stream)
             self._on_lost(stream, text)
-        self.wake = _no_wake
+        self.wake = _ignore_wake
 
     # For the subclass.
 
-    def _fail(self, fault: ProtocolViolation) -> None:
+    def _fail(self, violation: ProtocolViolation) -> None:
         """Closes the connection with GOAWAY."""
         if self.closed:
             return
-        self.fault = fault
-        self._send_goaway(fault.code, fault.text.encode())
-        self.lost(fault.text)
+        self.violation = violation
+        self._send_goaway(violation.code, violation.text.encode())
+        self.on_connection_lost(violation.text)
 
     def _send_goaway(self, code: ErrorCode, text: bytes) -> None:
         """Sends GOAWAY with the last processed stream id. A later GOAWAY never raises it (section 6.8), because the
@@ -248,25 +248,25 @@ class Connection(ReceiveWindows):
 
     def _reset(self, stream: Any, code: int) -> None:
         """Sends RST_STREAM without calling a hook."""
-        self._forget(stream)
+        self._remove_stream(stream)
         self._remember_reset(stream.id)
         self.out.append(frames.rst_stream(stream.id, code))
-        self._touch()
+        self._mark_dirty()
 
-    def _reset_for_fault(self, stream_id: int, code: ErrorCode) -> None:
+    def _reset_for_stream_error(self, stream_id: int, code: ErrorCode) -> None:
         """Handles a stream error (section 5.4.2) caused by the peer, which counts against its reset budget."""
         self._charge_reset()
         self.out.append(frames.rst_stream(stream_id, code))
         self._remember_reset(stream_id)
         stream = self.streams.get(stream_id)
         if stream is not None:
-            self._forget(stream)
+            self._remove_stream(stream)
             self._on_reset(stream, code)
 
     def _remember_reset(self, stream_id: int) -> None:
         ids = self._reset_ids
         ids[stream_id] = None
-        if len(ids) > _RESET_MEMORY:
+        if len(ids) > _MAX_RESET_IDS:
             del ids[next(iter(ids))]
 
     def _decode(self, block: bytes) -> Any:
@@ -284,33 +284,33 @@ class Connection(ReceiveWindows):
             try:
                 fields = decoder.fields(key)
             except hpack.HeaderListTooLarge:
-                return self._interpret(None)
-            head = self._interpret(fields)
+                return self._parse_headers(None)
+            head = self._parse_headers(fields)
             size = sum([len(name) + len(value) for name, value in fields])
             if size > limits.head_cache_item_bytes or len(block) > limits.head_cache_item_bytes:
-                return head if decoder.varying_value is None else self._vary(head, decoder.varying_value)
+                return head if decoder.varying_value is None else self._with_timeout(head, decoder.varying_value)
             if len(self._key_cache) >= limits.head_cache_entries:
                 self._key_cache.clear()
             self._key_cache[key] = head
-        is_kept = not decoder.changed and len(block) <= limits.head_cache_item_bytes
+        is_cacheable = not decoder.changed and len(block) <= limits.head_cache_item_bytes
         if decoder.varying_value is not None:
-            head = self._vary(head, decoder.varying_value)
-            if is_kept:
-                self._remember_varied(block, head)
-        elif is_kept:
+            head = self._with_timeout(head, decoder.varying_value)
+            if is_cacheable:
+                self._cache_timeout_block(block, head)
+        elif is_cacheable:
             if len(cache) >= limits.head_cache_entries:
                 cache.clear()
             cache[block] = head
         return head
 
-    def _remember_varied(self, block: bytes, head: Any) -> None:
+    def _cache_timeout_block(self, block: bytes, head: Any) -> None:
         """Caches a block with a grpc-timeout, without evicting blocks that have none."""
-        varied, cache = self._varied_blocks, self._block_cache
-        if len(varied) >= _VARIED_HEADS:
-            for before in varied:
-                cache.pop(before, None)
-            varied.clear()
-        varied.append(block)
+        timeout_blocks, cache = self._timeout_blocks, self._block_cache
+        if len(timeout_blocks) >= _MAX_TIMEOUT_BLOCKS:
+            for old_block in timeout_blocks:
+                cache.pop(old_block, None)
+            timeout_blocks.clear()
+        timeout_blocks.append(block)
         cache[block] = head
 
     def _is_idle(self, stream_id: int) -> bool:
@@ -341,21 +341,21 @@ class Connection(ReceiveWindows):
         start, end = self._unpad(flags, data, start, end)
         stream = self.streams.get(stream_id)
         if stream is None:
-            self._charge(1)
+            self._charge_control_frames(1)
             if stream_id not in self._reset_ids:
                 # Not a premature reset: no work is lost, and more streams may have been reset than are remembered.
                 self.out.append(frames.rst_stream(stream_id, ErrorCode.STREAM_CLOSED))
                 self._remember_reset(stream_id)
             return
         if stream.remote_closed:
-            self._reset_for_fault(stream_id, ErrorCode.STREAM_CLOSED)
+            self._reset_for_stream_error(stream_id, ErrorCode.STREAM_CLOSED)
             return
         if self._exceeds_window(stream, length):
-            self._reset_for_fault(stream_id, ErrorCode.FLOW_CONTROL_ERROR)
+            self._reset_for_stream_error(stream_id, ErrorCode.FLOW_CONTROL_ERROR)
             return
         end_stream = bool(flags & frames.END_STREAM)
         if start == end and not end_stream:
-            self._charge(1)
+            self._charge_control_frames(1)
         stream.recv_window -= length
         stream.remote_closed = end_stream
         self._on_data(stream, data, start, end, end_stream)
@@ -409,11 +409,11 @@ class Connection(ReceiveWindows):
     def _on_priority_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if not stream_id:
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "PRIORITY on stream 0")
-        self._charge(1)
+        self._charge_control_frames(1)
         if end - start != 5:
             if self._is_idle(stream_id):
                 raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "PRIORITY of a wrong size")
-            self._reset_for_fault(stream_id, ErrorCode.FRAME_SIZE_ERROR)
+            self._reset_for_stream_error(stream_id, ErrorCode.FRAME_SIZE_ERROR)
 
     def _on_rst_stream_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if end - start != 4:
@@ -422,17 +422,17 @@ class Connection(ReceiveWindows):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on an idle stream")
         stream = self.streams.get(stream_id)
         if stream is None:
-            self._charge(1)
+            self._charge_control_frames(1)
             return
-        if self._is_premature(stream):
+        if self._is_premature_reset(stream):
             self._charge_reset()
-        self._forget(stream)
+        self._remove_stream(stream)
         self._on_reset(stream, int.from_bytes(data[start:end], "big"))
 
     def _on_settings_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if stream_id:
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "SETTINGS on a stream")
-        self._charge(1)
+        self._charge_control_frames(1)
         if flags & frames.ACK:
             if start != end:
                 raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS acknowledgement with a payload")
@@ -441,11 +441,11 @@ class Connection(ReceiveWindows):
         if (end - start) % 6:
             raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a wrong size")
         self._settings_seen = True
-        self._charge((end - start) // 48)
+        self._charge_control_frames((end - start) // 48)
         window = self.peer_initial_window
-        for at in range(start, end, 6):
-            name = int.from_bytes(data[at : at + 2], "big")
-            value = int.from_bytes(data[at + 2 : at + 6], "big")
+        for offset in range(start, end, 6):
+            name = int.from_bytes(data[offset : offset + 2], "big")
+            value = int.from_bytes(data[offset + 2 : offset + 6], "big")
             if name == frames.HEADER_TABLE_SIZE:
                 self.encoder.set_table_size(value)
             elif name == frames.ENABLE_PUSH:
@@ -467,9 +467,9 @@ class Connection(ReceiveWindows):
         change = window - self.peer_initial_window
         self.peer_initial_window = window
         if change:
-            self._charge(len(self.streams) // 64)
+            self._charge_control_frames(len(self.streams) // 64)
             for stream in list(self.streams.values()):
-                if not stream.local_closed and not self._grant_stream(stream, change):
+                if not stream.local_closed and not self._add_stream_window(stream, change):
                     raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "stream window overflows")
         self._on_settings()
 
@@ -481,7 +481,7 @@ class Connection(ReceiveWindows):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "PING on a stream")
         if end - start != 8:
             raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "PING of a wrong size")
-        self._charge(1)
+        self._charge_control_frames(1)
         if flags & frames.ACK:
             self._on_pong(data[start:end])
         else:
@@ -492,7 +492,7 @@ class Connection(ReceiveWindows):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "GOAWAY on a stream")
         if end - start < 8:
             raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "GOAWAY of a wrong size")
-        self._charge(1)
+        self._charge_control_frames(1)
         last_id = int.from_bytes(data[start : start + 4], "big") & 0x7FFFFFFF
         code = int.from_bytes(data[start + 4 : start + 8], "big")
         self._on_goaway(last_id, code, data[start + 8 : end])
@@ -500,12 +500,12 @@ class Connection(ReceiveWindows):
     def _on_window_update_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if end - start != 4:
             raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE of a wrong size")
-        self._charge(1)
+        self._charge_control_frames(1)
         increment = int.from_bytes(data[start:end], "big") & 0x7FFFFFFF
         if not stream_id:
             if not increment:
                 raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of 0")
-            if not self._grant_connection(increment):
+            if not self._add_connection_window(increment):
                 raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "connection window overflows")
             return
         if self._is_idle(stream_id):
@@ -514,15 +514,15 @@ class Connection(ReceiveWindows):
         if stream is None:
             return
         if not increment:
-            self._reset_for_fault(stream_id, ErrorCode.PROTOCOL_ERROR)
-        elif not self._grant_stream(stream, increment):
-            self._reset_for_fault(stream_id, ErrorCode.FLOW_CONTROL_ERROR)
+            self._reset_for_stream_error(stream_id, ErrorCode.PROTOCOL_ERROR)
+        elif not self._add_stream_window(stream, increment):
+            self._reset_for_stream_error(stream_id, ErrorCode.FLOW_CONTROL_ERROR)
 
     def _on_continuation_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
 
 
-def _no_wake(connection: object) -> None:
+def _ignore_wake(connection: object) -> None:
     """The wake callback of a lost connection, whose output is never written."""
 
 

@@ -25,16 +25,16 @@ class Deadlines:
     Times are `time.monotonic`. uvloop's clock is truncated to milliseconds and cached during an iteration, so a
     deadline that is counted from it would be early."""
 
-    __slots__ = ("_buckets", "_order", "_reported", "_stale", "has_new")
+    __slots__ = ("_buckets", "_reported_slot", "_slot_heap", "_stale_slots", "has_earlier_slot")
 
     def __init__(self) -> None:
         self._buckets: dict[int, dict[Any, Any]] = {}
-        self._order: list[int] = []
+        self._slot_heap: list[int] = []
         """A heap of slots. Slots without a bucket are skipped, and swept when they accumulate, so that short calls with
         long deadlines do not leak memory."""
-        self._stale = 0
-        self._reported = inf
-        self.has_new = False
+        self._stale_slots = 0
+        self._reported_slot = inf
+        self.has_earlier_slot = False
         """Whether a slot was added that is earlier than the last result of `next_at`."""
 
     def add(self, call: Any, owner: Any, now: float, timeout_s: float) -> int:
@@ -43,9 +43,9 @@ class Deadlines:
         bucket = self._buckets.get(slot)
         if bucket is None:
             bucket = self._buckets[slot] = {}
-            heapq.heappush(self._order, slot)
-            if slot < self._reported:
-                self.has_new = True
+            heapq.heappush(self._slot_heap, slot)
+            if slot < self._reported_slot:
+                self.has_earlier_slot = True
         bucket[call] = owner
         return slot
 
@@ -57,24 +57,24 @@ class Deadlines:
         bucket.pop(call, None)
         if not bucket:
             del self._buckets[slot]
-            self._stale += 1
-            if self._stale > _STALE_SLOTS and self._stale > len(self._buckets):
-                self._order = list(self._buckets)
-                heapq.heapify(self._order)
-                self._stale = 0
+            self._stale_slots += 1
+            if self._stale_slots > _STALE_SLOTS and self._stale_slots > len(self._buckets):
+                self._slot_heap = list(self._buckets)
+                heapq.heapify(self._slot_heap)
+                self._stale_slots = 0
 
     def next_at(self) -> float | None:
         """When to call `expire`; None if there are no deadlines."""
-        self.has_new = False
-        order = self._order
-        while order and order[0] not in self._buckets:
-            heapq.heappop(order)
-        self._reported = order[0] if order else inf
-        return order[0] / SLOTS_PER_S if order else None
+        self.has_earlier_slot = False
+        heap = self._slot_heap
+        while heap and heap[0] not in self._buckets:
+            heapq.heappop(heap)
+        self._reported_slot = heap[0] if heap else inf
+        return heap[0] / SLOTS_PER_S if heap else None
 
     def expire(self, now: float) -> list[tuple[Any, Any]]:
         """The expired calls, with their owners."""
         due: list[tuple[Any, Any]] = []
-        while self._order and self._order[0] <= now * SLOTS_PER_S:
-            due.extend(self._buckets.pop(heapq.heappop(self._order), {}).items())
+        while self._slot_heap and self._slot_heap[0] <= now * SLOTS_PER_S:
+            due.extend(self._buckets.pop(heapq.heappop(self._slot_heap), {}).items())
         return due

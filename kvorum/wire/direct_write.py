@@ -16,7 +16,7 @@ def plain_descriptor(transport: asyncio.BaseTransport) -> int:
     return descriptor
 
 
-def hand_over(descriptor: int, transport: asyncio.Transport, data: bytes) -> bool:
+def write_direct_or_buffer(descriptor: int, transport: asyncio.Transport, data: bytes) -> bool:
     """Writes directly to the socket if nothing is buffered, and passes the remainder to the transport. Returns whether
     the kernel accepted everything."""
     rest: bytes | memoryview = data

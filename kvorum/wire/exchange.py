@@ -12,9 +12,10 @@ Fields = Sequence[tuple[bytes, bytes]]
 
 
 class Exchange(Protocol):
-    """One request and its reply: `kvorum.wire.http1.Http1Exchange`, as far as it is used here.
+    """One request and its response, over HTTP/1.1, HTTP/2 or a WebSocket.
 
-    The wire adds Date and the framing of the body, and drops what is written after the reply's end or the client's.
+    The transport adds Date and frames the body. It drops writes after the response has finished or the client has
+    disconnected.
     """
 
     method: str
@@ -79,12 +80,12 @@ NO_SNIFF: Final = (b"X-Content-Type-Options", b"nosniff")
 class Request:
     """An exchange with its parsed target, and the headers (CORS) that every response to it carries."""
 
-    __slots__ = ("_query", "always", "exchange", "method", "path", "raw_path", "raw_query")
+    __slots__ = ("_query", "common_headers", "exchange", "method", "path", "raw_path", "raw_query")
 
-    def __init__(self, exchange: Exchange, always: Fields = ()) -> None:
+    def __init__(self, exchange: Exchange, common_headers: Fields = ()) -> None:
         self.exchange = exchange
         self.method = exchange.method
-        self.always = tuple(always)
+        self.common_headers = tuple(common_headers)
         self._query: dict[str, list[str]] | None = None
         target = exchange.target
         if target.startswith("/") and not target.startswith("//"):  # `urlsplit` takes 3 us
@@ -122,7 +123,7 @@ class Request:
 
     def respond(self, status: int, headers: Fields, body: bytes) -> None:
         """Sends a complete response."""
-        self.exchange.respond(status, (*self.always, *headers), body)
+        self.exchange.respond(status, (*self.common_headers, *headers), body)
 
     def text(self, status: int, text: str, *headers: tuple[bytes, bytes]) -> None:
         """Responds with plain text, in the format of the API's plain errors."""
@@ -132,7 +133,7 @@ class Request:
         """Responds to a request that matched no route (HT20)."""
         self.text(404, "404 page not found\n")
 
-    def only(self, *methods: str) -> bool:
+    def require_method(self, *methods: str) -> bool:
         """Whether the request has one of these methods; if not, rejects it (HT4)."""
         if self.method in methods:
             return True

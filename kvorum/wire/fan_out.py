@@ -22,31 +22,31 @@ def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int) -> 
     total = size + frames.HEADER_SIZE
     if size > frames.DEFAULT_FRAME_SIZE:  # the frame size that every peer accepts
         return list(range(len(streams)))
-    left: list[int] = []
+    skipped: list[int] = []
     stream_id = 0
     frame = b""
-    for place, stream in enumerate(streams):
+    for index, stream in enumerate(streams):
         if type(stream) is not ServerStream:
-            left.append(place)
+            skipped.append(index)
             continue
         connection = stream.connection
         shared = connection.shared
         if (
             connection.dirty
             or connection.descriptor < 0
-            or connection.written_turn == shared.turn
+            or connection.direct_write_flush_count == shared.flush_count
             or size > connection.credit
             or size > stream.send_window
             or stream.queue is not None
-            or not stream.answered
+            or not stream.response_started
             or stream.local_closed
         ):
-            left.append(place)
+            skipped.append(index)
             continue
         connection.credit -= size
         stream.send_window -= size
         connection.sent_writes += 1
-        connection.written_turn = shared.turn
+        connection.direct_write_flush_count = shared.flush_count
         stream.route.sent += messages
         if stream.id != stream_id:  # most clients watch on their connection's first stream
             stream_id = stream.id
@@ -57,5 +57,5 @@ def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int) -> 
             sent = 0
         shared.sent_bytes += sent
         if sent < total:
-            connection.send_rest(frame[sent:])
-    return left
+            connection.send_remainder(frame[sent:])
+    return skipped

@@ -47,7 +47,7 @@ class FloodControl(Sender):
         self._reset_budget = float(limits.resets_burst)
         self._reset_time = now
 
-    def _charge(self, cost: int) -> None:
+    def _charge_control_frames(self, cost: int) -> None:
         """Count frames that do no work."""
         self._control_budget -= cost
         if self._control_budget >= 0:

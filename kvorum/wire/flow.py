@@ -49,10 +49,10 @@ class Stream:
 
 
 class Sender:
-    """Output of one connection. Subclasses say what happens when a stream's side has ended or may be written again."""
+    """The output of one connection. Subclasses handle a stream's local close, and its becoming writable again."""
 
     __slots__ = (
-        "_credit_given",
+        "_credit_issued",
         "_send_granted",
         "_send_window",
         "_throttled",
@@ -64,7 +64,7 @@ class Sender:
         "peer_initial_window",
         "peer_max_frame",
         "queued_bytes",
-        "rounds",
+        "ready_streams",
         "sent_writes",
         "streams",
         "wake",
@@ -88,14 +88,14 @@ class Sender:
         self._send_window = frames.DEFAULT_WINDOW
         self._send_granted = frames.DEFAULT_WINDOW
         # `credit` is the DATA sendable now. It combines window, iteration limit and socket state in one check.
-        self.credit = self._credit_given = min(frames.DEFAULT_WINDOW, limits.turn_bytes)
-        self.rounds: dict[int, Any] = {}
+        self.credit = self._credit_issued = min(frames.DEFAULT_WINDOW, limits.turn_bytes)
+        self.ready_streams: dict[int, Any] = {}
         """Streams that have something to send and a window, and wait for credit."""
         self._throttled: dict[int, Any] = {}
 
     # Subclass hooks.
 
-    def _local_end(self, stream: Any) -> None:
+    def _on_local_close(self, stream: Any) -> None:
         """The local side of the stream is closed, and all of its data is in the output."""
         raise NotImplementedError
 
@@ -105,8 +105,8 @@ class Sender:
 
     # For the shell.
 
-    def take(self) -> bytes:
-        """Returns all pending output. If `unfinished` is then true, call again in the next loop iteration."""
+    def take_output(self) -> bytes:
+        """Returns all pending output. If `has_more_output` is then true, call again in the next loop iteration."""
         out = self.out
         data = b"".join(out)
         out.clear()
@@ -116,66 +116,66 @@ class Sender:
         return data
 
     @property
-    def unfinished(self) -> bool:
+    def has_more_output(self) -> bool:
         """Whether data remains after the last iteration's limit."""
-        return (self.credit > 0 and bool(self.rounds)) or bool(self.out)
+        return (self.credit > 0 and bool(self.ready_streams)) or bool(self.out)
 
-    def next_turn(self) -> None:
+    def refill_output(self) -> None:
         """Fills the output with data left over from the last iteration."""
         self.dirty = True
-        self._serve_rounds()
-        self._call_writable()
+        self._serve_ready_streams()
+        self._notify_writable()
 
     def set_congested(self, congested: bool) -> None:
         """Records the transport's `pause_writing` or `resume_writing`."""
         self.congested = congested
         self._renew_credit()
         if not congested:
-            self.next_turn()
+            self.refill_output()
 
     @property
     def sent_data_bytes(self) -> int:
         """The total DATA bytes sent on this connection."""
-        return self._send_granted - self._send_window + self._credit_given - self.credit
+        return self._send_granted - self._send_window + self._credit_issued - self.credit
 
     # For the subclass.
 
-    def _touch(self) -> None:
+    def _mark_dirty(self) -> None:
         if not self.dirty:
             self.dirty = True
             self.wake(self)
 
     def _renew_credit(self) -> None:
-        window = self._send_window = self._send_window - self._credit_given + self.credit
+        window = self._send_window = self._send_window - self._credit_issued + self.credit
         credit = self.limits.turn_bytes
         if window < credit:
             credit = window if window > 0 else 0
-        self.credit = self._credit_given = 0 if self.congested else credit
+        self.credit = self._credit_issued = 0 if self.congested else credit
 
-    def _grant_connection(self, increment: int) -> bool:
+    def _add_connection_window(self, increment: int) -> bool:
         """A WINDOW_UPDATE of the connection; False when the window overflows."""
-        spent = self._credit_given - self.credit
+        spent = self._credit_issued - self.credit
         if self._send_window - spent + increment > frames.MAX_WINDOW:
             return False
         self._send_window += increment
         self._send_granted += increment
         if not self.congested:
             self.credit = max(0, min(self._send_window, self.limits.turn_bytes) - spent)
-            self._credit_given = self.credit + spent
-        if self.rounds or self._throttled:
-            self._serve_rounds()
-            self._call_writable()
+            self._credit_issued = self.credit + spent
+        if self.ready_streams or self._throttled:
+            self._serve_ready_streams()
+            self._notify_writable()
         return True
 
-    def _grant_stream(self, stream: Any, increment: int) -> bool:
+    def _add_stream_window(self, stream: Any, increment: int) -> bool:
         """A WINDOW_UPDATE of a stream, or a change of INITIAL_WINDOW_SIZE; False when the window overflows."""
         stream.send_window += increment
         if stream.send_window > frames.MAX_WINDOW:
             return False
         if stream.queue is not None and stream.send_window > 0:
-            self.rounds[stream.id] = stream
-            self._serve_rounds()
-            self._call_writable()
+            self.ready_streams[stream.id] = stream
+            self._serve_ready_streams()
+            self._notify_writable()
         return True
 
     def _send(self, stream: Any, data: bytes | memoryview) -> None:
@@ -193,13 +193,13 @@ class Sender:
                 append = self.out.append
                 view = memoryview(data)
                 full = frames.head(frames.DATA, 0, stream.id, max_frame)
-                whole = size - size % max_frame
-                for start in range(0, whole, max_frame):
+                full_frames_bytes = size - size % max_frame
+                for start in range(0, full_frames_bytes, max_frame):
                     append(full)
                     append(view[start : start + max_frame])
-                if whole < size:
-                    append(frames.head(frames.DATA, 0, stream.id, size - whole))
-                    append(view[whole:])
+                if full_frames_bytes < size:
+                    append(frames.head(frames.DATA, 0, stream.id, size - full_frames_bytes))
+                    append(view[full_frames_bytes:])
         elif size:
             if stream.queue is None:
                 stream.queue = deque()
@@ -209,31 +209,31 @@ class Sender:
             self._send_round(stream)
             if stream.queued_bytes > self.limits.high_water_bytes:
                 self._throttle(stream)
-        self._touch()
+        self._mark_dirty()
 
     def _send_tail(self, stream: Any, tail: bytes) -> None:
         """Closes the local side with this frame, after the queued data."""
         if stream.queue is None:
             self.out.append(tail)
             stream.local_closed = True
-            self._local_end(stream)
+            self._on_local_close(stream)
         else:
             stream.tail = tail
-        self._touch()
+        self._mark_dirty()
 
     def _throttle(self, stream: Any) -> None:
         stream.throttled = True
         self._throttled[stream.id] = stream
 
-    def _forget(self, stream: Any) -> None:
-        """Drop a stream and what it has queued."""
+    def _remove_stream(self, stream: Any) -> None:
+        """Also drops its queued data."""
         stream_id = stream.id
         self.streams.pop(stream_id, None)
         if stream.queue is not None:
             self.queued_bytes -= stream.queued_bytes
             stream.queue = None
             stream.queued_bytes = 0
-            self.rounds.pop(stream_id, None)
+            self.ready_streams.pop(stream_id, None)
         if stream.throttled:
             self._throttled.pop(stream_id, None)
         stream.remote_closed = stream.local_closed = True
@@ -254,34 +254,34 @@ class Sender:
             self.queued_bytes -= size
             while size:
                 piece = queue[0]
-                left = len(piece) - offset
-                if left > size:
+                remaining = len(piece) - offset
+                if remaining > size:
                     append(memoryview(piece)[offset : offset + size])
                     offset += size
                     break
                 append(memoryview(piece)[offset:] if offset else piece)
                 queue.popleft()
                 offset = 0
-                size -= left
+                size -= remaining
         stream.queue_offset = offset
         if not stream.queued_bytes:
             stream.queue = None
-            self.rounds.pop(stream.id, None)
+            self.ready_streams.pop(stream.id, None)
             if stream.tail:
                 append(stream.tail)
                 stream.local_closed = True
-                self._local_end(stream)
+                self._on_local_close(stream)
         elif stream.send_window > 0:
-            self.rounds[stream.id] = stream
+            self.ready_streams[stream.id] = stream
         else:
-            self.rounds.pop(stream.id, None)
+            self.ready_streams.pop(stream.id, None)
 
-    def _serve_rounds(self) -> None:
-        rounds = self.rounds
-        while rounds and self.credit > 0:
-            self._send_round(rounds.pop(next(iter(rounds))))
+    def _serve_ready_streams(self) -> None:
+        ready_streams = self.ready_streams
+        while ready_streams and self.credit > 0:
+            self._send_round(ready_streams.pop(next(iter(ready_streams))))
 
-    def _call_writable(self) -> None:
+    def _notify_writable(self) -> None:
         if not self._throttled or self.congested:
             return
         low = self.limits.low_water_bytes

@@ -75,7 +75,7 @@ def too_large(size_bytes: int, limit_bytes: int) -> MessageError:
 
 
 class MessageReader:
-    """Puts the messages of one stream together from DATA payloads."""
+    """Reassembles the messages of one stream from DATA payloads."""
 
     __slots__ = ("_buffer", "_gzip", "_limit")
 
@@ -126,20 +126,20 @@ class MessageReader:
 
 
 class ChunkReader(MessageReader):
-    """Hands one message to `consume` as it arrives, without its prefix; `next` then gives an empty one in its place."""
+    """Streams one message to `consume` as it arrives, without its prefix; `next` then returns an empty message."""
 
-    __slots__ = ("_consume", "_fault", "_missing", "_taken")
+    __slots__ = ("_consume", "_consumed_bytes", "_error", "_missing")
 
     def __init__(self, size_bytes: int, consume: Callable[[bytes | memoryview], None]) -> None:
         """The first `feed` must contain the whole prefix. `consume` can fail the call by raising MessageError."""
         self._consume = consume
         self._missing = PREFIX_SIZE + size_bytes
-        self._taken = 0
-        self._fault: tuple[Code, str] | None = None
+        self._consumed_bytes = 0
+        self._error: tuple[Code, str] | None = None
 
     @property
     def held_bytes(self) -> int:
-        return self._taken
+        return self._consumed_bytes
 
     @property
     def missing_bytes(self) -> int:
@@ -147,18 +147,18 @@ class ChunkReader(MessageReader):
 
     def feed(self, data: bytes | memoryview) -> None:
         try:
-            self._consume(data if self._taken else data[PREFIX_SIZE:])
-        except MessageError as fault:
-            self._fault = fault.code, fault.text
-        self._taken += len(data)
+            self._consume(data if self._consumed_bytes else data[PREFIX_SIZE:])
+        except MessageError as error:
+            self._error = error.code, error.text
+        self._consumed_bytes += len(data)
         self._missing -= len(data)
 
     def next(self) -> bytes | None:
-        if self._fault is not None:
-            raise MessageError(*self._fault)
-        if self._missing > 0 or not self._taken:
+        if self._error is not None:
+            raise MessageError(*self._error)
+        if self._missing > 0 or not self._consumed_bytes:
             return None
-        self._taken = 0
+        self._consumed_bytes = 0
         return b""
 
 
@@ -191,7 +191,7 @@ def format_timeout(timeout_s: float) -> bytes:
     return b"99999999H"
 
 
-def encode_text(text: str) -> bytes:
+def encode_status_message(text: str) -> bytes:
     """grpc-message: UTF-8, percent-encoded outside of printable ASCII."""
     raw = text.encode("utf-8", "replace")
     if raw.isascii() and text.isprintable() and b"%" not in raw:
@@ -201,7 +201,7 @@ def encode_text(text: str) -> bytes:
     )
 
 
-def decode_text(raw: bytes) -> str:
+def decode_status_message(raw: bytes) -> str:
     """Decodes grpc-message, leaving invalid escapes unchanged."""
     if b"%" not in raw:
         return raw.decode("utf-8", "replace")
@@ -246,11 +246,11 @@ def encode_metadata(metadata: Mapping[str, str | bytes | Iterable[str | bytes]])
     Raises ValueError for a name or value that is invalid in HTTP/2, or a name that gRPC reserves.
     """
     fields = []
-    for name, given in metadata.items():
+    for name, values in metadata.items():
         raw_name = name.encode("ascii").lower()
         if not raw_name or not _NAME_OCTETS.issuperset(raw_name) or raw_name.startswith(b"grpc-"):
             raise ValueError(f"metadata name {name!r}")
-        for value in (given,) if isinstance(given, (str, bytes)) else given:
+        for value in (values,) if isinstance(values, (str, bytes)) else values:
             raw = value if isinstance(value, bytes) else value.encode("utf-8", "surrogateescape")
             if raw_name.endswith(b"-bin"):
                 raw = binascii.b2a_base64(raw, newline=False).rstrip(b"=")

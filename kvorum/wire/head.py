@@ -44,7 +44,7 @@ class Rejection:
 
 
 class HttpRequest(NamedTuple):
-    """A request that is not gRPC, for the servers that serve such."""
+    """A plain HTTP request, for servers that have an HTTP handler."""
 
     method: bytes
     target: bytes
@@ -63,7 +63,7 @@ class Head:
         "malformed",
         "metadata",
         "path",
-        "refusal",
+        "rejection",
         "route",
         "timeout_s",
         "trailers",
@@ -84,9 +84,9 @@ class Head:
     """An invalid HTTP/2 request (RFC 9113, section 8.1.1), which gets the stream error PROTOCOL_ERROR."""
     trailers: bool
     """A valid block without pseudo-header fields, which may end a request stream."""
-    refusal: Rejection | None
+    rejection: Rejection | None
     http: HttpRequest | None
-    """The plain HTTP request, if `refusal` is for a non-gRPC content type."""
+    """The plain HTTP request, if `rejection` is for a non-gRPC content type."""
 
     def with_timeout(self, text: bytes) -> "Head":
         """The same request with this grpc-timeout."""
@@ -99,23 +99,23 @@ class Head:
         head.route = self.route
         head.malformed = self.malformed
         head.trailers = self.trailers
-        head.refusal = self.refusal
+        head.rejection = self.rejection
         head.timeout_s = grpc.parse_timeout(text)
         head.http = self.http
         if self.http is not None:
             head.http = self.http._replace(fields=(*self.http.fields, (b"grpc-timeout", text)))
-        if head.timeout_s is None and head.refusal is None:
-            head.refusal = _bad_timeout(text)
+        if head.timeout_s is None and head.rejection is None:
+            head.rejection = _bad_timeout(text)
             head.route = None
         return head
 
 
 def _bad_timeout(text: bytes) -> Rejection:
-    shown = text.decode("utf-8", "backslashreplace")
-    return Rejection(Code.INTERNAL, f'malformed grpc-timeout: "{shown}"', 400)
+    printable = text.decode("utf-8", "backslashreplace")
+    return Rejection(Code.INTERNAL, f'malformed grpc-timeout: "{printable}"', 400)
 
 
-def _valid(name: bytes, value: bytes) -> bool:
+def _is_valid_field(name: bytes, value: bytes) -> bool:
     """RFC 9113, sections 8.2 and 8.2.1."""
     return (
         bool(name)
@@ -131,15 +131,15 @@ def _valid(name: bytes, value: bytes) -> bool:
 def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], object]) -> Head:
     """Parses request headers; `fields` is None if they were too large. `routes` maps a path to a route or Rejection.
 
-    Errors are returned in the head: `malformed`, or `refusal` with the status that grpc-go uses.
+    Errors are returned in the head: `malformed`, or `rejection` with the status that grpc-go uses.
     """
     head = Head.__new__(Head)
     head.path = head.authority = ""
     head.metadata = grpc.NO_METADATA
-    head.content_length = head.timeout_s = head.route = head.refusal = head.http = None
+    head.content_length = head.timeout_s = head.route = head.rejection = head.http = None
     head.gzip = head.malformed = head.trailers = False
     if fields is None:
-        head.refusal = Rejection(Code.RESOURCE_EXHAUSTED, "grpc: received header list larger than max")
+        head.rejection = Rejection(Code.RESOURCE_EXHAUSTED, "grpc: received header list larger than max")
         return head
     pseudo: dict[bytes, bytes] = {}
     regular: list[hpack.Field] = []
@@ -149,7 +149,7 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
                 head.malformed = True
             pseudo[name] = value
         else:
-            if not _valid(name, value):
+            if not _is_valid_field(name, value):
                 head.malformed = True
             regular.append((name, value))
     if not pseudo:
@@ -169,23 +169,23 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
     head.path = path.decode("utf-8", "surrogateescape")
     values = dict(regular)
     head.authority = pseudo.get(b":authority", values.get(b"host", b"")).decode("utf-8", "surrogateescape")
-    head.refusal = _check_grpc(head, pseudo[b":method"], values)
-    if head.refusal is not None and head.refusal.http_status == NOT_GRPC:
+    head.rejection = _check_grpc(head, pseudo[b":method"], values)
+    if head.rejection is not None and head.rejection.http_status == NOT_GRPC:
         authority = pseudo.get(b":authority")
         if authority is not None and b"host" not in values:
             regular.append((b"host", authority))
         head.http = HttpRequest(pseudo[b":method"], path, tuple(regular))
-    if head.refusal is None:
+    if head.rejection is None:
         try:
             head.metadata = grpc.decode_metadata([field for field in regular if field[0] not in _TRANSPORT])
         except ValueError as error:
-            head.refusal = Rejection(Code.INTERNAL, f"malformed binary metadata in header {str(error)!r}", 400)
-    if head.refusal is None:
-        found = routes(head.path)
-        if isinstance(found, Rejection):
-            head.refusal = found
+            head.rejection = Rejection(Code.INTERNAL, f"malformed binary metadata in header {str(error)!r}", 400)
+    if head.rejection is None:
+        route = routes(head.path)
+        if isinstance(route, Rejection):
+            head.rejection = route
         else:
-            head.route = found
+            head.route = route
     return head
 
 
@@ -193,11 +193,11 @@ def _check_grpc(head: Head, method: bytes, values: dict[bytes, bytes]) -> Reject
     content_type = values.get(b"content-type", b"")
     subtype = content_type[len(grpc.CONTENT_TYPE) :]
     if not content_type.lower().startswith(grpc.CONTENT_TYPE) or subtype[:1] not in (b"", b"+", b";"):
-        shown = content_type.decode("utf-8", "backslashreplace")
-        return Rejection(Code.INVALID_ARGUMENT, f'invalid gRPC request content-type "{shown}"', NOT_GRPC)
+        printable = content_type.decode("utf-8", "backslashreplace")
+        return Rejection(Code.INVALID_ARGUMENT, f'invalid gRPC request content-type "{printable}"', NOT_GRPC)
     if method != b"POST":
-        shown = method.decode("utf-8", "backslashreplace")
-        text = f'Received a HEADERS frame with :method "{shown}" which should be POST'
+        printable = method.decode("utf-8", "backslashreplace")
+        text = f'Received a HEADERS frame with :method "{printable}" which should be POST'
         return Rejection(Code.INTERNAL, text, 405)
     timeout = values.get(b"grpc-timeout")
     if timeout is not None:
@@ -208,10 +208,10 @@ def _check_grpc(head: Head, method: bytes, values: dict[bytes, bytes]) -> Reject
     if encoding == b"gzip":
         head.gzip = True
     elif encoding != b"identity":
-        shown = encoding.decode("utf-8", "backslashreplace")
+        printable = encoding.decode("utf-8", "backslashreplace")
         return Rejection(
             Code.UNIMPLEMENTED,
-            f'grpc: Decompressor is not installed for grpc-encoding "{shown}"',
+            f'grpc: Decompressor is not installed for grpc-encoding "{printable}"',
             fields=((b"grpc-accept-encoding", b"identity,gzip"),),
         )
     return None

@@ -54,7 +54,7 @@ class HeaderListTooLarge(Exception):
     """The fields take more than the limit; the decoder's state is intact, so only the stream is lost."""
 
 
-def _integer(block: bytes, pos: int, value: int) -> tuple[int, int]:
+def _decode_integer(block: bytes, pos: int, value: int) -> tuple[int, int]:
     """The rest of an integer whose prefix was all ones (section 5.1): (value, position after it)."""
     shift = 0
     while True:
@@ -68,13 +68,13 @@ def _integer(block: bytes, pos: int, value: int) -> tuple[int, int]:
         shift += 7
 
 
-def _string(block: bytes, pos: int) -> tuple[bytes, int]:
+def _decode_string(block: bytes, pos: int) -> tuple[bytes, int]:
     """A string literal (section 5.2): (octets, position after it)."""
     octet = block[pos]
     pos += 1
     size = octet & 0x7F
     if size == 0x7F:
-        size, pos = _integer(block, pos, size)
+        size, pos = _decode_integer(block, pos, size)
     end = pos + size
     if end > len(block):
         raise HpackError("string runs past the block")
@@ -90,9 +90,9 @@ def _string(block: bytes, pos: int) -> tuple[bytes, int]:
 class Decoder:
     """One direction's decoding state.
 
-    `table_size_limit` is the SETTINGS_HEADER_TABLE_SIZE we told the peer; `list_size_limit` bounds the fields of one
-    block, each counted with 32 octets of overhead as SETTINGS_MAX_HEADER_LIST_SIZE does; `varying` is the name of a
-    field that differs in most requests: its value is given apart and is not part of the key.
+    `table_size_limit` is the advertised SETTINGS_HEADER_TABLE_SIZE. `list_size_limit` bounds the fields of one block,
+    each counted with 32 octets of overhead as in SETTINGS_MAX_HEADER_LIST_SIZE. `varying` names a field that differs in
+    most requests: its value goes to `varying_value` and is not part of the key.
     """
 
     __slots__ = (
@@ -135,7 +135,7 @@ class Decoder:
         self.varying_value = None
         entries = self._entries
         varying = self._varying
-        after = len(entries)
+        table_end = len(entries)
         key: list[HeaderField] = []
         pos = 0
         size = len(block)
@@ -145,8 +145,8 @@ class Decoder:
                 pos += 1
                 if octet > 0x80:
                     if octet == 0xFF:
-                        octet, pos = _integer(block, pos, octet)
-                    if octet >= after:
+                        octet, pos = _decode_integer(block, pos, octet)
+                    if octet >= table_end:
                         raise HpackError("index past the table")
                     entry = entries[octet]
                     if entry.name is varying and self.varying_value is None:
@@ -159,26 +159,26 @@ class Decoder:
                         raise HpackError("index 0")
                     index = octet & 0x3F
                     if index == 0x3F:
-                        index, pos = _integer(block, pos, index)
+                        index, pos = _decode_integer(block, pos, index)
                 elif octet >= 0x20:
                     if key or self.varying_value is not None:
                         raise HpackError("table size update inside a block")
                     pos = self._resize(block, pos, octet & 0x1F)
-                    after = len(entries)
+                    table_end = len(entries)
                     continue
                 else:
                     index = octet & 0x0F
                     if index == 0x0F:
-                        index, pos = _integer(block, pos, index)
+                        index, pos = _decode_integer(block, pos, index)
                 if index:
-                    if index + 0x80 >= after:
+                    if index + 0x80 >= table_end:
                         raise HpackError("index past the table")
                     name = entries[index + 0x80].name
                 else:
-                    name, pos = _string(block, pos)
+                    name, pos = _decode_string(block, pos)
                     if name == varying:
                         name = varying  # one object, so that names compare by identity
-                value, pos = _string(block, pos)
+                value, pos = _decode_string(block, pos)
                 if name is varying and self.varying_value is None:
                     # The value rarely repeats, so it is neither interned nor part of the key.
                     self.varying_value = value
@@ -188,17 +188,17 @@ class Decoder:
                     key.append(entry)
                 if octet >= 0x40:
                     self._insert(entry)
-                    after = len(entries)
+                    table_end = len(entries)
         except IndexError:
             raise HpackError("block ends inside a field") from None
         return tuple(key)
 
     def fields(self, key: Key) -> list[Field]:
         """The fields of a key; raises HeaderListTooLarge."""
-        left = self._list_limit
+        remaining = self._list_limit
         for entry in key:
-            left -= entry.size
-            if left < 0:
+            remaining -= entry.size
+            if remaining < 0:
                 raise HeaderListTooLarge
         return [(entry.name, entry.value) for entry in key]
 
@@ -217,7 +217,7 @@ class Decoder:
     def _resize(self, block: bytes, pos: int, size: int) -> int:
         """A dynamic table size update (section 6.3): the position after it."""
         if size == 0x1F:
-            size, pos = _integer(block, pos, size)
+            size, pos = _decode_integer(block, pos, size)
         if size > self._table_limit:
             raise HpackError("table size update above the limit")
         self._size_limit = size
@@ -228,10 +228,10 @@ class Decoder:
     def _insert(self, entry: HeaderField) -> None:
         """Add an entry; one that is larger than the table empties it and is not added (section 4.4)."""
         self.changed = True
-        room = self._size_limit - entry.size
-        if self._size > room:
-            self._evict(room)
-        if room >= 0:
+        max_other_size = self._size_limit - entry.size
+        if self._size > max_other_size:
+            self._evict(max_other_size)
+        if max_other_size >= 0:
             self._entries.insert(_FIRST_DYNAMIC, entry)
             self._size += entry.size
 
@@ -284,7 +284,17 @@ def encode_stateless(fields: Iterable[Field]) -> bytes:
 class Encoder:
     """One direction's encoding state: fields are added to the dynamic table, so that a repeated one costs an octet."""
 
-    __slots__ = ("_announce", "_entries", "_indexes", "_names", "_newest", "_oldest", "_size", "_size_limit", "version")
+    __slots__ = (
+        "_entries",
+        "_indexes",
+        "_names",
+        "_newest",
+        "_oldest",
+        "_pending_size_updates",
+        "_size",
+        "_size_limit",
+        "version",
+    )
 
     def __init__(self) -> None:
         self._entries: dict[int, Field] = {}
@@ -294,7 +304,7 @@ class Encoder:
         self._size_limit = DEFAULT_TABLE_SIZE
         self._newest = _STATIC_COUNT
         self._oldest = _STATIC_COUNT + 1
-        self._announce: list[int] = []
+        self._pending_size_updates: list[int] = []
         self.version = 0
         """Changes whenever the table does: a block encoded under the same version may be sent again as it is."""
 
@@ -304,7 +314,9 @@ class Encoder:
         if size == self._size_limit:
             return
         # Section 4.2: the smallest size since the last block and then the final one are announced.
-        self._announce = [min([*self._announce, size]), size] if self._announce else [size]
+        self._pending_size_updates = (
+            [min([*self._pending_size_updates, size]), size] if self._pending_size_updates else [size]
+        )
         self._size_limit = size
         self.version += 1
         self._evict(size)
@@ -312,14 +324,16 @@ class Encoder:
     def encode(self, fields: Iterable[Field], literals: tuple[bytes, ...] = ()) -> bytes:
         """One header block. Fields with a name in `literals` stay out of the table."""
         pieces = []
-        if self._announce:
-            pieces.extend([encode_integer(size, 5, 0x20) for size in self._announce])
-            self._announce = []
+        if self._pending_size_updates:
+            pieces.extend([encode_integer(size, 5, 0x20) for size in self._pending_size_updates])
+            self._pending_size_updates = []
             self.version += 1
-        pieces.extend([encode_literal(*field) if field[0] in literals else self._field(field) for field in fields])
+        pieces.extend(
+            [encode_literal(*field) if field[0] in literals else self._encode_field(field) for field in fields]
+        )
         return b"".join(pieces)
 
-    def _field(self, field: Field) -> bytes:
+    def _encode_field(self, field: Field) -> bytes:
         index = _STATIC_BY_FIELD.get(field)
         if index is not None:
             return encode_integer(index, 7, 0x80)

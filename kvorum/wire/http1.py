@@ -20,7 +20,7 @@ from kvorum.wire.limits import ServerLimits
 
 _WRITE_HIGH = 32 * 1024  # small, because each of many stalled watches keeps this much; the kernel buffers more
 _WRITE_LOW = 8 * 1024
-_GATHERED_BYTES = 64 * 1024  # the most output coalesced into one write
+_COALESCE_BYTES = 64 * 1024  # the most output coalesced into one write
 _PIPELINED_BYTES = 64 * 1024  # buffered during an exchange; beyond this, reading pauses
 _CLOSE_LINGER_S = 2.0  # for the client to read the response to a partly read request
 
@@ -65,12 +65,12 @@ class Http1Connection(asyncio.Protocol):
         self._time = self._loop.time
         self._waiting_since = accepted_at
         """The time of the client's last activity, while the server is waiting for it."""
-        self._first = True
+        self._is_first_request = True
         self._out: list[bytes] = []
         self._out_bytes = 0
         self._flush_scheduled = False
         self._is_finishing = False  # `finish` follows, and flushes
-        self._successor: asyncio.Protocol | None = None
+        self._upgraded_protocol: asyncio.Protocol | None = None
         self.congested = False
         self.peer = peer
         self.peer_common_name = peer_common_name
@@ -79,15 +79,15 @@ class Http1Connection(asyncio.Protocol):
     # From the transport.
 
     def data_received(self, data: bytes) -> None:
-        if self._successor is not None:
-            self._successor.data_received(data)
+        if self._upgraded_protocol is not None:
+            self._upgraded_protocol.data_received(data)
             return
         if self._close_by is not None:
             return
         if self._is_h11_idle and self._exchange is None and len(data) <= self._limits.http1_body_bytes:
             request = http1_simple.parse(data, self._limits.http1_header_bytes)
             if request is not None:
-                self._first = False
+                self._is_first_request = False
                 self._is_simple, self._simple_body = True, request.body
                 self._exchange = Http1Exchange(self, request.method, request.target, request.headers)
                 self._handler.handle(self._exchange)
@@ -99,10 +99,10 @@ class Http1Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         # A half-close after a request still allows a response; with a stream open, it is a disconnect.
-        if self._successor is not None:
-            return bool(self._successor.eof_received())
+        if self._upgraded_protocol is not None:
+            return bool(self._upgraded_protocol.eof_received())
         exchange = self._exchange
-        if exchange is None or exchange.on_disconnect is not None or self._body_is_due():
+        if exchange is None or exchange.on_disconnect is not None or self._is_body_incomplete():
             return False
         if not self._transport.can_write_eof():
             return False  # TLS has no half-close
@@ -112,23 +112,23 @@ class Http1Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         exchange, self._exchange, self._is_simple = self._exchange, None, False
         if exchange is not None:
-            exchange.lose()
-        successor, self._successor = self._successor, None
-        if successor is not None:
-            successor.connection_lost(exc)
+            exchange.on_client_disconnect()
+        protocol, self._upgraded_protocol = self._upgraded_protocol, None
+        if protocol is not None:
+            protocol.connection_lost(exc)
         on_lost, self._on_lost = self._on_lost, None
         if on_lost is not None:
             on_lost(self)
 
     def pause_writing(self) -> None:
         self.congested = True
-        if self._successor is not None:
-            self._successor.pause_writing()
+        if self._upgraded_protocol is not None:
+            self._upgraded_protocol.pause_writing()
 
     def resume_writing(self) -> None:
         self.congested = False
-        if self._successor is not None:
-            self._successor.resume_writing()
+        if self._upgraded_protocol is not None:
+            self._upgraded_protocol.resume_writing()
         exchange = self._exchange
         if exchange is not None and exchange.on_writable is not None:
             exchange.on_writable()
@@ -137,7 +137,7 @@ class Http1Connection(asyncio.Protocol):
 
     def tick(self, now: float) -> None:
         """Checks timeouts; called about once a second."""
-        if self._successor is not None:
+        if self._upgraded_protocol is not None:
             return
         if self._close_by is not None:
             if now > self._close_by:
@@ -146,13 +146,15 @@ class Http1Connection(asyncio.Protocol):
         if self._exchange is not None and not self._waits_for_body():
             return
         limits = self._limits
-        if now - self._waiting_since > (limits.preface_timeout_s if self._first else limits.http1_idle_timeout_s):
+        if now - self._waiting_since > (
+            limits.preface_timeout_s if self._is_first_request else limits.http1_idle_timeout_s
+        ):
             self._transport.abort()
 
     def drain(self) -> None:
         """Finish the exchange that is open, then close."""
         self._draining = True
-        if self._exchange is None and self._successor is None and self._close_by is None:
+        if self._exchange is None and self._upgraded_protocol is None and self._close_by is None:
             self._flush()
             self._transport.close()
 
@@ -161,7 +163,7 @@ class Http1Connection(asyncio.Protocol):
 
     # From the exchange.
 
-    def want_body(self) -> None:
+    def start_reading_body(self) -> None:
         if self._h11.they_are_waiting_for_100_continue:
             self._write(self._h11.send(h11.InformationalResponse(status_code=100, headers=[], reason=REASONS[100])))
         self._waiting_since = self._time()
@@ -210,7 +212,7 @@ class Http1Connection(asyncio.Protocol):
         if not self._is_h11_idle:
             self._pump()
 
-    def switch(self, headers: Headers, successor: asyncio.Protocol) -> None:
+    def switch(self, headers: Headers, protocol: asyncio.Protocol) -> None:
         connection = self._h11
         self._exchange = None
         while connection.their_state is h11.SEND_BODY:
@@ -218,27 +220,27 @@ class Http1Connection(asyncio.Protocol):
         reply = h11.InformationalResponse(status_code=101, headers=list(headers), reason=REASONS[101])
         self._write(connection.send(reply))
         self._flush()
-        self._successor = successor
+        self._upgraded_protocol = protocol
         if any(self._paused.values()):  # paused by data pipelined behind an earlier request
             self._paused = {"body": False, "pipeline": False}
             self._transport.resume_reading()
-        successor.connection_made(self._transport)
+        protocol.connection_made(self._transport)
         if self.congested:
-            successor.pause_writing()
-        early = bytes(connection.trailing_data[0])
-        if early:
-            successor.data_received(early)
+            protocol.pause_writing()
+        trailing_data = bytes(connection.trailing_data[0])
+        if trailing_data:
+            protocol.data_received(trailing_data)
 
     def pause(self, *, body: bool) -> None:
-        before = any(self._paused.values())
+        was_paused = any(self._paused.values())
         self._paused["body" if body else "pipeline"] = True
-        if not before and not self._transport.is_closing():
+        if not was_paused and not self._transport.is_closing():
             self._transport.pause_reading()
 
     def resume(self, *, body: bool) -> None:
-        before = any(self._paused.values())
+        was_paused = any(self._paused.values())
         self._paused["body" if body else "pipeline"] = False
-        if before and not any(self._paused.values()) and not self._transport.is_closing():
+        if was_paused and not any(self._paused.values()) and not self._transport.is_closing():
             self._transport.resume_reading()
         if body:
             self._waiting_since = self._time()
@@ -246,20 +248,19 @@ class Http1Connection(asyncio.Protocol):
 
     # Internals.
 
-    def _body_is_due(self) -> bool:
-        """Whether the client has not sent all of its request's body."""
+    def _is_body_incomplete(self) -> bool:
         return self._h11.their_state is h11.SEND_BODY
 
     def _waits_for_body(self) -> bool:
         """Whether the handler is waiting for more of the body."""
         exchange = self._exchange
-        return exchange is not None and exchange.reads_body and not self._paused["body"] and self._body_is_due()
+        return exchange is not None and exchange.reads_body and not self._paused["body"] and self._is_body_incomplete()
 
     def _receive(self, data: bytes) -> None:
         try:
             self._h11.receive_data(data)
         except h11.RemoteProtocolError as error:
-            self._refuse(error.error_status_hint, str(error))
+            self._reject(error.error_status_hint, str(error))
             return
         self._pump()
 
@@ -270,20 +271,23 @@ class Http1Connection(asyncio.Protocol):
         self._pumping = True
         try:
             while (
-                self._close_by is None and self._successor is None and not self._transport.is_closing() and self._step()
+                self._close_by is None
+                and self._upgraded_protocol is None
+                and not self._transport.is_closing()
+                and self._step()
             ):
                 pass
         except h11.RemoteProtocolError as error:
-            self._refuse(error.error_status_hint, str(error))
+            self._reject(error.error_status_hint, str(error))
         finally:
             self._pumping = False
-        if self._successor is not None or self._is_h11_idle:
+        if self._upgraded_protocol is not None or self._is_h11_idle:
             return
-        held = len(self._h11.trailing_data[0])
-        self._is_h11_idle = not held and self._h11.their_state is h11.IDLE and self._h11.our_state is h11.IDLE
-        if held > _PIPELINED_BYTES and not self._paused["pipeline"]:
+        buffered_bytes = len(self._h11.trailing_data[0])
+        self._is_h11_idle = not buffered_bytes and self._h11.their_state is h11.IDLE and self._h11.our_state is h11.IDLE
+        if buffered_bytes > _PIPELINED_BYTES and not self._paused["pipeline"]:
             self.pause(body=False)
-        elif held <= _PIPELINED_BYTES and self._paused["pipeline"]:
+        elif buffered_bytes <= _PIPELINED_BYTES and self._paused["pipeline"]:
             self.resume(body=False)
 
     def _step(self) -> bool:
@@ -304,11 +308,11 @@ class Http1Connection(asyncio.Protocol):
                 return False
             connection.start_next_cycle()
             self._waiting_since = self._time()
-        if exchange is not None and exchange.has_body and not exchange.reads_body and self._body_is_due():
+        if exchange is not None and exchange.has_body and not exchange.reads_body and self._is_body_incomplete():
             return False
         event = connection.next_event()
         if isinstance(event, h11.Request):
-            self._first = False
+            self._is_first_request = False
             self._waiting_since = self._time()
             self._exchange = Http1Exchange(self, event.method, event.target, event.headers)
             self._unread_bytes = int(self._exchange.header(b"content-length") or 0)  # h11 has validated it
@@ -345,7 +349,7 @@ class Http1Connection(asyncio.Protocol):
             exchange.end_body()
         return True
 
-    def _refuse(self, status: int, text: str) -> None:
+    def _reject(self, status: int, text: str) -> None:
         """Sends an error, unless a response has started, and closes."""
         exchange, self._exchange = self._exchange, None
         if self._h11.our_state in (h11.IDLE, h11.SEND_RESPONSE):
@@ -355,7 +359,7 @@ class Http1Connection(asyncio.Protocol):
             self._write(self._h11.send(h11.Data(data=body)))
             self._write(self._h11.send(h11.EndOfMessage()))
         if exchange is not None:
-            exchange.lose()
+            exchange.on_client_disconnect()
         self._close()
 
     def _close(self) -> None:
@@ -379,7 +383,7 @@ class Http1Connection(asyncio.Protocol):
             return
         self._out.append(data)
         self._out_bytes += len(data)
-        if self._out_bytes > _GATHERED_BYTES:
+        if self._out_bytes > _COALESCE_BYTES:
             self._flush()
         elif not (self._flush_scheduled or self._is_finishing):
             self._flush_scheduled = True
@@ -395,7 +399,7 @@ class Http1Connection(asyncio.Protocol):
         size, self._out_bytes = self._out_bytes, 0
         if not out or self._transport.is_closing():
             return
-        if size > _GATHERED_BYTES:
+        if size > _COALESCE_BYTES:
             self._transport.writelines(out)  # one write too, without a copy
         else:
             self._transport.write(b"".join(out))

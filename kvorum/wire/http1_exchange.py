@@ -76,7 +76,7 @@ class Http1Exchange:
         if self._connection is not None:  # otherwise nothing would release the callbacks
             self._on_chunk = on_chunk
             self._on_end = on_end
-            self._connection.want_body()
+            self._connection.start_reading_body()
 
     def pause_reading(self) -> None:
         """Pauses delivery of the body and reading from the socket."""
@@ -118,7 +118,7 @@ class Http1Exchange:
     def abort(self) -> None:
         """Closes the connection, which tells the client that the response is incomplete. Calls `on_disconnect`."""
         if (connection := self._connection) is not None:
-            self.lose()
+            self.on_client_disconnect()
             connection.abort()
 
     def switch(self, headers: Headers, protocol: asyncio.Protocol) -> bool:
@@ -157,8 +157,7 @@ class Http1Exchange:
         if on_end is not None:
             on_end()
 
-    def lose(self) -> None:
-        """The client has disconnected."""
+    def on_client_disconnect(self) -> None:
         on_disconnect = self.on_disconnect
         if not self.ended:
             self._release()

@@ -19,7 +19,7 @@ _MAX_HEAD_BYTES: Final = 4096
 _FIELD: Final = rb"([-_0-9a-zA-Z]+): ([!-~][ -~]*+)(?<! )\r\n"
 _HEAD: Final = re.compile(rb"(GET|PUT|POST|DELETE) (/[!-~]*+) HTTP/1\.1\r\n((?:%b)++)\r\n" % _FIELD)
 _FIELDS: Final = re.compile(_FIELD)
-_FOR_H11: Final = frozenset((b"transfer-encoding", b"expect", b"upgrade"))
+_H11_ONLY_FIELDS: Final = frozenset((b"transfer-encoding", b"expect", b"upgrade"))
 _FORBIDDEN: Final = re.compile(rb"[\r\n\0]")
 _NO_BODY: Final = (204, 304)
 
@@ -53,7 +53,7 @@ def _parse_fields(block: bytes) -> tuple[Headers, int]:
     is_simple = (
         len(by_name) == len(headers)
         and b"host" in by_name
-        and _FOR_H11.isdisjoint(by_name)
+        and _H11_ONLY_FIELDS.isdisjoint(by_name)
         and by_name.get(b"connection", b"keep-alive").lower() == b"keep-alive"
         and length.isdigit()
         and len(length) < 10
@@ -71,13 +71,13 @@ class ResponseHead(NamedTuple):
 
 def response_head(status: int, headers: Headers, unix_s: float) -> ResponseHead:
     """The body is chunked unless it has a length. Raises ValueError for a field that would split the response."""
-    lines, is_chunked, closes = [_first_lines(status, int(unix_s))], status not in _NO_BODY, False
+    lines, is_chunked, closes = [_status_and_date_lines(status, int(unix_s))], status not in _NO_BODY, False
     for field in headers:
-        line, role = _line(*field)
+        line, framing_name = _encode_field(*field)
         lines.append(line)
-        if role:
-            is_chunked &= role != b"content-length"
-            closes |= role == b"connection" and b"close" in field[1].lower()
+        if framing_name:
+            is_chunked &= framing_name != b"content-length"
+            closes |= framing_name == b"connection" and b"close" in field[1].lower()
     if is_chunked:
         lines.append(b"Transfer-Encoding: chunked\r\n")
     lines.append(b"\r\n")
@@ -85,15 +85,15 @@ def response_head(status: int, headers: Headers, unix_s: float) -> ResponseHead:
 
 
 @lru_cache(256)
-def _line(name: bytes, value: bytes) -> tuple[bytes, bytes]:
+def _encode_field(name: bytes, value: bytes) -> tuple[bytes, bytes]:
     """A field's line, and its name if it concerns the framing. Most responses repeat most fields."""
     if _FORBIDDEN.search(name + value):
         raise ValueError(f"invalid header field: {name!r}: {value!r}")
-    role = name.lower()
-    line = b"" if role == b"transfer-encoding" else b"%b: %b\r\n" % (name, value)
-    return line, role if role in (b"content-length", b"connection") else b""
+    framing_name = name.lower()
+    line = b"" if framing_name == b"transfer-encoding" else b"%b: %b\r\n" % (name, value)
+    return line, framing_name if framing_name in (b"content-length", b"connection") else b""
 
 
 @lru_cache(16)
-def _first_lines(status: int, unix_s: int) -> bytes:
+def _status_and_date_lines(status: int, unix_s: int) -> bytes:
     return b"HTTP/1.1 %d %b\r\ndate: %b\r\n" % (status, REASONS.get(status, b""), http_date(unix_s))

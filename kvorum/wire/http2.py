@@ -79,7 +79,7 @@ class Http2Exchange(Stream):
         self._on_end: Callable[[], None] | None = None
 
     @property
-    def answered(self) -> bool:
+    def response_started(self) -> bool:
         """Whether the response has started."""
         return self.started
 
@@ -123,7 +123,7 @@ class Http2Exchange(Stream):
         """Resumes delivery, starting with buffered data."""
         if self._on_chunk is not None and not self.reading:
             self.reading = True
-            self._give()
+            self._deliver_buffered()
             if self.reading and not self.remote_closed:
                 self._connection.replenish(self)
 
@@ -183,19 +183,19 @@ class Http2Exchange(Stream):
             if connection.unfinished_bytes > connection.limits.unfinished_bytes:
                 self._abort()
         if end_stream:
-            self._give()
+            self._deliver_buffered()
 
     def on_end_without_data(self, connection: "ServerConnection") -> None:
         """END_STREAM came with headers or trailers."""
-        self._give()
+        self._deliver_buffered()
 
-    def on_gone(self, connection: "ServerConnection", reason: CancelReason) -> None:
+    def on_aborted(self, connection: "ServerConnection", reason: CancelReason) -> None:
         on_disconnect = self.on_disconnect
         self._release()
         if on_disconnect is not None:
             on_disconnect()
 
-    def _give(self) -> None:
+    def _deliver_buffered(self) -> None:
         """Delivers the buffered data, then the end of the body."""
         held = self.reader
         while self.reading and held.parts and self._on_chunk is not None:
@@ -226,7 +226,7 @@ class DiscardedRequest(Stream):
 
     __slots__ = ()
 
-    answered = True
+    response_started = True
     reader = None
     slot = 0
 
@@ -243,5 +243,5 @@ class DiscardedRequest(Stream):
     def on_end_without_data(self, connection: "ServerConnection") -> None:
         connection.stop_request(self)
 
-    def on_gone(self, connection: "ServerConnection", reason: CancelReason) -> None:
+    def on_aborted(self, connection: "ServerConnection", reason: CancelReason) -> None:
         """No handler is waiting."""

@@ -12,18 +12,18 @@ from kvorum.errors import Code
 from kvorum.wire.calls import CANCELLED_TEXT
 from kvorum.wire.routes import CancelReason, StreamHandler
 
-Ended = Callable[[int, str], None]
+OnEnd = Callable[[int, str], None]
 """(gRPC code, text); called once."""
 
 
 class ObservedSink:
     """Wraps the response sink of a unary call."""
 
-    __slots__ = ("_ended", "_sink")
+    __slots__ = ("_on_end", "_sink")
 
-    def __init__(self, sink: Any, ended: Ended) -> None:
+    def __init__(self, sink: Any, on_end: OnEnd) -> None:
         self._sink = sink
-        self._ended = ended
+        self._on_end = on_end
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sink, name)
@@ -39,76 +39,72 @@ class ObservedSink:
 
     def reply(self, token: int, message: bytes) -> object:
         """Completes the call with OK, if its client is still connected."""
-        return self._answered(self._sink.reply(token, message), 0, "")
+        return self._report_result(self._sink.reply(token, message), 0, "")
 
     def reply_piece(self, token: int, piece: memoryview, is_last: bool) -> None:
         """Part of a large reply; only for a sink that is a gRPC connection."""
         is_open = token in self._sink.streams
         self._sink.reply_piece(token, piece, is_last)
         if is_last:
-            self._answered(is_open, 0, "")
+            self._report_result(is_open, 0, "")
 
     def fail(self, token: int, code: int, text: str) -> object:
         """Fails the call with a gRPC status."""
-        return self._answered(self._sink.fail(token, code, text), code, text)
+        return self._report_result(self._sink.fail(token, code, text), code, text)
 
-    def _answered(self, taken: object, code: int, text: str) -> object:
-        if taken is False:
+    def _report_result(self, accepted: object, code: int, text: str) -> object:
+        if accepted is False:
             code, text = Code.CANCELLED, CANCELLED_TEXT
-        self._ended(code, text)
-        return taken
+        self._on_end(code, text)
+        return accepted
 
 
 class ObservedStream:
-    """Wraps a response stream, and calls `sent` for single messages."""
+    """Wraps a response stream, and calls `on_sent` for single messages."""
 
-    def __init__(self, stream: Any, ended: Ended, sent: Callable[[bytes], None] | None = None) -> None:
+    def __init__(self, stream: Any, on_end: OnEnd, on_sent: Callable[[bytes], None] | None = None) -> None:
         self._stream = stream
-        self._ended: Ended | None = ended
-        self._sent = sent
+        self._on_end: OnEnd | None = on_end
+        self._on_sent = on_sent
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
 
     def send(self, message: bytes) -> None:
-        """See ReplyStream."""
-        if self._sent is not None:
-            self._sent(message)
+        if self._on_sent is not None:
+            self._on_sent(message)
         self._stream.send(message)
 
     def end(self, code: int = 0, text: str = "") -> None:
-        """See ReplyStream."""
-        self.note_end(code, text)
+        self.report_end(code, text)
         self._stream.end(code, text)
 
-    def note_end(self, code: int, text: str) -> None:
+    def report_end(self, code: int, text: str) -> None:
         """The stream has ended, or is about to."""
-        ended, self._ended = self._ended, None
-        if ended is not None:
-            ended(code, text)
+        on_end, self._on_end = self._on_end, None
+        if on_end is not None:
+            on_end(code, text)
 
 
 class ObservedHandler:
-    """Wraps a stream's handler, and calls `received` for the client's messages."""
+    """Wraps a stream's handler, and calls `on_received` for the client's messages."""
 
     def __init__(
-        self, handler: StreamHandler, stream: ObservedStream, received: Callable[[bytes], None] | None = None
+        self, handler: StreamHandler, stream: ObservedStream, on_received: Callable[[bytes], None] | None = None
     ) -> None:
         self._handler = handler
         self._stream = stream
-        self._received = received
+        self._on_received = on_received
         self.on_half_close = handler.on_half_close
         self.on_writable = handler.on_writable
 
     def on_message(self, message: bytes) -> None:
-        """See StreamHandler."""
-        if self._received is not None:
-            self._received(message)
+        if self._on_received is not None:
+            self._on_received(message)
         self._handler.on_message(message)
 
     def on_cancel(self, reason: CancelReason) -> None:
-        """See StreamHandler."""
-        self._stream.note_end(
+        self._stream.report_end(
             Code.DEADLINE_EXCEEDED if reason is CancelReason.DEADLINE else Code.CANCELLED, reason.value
         )
         self._handler.on_cancel(reason)

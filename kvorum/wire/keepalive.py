@@ -14,7 +14,7 @@ _IDLE_PING_GAP_S: Final = 7200.0
 _DRAIN_PING_TIMEOUT_S: Final = 5.0  # enough for the peer to see the first GOAWAY
 _DRAIN_IDLE_TIMEOUT_S: Final = 0.5  # an idle client may not read until its next call, and would delay shutdown
 _DRAIN_PING: Final = b"kv-drain"
-_SPENT_ID: Final = frames.MAX_STREAM_ID - 2**27  # the other 67 million calls last for minutes at any speed
+_DRAIN_AT_STREAM_ID: Final = frames.MAX_STREAM_ID - 2**27  # the other 67 million calls last for minutes at any speed
 _ALIVE_PING: Final = b"kv-alive"
 
 BDP_PING: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
@@ -37,7 +37,7 @@ class KeepaliveConnection(Connection):
         "_backlog_s",
         "_bdp_ack_due_at",
         "_bdp_ack_due_bytes",
-        "_drain_began_at",
+        "_drain_started_at",
         "_idle_since",
         "_last_ping_at",
         "_pinged_at",
@@ -65,7 +65,7 @@ class KeepaliveConnection(Connection):
         self._bdp_ack_due_at = 0.0
         self._bdp_ack_due_bytes = 0
         """The `sent_data_bytes` at which a delayed ACK is due; 0 if none is delayed."""
-        self._drain_began_at: float | None = None
+        self._drain_started_at: float | None = None
 
     # For the shell.
 
@@ -91,11 +91,11 @@ class KeepaliveConnection(Connection):
         elif now - self.last_received > limits.keepalive_interval_s:
             self._pinged_at = now
             self.out.append(frames.ping(_ALIVE_PING, ack=False))
-        if self.last_peer_id > _SPENT_ID:
+        if self.last_peer_id > _DRAIN_AT_STREAM_ID:
             self.drain(b"stream ids are running out")
-        if self._drain_began_at is not None and self.goaway_sent is None:
+        if self._drain_started_at is not None and self.goaway_sent is None:
             timeout_s = _DRAIN_PING_TIMEOUT_S if self.streams else _DRAIN_IDLE_TIMEOUT_S
-            if now - self._drain_began_at > timeout_s:
+            if now - self._drain_started_at > timeout_s:
                 self.finish_drain()
         elif self.streams:
             self._idle_since = None
@@ -119,14 +119,14 @@ class KeepaliveConnection(Connection):
         self.draining = True
         self.out.append(frames.goaway(frames.MAX_STREAM_ID, ErrorCode.NO_ERROR, text))
         self.out.append(frames.ping(_DRAIN_PING, ack=False))
-        self._drain_began_at = self.now
-        self._touch()
+        self._drain_started_at = self.now
+        self._mark_dirty()
 
     def finish_drain(self) -> None:
         """The second step of `drain`: later streams are ignored, and the client retries them elsewhere."""
         if self.goaway_sent is None and not self.closed:
             self._send_goaway(ErrorCode.NO_ERROR, b"")
-            self._touch()
+            self._mark_dirty()
 
     @property
     def drained(self) -> bool:
@@ -134,9 +134,8 @@ class KeepaliveConnection(Connection):
         return self.draining and self.goaway_sent is not None and not self.streams and not self.out
 
     @property
-    def silent(self) -> bool:
-        """Whether the client has sent nothing since the GOAWAY."""
-        return self._drain_began_at is not None and self.last_received <= self._drain_began_at
+    def is_idle_since_goaway(self) -> bool:
+        return self._drain_started_at is not None and self.last_received <= self._drain_started_at
 
     # Hooks of the base class.
 
@@ -145,10 +144,10 @@ class KeepaliveConnection(Connection):
         if resets >= self._backlog_resets:
             self._backlog_resets, self._backlog_s = resets, gap_s
 
-    def _is_premature(self, stream: Any) -> bool:
+    def _is_premature_reset(self, stream: Any) -> bool:
         """A rapid reset (CVE-2023-44487) immediately follows its request and wastes the work. A reset after a response,
         a second, or half of the call's timeout is an ordinary cancellation. That time may have passed unread."""
-        if stream.answered or stream.id <= self._aged_id:
+        if stream.response_started or stream.id <= self._aged_id:
             return False
         min_age_s = 1.0
         if stream.slot:
@@ -168,31 +167,31 @@ class KeepaliveConnection(Connection):
             self._bdp_ack_due_bytes = self.sent_data_bytes + BDP_SAMPLE_BYTES
         else:
             super()._on_ping(payload)
-        self._count_ping()
+        self._enforce_ping_policy()
 
-    def _grant_connection(self, increment: int) -> bool:
+    def _add_connection_window(self, increment: int) -> bool:
         # The client sends an update per quarter of its window, which is often enough to check.
         if self._bdp_ack_due_bytes and (self.queued_bytes or self.sent_data_bytes >= self._bdp_ack_due_bytes):
             self._send_bdp_ack()
-        return super()._grant_connection(increment)
+        return super()._add_connection_window(increment)
 
     def _send_bdp_ack(self) -> None:
         if self._bdp_ack_due_bytes:
             self._bdp_ack_due_bytes = 0
             self.out.append(frames.ping(BDP_PING, ack=True))
 
-    def _count_ping(self) -> None:
+    def _enforce_ping_policy(self) -> None:
         """Keepalive enforcement: limits the rate of pings with no work between them."""
-        least_gap = self.server_limits.keepalive_min_time_s
-        if least_gap is None:
+        min_gap_s = self.server_limits.keepalive_min_time_s
+        if min_gap_s is None:
             return
         work = (self.sent_data_bytes, self.last_peer_id)
-        worked = work != self._sent_at_ping
+        did_work = work != self._sent_at_ping
         self._sent_at_ping = work
-        gap = least_gap if self.streams else _IDLE_PING_GAP_S
+        gap = min_gap_s if self.streams else _IDLE_PING_GAP_S
         early = self.now - self._last_ping_at < gap
         self._last_ping_at = self.now
-        if worked:
+        if did_work:
             self._strikes = 0
         elif early:
             self._strikes += 1

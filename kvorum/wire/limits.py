@@ -18,8 +18,8 @@ GRPC_OVERHEAD_BYTES = 512 * KIB
 class Limits:
     """Limits with defaults, which keyword arguments override."""
 
-    def __init__(self, **given: object) -> None:
-        for name, value in given.items():
+    def __init__(self, **overrides: object) -> None:
+        for name, value in overrides.items():
             if not hasattr(type(self), name):
                 raise TypeError(f"unknown limit {name}")
             setattr(self, name, value)

@@ -98,7 +98,7 @@ class ReceiveWindows(FloodControl):
         if window > stream.recv_window:
             self.out.append(frames.window_update(stream.id, window - stream.recv_window))
             stream.recv_window = window
-            self._touch()
+            self._mark_dirty()
 
     def _regulate(self) -> None:
         """Starts or stops throttling, and grants windows to the oldest waiting messages that fit."""
@@ -131,7 +131,7 @@ class ReceiveWindows(FloodControl):
             return
         self.stream_window = window
         self.out.append(frames.settings({frames.INITIAL_WINDOW_SIZE: window}))
-        self._touch()
+        self._mark_dirty()
         for stream in self.streams.values():
             stream.recv_window += change
             if change < 0 and stream.reading:

@@ -13,7 +13,7 @@ from kvorum.wire.flow import Stream
 from kvorum.wire.limits import KIB, MIB
 from kvorum.wire.server_connection import ServerConnection
 
-COUNTED_BYTES: Final = 256 * KIB
+LARGE_REPLY_BYTES: Final = 256 * KIB
 """Smaller replies never wait."""
 
 SLOTS: Final = 2
@@ -24,10 +24,10 @@ BUDGET_BYTES: Final = 4 * CLIENT_BYTES
 """Unsent bytes at which the reads of one client wait, and those of all. A client counts with at most `CLIENT_BYTES`,
 so that one huge reply to a slow client does not hold up the others."""
 
-MODERATE_BYTES: Final = 2 * MIB
+EXEMPT_REPLY_BYTES: Final = 2 * MIB
 """A connection with nothing unsent always gets a reply of this size."""
 
-SLOW_S: Final = 1.0
+SLOW_READER_S: Final = 1.0
 CEILING_FACTOR: Final = 8
 """Replies that are unsent for so long have slow readers. They delay a connection with nothing unsent only at this
 multiple of the budget."""
@@ -37,7 +37,7 @@ STREAM_BYTES: Final = 8 * MIB
 
 UPSTREAM_WEIGHT: Final = 3
 """Reserved bytes count so many more times against the ceiling: the upstream connection, which all clients share,
-refuses calls at 64 MiB."""
+rejects calls at 64 MiB."""
 
 STALL_S: Final = 3.0
 STALL_BYTES: Final = 256 * KIB
@@ -50,7 +50,8 @@ POLL_S: Final = 0.005
 """Queues are polled while reads wait, so that the write path needs no callbacks."""
 
 Start = Callable[[], bool]
-"""Executes a read, which then holds a slot until `release`. False: it needs none, or its caller has gone."""
+"""Executes a read, which then holds a slot until `release`. Returns False if it needs no slot, or its call is
+closed."""
 
 
 def connection_of(sink: Any) -> ServerConnection | None:
@@ -58,7 +59,7 @@ def connection_of(sink: Any) -> ServerConnection | None:
     return getattr(sink, "grpc_connection", None)
 
 
-def is_gone(sink: Any, stream_id: int) -> bool:
+def is_call_closed(sink: Any, stream_id: int) -> bool:
     """Whether a call is known to be cancelled, expired or disconnected."""
     connection = connection_of(sink)
     return connection is not None and stream_id not in connection.streams
@@ -104,14 +105,14 @@ class ReplyBudget:
         self._building: set[Hashable] = set()
         self._waiting: dict[Hashable, dict[ServerConnection | None, deque[Start]]] = {}
         self._unsent: dict[tuple[Hashable, ServerConnection], _Unsent] = {}
-        self._all = self._recent = self._ceiling = _Load(Counter())
+        self._total_load = self._recent_load = self._ceiling_load = _Load(Counter())
         self._is_polling = False
 
     def has_capacity(self, client: Hashable, sink: Any, size_bytes: int) -> bool:
         """Whether a reply that is already built may be sent."""
         self._admit()
         connection = connection_of(sink)
-        is_exempt = size_bytes <= MODERATE_BYTES and (client, connection) not in self._unsent
+        is_exempt = size_bytes <= EXEMPT_REPLY_BYTES and (client, connection) not in self._unsent
         return is_exempt or self._fits(client, connection)
 
     def acquire(self, client: Hashable, sink: Any) -> bool:
@@ -131,7 +132,7 @@ class ReplyBudget:
         self._admit()
         return True
 
-    def count(self, client: Hashable, sink: Any, stream_id: int, reserved_bytes: int = 0) -> None:
+    def track_reply(self, client: Hashable, sink: Any, stream_id: int, reserved_bytes: int = 0) -> None:
         """A reply has been written to the sink: it counts until it has left. A stream counts from its start, with
         `reserved_bytes` on top, and reports each message."""
         connection = connection_of(sink)
@@ -143,15 +144,15 @@ class ReplyBudget:
             unsent.progress_bytes += call.queued_bytes
 
     def release(self, client: Hashable) -> None:
-        """Frees the client's slot. Call `count` first."""
+        """Frees the client's slot. Call `track_reply` first."""
         self._building.remove(client)
         _move_to_end(self._waiting, client)
         self._admit()
 
     def _fits(self, client: Hashable, connection: ServerConnection | None) -> bool:
         if (client, connection) in self._unsent:
-            return self._all.fits(client)
-        return self._recent.fits(client) and self._ceiling.fits(client)
+            return self._total_load.fits(client)
+        return self._recent_load.fits(client) and self._ceiling_load.fits(client)
 
     def _measure(self) -> None:
         now = self._now()
@@ -162,11 +163,15 @@ class ReplyBudget:
             if size_bytes := unsent.measure(now):
                 sizes[key[0]] += size_bytes
                 weighted[key[0]] += size_bytes + UPSTREAM_WEIGHT * sum(unsent.calls.values())
-                if now - unsent.added_at < SLOW_S:
+                if now - unsent.added_at < SLOW_READER_S:
                     recent[key[0]] += size_bytes
             else:
                 del self._unsent[key]
-        self._all, self._recent, self._ceiling = _Load(sizes), _Load(recent), _Load(weighted, CEILING_FACTOR)
+        self._total_load, self._recent_load, self._ceiling_load = (
+            _Load(sizes),
+            _Load(recent),
+            _Load(weighted, CEILING_FACTOR),
+        )
 
     def _take_next(self) -> tuple[Hashable, Start] | None:
         self._measure()
@@ -198,15 +203,15 @@ class ReplyBudget:
         self._admit()
         stalled_before = self._now() - STALL_S
         for (client, connection), unsent in self._unsent.items():
-            if unsent.progress_at < stalled_before and self._holds_up_others(client, connection):
-                for call in [one for one in unsent.calls if one.queued_bytes]:
+            if unsent.progress_at < stalled_before and self._blocks_others(client, connection):
+                for call in [other for other in unsent.calls if other.queued_bytes]:
                     connection.drop_reply(call)
                 return  # that may have freed enough
 
-    def _holds_up_others(self, client: Hashable, connection: ServerConnection) -> bool:
-        if self._all.is_full and any(one is not connection for one in self._waiting):
+    def _blocks_others(self, client: Hashable, connection: ServerConnection) -> bool:
+        if self._total_load.is_full and any(other is not connection for other in self._waiting):
             return True
-        return client is not connection and client in self._waiting and not self._all.fits(client)
+        return client is not connection and client in self._waiting and not self._total_load.fits(client)
 
 
 def _move_to_end(queues: dict[Any, Any], key: Hashable) -> None:

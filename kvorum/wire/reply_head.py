@@ -35,11 +35,11 @@ class ReplyHead:
     """One decoded block of a reply; shared by all replies with the same block."""
 
     __slots__ = (
-        "begins",
         "content_type",
-        "ends",
         "gzip",
         "http_status",
+        "is_valid_headers",
+        "is_valid_trailers",
         "malformed",
         "metadata",
         "status",
@@ -61,10 +61,9 @@ class ReplyHead:
     malformed: bool
     too_large: bool
     """The block was above the size limit; nothing else is known of it."""
-    begins: bool
-    """Whether these are valid initial headers. Precomputed, which saves five comparisons per call."""
-    ends: bool
-    """Whether these are valid trailers."""
+    is_valid_headers: bool
+    """Precomputed, which saves five comparisons per call."""
+    is_valid_trailers: bool
 
 
 def parse_reply(fields: list[hpack.Field] | None) -> ReplyHead:
@@ -76,7 +75,7 @@ def parse_reply(fields: list[hpack.Field] | None) -> ReplyHead:
     head.gzip = head.malformed = False
     head.content_type = b""
     head.too_large = fields is None
-    head.begins = head.ends = False
+    head.is_valid_headers = head.is_valid_trailers = False
     if fields is None:
         return head
     regular: list[hpack.Field] = []
@@ -91,7 +90,7 @@ def parse_reply(fields: list[hpack.Field] | None) -> ReplyHead:
         if name == b"grpc-status":
             head.status = int(value) if value.isdigit() and len(value) < 10 else Code.UNKNOWN
         elif name == b"grpc-message":
-            head.text = grpc.decode_text(value)
+            head.text = grpc.decode_status_message(value)
         elif name == b"content-type":
             head.content_type = value
         elif name == b"grpc-encoding" and value != b"identity":
@@ -103,8 +102,8 @@ def parse_reply(fields: list[hpack.Field] | None) -> ReplyHead:
     except ValueError:
         head.malformed = True
     is_grpc = head.http_status == 200 and head.content_type.startswith(grpc.CONTENT_TYPE)
-    head.begins = is_grpc and head.unknown_encoding is None and not head.malformed
-    head.ends = head.http_status is None and not head.malformed
+    head.is_valid_headers = is_grpc and head.unknown_encoding is None and not head.malformed
+    head.is_valid_trailers = head.http_status is None and not head.malformed
     return head
 
 

@@ -31,22 +31,22 @@ class ReplyTemplate(NamedTuple):
     tail: ReplyHead
 
 
-def form_of(data: bytes, heads: Mapping[bytes, ReplyHead]) -> ReplyTemplate | None:
+def template_of(data: bytes, heads: Mapping[bytes, ReplyHead]) -> ReplyTemplate | None:
     """The template of the response at the start of `data`; None if it is incomplete or unusual. `heads` is the cache of
     parsed header blocks."""
     blocks = []
-    at = 0
+    offset = 0
     for kind, flags in ((frames.HEADERS, frames.END_HEADERS), (frames.DATA, 0), (frames.HEADERS, TRAILERS)):
-        if at + frames.HEADER_SIZE > len(data):
+        if offset + frames.HEADER_SIZE > len(data):
             return None
-        length, found_flags, _ = frames.unpack_head(data, at)
+        length, found_flags, _ = frames.unpack_head(data, offset)
         if length & 0xFF != kind or found_flags != flags:
             return None
-        start = at + frames.HEADER_SIZE
-        at = start + (length >> 8)
-        blocks.append(data[start:at])
+        start = offset + frames.HEADER_SIZE
+        offset = start + (length >> 8)
+        blocks.append(data[start:offset])
     head, tail = heads.get(blocks[0]), heads.get(blocks[2])
-    if head is None or tail is None or not head.begins or not tail.ends or tail.status != 0:
+    if head is None or tail is None or not head.is_valid_headers or not tail.is_valid_trailers or tail.status != 0:
         return None
     block, _, end_block = blocks
     begin, end = Struct(f">5sI{len(block)}sIBIBI"), Struct(f">5sI{len(end_block)}s")

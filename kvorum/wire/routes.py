@@ -26,7 +26,7 @@ class CancelReason(Enum):
     RESET = "reset by the client"
     DEADLINE = "deadline exceeded"
     LOST = "connection lost"
-    FAULT = "a message that cannot be read"
+    BAD_MESSAGE = "a message that cannot be read"
     OVERFLOW = "the client is not reading responses"
 
 
@@ -144,16 +144,16 @@ class ServerShared:
 
     __slots__ = (
         "admission",
-        "arrival",
         "call_soon",
         "clock",
         "deadlines",
+        "flush_count",
         "http",
         "limits",
+        "request_context",
         "routes",
         "sent_bytes",
         "services",
-        "turn",
     )
 
     def __init__(
@@ -162,26 +162,25 @@ class ServerShared:
         streams: dict[str, StreamOpen],
         limits: ServerLimits,
         http: "Http2Handler | None" = None,
-        arrival: RequestContext | None = None,
+        request_context: RequestContext | None = None,
         call_soon: CallSoon = lambda callback: callback(),
     ) -> None:
         self.limits = limits
         self.call_soon = call_soon
         self.admission = WriteAdmission(call_soon) if limits.shares_write_admission else None
-        self.arrival = arrival if arrival is not None else RequestContext()
+        self.request_context = request_context if request_context is not None else RequestContext()
         self.http = http
         """The handler for non-gRPC requests; None rejects them."""
         self.clock: Callable[[], float] = time.monotonic
         self.deadlines = Deadlines()
         self.sent_bytes = 0
-        self.turn = 0
+        self.flush_count = 0
         """Incremented each time the connections' output is flushed."""
         self.routes: dict[str, Route] = {path: UnaryRoute(path, handler) for path, handler in unary.items()}
         self.routes.update({path: StreamRoute(path, open_stream) for path, open_stream in streams.items()})
         self.services = {route.service for route in self.routes.values()}
 
-    def find(self, path: str) -> Route | Rejection:
-        """Looks up the route for a path."""
+    def find_route(self, path: str) -> Route | Rejection:
         route = self.routes.get(path) or self.routes.get(route_of(path))
         if route is not None:
             return route

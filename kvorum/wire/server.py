@@ -3,8 +3,8 @@
     server = Server(unary={"/package.Service/Method": handler}, streams={}, limits=ServerLimits())
     listener = await loop.create_server(server.protocol_factory, sock=sock, ssl=context)
 
-Handlers are called inside `data_received`; what they answer goes out with one write per connection at its end, or by
-`flush` when they answer later.
+Handlers are called inside `data_received`; their responses go out in one write per connection at its end, or by
+`flush` when they respond later.
 """
 
 import asyncio
@@ -15,15 +15,15 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import cast
 
-from kvorum.net.listeners import address_text
+from kvorum.net.listeners import format_socket_address
 from kvorum.wire import frames
-from kvorum.wire.direct_write import hand_over, plain_descriptor
+from kvorum.wire.direct_write import plain_descriptor, write_direct_or_buffer
 from kvorum.wire.http1 import Http1Connection, Http1Handler
 from kvorum.wire.http2 import Http2Handler
 from kvorum.wire.limits import ServerLimits
 from kvorum.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
-from kvorum.wire.sockets import prepare
+from kvorum.wire.sockets import set_tcp_options
 from kvorum.wire.tls import guard
 
 CLOSED_FOR_VIOLATION = "closed a connection that violated HTTP/2 or a transport limit"
@@ -49,17 +49,19 @@ class Server:
         limits: ServerLimits | None = None,
         http1: Http1Handler | None = None,
         http2: Http2Handler | None = None,
-        arrival: RequestContext | None = None,
+        request_context: RequestContext | None = None,
         on_violation: Callable[[str, str], None] = lambda _peer, _text: None,
     ) -> None:
         """Paths are `/package.Service/Method`. Without `http1` a connection that is not HTTP/2 is closed; without
-        `http2` a request on HTTP/2 that is not gRPC is refused. `on_violation` gets the peer and the reason when a
+        `http2` a request on HTTP/2 that is not gRPC is rejected. `on_violation` gets the peer and the reason when a
         connection is closed for a protocol error or an exceeded limit."""
         self.on_violation = on_violation
         self.http1 = http1
         self.limits = limits if limits is not None else ServerLimits()
         self._loop = asyncio.get_running_loop()
-        self._shared = ServerShared(dict(unary), dict(streams), self.limits, http2, arrival, self._loop.call_soon)
+        self._shared = ServerShared(
+            dict(unary), dict(streams), self.limits, http2, request_context, self._loop.call_soon
+        )
         self._dirty: list[GrpcProtocol] = []
         self._flush_scheduled = False
         self._protocols: set[ServedProtocol] = set()
@@ -69,7 +71,7 @@ class Server:
         self._stopping = False
         self._all_closed: asyncio.Future[None] | None = None
         self.connections_accepted = 0
-        self.connections_refused = 0
+        self.connections_rejected = 0
         self.bytes_received = 0
 
     # Metrics.
@@ -98,14 +100,14 @@ class Server:
         """For `loop.create_server` and `loop.create_unix_server`."""
         return AcceptedProtocol(self)
 
-    def gather(self) -> None:
+    def defer_flush(self) -> None:
         """Optional, before responses that `flush` follows immediately: no other flush is scheduled for them."""
         self._flush_scheduled = True
 
     def flush(self) -> None:
         """Writes pending responses now instead of in the next event loop iteration."""
         self._flush_scheduled = False
-        self._shared.turn += 1
+        self._shared.flush_count += 1
         dirty = self._dirty
         if dirty:
             self._dirty = []
@@ -118,11 +120,13 @@ class Server:
         Close long-lived streams only afterwards: otherwise their clients reopen them on the same connection.
         """
         self._drain()
-        give_up_at = self._loop.time() + _GOAWAY_ACK_S
+        deadline_at = self._loop.time() + _GOAWAY_ACK_S
         accepting = [protocol.connection for protocol in self._grpc_protocols()]
-        while accepting and self._loop.time() < give_up_at:
+        while accepting and self._loop.time() < deadline_at:
             await asyncio.sleep(_GOAWAY_POLL_S)
-            accepting = [one for one in accepting if one.goaway_sent is None and not one.closed]
+            accepting = [
+                connection for connection in accepting if connection.goaway_sent is None and not connection.closed
+            ]
         for connection in accepting:
             connection.finish_drain()
 
@@ -158,7 +162,7 @@ class Server:
         """Registers a connection; False at the connection limit."""
         limit = self.limits.connections
         if self._stopping or (limit is not None and len(self._protocols) >= limit):
-            self.connections_refused += 1
+            self.connections_rejected += 1
             return False
         self.connections_accepted += 1
         self._protocols.add(protocol)
@@ -182,7 +186,7 @@ class Server:
             self._flush_scheduled = True
             self._loop.call_soon(self.flush)
 
-    def watch_deadlines(self) -> None:
+    def schedule_deadline_timer(self) -> None:
         """Set the one timer to the earliest deadline."""
         at = self._shared.deadlines.next_at()
         if at is not None and at < self._deadline_at:
@@ -197,7 +201,7 @@ class Server:
         for call, connection in self._shared.deadlines.expire(time.monotonic()):
             connection.expire(call)
         self.flush()
-        self.watch_deadlines()
+        self.schedule_deadline_timer()
 
     def _tick(self) -> None:
         self._tick_timer = None
@@ -217,30 +221,30 @@ class AcceptedProtocol(asyncio.Protocol):
     def __init__(self, server: Server) -> None:
         self._server = server
         self._transport: asyncio.Transport | None = None
-        self._seen = b""
+        self._first_bytes = b""
         self._accepted_at = 0.0
         self._added = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not subclass asyncio's, but have the same methods.
         self._transport = cast(asyncio.Transport, transport)
-        prepare(transport, self._server.limits.unsent_bytes)
+        set_tcp_options(transport, self._server.limits.unsent_bytes)
         self._accepted_at = time.monotonic()
         self._added = self._server.add(self)
         if not self._added:
             self._transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        seen = self._seen = self._seen + data
+        first_bytes = self._first_bytes = self._first_bytes + data
         if not self._added:
             return
         transport = self._transport
         assert transport is not None
-        if len(seen) < len(frames.PREFACE) and frames.PREFACE.startswith(seen):
+        if len(first_bytes) < len(frames.PREFACE) and frames.PREFACE.startswith(first_bytes):
             return
         server = self._server
         protocol: GrpcProtocol | Http1Connection
-        if seen.startswith(frames.PREFACE):
+        if first_bytes.startswith(frames.PREFACE):
             protocol = GrpcProtocol(server, transport, self._accepted_at)
         elif server.http1 is not None:
             protocol = Http1Connection(
@@ -257,7 +261,7 @@ class AcceptedProtocol(asyncio.Protocol):
             return
         server.replace(self, protocol)
         transport.set_protocol(protocol)
-        protocol.data_received(seen)
+        protocol.data_received(first_bytes)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
@@ -308,12 +312,12 @@ class GrpcProtocol(asyncio.Protocol):
         connection = self.connection
         server.bytes_received += len(data)
         connection.receive(data, self._time())
-        if connection.out or connection.rounds or connection.closed or connection.draining:
+        if connection.out or connection.ready_streams or connection.closed or connection.draining:
             self.write()
-        else:  # most requests are answered later
+        else:  # most responses are sent later
             connection.dirty = False
-        if connection.shared.deadlines.has_new:
-            server.watch_deadlines()
+        if connection.shared.deadlines.has_earlier_slot:
+            server.schedule_deadline_timer()
 
     def pause_writing(self) -> None:
         self.connection.set_congested(True)
@@ -328,7 +332,7 @@ class GrpcProtocol(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._server.remove(self)
         self.connection.descriptor = -1
-        self.connection.lost("connection lost" if exc is None else str(exc))
+        self.connection.on_connection_lost("connection lost" if exc is None else str(exc))
         self._server.flush()
 
     def write(self) -> None:
@@ -339,7 +343,7 @@ class GrpcProtocol(asyncio.Protocol):
             connection.out.clear()
             connection.dirty = False
             return
-        data = connection.take()
+        data = connection.take_output()
         if data:
             connection.shared.sent_bytes += len(data)
             if self._descriptor < 0:  # TLS
@@ -352,19 +356,19 @@ class GrpcProtocol(asyncio.Protocol):
                 except OSError:  # full or broken: the transport gets the same error and handles it
                     sent = 0
                 if sent < len(data):
-                    self._hand_over(data, sent)
-        if connection.rounds and connection.unfinished:
-            asyncio.get_running_loop().call_soon(self._next_turn)
+                    self._buffer_remainder(data, sent)
+        if connection.ready_streams and connection.has_more_output:
+            asyncio.get_running_loop().call_soon(self._continue_writing)
         elif connection.closed or (connection.draining and connection.drained):
-            self._say_goodbye()
+            self._close_with_linger()
 
-    def _hand_over(self, data: bytes, sent: int) -> None:
+    def _buffer_remainder(self, data: bytes, sent: int) -> None:
         """Passes the unwritten remainder to the transport, or all data if the transport was already buffering."""
         connection = self.connection
         if connection.descriptor >= 0:
             connection.descriptor = -1
             self._transport.write(memoryview(data)[sent:])
-        elif hand_over(self._descriptor, self._transport, data):
+        elif write_direct_or_buffer(self._descriptor, self._transport, data):
             connection.descriptor = self._descriptor
         if connection.congested:
             self._check_backlog()
@@ -384,9 +388,9 @@ class GrpcProtocol(asyncio.Protocol):
     def abort(self) -> None:
         self._transport.abort()
 
-    def _next_turn(self) -> None:
+    def _continue_writing(self) -> None:
         if not self._transport.is_closing():
-            self.connection.next_turn()
+            self.connection.refill_output()
             self.write()
 
     def _check_backlog(self) -> None:
@@ -401,16 +405,18 @@ class GrpcProtocol(asyncio.Protocol):
             self._paused_reading = True
             self._transport.pause_reading()
 
-    def _say_goodbye(self) -> None:
+    def _close_with_linger(self) -> None:
         """Half-closes the connection, and lingers so that the peer can read the reason."""
         if self._close_by is None:
             self._close_by = self._time() + _LINGER_S
-            violation = self.connection.fault
+            violation = self.connection.violation
             if violation is not None and violation.code != frames.ErrorCode.NO_ERROR:
                 self._server.on_violation(self.connection.peer, violation.text)
             self.connection.descriptor = -1
-            self.connection.lost("connection closed")
-            if self._transport.can_write_eof() and not self.connection.silent:  # else there is nothing to lose
+            self.connection.on_connection_lost("connection closed")
+            if (
+                self._transport.can_write_eof() and not self.connection.is_idle_since_goaway
+            ):  # else there is nothing to lose
                 self._transport.write_eof()
             else:
                 self._transport.close()
@@ -421,7 +427,7 @@ ServedProtocol = AcceptedProtocol | GrpcProtocol | Http1Connection
 
 def peer_name(transport: asyncio.BaseTransport) -> str:
     """Address of the other end: `host:port`, or the path of a unix socket (often empty)."""
-    return address_text(transport.get_extra_info("peername"))
+    return format_socket_address(transport.get_extra_info("peername"))
 
 
 def common_name(transport: asyncio.BaseTransport) -> str | None:

@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 class UnaryCall(Stream):
     """A unary call between its headers and its reply."""
 
-    __slots__ = ("gone", "head", "reader", "route", "slot")
+    __slots__ = ("head", "on_cancel", "reader", "route", "slot")
 
-    gone: Callable[[], None]
+    on_cancel: Callable[[], None]
     """Set only for calls that may wait long, so that other calls avoid the cost."""
 
     def __init__(self, stream_id: int, send_window: int, recv_window: int, head: Head, route: UnaryRoute) -> None:
@@ -43,7 +43,7 @@ class UnaryCall(Stream):
         """A large write keeps it after delivery, which marks the call for release from the write admission."""
 
     @property
-    def answered(self) -> bool:
+    def response_started(self) -> bool:
         """Whether the response has started."""
         return self.tail is not None
 
@@ -55,15 +55,17 @@ class UnaryCall(Stream):
                 route.received += 1
                 route.handler(connection, self.id, self.head, data[start + 5 : end])
                 return
-        self._gather(connection, data, start, end, end_stream)
+        self._buffer_message(connection, data, start, end, end_stream)
 
-    def _gather(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
+    def _buffer_message(
+        self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool
+    ) -> None:
         """Slow path for a fragmented, compressed or invalid message."""
         if self.local_closed or self.tail is not None:
             return
         if self.reader is None:
             self.reader = grpc.MessageReader(connection.limits.message_bytes, gzip=self.head.gzip)
-        if not connection.hold(self, memoryview(data)[start:end]):
+        if not connection.buffer_input(self, memoryview(data)[start:end]):
             return
         reader = self.reader
         try:
@@ -73,8 +75,8 @@ class UnaryCall(Stream):
             if end_stream and size_bytes is None:
                 text = "unexpected EOF" if reader.held_bytes else "grpc: no message in a unary request"
                 raise grpc.MessageError(Code.INTERNAL, text)
-        except grpc.MessageError as fault:
-            connection.fail(self.id, fault.code, fault.text)
+        except grpc.MessageError as error:
+            connection.fail(self.id, error.code, error.text)
             return
         if end_stream and size_bytes is not None:
             if self.route.is_write and size_bytes > SMALL_MESSAGE_BYTES:
@@ -88,8 +90,8 @@ class UnaryCall(Stream):
         connection.on_delivered(self, reader.held_bytes)
         try:
             message = reader.next()
-        except grpc.MessageError as fault:
-            connection.fail(self.id, fault.code, fault.text)
+        except grpc.MessageError as error:
+            connection.fail(self.id, error.code, error.text)
             return
         assert message is not None
         self.route.received += 1
@@ -97,16 +99,16 @@ class UnaryCall(Stream):
 
     def on_end_without_data(self, connection: "ServerConnection") -> None:
         """END_STREAM came with headers or trailers."""
-        self._gather(connection, b"", 0, 0, True)
+        self._buffer_message(connection, b"", 0, 0, True)
 
-    def on_gone(self, connection: "ServerConnection", reason: CancelReason) -> None:
+    def on_aborted(self, connection: "ServerConnection", reason: CancelReason) -> None:
         self.route.count_failed(Code.CANCELLED)
-        self.tell_gone()
+        self.notify_cancelled()
 
-    def tell_gone(self) -> None:
+    def notify_cancelled(self) -> None:
         """Notifies the handler that the client no longer awaits the response."""
-        if hasattr(self, "gone"):
-            self.gone()
+        if hasattr(self, "on_cancel"):
+            self.on_cancel()
 
 
 class ServerStream(Stream):
@@ -115,11 +117,11 @@ class ServerStream(Stream):
     __slots__ = (
         "_framing",
         "_half_close_due",
-        "answered",
         "connection",
         "handler",
         "head",
         "reader",
+        "response_started",
         "route",
         "slot",
     )
@@ -134,7 +136,7 @@ class ServerStream(Stream):
         self.reader = grpc.MessageReader(connection.limits.message_bytes, gzip=head.gzip)
         self._framing = grpc.frame_gzip if head.gzip else grpc.frame
         self._half_close_due = False
-        self.answered = False
+        self.response_started = False
         """Whether the response headers are sent or queued."""
 
     # For the handler.
@@ -170,18 +172,18 @@ class ServerStream(Stream):
 
     def send_framed(self, framed: bytes, messages: int = 1) -> None:
         """Sends concatenated length-prefixed messages; `messages` is their number, for metrics."""
-        if not self._send_at_once(framed, messages):
+        if not self._try_send_single_frame(framed, messages):
             self._send_in_parts(framed, messages)
 
-    def offer(self, framed: bytes, messages: int = 1) -> bool:
+    def try_send_framed(self, framed: bytes, messages: int = 1) -> bool:
         """Like `send_framed`, but returns False without sending if the stream is not writable."""
-        if self.throttled or not self._send_at_once(framed, messages):
+        if self.throttled or not self._try_send_single_frame(framed, messages):
             if not self.writable:
                 return False
             self._send_in_parts(framed, messages)
         return True
 
-    def _send_at_once(self, framed: bytes, messages: int) -> bool:
+    def _try_send_single_frame(self, framed: bytes, messages: int) -> bool:
         """Fast path: writes a single frame if possible, and returns whether it did. Fan-out calls this once per stream,
         so it is inlined: 0.7 us, against 2.1 us through the methods below."""
         connection = self.connection
@@ -191,7 +193,7 @@ class ServerStream(Stream):
             or size > connection.credit
             or size > self.send_window
             or size > connection.peer_max_frame
-            or not self.answered
+            or not self.response_started
             or self.local_closed
         ):
             return False
@@ -211,10 +213,10 @@ class ServerStream(Stream):
             return
         connection = self.connection
         if self.queued_bytes + len(framed) > connection.limits.stream_queue_bytes and self.queued_bytes:
-            connection.overflow(self)
+            connection.fail_overflowed_stream(self)
             return
-        if not self.answered:
-            self.answered = True
+        if not self.response_started:
+            self.response_started = True
             connection.send_reply_headers(self)
         self.route.sent += messages
         connection.send_data(self, framed)
@@ -224,7 +226,7 @@ class ServerStream(Stream):
         if self.local_closed or self.tail is not None:
             return
         self.handler = None
-        self.connection.end_stream(self, code, text, self.answered)
+        self.connection.end_stream(self, code, text, self.response_started)
 
     def pause_reading(self) -> None:
         """Pauses `on_message`; at most one stream window is buffered."""
@@ -235,7 +237,7 @@ class ServerStream(Stream):
         if self.reading:
             return
         self.reading = True
-        self._give(self._half_close_due)
+        self._deliver_buffered(self._half_close_due)
         if self.reading and not self.remote_closed:
             self.connection.replenish(self)
 
@@ -251,41 +253,41 @@ class ServerStream(Stream):
                 self.route.received += 1
                 handler.on_message(data[start + 5 : end])
                 if end_stream:
-                    self._give(True)
+                    self._deliver_buffered(True)
                 return
-        if connection.hold(self, memoryview(data)[start:end]):
-            self._give(end_stream)
+        if connection.buffer_input(self, memoryview(data)[start:end]):
+            self._deliver_buffered(end_stream)
 
     def on_end_without_data(self, connection: "ServerConnection") -> None:
         """END_STREAM came with headers or trailers."""
-        self._give(True)
+        self._deliver_buffered(True)
 
-    def on_gone(self, connection: "ServerConnection", reason: CancelReason) -> None:
+    def on_aborted(self, connection: "ServerConnection", reason: CancelReason) -> None:
         handler, self.handler = self.handler, None
         if handler is not None:
             self.route.count_failed(Code.CANCELLED)
             handler.on_cancel(reason)
 
-    def _give(self, half_close: bool) -> None:
+    def _deliver_buffered(self, half_close: bool) -> None:
         """Delivers the complete messages, then the half-close."""
         connection = self.connection
         reader = self.reader
         self._half_close_due = half_close
         while self.reading and self.handler is not None:
-            before = reader.held_bytes
+            held_before = reader.held_bytes
             try:
                 message = reader.next()
-                if message is None and half_close and before:
+                if message is None and half_close and held_before:
                     raise grpc.MessageError(Code.INTERNAL, "unexpected EOF")
-            except grpc.MessageError as fault:
-                self.cancel(fault.code, fault.text, CancelReason.FAULT)
+            except grpc.MessageError as error:
+                self.cancel(error.code, error.text, CancelReason.BAD_MESSAGE)
                 return
             if message is None:
                 if half_close:
                     self._half_close_due = False
                     self.handler.on_half_close()
                 return
-            connection.on_delivered(self, before - reader.held_bytes)
+            connection.on_delivered(self, held_before - reader.held_bytes)
             self.route.received += 1
             self.handler.on_message(message)
 
@@ -294,5 +296,5 @@ class ServerStream(Stream):
         handler, self.handler = self.handler, None
         if handler is None:
             return
-        self.connection.end_stream(self, code, text, self.answered)
+        self.connection.end_stream(self, code, text, self.response_started)
         handler.on_cancel(reason)

@@ -44,9 +44,9 @@ _OK_HEAD: Final = frames.head(frames.HEADERS, frames.END_HEADERS | frames.END_ST
 
 _unpack_message: Final = Struct(">IBIBI").unpack_from
 """Unpacks a DATA frame header and a gRPC message prefix."""
-_MESSAGE_AT: Final = frames.HEADER_SIZE + grpc.PREFIX_SIZE
+_MESSAGE_OFFSET: Final = frames.HEADER_SIZE + grpc.PREFIX_SIZE
 
-_COPIED_BYTES: Final = 256 << 10
+_MAX_COPIED_BYTES: Final = 256 << 10
 """A larger reply is not copied behind its prefix, which gets a frame of its own."""
 
 
@@ -57,19 +57,19 @@ class ServerConnection(KeepaliveConnection):
         "_admission",
         "_congested_bytes",
         "_discarded",
+        "_fast_reply_limit",
         "_first_block",
         "_largest_reply",
-        "_largest_whole",
-        "_lengths",
-        "_quick_limit",
+        "_max_single_frame_message",
+        "_remaining_content_lengths",
         "_trailers",
         "context",
         "descriptor",
+        "direct_write_flush_count",
         "max_streams",
         "peer",
         "peer_common_name",
         "shared",
-        "written_turn",
     )
 
     def __init__(
@@ -89,15 +89,15 @@ class ServerConnection(KeepaliveConnection):
         """The handlers' per-connection state."""
         self.descriptor = -1
         """The socket's descriptor, for direct writes; -1 with TLS or while the transport has buffered data."""
-        self.written_turn = 0
+        self.direct_write_flush_count = 0
         """The `turn` of the last direct write."""
         self.max_streams = min(shared.limits.max_concurrent_streams, shared.limits.streams_hard_limit)
         # The server's blocks never use the dynamic table. The first one sets its size to 0, which is valid under any
         # limit that the peer sets later (RFC 7541, section 4.2), so the constant blocks stay correct.
         self._first_block = b"\x20"
-        self._quick_limit = 0
+        self._fast_reply_limit = 0
         """The largest DATA for the response fast path: 0 until the first block is sent, then the peer's frame size."""
-        self._largest_whole = (
+        self._max_single_frame_message = (
             min(frames.DEFAULT_FRAME_SIZE, shared.limits.stream_window_bytes, shared.limits.message_bytes + 5) - 5
         )
         """Largest message that may come in one frame."""
@@ -107,7 +107,7 @@ class ServerConnection(KeepaliveConnection):
         self._congested_bytes = 0
         """Written by streams since the socket became full."""
         self._admission = shared.admission
-        self._lengths: dict[int, int] = {}
+        self._remaining_content_lengths: dict[int, int] = {}
         """The bytes still to come of each request with a content-length."""
         self._discarded: dict[int, DiscardedRequest] = {}
         super().__init__(shared.limits, wake, now)
@@ -125,7 +125,7 @@ class ServerConnection(KeepaliveConnection):
         return self
 
     def reply(self, stream_id: int, message: bytes) -> bool:
-        """Completes a unary call with OK and this message; False if the call is gone."""
+        """Completes a unary call with OK and this message; False if the call is already closed."""
         call = self.streams.get(stream_id)
         if call is None or call.tail is not None:
             return False
@@ -133,7 +133,7 @@ class ServerConnection(KeepaliveConnection):
         if (
             size <= self.credit
             and size <= call.send_window
-            and size <= self._quick_limit
+            and size <= self._fast_reply_limit
             and call.remote_closed
             and call.reader is None
             and not call.head.gzip
@@ -152,14 +152,14 @@ class ServerConnection(KeepaliveConnection):
                 self.dirty = True
                 self.wake(self)
             return True
-        if size > _COPIED_BYTES and self.begin_reply(stream_id, len(message)):
+        if size > _MAX_COPIED_BYTES and self.begin_reply(stream_id, len(message)):
             self.reply_piece(stream_id, memoryview(message), True)
             return True
         self._on_finished(call)
         call.route.ok += 1
         self.send_reply_headers(call)
         self._send(call, grpc.frame_gzip(message) if call.head.gzip else grpc.frame(message))
-        self._note_reply(call)
+        self._track_largest_reply(call)
         self._send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
         return True
 
@@ -183,7 +183,7 @@ class ServerConnection(KeepaliveConnection):
         call = self.streams.get(stream_id)
         if call is not None:
             self._send(call, piece)
-            self._note_reply(call)
+            self._track_largest_reply(call)
             if is_last:
                 self._send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
 
@@ -192,7 +192,7 @@ class ServerConnection(KeepaliveConnection):
         self._reset(call, ErrorCode.ENHANCE_YOUR_CALM)
 
     def fail(self, stream_id: int, code: int, text: str) -> bool:
-        """Fails a unary call; False if the call is gone."""
+        """Fails a unary call; False if it is already closed."""
         call = self.streams.get(stream_id)
         if call is None or call.tail is not None:
             return False
@@ -204,9 +204,10 @@ class ServerConnection(KeepaliveConnection):
         self.end_stream(call, code, text, False)
         return True
 
-    def on_abandon(self, stream_id: int, gone: Callable[[], None]) -> None:
-        """Calls `gone()` if this newly received unary call is cancelled, expires or is lost before its response."""
-        self.streams[stream_id].gone = gone
+    def on_abandon(self, stream_id: int, on_cancel: Callable[[], None]) -> None:
+        """Calls `on_cancel()` if this newly received unary call is cancelled, expires or is lost before its
+        response."""
+        self.streams[stream_id].on_cancel = on_cancel
 
     @property
     def backlog_bytes(self) -> int:
@@ -214,7 +215,7 @@ class ServerConnection(KeepaliveConnection):
         reading, and must not hold up its other calls."""
         return self.queued_bytes - (self._largest_reply.queued_bytes if self._largest_reply is not None else 0)
 
-    def _note_reply(self, call: Stream) -> None:
+    def _track_largest_reply(self, call: Stream) -> None:
         if call.queued_bytes > self.queued_bytes - self.backlog_bytes:
             self._largest_reply = call
 
@@ -248,7 +249,7 @@ class ServerConnection(KeepaliveConnection):
     def send_http_headers(self, exchange: Http2Exchange, block: bytes) -> None:
         block = self._take_first_block() + block
         self.out.append(frames.headers(exchange.id, block, end_stream=False, max_frame_size=self.peer_max_frame))
-        self._touch()
+        self._mark_dirty()
 
     def send_tail(self, stream: Stream, tail: bytes) -> None:
         self._send_tail(stream, tail)
@@ -259,7 +260,7 @@ class ServerConnection(KeepaliveConnection):
     def stop_request(self, stream: Stream) -> None:
         """Closes a stream whose response is complete. A reset stops a client that is still sending (section 8.1)."""
         if stream.remote_closed:
-            self._forget(stream)
+            self._remove_stream(stream)
         else:
             self._reset(stream, ErrorCode.NO_ERROR)
 
@@ -283,20 +284,20 @@ class ServerConnection(KeepaliveConnection):
             block = self._take_first_block() + block
         self._send_tail(stream, frames.headers(stream.id, block, end_stream=True, max_frame_size=self.peer_max_frame))
 
-    def overflow(self, stream: ServerStream) -> None:
+    def fail_overflowed_stream(self, stream: ServerStream) -> None:
         """Fails a stream whose handler keeps writing while the client does not read."""
         handler, stream.handler = stream.handler, None
         stream.route.count_failed(Code.RESOURCE_EXHAUSTED)
-        self._forget(stream)
+        self._remove_stream(stream)
         self._remember_reset(stream.id)
         block = self._trailer_block(Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full", True)
         self.out.append(frames.headers(stream.id, block, end_stream=True, max_frame_size=self.peer_max_frame))
         self.out.append(frames.rst_stream(stream.id, ErrorCode.NO_ERROR))
-        self._touch()
+        self._mark_dirty()
         if handler is not None:
             handler.on_cancel(CancelReason.OVERFLOW)
 
-    def hold(self, stream: Any, data: memoryview) -> bool:
+    def buffer_input(self, stream: Any, data: memoryview) -> bool:
         """Buffers part of a message. Over the limit, fails the stream and returns False."""
         self.unfinished_bytes += len(data)
         stream.reader.feed(data)
@@ -304,7 +305,7 @@ class ServerConnection(KeepaliveConnection):
             return True
         text = "grpc: too many unfinished messages on the connection"
         if isinstance(stream, ServerStream):
-            stream.cancel(Code.RESOURCE_EXHAUSTED, text, CancelReason.FAULT)
+            stream.cancel(Code.RESOURCE_EXHAUSTED, text, CancelReason.BAD_MESSAGE)
         else:
             self.fail(stream.id, Code.RESOURCE_EXHAUSTED, text)
         return False
@@ -316,12 +317,11 @@ class ServerConnection(KeepaliveConnection):
             call.cancel(Code.DEADLINE_EXCEEDED, DEADLINE_TEXT, CancelReason.DEADLINE)
         else:
             self.fail(call.id, *(TIMEOUT if call.route.is_write else (Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)))
-            call.tell_gone()
+            call.notify_cancelled()
 
-    def send_rest(self, data: bytes) -> None:
-        """Sends the remainder of a partial direct write."""
+    def send_remainder(self, data: bytes) -> None:
         self.out.append(data)
-        self._touch()
+        self._mark_dirty()
 
     # Hooks of the base class.
 
@@ -330,24 +330,24 @@ class ServerConnection(KeepaliveConnection):
             self.stop_request(stream)
         super().tick(now)
 
-    def lost(self, text: str) -> None:
-        super().lost(text)
-        self._largest_reply = None  # its `gone` may refer to this connection, and servers do not collect cycles
+    def on_connection_lost(self, text: str) -> None:
+        super().on_connection_lost(text)
+        self._largest_reply = None  # its `on_cancel` may refer to this connection, and servers do not collect cycles
 
-    def _own_settings(self) -> dict[int, int]:
-        settings = super()._own_settings()
+    def _initial_settings(self) -> dict[int, int]:
+        settings = super()._initial_settings()
         if self.server_limits.max_concurrent_streams < frames.UNLIMITED_STREAMS:
             settings[frames.MAX_CONCURRENT_STREAMS] = self.server_limits.max_concurrent_streams
         return settings
 
     def _on_settings(self) -> None:
         if not self._first_block:
-            self._quick_limit = self.peer_max_frame
+            self._fast_reply_limit = self.peer_max_frame
 
-    def _interpret(self, fields: list[hpack.Field] | None) -> Head:
-        return parse_request(fields, self.shared.find)
+    def _parse_headers(self, fields: list[hpack.Field] | None) -> Head:
+        return parse_request(fields, self.shared.find_route)
 
-    def _vary(self, head: Head, timeout: bytes) -> Head:
+    def _with_timeout(self, head: Head, timeout: bytes) -> Head:
         return head.with_timeout(timeout)
 
     def _on_headers(self, stream_id: int, head: Head, end_stream: bool) -> None:
@@ -355,17 +355,17 @@ class ServerConnection(KeepaliveConnection):
 
     def _on_block(self, stream_id: int, head: Head, end_stream: bool, data: bytes, end: int) -> int:
         if stream_id <= self.last_peer_id or not stream_id & 1:
-            self._on_late_headers(stream_id, head, end_stream)
+            self._on_trailers(stream_id, head, end_stream)
             return end
         self.last_peer_id = stream_id
         if head.content_length is not None and not self._expect_length(stream_id, head.content_length, end_stream):
             return end
         route = head.route
         if route is None or len(self.streams) >= self.max_streams or self.goaway_sent is not None:
-            self._on_refused(stream_id, head, end_stream)
+            self._on_unrouted_request(stream_id, head, end_stream)
             return end
         if self.queued_bytes and self.backlog_bytes > self.limits.queued_bytes:
-            self._refuse(stream_id)
+            self._reject_stream(stream_id)
             return end
         if isinstance(route, UnaryRoute):
             route.started += 1
@@ -376,12 +376,12 @@ class ServerConnection(KeepaliveConnection):
             if end_stream:
                 call.remote_closed = True
                 call.on_end_without_data(self)
-            elif len(data) - end >= _MESSAGE_AT and head.content_length is None:
+            elif len(data) - end >= _MESSAGE_OFFSET and head.content_length is None:
                 # Fast path: the whole message nearly always follows in one frame, which its first bytes show.
                 length, flags, data_id, compressed, size = _unpack_message(data, end)
-                start = end + _MESSAGE_AT
+                start = end + _MESSAGE_OFFSET
                 if (
-                    size <= self._largest_whole
+                    size <= self._max_single_frame_message
                     and (length, flags, data_id, compressed) == (size + 5 << 8, frames.END_STREAM, stream_id, 0)
                     and size <= self._recv_window - 5
                     and start + size <= len(data)
@@ -390,10 +390,10 @@ class ServerConnection(KeepaliveConnection):
                     call.remote_closed = True
                     route.received += 1
                     end = start + size
-                    arrival = self.shared.arrival
-                    arrival.has_more = end < len(data)
+                    request_context = self.shared.request_context
+                    request_context.has_more = end < len(data)
                     route.handler(self, stream_id, head, data[start:end])
-                    arrival.has_more = False
+                    request_context.has_more = False
             return end
         assert isinstance(route, StreamRoute)
         route.started += 1
@@ -410,36 +410,36 @@ class ServerConnection(KeepaliveConnection):
                 stream.on_end_without_data(self)
         return end
 
-    def _on_refused(self, stream_id: int, head: Head, end_stream: bool) -> None:
+    def _on_unrouted_request(self, stream_id: int, head: Head, end_stream: bool) -> None:
         """A request that reaches no handler."""
         if self.goaway_sent is not None:
             # Sent before the peer saw the final GOAWAY; the peer retries it elsewhere.
             self._remember_reset(stream_id)
             return
         if head.malformed or head.trailers:
-            self._reset_for_fault(stream_id, ErrorCode.PROTOCOL_ERROR)
+            self._reset_for_stream_error(stream_id, ErrorCode.PROTOCOL_ERROR)
             return
         if len(self.streams) >= self.max_streams:
-            self._refuse(stream_id)
+            self._reject_stream(stream_id)
             return
         if head.http is not None and self.shared.http is not None:
             if self.backlog_bytes > self.limits.queued_bytes:
-                self._refuse(stream_id)
+                self._reject_stream(stream_id)
                 return
             exchange = Http2Exchange(self, stream_id, head.http)
             exchange.remote_closed = end_stream
             self.streams[stream_id] = exchange
             self.shared.http.handle(exchange)
             return
-        refusal = head.refusal
-        assert refusal is not None
+        rejection = head.rejection
+        assert rejection is not None
         block = self._take_first_block() + hpack.encode_stateless(
             [
-                (b":status", b"%d" % refusal.http_status),
+                (b":status", b"%d" % rejection.http_status),
                 (b"content-type", grpc.CONTENT_TYPE),
-                (b"grpc-status", b"%d" % refusal.code),
-                (b"grpc-message", grpc.encode_text(refusal.text)),
-                *refusal.fields,
+                (b"grpc-status", b"%d" % rejection.code),
+                (b"grpc-message", grpc.encode_status_message(rejection.text)),
+                *rejection.fields,
             ]
         )
         self.out.append(frames.headers(stream_id, block, end_stream=True, max_frame_size=self.peer_max_frame))
@@ -457,60 +457,59 @@ class ServerConnection(KeepaliveConnection):
     def _expect_length(self, stream_id: int, length: int, end_stream: bool) -> bool:
         """Records a new request's content-length. Returns False if the request was reset as malformed."""
         if not end_stream:
-            self._lengths[stream_id] = length
+            self._remaining_content_lengths[stream_id] = length
         elif length:
-            self._reset_for_fault(stream_id, ErrorCode.PROTOCOL_ERROR)
+            self._reset_for_stream_error(stream_id, ErrorCode.PROTOCOL_ERROR)
         return not (end_stream and length)
 
     def _matches_length(self, stream_id: int, size_bytes: int, end_stream: bool) -> bool:
         """Counts request data against its content-length, and resets the stream on a mismatch (section 8.1.1)."""
-        left = self._lengths.pop(stream_id, None)
-        if left is None:
+        remaining = self._remaining_content_lengths.pop(stream_id, None)
+        if remaining is None:
             return True
-        if size_bytes > left or (end_stream and size_bytes < left):
-            self._reset_for_fault(stream_id, ErrorCode.PROTOCOL_ERROR)
+        if size_bytes > remaining or (end_stream and size_bytes < remaining):
+            self._reset_for_stream_error(stream_id, ErrorCode.PROTOCOL_ERROR)
             return False
         if not end_stream:
-            self._lengths[stream_id] = left - size_bytes
+            self._remaining_content_lengths[stream_id] = remaining - size_bytes
         return True
 
     def _remember_reset(self, stream_id: int) -> None:
         super()._remember_reset(stream_id)
-        self._lengths.pop(stream_id, None)
+        self._remaining_content_lengths.pop(stream_id, None)
 
-    def _refuse(self, stream_id: int) -> None:
+    def _reject_stream(self, stream_id: int) -> None:
         """Rejects a stream at capacity; the peer retries it. No work is wasted, so it does not count against the reset
         budget: a burst of calls over a limit must not close the connection's watches."""
         self._remember_reset(stream_id)
         self.out.append(frames.rst_stream(stream_id, ErrorCode.REFUSED_STREAM))
 
-    def _on_late_headers(self, stream_id: int, head: Head, end_stream: bool) -> None:
-        """A block on a stream that was opened before: trailers."""
+    def _on_trailers(self, stream_id: int, head: Head, end_stream: bool) -> None:
         if self._is_idle(stream_id):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "HEADERS on an even stream")
         stream = self.streams.get(stream_id)
         if stream is None:
             if stream_id not in self._reset_ids:
                 raise ProtocolViolation(ErrorCode.STREAM_CLOSED, "HEADERS on a closed stream")
-            self._charge(1)
+            self._charge_control_frames(1)
         elif stream.remote_closed:
-            self._reset_for_fault(stream_id, ErrorCode.STREAM_CLOSED)
+            self._reset_for_stream_error(stream_id, ErrorCode.STREAM_CLOSED)
         elif not head.trailers or not end_stream:
-            self._reset_for_fault(stream_id, ErrorCode.PROTOCOL_ERROR)
+            self._reset_for_stream_error(stream_id, ErrorCode.PROTOCOL_ERROR)
         elif self._matches_length(stream_id, 0, True):
             stream.remote_closed = True
             stream.on_end_without_data(self)
 
     def _on_data(self, stream: Any, data: bytes, start: int, end: int, end_stream: bool) -> None:
-        if not self._lengths or self._matches_length(stream.id, end - start, end_stream):
+        if not self._remaining_content_lengths or self._matches_length(stream.id, end - start, end_stream):
             stream.on_data(self, data, start, end, end_stream)
 
     def _on_reset(self, stream: Any, code: int) -> None:
-        self._lengths.pop(stream.id, None)
-        stream.on_gone(self, CancelReason.RESET)
+        self._remaining_content_lengths.pop(stream.id, None)
+        stream.on_aborted(self, CancelReason.RESET)
 
     def _on_lost(self, stream: Any, text: str) -> None:
-        stream.on_gone(self, CancelReason.LOST)
+        stream.on_aborted(self, CancelReason.LOST)
 
     def _on_writable(self, stream: Any) -> None:
         if isinstance(stream, ServerStream):
@@ -519,19 +518,19 @@ class ServerConnection(KeepaliveConnection):
         elif isinstance(stream, Http2Exchange) and stream.on_writable is not None:
             stream.on_writable()
 
-    def _local_end(self, stream: Any) -> None:
+    def _on_local_close(self, stream: Any) -> None:
         if (
             isinstance(stream, Http2Exchange)
             and not stream.remote_closed
             and stream.recv_window >= self.stream_window >> 1
         ):
-            self._forget(stream)
+            self._remove_stream(stream)
             self._discard_request(stream.id, stream.recv_window)
         else:
             self.stop_request(stream)
 
-    def _forget(self, stream: Any) -> None:
-        super()._forget(stream)
+    def _remove_stream(self, stream: Any) -> None:
+        super()._remove_stream(stream)
         self._on_finished(stream)
         if self._discarded:
             self._discarded.pop(stream.id, None)
@@ -544,7 +543,7 @@ class ServerConnection(KeepaliveConnection):
     def _take_first_block(self) -> bytes:
         """The HPACK table size update that precedes the connection's first header block."""
         prefix, self._first_block = self._first_block, b""
-        self._quick_limit = self.peer_max_frame
+        self._fast_reply_limit = self.peer_max_frame
         return prefix
 
     def _on_finished(self, call: Any) -> None:
@@ -563,7 +562,7 @@ class ServerConnection(KeepaliveConnection):
             fields = [] if headers_sent else [(b":status", b"200"), (b"content-type", grpc.CONTENT_TYPE)]
             fields.append((b"grpc-status", b"%d" % code))
             if text:
-                fields.append((b"grpc-message", grpc.encode_text(text)))
+                fields.append((b"grpc-message", grpc.encode_status_message(text)))
             block = hpack.encode_stateless(fields)
             if len(text) <= 256:
                 if len(self._trailers) >= 64:

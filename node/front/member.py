@@ -153,7 +153,7 @@ class Member:
 
     def count_stream_failure(self, api: str, reason: CancelReason | None) -> None:
         """Counts a stream that closed before its handler closed it. A client leaving is not a failure."""
-        if reason is CancelReason.FAULT:
+        if reason is CancelReason.BAD_MESSAGE:
             self.stream_failures[api, RECEIVE] += 1
         elif reason is CancelReason.OVERFLOW:
             self.stream_failures[api, SEND] += 1

@@ -215,7 +215,7 @@ class FrontProcess:
                 call_later=loop.call_later,
                 run_in_thread=self._side_thread.run,
                 message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
-                names_are_users=lambda: member.client_cert_auth and self.calls.auth_enabled,
+                uses_cert_auth=lambda: member.client_cert_auth and self.calls.auth_enabled,
             )
         unary = unary | {ROUTES + path: handler for path, handler in named_unary.items()}
         streams = streams | {ROUTES + path: handler for path, handler in named_streams.items()}
@@ -244,8 +244,8 @@ class FrontProcess:
                 limits=server_limits(child, limits_pings),
                 http1=http,
                 http2=http if listener.is_secure else None,  # with TLS, HTTP clients may also negotiate HTTP/2 (HT21)
-                arrival=request_context,
-                on_violation=violations.tell,
+                request_context=request_context,
+                on_violation=violations.report,
             )
         self._listeners: list[asyncio.Server | TlsListener] = []
         self._rejection_log = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
@@ -360,7 +360,7 @@ class FrontProcess:
         frames = links.receive(queued=queued)
         if frames:
             for server in self._servers.values():
-                server.gather()
+                server.defer_flush()
             for frame in frames:
                 self._on_frame(frame, len(frames) == 1)
             self._flush()

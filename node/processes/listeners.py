@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from kvorum.net.listeners import ListenFailed, bind_tcp, bind_unix, listen_failed, tcp_place
+from kvorum.net.listeners import ListenFailed, bind_tcp, bind_unix, format_tcp_address, listen_error
 from kvorum.node.config import Config
 from kvorum.node.processes.child import Listener, ListenerKind
 from kvorum.urls import Url
@@ -52,7 +52,7 @@ def bind(urls: Sequence[tuple[Url, ListenerKind]], reuse_port: bool) -> list[Lis
             listeners.append(Listener(url, serves, sock.detach()))
             # The kernel sees this only once both listen.
             if any(_overlap(address, other) for other in bound_addresses):
-                raise listen_failed(_format_address(url), OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE)))
+                raise listen_error(_format_address(url), OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE)))
             bound_addresses.append(address)
     except BaseException:
         close(listeners)
@@ -69,7 +69,7 @@ def listen(listeners: Sequence[Listener]) -> None:
         try:
             sock.listen(BACKLOG)
         except OSError as error:
-            raise listen_failed(_format_address(listener.url), error) from None
+            raise listen_error(_format_address(listener.url), error) from None
         finally:
             sock.detach()
 
@@ -131,4 +131,4 @@ def _format_address(url: Url) -> str:
     if url.is_unix:
         return f"unix {url.socket_path}"
     host, port = url.address
-    return tcp_place(_resolve_localhost(host), int(port or "0"))
+    return format_tcp_address(_resolve_localhost(host), int(port or "0"))

@@ -52,7 +52,7 @@ def discover(config: Config, log: Logger, *, should_register: bool = True) -> Me
             config.discovery_srv_name,
             advertised if should_register else (),
             lambda service: [(record.target, record.port) for record in srv_records(service)],
-            Resolver(log, patience_s=0.0),
+            Resolver(log, timeout_s=0.0),
             log,
         )
 

@@ -11,7 +11,7 @@ from kvorum.wire.exchange import Exchange
 from kvorum.wire.http1 import Http1Connection
 from kvorum.wire.limits import ServerLimits
 from kvorum.wire.server import peer_name
-from kvorum.wire.sockets import prepare
+from kvorum.wire.sockets import set_tcp_options
 
 Serve = Callable[[Exchange], None]
 
@@ -34,7 +34,7 @@ class ClientConnections:
         if self._is_draining or len(self._open) >= self._limit:
             transport.abort()
             return
-        prepare(transport, self._limits.unsent_bytes)
+        set_tcp_options(transport, self._limits.unsent_bytes)
         connection = Http1Connection(
             transport,
             handler,

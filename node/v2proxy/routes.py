@@ -33,7 +33,7 @@ class Routes:
             self._serve_metrics(request)
         elif request.path != CONFIG_PATH:
             self._forwarder.forward(request)
-        elif request.only("GET"):
+        elif request.require_method("GET"):
             page = {"endpoints": [str(url) for url in self._endpoints.urls]}
             request.respond(200, (JSON,), orjson.dumps(page, option=orjson.OPT_APPEND_NEWLINE))
 
@@ -44,9 +44,9 @@ class Routes:
             self._serve_metrics(request)
         elif request.raw_path not in ("/health", "/livez", "/readyz"):
             request.not_found()
-        elif request.only("GET"):
+        elif request.require_method("GET"):
             self._forwarder.forward(request)
 
     def _serve_metrics(self, request: Request) -> None:
-        if request.only("GET"):
+        if request.require_method("GET"):
             request.respond(200, (METRICS_TYPE,), self._metrics.render())

@@ -8,10 +8,10 @@ from typing import Final
 
 import h11
 
-from kvorum.net.tcp_keepalive import keep_alive
+from kvorum.net.tcp_keepalive import enable_keepalive
 from kvorum.node.config import V2Proxy
 from kvorum.urls import Url
-from kvorum.wire.tls.listener import HANDSHAKE_S
+from kvorum.wire.tls.listener import HANDSHAKE_TIMEOUT_S
 
 CONNECTION_ERRORS: Final = (OSError, UnicodeError, h11.RemoteProtocolError)
 """The errors of a connection. OSError includes timeouts and TLS; UnicodeError comes from an invalid host name."""
@@ -102,7 +102,9 @@ async def connect(url: Url, tls: ssl.SSLContext, settings: V2Proxy, local_host: 
         return Connection(url, *await asyncio.open_connection(sock=sock), settings)
     # The handshake has its own timeout: a burst of them takes longer than a dial, even at a healthy member.
     name = "localhost" if url.is_unix else url.address[0]
-    streams = await asyncio.open_connection(sock=sock, ssl=tls, server_hostname=name, ssl_handshake_timeout=HANDSHAKE_S)
+    streams = await asyncio.open_connection(
+        sock=sock, ssl=tls, server_hostname=name, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
+    )
     return Connection(url, *streams, settings)
 
 
@@ -123,7 +125,7 @@ async def _connect_socket(family: int, address: str | tuple[object, ...], local_
     sock = socket.socket(family)
     try:
         sock.setblocking(False)
-        keep_alive(sock)
+        enable_keepalive(sock)
         if local_host and (":" in local_host) == (family == socket.AF_INET6):
             sock.bind((local_host, 0))
         await asyncio.get_running_loop().sock_connect(sock, address)

@@ -19,7 +19,7 @@ from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFi
 from kvorum.wire import grpc
 from kvorum.wire.calls import CANCELLED_TEXT, CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.wire.head import Head
-from kvorum.wire.reply_budget import COUNTED_BYTES, connection_of
+from kvorum.wire.reply_budget import LARGE_REPLY_BYTES, connection_of
 from kvorum.wire.routes import StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
 
@@ -214,7 +214,7 @@ class _RangeCall(BudgetedCall):
                 return
         if self.min_revision and not code and header_revision(reply) < self.min_revision:
             self._send_linearizable()
-        elif len(reply) <= COUNTED_BYTES and not self._has_slot:
+        elif len(reply) <= LARGE_REPLY_BYTES and not self._has_slot:
             self._respond(code, text, reply)
         else:
             super().__call__(code, text, reply)

@@ -14,7 +14,7 @@ import orjson
 from kvorum import errors
 from kvorum.console.files import GUARDS, NO_STORE, ROOT, ServerKind, redirect_browser, send_file
 from kvorum.errors import ApiError, Code, Status
-from kvorum.json.call import JsonHead, metadata_of, refuse
+from kvorum.json.call import JsonHead, metadata_of, respond_with_error
 from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
 from kvorum.methods import RANGE
 from kvorum.net.http_paths import redirect
@@ -59,7 +59,7 @@ class ConsoleHttp:
         elif not request.path.startswith(f"{ROOT}/"):
             if not redirect_browser(request):
                 self._pages.handle(exchange)
-        elif not request.only("GET"):
+        elif not request.require_method("GET"):
             pass
         elif request.path == USAGE_PATH:
             self._usage.serve(request)
@@ -91,7 +91,7 @@ class UsageEndpoint:
         try:
             metadata = metadata_of(request.exchange.headers)
         except ValueError as error:
-            refuse(request, Code.INVALID_ARGUMENT, f"invalid binary header {error}")
+            respond_with_error(request, Code.INVALID_ARGUMENT, f"invalid binary header {error}")
             return
         head: Any = JsonHead(RANGE, metadata, None, request.header(b"host") or "")
         connection: Any = JsonConnection(request.exchange, self._now(), _KeyCountSink(self, request, head))
@@ -103,7 +103,7 @@ class UsageEndpoint:
         try:
             caller = self._callers.resolve(connection, head)
         except ApiError as error:
-            refuse(request, *error.status)
+            respond_with_error(request, *error.status)
         else:
             self._spawn(self._send_usage(request, caller.tenant, keys))
 
@@ -130,7 +130,7 @@ class _KeyCountSink:
         if Status(Code(code), text) == errors.PERMISSION_DENIED:  # the cluster did authenticate the user
             self._usage.on_counted(self._request, self._head, None)
         else:
-            refuse(self._request, code, text)
+            respond_with_error(self._request, code, text)
 
 
 def tenant_usage(tenant: Tenant, metrics: MetricValues) -> dict[str, Any]:

@@ -60,7 +60,7 @@ class KeyspaceTransport:
         self.cluster = None
         for stream in list(self.streams.values()):
             if stream.connection is not None:
-                stream.connection.abandon(stream, *errors.NO_KEYSPACE)
+                stream.connection.abort_call(stream, *errors.NO_KEYSPACE)
             else:
                 stream.finish(*errors.NO_KEYSPACE, grpc.NO_METADATA)
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 class Wire(ReplyStream, Protocol):
     """The transport stream interface that cohorts need."""
 
-    def offer(self, framed: bytes, messages: int, /) -> bool:
+    def try_send_framed(self, framed: bytes, messages: int, /) -> bool:
         """Sends framed messages if the stream is writable; returns whether it did."""
         ...
 
@@ -85,12 +85,12 @@ def count_of(ids: Ids) -> int:
 def send_to_watches(wire: Wire, ids: Ids, reply: Reply) -> Ids | None:
     """Sends a response to watches of one stream. Returns those skipped because the stream is full."""
     if isinstance(ids, bytes):
-        return None if wire.offer(reply.framed(ids), reply.pieces) else ids
+        return None if wire.try_send_framed(reply.framed(ids), reply.pieces) else ids
     groups = ids.grouped_by_length()
     for number, same_length in enumerate(groups):
         offset = 0
         for framed, count in reply.chunks(same_length):
-            if not wire.offer(framed, count * reply.pieces):
+            if not wire.try_send_framed(framed, count * reply.pieces):
                 return StreamWatches(
                     [field for fields in (same_length[offset:], *groups[number + 1 :]) for field in fields]
                 )
@@ -206,7 +206,7 @@ class Cohort:
                 if ids is not id_field:
                     id_field = ids
                     framed = reply.framed(ids)
-                if not wire.offer(framed, pieces):
+                if not wire.try_send_framed(framed, pieces):
                     missed.append((stream, ids))
             else:
                 skipped = send_to_watches(wire, ids, reply)

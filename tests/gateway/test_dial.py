@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 
 from kvorum.gateway.dial import DIAL_TIMEOUT_S, DNS_CACHE_TTL_S, Dialer, is_ip_address
-from kvorum.net.tcp_keepalive import GONE_S, PROBE_S
+from kvorum.net.tcp_keepalive import DEAD_PEER_TIMEOUT_S, PROBE_INTERVAL_S
 from tests.gateway.backends import TIMEOUT_S, Backend
 
 UNUSED = "127.0.0.77"
@@ -87,8 +87,8 @@ def test_an_address_is_dialed_without_a_lookup(bench: Bench, backend: Backend) -
     assert sock is not None
     assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
     assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-    assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == PROBE_S
-    assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == GONE_S * 1000
+    assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == PROBE_INTERVAL_S
+    assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == DEAD_PEER_TIMEOUT_S * 1000
 
 
 def test_a_refusal_is_told_as_it_is(bench: Bench, backend: Backend) -> None:

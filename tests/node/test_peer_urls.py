@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import orjson
 import pytest
 
-from kvorum.net.resolver import PATIENCE_S, RETRY_S, ResolveFailed, Resolver
+from kvorum.net.resolver import RETRY_S, TIMEOUT_S, ResolveFailed, Resolver
 from kvorum.node.peer_urls import describe_url_mismatch
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_urls
@@ -64,7 +64,7 @@ class Names:
         self.asked: list[str] = []
         self.lines: list[dict[str, object]] = []
         log = Logger((lambda _level, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
-        self.resolver = Resolver(log, PATIENCE_S, self._lookup, lambda: self.now_s, self._sleep)
+        self.resolver = Resolver(log, TIMEOUT_S, self._lookup, lambda: self.now_s, self._sleep)
 
     def _lookup(self, host: str) -> list[str]:
         self.asked.append(host)
@@ -93,7 +93,7 @@ class TestResolver:
         names = Names([], failures=1000)
         with pytest.raises(ResolveFailed, match=r"^lookup a: name or service not known$"):
             names.resolver("a")
-        assert names.now_s == 1000.0 + PATIENCE_S
+        assert names.now_s == 1000.0 + TIMEOUT_S
         with pytest.raises(ResolveFailed):
             names.resolver("b")
         assert names.asked.count("b") == 1
@@ -109,4 +109,4 @@ class TestResolver:
         quiet = Logger((), Level.INFO, LogFormat.JSON)
         assert Resolver(quiet)("localhost") == "127.0.0.1"
         with pytest.raises(ResolveFailed, match="no such host"):
-            Resolver(quiet, sleep=lambda _wait_s: None, now=iter((0.0, PATIENCE_S)).__next__)("x" * 100)
+            Resolver(quiet, sleep=lambda _wait_s: None, now=iter((0.0, TIMEOUT_S)).__next__)("x" * 100)

@@ -111,9 +111,9 @@ class Call:
         """See Sink."""
         self._scheduler.after(delay_s(self._scheduler), lambda: self._end(Status(code, text)))
 
-    def on_abandon(self, _token: int, gone: Callable[[], None]) -> None:
+    def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
         """See WaitingSink."""
-        self._gone = gone
+        self._gone = on_cancel
 
     def lost(self) -> None:
         """The member has died."""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from kvorum import __version__
 from kvorum.client.transport.endpoints import Endpoint
 from kvorum.errors import Code
-from kvorum.net.tcp_keepalive import keep_alive
+from kvorum.net.tcp_keepalive import enable_keepalive
 from kvorum.runtime.platforms import SOCKETS_ARE_FILES, WAIT_SLICE_S, readable_check, unix_family, wait_readable
 from kvorum.wire.calls import NO_MESSAGE_TEXT, UnaryClientCall
 from kvorum.wire.client_connection import ClientConnection
@@ -107,7 +107,7 @@ class BlockingConnection:
                 scheme="http" if tls is None else "https",
                 user_agent=f"kvorum/{__version__}",
                 on_ready=_nothing,
-                unprocessed=self._unprocessed,
+                on_unprocessed=self._unprocessed,
             )
             self._socket.settimeout(None)
             self.wait_for(timeout_s)
@@ -192,7 +192,7 @@ class BlockingConnection:
     def flush(self) -> None:
         """Send the pending output."""
         connection = self.connection
-        data = connection.take()
+        data = connection.take_output()
         while data:
             try:  # a socket with a timeout polls before each send, which is rarely needed
                 sent = os.write(self._socket.fileno(), data) if self._tls is None and SOCKETS_ARE_FILES else 0
@@ -203,10 +203,10 @@ class BlockingConnection:
                     self._socket.sendall(data[sent:])
             except TimeoutError:  # a partial frame was sent, so the connection is unusable
                 raise ConnectionError("timed out writing to the server") from None
-            if not connection.unfinished:
+            if not connection.has_more_output:
                 break
-            connection.next_turn()
-            data = connection.take()
+            connection.refill_output()
+            data = connection.take_output()
 
     def read(self) -> bytes:
         """Wait for data. Raises TimeoutError."""
@@ -396,7 +396,7 @@ def _connected(address: str, timeout_s: float | None) -> socket.socket:
     made = socket.create_connection((name, int(port)), timeout_s)  # type: ignore[arg-type]  # it takes bytes, too
     with _closed_on_error(made):
         made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        keep_alive(made)
+        enable_keepalive(made)
     return made
 
 

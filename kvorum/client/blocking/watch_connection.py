@@ -343,7 +343,7 @@ class BlockingStreamCall:
             try:
                 self._line.flush()
             except OSError as error:
-                self._line.connection.lost(str(error))
+                self._line.connection.on_connection_lost(str(error))
                 raise RpcError(Code.UNAVAILABLE, str(error)) from None
 
     async def read(self, until: float | None = None) -> bytes | None:
@@ -358,10 +358,10 @@ class BlockingStreamCall:
             self._receive()
         return pending.popleft()
 
-    def take(self) -> bytes:
+    def pop(self) -> bytes:
         return self.pending.popleft()
 
-    def take_all(self) -> None:
+    def clear_pending(self) -> None:
         self.pending.clear()
 
     def cancel(self) -> None:
@@ -423,4 +423,4 @@ class BlockingStreamCall:
 
     def _lose(self, reason: str) -> None:
         with self._lock:
-            self._line.connection.lost(reason)
+            self._line.connection.on_connection_lost(reason)

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from kvorum.client.transport.endpoints import Endpoint, parse_endpoint
 from kvorum.net.resolver import ResolveFailed
-from kvorum.net.srv import Services, client_services
+from kvorum.net.srv import SrvLookup, client_srv_records
 from kvorum.runtime.exit import StartFailed
 from kvorum.wire.log import Log
 
 
-def discover(domain: str, suffix: str, insecure: bool, services: Services, log: Log) -> tuple[Endpoint, ...]:
+def discover(domain: str, suffix: str, insecure: bool, services: SrvLookup, log: Log) -> tuple[Endpoint, ...]:
     """All that the domain names, the most preferred first. Raises StartFailed when there is none."""
     try:
-        records = client_services(domain, suffix, services)
+        records = client_srv_records(domain, suffix, services)
     except ResolveFailed as error:
         raise StartFailed(str(error)) from None
     found = [f"{scheme}://{record.target.removesuffix('.')}:{record.port}" for scheme, record in records]

@@ -66,7 +66,7 @@ class ActiveSearch:
             until = min(until, call.deadline_at - min(MARGIN_S, (call.deadline_at - now) / 4))
         if now >= until or self._held_bytes + _size(call) > HELD_BYTES:
             return False
-        call.restart()
+        call.reset_for_retry()
         self._held_bytes += _size(call)
         self._held[call] = self._loop.call_at(until, self._fail, call, Code.UNAVAILABLE, text)
         return True

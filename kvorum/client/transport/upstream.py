@@ -23,7 +23,7 @@ from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
 from kvorum.methods import IDEMPOTENT as IDEMPOTENT
 from kvorum.wire import grpc
 from kvorum.wire.calls import NO_MESSAGE_TEXT, CallHandler, ClientStream, Fields, UnaryClientCall, UnaryDone
-from kvorum.wire.client import Channel, GivenMetadata
+from kvorum.wire.client import Channel, MetadataInput
 from kvorum.wire.limits import ClientLimits
 from kvorum.wire.log import Log
 
@@ -101,8 +101,8 @@ class AwaitableCall(PendingCall):
         self.code = code
         self.text = text
         connection = self.connection
-        if connection is not None and connection.ended is not None:
-            connection.ended.append(self)
+        if connection is not None and connection.finished_calls is not None:
+            connection.finished_calls.append(self)
         else:
             self.upstream.loop.call_soon(self.go_on)
 
@@ -157,7 +157,7 @@ class UpstreamStream(ClientStream):
                 handler.on_message(message)
             except DecodeError as error:
                 if self.connection is not None:
-                    self.connection.abandon(self, *unreadable(error))
+                    self.connection.abort_call(self, *unreadable(error))
 
 
 class Upstream:
@@ -379,7 +379,7 @@ class Upstream:
             pending_call.give_up_at = now + PATIENCE_S
         if now >= pending_call.give_up_at:
             return False  # a call whose own deadline has passed goes on, and ends by that at once
-        pending_call.restart()
+        pending_call.reset_for_retry()
         pending_call.channel = channel
         channel.launch(pending_call, now)
         return True
@@ -398,7 +398,7 @@ class Upstream:
         if self._closed or ticket.pinned or endpoint is None or ticket.answers >= len(self.endpoints.all):
             return False
         self.avoid(endpoint)
-        ticket.restart()
+        ticket.reset_for_retry()
         ticket.channel = self._channel
         self._channel.launch(ticket, self.loop.time())
         return True
@@ -439,7 +439,7 @@ class Upstream:
         task.add_done_callback(self._closing.discard)
 
 
-def encode(metadata: GivenMetadata | None) -> Fields:
+def encode(metadata: MetadataInput | None) -> Fields:
     """Metadata as it travels: encode it once for many calls. Raises ValueError for what HTTP/2 cannot carry."""
     return tuple(grpc.encode_metadata(metadata)) if metadata else ()
 

@@ -21,7 +21,7 @@ from kvorum.client.transport.endpoints import parse_endpoint
 from kvorum.ctl.settings import TIME_OUT, Tls, User
 from kvorum.ctl.v2.responses import Event, Response, V2Error
 from kvorum.limits import V2_ANY_STATE_HEADER
-from kvorum.net.tcp_keepalive import keep_alive
+from kvorum.net.tcp_keepalive import enable_keepalive
 from kvorum.runtime.platforms import unix_family
 from kvorum.urls import split_host_port
 from kvorum.wire.tls import client_context
@@ -270,7 +270,7 @@ class Client:
                 sock.connect(at.address.removeprefix("unix:"))
             else:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                keep_alive(sock)  # a watch has no other sign of life
+                enable_keepalive(sock)  # a watch has no other sign of life
             if at.secure:
                 sock = self.access.context().wrap_socket(sock, server_hostname=self.access.server_name or host)
             connection = http.client.HTTPConnection(host, int(port))

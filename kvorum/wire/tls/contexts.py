@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
-from kvorum.wire.tls.files import load_ca_bundle, load_pair, reason
-from kvorum.wire.tls.guard import NOBODY_REFUSED, Certificate, Guard
+from kvorum.wire.tls.files import describe_ssl_error, load_ca_bundle, load_pair
+from kvorum.wire.tls.guard import ALLOW_ALL, Certificate, PeerPolicy
 
 VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 """Keyed by flag value."""
@@ -32,25 +32,24 @@ class GuardedSession(ssl.SSLObject):
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise
         except ssl.SSLError as error:
-            raise HandshakeFailed(reason(error), self.outgoing.read()) from error
-        _check(self)
+            raise HandshakeFailed(describe_ssl_error(error), self.outgoing.read()) from error
+        _check_peer(self)
 
 
 class GuardedSocket(ssl.SSLSocket):
     """A blocking TLS socket, with the peer check."""
 
     def do_handshake(self, block: bool = False) -> None:
-        """See GuardedSession."""
         super().do_handshake(block)
-        _check(self)
+        _check_peer(self)
 
 
 class GuardedContext(ssl.SSLContext):
     """A context that checks each peer's certificate right after the handshake."""
 
-    guard: Guard
+    guard: PeerPolicy
 
-    def __new__(cls, protocol: int, guard: Guard) -> Self:
+    def __new__(cls, protocol: int, guard: PeerPolicy) -> Self:
         context = super().__new__(cls, protocol)
         context.guard = guard
         context.sslobject_class = GuardedSession
@@ -60,22 +59,21 @@ class GuardedContext(ssl.SSLContext):
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         return context
 
-    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *rest: Any, **more: Any) -> ssl.SSLObject:
-        """See SSLContext."""
-        session = super().wrap_bio(incoming, outgoing, *rest, **more)
+    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **kwargs: Any) -> ssl.SSLObject:
+        session = super().wrap_bio(incoming, outgoing, *args, **kwargs)
         assert isinstance(session, GuardedSession)
         session.outgoing = outgoing
         return session
 
 
-def _check(session: GuardedSession | GuardedSocket) -> None:
+def _check_peer(session: GuardedSession | GuardedSocket) -> None:
     context = session.context
     assert isinstance(context, GuardedContext)
     guard = context.guard
-    if guard is not NOBODY_REFUSED:
-        refusal = guard.refusal(_chain(session))
-        if refusal is not None:
-            raise HandshakeFailed(refusal)
+    if guard is not ALLOW_ALL:
+        rejection = guard.rejection_reason(_chain(session))
+        if rejection is not None:
+            raise HandshakeFailed(rejection)
 
 
 def _chain(session: GuardedSession | GuardedSocket) -> Sequence[Certificate]:
@@ -83,12 +81,12 @@ def _chain(session: GuardedSession | GuardedSocket) -> Sequence[Certificate]:
 
     A resumed session retains only the leaf; the rest passed the original handshake, with this same context.
     """
-    own = session.getpeercert()
-    if not own:
+    leaf = session.getpeercert()
+    if not leaf:
         return ()
     # The public method needs Python 3.13 and returns DER.
     chain = session._sslobj.get_verified_chain()  # type: ignore[union-attr]
-    return [certificate.get_info() for certificate in chain] if chain else [own]
+    return [certificate.get_info() for certificate in chain] if chain else [leaf]
 
 
 def server_context(
@@ -99,7 +97,7 @@ def server_context(
     client_auth: bool = False,
     ciphers: str | None = None,
     versions: tuple[str, str | None] = ("TLS1.2", None),
-    guard: Guard = NOBODY_REFUSED,
+    guard: PeerPolicy = ALLOW_ALL,
 ) -> ssl.SSLContext:
     """A context for a listener. `client_ca` requires client certificates from that CA; `client_auth` without it uses
     the system CA bundle. `guard` then checks the certificate. `versions` is (minimum, maximum).
@@ -114,7 +112,7 @@ def server_context(
         load_ca_bundle(context, client_ca)
     elif client_auth:
         context.load_default_certs(ssl.Purpose.CLIENT_AUTH)
-    _restrict(context, ciphers, versions)
+    _apply_ciphers_and_versions(context, ciphers, versions)
     context.set_alpn_protocols(["h2", "http/1.1"])
     return context
 
@@ -128,7 +126,7 @@ def client_context(
     ciphers: str | None = None,
     versions: tuple[str, str | None] = ("TLS1.2", None),
     alpn: Sequence[str] = ("h2",),
-    guard: Guard = NOBODY_REFUSED,
+    guard: PeerPolicy = ALLOW_ALL,
 ) -> ssl.SSLContext:
     """A context for a channel. `ca` defaults to the system CA bundle; without `verify`, any certificate is accepted.
 
@@ -145,15 +143,15 @@ def client_context(
     if certificate is not None:
         assert key is not None, "a certificate without its key"
         load_pair(context, certificate, key)
-    _restrict(context, ciphers, versions)
+    _apply_ciphers_and_versions(context, ciphers, versions)
     context.set_alpn_protocols(list(alpn))
     return context
 
 
-def _restrict(context: ssl.SSLContext, ciphers: str | None, versions: tuple[str, str | None]) -> None:
-    least, most = versions
-    context.minimum_version = VERSIONS[least]
-    if most is not None:
-        context.maximum_version = VERSIONS[most]
+def _apply_ciphers_and_versions(context: ssl.SSLContext, ciphers: str | None, versions: tuple[str, str | None]) -> None:
+    minimum, maximum = versions
+    context.minimum_version = VERSIONS[minimum]
+    if maximum is not None:
+        context.maximum_version = VERSIONS[maximum]
     if ciphers is not None:
         context.set_ciphers(ciphers)

@@ -7,9 +7,9 @@ from typing import Final, Never
 
 _LABEL: Final = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----")
 _REVOCATION_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.+?-----END X509 CRL-----", re.DOTALL)
-_ORIGIN: Final = re.compile(r"^\[[^]]*\] | \(_ssl\.c:\d+\)$")
+_SOURCE_LOCATION: Final = re.compile(r"^\[[^]]*\] | \(_ssl\.c:\d+\)$")
 
-_NO_TLS: Final = ("HTTP_REQUEST", "WRONG_VERSION_NUMBER")
+_NOT_TLS_REASONS: Final = ("HTTP_REQUEST", "WRONG_VERSION_NUMBER")
 """OpenSSL's reasons for a first record that is not TLS."""
 
 _DAMAGED: Final = "PEM lib"
@@ -21,11 +21,11 @@ _NO_CERTIFICATE: Final = "there is no certificate in it (PEM)"
 
 
 class UnusableFile(OSError):
-    """A file of certificates or keys cannot be used; the text names it and says why."""
+    """A certificate or key file cannot be used; the text names the file and the cause."""
 
 
 class _Encrypted(Exception):
-    """A private key wants a pass phrase."""
+    """The private key requires a passphrase."""
 
 
 def check_readable(*paths: str) -> None:
@@ -36,11 +36,11 @@ def check_readable(*paths: str) -> None:
 
 def load_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     """Loads the context's certificate and key. Raises UnusableFile, and never prompts for a passphrase."""
-    for path, wanted, other in ((certificate, _CERTIFICATE, _PRIVATE_KEY), (key, _PRIVATE_KEY, _CERTIFICATE)):
+    for path, expected, other in ((certificate, _CERTIFICATE, _PRIVATE_KEY), (key, _PRIVATE_KEY, _CERTIFICATE)):
         labels = [label.decode() for label in _LABEL.findall(_read(path))]
-        if not any(label.endswith(wanted) for label in labels):
+        if not any(label.endswith(expected) for label in labels):
             instead = f", but a {other.lower()}" if any(label.endswith(other) for label in labels) else ""
-            raise UnusableFile(f"cannot use {path}: there is no {wanted.lower()} in it (PEM){instead}")
+            raise UnusableFile(f"cannot use {path}: there is no {expected.lower()} in it (PEM){instead}")
     try:
         context.load_cert_chain(certificate, key, password=_no_pass_phrase)
     except _Encrypted:
@@ -49,20 +49,20 @@ def load_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
         if error.reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH"):
             text = f"cannot use {key}: the private key does not match the certificate in {certificate}"
             raise UnusableFile(text) from None
-        _load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), certificate)  # finds out which file is bad
-        raise UnusableFile(f"cannot use {key}: {reason(error)}") from None
+        _load_verify_locations(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), certificate)  # finds out which file is bad
+        raise UnusableFile(f"cannot use {key}: {describe_ssl_error(error)}") from None
     except OSError as error:
-        raise _unreadable(certificate, error) from None
+        raise _unreadable_error(certificate, error) from None
 
 
 def load_ca_bundle(context: ssl.SSLContext, path: Path) -> None:
     """Loads the trusted CAs. Raises UnusableFile."""
-    _load(context, path)
+    _load_verify_locations(context, path)
     if not context.cert_store_stats()["x509"]:
         raise UnusableFile(f"cannot use {path}: {_NO_CERTIFICATE}")
 
 
-def read_revoked(path: Path) -> frozenset[int]:
+def read_revoked_serials(path: Path) -> frozenset[int]:
     """The revoked serial numbers from one DER CRL, or one or more PEM CRLs. Raises UnusableFile.
 
     As in etcd, the CRL's issuer and age are not checked.
@@ -73,16 +73,16 @@ def read_revoked(path: Path) -> frozenset[int]:
     texts = _REVOCATION_LIST.findall(data)
     try:
         lists = [x509.load_pem_x509_crl(text) for text in texts] or [x509.load_der_x509_crl(data)]
-        return frozenset(entry.serial_number for one in lists for entry in one)
+        return frozenset(entry.serial_number for crl in lists for entry in crl)
     except ValueError:
         raise UnusableFile(f"cannot use {path}: it is not a certificate revocation list (CRL)") from None
 
 
-def reason(error: ssl.SSLError) -> str:
+def describe_ssl_error(error: ssl.SSLError) -> str:
     """OpenSSL's error text, without the source location."""
-    if error.reason in _NO_TLS:
+    if error.reason in _NOT_TLS_REASONS:
         return "the peer does not use TLS"
-    text = _ORIGIN.sub("", str(error))
+    text = _SOURCE_LOCATION.sub("", str(error))
     return "it is corrupt or truncated" if text == _DAMAGED else text
 
 
@@ -90,22 +90,22 @@ def _no_pass_phrase() -> Never:
     raise _Encrypted
 
 
-def _load(context: ssl.SSLContext, path: Path) -> None:
+def _load_verify_locations(context: ssl.SSLContext, path: Path) -> None:
     try:
         context.load_verify_locations(path)
     except ssl.SSLError as error:
-        text = _NO_CERTIFICATE if error.reason == "NO_CERTIFICATE_OR_CRL_FOUND" else reason(error)
+        text = _NO_CERTIFICATE if error.reason == "NO_CERTIFICATE_OR_CRL_FOUND" else describe_ssl_error(error)
         raise UnusableFile(f"cannot use {path}: {text}") from None
     except OSError as error:
-        raise _unreadable(path, error) from None
+        raise _unreadable_error(path, error) from None
 
 
 def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        raise _unreadable(path, error) from None
+        raise _unreadable_error(path, error) from None
 
 
-def _unreadable(path: Path, error: OSError) -> UnusableFile:
+def _unreadable_error(path: Path, error: OSError) -> UnusableFile:
     return UnusableFile(f"open {path}: {(error.strerror or str(error)).lower()}")

@@ -8,7 +8,7 @@ Certificate = dict[str, Any]
 """The result of `getpeercert`; empty for an unverified certificate."""
 
 
-class Guard(NamedTuple):
+class PeerPolicy(NamedTuple):
     """The rules for a certificate. An empty rule allows all."""
 
     common_names: Collection[str] = ()
@@ -18,19 +18,19 @@ class Guard(NamedTuple):
     revoked: Collection[int] = frozenset()
     """Revoked serial numbers, checked along the chain."""
 
-    def refusal(self, chain: Sequence[Certificate]) -> str | None:
+    def rejection_reason(self, chain: Sequence[Certificate]) -> str | None:
         """The reason to reject the peer, or None. `chain` starts with the leaf, and is empty without a certificate."""
-        own = chain[0] if chain else {}
+        leaf = chain[0] if chain else {}
         if self.common_names:
-            name = common_name(own)
+            name = common_name(leaf)
             if name is None or name not in self.common_names:
                 return f"the certificate's common name is {name or 'missing'}, which is not allowed"
-        if self.hosts and not any(is_for(own, host) for host in self.hosts):
-            names = alternative_names(own, "DNS") + alternative_names(own, "IP Address")
+        if self.hosts and not any(is_valid_for_host(leaf, host) for host in self.hosts):
+            names = alternative_names(leaf, "DNS") + alternative_names(leaf, "IP Address")
             return f"the certificate is for {', '.join(names) or 'no host'}, which is not allowed"
         for certificate in chain if self.revoked else ():
             # A root is trusted by configuration, and its serial number may collide with another's.
-            if certificate is not own and certificate["subject"] == certificate["issuer"]:
+            if certificate is not leaf and certificate["subject"] == certificate["issuer"]:
                 continue
             number = certificate["serialNumber"]
             if int(number, 16) in self.revoked:
@@ -38,7 +38,7 @@ class Guard(NamedTuple):
         return None
 
 
-NOBODY_REFUSED: Final = Guard()
+ALLOW_ALL: Final = PeerPolicy()
 
 
 def common_name(certificate: Certificate) -> str | None:
@@ -54,28 +54,27 @@ def alternative_names(certificate: Certificate, kind: str) -> list[str]:
     return [value for key, value in certificate.get("subjectAltName", ()) if key == kind]
 
 
-def is_for(certificate: Certificate, host: str) -> bool:
-    """Whether a certificate is valid for this host name or address."""
+def is_valid_for_host(certificate: Certificate, host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:
-        return any(stands_for(name, host) for name in alternative_names(certificate, "DNS"))
-    return is_among(host, alternative_names(certificate, "IP Address"))
+        return any(name_matches_host(name, host) for name in alternative_names(certificate, "DNS"))
+    return ip_in(host, alternative_names(certificate, "IP Address"))
 
 
-def is_among(address: str, given: Sequence[str]) -> bool:
+def ip_in(address: str, candidates: Sequence[str]) -> bool:
     """Compares parsed addresses, since IPv6 has many notations. An invalid address matches nothing."""
-    here = ipaddress.ip_address(address)
-    for text in given:
+    parsed = ipaddress.ip_address(address)
+    for text in candidates:
         try:
-            if ipaddress.ip_address(text.strip()) == here:
+            if ipaddress.ip_address(text.strip()) == parsed:
                 return True
         except ValueError:
             continue
     return False
 
 
-def stands_for(name: str, host: str) -> bool:
+def name_matches_host(name: str, host: str) -> bool:
     """Whether a certificate name, possibly a `*.` wildcard, matches this host (RFC 6125, section 6.4)."""
     name, host = name.lower().rstrip("."), host.lower().rstrip(".")
     if name.startswith("*."):

@@ -12,29 +12,29 @@ import ssl
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.net.listeners import address_text
+from kvorum.net.listeners import format_socket_address
 from kvorum.telemetry.log import Logger
 from kvorum.wire.tls.contexts import HandshakeFailed
 from kvorum.wire.tls.reload import Reloadable
 
 HANDSHAKES_MAX: Final = 256
 """Concurrent handshakes per listener: a quarter of a second of CPU, at about a millisecond each. At the limit, new
-connections wait in the accept queue, and handshakes older than `PRESSED_S` are aborted."""
+connections wait in the accept queue, and handshakes older than `BUSY_HANDSHAKE_TIMEOUT_S` are aborted."""
 
-PRESSED_S: Final = 2.0
+BUSY_HANDSHAKE_TIMEOUT_S: Final = 2.0
 """The handshake timeout while other connections wait: several intercontinental round trips."""
 
-HANDSHAKE_S: Final = 10.0
+HANDSHAKE_TIMEOUT_S: Final = 10.0
 """The normal handshake timeout; for plaintext connections, the time to the first byte."""
 
-NO_ROOM: Final = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
+RESOURCE_ERRNOS: Final = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
 ACCEPT_PAUSE_S: Final = 1.0
 """How long accepting pauses when file descriptors run out."""
 
 LOG_INTERVAL_S: Final = 10.0
 """The minimum interval between log entries with the same reason and host."""
 
-SAID_MAX: Final = 100
+MAX_LOG_ENTRIES: Final = 100
 """The maximum number of log entries per interval."""
 
 _HANDSHAKE_RECORD: Final = b"\x16"
@@ -48,33 +48,33 @@ class RejectionLog:
         self._log = log
         self._text = text
         self._now = now
-        self._until: dict[tuple[str, str], float] = {}
-        self._left_out = 0
+        self._suppressed_until: dict[tuple[str, str], float] = {}
+        self._suppressed_count = 0
 
-    def tell(self, remote: str, error: str) -> None:
-        """Logs a rejected connection; `remote` is formatted by `address_text`."""
+    def report(self, remote: str, error: str) -> None:
+        """Logs a rejected connection; `remote` is formatted by `format_socket_address`."""
         now = self._now()
         host = remote.rpartition(":")[0]
-        if len(self._until) >= SAID_MAX:
-            self._until = {key: until for key, until in self._until.items() if until > now}
-        if len(self._until) >= SAID_MAX or self._until.get((host, error), now) > now:
-            self._left_out += 1
+        if len(self._suppressed_until) >= MAX_LOG_ENTRIES:
+            self._suppressed_until = {key: until for key, until in self._suppressed_until.items() if until > now}
+        if len(self._suppressed_until) >= MAX_LOG_ENTRIES or self._suppressed_until.get((host, error), now) > now:
+            self._suppressed_count += 1
             return
-        self._until[host, error] = now + LOG_INTERVAL_S
-        more = {"not_logged": self._left_out} if self._left_out else {}
-        self._left_out = 0
-        self._log.warn(self._text, remote_addr=remote, error=error, **more)
+        self._suppressed_until[host, error] = now + LOG_INTERVAL_S
+        extra = {"not_logged": self._suppressed_count} if self._suppressed_count else {}
+        self._suppressed_count = 0
+        self._log.warn(self._text, remote_addr=remote, error=error, **extra)
 
 
 class TlsListener:
-    """Accepts connections, and gives those that pass to protocols."""
+    """Accepts connections, and hands those that pass the handshake to protocols."""
 
     def __init__(
         self,
         sock: socket.socket,
         contexts: Reloadable[ssl.SSLContext],
         secure: Callable[[], asyncio.Protocol],
-        refusals: RejectionLog,
+        rejections: RejectionLog,
         log: Logger,
         *,
         plain: Callable[[], asyncio.Protocol] | None = None,
@@ -89,12 +89,12 @@ class TlsListener:
         self._contexts = contexts
         self._secure = secure
         self._plain = plain
-        self._refusals = refusals
+        self._rejections = rejections
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._handshakes: dict[asyncio.Task[None], float] = {}
         """Handshakes in progress with their start times, oldest first."""
-        self._resumption: asyncio.TimerHandle | None = None
+        self._resume_timer: asyncio.TimerHandle | None = None
         """While accepting is paused: the timer that resumes it at the latest."""
         self._closed = False
         sock.setblocking(False)
@@ -105,8 +105,8 @@ class TlsListener:
         if self._closed:
             return
         self._closed = True
-        if self._resumption is not None:
-            self._resumption.cancel()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         else:
             self._loop.remove_reader(self._sock)
         self._sock.close()
@@ -123,72 +123,72 @@ class TlsListener:
         connections evenly over the processes that share the socket."""
         if len(self._handshakes) >= HANDSHAKES_MAX:
             oldest = next(iter(self._handshakes.values()))
-            self._pause(oldest + PRESSED_S - self._loop.time(), self._press)
+            self._pause(oldest + BUSY_HANDSHAKE_TIMEOUT_S - self._loop.time(), self._abort_slow_handshakes)
             return
         try:
             connection, address = self._sock.accept()
         except BlockingIOError:  # another process was faster
             return
         except OSError as error:
-            if error.errno in NO_ROOM:
+            if error.errno in RESOURCE_ERRNOS:
                 self._log.warn("paused accepting connections", reason=(error.strerror or str(error)).lower())
                 self._pause(ACCEPT_PAUSE_S, self._resume)
             return  # else it was broken before it was accepted (accept(2), "Error handling")
         connection.setblocking(False)
-        task = self._loop.create_task(self._admit(connection, address_text(address)))
+        task = self._loop.create_task(self._admit(connection, format_socket_address(address)))
         self._handshakes[task] = self._loop.time()
-        task.add_done_callback(self._settled)
+        task.add_done_callback(self._on_handshake_done)
 
-    def _pause(self, wait_s: float, then: Callable[[], None]) -> None:
+    def _pause(self, wait_s: float, on_timer: Callable[[], None]) -> None:
         self._loop.remove_reader(self._sock)
-        self._resumption = self._loop.call_later(max(wait_s, 0.0), then)
+        self._resume_timer = self._loop.call_later(max(wait_s, 0.0), on_timer)
 
-    def _press(self) -> None:
+    def _abort_slow_handshakes(self) -> None:
         """Aborts slow handshakes to admit waiting connections."""
-        until = self._loop.time() - PRESSED_S
-        for handshake, began in self._handshakes.items():
-            if began <= until:
+        until = self._loop.time() - BUSY_HANDSHAKE_TIMEOUT_S
+        for handshake, started_at in self._handshakes.items():
+            if started_at <= until:
                 handshake.cancel()
         self._resume()
 
     def _resume(self) -> None:
-        assert self._resumption is not None
-        self._resumption.cancel()
-        self._resumption = None
+        assert self._resume_timer is not None
+        self._resume_timer.cancel()
+        self._resume_timer = None
         self._loop.add_reader(self._sock, self._accept)
 
-    def _settled(self, handshake: asyncio.Task[None]) -> None:
+    def _on_handshake_done(self, handshake: asyncio.Task[None]) -> None:
         del self._handshakes[handshake]
-        if self._resumption is not None and not self._closed and len(self._handshakes) == HANDSHAKES_MAX - 1:
+        if self._resume_timer is not None and not self._closed and len(self._handshakes) == HANDSHAKES_MAX - 1:
             self._resume()
         if not handshake.cancelled():
             handshake.result()  # reports a bug to the loop's exception handler
 
     async def _admit(self, connection: socket.socket, remote: str) -> None:
-        spare = -1
+        duplicate_fd = -1
         try:
             # The loop closes a failed connection before the TLS alert is sent; the duplicate keeps it open.
-            spare = os.dup(connection.fileno())
+            duplicate_fd = os.dup(connection.fileno())
             if self._plain is not None and await self._first_byte(connection) != _HANDSHAKE_RECORD:
                 await self._loop.connect_accepted_socket(self._plain, connection)
             else:
                 await self._loop.connect_accepted_socket(
-                    self._secure, connection, ssl=self._contexts.current(), ssl_handshake_timeout=HANDSHAKE_S
+                    self._secure, connection, ssl=self._contexts.current(), ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
                 )
         except OSError as error:
             if isinstance(error, HandshakeFailed) and error.alert:
                 with contextlib.suppress(OSError):  # the client has already disconnected
-                    os.write(spare, error.alert)
-            self._refusals.tell(remote, str(error) or "the connection was closed during the handshake")
+                    os.write(duplicate_fd, error.alert)
+            self._rejections.report(remote, str(error) or "the connection was closed during the handshake")
             connection.close()
         except asyncio.CancelledError:
             connection.close()
             if self._closed:
                 raise
-            self._refusals.tell(remote, "the handshake took too long while others waited")
+            self._rejections.report(remote, "the handshake took too long while others waited")
         finally:
-            if spare >= 0:
-                os.close(spare)
+            if duplicate_fd >= 0:
+                os.close(duplicate_fd)
 
     async def _first_byte(self, connection: socket.socket) -> bytes:
         """Peeks at the first byte; empty if the peer has closed. Raises TimeoutError."""
@@ -198,9 +198,9 @@ class TlsListener:
             readable = asyncio.Event()
             self._loop.add_reader(connection, readable.set)
             try:
-                async with asyncio.timeout(HANDSHAKE_S):
+                async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                     await readable.wait()
             except TimeoutError:
-                raise TimeoutError(f"nothing was sent for {HANDSHAKE_S:g} s") from None
+                raise TimeoutError(f"nothing was sent for {HANDSHAKE_TIMEOUT_S:g} s") from None
             finally:
                 self._loop.remove_reader(connection)

@@ -51,7 +51,7 @@ class Reloadable(Generic[T]):
             return value
         self._versions = versions
         try:
-            made = self._make()
+            loaded = self._make()
         except OSError as error:
             if value is None:
                 raise
@@ -63,8 +63,8 @@ class Reloadable(Generic[T]):
         self._retry_at = inf
         if value is not None:
             self._log.info("renewed TLS files are in use", files=self._paths)
-        self._value = made
-        return made
+        self._value = loaded
+        return loaded
 
 
 class ReloadingContext(ssl.SSLContext):
@@ -77,13 +77,11 @@ class ReloadingContext(ssl.SSLContext):
         context._contexts = contexts
         return context
 
-    def wrap_bio(self, *arguments: Any, **more: Any) -> ssl.SSLObject:
-        """See SSLContext."""
-        return self._contexts.current().wrap_bio(*arguments, **more)
+    def wrap_bio(self, *arguments: Any, **kwargs: Any) -> ssl.SSLObject:
+        return self._contexts.current().wrap_bio(*arguments, **kwargs)
 
-    def wrap_socket(self, *arguments: Any, **more: Any) -> ssl.SSLSocket:
-        """See SSLContext."""
-        return self._contexts.current().wrap_socket(*arguments, **more)
+    def wrap_socket(self, *arguments: Any, **kwargs: Any) -> ssl.SSLSocket:
+        return self._contexts.current().wrap_socket(*arguments, **kwargs)
 
 
 def _version(path: str) -> _Version:

@@ -6,7 +6,7 @@ import orjson
 
 from kvorum.console.files import GUARDS, NO_STORE
 from kvorum.errors import Status
-from kvorum.json.call import refuse
+from kvorum.json.call import respond_with_error
 from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import ANONYMOUS, BEARER, Caller, Member, resolve_user
 from kvorum.node.links.requests import Op
@@ -25,7 +25,7 @@ def serve_keyspaces(member: Member, request: Request) -> None:
 
     def respond(reply: bytes | Status) -> None:
         if isinstance(reply, Status):
-            refuse(request, *reply)
+            respond_with_error(request, *reply)
             return
         catalog = Catalog.FromString(reply)
         page = {

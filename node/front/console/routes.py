@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvorum.console.files import GUARDS, NO_STORE, ROOT, ServerKind, send_file
-from kvorum.json.call import refuse
+from kvorum.json.call import respond_with_error
 from kvorum.node.front.console.cluster import ClusterView
 from kvorum.wire.exchange import JSON, Request
 
@@ -24,7 +24,7 @@ class Console:
 
     def serve(self, request: Request) -> None:
         """Serves a request for a path under /console."""
-        if not request.only("GET"):
+        if not request.require_method("GET"):
             return
         if request.path == f"{ROOT}/api/cluster":
             self._serve_cluster(request)
@@ -44,4 +44,4 @@ class Console:
         def respond() -> None:
             self._cluster.get_page(since, token, lambda page: request.respond(200, (JSON, NO_STORE, *GUARDS), page))
 
-        self._authorize(token, respond, lambda code, text: refuse(request, code, text))
+        self._authorize(token, respond, lambda code, text: respond_with_error(request, code, text))

@@ -50,7 +50,7 @@ from kvorum.node.links.requests import (
 from kvorum.node.links.stats import REQUEST_TYPES, Histograms
 from kvorum.node.slow_log import MAX_LINES_PER_S, SlowLog
 from kvorum.timers import CallLater, CallSoon
-from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget
+from kvorum.wire.reply_budget import LARGE_REPLY_BYTES, ReplyBudget
 from kvorum.wire.routes import RequestContext
 
 PUT: Final = Op.PUT
@@ -398,7 +398,7 @@ class PendingCalls:
             if code == 0:
                 call = in_flight.pop(sequence, None)
                 if call is not None:  # otherwise it has already timed out
-                    if length <= COUNTED_BYTES:
+                    if length <= LARGE_REPLY_BYTES:
                         call[0].reply(call[1], body)
                     else:
                         self._large_replies.on_reply(sequence, call, body)

@@ -13,7 +13,7 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, READ
 from kvorum.wire.calls import CANCELLED_TEXT
-from kvorum.wire.reply_budget import ReplyBudget, connection_of, is_gone
+from kvorum.wire.reply_budget import ReplyBudget, connection_of, is_call_closed
 
 Call = tuple[Any, int, bool, bytes, float]
 """Sink, token, whether the request timeout applies (see also `calls.UNTIMED`), packed record, arrival time."""
@@ -38,7 +38,7 @@ class LargeReplies:
             sink.reply(token, reply)
         elif self._budget.has_capacity(_budget_key(sink), sink, len(reply)):
             sink.reply(token, reply)
-            self._budget.count(_budget_key(sink), sink, token)
+            self._budget.track_reply(_budget_key(sink), sink, token)
         else:
             self.defer(sequence, call)
 
@@ -53,7 +53,7 @@ class LargeReplies:
         call = self._deferred.pop(sequence, None)
         if call is None:
             return False
-        if is_gone(call[0], call[1]):
+        if is_call_closed(call[0], call[1]):
             call[0].fail(call[1], errors.Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
             return False
         self.admitted[self._resend(call)] = call
@@ -63,7 +63,7 @@ class LargeReplies:
         """Frees the slots of the reads that have completed or failed."""
         for sequence in [admitted for admitted in self.admitted if admitted not in in_flight]:
             sink, token, *_ = self.admitted.pop(sequence)
-            self._budget.count(_budget_key(sink), sink, token)
+            self._budget.track_reply(_budget_key(sink), sink, token)
             self._budget.release(_budget_key(sink))
 
     def fail_deferred(self, status: Status) -> None:

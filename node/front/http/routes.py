@@ -77,7 +77,7 @@ class HttpRoutes:
             handler(request)
 
     def _serve_health(self, request: Request) -> None:
-        if not request.only("GET"):
+        if not request.require_method("GET"):
             return
 
         def on_done(reason: Outcome) -> None:
@@ -99,7 +99,7 @@ class HttpRoutes:
         return lambda request: self._serve_checks(request, kind, (check,), excludable=False)
 
     def _serve_checks(self, request: Request, kind: str, checks: Sequence[Check], *, excludable: bool = True) -> None:
-        if not request.only("GET"):
+        if not request.require_method("GET"):
             return
         excluded = request.query.get("exclude", ()) if excludable else ()
 
@@ -122,7 +122,7 @@ class HttpRoutes:
         self._last_results[check.value, kind] = int(passed)
 
     def _serve_version(self, request: Request) -> None:
-        if request.only("GET"):
+        if request.require_method("GET"):
             cluster = self._member.cluster_version()
             versions = {
                 "etcdserver": API_VERSION,
@@ -135,7 +135,7 @@ class HttpRoutes:
         self._scrapes.add(request)
 
     def _serve_debug_vars(self, request: Request) -> None:
-        if not request.only("GET"):
+        if not request.require_method("GET"):
             return
 
         member = self._member

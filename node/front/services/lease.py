@@ -135,7 +135,7 @@ class KeepAliveStream:
         try:
             LeaseKeepAliveRequest.FromString(message)
         except DecodeError as error:
-            self._member.count_stream_failure(KEEP_ALIVE, CancelReason.FAULT)
+            self._member.count_stream_failure(KEEP_ALIVE, CancelReason.BAD_MESSAGE)
             self._close(*unmarshal_error(error))
             return
         token = self._next_token

@@ -49,7 +49,9 @@ class AuthRoutes:
         elif b"/" in name or len(name) > MAX_NAME_BYTES or v2.as_text(name).encode() != name:
             http_request.respond(400, (JSON,), HttpError(400, "Invalid path").body)
         elif not (
-            http_request.only("GET", "PUT", "DELETE") if name or table == b"enable" else http_request.only("GET")
+            http_request.require_method("GET", "PUT", "DELETE")
+            if name or table == b"enable"
+            else http_request.require_method("GET")
         ):
             return
         elif http_request.method == "GET":

@@ -68,12 +68,12 @@ class MemberRoutes:
                 200, (TEXT,), ", ".join(sorted(url for member in members for url in member.clientURLs)).encode()
             )
 
-        if http_request.only("GET", "HEAD"):
+        if http_request.require_method("GET", "HEAD"):
             self._list_members(http_request, respond)
 
     def serve(self, http_request: Request, name: bytes) -> None:
         """`name` is the path below /v2/members/."""
-        if not http_request.only("GET", "POST", "DELETE", "PUT"):
+        if not http_request.require_method("GET", "POST", "DELETE", "PUT"):
             return
         if http_request.method != "GET":
             self._auth.require_root(http_request, partial(self._serve_change, http_request, name))

@@ -20,7 +20,7 @@ class Responder:
 
     def key_headers(self, request: Request, status: int, index: int, raft_index: int) -> Fields:
         """The headers of a response from /v2/keys."""
-        headers = (*request.always, JSON, self.cluster_id, (b"X-Etcd-Index", b"%d" % index))
+        headers = (*request.common_headers, JSON, self.cluster_id, (b"X-Etcd-Index", b"%d" % index))
         if status >= 400:
             return headers
         return (*headers, (b"X-Raft-Index", b"%d" % raft_index), (b"X-Raft-Term", b"%d" % self._member.term))
@@ -39,7 +39,7 @@ class Responder:
     def send_json(self, request: Request, status: int, body: bytes) -> None:
         """Responds to a request to another route."""
         headers = {204: (self.cluster_id,), 401: (JSON,)}.get(status, (JSON, self.cluster_id))
-        self._send(request.exchange, status, (*request.always, *headers), body)
+        self._send(request.exchange, status, (*request.common_headers, *headers), body)
 
     def send_error(self, request: Request, error: HttpError) -> None:
         """As `send_json`."""

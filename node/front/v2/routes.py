@@ -70,7 +70,7 @@ class V2Routes:
         elif (b"//" in path or b"/." in path) and _redirect_if_unclean(http_request, path):
             return
         elif path.startswith(KEYS) and path[len(KEYS) : len(KEYS) + 1] in (b"", b"/"):
-            if http_request.only("HEAD", "GET", "PUT", "POST", "DELETE"):
+            if http_request.require_method("HEAD", "GET", "PUT", "POST", "DELETE"):
                 self._with_form(http_request, query, partial(self._serve_keys, http_request, path[len(KEYS) :]))
         elif path.startswith(AUTH):
             self._auth.serve(http_request, path[len(AUTH) :])
@@ -81,7 +81,7 @@ class V2Routes:
         elif path.startswith(STATS):
             self._stats.serve(http_request, path[len(STATS) :])
         elif path == INDEX:
-            if http_request.only("PUT"):
+            if http_request.require_method("PUT"):
                 self._with_form(http_request, query, partial(self._raise_index, http_request))
         else:
             http_request.not_found()

@@ -39,7 +39,7 @@ class StatsRoutes:
         """`name` is the path below /v2/stats/."""
         if name not in (b"self", b"leader", b"store"):
             http_request.not_found()
-        elif not http_request.only("GET"):
+        elif not http_request.require_method("GET"):
             return
         elif name == b"store":
             self._query_states(http_request, self._fronts, self._serve_store)

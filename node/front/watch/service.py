@@ -114,7 +114,7 @@ class WatchStream:
         try:
             request = WatchRequest.FromString(message)
         except DecodeError as error:
-            self._deliveries.member.count_stream_failure(WATCH, CancelReason.FAULT)
+            self._deliveries.member.count_stream_failure(WATCH, CancelReason.BAD_MESSAGE)
             self.end(*unmarshal_error(error))
             return
         is_create = request.HasField("create_request")

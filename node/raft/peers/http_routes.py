@@ -66,7 +66,7 @@ class PeerRoutes:
             request.respond(*redirection)
         elif handler is None:
             request.not_found()
-        elif request.only("GET"):
+        elif request.require_method("GET"):
             handler(request)
 
     def _serve_version(self, request: Request) -> None:

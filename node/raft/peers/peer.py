@@ -277,7 +277,7 @@ class Peer:
         if channel is None or stream is None:
             self._drop(len(messages), None)
             return
-        channel.gather()
+        channel.defer_flush()
         if len(messages) > 1:
             self._send_several(stream, messages)
         elif messages[0].type in _BULK_TYPES:

@@ -7,7 +7,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 
-from kvorum.wire.tls.guard import Certificate, alternative_names, is_among, stands_for
+from kvorum.wire.tls.guard import Certificate, alternative_names, ip_in, name_matches_host
 
 
 def certificate_of(transport: asyncio.BaseTransport) -> Certificate:
@@ -29,13 +29,13 @@ async def address_mismatch(certificate: Certificate, address: str, resolve: Reso
     hosts, addresses = alternative_names(certificate, "DNS"), alternative_names(certificate, "IP Address")
     if not hosts and not addresses:
         return None
-    if is_among(address, addresses):
+    if ip_in(address, addresses):
         return None
     for host in hosts:
         if not host.startswith("*."):
-            if is_among(address, await resolve(host)):
+            if ip_in(address, await resolve(host)):
                 return None
-        elif any(stands_for(host, name) for name in await names_of(address)):
+        elif any(name_matches_host(host, name) for name in await names_of(address)):
             return None
     return f"the certificate is for {', '.join(hosts + addresses)}, not for {address}"
 

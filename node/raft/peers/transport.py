@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
-from kvorum.net.listeners import listen_failed, unmapped
+from kvorum.net.listeners import listen_error, strip_ipv4_mapping
 from kvorum.node.config import PeerTls
 from kvorum.node.links.stats import MetricValues
 from kvorum.node.processes.child import Listener
@@ -329,7 +329,7 @@ class PeerTransport:
             limits=PEER_SERVER_LIMITS,
             http1=self._http_routes,
             http2=self._http_routes if tls is not None else None,
-            on_violation=self._violation_log.tell,
+            on_violation=self._violation_log.report,
         )
         sock = socket.socket(fileno=listener.fd)
         sock.setblocking(False)
@@ -337,7 +337,7 @@ class PeerTransport:
             sock.listen(BACKLOG)  # the event loop would not report a failure
         except OSError as error:
             sock.close()
-            raise listen_failed(f"tcp {listener.url.host}", error) from None
+            raise listen_error(f"tcp {listener.url.host}", error) from None
 
         def accept() -> asyncio.Protocol:
             return PeerConnectionProtocol(server, self, tls)
@@ -389,7 +389,7 @@ class PeerConnectionProtocol(AcceptedProtocol):
         if certificate and isinstance(peer, tuple):
             # DNS lookups run in a thread. Reading pauses meanwhile, and the preface timeout keeps running.
             cast(asyncio.Transport, transport).pause_reading()
-            self._peers.spawn(self._check_address(certificate, unmapped(peer[0])))
+            self._peers.spawn(self._check_address(certificate, strip_ipv4_mapping(peer[0])))
 
     async def _check_address(self, certificate: Certificate, address: str) -> None:
         rejection = await address_mismatch(certificate, address, addresses_of, names_of)
@@ -397,7 +397,7 @@ class PeerConnectionProtocol(AcceptedProtocol):
         if transport is None or transport.is_closing():
             return
         if rejection is not None:
-            self._peers.rejection_log.tell(peer_name(transport), rejection)
+            self._peers.rejection_log.report(peer_name(transport), rejection)
             self.abort()
         else:
             transport.resume_reading()

@@ -7,7 +7,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code
-from kvorum.json.call import THREAD_BYTES, metadata_of
+from kvorum.json.call import THREAD_THRESHOLD_BYTES, metadata_of
 from kvorum.json.gateway import JsonGateway
 from kvorum.json.routes import METHODS, ROUTES
 from kvorum.methods import JSON_PATHS
@@ -39,7 +39,7 @@ class World:
             call_later=self.clock.call_later,
             run_in_thread=run_in_thread,
             message_bytes=MESSAGE_BYTES,
-            names_are_users=lambda: self.names_are_users,
+            uses_cert_auth=lambda: self.names_are_users,
         )
         self.names_are_users = False
 
@@ -367,7 +367,7 @@ def test_ma18_a_reply_without_a_header_is_an_empty_object() -> None:
 
 
 def large_reply() -> RangeResponse:
-    return RangeResponse(header=HEADER, kvs=[{"key": b"k", "value": b"v" * THREAD_BYTES}], count=1)
+    return RangeResponse(header=HEADER, kvs=[{"key": b"k", "value": b"v" * THREAD_THRESHOLD_BYTES}], count=1)
 
 
 def test_a_large_reply_is_made_beside_the_loop_while_others_are_answered() -> None:
@@ -381,7 +381,7 @@ def test_a_large_reply_is_made_beside_the_loop_while_others_are_answered() -> No
     assert world.ask("/v3/kv/put", b'{"key":"aw=="}').status == 200
     assert not large.finished
     thread.release()
-    assert (large.status, len(large.json["kvs"][0]["value"])) == (200, (THREAD_BYTES + 2) // 3 * 4)
+    assert (large.status, len(large.json["kvs"][0]["value"])) == (200, (THREAD_THRESHOLD_BYTES + 2) // 3 * 4)
     assert large.reply_headers == JSON_REPLY
 
 
@@ -389,8 +389,8 @@ def test_a_reply_of_just_the_bound_is_made_at_once() -> None:
     thread = HeldThread()
     world = World(thread.run)
     empty = RangeResponse(kvs=[{"value": b"v" * 60_000}])
-    empty.kvs[0].value += b"v" * (THREAD_BYTES - empty.ByteSize())
-    assert empty.ByteSize() == THREAD_BYTES
+    empty.kvs[0].value += b"v" * (THREAD_THRESHOLD_BYTES - empty.ByteSize())
+    assert empty.ByteSize() == THREAD_THRESHOLD_BYTES
     world.range.answer = empty
     assert world.ask("/v3/kv/range", b"{}").status == 200
     assert not thread.held

@@ -6,13 +6,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.json.messages import JsonError
-from kvorum.json.objects import JsonObjects
+from kvorum.json.objects import JsonObjectSplitter
 
 BODY = b' {"a":"}\\"{\\\\"}\r\n{"b":[{},{"c":["]"]}]}{}\t'
 OBJECTS = [b'{"a":"}\\"{\\\\"}', b'{"b":[{},{"c":["]"]}]}', b"{}"]
 
 
-def drain(objects: JsonObjects) -> list[bytes]:
+def drain(objects: JsonObjectSplitter) -> list[bytes]:
     found = []
     while (text := objects.next()) is not None:
         found.append(text)
@@ -20,15 +20,15 @@ def drain(objects: JsonObjects) -> list[bytes]:
 
 
 def test_objects_of_a_body_fed_at_once() -> None:
-    objects = JsonObjects(100)
+    objects = JsonObjectSplitter(100)
     objects.feed(BODY)
     assert drain(objects) == OBJECTS
-    assert not objects.pending
+    assert not objects.has_leftover
 
 
 @pytest.mark.parametrize("at", range(len(BODY) + 1))
 def test_objects_of_a_body_split_anywhere(at: int) -> None:
-    objects = JsonObjects(100)
+    objects = JsonObjectSplitter(100)
     objects.feed(BODY[:at])
     found = drain(objects)
     objects.feed(BODY[at:])
@@ -36,7 +36,7 @@ def test_objects_of_a_body_split_anywhere(at: int) -> None:
 
 
 def test_objects_of_a_body_fed_byte_by_byte() -> None:
-    objects = JsonObjects(100)
+    objects = JsonObjectSplitter(100)
     found = []
     for octet in BODY:
         objects.feed(bytes((octet,)))
@@ -46,7 +46,7 @@ def test_objects_of_a_body_fed_byte_by_byte() -> None:
 
 @pytest.mark.parametrize("text", [b"null", b"[]", b"1", b'"x"', b"x", b"}", b"\xff"])
 def test_what_is_no_object_is_refused(text: bytes) -> None:
-    objects = JsonObjects(100)
+    objects = JsonObjectSplitter(100)
     objects.feed(b"{} " + text)
     assert objects.next() == b"{}"
     with pytest.raises(JsonError):
@@ -54,15 +54,15 @@ def test_what_is_no_object_is_refused(text: bytes) -> None:
 
 
 def test_an_object_that_never_ends_is_pending() -> None:
-    objects = JsonObjects(100)
+    objects = JsonObjectSplitter(100)
     objects.feed(b'{"a":')
     assert objects.next() is None
-    assert objects.pending
+    assert objects.has_leftover
 
 
 @pytest.mark.parametrize("body", [b'{"a":"' + b"x" * 100, b'{"a":"' + b"x" * 100 + b'"}'])
 def test_an_object_over_the_limit_is_refused(body: bytes) -> None:
-    objects = JsonObjects(100)
+    objects = JsonObjectSplitter(100)
     objects.feed(body)
     with pytest.raises(OverflowError):
         objects.next()
@@ -78,7 +78,7 @@ json_values = st.recursive(
 @given(st.lists(st.dictionaries(st.text(), json_values, max_size=3), max_size=4), st.integers(1, 9))
 def test_any_objects_come_back_whole(values: list[object], step: int) -> None:
     body = b"\n".join(orjson.dumps(value) for value in values)
-    objects = JsonObjects(1 << 20)
+    objects = JsonObjectSplitter(1 << 20)
     found = []
     for at in range(0, len(body), step):
         objects.feed(body[at : at + step])

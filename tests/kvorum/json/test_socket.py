@@ -11,7 +11,7 @@ from wsproto.events import BytesMessage, CloseConnection, Event, Ping, Pong, Tex
 
 from kvorum.errors import Code
 from kvorum.json.gateway import JsonGateway
-from kvorum.json.socket import CLOSE_WAIT_S, MOST_UNSENT_BYTES, JsonSocket
+from kvorum.json.socket import CLOSE_WAIT_S, MAX_UNSENT_BYTES, JsonSocket
 from kvorum.node.front.http.access import HttpAccess
 from kvorum.pb.rpc_pb2 import (
     LeaseKeepAliveRequest,
@@ -414,7 +414,7 @@ def test_a_client_that_does_not_read(world: World) -> None:
 def test_a_service_that_does_not_heed_writable(world: World) -> None:
     client = world.open()
     client.say(CREATE)
-    client.transport.unsent_bytes = MOST_UNSENT_BYTES
+    client.transport.unsent_bytes = MAX_UNSENT_BYTES
     world.watch.stream.send(WatchResponse(created=True).SerializeToString())
     assert not client.transport.aborted
     client.transport.unsent_bytes += 1
@@ -424,7 +424,7 @@ def test_a_service_that_does_not_heed_writable(world: World) -> None:
 
 def test_pings_of_a_client_that_reads_no_pong(world: World) -> None:
     client = world.open()
-    client.transport.unsent_bytes = MOST_UNSENT_BYTES + 1
+    client.transport.unsent_bytes = MAX_UNSENT_BYTES + 1
     client.send(Ping(b"x"))
     assert client.transport.aborted
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code
-from kvorum.json.call import THREAD_BYTES
+from kvorum.json.call import THREAD_THRESHOLD_BYTES
 from kvorum.json.gateway import JsonGateway
 from kvorum.json.stream import QUEUE_BYTES
 from kvorum.pb.election_pb2 import LeaderRequest
@@ -342,12 +342,14 @@ class LargeWatch(World):
 def test_what_is_sent_after_a_large_message_waits_for_it() -> None:
     watch = LargeWatch()
     watch.stream.send(event(1))
-    watch.stream.send(event(2, THREAD_BYTES))
+    watch.stream.send(event(2, THREAD_THRESHOLD_BYTES))
     watch.stream.send(event(3))
-    watch.stream.send(event(4, THREAD_BYTES))
+    watch.stream.send(event(4, THREAD_THRESHOLD_BYTES))
     assert watch.received == [1]
     assert not watch.stream.writable
-    assert watch.stream.buffered_bytes == sum(map(len, (event(2, THREAD_BYTES), event(3), event(4, THREAD_BYTES))))
+    assert watch.stream.buffered_bytes == sum(
+        map(len, (event(2, THREAD_THRESHOLD_BYTES), event(3), event(4, THREAD_THRESHOLD_BYTES)))
+    )
     for expected in ([1, 2], [1, 2, 3], [1, 2, 3, 4]):
         assert (watch.stream.writable, "writable" in watch.told) == (False, False)
         watch.thread.release()
@@ -359,7 +361,7 @@ def test_what_is_sent_after_a_large_message_waits_for_it() -> None:
 
 def test_the_end_of_a_stream_waits_for_its_large_message() -> None:
     watch = LargeWatch()
-    watch.stream.send(event(1, THREAD_BYTES))
+    watch.stream.send(event(1, THREAD_THRESHOLD_BYTES))
     watch.stream.end(*errors.NO_LEADER)
     watch.stream.send(event(2))
     assert not watch.exchange.finished
@@ -371,7 +373,7 @@ def test_the_end_of_a_stream_waits_for_its_large_message() -> None:
 
 def test_a_client_that_leaves_while_a_large_message_is_made() -> None:
     watch = LargeWatch()
-    watch.stream.send(event(1, THREAD_BYTES))
+    watch.stream.send(event(1, THREAD_THRESHOLD_BYTES))
     watch.stream.send(event(2))
     watch.exchange.disconnect()
     assert watch.service.told[-1] == ("cancel", CancelReason.LOST)

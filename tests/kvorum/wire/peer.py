@@ -80,10 +80,10 @@ class Peer:
 
     def taken(self) -> list[Frame]:
         """All the output there is, over as many turns as it takes."""
-        output = self.core.take()
-        while self.core.unfinished and not self.core.closed:
-            self.core.next_turn()
-            output += self.core.take()
+        output = self.core.take_output()
+        while self.core.has_more_output and not self.core.closed:
+            self.core.refill_output()
+            output += self.core.take_output()
         return split(output)
 
     def block(self, fields: Fields) -> bytes:
@@ -173,7 +173,7 @@ class ClientPeer(Peer):
             scheme="http",
             user_agent="test",
             on_ready=self._count_ready,
-            unprocessed=self._refuse,
+            on_unprocessed=self._refuse,
         )
 
     def _count_ready(self) -> None:
@@ -184,7 +184,7 @@ class ClientPeer(Peer):
         return False
 
     def started(self, settings: dict[int, int] | None = None) -> "ClientPeer":
-        self.core.take()
+        self.core.take_output()
         self.feed(frames.settings(settings or {}), frames.SETTINGS_ACK)
         return self
 

@@ -396,7 +396,7 @@ def test_calls_move_to_a_new_connection_before_stream_ids_run_out(monkeypatch: p
         near_the_end(channel, 100_000)
         assert await channel.unary("/t.S/Echo", b"old") == b"old"
         await asyncio.to_thread(ours.serving.wait, lambda: server.connections_open == 2)
-        while len(channel._going) != 1:
+        while len(channel._retiring) != 1:
             await asyncio.sleep(0.001)
         assert await channel.unary("/t.S/Echo", b"new") == b"new"
         assert channel._protocol.connection.next_id == 3
@@ -426,7 +426,7 @@ def test_where_no_other_connection_can_be_had_calls_go_on_to_the_last_stream_id(
         assert await channel.unary("/t.S/Echo", b"") == b""
         server.limits = ServerLimits(connections=1)
         near_the_end(channel, 3)
-        await asyncio.to_thread(ours.serving.wait, lambda: server.connections_refused > 2)
+        await asyncio.to_thread(ours.serving.wait, lambda: server.connections_rejected > 2)
         for number in range(3):
             assert await channel.unary("/t.S/Echo", b"%d" % number) == b"%d" % number
         with pytest.raises(RpcError, match="connection error") as caught:

@@ -309,9 +309,9 @@ def test_one_turn_sends_its_share() -> None:
     peer.feed(frames.window_update(0, 10_000_000))
     peer.core.receive(peer.request(1, b"x" * 1_000_000), peer.now)
     sizes = []
-    while peer.core.unfinished:
-        sizes.append(len(peer.core.take()))
-        peer.core.next_turn()
+    while peer.core.has_more_output:
+        sizes.append(len(peer.core.take_output()))
+        peer.core.refill_output()
     assert len(sizes) >= 10
     assert max(sizes) < 110_000
     assert not peer.core.streams
@@ -421,7 +421,7 @@ def test_goaway_in_two_steps_loses_nothing(peer: ServerPeer) -> None:
     peer.core.drain()
     first, ping = peer.taken()
     assert (first.kind, first.payload) == (frames.GOAWAY, b"\x7f\xff\xff\xff\0\0\0\0graceful_stop")
-    assert peer.core.silent
+    assert peer.core.is_idle_since_goaway
     peer.now += 0.1
     # A request that crossed the GOAWAY is still served.
     peer.feed(peer.request(3, path="/t.S/Keep"))
@@ -429,7 +429,7 @@ def test_goaway_in_two_steps_loses_nothing(peer: ServerPeer) -> None:
     assert (second.kind, second.payload) == (frames.GOAWAY, b"\0\0\0\3\0\0\0\0")
     assert peer.feed(peer.request(5, path="/t.S/Keep")) == []
     assert not peer.core.drained
-    assert not peer.core.silent
+    assert not peer.core.is_idle_since_goaway
     assert peer.core.reply(1, b"one")
     assert peer.core.reply(3, b"three")
     assert len(peer.taken()) == 6
@@ -448,7 +448,7 @@ def test_drain_goes_on_without_an_answer_to_its_ping(peer: ServerPeer, calls: in
     peer.core.tick(peer.now + patience_s + 0.1)
     assert [frame.kind for frame in peer.taken()] == [frames.GOAWAY]
     assert peer.core.drained == (not calls)
-    assert peer.core.silent
+    assert peer.core.is_idle_since_goaway
 
 
 def test_a_goaway_after_the_last_names_no_higher_stream(peer: ServerPeer) -> None:

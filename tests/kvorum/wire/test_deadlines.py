@@ -26,12 +26,12 @@ def test_only_an_earlier_deadline_needs_a_new_timer() -> None:
     deadlines = Deadlines()
     for timeout_s, is_earliest in ((5, True), (6, False), (4, True), (4.5, False)):
         deadlines.add(timeout_s, "owner", 0.0, timeout_s)
-        assert deadlines.has_new == is_earliest
+        assert deadlines.has_earlier_slot == is_earliest
         deadlines.next_at()
     assert len(deadlines.expire(10.0)) == 4
     assert deadlines.next_at() is None
     deadlines.add("later", "owner", 10.0, 5)
-    assert deadlines.has_new
+    assert deadlines.has_earlier_slot
 
 
 def test_deadlines_leave_nothing_behind() -> None:
@@ -40,7 +40,7 @@ def test_deadlines_leave_nothing_behind() -> None:
     for number in range(5_000):
         deadlines.discard(number, deadlines.add(number, "owner", 0.0, 3_600.0 + number))
     assert len(deadlines._buckets) == 1
-    assert len(deadlines._order) <= 1_002
+    assert len(deadlines._slot_heap) <= 1_002
     assert deadlines.next_at() == pytest.approx(60.01)
     deadlines.discard("live", live)
     assert deadlines.next_at() is None

@@ -28,7 +28,7 @@ class Watcher:
         for end in (self.ours, self.socket):
             end.setblocking(False)
         self.peer.core.descriptor = self.ours.fileno()
-        self.peer.shared.turn = 1
+        self.peer.shared.flush_count = 1
         self.start(1)
         self.stream = self.streams[0]
 
@@ -80,7 +80,7 @@ def spend(window: int) -> Callable[[Watcher], None]:
 def exceed_the_turn(watcher: Watcher) -> None:
     watcher.peer.feed(*[frames.window_update(stream_id, 1 << 30) for stream_id in (0, 1)])
     watcher.stream.send(b"x" * (1 << 21))
-    watcher.peer.core.take()
+    watcher.peer.core.take_output()
 
 
 def begin(watcher: Watcher) -> None:
@@ -127,7 +127,7 @@ def test_who_is_left_out_gets_nothing(watchers: list[Watcher], prepare: Callable
 
 def test_the_next_turn_has_a_write_of_its_own(watchers: list[Watcher]) -> None:
     for turn in (1, 2):
-        watchers[0].peer.shared.turn = turn
+        watchers[0].peer.shared.flush_count = turn
         assert write_each([watchers[0].stream], message(b"x"), 1) == []
         assert write_each([watchers[0].stream], message(b"x"), 1) == [0]
 
@@ -142,11 +142,11 @@ def test_what_a_socket_does_not_take_goes_out_before_all_else(watchers: list[Wat
     watcher.ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
     sent = [message(b"%05d" % number * 3_000) for number in range(4)]
     for framed in sent:
-        watcher.peer.shared.turn += 1
+        watcher.peer.shared.flush_count += 1
         if write_each([watcher.stream], framed, 1):
             watcher.stream.send_framed(framed, 1)
     assert watcher.peer.woken
-    received = b"".join(iter(watcher.received, b"")) + watcher.peer.core.take()
+    received = b"".join(iter(watcher.received, b"")) + watcher.peer.core.take_output()
     assert [frame.payload for frame in split(received)] == sent
 
 
@@ -217,7 +217,7 @@ def test_a_slow_client_gets_everything_in_order(loop: str, window: int) -> None:
         """One turn of the loop, with up to three messages; whether the stream takes more."""
         nonlocal sent, at_once
         server = serving.server
-        server.gather()
+        server.defer_flush()
         for _ in range(chance.choice((1, 1, 1, 3))):
             sent += 1
             framed = message(struct.pack(">Q", sent) + b"x" * chance.choice((1, 300, 300, 16_000, 16_000, 40_000)))
@@ -231,7 +231,7 @@ def test_a_slow_client_gets_everything_in_order(loop: str, window: int) -> None:
     limits = ServerLimits(unsent_bytes=1 << 15)  # so that the socket is soon full
     with Serving(streams={PATH: open_stream}, loop=loop, limits=limits) as serving:
         reader = Reader(serving.port, window)
-        serving.wait(lambda: bool(streams) and streams[0].answered)
+        serving.wait(lambda: bool(streams) and streams[0].response_started)
         for _ in range(20):
             while serving.call(turn):
                 pass

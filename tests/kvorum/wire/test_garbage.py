@@ -42,7 +42,7 @@ def test_calls_and_connections_of_a_server() -> None:
             peer.feed(peer.headers(at + 4, fields), data(at + 4, message(b"x")[:3]), frames.rst_stream(at + 4, 8))
             peer.feed(peer.headers(at + 6, request_fields("/t.S/None")))
         peer.feed(peer.headers(1001, request_fields("/t.S/Chat")))
-        peer.core.lost("gone")
+        peer.core.on_connection_lost("gone")
         peer.feed(b"more")
     assert garbage() == []
 
@@ -66,5 +66,5 @@ def test_calls_and_connections_of_a_client() -> None:
                 )
             assert not peer.core.streams
         peer.core.start(ClientStream("/t.S/Chat", (), None, Replies()), peer.now)
-        peer.core.lost("gone")
+        peer.core.on_connection_lost("gone")
     assert garbage() == []

@@ -34,21 +34,21 @@ def test_a_formatted_timeout_is_never_shorter(seconds: float) -> None:
 
 @given(st.text())
 def test_texts_survive(text: str) -> None:
-    raw = grpc.encode_text(text)
+    raw = grpc.encode_status_message(text)
     assert all(0x20 <= octet <= 0x7E for octet in raw)
-    assert grpc.decode_text(raw) == text.encode("utf-8", "replace").decode()
+    assert grpc.decode_status_message(raw) == text.encode("utf-8", "replace").decode()
 
 
 @pytest.mark.parametrize(
     ("raw", "text"), [(b"%", "%"), (b"%4", "%4"), (b"%zz!", "%zz!"), (b"a%41%", "aA%"), (b"%+1", "%+1")]
 )
 def test_what_is_no_escape_stands_for_itself(raw: bytes, text: str) -> None:
-    assert grpc.decode_text(raw) == text
+    assert grpc.decode_status_message(raw) == text
 
 
 @given(st.binary())
 def test_texts_of_any_octets_decode(raw: bytes) -> None:
-    assert isinstance(grpc.decode_text(raw), str)
+    assert isinstance(grpc.decode_status_message(raw), str)
 
 
 @given(st.dictionaries(st.from_regex(r"[a-z][a-z0-9_.-]{0,10}-bin", fullmatch=True), st.lists(st.binary(), min_size=1)))

@@ -58,10 +58,10 @@ class H2Client:
             out = self.h2.data_to_send()
             if out:
                 self.peer.core.receive(out, self.peer.now)
-                assert self.peer.core.fault is None, self.peer.core.fault
-            answer = self.peer.core.take()
-            if self.peer.core.unfinished:
-                self.peer.core.next_turn()
+                assert self.peer.core.violation is None, self.peer.core.violation
+            answer = self.peer.core.take_output()
+            if self.peer.core.has_more_output:
+                self.peer.core.refill_output()
             if not out and not answer:
                 return
             for event in self.h2.receive_data(answer):
@@ -201,10 +201,10 @@ class H2Server:
             out = self.h2.data_to_send()
             if out:
                 self.peer.core.receive(out, self.peer.now)
-                assert self.peer.core.fault is None, self.peer.core.fault
-            answer = self.peer.core.take()
-            if self.peer.core.unfinished:
-                self.peer.core.next_turn()
+                assert self.peer.core.violation is None, self.peer.core.violation
+            answer = self.peer.core.take_output()
+            if self.peer.core.has_more_output:
+                self.peer.core.refill_output()
             if not out and not answer:
                 return
             for event in self.h2.receive_data(answer):
@@ -271,7 +271,7 @@ class H2Server:
             case ("cancel",):
                 for at, (open_call, collector, _) in enumerate(self.calls):
                     if not collector.ends:
-                        core.abandon(open_call, 1, "")
+                        core.abort_call(open_call, 1, "")
                         self.cancelled.add(at)
                         break
             case ("settings", values):

@@ -260,7 +260,7 @@ def test_a_client_that_leaves(world: World, way: str) -> None:
     if way == "reset":
         world.peer.feed(frames.rst_stream(1, ErrorCode.CANCEL))
     else:
-        world.peer.core.lost("gone")
+        world.peer.core.on_connection_lost("gone")
     assert world.site.told == ["gone"]
     assert not exchange.writable
     exchange.respond(200, [], b"late")

@@ -16,7 +16,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvorum.net.tcp_keepalive import GONE_S, PROBE_S
+from kvorum.net.tcp_keepalive import DEAD_PEER_TIMEOUT_S, PROBE_INTERVAL_S
 from kvorum.pb import rpc_pb2
 from kvorum.wire import frames
 from kvorum.wire.client import Channel, RpcError
@@ -185,7 +185,7 @@ def test_the_number_of_connections_may_be_bounded() -> None:
                 assert read_to_the_end(second) == b""
             first.sendall(frames.PREFACE + frames.settings({}))
             assert first.recv(9)
-        assert serving.server.connections_refused == 1
+        assert serving.server.connections_rejected == 1
 
 
 def test_flood_of_resets_is_reported_with_its_peer() -> None:
@@ -375,7 +375,7 @@ def probing(transport: asyncio.BaseTransport) -> tuple[int, ...]:
     )
 
 
-KEPT_ALIVE = (1, PROBE_S, PROBE_S, GONE_S * 1000, ServerLimits().unsent_bytes)
+KEPT_ALIVE = (1, PROBE_INTERVAL_S, PROBE_INTERVAL_S, DEAD_PEER_TIMEOUT_S * 1000, ServerLimits().unsent_bytes)
 
 
 @pytest.mark.parametrize("loop", LOOPS)

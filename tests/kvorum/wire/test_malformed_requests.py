@@ -48,7 +48,7 @@ def test_malformed_request_is_reset_and_not_delivered(server, length, rest):
     peer, fields, delivered = server
     answer = peer.feed(peer.headers(1, [*fields, (b"content-length", length)]), rest(peer))
     assert reset([one for one in answer if one.kind == frames.RST_STREAM], 1) is ErrorCode.PROTOCOL_ERROR
-    assert not delivered and not peer.core.streams and not peer.core._lengths
+    assert not delivered and not peer.core.streams and not peer.core._remaining_content_lengths
 
 
 def test_content_length_without_a_body_is_reset(server):
@@ -60,7 +60,7 @@ def test_content_length_without_a_body_is_reset(server):
 def test_matching_content_length_is_accepted(server):
     peer, fields, _ = server
     answer = peer.feed(peer.headers(1, [*fields, (b"content-length", b"10")]), data(1, BODY, end=True))
-    assert frames.RST_STREAM not in [frame.kind for frame in answer] and not peer.core._lengths
+    assert frames.RST_STREAM not in [frame.kind for frame in answer] and not peer.core._remaining_content_lengths
 
 
 def test_large_body_after_an_early_response_is_stopped():

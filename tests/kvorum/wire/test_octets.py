@@ -104,7 +104,7 @@ def test_a_server_exchange_cut_anywhere() -> None:
     peer.core.receive(octets, peer.now)
     expected = output(peer)
     assert len(whole.lines) == 14
-    assert peer.core.fault is None
+    assert peer.core.violation is None
     assert not peer.core.streams
     for cut in range(1, len(octets)):
         log = Log()
@@ -118,7 +118,7 @@ def test_a_server_exchange_cut_anywhere() -> None:
     for at in range(len(octets)):
         peer.core.receive(octets[at : at + 1], peer.now)
     assert log.lines == whole.lines
-    assert peer.core.fault is None
+    assert peer.core.violation is None
 
 
 class ReplyLines:
@@ -153,7 +153,7 @@ def client_exchange(replies: ReplyLines) -> tuple[ClientPeer, bytes]:
     for _ in range(3):
         core.start(UnaryClientCall("/t.S/Echo", (), None, b"?", replies.done), peer.now)
     core.start(ClientStream("/t.S/Chat", (), None, replies), peer.now)
-    core.take()
+    core.take_output()
     trailers_only = encode_stateless([(b":status", b"200"), (b"content-type", b"application/grpc")]) + BAD
     octets = [
         frames.frame(frames.HEADERS, 4, 7, HINTS),
@@ -190,7 +190,7 @@ def test_a_client_exchange_cut_anywhere() -> None:
         peer.core.receive(octets[:cut], peer.now)
         peer.core.receive(octets[cut:], peer.now)
         assert replies.lines == expected
-        assert peer.core.fault is None
+        assert peer.core.violation is None
         assert not peer.core.streams
 
 
@@ -225,7 +225,7 @@ def test_a_damaged_exchange_never_raises_in_a_server(mutations: list[tuple[int, 
         peer.core.receive(damaged[at : at + step], peer.now)
     check_accounts(peer)
     opened = {line[0] for line in log.lines if line[1] == "open"}
-    peer.core.lost("end")
+    peer.core.on_connection_lost("end")
     assert not peer.core.streams
     cancelled = [line[0] for line in log.lines if isinstance(line[1], CancelReason)]
     assert len(set(cancelled)) == len(cancelled)
@@ -241,7 +241,7 @@ def test_a_damaged_exchange_never_raises_in_a_client(mutations: list[tuple[int, 
     for at in range(0, len(damaged), step):
         peer.core.receive(damaged[at : at + step], peer.now)
     check_accounts(peer)
-    peer.core.lost("end")
+    peer.core.on_connection_lost("end")
     # Every call has ended exactly once.
     assert sum(isinstance(line, tuple) for line in replies.lines) == 4
 

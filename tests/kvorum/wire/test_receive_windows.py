@@ -44,7 +44,7 @@ class InterleavingClient:
         flight = self.h2.data_to_send()
         for at in range(0, len(flight), 64 * KIB):
             self.core.receive(flight[at : at + 64 * KIB], 1000.0)
-        for event in self.h2.receive_data(self.core.take()):
+        for event in self.h2.receive_data(self.core.take_output()):
             if isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
                 if b"grpc-status" in dict(event.headers):
                     self.statuses[event.stream_id] = int(dict(event.headers)[b"grpc-status"])

@@ -24,13 +24,13 @@ def call(timeout_s: float) -> bytes:
 
 
 def test_until_the_server_has_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
-    refuse = ServerConnection._refuse
+    refuse = ServerConnection._reject_stream
 
     def refuse_four(connection: ServerConnection, stream_id: int) -> None:
         refuse(connection, stream_id)
         connection.max_streams = int(stream_id >= 7)
 
-    monkeypatch.setattr(ServerConnection, "_refuse", refuse_four)
+    monkeypatch.setattr(ServerConnection, "_reject_stream", refuse_four)
     assert call(20) == b"hello"
 
 

@@ -10,11 +10,11 @@ from kvorum.wire.reply_budget import (
     BUDGET_BYTES,
     CEILING_FACTOR,
     CLIENT_BYTES,
+    EXEMPT_REPLY_BYTES,
     MAX_WAITING,
-    MODERATE_BYTES,
     POLL_S,
     SLOTS,
-    SLOW_S,
+    SLOW_READER_S,
     STALL_S,
     STREAM_BYTES,
     ReplyBudget,
@@ -55,7 +55,7 @@ class World:
 
     def unread(self, tenant: str | None = None) -> ServerPeer:
         peer = unread_reply()
-        self.budget.count(tenant or peer.core, peer.core, 1)
+        self.budget.track_reply(tenant or peer.core, peer.core, 1)
         return peer
 
     def fill(self, factor: int = CEILING_FACTOR) -> list[ServerPeer]:
@@ -120,7 +120,7 @@ def test_slow_clients_keep_their_replies(world: World) -> None:
         for peer in peers:
             read(peer, MIB // 2)
     assert not world.started
-    peers[0].core.lost("gone")
+    peers[0].core.on_connection_lost("gone")
     world.clock.advance(POLL_S)
     assert world.started == ["other"]
 
@@ -154,12 +154,12 @@ def test_streams_get_a_bounded_share_of_a_socket_that_a_reply_fills() -> None:
 def test_slow_readers_do_not_block_a_connection_with_nothing_unsent(world: World, tenant: str | None) -> None:
     slow, *_ = [world.unread(tenant)] if tenant else world.fill(1)
     idle = ServerPeer().core
-    assert world.budget.has_capacity(tenant or idle, idle, MODERATE_BYTES)
-    assert not world.budget.has_capacity(tenant or slow.core, slow.core, MODERATE_BYTES)
+    assert world.budget.has_capacity(tenant or idle, idle, EXEMPT_REPLY_BYTES)
+    assert not world.budget.has_capacity(tenant or slow.core, slow.core, EXEMPT_REPLY_BYTES)
     world.request(tenant or slow.core, slow.core)
     world.request(tenant or idle, idle)
     assert not world.started
-    world.clock.advance(SLOW_S + 2 * POLL_S)
+    world.clock.advance(SLOW_READER_S + 2 * POLL_S)
     world.budget.release(tenant or idle)
     assert world.started == [tenant or idle]
 
@@ -168,7 +168,7 @@ def test_open_streams_count_until_they_end_and_are_not_stalled_without_data(worl
     peer = ServerPeer(streams={"/t.S/Stream": Echo}).started()
     for stream_id in range(1, 2 * CLIENT_BYTES // STREAM_BYTES, 2):
         peer.feed(peer.headers(stream_id, request_fields("/t.S/Stream")))
-        world.budget.count("tenant", peer.core, stream_id, STREAM_BYTES)
+        world.budget.track_reply("tenant", peer.core, stream_id, STREAM_BYTES)
     world.request("tenant", peer.core)
     world.clock.advance(2 * STALL_S)
     assert not world.started

@@ -69,7 +69,7 @@ def test_a_half_close_inside_a_message() -> None:
     streaming = Streaming()
     answer = streaming.peer.feed(data(1, message(b"abc")[:-1], end=True))
     assert streaming.peer.status(answer[0]) == (13, "unexpected EOF")
-    assert streaming.told == [CancelReason.FAULT]
+    assert streaming.told == [CancelReason.BAD_MESSAGE]
 
 
 def test_an_end_before_any_message_is_trailers_only() -> None:
@@ -100,11 +100,11 @@ def test_the_deadline_of_a_stream() -> None:
 def test_reset_and_loss_are_told_once() -> None:
     streaming = Streaming()
     streaming.peer.feed(frames.rst_stream(1, 8))
-    streaming.peer.core.lost("gone")
+    streaming.peer.core.on_connection_lost("gone")
     assert streaming.told == [CancelReason.RESET]
     streaming = Streaming()
-    streaming.peer.core.lost("gone")
-    streaming.peer.core.lost("gone")
+    streaming.peer.core.on_connection_lost("gone")
+    streaming.peer.core.on_connection_lost("gone")
     assert streaming.told == [CancelReason.LOST]
     assert streaming.stream.handler is None
 
@@ -170,9 +170,9 @@ def test_a_congested_socket_makes_streams_wait() -> None:
 
 def test_an_offer_is_sent_when_the_stream_is_writable() -> None:
     streaming = Streaming()
-    assert streaming.stream.offer(message(b"first"), 1)
+    assert streaming.stream.try_send_framed(message(b"first"), 1)
     assert streaming.kinds() == [frames.HEADERS, frames.DATA]
-    assert streaming.stream.offer(message(b"more") * 2, 2)
+    assert streaming.stream.try_send_framed(message(b"more") * 2, 2)
     answer = streaming.peer.taken()
     assert [(frame.kind, frame.flags, frame.stream_id) for frame in answer] == [(frames.DATA, 0, 1)]
     assert answer[0].payload == message(b"more") * 2
@@ -184,20 +184,20 @@ def test_an_offer_that_is_refused_leaves_nothing_behind_and_is_told_when_there_i
     streaming.stream.send(b"headers are out")
     streaming.kinds()
     streaming.peer.core.set_congested(True)
-    assert not streaming.stream.offer(message(b"x"), 1)
+    assert not streaming.stream.try_send_framed(message(b"x"), 1)
     assert streaming.stream.buffered_bytes == 0
     streaming.peer.core.set_congested(False)
     assert streaming.kinds() == []
     assert streaming.told == ["writable"]
-    assert streaming.stream.offer(message(b"x"), 1)
+    assert streaming.stream.try_send_framed(message(b"x"), 1)
     assert streaming.kinds() == [frames.DATA]
 
 
 def test_an_offer_beyond_the_window_is_queued_and_the_next_one_above_the_mark_refused() -> None:
     streaming = Streaming(window=10)
-    assert streaming.stream.offer(b"x" * 300_000, 1)
+    assert streaming.stream.try_send_framed(b"x" * 300_000, 1)
     assert streaming.stream.buffered_bytes == 299_990
-    assert not streaming.stream.offer(b"y", 1)
+    assert not streaming.stream.try_send_framed(b"y", 1)
     assert streaming.stream.buffered_bytes == 299_990
 
 
@@ -206,7 +206,7 @@ def test_an_offer_to_a_stream_that_has_ended_is_dropped() -> None:
     streaming.stream.send(b"x")
     streaming.stream.end()
     streaming.kinds()
-    assert streaming.stream.offer(message(b"late"), 1)
+    assert streaming.stream.try_send_framed(message(b"late"), 1)
     assert streaming.kinds() == []
 
 

@@ -86,7 +86,7 @@ def test_who_waits_with_a_unary_call_hears_that_it_is_gone(end: str) -> None:
     elif end == "deadline":
         for call, core in peer.shared.deadlines.expire(peer.now + 0.12):
             core.expire(call)
-    peer.core.lost("gone")
+    peer.core.on_connection_lost("gone")
     assert told == ([] if end == "answer" else [1])
 
 
@@ -112,7 +112,7 @@ def test_a_handler_can_know_that_its_request_did_not_come_alone() -> None:
     told: list[bool] = []
 
     def look(core: ServerConnection, _stream_id: int, _head: Head, _message: bytes) -> None:
-        told.append(core.shared.arrival.has_more)
+        told.append(core.shared.request_context.has_more)
 
     peer = ServerPeer(unary={"/t.S/Echo": look}).started()
     peer.feed(peer.request(1), peer.request(3), peer.request(5))

@@ -159,7 +159,7 @@ def test_l7_l9_answers_keep_the_order_of_the_requests() -> None:
 @pytest.mark.parametrize(
     ("reason", "way"),
     [
-        (CancelReason.FAULT, RECEIVE),
+        (CancelReason.BAD_MESSAGE, RECEIVE),
         (CancelReason.OVERFLOW, SEND),
         (CancelReason.RESET, None),
         (CancelReason.LOST, None),

@@ -204,7 +204,7 @@ class ProxyClient(Client):
 
     connection = None
 
-    def offer(self, framed: bytes, messages: int) -> bool:
+    def try_send_framed(self, framed: bytes, messages: int) -> bool:
         if not self.writable:
             return False
         self.send_framed(framed, messages)

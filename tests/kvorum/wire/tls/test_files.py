@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvorum.wire.tls import UnusableFile, client_context, server_context
-from kvorum.wire.tls.files import read_revoked
+from kvorum.wire.tls.files import read_revoked_serials
 from tests.node.raft.peers.certificates import Authority, Files
 
 
@@ -116,7 +116,7 @@ def test_lists_of_revoked_certificates(ours: Authority, one: Files, two: Files, 
 
     def read(content: bytes) -> int:
         path.write_bytes(content)
-        return len(read_revoked(path))
+        return len(read_revoked_serials(path))
 
     assert read(ours.revoked(one.certificate, two.certificate)) == 2
     assert read(ours.revoked(one.certificate, two.certificate, encoding=Encoding.DER)) == 2

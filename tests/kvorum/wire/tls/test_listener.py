@@ -18,8 +18,8 @@ import pytest
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.wire.tls import Reloadable, server_context
 from kvorum.wire.tls import listener as module
-from kvorum.wire.tls.files import read_revoked
-from kvorum.wire.tls.guard import Guard
+from kvorum.wire.tls.files import read_revoked_serials
+from kvorum.wire.tls.guard import PeerPolicy
 from kvorum.wire.tls.listener import RejectionLog, TlsListener
 from tests.kvorum.wire.serving import DEADLINE_S, LOOPS
 from tests.node.raft.peers.certificates import Authority, Files
@@ -142,7 +142,7 @@ def test_whoever_is_not_let_in_is_told_and_logged(run: Any, ours: Authority, sho
     revoked.write_bytes(ours.revoked(gone.certificate))
 
     def make() -> ssl.SSLContext:
-        guard = Guard(common_names=("member", "gone"), revoked=read_revoked(revoked))
+        guard = PeerPolicy(common_names=("member", "gone"), revoked=read_revoked_serials(revoked))
         return server_context(shown.certificate, shown.key, client_ca=ours.file, guard=guard)
 
     async def test() -> None:
@@ -172,7 +172,7 @@ def test_whoever_is_not_let_in_is_told_and_logged(run: Any, ours: Authority, sho
 
 
 def test_what_is_no_handshake(run: Any, shown: Files, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "HANDSHAKE_S", 0.1)
+    monkeypatch.setattr(module, "HANDSHAKE_TIMEOUT_S", 0.1)
 
     async def test() -> None:
         async with listening(shown, lambda: server_context(shown.certificate, shown.key)) as place:
@@ -268,7 +268,7 @@ def test_a_renewed_list_counts_for_the_next_handshake(
     member = ours.certificate("member")
 
     def make() -> ssl.SSLContext:
-        guard = Guard(revoked=read_revoked(revoked))
+        guard = PeerPolicy(revoked=read_revoked_serials(revoked))
         return server_context(shown.certificate, shown.key, client_ca=ours.file, guard=guard)
 
     async def test() -> None:
@@ -298,7 +298,7 @@ def test_an_authority_that_is_revoked_takes_its_certificates_with_it(
     revoked.write_bytes(ours.revoked(below.file, ours.file))  # a root is trusted for other reasons
 
     def make() -> ssl.SSLContext:
-        guard = Guard(revoked=read_revoked(revoked))
+        guard = PeerPolicy(revoked=read_revoked_serials(revoked))
         return server_context(shown.certificate, shown.key, client_ca=ours.file, guard=guard)
 
     async def test() -> None:
@@ -326,7 +326,7 @@ def test_whoever_says_nothing_makes_room_for_others(
     run: Any, ours: Authority, shown: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "HANDSHAKES_MAX", 3)
-    monkeypatch.setattr(module, "PRESSED_S", 0.05)
+    monkeypatch.setattr(module, "BUSY_HANDSHAKE_TIMEOUT_S", 0.05)
 
     async def test() -> None:
         async with listening(shown, lambda: server_context(shown.certificate, shown.key), plain=True) as place:
@@ -354,18 +354,18 @@ def test_refusals_are_logged_at_a_limited_rate() -> None:
         return found
 
     for port in range(5):
-        refusals.tell(f"a:{port}", "why")
+        refusals.report(f"a:{port}", "why")
     assert said() == [("a:0", "why", 0)]
-    refusals.tell("a:5", "why else")
-    refusals.tell("b:6", "why")
+    refusals.report("a:5", "why else")
+    refusals.report("b:6", "why")
     assert said() == [("a:5", "why else", 4), ("b:6", "why", 0)]
     now = module.LOG_INTERVAL_S
-    refusals.tell("a:7", "why")
+    refusals.report("a:7", "why")
     assert said() == [("a:7", "why", 0)]
     for number in range(1000):
-        refusals.tell(f"{number}:0", "why")
+        refusals.report(f"{number}:0", "why")
     logged = len(said())
-    assert 0 < logged <= module.SAID_MAX
+    assert 0 < logged <= module.MAX_LOG_ENTRIES
     now += module.LOG_INTERVAL_S
-    refusals.tell("a:8", "why")
+    refusals.report("a:8", "why")
     assert said() == [("a:8", "why", 1000 - logged)]

@@ -63,8 +63,8 @@ class ClientSink(Sink):
         self.peer_common_name = peer_common_name
         self.gone: Callable[[], None] | None = None
 
-    def on_abandon(self, _token: int, gone: Callable[[], None]) -> None:
-        self.gone = gone
+    def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
+        self.gone = on_cancel
 
 
 class Front:

@@ -40,8 +40,8 @@ class Caller:
         self.gone: Callable[[], None] = lambda: None
         self.answers: list[Any] = []
 
-    def on_abandon(self, _token: int, gone: Callable[[], None]) -> None:
-        self.gone = gone
+    def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
+        self.gone = on_cancel
 
     def reply(self, _token: int, message: bytes) -> None:
         self.answers.append(message)

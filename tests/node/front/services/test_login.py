@@ -27,8 +27,8 @@ class Connection(Sink):
         super().__init__()
         self.gone: Callable[[], None] = lambda: None
 
-    def on_abandon(self, _token: int, gone: Callable[[], None]) -> None:
-        self.gone = gone
+    def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
+        self.gone = on_cancel
 
 
 class Front:

@@ -12,7 +12,7 @@ import pytest
 from kvorum.node.config import PeerTls, TlsVersion
 from kvorum.node.raft.peers.tls import address_mismatch
 from kvorum.node.tls import client_context, server_context
-from kvorum.wire.tls.guard import Certificate, Guard
+from kvorum.wire.tls.guard import Certificate, PeerPolicy
 from tests.node.raft.peers.certificates import Authority, Files, settings
 from tests.node.raft.peers.members import Place, TestMember, append, close, group, run, until
 
@@ -253,19 +253,21 @@ def certificate(common_name: str = "", dns: Sequence[str] = (), ip: Sequence[str
     ],
 )
 def test_allowed_host_names(dns: list[str], ip: list[str], allowed: str, is_let_in: bool) -> None:
-    guard = Guard(hosts=("z.other", allowed))
-    assert (guard.refusal([certificate(dns=dns, ip=ip)]) is None) is is_let_in
+    guard = PeerPolicy(hosts=("z.other", allowed))
+    assert (guard.rejection_reason([certificate(dns=dns, ip=ip)]) is None) is is_let_in
 
 
 def test_allowed_common_names() -> None:
-    guard = Guard(common_names=("one", "two"))
-    assert guard.refusal([certificate("two")]) is None
-    assert guard.refusal([certificate("three")]) == "the certificate's common name is three, which is not allowed"
-    assert guard.refusal([certificate()]) == "the certificate's common name is missing, which is not allowed"
-    assert guard.refusal([]) is not None
-    assert Guard().refusal([]) is None
+    guard = PeerPolicy(common_names=("one", "two"))
+    assert guard.rejection_reason([certificate("two")]) is None
+    assert (
+        guard.rejection_reason([certificate("three")]) == "the certificate's common name is three, which is not allowed"
+    )
+    assert guard.rejection_reason([certificate()]) == "the certificate's common name is missing, which is not allowed"
+    assert guard.rejection_reason([]) is not None
+    assert PeerPolicy().rejection_reason([]) is None
     several = {"subject": ((("commonName", "one"),), (("commonName", "three"),))}
-    assert guard.refusal([several]) is not None, "the last is the one that counts"
+    assert guard.rejection_reason([several]) is not None, "the last is the one that counts"
 
 
 def asked(answers: dict[str, list[str]]) -> Callable[[str], Awaitable[Sequence[str]]]:
