@@ -6,7 +6,7 @@ from collections.abc import Hashable
 from functools import partial
 from typing import Final
 
-from kvorum.client.transport.upstream import encode
+from kvorum.client.transport.upstream import encode_metadata
 from kvorum.errors import ApiError, Code, Status
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
@@ -134,7 +134,7 @@ class Callers:
             for name in FORWARDED_METADATA
             if name in metadata
         }
-        fields = encode(forwarded)
+        fields = encode_metadata(forwarded)
         token = next((forwarded[name][0] for name in FORWARDED_METADATA[:2] if name in forwarded), "")
         hasleader = "true" in forwarded.get("hasleader", ())
         if self._tenants is not None:

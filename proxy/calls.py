@@ -11,8 +11,8 @@ from google.protobuf.message import DecodeError
 
 from kvorum.client.exceptions import NOT_ACTIVE
 from kvorum.client.transport.interfaces import Call, Transport
-from kvorum.client.transport.standby import MARGIN_S
-from kvorum.client.transport.upstream import PATIENCE_S
+from kvorum.client.transport.standby import DEADLINE_MARGIN_S
+from kvorum.client.transport.upstream import RETRY_TIMEOUT_S
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, ApiError, Code, Status
 from kvorum.methods import CAMPAIGN, HEALTH_WATCH, LOCK, OBSERVE, RANGE_STREAM, SNAPSHOT
 from kvorum.pb.election_pb2 import CampaignRequest
@@ -272,7 +272,9 @@ class Relay:
 
     def _can_fail_over(self) -> bool:
         """Whether the call can start again at the active cluster."""
-        if self._replied or (self._deadline_at is not None and self._loop.time() + MARGIN_S >= self._deadline_at):
+        if self._replied or (
+            self._deadline_at is not None and self._loop.time() + DEADLINE_MARGIN_S >= self._deadline_at
+        ):
             return False
         if self.path not in (LOCK, CAMPAIGN):
             return self.path in IDEMPOTENT_STREAMS
@@ -285,7 +287,7 @@ class Relay:
     def _may_retry(self) -> bool:
         now = self._loop.time()
         if not self._retry_deadline:
-            self._retry_deadline = now + PATIENCE_S
+            self._retry_deadline = now + RETRY_TIMEOUT_S
         return now < self._retry_deadline
 
 

@@ -166,7 +166,7 @@ class Proxy:
 
     def _connection_metrics(self) -> MetricValues:
         return {
-            "kvorum_grpc_proxy_endpoint_changes_total": self.upstream.changes,
+            "kvorum_grpc_proxy_endpoint_changes_total": self.upstream.endpoint_changes,
             "kvorum_grpc_proxy_endpoint_serving": int(self.upstream.serving),
             "kvorum_log_dropped_lines_total": dropped_lines(),
             "kvorum_grpc_proxy_client_connections": self.server.connections_open,

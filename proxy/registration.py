@@ -14,8 +14,8 @@ from typing import Any, Final
 import orjson
 
 from kvorum.client.transport.interfaces import BasicTransport, Stream, UnaryTransport
-from kvorum.client.transport.replies import read_as
-from kvorum.client.transport.upstream import PATIENCE_S
+from kvorum.client.transport.replies import parsing_callback
+from kvorum.client.transport.upstream import RETRY_TIMEOUT_S
 from kvorum.methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, MEMBER_LIST, PUT, RANGE, WATCH
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import (
@@ -81,7 +81,9 @@ class MemberList:
         """Handlers by path, for the callers of one keyspace."""
 
         def call(path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> None:
-            upstream.call(path, message, read_as(MemberListResponse, partial(self._respond, done)), metadata, timeout_s)
+            upstream.call(
+                path, message, parsing_callback(MemberListResponse, partial(self._respond, done)), metadata, timeout_s
+            )
 
         return pass_through(call, callers, [MEMBER_LIST])
 
@@ -117,7 +119,9 @@ class Registry:
         if self._stopped:
             return
         request = RangeRequest(key=self._prefix, range_end=end_of_prefix(self._prefix), limit=MAX_PROXIES)
-        self._upstream.call(RANGE, request.SerializeToString(), read_as(RangeResponse, self._on_read), (), PATIENCE_S)
+        self._upstream.call(
+            RANGE, request.SerializeToString(), parsing_callback(RangeResponse, self._on_read), (), RETRY_TIMEOUT_S
+        )
 
     def stop(self) -> None:
         self._stopped = True
@@ -202,8 +206,10 @@ class Registration:
         """Register, and stay registered."""
         self._attempt += 1
         self._lease = 0
-        done = read_as(LeaseGrantResponse, partial(self._on_granted, self._attempt))
-        self._upstream.call(LEASE_GRANT, LeaseGrantRequest(TTL=self._ttl_s).SerializeToString(), done, (), PATIENCE_S)
+        done = parsing_callback(LeaseGrantResponse, partial(self._on_granted, self._attempt))
+        self._upstream.call(
+            LEASE_GRANT, LeaseGrantRequest(TTL=self._ttl_s).SerializeToString(), done, (), RETRY_TIMEOUT_S
+        )
 
     def stop(self, done: Callable[[], None]) -> None:
         """Deregister. `done` is called on completion or after a short timeout."""
@@ -238,7 +244,7 @@ class Registration:
     def _put(self) -> None:
         request = PutRequest(key=self._key, value=self._value, lease=self._lease)
         done = partial(self._on_put, self._attempt)
-        self._upstream.call(PUT, request.SerializeToString(), done, (), PATIENCE_S)
+        self._upstream.call(PUT, request.SerializeToString(), done, (), RETRY_TIMEOUT_S)
 
     def _on_put(self, attempt: int, code: int, text: str, _message: bytes) -> None:
         if self._stopped or attempt != self._attempt:

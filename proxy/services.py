@@ -80,7 +80,7 @@ class Services:
             ordered=config.serializable_ordering,
             read_owned=self.leasing.read if self.leasing is not None else None,
         )
-        upstream.on_change(backend.watches.reconnect)
+        upstream.add_change_listener(backend.watches.reconnect)
         self.unary, self.streams = backend.unary, backend.streams
         self._stop_callbacks: list[Callable[[], None]] = [partial(backend.stop, errors.STOPPED)]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
@@ -100,7 +100,7 @@ class Services:
             assert worker.namespaces is not None
             keyspaces = self.keyspaces = KeyspaceService(worker, self.callers, pool, spawn, logger, member_list)
             tracker = UsageTracker(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
-            upstream.on_change(tracker.reconnect)
+            upstream.add_change_listener(tracker.reconnect)
             tenancy = TenantService(
                 config.namespaces_file,
                 worker.namespaces,
@@ -123,7 +123,7 @@ class Services:
             self._metric_sources += [tenancy.metrics, keyspaces.metrics]
 
         if self.leasing is not None:
-            self._metric_sources.append(self.leasing.figures)
+            self._metric_sources.append(self.leasing.metrics)
         if config.log_calls:
             log = CallLog(logger, loop.time)
             self.unary, self.streams = log.unary(self.unary), log.streams(self.streams)
@@ -177,7 +177,7 @@ class Services:
         if config.resolver_prefix:
             prefix = os.fsencode(f"{config.namespace}{config.resolver_prefix}/")
             registry = self._registry = Registry(self._upstream, prefix, call_later=call_later, logger=self._logger)
-            self._upstream.on_change(registry.reconnect)
+            self._upstream.add_change_listener(registry.reconnect)
             if self._worker.index == 0:
                 registration = self._registration = Registration(
                     self._upstream,
@@ -188,5 +188,5 @@ class Services:
                     logger=self._logger,
                 )
                 registry.on_deleted = registration.on_deleted
-                self._upstream.on_change(registration.reconnect)
+                self._upstream.add_change_listener(registration.reconnect)
         return MemberList(config.advertise_client_url, name, self._registry)

@@ -89,10 +89,10 @@ def _check_tls_files(load: Callable[[], object]) -> None:
 def _with_endpoints(config: ProxyConfig, logger: Logger) -> ProxyConfig:
     if not config.discovery_srv:
         return config
-    from kvorum.client.transport.discovery import discover
+    from kvorum.client.transport.discovery import discover_endpoints
     from kvorum.net.srv import srv_records  # imports a large library
 
-    endpoints = discover(
+    endpoints = discover_endpoints(
         config.discovery_srv, config.discovery_srv_name, config.insecure_discovery, srv_records, logger
     )
     return replace(config, endpoints=endpoints)

@@ -11,9 +11,9 @@ from google.protobuf.message import Message
 
 from kvorum.client.calls.auth import AuthCalls
 from kvorum.client.calls.cluster import ClusterCalls
-from kvorum.client.calls.kv import KeyCalls, pages
-from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, DEFAULT_TTL_S, LOCAL, Timeout
-from kvorum.client.requests import span, watch_request
+from kvorum.client.calls.kv import KeyCalls, iter_pages
+from kvorum.client.interfaces import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, DEFAULT_TTL_S, Timeout
+from kvorum.client.requests import key_range_of, watch_request
 from kvorum.client.settings import TLS, Settings
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.pb import rpc_pb2 as rpc
@@ -50,7 +50,7 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
 
     def __init__(
         self,
-        endpoints: str | Sequence[str] = LOCAL,
+        endpoints: str | Sequence[str] = DEFAULT_ENDPOINT,
         *,
         tls: TLS | None = None,
         user: str | None = None,
@@ -70,9 +70,9 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         `keyspace_password` log in inside it.
 
         Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
-        from kvorum.client.core import core_of
+        from kvorum.client.core import create_core
 
-        self._core: Core = core_of(
+        self._core: Core = create_core(
             Settings(
                 endpoints,
                 tls=tls,
@@ -87,7 +87,7 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
                 keyspace_password=keyspace_password,
             )
         )
-        self._renewals: LeaseRenewer | None = None
+        self._renewer: LeaseRenewer | None = None
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -96,14 +96,14 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
 
     async def close(self) -> None:
         """Close all calls, watches and connections. Leases are no longer renewed, and expire."""
-        if self._renewals is not None:
-            self._renewals.close()
+        if self._renewer is not None:
+            self._renewer.close()
         await self._core.close()
 
     def forget(self) -> object:
         """Reset in a forked child. Returns the parent's objects, which must not be garbage-collected here."""
-        renewals, self._renewals = self._renewals, None
-        return renewals, self._core.forget()
+        renewer, self._renewer = self._renewer, None
+        return renewer, self._core.reset_after_fork()
 
     async def __aenter__(self) -> Self:
         return self
@@ -124,8 +124,8 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         timeout: Timeout = ...,
     ) -> AsyncIterator[KeyValue]:
         """Iterate over a range of any size, paginated at one revision. `timeout` applies to each page."""
-        where = span(None, prefix, start, end)
-        async for page in pages(self._core, where, revision=revision, keys_only=keys_only, timeout=timeout):
+        key_range = key_range_of(None, prefix, start, end)
+        async for page in iter_pages(self._core, key_range, revision=revision, keys_only=keys_only, timeout=timeout):
             for item in page.items:
                 yield item
 
@@ -144,8 +144,8 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         """Watch a key or a range, after revision `after` or from now on. `previous` includes the previous values."""
         from kvorum.client.watch import AsyncWatch
 
-        where = span(key, prefix, start, end)
-        request = watch_request(where, after=after, previous=previous, puts=puts, deletes=deletes)
+        key_range = key_range_of(key, prefix, start, end)
+        request = watch_request(key_range, after=after, previous=previous, puts=puts, deletes=deletes)
         return AsyncWatch(self._core, request)
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, id: int = 0) -> AsyncLease:
@@ -153,9 +153,9 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         one."""
         from kvorum.client.leases import AsyncLease, LeaseRenewer
 
-        if self._renewals is None:
-            self._renewals = LeaseRenewer(self._core)
-        return AsyncLease(self._core, self._renewals, ttl, id)
+        if self._renewer is None:
+            self._renewer = LeaseRenewer(self._core)
+        return AsyncLease(self._core, self._renewer, ttl, id)
 
     # Locks and elections.
 
@@ -243,14 +243,14 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         """A client that sees only the keys under a prefix, without the prefix. It shares this client's connections."""
         from kvorum.client.layers.namespace import PrefixedCore
 
-        return client_of(PrefixedCore(self._core, to_bytes(prefix)))
+        return client_from_core(PrefixedCore(self._core, to_bytes(prefix)))
 
     def ordered(self) -> AsyncClient:
         """A client whose serializable reads never return an older revision than before, even from a member that lags.
         It shares this client's connections."""
         from kvorum.client.layers.ordering import OrderedCore
 
-        return client_of(OrderedCore(self._core))
+        return client_from_core(OrderedCore(self._core))
 
     def leasing(self, prefix: Text) -> AsyncClient:
         """A client that caches the keys it reads until another client writes them. All writers must use a leasing
@@ -261,7 +261,7 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
 
         if isinstance(self._core, CoreLayer):
             raise TypeError("call leasing() on the client itself, before namespace() or ordered()")
-        return client_of(LeasingCore(self._core, to_bytes(prefix)))
+        return client_from_core(LeasingCore(self._core, to_bytes(prefix)))
 
     def service(self, name: Text) -> AsyncService:
         """The registry of a service's instances, compatible with the Go client's naming package."""
@@ -277,13 +277,13 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
 
     async def log_in(self, *, timeout: Timeout = ...) -> None:
         """Authenticate now instead of at the first call, to detect a wrong password. Does nothing without a user."""
-        await self._core.log_in(self._core.limit(timeout))
+        await self._core.log_in(self._core.resolve_timeout(timeout))
 
     # Raw protobuf calls.
 
     async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
         """Send any unary request: `await db.call(api.RANGE, RangeRequest(key=b"a"))`. `endpoint` selects the member."""
-        return await self._core.ask(method, request, endpoint=endpoint, timeout=timeout)
+        return await self._core.call(method, request, endpoint=endpoint, timeout=timeout)
 
     def replies(
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
@@ -301,9 +301,8 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         return AsyncWatchReplies(self._core, request, progress=progress, seen=seen)
 
 
-def client_of(core: Core) -> AsyncClient:
-    """A client on top of this core."""
+def client_from_core(core: Core) -> AsyncClient:
     client = AsyncClient.__new__(AsyncClient)
     client._core = core
-    client._renewals = None
+    client._renewer = None
     return client

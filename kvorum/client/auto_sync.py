@@ -13,12 +13,12 @@ from kvorum.client.transport.endpoints import Endpoint
 from kvorum.pb.rpc_pb2 import MemberListRequest
 
 
-async def follow_members(core: Core, settings: Settings, interval_s: float) -> None:
+async def sync_endpoints_forever(core: Core, settings: Settings, interval_s: float) -> None:
     """Runs until it is cancelled. A failed request or a list without usable URLs leaves the endpoints unchanged."""
     uses_tls = settings.context is not None
     while True:
         try:
-            response = await core.ask(api.MEMBER_LIST, MemberListRequest(linearizable=True), timeout=DEFAULT_TIMEOUT_S)
+            response = await core.call(api.MEMBER_LIST, MemberListRequest(linearizable=True), timeout=DEFAULT_TIMEOUT_S)
         except EtcdError as error:
             log().warning("cannot sync endpoints with the member list: %s", error)
         else:
@@ -31,7 +31,7 @@ async def follow_members(core: Core, settings: Settings, interval_s: float) -> N
             if await _reaches_cluster(core, endpoints, response.header.cluster_id):
                 if not set(settings.endpoints) <= set(endpoints):
                     merged: asyncio.Queue[tuple[Endpoint, ...]] = asyncio.Queue()
-                    core.upstream.search.with_standby(endpoints, merged.put_nowait)
+                    core.upstream.search.merge_with_standby(endpoints, merged.put_nowait)
                     endpoints = await merged.get()
                 core.upstream.replace(endpoints)
                 if settings.on_sync is not None:
@@ -43,11 +43,13 @@ async def follow_members(core: Core, settings: Settings, interval_s: float) -> N
 async def _reaches_cluster(core: Core, endpoints: tuple[Endpoint, ...], cluster_id: int) -> bool:
     """Behind NAT or a port mapping, the advertised URLs are unreachable, or belong to another cluster."""
     addresses = [endpoint.address for endpoint in endpoints]
-    if core.current in addresses:
+    if core.current_endpoint in addresses:
         return True
     for address in addresses:
         with suppress(EtcdError):  # logged below, unless another endpoint works
-            response = await core.ask(api.MEMBER_LIST, MemberListRequest(), endpoint=address, timeout=DEFAULT_TIMEOUT_S)
+            response = await core.call(
+                api.MEMBER_LIST, MemberListRequest(), endpoint=address, timeout=DEFAULT_TIMEOUT_S
+            )
             if response.header.cluster_id == cluster_id:
                 return True
     log().warning("keeping the endpoints: the cluster is not reachable at its advertised client URLs %s", addresses)

@@ -15,15 +15,15 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from kvorum.client.api import Method, StreamingMethod
-from kvorum.client.credentials import ANYWHERE
+from kvorum.client.credentials import LEADERLESS_METHODS
 from kvorum.client.exceptions import (
     NOT_ACTIVE,
     NOT_APPLIED,
-    TOKEN_REFUSED,
+    TOKEN_REJECTED,
     Closed,
     EtcdError,
     Unavailable,
-    fault,
+    error_from_status,
     may_be_applied,
     needs_failover,
 )
@@ -32,8 +32,8 @@ from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, Deadline, Timeout
 from kvorum.client.settings import PythonLog, Settings, log
 from kvorum.client.transport.endpoints import Endpoint, Endpoints, parse_endpoint
 from kvorum.client.transport.health import FailureDetector
-from kvorum.client.transport.replies import unreadable
-from kvorum.client.transport.standby import MARGIN_S
+from kvorum.client.transport.replies import unmarshal_error_status
+from kvorum.client.transport.standby import DEADLINE_MARGIN_S
 from kvorum.client.transport.upstream import AwaitableCall, DialOptions, Upstream
 from kvorum.errors import AUTH_NOT_ENABLED, Code
 from kvorum.methods import AUTHENTICATE, IDEMPOTENT, KEEP_ALIVE
@@ -45,14 +45,14 @@ from kvorum.wire.client_connection import DEADLINE_TEXT
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
 
-LOGINS: Final = 2
+MAX_LOGINS: Final = 2
 """How often a call re-authenticates before it fails: a wrong password must not cause a loop."""
 
-PAUSE_S: Final = 0.025
-PAUSE_MAX_S: Final = 0.5
+BACKOFF_FIRST_S: Final = 0.025
+BACKOFF_MAX_S: Final = 0.5
 """The backoff before a retry: doubled each time, with jitter."""
 
-TIDY_S: Final = 1.0
+CLEANUP_TIMEOUT_S: Final = 1.0
 """How long `close` waits for cleanup tasks."""
 
 
@@ -61,22 +61,21 @@ class Core:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._sync: asyncio.Task[None] | None = None
-        self._dialing = DialOptions(settings.limits, tls=settings.context, server_name=settings.server_name)
+        self._sync_task: asyncio.Task[None] | None = None
+        self._dial_options = DialOptions(settings.limits, tls=settings.context, server_name=settings.server_name)
         self.timeout_s = settings.timeout_s
-        self._identity = settings.identity
-        self._login: asyncio.Task[None] | None = None
-        self._refusal: AwaitableCall | None = None
+        self._credentials = settings.credentials
+        self._login_task: asyncio.Task[None] | None = None
+        self._last_login_failure: AwaitableCall | None = None
         """The result of the current login's last attempt."""
         self._upstream: Upstream | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed = False
-        self._silence: FailureDetector | None = None
-        self._tidying: set[asyncio.Task[None]] = set()
+        self._failure_detector: FailureDetector | None = None
+        self._cleanup_tasks: set[asyncio.Task[None]] = set()
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The endpoints that the client may connect to."""
         known = self._settings.endpoints if self._upstream is None else tuple(self._upstream.endpoints.all)
         return tuple(endpoint.address for endpoint in known)
 
@@ -89,268 +88,289 @@ class Core:
         if self._upstream is None:
             self._loop = loop
             self._upstream = self._new_upstream()
-            self._silence = FailureDetector(self._upstream)
+            self._failure_detector = FailureDetector(self._upstream)
             if self._settings.auto_sync_s is not None:
-                from kvorum.client.auto_sync import follow_members
+                from kvorum.client.auto_sync import sync_endpoints_forever
 
                 self._settings.must_start_sync = False
-                self._sync = loop.create_task(follow_members(self, self._settings, self._settings.auto_sync_s))
+                self._sync_task = loop.create_task(
+                    sync_endpoints_forever(self, self._settings, self._settings.auto_sync_s)
+                )
         elif self._loop is not loop:
             raise RuntimeError("this client belongs to another event loop: create one client per loop")
         return self._upstream
 
     def _new_upstream(self) -> Upstream:
-        return Upstream(Endpoints(self._settings.endpoints, random.choice), self._dialing, PythonLog())
+        return Upstream(Endpoints(self._settings.endpoints, random.choice), self._dial_options, PythonLog())
 
     async def close(self) -> None:
         """End all calls and connections. Closing again does nothing."""
         if self._closed:
             return
-        if self._tidying:
-            await asyncio.wait(self._tidying, timeout=TIDY_S)
+        if self._cleanup_tasks:
+            await asyncio.wait(self._cleanup_tasks, timeout=CLEANUP_TIMEOUT_S)
         self._closed = True
-        if self._silence is not None:
-            self._silence.close()
-        for task in (self._login, self._sync):
+        if self._failure_detector is not None:
+            self._failure_detector.close()
+        for task in (self._login_task, self._sync_task):
             if task is not None:
                 task.cancel()
         if self._upstream is not None:
             await self._upstream.close()
 
-    def forget(self) -> object:
-        """See AsyncClient."""
-        kept = (self._upstream, self._loop, self._silence, self._login, self._sync, self._tidying)
-        self._upstream = self._loop = self._silence = self._login = self._sync = None
+    def reset_after_fork(self) -> object:
+        """Returns the parent's objects, which must not be garbage-collected in the child."""
+        inherited = (
+            self._upstream,
+            self._loop,
+            self._failure_detector,
+            self._login_task,
+            self._sync_task,
+            self._cleanup_tasks,
+        )
+        self._upstream = self._loop = self._failure_detector = self._login_task = self._sync_task = None
         self._settings.must_start_sync = self._settings.auto_sync_s is not None
-        self._tidying = set()
-        return kept
+        self._cleanup_tasks = set()
+        return inherited
 
-    def tidy(self, coroutine: Coroutine[Any, Any, object]) -> None:
+    def spawn_cleanup(self, coroutine: Coroutine[Any, Any, object]) -> None:
         """Run cleanup in the background for a caller that has already failed. `close` waits for it briefly."""
 
-        async def done() -> None:
+        async def run_cleanup() -> None:
             try:
                 await coroutine
             except EtcdError as error:
                 log().info("cleanup failed: %s", error)
 
-        task = asyncio.get_running_loop().create_task(done())
-        self._tidying.add(task)
-        task.add_done_callback(self._tidying.discard)
+        task = asyncio.get_running_loop().create_task(run_cleanup())
+        self._cleanup_tasks.add(task)
+        task.add_done_callback(self._cleanup_tasks.discard)
 
-    def limit(self, timeout: Timeout) -> float | None:
+    def resolve_timeout(self, timeout: Timeout) -> float | None:
         """A call's timeout in seconds, with the default applied."""
         return self.timeout_s if isinstance(timeout, EllipsisType) else timeout
 
     # Unary calls.
 
-    async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
         """Send a unary request, to `endpoint` if one is given. Raises EtcdError."""
         path = method.path
         message = request.SerializeToString()
         upstream = self._upstream
         if upstream is None or self._closed or self._loop is not asyncio.get_running_loop():
             upstream = self.upstream
-        silence = self._silence
-        assert silence is not None
-        identity = self._identity
-        place = None if endpoint is None else self._place(endpoint)
-        limit_s = self.timeout_s if timeout is ... else timeout
+        detector = self._failure_detector
+        assert detector is not None
+        credentials = self._credentials
+        target = None if endpoint is None else self._resolve_endpoint(endpoint)
+        timeout_s = self.timeout_s if timeout is ... else timeout
         now = upstream.now()
-        give_up_at = None if limit_s is None else now + limit_s
+        deadline_at = None if timeout_s is None else now + timeout_s
         logins = 0
-        pause_s = PAUSE_S
-        refusal: AwaitableCall | None = None
+        backoff_s = BACKOFF_FIRST_S
+        last_rejection: AwaitableCall | None = None
         while True:
-            if identity.must_log_in:
-                await self._logged_in(give_up_at)
+            if credentials.must_log_in:
+                await self._wait_for_login(deadline_at)
                 upstream = self.upstream
                 now = upstream.now()
-            token = identity.token
-            if place is None:
-                outcome = upstream.ask(path, message, identity.fields_for(path, request), now, give_up_at)
-                silence.in_flight += 1
-                if silence.timer is None:
-                    silence.look_soon()
+            token = credentials.token
+            if target is None:
+                outcome = upstream.call_awaitable(
+                    path, message, credentials.fields_for(path, request), now, deadline_at
+                )
+                detector.in_flight += 1
+                if detector.timer is None:
+                    detector.schedule_check()
                 try:
                     await outcome
                 finally:
-                    silence.in_flight -= 1
-                    silence.answered = True
+                    detector.in_flight -= 1
+                    detector.saw_response = True
             else:
                 # No failure detection: this member may be busy for long, and the call cannot fail over.
-                outcome = upstream.ask(path, message, identity.fields_anywhere, now, give_up_at, place)
+                outcome = upstream.call_awaitable(
+                    path, message, credentials.leaderless_fields, now, deadline_at, target
+                )
                 await outcome
             code = outcome.code
             if not code:
                 try:
-                    return method.reply.FromString(outcome.answer)
+                    return method.reply.FromString(outcome.reply_bytes)
                 except DecodeError as error:
-                    status = unreadable(error)
-                    where = outcome.channel.address
-                    raise fault(status.code, status.message, where, path not in IDEMPOTENT) from None
+                    status = unmarshal_error_status(error)
+                    address = outcome.channel.address
+                    raise error_from_status(status.code, status.message, address, path not in IDEMPOTENT) from None
             text = outcome.text
-            if text in TOKEN_REFUSED and logins < LOGINS and identity.forget(token):
+            if text in TOKEN_REJECTED and logins < MAX_LOGINS and credentials.invalidate_token(token):
                 logins += 1
                 now = upstream.now()
                 continue
-            doubt = outcome.sent and path not in IDEMPOTENT and may_be_applied(code, text)
-            again = text in NOT_APPLIED or (code == Code.UNAVAILABLE and not doubt)
-            needed_s = pause_s + MARGIN_S if text in NOT_ACTIVE else pause_s
-            if again and endpoint is None and (give_up_at is None or upstream.now() + needed_s < give_up_at):
+            maybe_applied = outcome.sent and path not in IDEMPOTENT and may_be_applied(code, text)
+            can_retry = text in NOT_APPLIED or (code == Code.UNAVAILABLE and not maybe_applied)
+            needed_s = backoff_s + DEADLINE_MARGIN_S if text in NOT_ACTIVE else backoff_s
+            if can_retry and endpoint is None and (deadline_at is None or upstream.now() + needed_s < deadline_at):
                 if outcome.head is not None:
-                    refusal = outcome
+                    last_rejection = outcome
                 if len(self._settings.endpoints) > 1 and outcome.sent:
                     self.avoid(outcome.channel.address)
-                await asyncio.sleep(pause_s * random.uniform(0.8, 1.2))
-                pause_s = min(2 * pause_s, PAUSE_MAX_S)
+                await asyncio.sleep(backoff_s * random.uniform(0.8, 1.2))
+                backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
                 upstream = self.upstream  # it may have been closed meanwhile
                 now = upstream.now()
                 continue
-            if refusal is not None and code == Code.DEADLINE_EXCEEDED and not outcome.sent:
-                outcome = refusal  # a member's error is more useful than the others being unreachable
-            raise self._fault(outcome, doubt)
+            if last_rejection is not None and code == Code.DEADLINE_EXCEEDED and not outcome.sent:
+                outcome = last_rejection  # a member's error is more useful than the others being unreachable
+            raise self._error_for(outcome, maybe_applied)
 
-    def _fault(self, outcome: AwaitableCall, doubt: bool) -> EtcdError:
+    def _error_for(self, outcome: AwaitableCall, maybe_applied: bool) -> EtcdError:
         if outcome.code == Code.DEADLINE_EXCEEDED and not outcome.sent:
-            return self._unreached()
-        return fault(outcome.code, outcome.text, outcome.channel.address, doubt)
+            return self._unreachable_error()
+        return error_from_status(outcome.code, outcome.text, outcome.channel.address, maybe_applied)
 
-    def _unreached(self) -> Unavailable:
+    def _unreachable_error(self) -> Unavailable:
         upstream = self._upstream
         assert upstream is not None
-        reasons = [f"{one.address}: {upstream.trouble(one) or 'no response'}" for one in upstream.endpoints.all]
+        reasons = [
+            f"{endpoint.address}: {upstream.last_error(endpoint) or 'no response'}"
+            for endpoint in upstream.endpoints.all
+        ]
         return Unavailable(f"no member could be reached in time ({'; '.join(reasons)})", Code.UNAVAILABLE)
 
     # Streams.
 
     async def stream(self, path: str, *, endpoint: str | None = None, timeout_s: float | None = None) -> Call:
         """A streaming call at the endpoint in use, or at another. The member ends it when it has lost its leader."""
-        if self._identity.must_log_in:
+        if self._credentials.must_log_in:
             deadline = Deadline(timeout_s)
             await self.log_in(DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
-            timeout_s = deadline.left_s
-        identity = self._identity
-        metadata = identity.metadata_anywhere if path in ANYWHERE else identity.metadata
+            timeout_s = deadline.remaining_s
+        credentials = self._credentials
+        metadata = credentials.leaderless_metadata if path in LEADERLESS_METHODS else credentials.metadata
         return self.channel(endpoint).stream(path, metadata, timeout_s)
 
     async def open(self, path: str, handler: CallHandler) -> tuple[ClientStream, str]:
         """Open a stream to the current endpoint, with a handler. Returns the stream and the address."""
         await self.log_in(DEFAULT_TIMEOUT_S)
         channel = self.channel()
-        return channel.open(path, handler, self._identity.metadata), channel.address
+        return channel.open(path, handler, self._credentials.metadata), channel.address
 
     async def replies(
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> AsyncIterator[R]:
         """Yield a call's responses; raises EtcdError. Until the first arrives, each endpoint may be tried once."""
-        deadline = Deadline(self.limit(timeout))
+        deadline = Deadline(self.resolve_timeout(timeout))
         logins = 0
         tried: set[str] = set()
         while True:
-            call = await self.stream(method.path, endpoint=endpoint, timeout_s=deadline.left_s)
-            token = self._identity.token
-            told = False
+            call = await self.stream(method.path, endpoint=endpoint, timeout_s=deadline.remaining_s)
+            token = self._credentials.token
+            has_yielded = False
             try:
                 await call.send(request.SerializeToString())
                 call.half_close()
                 async for message in call:
-                    told = True
+                    has_yielded = True
                     yield method.reply.FromString(message)
                 return
             except RpcError as error:
-                if error.text in TOKEN_REFUSED and not told and logins < LOGINS and self._identity.forget(token):
+                if (
+                    error.text in TOKEN_REJECTED
+                    and not has_yielded
+                    and logins < MAX_LOGINS
+                    and self._credentials.invalidate_token(token)
+                ):
                     logins += 1
                     continue
-                if self.fails_over(error.code, error.text) and not told and endpoint is None:
+                if self.should_fail_over(error.code, error.text) and not has_yielded and endpoint is None:
                     tried.add(call.address)
                     self.avoid(call.address)
-                    if self.current not in tried:
+                    if self.current_endpoint not in tried:
                         continue
-                raise fault(error.code, error.text, endpoint or "") from None
+                raise error_from_status(error.code, error.text, endpoint or "") from None
             finally:
                 call.cancel()
 
     async def renew(self, lease: int, timeout: Timeout) -> rpc.LeaseKeepAliveResponse:
         """Renew a lease once, on a new stream. The response's TTL is 0 if the lease does not exist."""
-        deadline = Deadline(self.limit(timeout))
+        deadline = Deadline(self.resolve_timeout(timeout))
         logins = 0
-        pause_s = PAUSE_S
+        backoff_s = BACKOFF_FIRST_S
         while True:
-            call = await self.stream(KEEP_ALIVE, timeout_s=deadline.left_s)
-            token = self._identity.token
+            call = await self.stream(KEEP_ALIVE, timeout_s=deadline.remaining_s)
+            token = self._credentials.token
             try:
-                with self.expecting():
+                with self.expect_response():
                     await call.send(rpc.LeaseKeepAliveRequest(ID=lease).SerializeToString())
                     message = await call.read()
                 if message is not None:
                     return rpc.LeaseKeepAliveResponse.FromString(message)
             except RpcError as error:
-                if error.text in TOKEN_REFUSED and logins < LOGINS and self._identity.forget(token):
+                if error.text in TOKEN_REJECTED and logins < MAX_LOGINS and self._credentials.invalidate_token(token):
                     logins += 1
                     continue
-                left_s = deadline.left_s
-                if not self.fails_over(error.code, error.text) or (left_s is not None and left_s <= pause_s):
-                    raise fault(error.code, error.text) from None
+                remaining_s = deadline.remaining_s
+                if not self.should_fail_over(error.code, error.text) or (
+                    remaining_s is not None and remaining_s <= backoff_s
+                ):
+                    raise error_from_status(error.code, error.text) from None
                 self.avoid(call.address)
             finally:
                 call.cancel()
-            await asyncio.sleep(pause_s * random.uniform(0.8, 1.2))
-            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+            await asyncio.sleep(backoff_s * random.uniform(0.8, 1.2))
+            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
 
-    def expecting(self) -> AbstractContextManager[object]:
+    def expect_response(self) -> AbstractContextManager[object]:
         """Within the block a prompt response is expected; see `FailureDetector`."""
-        assert self._silence is not None
-        return self._silence
+        assert self._failure_detector is not None
+        return self._failure_detector
 
-    def within(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
+    def timeout_after(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
         """A timeout for the block, which raises TimeoutError."""
         return asyncio.timeout(seconds)
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep_with_jitter(self, seconds: float) -> None:
         """Sleep for 50 to 100 % of the time, so that the clients of a lost member do not reconnect together."""
         await asyncio.sleep(seconds * random.uniform(0.5, 1.0))
 
-    def end(self) -> None:
+    def on_watch_closed(self) -> None:
         """A watch was closed."""
 
-    def to_watch(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
+    def rewrite_watch_request(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
         """Lets a layer rewrite a watch request."""
         return request
 
-    def from_watch(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
+    def rewrite_watch_response(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
         """Lets a layer rewrite a watch response."""
         return reply
 
     @property
     def token(self) -> str | None:
-        """The current authentication token."""
-        return self._identity.token
+        return self._credentials.token
 
-    def log_in_again(self, token: str | None) -> bool:
+    def invalidate_token(self, token: str | None) -> bool:
         """Discard a rejected token. Returns whether the next call will have a new one."""
-        return self._identity.forget(token)
+        return self._credentials.invalidate_token(token)
 
     @property
-    def current(self) -> str:
-        """The endpoint in use."""
+    def current_endpoint(self) -> str:
         return self.upstream.endpoints.current.address
 
     def channel(self, endpoint: str | None = None) -> Channel:
-        """To the endpoint in use, or to another."""
+        """The channel to `endpoint`, or to the current one."""
         upstream = self.upstream
-        return upstream.channel(upstream.endpoints.current if endpoint is None else self._place(endpoint))
+        return upstream.channel(upstream.endpoints.current if endpoint is None else self._resolve_endpoint(endpoint))
 
-    def _place(self, text: str) -> Endpoint:
-        """An endpoint that a caller names; one that is known already shares its connection."""
-        given = parse_endpoint(text)
+    def _resolve_endpoint(self, text: str) -> Endpoint:
+        """Returns a known endpoint if one matches, so that its connection is shared."""
+        parsed = parse_endpoint(text)
         for known in self.upstream.endpoints.all:
-            if known.address == given.address and given.secure in (None, known.secure):
+            if known.address == parsed.address and parsed.secure in (None, known.secure):
                 return known
-        return given
+        return parsed
 
-    def fails_over(self, code: int, text: str) -> bool:
-        """Whether a login or stream that failed so is retried at the next endpoint."""
+    def should_fail_over(self, code: int, text: str) -> bool:
+        """Whether a login or stream that failed with this status is retried at the next endpoint."""
         return needs_failover(code, text, len(self.endpoints))
 
     def avoid(self, address: str) -> None:
@@ -364,66 +384,66 @@ class Core:
 
     @property
     def fields(self) -> Fields:
-        """The headers for calls that bypass `ask`."""
-        return self._identity.fields
+        """The headers for calls that bypass `call`."""
+        return self._credentials.fields
 
     async def log_in(self, timeout_s: float | None) -> None:
         """Get a token if one is needed."""
-        if self._identity.must_log_in:
-            await self._logged_in(None if timeout_s is None else self.upstream.now() + timeout_s)
+        if self._credentials.must_log_in:
+            await self._wait_for_login(None if timeout_s is None else self.upstream.now() + timeout_s)
 
-    async def _logged_in(self, give_up_at: float | None) -> None:
+    async def _wait_for_login(self, deadline_at: float | None) -> None:
         """All callers wait for one login, each for as long as its own deadline allows. Times are the event loop's."""
         upstream = self.upstream
         while True:
-            login = self._login
+            login = self._login_task
             if login is None or login.done():
-                self._refusal = None
-                login = self._login = asyncio.get_running_loop().create_task(self._authenticate(give_up_at))
-                login.add_done_callback(_seen)
-            left_s = None if give_up_at is None else max(0.0, give_up_at - upstream.now())
-            await asyncio.wait([login], timeout=left_s)
+                self._last_login_failure = None
+                login = self._login_task = asyncio.get_running_loop().create_task(self._authenticate(deadline_at))
+                login.add_done_callback(_retrieve_exception)
+            remaining_s = None if deadline_at is None else max(0.0, deadline_at - upstream.now())
+            await asyncio.wait([login], timeout=remaining_s)
             if not login.done():
-                if self._refusal is not None:
-                    raise self._fault(self._refusal, False)
+                if self._last_login_failure is not None:
+                    raise self._error_for(self._last_login_failure, False)
                 if upstream.connected:
-                    raise fault(Code.DEADLINE_EXCEEDED, DEADLINE_TEXT, self.current)
-                raise self._unreached()
+                    raise error_from_status(Code.DEADLINE_EXCEEDED, DEADLINE_TEXT, self.current_endpoint)
+                raise self._unreachable_error()
             if login.cancelled():
                 raise Closed("the client is closed", Code.CANCELLED)
             error = login.exception()
             if error is None:
                 return
-            is_over = give_up_at is not None and upstream.now() >= give_up_at
-            if is_over or not isinstance(error, Unavailable | TimedOut):
+            is_expired = deadline_at is not None and upstream.now() >= deadline_at
+            if is_expired or not isinstance(error, Unavailable | TimedOut):
                 raise error
 
-    async def _authenticate(self, give_up_at: float | None) -> None:
+    async def _authenticate(self, deadline_at: float | None) -> None:
         """Takes at least the default timeout, since other callers may wait for it."""
-        identity = self._identity
-        request = identity.login_request()
+        credentials = self._credentials
+        request = credentials.login_request()
         now = self.upstream.now
-        until = max(now() + DEFAULT_TIMEOUT_S, give_up_at or 0.0)
-        pause_s = PAUSE_S
+        retry_until = max(now() + DEFAULT_TIMEOUT_S, deadline_at or 0.0)
+        backoff_s = BACKOFF_FIRST_S
         while True:
-            outcome = self.upstream.ask(AUTHENTICATE, request, (), now(), until)
-            with self.expecting():
+            outcome = self.upstream.call_awaitable(AUTHENTICATE, request, (), now(), retry_until)
+            with self.expect_response():
                 await outcome
-            if not self.fails_over(outcome.code, outcome.text) or now() + PAUSE_MAX_S >= until:
+            if not self.should_fail_over(outcome.code, outcome.text) or now() + BACKOFF_MAX_S >= retry_until:
                 break
-            self._refusal = outcome
+            self._last_login_failure = outcome
             self.avoid(outcome.channel.address)
-            await self.pause(pause_s)
-            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+            await self.sleep_with_jitter(backoff_s)
+            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
         if outcome.text == AUTH_NOT_ENABLED.message:
-            identity.take("")
+            credentials.set_token("")
         elif outcome.code:
-            raise self._fault(outcome, False)
+            raise self._error_for(outcome, False)
         else:
-            identity.take(rpc.AuthenticateResponse.FromString(outcome.answer).token)
+            credentials.set_token(rpc.AuthenticateResponse.FromString(outcome.reply_bytes).token)
 
 
-def core_of(settings: Settings) -> Core:
+def create_core(settings: Settings) -> Core:
     """The core for the default or a named keyspace."""
     if settings.keyspace is None:
         return Core(settings)
@@ -432,7 +452,7 @@ def core_of(settings: Settings) -> Core:
     return KeyspaceCore(settings)
 
 
-def _seen(task: asyncio.Task[None]) -> None:
-    """Retrieve the exception, in case no caller is waiting any more."""
+def _retrieve_exception(task: asyncio.Task[None]) -> None:
+    """In case no caller is waiting for the task any more."""
     if not task.cancelled():
         task.exception()

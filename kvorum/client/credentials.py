@@ -7,7 +7,7 @@ from typing import Final
 from kvorum.methods import HASH, HASH_KV, MEMBER_LIST, RANGE, SNAPSHOT, STATUS
 from kvorum.wire import grpc
 
-ANYWHERE: Final = frozenset({STATUS, HASH, HASH_KV, SNAPSHOT})
+LEADERLESS_METHODS: Final = frozenset({STATUS, HASH, HASH_KV, SNAPSHOT})
 """Calls about the member itself, which need no leader."""
 
 Fields = tuple[tuple[bytes, bytes], ...]
@@ -22,42 +22,41 @@ class Credentials:
             raise ValueError("user and password must be given together")
         self.user = user
         self.password = password
-        self._logs_in = user is not None or in_keyspace
-        self.take(token)
+        self._can_log_in = user is not None or in_keyspace
+        self.set_token(token)
 
     def login_request(self) -> bytes:
-        """The serialized AuthenticateRequest."""
         from kvorum.pb.plain import AuthenticateRequest
 
         return AuthenticateRequest(name=self.user or "", password=self.password or "").SerializeToString()
 
-    def take(self, token: str | None) -> None:
+    def set_token(self, token: str | None) -> None:
         """Send this token from now on; it is empty if authentication is disabled.
 
         With `hasleader`, a member without a leader rejects a call immediately, and certainly does not apply it.
         """
         self.token = token
-        self.must_log_in = token is None and self._logs_in
-        shown = {"token": token} if token else {}
-        self.metadata = {"hasleader": "true", **shown}
-        self.metadata_anywhere = shown
+        self.must_log_in = token is None and self._can_log_in
+        token_metadata = {"token": token} if token else {}
+        self.metadata = {"hasleader": "true", **token_metadata}
+        self.leaderless_metadata = token_metadata
         self.fields: Fields = tuple(grpc.encode_metadata(self.metadata))
-        self.fields_anywhere: Fields = tuple(grpc.encode_metadata(shown))
+        self.leaderless_fields: Fields = tuple(grpc.encode_metadata(token_metadata))
 
-    def forget(self, token: str | None) -> bool:
+    def invalidate_token(self, token: str | None) -> bool:
         """Discard a rejected token, unless it was already replaced. Returns whether the next call has a new one."""
-        if not self._logs_in:
+        if not self._can_log_in:
             return False
         if self.token == token:
-            self.take(None)
+            self.set_token(None)
         return True
 
     def fields_for(self, path: str, request: object) -> Fields:
         """The headers of a unary call."""
         if (
-            path in ANYWHERE
+            path in LEADERLESS_METHODS
             or (path == RANGE and getattr(request, "serializable", False))
             or (path == MEMBER_LIST and not getattr(request, "linearizable", True))
         ):
-            return self.fields_anywhere
+            return self.leaderless_fields
         return self.fields

@@ -27,9 +27,9 @@ class EtcdError(Exception):
         """Whether a write may have been applied despite the error: read before retrying it."""
 
     def __str__(self) -> str:
-        where = f" ({self.endpoint})" if self.endpoint else ""
-        doubt = "; the write may have been applied" if self.maybe_applied else ""
-        return f"{self.message}{where}{doubt}"
+        endpoint_suffix = f" ({self.endpoint})" if self.endpoint else ""
+        applied_suffix = "; the write may have been applied" if self.maybe_applied else ""
+        return f"{self.message}{endpoint_suffix}{applied_suffix}"
 
 
 class Unavailable(EtcdError, ConnectionError):
@@ -69,9 +69,9 @@ class Compacted(EtcdError):
         self.watched = watched
 
     def __str__(self) -> str:
-        since = f"; the oldest is {self.revision}" if self.revision else ""
-        what = f" [watch of {self.watched}]" if self.watched else ""
-        return f"{super().__str__()}{since}{what}"
+        oldest_suffix = f"; the oldest is {self.revision}" if self.revision else ""
+        watch_suffix = f" [watch of {self.watched}]" if self.watched else ""
+        return f"{super().__str__()}{oldest_suffix}{watch_suffix}"
 
 
 class RolledBack(Compacted):
@@ -178,7 +178,7 @@ _TOO_LARGE: Final = "grpc: received message larger than max"
 _RESPONSE_DROPPED: Final = "stream terminated by RST_STREAM"
 """A server resets the stream of a response that its client does not read."""
 
-TOKEN_REFUSED: Final = (
+TOKEN_REJECTED: Final = (
     errors.INVALID_AUTH_TOKEN.message,
     errors.AUTH_OLD_REVISION.message,
     errors.USER_EMPTY.message,
@@ -198,28 +198,27 @@ NOT_APPLIED: Final = frozenset(
         errors.UNHEALTHY.message,
     }
 )
-"""Errors that a retry may not meet again. Nothing was applied."""
+"""Transient errors, which are worth a retry. Nothing was applied."""
 
-_REFUSALS: Final = frozenset({*NOT_APPLIED, *TOKEN_REFUSED, errors.MEMBER_NOT_ENOUGH_STARTED.message})
+_REJECTIONS: Final = frozenset({*NOT_APPLIED, *TOKEN_REJECTED, errors.MEMBER_NOT_ENOUGH_STARTED.message})
 """After these errors nothing was applied, whatever their status codes are."""
 
-_DOUBTFUL: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL)
+_AMBIGUOUS_CODES: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL)
 
 
 def may_be_applied(code: int, text: str) -> bool:
     """Whether a write that was sent and failed with this status may have been applied."""
-    if code in _DOUBTFUL:
-        return text not in _REFUSALS
+    if code in _AMBIGUOUS_CODES:
+        return text not in _REJECTIONS
     return text == errors.NO_SPACE.message or text.startswith(_RESPONSE_DROPPED)
 
 
-def needs_failover(code: int, text: str, endpoints: int) -> bool:
-    """Whether a login or stream that failed so is retried at the next of so many endpoints."""
-    return code == Code.UNAVAILABLE or (endpoints > 1 and text == errors.NOT_SUPPORTED_FOR_LEARNER.message)
+def needs_failover(code: int, text: str, endpoint_count: int) -> bool:
+    """Whether a login or stream that failed with this status is retried at the next endpoint."""
+    return code == Code.UNAVAILABLE or (endpoint_count > 1 and text == errors.NOT_SUPPORTED_FOR_LEARNER.message)
 
 
-def fault(code: int, text: str, endpoint: str = "", maybe_applied: bool = False) -> EtcdError:
-    """The exception for a status."""
+def error_from_status(code: int, text: str, endpoint: str = "", maybe_applied: bool = False) -> EtcdError:
     kind = _BY_TEXT.get(text) or _BY_CODE.get(code, EtcdError)
     if kind is Busy and text.startswith(_TOO_LARGE):
         kind = InvalidRequest

@@ -24,7 +24,7 @@ R = TypeVar("R", bound=Message)
 Timeout = float | EllipsisType | None
 """A timeout in seconds; `...` is the client's default, and None is no timeout."""
 
-LOCAL: Final = "127.0.0.1:2379"
+DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
 DEFAULT_TIMEOUT_S: Final = 5.0
 DEFAULT_TTL_S: Final = 60
 
@@ -34,32 +34,31 @@ class Deadline:
 
     __slots__ = ("_at",)
 
-    def __init__(self, limit_s: float | None) -> None:
-        self._at = None if limit_s is None else time.monotonic() + limit_s
+    def __init__(self, timeout_s: float | None) -> None:
+        self._at = None if timeout_s is None else time.monotonic() + timeout_s
 
     @property
-    def left_s(self) -> float | None:
-        """The timeout for the next request."""
+    def remaining_s(self) -> float | None:
         return None if self._at is None else max(0.0, self._at - time.monotonic())
 
     @property
-    def passed(self) -> bool:
-        return self.left_s == 0
+    def is_expired(self) -> bool:
+        return self.remaining_s == 0
 
 
-MARGIN: Final = 0.1
+LEASE_MARGIN_FRACTION: Final = 0.1
 """A lease counts as lost with this share of its TTL left, at most a second, so that a lock's holder stops in time."""
 
 
-def renew_at(asked_at: float, ttl: int) -> float:
-    """When the next keep-alive is due for a lease that was granted or renewed by a request sent at `asked_at`."""
-    return asked_at + ttl / 3
+def renew_at(sent_at: float, ttl: int) -> float:
+    """When the next keep-alive is due for a lease that was granted or renewed by a request sent at `sent_at`."""
+    return sent_at + ttl / 3
 
 
-def lost_at(asked_at: float, ttl: int) -> float:
-    """When a lease must count as lost that was granted or renewed by a request sent at `asked_at`. The server counts
+def lost_at(sent_at: float, ttl: int) -> float:
+    """When a lease must count as lost that was granted or renewed by a request sent at `sent_at`. The server counts
     from a later moment."""
-    return asked_at + ttl - min(1.0, ttl * MARGIN)
+    return sent_at + ttl - min(1.0, ttl * LEASE_MARGIN_FRACTION)
 
 
 class UnaryCore(Protocol):
@@ -70,13 +69,13 @@ class UnaryCore(Protocol):
         """The endpoints that the client may connect to."""
 
     @property
-    def current(self) -> str:
+    def current_endpoint(self) -> str:
         """The endpoint in use."""
 
-    def limit(self, timeout: Timeout) -> float | None:
+    def resolve_timeout(self, timeout: Timeout) -> float | None:
         """A call's timeout in seconds, with the default applied."""
 
-    async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
         """Send a unary request, to `endpoint` if one is given. Raises EtcdError."""
 
     async def log_in(self, timeout_s: float | None) -> None:
@@ -100,14 +99,14 @@ class OpenCall(Protocol):
 
     @property
     def pending(self) -> deque[bytes]:
-        """Messages that have come and were not read yet."""
+        """Received messages that have not been read."""
 
     async def send(self, message: bytes) -> None:
-        """One message; raises RpcError when the call has ended."""
+        """Raises RpcError if the call has finished."""
 
     async def read(self, until: float | None = None) -> bytes | None:
-        """The next message; None when the server has ended the call with OK, RpcError when with anything else.
-        Raises TimeoutError if none has arrived by `until` (monotonic clock), up to a second late."""
+        """The next message; None after the server has closed the call with OK. Raises RpcError for any other status,
+        and TimeoutError if nothing has arrived by `until` (monotonic clock), up to a second late."""
 
     def pop(self) -> bytes:
         """Remove and return the first of `pending`."""
@@ -130,35 +129,35 @@ class StreamingCore(Protocol):
     def token(self) -> str | None:
         """The current authentication token."""
 
-    async def ask(self, method: Method[Q, R], request: Q) -> R:
-        """The reply; raises EtcdError."""
+    async def call(self, method: Method[Q, R], request: Q) -> R:
+        """Sends a unary request. Raises EtcdError."""
 
     async def stream(self, path: str) -> OpenCall:
         """A streaming call at the endpoint in use."""
 
-    def expecting(self) -> AbstractContextManager[object]:
+    def expect_response(self) -> AbstractContextManager[object]:
         """Within the block a prompt response is expected."""
 
-    def fails_over(self, code: int, text: str) -> bool:
-        """Whether a stream that failed so is retried at the next endpoint."""
+    def should_fail_over(self, code: int, text: str) -> bool:
+        """Whether a stream that failed with this status is retried at the next endpoint."""
 
     def avoid(self, address: str) -> None:
         """Send the next call to another endpoint than this one."""
 
-    def log_in_again(self, token: str | None) -> bool:
+    def invalidate_token(self, token: str | None) -> bool:
         """Discard a rejected token. Returns whether the next call will have a new one."""
 
-    def to_watch(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
+    def rewrite_watch_request(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
         """Lets a layer rewrite a watch request."""
 
-    def from_watch(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
+    def rewrite_watch_response(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
         """Lets a layer rewrite a watch response."""
 
-    def within(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
+    def timeout_after(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
         """A timeout for the block, which raises TimeoutError."""
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep_with_jitter(self, seconds: float) -> None:
         """Sleep for 50 to 100 % of the time, so that the clients of a lost member do not reconnect together."""
 
-    def end(self) -> None:
+    def on_watch_closed(self) -> None:
         """The watch was closed."""

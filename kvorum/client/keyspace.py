@@ -47,19 +47,21 @@ class _RoutedChannel(Channel):
 
 
 class _RoutedUpstream(Upstream):
-    def __init__(self, endpoints: Endpoints, dialing: DialOptions, route: _Route, on_stale: Callable[[], None]) -> None:
+    def __init__(
+        self, endpoints: Endpoints, dial_options: DialOptions, route: _Route, on_stale: Callable[[], None]
+    ) -> None:
         self._route = route
         self._on_stale = on_stale
-        super().__init__(endpoints, dialing, PythonLog())
+        super().__init__(endpoints, dial_options, PythonLog())
 
     def _new_channel(self, address: str, **options: Any) -> Channel:
         channel = _RoutedChannel(address, **options)
         channel.route = self._route
         return channel
 
-    def try_again(self, pending_call: PendingCall, text: str = "") -> bool:
+    def retry_if_safe(self, pending_call: PendingCall, text: str = "") -> bool:
         if text not in NOT_ACTIVE:
-            return super().try_again(pending_call, text)
+            return super().retry_if_safe(pending_call, text)
         self._on_stale()
         return False
 
@@ -76,29 +78,29 @@ class KeyspaceCore(Core):
         await super().close()
         await self._operator.close()
 
-    def forget(self) -> object:
-        return super().forget(), self._operator.forget()
+    def reset_after_fork(self) -> object:
+        return super().reset_after_fork(), self._operator.reset_after_fork()
 
-    def fails_over(self, code: int, text: str) -> bool:
+    def should_fail_over(self, code: int, text: str) -> bool:
         if text in NOT_ACTIVE:
-            self._identity.take(None)
-        return super().fails_over(code, text)
+            self._credentials.set_token(None)
+        return super().should_fail_over(code, text)
 
     def _new_upstream(self) -> Upstream:
         endpoints = Endpoints(self._settings.endpoints, random.choice)
-        return _RoutedUpstream(endpoints, self._dialing, self._route, partial(self._identity.take, None))
+        return _RoutedUpstream(endpoints, self._dial_options, self._route, partial(self._credentials.set_token, None))
 
-    async def _authenticate(self, give_up_at: float | None) -> None:
-        entry = await self._look_up()
+    async def _authenticate(self, deadline_at: float | None) -> None:
+        entry = await self._look_up_keyspace()
         token = self._operator.token
         self._route.prefix = keyspaces.path_prefix(entry.id, entry.epoch)
         self._route.fields = ((_TOKEN_FIELD, token.encode()),) if token else ()
-        if self._identity.user is None:
-            self._identity.take("")
+        if self._credentials.user is None:
+            self._credentials.set_token("")
         else:
-            await super()._authenticate(give_up_at)
+            await super()._authenticate(deadline_at)
 
-    async def _look_up(self) -> CatalogEntry:
+    async def _look_up_keyspace(self) -> CatalogEntry:
         name = self._settings.keyspace or ""
         self._operator.upstream.replace(self.upstream.endpoints.all)  # auto-sync may have changed them
         entries: list[CatalogEntry] = []
@@ -106,17 +108,17 @@ class KeyspaceCore(Core):
         endpoints = self.upstream.endpoints.all
         for attempt in range(len(endpoints)):  # they may include a standby, which has its own catalog
             if attempt:
-                self._operator.avoid(self._operator.current)
+                self._operator.avoid(self._operator.current_endpoint)
             try:
-                catalog = await self._operator.ask(LIST, ListRequest(names=[name]))
+                catalog = await self._operator.call(LIST, ListRequest(names=[name]))
             except EtcdError as error:
                 if error.code == Code.UNIMPLEMENTED:
                     unsupported.append(error)
                     continue
                 if isinstance(error, Unavailable | Timeout):
-                    await self.pause(0.1)
+                    await self.sleep_with_jitter(0.1)
                 raise
-            entries += [one.entry for one in catalog.keyspaces]
+            entries += [keyspace.entry for keyspace in catalog.keyspaces]
             for entry in entries:
                 if entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN):
                     self.upstream.prefer(self._operator.upstream.endpoints.current)

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from kvorum import errors
 from kvorum.client.calls.lease import grant, revoke
 from kvorum.client.core import Core
-from kvorum.client.exceptions import TOKEN_REFUSED, EtcdError, LeaseNotFound, Unavailable
+from kvorum.client.exceptions import TOKEN_REJECTED, EtcdError, LeaseNotFound, Unavailable
 from kvorum.client.exceptions import Timeout as TimedOut
 from kvorum.client.interfaces import Timeout, lost_at, renew_at
 from kvorum.client.settings import log
@@ -27,8 +27,8 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.wire import grpc
 from kvorum.wire.calls import ClientStream
 
-PAUSE_S: Final = 0.02
-PAUSE_MAX_S: Final = 0.5
+BACKOFF_FIRST_S: Final = 0.02
+BACKOFF_MAX_S: Final = 0.5
 """The backoff before the stream is reopened: none after a working stream, then doubled, with jitter."""
 
 
@@ -37,7 +37,7 @@ class AsyncLease:
 
     def __init__(self, core: Core, renewals: LeaseRenewer, ttl: int, id: int = 0) -> None:
         self._core = core
-        self._renewals = renewals
+        self._renewer = renewals
         self.id = id
         """The lease ID; 0 until it is granted."""
         self.ttl = ttl
@@ -56,7 +56,7 @@ class AsyncLease:
     async def open(self, *, timeout: Timeout = ...) -> Self:
         """Grant the lease, or adopt the one with the given ID, and keep it alive."""
         loop = asyncio.get_running_loop()
-        asked_at = loop.time()
+        sent_at = loop.time()
         if self.id:
             ttl = (await self._core.renew(self.id, timeout)).TTL
             if ttl <= 0:
@@ -65,17 +65,17 @@ class AsyncLease:
             reply = await grant(self._core, self.ttl, timeout=timeout)
             self.id, ttl = reply.ID, reply.TTL
         self.ttl = ttl
-        self._renewals.add(self, asked_at)
+        self._renewer.add(self, sent_at)
         return self
 
     async def leave(self) -> None:
         """Stop renewing the lease and let it expire."""
-        self._renewals.remove(self)
+        self._renewer.remove(self)
 
     async def close(self, *, timeout: Timeout = ...) -> None:
         """Revoke the lease, which deletes its keys. If no member is reachable, it is left to expire. Does nothing if it
         is closed or lost."""
-        if self._renewals.remove(self):
+        if self._renewer.remove(self):
             try:
                 await revoke(self._core, self.id, timeout)
             except LeaseNotFound:
@@ -118,15 +118,15 @@ class AsyncLease:
                 listener()
 
 
-class _Kept:
+class _Renewal:
     """A lease that is being renewed."""
 
-    __slots__ = ("asked", "due_at", "lease", "timer")
+    __slots__ = ("due_at", "lease", "send_times", "timer")
 
     def __init__(self, lease: AsyncLease, due_at: float) -> None:
         self.lease = lease
         self.due_at = due_at
-        self.asked: deque[float] = deque()
+        self.send_times: deque[float] = deque()
         """The send times of the renewals in flight."""
         self.timer: asyncio.TimerHandle | None = None
 
@@ -136,30 +136,30 @@ class LeaseRenewer:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._kept: dict[int, _Kept] = {}
+        self._renewals_by_id: dict[int, _Renewal] = {}
         self._stream: ClientStream | None = None
         self._address = ""
         self._token: str | None = None
-        self._pause_s = 0.0
+        self._backoff_s = 0.0
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    def add(self, lease: AsyncLease, asked_at: float) -> None:
-        """Renew it from now on; it was granted or renewed by a request sent at `asked_at`."""
-        kept = self._kept[lease.id] = _Kept(lease, renew_at(asked_at, lease.ttl))
-        self._lives(kept, asked_at)
+    def add(self, lease: AsyncLease, sent_at: float) -> None:
+        """Renew it from now on; it was granted or renewed by a request sent at `sent_at`."""
+        renewal = self._renewals_by_id[lease.id] = _Renewal(lease, renew_at(sent_at, lease.ttl))
+        self._extend_expiry(renewal, sent_at)
         self._wake.set()
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def remove(self, lease: AsyncLease) -> bool:
         """Stop renewing the lease. Returns whether it was being renewed."""
-        kept = self._kept.get(lease.id)
-        if kept is None or kept.lease is not lease:
+        renewal = self._renewals_by_id.get(lease.id)
+        if renewal is None or renewal.lease is not lease:
             return False
-        del self._kept[lease.id]
-        if kept.timer is not None:
-            kept.timer.cancel()
+        del self._renewals_by_id[lease.id]
+        if renewal.timer is not None:
+            renewal.timer.cancel()
         self._wake.set()
         return True
 
@@ -167,8 +167,8 @@ class LeaseRenewer:
         """Stop all renewals, and mark the leases as lost."""
         if self._task is not None:
             self._task.cancel()
-        for kept in list(self._kept.values()):
-            self._lose(kept)
+        for renewal in list(self._renewals_by_id.values()):
+            self._mark_lost(renewal)
 
     # The stream's handler.
 
@@ -176,24 +176,24 @@ class LeaseRenewer:
         try:
             reply = rpc.LeaseKeepAliveResponse.FromString(message)
         except DecodeError:
-            self._restart()
+            self._reopen_elsewhere()
             return
-        kept = self._kept.get(reply.ID)
-        if kept is None or not kept.asked:
+        renewal = self._renewals_by_id.get(reply.ID)
+        if renewal is None or not renewal.send_times:
             return
-        asked_at = kept.asked.popleft()
-        self._pause_s = 0.0
+        sent_at = renewal.send_times.popleft()
+        self._backoff_s = 0.0
         if reply.TTL <= 0:
-            self._lose(kept)
+            self._mark_lost(renewal)
         else:
-            kept.lease.ttl = reply.TTL
-            self._lives(kept, asked_at)
+            renewal.lease.ttl = reply.TTL
+            self._extend_expiry(renewal, sent_at)
 
     def on_end(self, code: int, text: str, _trailers: grpc.Metadata) -> None:
         self._stream = None
-        if text in TOKEN_REFUSED:
-            self._core.log_in_again(self._token)
-        elif self._core.fails_over(code, text):
+        if text in TOKEN_REJECTED:
+            self._core.invalidate_token(self._token)
+        elif self._core.should_fail_over(code, text):
             self._core.avoid(self._address)
         self._wake.set()
 
@@ -202,55 +202,54 @@ class LeaseRenewer:
 
     # Internals.
 
-    def _lives(self, kept: _Kept, asked_at: float) -> None:
-        ttl = kept.lease.ttl
-        kept.lease.ends_at = lost_at(asked_at, ttl)
-        if kept.timer is not None:
-            kept.timer.cancel()
-        kept.timer = asyncio.get_running_loop().call_at(kept.lease.ends_at, self._lose, kept)
+    def _extend_expiry(self, renewal: _Renewal, sent_at: float) -> None:
+        ttl = renewal.lease.ttl
+        renewal.lease.ends_at = lost_at(sent_at, ttl)
+        if renewal.timer is not None:
+            renewal.timer.cancel()
+        renewal.timer = asyncio.get_running_loop().call_at(renewal.lease.ends_at, self._mark_lost, renewal)
 
-    def _lose(self, kept: _Kept) -> None:
-        if self.remove(kept.lease):
-            kept.lease.on_lost()
+    def _mark_lost(self, renewal: _Renewal) -> None:
+        if self.remove(renewal.lease):
+            renewal.lease.on_lost()
 
-    def _restart(self) -> None:
-        """Reopen the stream at another endpoint."""
+    def _reopen_elsewhere(self) -> None:
         stream = self._stream
         if stream is not None:
             self._core.avoid(self._address)
             stream.cancel()
 
     async def _run(self) -> None:
-        """While there are leases: keep a stream, and send what is due."""
+        """While there are leases, keeps a stream open and sends the renewals that are due."""
         loop = asyncio.get_running_loop()
-        self._pause_s = 0.0
-        while self._kept:
+        self._backoff_s = 0.0
+        while self._renewals_by_id:
             self._wake.clear()
             if self._stream is None:
-                if self._pause_s:
-                    await asyncio.sleep(self._pause_s * random.uniform(0.5, 1.0))
-                self._pause_s = min(max(2 * self._pause_s, PAUSE_S), PAUSE_MAX_S)
+                if self._backoff_s:
+                    await asyncio.sleep(self._backoff_s * random.uniform(0.5, 1.0))
+                self._backoff_s = min(max(2 * self._backoff_s, BACKOFF_FIRST_S), BACKOFF_MAX_S)
                 try:
                     self._stream, self._address = await self._core.open(KEEP_ALIVE, self)
                 except EtcdError:
                     continue
                 self._token = self._core.token
-                for kept in self._kept.values():
-                    if kept.asked:
-                        kept.asked.clear()
-                        kept.due_at = loop.time()
+                for renewal in self._renewals_by_id.values():
+                    if renewal.send_times:
+                        renewal.send_times.clear()
+                        renewal.due_at = loop.time()
             now = loop.time()
-            for kept in list(self._kept.values()):
-                if kept.due_at <= now:
-                    if kept.asked:
-                        self._restart()
+            for renewal in list(self._renewals_by_id.values()):
+                if renewal.due_at <= now:
+                    if renewal.send_times:
+                        self._reopen_elsewhere()
                         break
-                    self._stream.send(rpc.LeaseKeepAliveRequest(ID=kept.lease.id).SerializeToString())
-                    kept.asked.append(now)
-                    kept.due_at = renew_at(now, kept.lease.ttl)
+                    self._stream.send(rpc.LeaseKeepAliveRequest(ID=renewal.lease.id).SerializeToString())
+                    renewal.send_times.append(now)
+                    renewal.due_at = renew_at(now, renewal.lease.ttl)
             if self._stream is None:
                 continue
-            next_at = min([kept.due_at for kept in self._kept.values()], default=now)
+            next_at = min([renewal.due_at for renewal in self._renewals_by_id.values()], default=now)
             try:
                 async with asyncio.timeout_at(next_at):
                     await self._wake.wait()

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, Protocol
 
 from kvorum.client import values
-from kvorum.client.requests import LeaseId, Sort, put_request, range_request, span
+from kvorum.client.requests import LeaseId, Sort, key_range_of, put_request, range_request
 from kvorum.client.values import Done, Text, to_bytes
 from kvorum.pb import rpc_pb2 as rpc
 
@@ -44,7 +44,7 @@ class Put:
         return rpc.RequestOp(request_put=self.to_request())
 
     def result(self, reply: rpc.ResponseOp) -> Any:
-        return values.written(reply.response_put)
+        return values.written_from_proto(reply.response_put)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ class Get:
     def to_message(self) -> rpc.RequestOp:
         return rpc.RequestOp(
             request_range=range_request(
-                span(self.key, self.prefix, self.start, self.end),
+                key_range_of(self.key, self.prefix, self.start, self.end),
                 limit=self.limit,
                 sort=self.sort,
                 descending=self.descending,
@@ -74,10 +74,10 @@ class Get:
         )
 
     def result(self, reply: rpc.ResponseOp) -> Any:
-        found = values.page(reply.response_range)
+        page = values.page_from_proto(reply.response_range)
         if self.key is None or self.count_only:
-            return found
-        return found.items[0] if found.items else None
+            return page
+        return page.items[0] if page.items else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,14 +93,14 @@ class Delete:
 
     def to_request(self) -> rpc.DeleteRangeRequest:
         """The protobuf message."""
-        key, end = span(self.key, self.prefix, self.start, self.end)
+        key, end = key_range_of(self.key, self.prefix, self.start, self.end)
         return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=self.previous)
 
     def to_message(self) -> rpc.RequestOp:
         return rpc.RequestOp(request_delete_range=self.to_request())
 
     def result(self, reply: rpc.ResponseOp) -> Any:
-        return values.deleted(reply.response_delete_range)
+        return values.deleted_from_proto(reply.response_delete_range)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,8 +135,8 @@ class Txn:
 
     def done(self, reply: rpc.TxnResponse, revision: int) -> Done:
         """The results by position."""
-        made = self.then if reply.succeeded else self.other
-        results = [operation.result(part) for operation, part in zip(made, reply.responses, strict=True)]
+        branch = self.then if reply.succeeded else self.other
+        results = [operation.result(part) for operation, part in zip(branch, reply.responses, strict=True)]
         return Done(reply.succeeded, revision, tuple(results))
 
 
@@ -170,27 +170,27 @@ _TARGETS: Final = {
 class _Number:
     """A numeric field of a key, for comparisons."""
 
-    __slots__ = ("_target", "_where")
+    __slots__ = ("_range", "_target")
 
     def __init__(
         self,
-        where: tuple[bytes, bytes],
+        key_range: tuple[bytes, bytes],
         target: Literal["version", "create_revision", "mod_revision", "lease"],
     ) -> None:
-        self._where = where
+        self._range = key_range
         self._target = target
 
     def __eq__(self, other: int) -> Condition:  # type: ignore[override]
-        return Condition(self._where, self._target, rpc.Compare.EQUAL, other)
+        return Condition(self._range, self._target, rpc.Compare.EQUAL, other)
 
     def __ne__(self, other: int) -> Condition:  # type: ignore[override]
-        return Condition(self._where, self._target, rpc.Compare.NOT_EQUAL, other)
+        return Condition(self._range, self._target, rpc.Compare.NOT_EQUAL, other)
 
     def __gt__(self, other: int) -> Condition:
-        return Condition(self._where, self._target, rpc.Compare.GREATER, other)
+        return Condition(self._range, self._target, rpc.Compare.GREATER, other)
 
     def __lt__(self, other: int) -> Condition:
-        return Condition(self._where, self._target, rpc.Compare.LESS, other)
+        return Condition(self._range, self._target, rpc.Compare.LESS, other)
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -198,22 +198,22 @@ class _Number:
 class _Value:
     """The value of a key, for comparisons. They all fail for a missing key."""
 
-    __slots__ = ("_where",)
+    __slots__ = ("_range",)
 
-    def __init__(self, where: tuple[bytes, bytes]) -> None:
-        self._where = where
+    def __init__(self, key_range: tuple[bytes, bytes]) -> None:
+        self._range = key_range
 
     def __eq__(self, other: Text) -> Condition:  # type: ignore[override]
-        return Condition(self._where, "value", rpc.Compare.EQUAL, to_bytes(other))
+        return Condition(self._range, "value", rpc.Compare.EQUAL, to_bytes(other))
 
     def __ne__(self, other: Text) -> Condition:  # type: ignore[override]
-        return Condition(self._where, "value", rpc.Compare.NOT_EQUAL, to_bytes(other))
+        return Condition(self._range, "value", rpc.Compare.NOT_EQUAL, to_bytes(other))
 
     def __gt__(self, other: Text) -> Condition:
-        return Condition(self._where, "value", rpc.Compare.GREATER, to_bytes(other))
+        return Condition(self._range, "value", rpc.Compare.GREATER, to_bytes(other))
 
     def __lt__(self, other: Text) -> Condition:
-        return Condition(self._where, "value", rpc.Compare.LESS, to_bytes(other))
+        return Condition(self._range, "value", rpc.Compare.LESS, to_bytes(other))
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -221,7 +221,7 @@ class _Value:
 class Key:
     """A key or a range, for building conditions: `Key("a").version == 3`. All numbers of a missing key are 0."""
 
-    __slots__ = ("_where",)
+    __slots__ = ("_range",)
 
     def __init__(
         self,
@@ -231,27 +231,27 @@ class Key:
         start: Text | None = None,
         end: Text | None = None,
     ) -> None:
-        self._where = span(key, prefix, start, end)
+        self._range = key_range_of(key, prefix, start, end)
 
     @property
     def value(self) -> _Value:
-        return _Value(self._where)
+        return _Value(self._range)
 
     @property
     def version(self) -> _Number:
-        return _Number(self._where, "version")
+        return _Number(self._range, "version")
 
     @property
     def create_revision(self) -> _Number:
-        return _Number(self._where, "create_revision")
+        return _Number(self._range, "create_revision")
 
     @property
     def mod_revision(self) -> _Number:
-        return _Number(self._where, "mod_revision")
+        return _Number(self._range, "mod_revision")
 
     @property
     def lease(self) -> _Number:
-        return _Number(self._where, "lease")
+        return _Number(self._range, "lease")
 
 
 def missing(key: Text) -> Condition:

@@ -41,15 +41,15 @@ def lease_id(lease: LeaseId) -> int:
     return number
 
 
-def span(
+def key_range_of(
     key: Text | None = None, prefix: Text | None = None, start: Text | None = None, end: Text | None = None
 ) -> tuple[bytes, bytes]:
     """The (key, range_end) of one key, a prefix, or [`start`, `end`).
 
     Raises TypeError unless exactly one is given, so that a forgotten argument cannot delete everything.
     """
-    given = (key is not None) + (prefix is not None) + (start is not None or end is not None)
-    if given != 1:
+    selectors = (key is not None) + (prefix is not None) + (start is not None or end is not None)
+    if selectors != 1:
         raise TypeError("specify a key, or prefix=, or start= and end=")
     if key is not None:
         return to_bytes(key), b""
@@ -60,7 +60,7 @@ def span(
 
 
 def range_request(
-    where: tuple[bytes, bytes],
+    key_range: tuple[bytes, bytes],
     *,
     limit: int = 0,
     revision: int = 0,
@@ -70,10 +70,9 @@ def range_request(
     keys_only: bool = False,
     count_only: bool = False,
 ) -> rpc.RangeRequest:
-    """Build a RangeRequest."""
     request = rpc.RangeRequest(
-        key=where[0],
-        range_end=where[1],
+        key=key_range[0],
+        range_end=key_range[1],
         limit=limit,
         revision=revision,
         serializable=serializable,
@@ -99,11 +98,10 @@ def put_request(key: Text, value: Text, lease: LeaseId | None, previous: bool) -
 
 
 def watch_request(
-    where: tuple[bytes, bytes], *, after: int | None, previous: bool, puts: bool, deletes: bool
+    key_range: tuple[bytes, bytes], *, after: int | None, previous: bool, puts: bool, deletes: bool
 ) -> rpc.WatchCreateRequest:
-    """Build a WatchCreateRequest."""
     request = rpc.WatchCreateRequest(
-        key=where[0], range_end=where[1], start_revision=0 if after is None else after + 1, prev_kv=previous
+        key=key_range[0], range_end=key_range[1], start_revision=0 if after is None else after + 1, prev_kv=previous
     )
     if not puts:
         request.filters.append(rpc.WatchCreateRequest.NOPUT)
@@ -112,8 +110,8 @@ def watch_request(
     return request
 
 
-def to_text(request: Message) -> str:
-    """A range as errors name it."""
+def format_range(request: Message) -> str:
+    """A request's range, for error messages."""
     key, end = getattr(request, "key", b""), getattr(request, "range_end", b"")
     name = key.decode("utf-8", "backslashreplace")
     return name if not end else f"{name} to {end.decode('utf-8', 'backslashreplace')}"

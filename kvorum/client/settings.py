@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     import ssl
 
 
-LIMITS: Final = ClientLimits(keepalive_interval_s=10.0, keepalive_timeout_s=5.0, backoff_max_s=1.0)
-"""Servers cut connections that ping more often than each 5 s, or without a call that is open."""
+DEFAULT_LIMITS: Final = ClientLimits(keepalive_interval_s=10.0, keepalive_timeout_s=5.0, backoff_max_s=1.0)
+"""Servers close connections that ping more often than every 5 s, or without an open call."""
 
 
 class TLS(NamedTuple):
@@ -75,19 +75,19 @@ class Settings:
         self.must_start_sync = auto_sync_s is not None
         """Auto-sync is enabled, but no event loop runs it yet."""
         self.on_sync: Callable[[Sequence[Endpoint]], None] | None = None
-        self.endpoints = read_endpoints(endpoints, tls)
-        self.identity = self._operator = Credentials(user, password, token)
+        self.endpoints = parse_endpoints(endpoints, tls)
+        self.credentials = self._operator_credentials = Credentials(user, password, token)
         self.keyspace = keyspace
         if keyspace is not None:
             from kvorum.keyspaces import NAME_RULE, is_name
 
             if not is_name(keyspace):
                 raise ValueError(f"invalid keyspace {keyspace!r}: {NAME_RULE}")
-            self.identity = Credentials(keyspace_user, keyspace_password, None, in_keyspace=True)
+            self.credentials = Credentials(keyspace_user, keyspace_password, None, in_keyspace=True)
         elif keyspace_user is not None or keyspace_password is not None:
             raise ValueError("a keyspace user requires a keyspace")
         self.timeout_s = timeout_s
-        self.limits = limits or LIMITS
+        self.limits = limits or DEFAULT_LIMITS
         self.server_name = tls.server_name if tls is not None else None
         secure = tls is not None or self.endpoints[0].secure is True
         self.context = (tls or TLS()).context() if secure else None
@@ -99,22 +99,22 @@ class Settings:
         from copy import copy
 
         settings = copy(self)
-        settings.identity, settings.keyspace, settings.auto_sync_s = self._operator, None, None
+        settings.credentials, settings.keyspace, settings.auto_sync_s = self._operator_credentials, None, None
         return settings
 
 
-def read_endpoints(endpoints: str | Sequence[str], tls: TLS | None) -> tuple[Endpoint, ...]:
+def parse_endpoints(endpoints: str | Sequence[str], tls: TLS | None) -> tuple[Endpoint, ...]:
     """Raises ValueError for a malformed endpoint, or a scheme that conflicts with the others or with `tls`."""
-    given = [part.strip() for part in endpoints.split(",")] if isinstance(endpoints, str) else list(endpoints)
-    if not given:
+    texts = [part.strip() for part in endpoints.split(",")] if isinstance(endpoints, str) else list(endpoints)
+    if not texts:
         raise ValueError("no endpoints")
-    read = tuple(dict.fromkeys(parse_endpoint(one) for one in given))
-    secure = {endpoint.secure for endpoint in read}
+    parsed = tuple(dict.fromkeys(parse_endpoint(text) for text in texts))
+    secure = {endpoint.secure for endpoint in parsed}
     if True in secure and False in secure:
         raise ValueError("some endpoints are https, some http: all must be the same")
     if False in secure and tls is not None:
         raise ValueError("TLS is configured, but the endpoints are http")
-    return read
+    return parsed
 
 
 class PythonLog:
@@ -131,7 +131,7 @@ def log() -> logging.Logger:
     """The client's logger. It prints nothing unless the program configures logging."""
     import logging
 
-    found = logging.getLogger("kvorum")
-    if not found.handlers:
-        found.addHandler(logging.NullHandler())
-    return found
+    logger = logging.getLogger("kvorum")
+    if not logger.handlers:
+        logger.addHandler(logging.NullHandler())
+    return logger

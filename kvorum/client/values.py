@@ -269,70 +269,65 @@ def to_bytes(text: Text) -> bytes:
 
 
 _new: Final = tuple.__new__
-"""Spares the function that named tuples put before it, a third of the time."""
+"""Bypasses the named tuples' own constructor, which saves a third of the time."""
 
 
-def key_value(message: mvcc.KeyValue) -> KeyValue:
-    """From the API's message."""
+def key_value_from_proto(message: mvcc.KeyValue) -> KeyValue:
     return _new(
         KeyValue,
         (message.key, message.value, message.create_revision, message.mod_revision, message.version, message.lease),
     )
 
 
-def key_values(messages: Iterable[mvcc.KeyValue]) -> tuple[KeyValue, ...]:
-    """From the API's messages."""
+def key_values_from_proto(messages: Iterable[mvcc.KeyValue]) -> tuple[KeyValue, ...]:
     new = _new
     return tuple(
         [
-            new(KeyValue, (one.key, one.value, one.create_revision, one.mod_revision, one.version, one.lease))
-            for one in messages
+            new(KeyValue, (kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease))
+            for kv in messages
         ]
     )
 
 
-def event(message: mvcc.Event) -> Event:
-    """From the API's message."""
-    one = message.kv
-    item = _new(KeyValue, (one.key, one.value, one.create_revision, one.mod_revision, one.version, one.lease))
-    before = key_value(message.prev_kv) if message.HasField("prev_kv") else None
-    return _new(Event, ("delete" if message.type else "put", item, before))
+def event_from_proto(message: mvcc.Event) -> Event:
+    kv = message.kv
+    item = _new(KeyValue, (kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease))
+    previous = key_value_from_proto(message.prev_kv) if message.HasField("prev_kv") else None
+    return _new(Event, ("delete" if message.type else "put", item, previous))
 
 
-def events(messages: Iterable[mvcc.Event], previous: bool) -> list[Event]:
-    """From the API's messages; `previous`: they may say what was there before."""
-    if previous:
-        return [event(message) for message in messages]
+def events(messages: Iterable[mvcc.Event], has_previous: bool) -> list[Event]:
+    """`has_previous`: the messages may include previous values."""
+    if has_previous:
+        return [event_from_proto(message) for message in messages]
     new = _new
     return [
         new(
             Event,
             (
                 "delete" if message.type else "put",
-                new(KeyValue, (one.key, one.value, one.create_revision, one.mod_revision, one.version, one.lease)),
+                new(KeyValue, (kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)),
                 None,
             ),
         )
         for message in messages
-        for one in (message.kv,)
+        for kv in (message.kv,)
     ]
 
 
-def page(reply: rpc.RangeResponse) -> Page:
-    """From the API's message."""
-    return Page(key_values(reply.kvs), reply.count, reply.more, reply.header.revision)
+def page_from_proto(reply: rpc.RangeResponse) -> Page:
+    return Page(key_values_from_proto(reply.kvs), reply.count, reply.more, reply.header.revision)
 
 
-def written(reply: rpc.PutResponse) -> Written:
-    """From the API's message."""
-    return _new(Written, (reply.header.revision, key_value(reply.prev_kv) if reply.HasField("prev_kv") else None))
+def written_from_proto(reply: rpc.PutResponse) -> Written:
+    return _new(
+        Written, (reply.header.revision, key_value_from_proto(reply.prev_kv) if reply.HasField("prev_kv") else None)
+    )
 
 
-def deleted(reply: rpc.DeleteRangeResponse) -> Deleted:
-    """From the API's message."""
-    return Deleted(reply.deleted, reply.header.revision, key_values(reply.prev_kvs))
+def deleted_from_proto(reply: rpc.DeleteRangeResponse) -> Deleted:
+    return Deleted(reply.deleted, reply.header.revision, key_values_from_proto(reply.prev_kvs))
 
 
-def member(message: rpc.Member) -> Member:
-    """From the API's message."""
+def member_from_proto(message: rpc.Member) -> Member:
     return Member(message.ID, message.name, tuple(message.peerURLs), tuple(message.clientURLs), message.isLearner)

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from kvorum.client import api, values
 from kvorum.client.exceptions import (
     NOT_ACTIVE,
-    TOKEN_REFUSED,
+    TOKEN_REJECTED,
     Busy,
     Closed,
     Compacted,
@@ -26,12 +26,12 @@ from kvorum.client.exceptions import (
     RolledBack,
     Timeout,
     Unavailable,
-    fault,
+    error_from_status,
 )
-from kvorum.client.requests import to_text
+from kvorum.client.requests import format_range
 from kvorum.client.rollback import is_rolled_back
 from kvorum.client.settings import log
-from kvorum.client.transport.replies import unreadable
+from kvorum.client.transport.replies import unmarshal_error_status
 from kvorum.client.values import Change, Event
 from kvorum.errors import CODE_NAMES, Code
 from kvorum.methods import WATCH
@@ -43,24 +43,24 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-PAUSE_S: Final = 0.02
-PAUSE_MAX_S: Final = 1.0
-"""Before a stream is opened again: none the first time, then doubled, with jitter."""
+BACKOFF_FIRST_S: Final = 0.02
+BACKOFF_MAX_S: Final = 1.0
+"""The backoff before a stream is reopened: none the first time, then doubled, with jitter."""
 
-READY_CHANGES: Final = 1000
+MAX_BATCH_CHANGES: Final = 1000
 """The most changes decoded in one batch."""
 
-LOGINS: Final = 2
+MAX_LOGINS: Final = 2
 """Consecutive rejected tokens before the watch fails."""
 
-QUIET_S: Final = 5.0
+IDLE_PROBE_S: Final = 5.0
 """A watch that has received nothing for this long requests progress. The response keeps load balancers from closing the
 stream, and advances the revision at which the watch resumes, which compaction would otherwise overtake."""
 
-QUIET_BACKOFF: Final = 3
+IDLE_PROBE_MAX_FACTOR: Final = 3
 """The interval grows up to this factor while the server ignores the requests, as etcd's proxy does."""
 
-_WHOLE_STREAM: Final = -1
+_BROADCAST_WATCH_ID: Final = -1
 """The watch ID in the response to a progress request."""
 
 _PROGRESS_REQUEST: Final = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString()
@@ -81,7 +81,7 @@ class AsyncWatchReplies:
         """`progress` includes progress notifications. `seen` is a revision that the cluster is known to have
         reached."""
         self._core = core
-        self._tells_progress = progress
+        self._yields_progress = progress
         self._request = rpc.WatchCreateRequest()
         self._request.CopyFrom(request)
         self.tells_previous = request.prev_kv
@@ -92,33 +92,37 @@ class AsyncWatchReplies:
         of some etcd releases sends."""
         self.seen = seen
         self._first_revision = request.start_revision
-        self._reached = 0
+        self._progress_revision = 0
         """The revision of the last progress notification since the last event."""
-        self._confirmed = 0
+        self._confirmed_revision = 0
         """The revision of the notification before that one."""
-        self._quiet_at = 0.0
+        self._probe_at = 0.0
         """When to request progress, by the monotonic clock; 0 until the reader waits for the next message."""
-        self._unanswered = 0
+        self._probes_without_response = 0
         """Such requests since the last message."""
-        self._requested = 0
+        self._pending_progress_requests = 0
         """The caller's own progress requests that have no response yet."""
         self._call: OpenCall | None = None
-        self._pause_s = 0.0
-        self._refusals = 0
-        self._rejection = ""
+        self._backoff_s = 0.0
+        self._token_rejections = 0
+        self._inactive_error = ""
         """The error of an inactive cluster, if one has rejected the watch since it was last established."""
         self._token: str | None = None
-        self._held: rpc.WatchResponse | None = None
+        self._fragments: rpc.WatchResponse | None = None
         """The fragments of a response received so far."""
-        self._singly = 0
+        self._unbatchable_count = 0
         """This many pending messages must be parsed one by one, since some hold more than events."""
-        self._end: EtcdError | None = None
-        """Why there will be no more replies."""
+        self._final_error: EtcdError | None = None
+        """The error that has closed the watch."""
 
     @property
     def revision(self) -> int:
         """All changes up to this revision were delivered."""
-        return max(self.next_revision - 1, self._confirmed) if self._confirmed else self.next_revision - 1
+        return (
+            max(self.next_revision - 1, self._confirmed_revision)
+            if self._confirmed_revision
+            else self.next_revision - 1
+        )
 
     @property
     def has_more(self) -> bool:
@@ -129,7 +133,7 @@ class AsyncWatchReplies:
     async def open(self) -> None:
         """Wait until the watch is established: no later change will be missed."""
         try:
-            async with self._core.within(self._core.timeout_s):
+            async with self._core.timeout_after(self._core.timeout_s):
                 if not self.next_revision:
                     self.next_revision = await self._read_revision() + 1
                 if self._call is None:
@@ -137,11 +141,11 @@ class AsyncWatchReplies:
         except TimeoutError as error:
             if isinstance(error, EtcdError):
                 raise
-            raise Unavailable(self._rejection or "timed out establishing the watch", Code.UNAVAILABLE) from None
+            raise Unavailable(self._inactive_error or "timed out establishing the watch", Code.UNAVAILABLE) from None
 
     async def _read_revision(self) -> int:
         key = self._request.key or (b"\0" if self._request.range_end else b"")
-        return (await self._core.ask(api.RANGE, rpc.RangeRequest(key=key, limit=1, keys_only=True))).header.revision
+        return (await self._core.call(api.RANGE, rpc.RangeRequest(key=key, limit=1, keys_only=True))).header.revision
 
     async def next(self) -> rpc.WatchResponse:
         """The next response, with complete revisions. Raises Closed after `close`. Cancelling it loses nothing."""
@@ -161,7 +165,7 @@ class AsyncWatchReplies:
     async def within(self, wanted: Callable[[], Coroutine[Any, Any, T]], timeout: float | None) -> T:
         """Await it with a timeout. Raises Timeout."""
         try:
-            async with self._core.within(timeout):
+            async with self._core.timeout_after(timeout):
                 return await wanted()
         except TimeoutError as error:
             if isinstance(error, EtcdError):
@@ -170,33 +174,32 @@ class AsyncWatchReplies:
 
     async def step(self) -> rpc.WatchResponse | None:
         """The next message, or None for an internal one. It may start with delivered events; see `next_revision`."""
-        if self._end is not None:
-            raise self._end
+        if self._final_error is not None:
+            raise self._final_error
         if self._call is None:
-            self._held = None
+            self._fragments = None
             await self._reopen()
-        if not self._quiet_at:
-            factor = min(self._unanswered, QUIET_BACKOFF) if self._unanswered else 1
-            self._quiet_at = time.monotonic() + QUIET_S * factor
-        reply = await self._read(self._quiet_at)
-        return None if reply is None else self._told(reply)
+        if not self._probe_at:
+            factor = min(self._probes_without_response, IDLE_PROBE_MAX_FACTOR) if self._probes_without_response else 1
+            self._probe_at = time.monotonic() + IDLE_PROBE_S * factor
+        reply = await self._read(self._probe_at)
+        return None if reply is None else self._filter_response(reply)
 
-    async def _probe(self, call: OpenCall) -> None:
-        """Request progress on a quiet stream."""
-        self._quiet_at = 0.0
-        self._unanswered += 1
+    async def _probe_idle_stream(self, call: OpenCall) -> None:
+        self._probe_at = 0.0
+        self._probes_without_response += 1
         try:
-            async with self._core.within(QUIET_S):
+            async with self._core.timeout_after(IDLE_PROBE_S):
                 await call.send(_PROGRESS_REQUEST)
                 # A server ignores progress requests while it is below the watch's start. Behind a proxy, which keeps
                 # the stream open while the members restart, that is the only sign of a rollback.
-                if self._unanswered > 1:
+                if self._probes_without_response > 1:
                     await self._check_rollback()
         except RolledBack:
             raise
         except (RpcError, EtcdError, TimeoutError) as error:
             # The next read reports a broken stream. An intact one stays valid, even after its token has expired.
-            log().info("probing the quiet watch of %s failed: %r", to_text(self._request), error)
+            log().info("probing the quiet watch of %s failed: %r", format_range(self._request), error)
 
     @property
     def _highest_seen(self) -> int:
@@ -205,8 +208,8 @@ class AsyncWatchReplies:
 
     async def _check_rollback(self) -> None:
         seen = self._highest_seen
-        if await is_rolled_back(partial(self._core.ask, api.RANGE), self._request.key, seen):
-            raise self._fail(RolledBack.below(seen, to_text(self._request))) from None
+        if await is_rolled_back(partial(self._core.call, api.RANGE), self._request.key, seen):
+            raise self._fail(RolledBack.below(seen, format_range(self._request))) from None
 
     def step_now(self) -> rpc.WatchResponse | None:
         """Like `step`, for messages that have already arrived. Plain responses are concatenated and parsed as one,
@@ -214,53 +217,53 @@ class AsyncWatchReplies:
         call = self._call
         if call is None:
             return None  # it has just been closed
-        if self._singly:
-            self._singly -= 1
-        elif len(call.pending) > 1 and self._held is None:
+        if self._unbatchable_count:
+            self._unbatchable_count -= 1
+        elif len(call.pending) > 1 and self._fragments is None:
             try:
                 joined = rpc.WatchResponse.FromString(b"".join(call.pending))
             except DecodeError:
                 joined = None
             if joined is not None and not (joined.created or joined.canceled or joined.fragment):
                 call.clear_pending()
-                return self._told(self._core.from_watch(joined))
-            self._singly = len(call.pending) - 1
+                return self._filter_response(self._core.rewrite_watch_response(joined))
+            self._unbatchable_count = len(call.pending) - 1
         reply = self._parse(call, call.pop())
-        return None if reply is None else self._told(reply)
+        return None if reply is None else self._filter_response(reply)
 
-    def _told(self, reply: rpc.WatchResponse) -> rpc.WatchResponse | None:
-        """What the caller gets of a reply, if anything."""
-        self._quiet_at = 0.0
-        self._unanswered = 0
+    def _filter_response(self, reply: rpc.WatchResponse) -> rpc.WatchResponse | None:
+        """The response to deliver to the caller, if any. Reassembles fragments."""
+        self._probe_at = 0.0
+        self._probes_without_response = 0
         if not reply.events:
-            return None if reply.created else self._progress(reply)
-        self._reached = self._confirmed = 0
-        if self._held is not None:
-            self._held.events.extend(reply.events)
-            self._held.fragment = reply.fragment
-            reply = self._held
-        self._held = reply if reply.fragment else None
-        self._pause_s = 0.0
+            return None if reply.created else self._on_progress(reply)
+        self._progress_revision = self._confirmed_revision = 0
+        if self._fragments is not None:
+            self._fragments.events.extend(reply.events)
+            self._fragments.fragment = reply.fragment
+            reply = self._fragments
+        self._fragments = reply if reply.fragment else None
+        self._backoff_s = 0.0
         return None if reply.fragment else reply
 
     async def request_progress(self) -> None:
         """Request a progress notification. The server sends it only if the watch has caught up."""
         call = self._call
         if call is not None:
-            self._requested += 1
+            self._pending_progress_requests += 1
             await call.send(_PROGRESS_REQUEST)
 
     def close(self) -> None:
         """End the watch."""
-        self._end = self._end or Closed("the watch is closed", Code.CANCELLED)
-        self._core.end()
-        self._leave()
+        self._final_error = self._final_error or Closed("the watch is closed", Code.CANCELLED)
+        self._core.on_watch_closed()
+        self._cancel_stream()
 
     def go_back(self, revision: int) -> None:
         """Deliver the events from this revision again."""
         self.next_revision = revision
-        self._reached = self._confirmed = 0
-        self._leave()
+        self._progress_revision = self._confirmed_revision = 0
+        self._cancel_stream()
 
     def forget(self) -> object:
         """Reset in a forked child. Returns the parent's objects, which must not be closed here."""
@@ -269,13 +272,13 @@ class AsyncWatchReplies:
 
     def _fail(self, error: EtcdError) -> EtcdError:
         """Fail the watch permanently with this error."""
-        self._end = self._end or error
-        self._leave()
-        return self._end
+        self._final_error = self._final_error or error
+        self._cancel_stream()
+        return self._final_error
 
-    def _leave(self) -> None:
+    def _cancel_stream(self) -> None:
         call, self._call = self._call, None
-        self._singly = 0
+        self._unbatchable_count = 0
         if call is not None:
             call.cancel()
 
@@ -283,38 +286,38 @@ class AsyncWatchReplies:
         """Retry until the watch is established or has failed permanently."""
         if not self.next_revision:
             await self.open()
-        while self._call is None and self._end is None:
-            if self._pause_s:
-                await self._core.pause(self._pause_s)
-            self._pause_s = min(max(2 * self._pause_s, PAUSE_S), PAUSE_MAX_S)
+        while self._call is None and self._final_error is None:
+            if self._backoff_s:
+                await self._core.sleep_with_jitter(self._backoff_s)
+            self._backoff_s = min(max(2 * self._backoff_s, BACKOFF_FIRST_S), BACKOFF_MAX_S)
             try:
                 await self._try_open()
             except (Unavailable, Timeout, Busy):
-                self._leave()
-                if self._end is not None:
-                    raise self._end from None
+                self._cancel_stream()
+                if self._final_error is not None:
+                    raise self._final_error from None
             except BaseException:
-                self._leave()  # it may not have been asked for yet
+                self._cancel_stream()  # the create request may not have been sent yet
                 raise
 
     async def _try_open(self) -> None:
-        """One try; returns without a stream when it is worth another."""
+        """Makes one attempt; returns without a stream if it should be retried."""
         self._request.start_revision = self.next_revision = self.revision + 1
-        self._quiet_at = 0.0
-        if self._refusals > 1:
+        self._probe_at = 0.0
+        if self._token_rejections > 1:
             # The new token may be from an inactive cluster. A read finds the active one and logs in there.
             await self._read_revision()
         call = self._call = await self._core.stream(WATCH)
-        if self._end is not None:  # it was closed meanwhile
-            self._leave()
+        if self._final_error is not None:  # it was closed meanwhile
+            self._cancel_stream()
             return
         self._token = self._core.token
-        message = rpc.WatchRequest(create_request=self._core.to_watch(self._request)).SerializeToString()
-        with self._core.expecting():
+        message = rpc.WatchRequest(create_request=self._core.rewrite_watch_request(self._request)).SerializeToString()
+        with self._core.expect_response():
             try:
                 await call.send(message)
             except RpcError as error:
-                self._on_end(error)
+                self._on_stream_error(error)
                 return
             created = await self._read()
         if created is not None:
@@ -323,88 +326,88 @@ class AsyncWatchReplies:
             self.seen = max(self.seen, created.header.revision)
 
     async def _read(self, probe_at: float | None = None) -> rpc.WatchResponse | None:
-        """What comes next; None when the stream has ended and is to be opened again, or was quiet until `probe_at`."""
+        """The next response; None if the stream has closed and must be reopened, or was idle until `probe_at`."""
         call = self._call
         if call is None:
             return None  # it has just been closed
         try:
             message = await call.read(probe_at)
         except TimeoutError:
-            await self._probe(call)
+            await self._probe_idle_stream(call)
             return None
         except RpcError as error:
-            self._on_end(error)
+            self._on_stream_error(error)
             return None
         if message is None:
-            self._leave()
+            self._cancel_stream()
             return None
         return self._parse(call, message)
 
     def _parse(self, call: OpenCall, message: bytes) -> rpc.WatchResponse | None:
-        """The reply; None when it ends the stream, which is to be opened again."""
+        """Returns None if the response cancels the watch, which must then be reopened."""
         try:
-            reply = self._core.from_watch(rpc.WatchResponse.FromString(message))
+            reply = self._core.rewrite_watch_response(rpc.WatchResponse.FromString(message))
         except DecodeError as error:
-            raise self._fail(fault(*unreadable(error), call.address)) from None
+            raise self._fail(error_from_status(*unmarshal_error_status(error), call.address)) from None
         if reply.canceled:
             self._on_cancel(reply)
             return None
         if reply.created:
-            self._refusals = 0
-            self._rejection = ""
+            self._token_rejections = 0
+            self._inactive_error = ""
         return reply
 
-    def _on_end(self, error: RpcError) -> None:
+    def _on_stream_error(self, error: RpcError) -> None:
         """Raise the stream's error unless a new stream could succeed."""
         call = self._call
-        self._leave()
-        if self._end is not None:
+        self._cancel_stream()
+        if self._final_error is not None:
             return
         if error.text in NOT_ACTIVE:
-            self._rejection = error.text
-        if error.text in TOKEN_REFUSED:
-            self._refused(error.code, error.text)
-        elif self._core.fails_over(error.code, error.text):
+            self._inactive_error = error.text
+        if error.text in TOKEN_REJECTED:
+            self._on_token_rejected(error.code, error.text)
+        elif self._core.should_fail_over(error.code, error.text):
             if call is not None:
                 self._core.avoid(call.address)
         elif error.code not in (Code.INTERNAL, Code.UNKNOWN):
-            raise self._fail(fault(error.code, error.text, call.address if call is not None else ""))
+            raise self._fail(error_from_status(error.code, error.text, call.address if call is not None else ""))
 
     def _on_cancel(self, reply: rpc.WatchResponse) -> None:
-        """The server has ended the watch, or never began it."""
-        self._leave()
+        """The server has canceled the watch, or rejected its creation."""
+        self._cancel_stream()
         if reply.compact_revision:
-            raise self._fail(Compacted(revision=reply.compact_revision, watched=to_text(self._request)))
-        code, text = read_reason(reply.cancel_reason)
-        if text in TOKEN_REFUSED:
-            self._refused(code, text)
+            raise self._fail(Compacted(revision=reply.compact_revision, watched=format_range(self._request)))
+        code, text = parse_cancel_reason(reply.cancel_reason)
+        if text in TOKEN_REJECTED:
+            self._on_token_rejected(code, text)
         elif code != Code.UNAVAILABLE:
-            raise self._fail(fault(code, text or "the server has canceled the watch"))
+            raise self._fail(error_from_status(code, text or "the server has canceled the watch"))
 
-    def _refused(self, code: int, text: str) -> None:
+    def _on_token_rejected(self, code: int, text: str) -> None:
         """A new stream with a new token may help; the old stream keeps its own."""
-        self._refusals += 1
-        if self._refusals > LOGINS or not self._core.log_in_again(self._token):
-            raise self._fail(fault(code, text))
+        self._token_rejections += 1
+        if self._token_rejections > MAX_LOGINS or not self._core.invalidate_token(self._token):
+            raise self._fail(error_from_status(code, text))
 
-    def _progress(self, reply: rpc.WatchResponse) -> rpc.WatchResponse | None:
+    def _on_progress(self, reply: rpc.WatchResponse) -> rpc.WatchResponse | None:
         """Record a progress notification, and return it if the caller wants it. etcd before 3.5.8 may send one ahead of
         events that it covers, so it counts only when the next one follows with no event between them."""
-        self._confirmed = max(self._confirmed, self._reached)
-        self._reached = reply.header.revision
-        self.seen = max(self.seen, self._reached)
-        self._pause_s = 0.0
-        if reply.watch_id == _WHOLE_STREAM:
-            if not self._requested:
+        self._confirmed_revision = max(self._confirmed_revision, self._progress_revision)
+        self._progress_revision = reply.header.revision
+        self.seen = max(self.seen, self._progress_revision)
+        self._backoff_s = 0.0
+        if reply.watch_id == _BROADCAST_WATCH_ID:
+            if not self._pending_progress_requests:
                 return None
-            self._requested -= 1
-        return reply if self._tells_progress else None
+            self._pending_progress_requests -= 1
+        return reply if self._yields_progress else None
 
 
-def read_reason(reason: str) -> tuple[int, str]:
+def parse_cancel_reason(reason: str) -> tuple[int, str]:
     """(code, text) from the reason for a canceled watch: `rpc error: code = Unauthenticated desc = etcdserver: …`."""
-    head, mark, text = reason.partition(" desc = ")
-    if not mark:
+    head, separator, text = reason.partition(" desc = ")
+    if not separator:
         return Code.UNKNOWN, reason
     return _CODES.get(head.rpartition(" ")[2], Code.UNKNOWN), text
 
@@ -447,12 +450,12 @@ class AsyncWatch:
         """Wait until `ready` has a change. Returns False if the watch is closed."""
         ready, replies = self.ready, self.replies
         try:
-            while not ready or (replies.has_more and len(ready) < READY_CHANGES):
+            while not ready or (replies.has_more and len(ready) < MAX_BATCH_CHANGES):
                 reply = replies.step_now() if replies.has_more else await replies.step()
                 if reply is not None:
-                    replies.next_revision = changes_of(reply, replies.next_revision, ready, replies.tells_previous)
-        except EtcdError as end:  # raised again after the earlier changes are delivered
-            if not ready and not isinstance(end, Closed):
+                    replies.next_revision = append_changes(reply, replies.next_revision, ready, replies.tells_previous)
+        except EtcdError as error:  # raised again after the earlier changes are delivered
+            if not ready and not isinstance(error, Closed):
                 raise
         return bool(ready)
 
@@ -461,22 +464,22 @@ class AsyncWatch:
         self.replies.close()
 
 
-def changes_of(reply: rpc.WatchResponse, first: int, into: deque[Change], previous: bool = True) -> int:
-    """The events of a reply by revision, from `first` on; gives the revision after them. `previous`: they may say what
-    was there before."""
+def append_changes(reply: rpc.WatchResponse, first_revision: int, changes: deque[Change], previous: bool = True) -> int:
+    """Groups the events from `first_revision` on by revision, and returns the next revision. `previous`: the events may
+    include previous values."""
     events = values.events(reply.events, previous)
     revisions = [event.item.mod_revision for event in events]
     if not revisions:
-        return first
-    if revisions[0] < first:
-        events = [event for event in events if event.item.mod_revision >= first]
+        return first_revision
+    if revisions[0] < first_revision:
+        events = [event for event in events if event.item.mod_revision >= first_revision]
         revisions = [event.item.mod_revision for event in events]
     if len(set(revisions)) == len(revisions):  # nearly always: most writes are of one key
-        into.extend(map(Change, revisions, zip(events, strict=False)))
+        changes.extend(map(Change, revisions, zip(events, strict=False)))
     else:
         for revision, changed in groupby(events, _revision_of):
-            into.append(Change(revision, tuple(changed)))
-    return max(first, revisions[-1] + 1) if revisions else first
+            changes.append(Change(revision, tuple(changed)))
+    return max(first_revision, revisions[-1] + 1) if revisions else first_revision
 
 
 def _revision_of(event: Event) -> int:

@@ -26,9 +26,9 @@ _pipes: Final[WeakSet[IO[bytes]]] = WeakSet()
 
 def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = TIMEOUT_S) -> None:
     """Polls until `condition()` is true. Raises a TimeoutError that names `what`."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     while not condition():
-        waited_s = time.monotonic() - began
+        waited_s = time.monotonic() - started_at
         if waited_s > timeout_s:
             raise TimeoutError(f"waited {timeout_s} s for: {what}")
         # Many conditions cost a request. Backing off adds at most 2 % to a long wait.
@@ -59,15 +59,15 @@ class ProcessGroup:
 
     def pids(self) -> list[int]:
         """The processes that are still running, without the shell."""
-        found = []
+        running = []
         for pid in [int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit()]:
             with suppress(OSError):  # it has just exited, or belongs to another user
                 if pid != self._watchdog.pid and os.getpgid(pid) == self._watchdog.pid:
                     # In a container without an init, orphans stay zombies. A zombie's other threads may hold files.
                     status = Path(f"/proc/{pid}/status").read_bytes()
                     if b"State:\tZ" not in status or b"Threads:\t1\n" not in status:
-                        found.append(pid)
-        return found
+                        running.append(pid)
+        return running
 
 
 def _close_pipes() -> None:

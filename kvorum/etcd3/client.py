@@ -88,7 +88,7 @@ class MultiEndpointEtcd3Client:
         tls: TLS | None = None,
     ) -> None:
         """`failover` is always on. `tls` overrides the endpoints' `creds`. With a user, the client logs in now."""
-        self.endpoints = {one.netloc: one for one in endpoints}
+        self.endpoints = {endpoint.netloc: endpoint for endpoint in endpoints}
         tls = tls or tls_of(list(self.endpoints.values()))
         self.uses_secure_channel = tls is not None
         self.db = Client(
@@ -149,7 +149,7 @@ class MultiEndpointEtcd3Client:
             range_end=to_bytes(range_end or b""),
             sort_order=_ORDERS[sort_order],
             sort_target=_TARGETS[sort_target],
-            **_fields(rpc.RangeRequest, options),
+            **_set_options(rpc.RangeRequest, options),
         )
         return self._call(api.RANGE, request)
 
@@ -203,19 +203,19 @@ class MultiEndpointEtcd3Client:
 
     def put_if_not_exists(self, key: Text, value: Text, lease: object = None) -> bool:
         """Write a key only if it does not exist. Returns whether it was written."""
-        done, _ = self.transaction(
+        succeeded, _ = self.transaction(
             compare=[self.transactions.create(key) == 0],
             success=[self.transactions.put(key, value, lease=lease)],
         )
-        return done
+        return succeeded
 
     def replace(self, key: Text, initial_value: Text, new_value: Text) -> bool:
         """Compare and swap a key's value. Returns whether it was replaced."""
-        done, _ = self.transaction(
+        succeeded, _ = self.transaction(
             compare=[self.transactions.value(key) == initial_value],
             success=[self.transactions.put(key, new_value)],
         )
-        return done
+        return succeeded
 
     def delete(self, key: Text, prev_kv: bool = False, return_response: bool = False) -> Any:
         """Delete a key. Returns whether it existed, or the raw response with `return_response`."""
@@ -253,11 +253,11 @@ class MultiEndpointEtcd3Client:
     # Watches.
 
     def _watch(self, key: Text, options: Mapping[str, Any]) -> WatchReplies:
-        given = _fields(rpc.WatchCreateRequest, options)
-        if "range_end" in given:
-            given["range_end"] = to_bytes(given["range_end"])
-        request = rpc.WatchCreateRequest(key=to_bytes(key), **given)
-        replies = self.db.watch_replies(request, progress=bool(given.get("progress_notify")))
+        fields = _set_options(rpc.WatchCreateRequest, options)
+        if "range_end" in fields:
+            fields["range_end"] = to_bytes(fields["range_end"])
+        request = rpc.WatchCreateRequest(key=to_bytes(key), **fields)
+        replies = self.db.watch_replies(request, progress=bool(fields.get("progress_notify")))
         with translating():
             replies.open()
         return replies
@@ -286,30 +286,33 @@ class MultiEndpointEtcd3Client:
         watch_id = next(self._watch_ids)
         self._watches[watch_id] = replies
         threading.Thread(
-            target=self._tell, args=(watch_id, replies, callback), name=f"etcd3-watch-{watch_id}", daemon=True
+            target=self._deliver_to_callback,
+            args=(watch_id, replies, callback),
+            name=f"etcd3-watch-{watch_id}",
+            daemon=True,
         ).start()
         return watch_id
 
-    def _tell(self, watch_id: int, replies: WatchReplies, callback: Callable[[Any], object]) -> None:
+    def _deliver_to_callback(self, watch_id: int, replies: WatchReplies, callback: Callable[[Any], object]) -> None:
         while True:
-            told: object
+            result: object
             try:
-                told = _response(replies.next())
+                result = _response(replies.next())
             except Closed:
                 return
             except EtcdError as error:
-                told = translated(error)
+                result = translated(error)
             try:
-                callback(told)
+                callback(result)
             except Exception:
                 log().exception("a watch's callback has failed")
-            if isinstance(told, Exception):
+            if isinstance(result, Exception):
                 self._watches.pop(watch_id, None)
                 return
 
     def add_watch_prefix_callback(self, key_prefix: Text, callback: Callable[[Any], object], **kwargs: Any) -> int:
         """Like `add_watch_callback`, for a prefix."""
-        return self.add_watch_callback(key_prefix, callback, **_prefixed(key_prefix, kwargs))
+        return self.add_watch_callback(key_prefix, callback, **_with_prefix_end(key_prefix, kwargs))
 
     def cancel_watch(self, watch_id: int) -> None:
         """Cancel a callback's watch."""
@@ -337,11 +340,11 @@ class MultiEndpointEtcd3Client:
         self, key_prefix: Text, **kwargs: Any
     ) -> tuple[Iterator[WatchResponse], Callable[[], None]]:
         """Like `watch_response`, for a prefix."""
-        return self.watch_response(key_prefix, **_prefixed(key_prefix, kwargs))
+        return self.watch_response(key_prefix, **_with_prefix_end(key_prefix, kwargs))
 
     def watch_prefix(self, key_prefix: Text, **kwargs: Any) -> tuple[Iterator[Event], Callable[[], None]]:
         """Like `watch`, for a prefix."""
-        return self.watch(key_prefix, **_prefixed(key_prefix, kwargs))
+        return self.watch(key_prefix, **_with_prefix_end(key_prefix, kwargs))
 
     def watch_once_response(self, key: Text, timeout: float | None = None, **kwargs: Any) -> WatchResponse:
         """The first response. Raises WatchTimedOut."""
@@ -364,11 +367,11 @@ class MultiEndpointEtcd3Client:
         self, key_prefix: Text, timeout: float | None = None, **kwargs: Any
     ) -> WatchResponse:
         """Like `watch_once_response`, for a prefix."""
-        return self.watch_once_response(key_prefix, timeout=timeout, **_prefixed(key_prefix, kwargs))
+        return self.watch_once_response(key_prefix, timeout=timeout, **_with_prefix_end(key_prefix, kwargs))
 
     def watch_prefix_once(self, key_prefix: Text, timeout: float | None = None, **kwargs: Any) -> Event:
         """Like `watch_once`, for a prefix."""
-        return self.watch_once(key_prefix, timeout=timeout, **_prefixed(key_prefix, kwargs))
+        return self.watch_once(key_prefix, timeout=timeout, **_with_prefix_end(key_prefix, kwargs))
 
     # Leases and locks.
 
@@ -407,10 +410,10 @@ class MultiEndpointEtcd3Client:
     def members(self) -> Iterator[Member]:
         """All members."""
         reply = self._call(api.MEMBER_LIST, rpc.MemberListRequest())
-        return (self._member(one) for one in reply.members)
+        return (self._member(member) for member in reply.members)
 
-    def _member(self, one: rpc.Member) -> Member:
-        return Member(one.ID, one.name, list(one.peerURLs), list(one.clientURLs), self)
+    def _member(self, member: rpc.Member) -> Member:
+        return Member(member.ID, member.name, list(member.peerURLs), list(member.clientURLs), self)
 
     def add_member(self, urls: Sequence[str]) -> Member:
         """Add a member with these peer URLs."""
@@ -501,7 +504,7 @@ def client(
     return Etcd3Client(host, port, ca_cert, cert_key, cert_cert, timeout, user, password, grpc_options)
 
 
-def _fields(request: type[Q], options: Mapping[str, Any]) -> dict[str, Any]:
+def _set_options(request: type[Q], options: Mapping[str, Any]) -> dict[str, Any]:
     """The options that are set. Raises TypeError for one that is not a request field."""
     for name in options:
         if name not in request.DESCRIPTOR.fields_by_name:
@@ -517,5 +520,5 @@ def _response(reply: rpc.WatchResponse) -> WatchResponse:
     return WatchResponse(reply.header, [new_event(event) for event in reply.events])
 
 
-def _prefixed(prefix: Text, options: Mapping[str, Any]) -> dict[str, Any]:
+def _with_prefix_end(prefix: Text, options: Mapping[str, Any]) -> dict[str, Any]:
     return {**options, "range_end": prefix_range_end(to_bytes(prefix))}

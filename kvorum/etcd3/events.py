@@ -9,7 +9,8 @@ from kvorum.pb import rpc_pb2 as rpc
 
 
 class Event:
-    """A change of a key: has the key's fields (`value`, `mod_revision`, …), and those of before as `prev_value`…"""
+    """A change of a key. It has the key's fields (`value`, `mod_revision`, …), and the previous ones as `prev_value`
+    etc."""
 
     def __init__(self, event: mvcc.Event) -> None:
         self.key = event.kv.key

@@ -40,7 +40,7 @@ class ConnectionTimeoutError(Etcd3Exception):
 
 
 class PreconditionFailedError(Etcd3Exception):
-    """The cluster's state does not allow it."""
+    """The cluster's state does not allow the request."""
 
 
 class RevisionCompactedError(Etcd3Exception):
@@ -76,7 +76,7 @@ def translating() -> Iterator[None]:
     try:
         yield
     except exceptions.EtcdError as error:
-        other = translated(error)
-        if other is error:
+        mapped = translated(error)
+        if mapped is error:
             raise
-        raise other from error
+        raise mapped from error

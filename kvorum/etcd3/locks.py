@@ -40,29 +40,29 @@ class Lock:
     def acquire(self, timeout: float | None = ENTER_TIMEOUT_S) -> bool:
         """Wait up to `timeout` seconds, or indefinitely with None. Returns whether the lock was acquired."""
         client = self.etcd_client
-        give_up_at = None if timeout is None else time.monotonic() + timeout
+        deadline_at = None if timeout is None else time.monotonic() + timeout
         lease = client.lease(self.ttl)
         try:
             while True:
-                taken, responses = client.transaction(
+                acquired, responses = client.transaction(
                     compare=[client.transactions.create(self.key) == 0],
                     success=[client.transactions.put(self.key, self.uuid, lease=lease)],
                     failure=[client.transactions.get(self.key)],
                 )
-                if taken:
+                if acquired:
                     self.lease = lease
                     self.revision = responses[0].response_put.header.revision
                     return True
-                ((_, found),) = responses[0]
-                self.revision = found.mod_revision
-                left_s = None if give_up_at is None else give_up_at - time.monotonic()
-                if left_s is not None and left_s <= 0:
+                ((_, holder),) = responses[0]
+                self.revision = holder.mod_revision
+                remaining_s = None if deadline_at is None else deadline_at - time.monotonic()
+                if remaining_s is not None and remaining_s <= 0:
                     return False
                 with suppress(WatchTimedOut, RevisionCompactedError):
                     client.watch_once_response(
                         self.key,
-                        timeout=left_s,
-                        start_revision=found.response_header.revision + 1,
+                        timeout=remaining_s,
+                        start_revision=holder.response_header.revision + 1,
                         filters=[rpc.WatchCreateRequest.NOPUT],
                     )
                 # After the wait, so that the holder gets the whole TTL.

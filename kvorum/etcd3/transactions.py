@@ -9,7 +9,7 @@ from kvorum.pb import rpc_pb2 as rpc
 
 
 class BaseCompare:
-    """`transactions.value(key) == "x"`: the comparison is kept, and made by the server."""
+    """A comparison such as `transactions.value(key) == "x"`, which the server evaluates."""
 
     def __init__(self, key: str | bytes, range_end: str | bytes | None = None) -> None:
         self.key = key
@@ -63,7 +63,7 @@ class Value(BaseCompare):
 
 
 class Version(BaseCompare):
-    """How often a key was put."""
+    """The number of puts since the key's creation."""
 
     def build_compare(self, compare: rpc.Compare) -> None:
         compare.target = rpc.Compare.VERSION
@@ -71,7 +71,7 @@ class Version(BaseCompare):
 
 
 class Create(BaseCompare):
-    """The revision at which a key came into being."""
+    """The key's create revision."""
 
     def build_compare(self, compare: rpc.Compare) -> None:
         compare.target = rpc.Compare.CREATE
@@ -162,7 +162,7 @@ Operation = Put | Get | Delete | Txn
 
 
 class Transactions:
-    """All of the above by the names under which clients have them."""
+    """The comparisons and operations, as `client.transactions` exposes them."""
 
     value = Value
     version = Version

@@ -13,7 +13,7 @@ from typing import Any, Final
 from kvorum import errors
 from kvorum.client import api
 from kvorum.client.core import Core
-from kvorum.client.exceptions import NOT_APPLIED, TOKEN_REFUSED, AuthError, EtcdError, fault
+from kvorum.client.exceptions import NOT_APPLIED, TOKEN_REJECTED, AuthError, EtcdError, error_from_status
 from kvorum.client.interfaces import Timeout
 from kvorum.client.settings import TLS, Settings
 from kvorum.client.transport.endpoints import parse_endpoint
@@ -74,11 +74,11 @@ class Cluster:
         method = api.Method(self._prefix + method.path, method.request, method.reply)
         left = 1 if endpoint else len(self.endpoints)
         while True:
-            address = endpoint or core.current
+            address = endpoint or core.current_endpoint
             try:
                 if method.request is ReplicateRequest:
                     await self._wait_for_uploads(address)
-                return await core.ask(method, request, endpoint=address, timeout=timeout)
+                return await core.call(method, request, endpoint=address, timeout=timeout)
             except EtcdError as cause:
                 error = self._failed(cause, address)
             left -= 1
@@ -95,7 +95,7 @@ class Cluster:
         """Classifies an error, and prepares the next call for a retry."""
         status = Status(error.code if isinstance(error.code, Code) else Code.UNKNOWN, error.message)
         text = f"{self._role} {address}: {error.message}"
-        if error.message in (*_STALE_TOKEN, *TOKEN_REFUSED) and self._core.log_in_again(self._core.token):
+        if error.message in (*_STALE_TOKEN, *TOKEN_REJECTED) and self._core.invalidate_token(self._core.token):
             return Interrupted(text, status)
         if isinstance(error, AuthError) or error.message.startswith("auth: "):
             return ReplicationError(f"{text}: replication requires a user with the root role", status)
@@ -124,13 +124,13 @@ class Cluster:
                 await core.log_in(core.timeout_s)
                 stream = core.channel(endpoint).stream(self._prefix + path, {"token": core.token} if core.token else {})
         except EtcdError as error:
-            raise self._failed(error, core.current) from None
+            raise self._failed(error, core.current_endpoint) from None
         try:
             await stream.send(WatchRequest(create_request=request).SerializeToString())
             while (response := await stream.read()) is not None:
                 yield response
         except RpcError as error:
-            raise self._failed(fault(error.code, error.text), stream.address) from None
+            raise self._failed(error_from_status(error.code, error.text), stream.address) from None
         finally:
             stream.cancel()
         raise Interrupted(f"{self._role} {stream.address}: the watch was closed")
@@ -145,7 +145,7 @@ class Cluster:
                 async for reply in self._core.replies(method, SnapshotRequest()):
                     file.write(reply.blob)
             except EtcdError as error:
-                raise self._failed(error, self._core.current) from None
+                raise self._failed(error, self._core.current_endpoint) from None
             file.flush()
             await asyncio.to_thread(_check, os.dup(file.fileno()))
             yield SnapshotFile(file.fileno())
@@ -157,7 +157,7 @@ class Cluster:
 
     async def metric(self, name: str, endpoint: str | None = None) -> float:
         """See `Connection`."""
-        address = endpoint or self._core.current
+        address = endpoint or self._core.current_endpoint
         try:
             samples = await asyncio.to_thread(read_metrics, address, http_context(self._tls), METRICS_TIMEOUT_S)
         except OSError as error:

@@ -58,10 +58,10 @@ class ClientProtocol(asyncio.Protocol):
         to_resume = iter(finished_calls)
         try:
             for call in to_resume:
-                call.go_on()
+                call.resume()
         except BaseException:  # an interrupted task must not affect the others
             for call in to_resume:
-                self._loop.call_soon(call.go_on)
+                self._loop.call_soon(call.resume)
             self.wake(connection)
             raise
         self.write()

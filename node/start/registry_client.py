@@ -12,8 +12,8 @@ from google.protobuf.message import Message
 
 from kvorum import errors, methods
 from kvorum.client.transport.endpoints import Endpoints, parse_endpoint
-from kvorum.client.transport.replies import read_as
-from kvorum.client.transport.upstream import DialOptions, Upstream, encode
+from kvorum.client.transport.replies import parsing_callback
+from kvorum.client.transport.upstream import DialOptions, Upstream, encode_metadata
 from kvorum.errors import Code
 from kvorum.node.config import Discovery
 from kvorum.node.start import registry
@@ -127,8 +127,8 @@ class RegistryClient:
 
     async def _call_once(self, path: str, request: Message, response_type: type[M]) -> tuple[int, str, M]:
         future: asyncio.Future[tuple[int, str, M]] = asyncio.get_running_loop().create_future()
-        done = read_as(response_type, lambda *result: future.set_result(result))
-        metadata = encode({"token": self._token}) if self._token else None
+        done = parsing_callback(response_type, lambda *result: future.set_result(result))
+        metadata = encode_metadata({"token": self._token}) if self._token else None
         self._upstream.call(path, request.SerializeToString(), done, metadata, self._discovery.request_timeout_s)
         return await future
 

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum import methods as paths
-from kvorum.client.leasing.guards import lone_key, was_rejected
+from kvorum.client.leasing.guards import parse_single_key_range, was_rejected
 from kvorum.pb.election_pb2 import CampaignResponse, ProclaimRequest, ResignRequest
 from kvorum.pb.lock_pb2 import LockResponse, UnlockRequest
 from kvorum.pb.rpc_pb2 import (
@@ -62,7 +62,7 @@ def is_serializable(request: bytes) -> bool:
 
 def to_serializable(message: bytes) -> bytes:
     """The serializable form of a RangeRequest, with fields in order as clients encode them."""
-    if lone_key(message) is not None:
+    if parse_single_key_range(message) is not None:
         return message + SERIALIZABLE
     parsed_request = RangeRequest.FromString(message)
     parsed_request.serializable = True

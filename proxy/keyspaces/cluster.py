@@ -15,7 +15,7 @@ from kvorum.client.exceptions import NOT_ACTIVE
 from kvorum.client.transport.endpoint_sync import EndpointSync
 from kvorum.client.transport.endpoints import Endpoints
 from kvorum.client.transport.health import HealthProber
-from kvorum.client.transport.upstream import PendingCall, Upstream, encode
+from kvorum.client.transport.upstream import PendingCall, Upstream, encode_metadata
 from kvorum.errors import Code
 from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
@@ -40,8 +40,8 @@ class _ClusterUpstream(Upstream):
 
     serves_any_keyspace = True
 
-    def try_again(self, pending_call: PendingCall, text: str = "") -> bool:
-        return text not in NOT_ACTIVE and super().try_again(pending_call, text)
+    def retry_if_safe(self, pending_call: PendingCall, text: str = "") -> bool:
+        return text not in NOT_ACTIVE and super().retry_if_safe(pending_call, text)
 
     def on_rejection(self, endpoint: object) -> None:
         """The keyspace's transport looks for the active copy."""
@@ -150,7 +150,10 @@ class Cluster:
         self._token = ()
         reply = await self._call(methods.AUTHENTICATE, AuthenticateRequest(name=user, password=password))
         token = AuthenticateResponse.FromString(reply).token
-        self._token, self.operator_metadata = encode({"token": token}), encode({keyspaces.OPERATOR_TOKEN: token})
+        self._token, self.operator_metadata = (
+            encode_metadata({"token": token}),
+            encode_metadata({keyspaces.OPERATOR_TOKEN: token}),
+        )
 
     async def _read_catalog(self, names: set[str]) -> None:
         """Reads the entries with these names, or all."""
@@ -185,8 +188,8 @@ class Cluster:
 
     async def _call(self, path: str, request: Message) -> bytes:
         now = self._loop.time()
-        call = self.upstream.ask(path, request.SerializeToString(), self._token, now, now + TIMEOUT_S)
+        call = self.upstream.call_awaitable(path, request.SerializeToString(), self._token, now, now + TIMEOUT_S)
         await call
         if call.code:
             raise RpcError(call.code, call.text)
-        return call.answer
+        return call.reply_bytes

@@ -176,7 +176,7 @@ class KeyspaceService:
                     cluster.copies[keyspace] = [
                         item._replace(route=item.route._replace(cluster=name)) for item in copies
                     ]
-            cluster.upstream.on_change(partial(self._move_watches, name))
+            cluster.upstream.add_change_listener(partial(self._move_watches, name))
             self._pollers[name] = self._spawn(cluster.run())
         self._route_all()
 

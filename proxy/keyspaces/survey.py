@@ -78,7 +78,7 @@ class EndpointSurvey:
 
         def call(path: str, request: bytes) -> AwaitableCall:
             now = upstream.now()
-            return upstream.ask(path, request, (), now, now + TIMEOUT_S, endpoint)
+            return upstream.call_awaitable(path, request, (), now, now + TIMEOUT_S, endpoint)
 
         await (listing := call(methods.OPERATOR_LIST, _NO_ENTRY))
         if listing.code == Code.UNIMPLEMENTED:
@@ -86,10 +86,10 @@ class EndpointSurvey:
         else:
             await (status := call(methods.AUTH_STATUS, b""))  # needs neither a login nor a quorum
             if status.code:
-                upstream.endpoints.on_sick(endpoint)
+                upstream.endpoints.on_unhealthy(endpoint)
                 return
             try:
-                self._ids[endpoint] = AuthStatusResponse.FromString(status.answer).header.cluster_id
+                self._ids[endpoint] = AuthStatusResponse.FromString(status.reply_bytes).header.cluster_id
             except DecodeError:
                 self._ids[endpoint] = WITHOUT_KEYSPACES
         upstream.endpoints.on_up(endpoint)

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from kvorum import errors, keyspaces, methods
 from kvorum.client.exceptions import NOT_ACTIVE
-from kvorum.client.transport.standby import MARGIN_S
-from kvorum.client.transport.upstream import PATIENCE_S
+from kvorum.client.transport.standby import DEADLINE_MARGIN_S
+from kvorum.client.transport.upstream import RETRY_TIMEOUT_S
 from kvorum.errors import Code, Status
 from kvorum.proxy.keyspaces.cluster import Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls
@@ -26,7 +26,11 @@ REJECTIONS: Final = NOT_ACTIVE | {errors.OPERATOR_REQUIRED.message}
 
 def hold_timeout_s(timeout_s: float | None) -> float:
     """How long a call may be held. It fails before its deadline, so that the client learns that it was not applied."""
-    return PATIENCE_S if timeout_s is None else min(PATIENCE_S, timeout_s - min(MARGIN_S, timeout_s / 4))
+    return (
+        RETRY_TIMEOUT_S
+        if timeout_s is None
+        else min(RETRY_TIMEOUT_S, timeout_s - min(DEADLINE_MARGIN_S, timeout_s / 4))
+    )
 
 
 class _Paths(dict[str, str]):

@@ -7,7 +7,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvorum.client.transport.replies import unreadable
+from kvorum.client.transport.replies import unmarshal_error_status
 from kvorum.errors import ApiError, Code, Status
 from kvorum.proxy.namespaces.calls import SERVER_STREAMS, UNARY, MethodRewrite, StripReply
 from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
@@ -48,7 +48,7 @@ class ResponseFilter:
         try:
             return strip(self._namespace, message)
         except DecodeError as error:
-            raise ApiError(unreadable(error)) from None
+            raise ApiError(unmarshal_error_status(error)) from None
         except ForeignKeyError:
             # The text of the exception names a key that the caller must not see.
             raise ApiError(Status(Code.INTERNAL, "the reply holds keys outside of the namespace")) from None

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Final
 
 from kvorum.client.recipes.protocol import SESSION_TTL_S
-from kvorum.client.transport.replies import read_as
+from kvorum.client.transport.replies import parsing_callback
 from kvorum.methods import TIME_TO_LIVE
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from kvorum.proxy.tenants.shared_usage import Field, UsageRow
@@ -164,7 +164,7 @@ class LeaseChecks:
         while self._queue and self._in_flight < CHECKS_IN_FLIGHT:
             leases, lease = self._queue.pop()
             self._in_flight += 1
-            done = read_as(LeaseTimeToLiveResponse, partial(self._on_reply, leases, lease))
+            done = parsing_callback(LeaseTimeToLiveResponse, partial(self._on_reply, leases, lease))
             self._call(TIME_TO_LIVE, LeaseTimeToLiveRequest(ID=lease.id).SerializeToString(), done)
 
     def _on_reply(

@@ -10,7 +10,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.client.transport.replies import read_as
+from kvorum.client.transport.replies import parsing_callback
 from kvorum.client.transport.upstream import Upstream
 from kvorum.errors import ApiError, unmarshal_error
 from kvorum.methods import AUTHENTICATE, TIME_TO_LIVE
@@ -177,7 +177,7 @@ class TenantService:
                     revoke(connection, stream_id, head, message)
 
             request = LeaseTimeToLiveRequest(ID=lease_id, keys=True).SerializeToString()
-            on_reply = read_as(LeaseTimeToLiveResponse, done)
+            on_reply = parsing_callback(LeaseTimeToLiveResponse, done)
             self._upstream.call(TIME_TO_LIVE, request, on_reply, caller.metadata, head.timeout_s)
 
         return handle
@@ -193,7 +193,7 @@ class TenantService:
         except ApiError as error:
             connection.fail(stream_id, *error.status)
         else:
-            done = read_as(AuthenticateResponse, partial(self._on_authenticated, user, connection, stream_id))
+            done = parsing_callback(AuthenticateResponse, partial(self._on_authenticated, user, connection, stream_id))
             self._upstream.call(AUTHENTICATE, message, done, (), head.timeout_s)
 
     def _on_authenticated(

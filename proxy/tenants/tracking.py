@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.client.transport.interfaces import BasicTransport, Stream
-from kvorum.client.transport.replies import read_as
+from kvorum.client.transport.replies import parsing_callback
 from kvorum.errors import Status
 from kvorum.methods import AUTHENTICATE, RANGE, WATCH
 from kvorum.pb.rpc_pb2 import (
@@ -257,7 +257,7 @@ class UsageTracker:
                 callback()
 
         request = AuthenticateRequest(name=reader.user, password=reader.password)
-        read = read_as(AuthenticateResponse, done)
+        read = parsing_callback(AuthenticateResponse, done)
         self._upstream.call(AUTHENTICATE, request.SerializeToString(), read, (), CALL_TIMEOUT_S)
 
 
@@ -303,7 +303,7 @@ class UsageWatch:
                 self._on_page(page, revision, max_keys)
 
         request = RangeRequest(key=key, range_end=self._range[1], limit=max_keys, revision=revision)
-        self._tracker.call(RANGE, request.SerializeToString(), read_as(RangeResponse, done))
+        self._tracker.call(RANGE, request.SerializeToString(), parsing_callback(RangeResponse, done))
 
     def _on_page(self, page: RangeResponse, revision: int, max_keys: int) -> None:
         self.usage.on_page(page.kvs)
@@ -344,7 +344,7 @@ class UsageWatch:
     def query_revision(self, done: Callable[[int, str, RangeResponse], None]) -> None:
         """Query a lower bound of the cluster's revision."""
         request = RangeRequest(key=self._range[0], range_end=self._range[1], count_only=True, limit=1)
-        self._tracker.call(RANGE, request.SerializeToString(), read_as(RangeResponse, done))
+        self._tracker.call(RANGE, request.SerializeToString(), parsing_callback(RangeResponse, done))
 
     def resume(self, revision: int) -> None:
         """Resume after a lost stream, given a recent revision of the cluster."""

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvorum import errors
 from kvorum.client.transport.interfaces import UnaryTransport
-from kvorum.client.transport.replies import read_as
-from kvorum.client.transport.upstream import PATIENCE_S
+from kvorum.client.transport.replies import parsing_callback
+from kvorum.client.transport.upstream import RETRY_TIMEOUT_S
 from kvorum.errors import Code, Status
 from kvorum.methods import RANGE, STATUS, TXN, WATCH
 from kvorum.pb.rpc_pb2 import (
@@ -258,8 +258,8 @@ class WatchSession:
         self._send_check(ranges)
 
     def _send_check(self, ranges: list[Range]) -> None:
-        done = read_as(TxnResponse, partial(self._on_checked, ranges))
-        self._shared.upstream.call(TXN, permission_check_txn(ranges), done, self.metadata, PATIENCE_S)
+        done = parsing_callback(TxnResponse, partial(self._on_checked, ranges))
+        self._shared.upstream.call(TXN, permission_check_txn(ranges), done, self.metadata, RETRY_TIMEOUT_S)
 
     def _on_checked(self, ranges: list[Range], code: int, text: str, reply: TxnResponse) -> None:
         if self._closed:
@@ -297,7 +297,9 @@ class WatchSession:
                 self._end_streams(*RESTORED)
 
         range_request = RangeRequest(key=key, count_only=True).SerializeToString()
-        self._shared.upstream.call(RANGE, range_request, read_as(RangeResponse, done), self.metadata, PATIENCE_S)
+        self._shared.upstream.call(
+            RANGE, range_request, parsing_callback(RangeResponse, done), self.metadata, RETRY_TIMEOUT_S
+        )
 
     def _fetch_header(self) -> None:
         """Fetches a header before any check has succeeded: the Go client requires one even in a rejection."""
@@ -307,7 +309,7 @@ class WatchSession:
                 self.header = header_field(status.header)
                 self._respond_to_batch()
 
-        self._shared.upstream.call(STATUS, b"", read_as(StatusResponse, done), self.metadata, PATIENCE_S)
+        self._shared.upstream.call(STATUS, b"", parsing_callback(StatusResponse, done), self.metadata, RETRY_TIMEOUT_S)
 
     def _respond_to_batch(self) -> None:
         if not self.header:
@@ -402,7 +404,7 @@ class WatchSession:
                 self._has_ordered_progress = has_ordered_progress(version_of(status))
                 self._restart_progress_requests()
 
-        self._shared.upstream.call(STATUS, b"", read_as(StatusResponse, done), self.metadata, PATIENCE_S)
+        self._shared.upstream.call(STATUS, b"", parsing_callback(StatusResponse, done), self.metadata, RETRY_TIMEOUT_S)
 
     def _refresh(self) -> None:
         """Advances the groups' positions while there are no events."""

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from kvorum.client.exceptions import TOKEN_REFUSED
+from kvorum.client.exceptions import TOKEN_REJECTED
 from kvorum.pb.operator_pb2 import Changes, DescribeRequest, Progress, ReplicateRequest
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from loadtest.harness.cluster import running_cluster
@@ -452,7 +452,7 @@ def test_a_tenant_sees_its_use_and_its_keys(page, api, tenants_port):
     page.get_by_text('tenant "alpha" is over its limit: keys is 2').wait_for()
 
 
-@pytest.mark.parametrize("text", TOKEN_REFUSED)
+@pytest.mark.parametrize("text", TOKEN_REJECTED)
 def test_a_rejected_token_leads_to_the_login_form(page, text):
     page.allowed = ["400 (Bad Request)"]
     page.route("**/v3/kv/range", lambda route: route.fulfill(status=400, json={"code": 3, "message": text}))
@@ -461,7 +461,7 @@ def test_a_rejected_token_leads_to_the_login_form(page, text):
 
 
 def test_a_watch_with_a_rejected_token_leads_to_the_login_form(page):
-    reply = {"result": {"created": True, "canceled": True, "cancel_reason": TOKEN_REFUSED[1]}}
+    reply = {"result": {"created": True, "canceled": True, "cancel_reason": TOKEN_REJECTED[1]}}
     page.route("**/v3/watch", lambda route: route.fulfill(body=json.dumps(reply) + "\n"))
     page.goto("#/live")
     page.get_by_label("Password").wait_for()

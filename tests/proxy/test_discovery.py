@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvorum.client.transport.discovery import discover
+from kvorum.client.transport.discovery import discover_endpoints
 from kvorum.client.transport.endpoint_sync import endpoints_of
 from kvorum.client.transport.endpoints import Endpoint
 from kvorum.net.resolver import ResolveFailed
@@ -41,24 +41,24 @@ BOTH = Zone(
 
 def test_records_with_and_without_tls() -> None:
     secure, plain = Endpoint("a.example.com:2379", True), Endpoint("b.example.com:2380", False)
-    assert discover("example.com", "", True, BOTH, LOG) == (secure, plain)
-    assert discover("example.com", "", False, BOTH, LOG) == (secure,)
+    assert discover_endpoints("example.com", "", True, BOTH, LOG) == (secure, plain)
+    assert discover_endpoints("example.com", "", False, BOTH, LOG) == (secure,)
 
 
 def test_a_service_s_own_name() -> None:
     zone = Zone({"_etcd-client-ssl-blue._tcp.example.com": [SrvRecord("c.example.com.", 1, 0, 0)]})
-    assert discover("example.com", "blue", False, zone, LOG) == (Endpoint("c.example.com:1", True),)
+    assert discover_endpoints("example.com", "blue", False, zone, LOG) == (Endpoint("c.example.com:1", True),)
 
 
 def test_a_domain_without_records() -> None:
     text = f"dns lookup errors: lookup {SECURE}: no such host and lookup {PLAIN}: no such host"
     with pytest.raises(StartFailed, match=re.escape(text)):
-        discover("example.com", "", True, Zone({}), LOG)
+        discover_endpoints("example.com", "", True, Zone({}), LOG)
 
 
 def test_a_domain_without_members_that_can_be_trusted() -> None:
     with pytest.raises(StartFailed, match="no available endpoints"):
-        discover("example.com", "", False, Zone({PLAIN: [SrvRecord("b.example.com.", 1, 0, 0)]}), LOG)
+        discover_endpoints("example.com", "", False, Zone({PLAIN: [SrvRecord("b.example.com.", 1, 0, 0)]}), LOG)
 
 
 def test_members_that_serve_clients() -> None:

@@ -70,12 +70,12 @@ def test_when_all_are_lost_they_are_tried_in_turn() -> None:
 def test_a_sick_one_is_left_only_for_one_that_serves() -> None:
     endpoints = first_of(A, B)
     endpoints.on_up(B)
-    assert not endpoints.on_sick(A)
+    assert not endpoints.on_unhealthy(A)
     assert endpoints.current == A, "perhaps nobody serves"
-    assert not endpoints.on_sick(B)
+    assert not endpoints.on_unhealthy(B)
     assert not endpoints.on_up(A)
     assert endpoints.current == A, "it has recovered first"
-    endpoints.on_sick(A)
+    endpoints.on_unhealthy(A)
     assert endpoints.on_up(B)
     assert endpoints.current == B
 
@@ -83,7 +83,7 @@ def test_a_sick_one_is_left_only_for_one_that_serves() -> None:
 def test_one_that_cannot_be_reached_is_not_just_sick() -> None:
     endpoints = first_of(A, B)
     endpoints.on_down(B)
-    endpoints.on_sick(B)
+    endpoints.on_unhealthy(B)
     assert endpoints.health(B) is Health.DOWN
 
 
@@ -118,7 +118,7 @@ def test_the_one_in_use_is_known_and_left_whenever_another_serves_and_it_does_no
         else:
             assert isinstance(what, Endpoint)
             known = what in endpoints.all
-            changed = {"up": endpoints.on_up, "sick": endpoints.on_sick, "down": endpoints.on_down}[name](what)
+            changed = {"up": endpoints.on_up, "sick": endpoints.on_unhealthy, "down": endpoints.on_down}[name](what)
             assert known or not changed
             if name == "up" and known:
                 assert endpoints.serving

@@ -7,8 +7,8 @@ import pytest
 from kvorum import errors
 from kvorum.client.transport import upstream as upstream_module
 from kvorum.client.transport.endpoints import Endpoint
-from kvorum.client.transport.health import HealthProber, serves
-from kvorum.client.transport.upstream import Upstream, encode
+from kvorum.client.transport.health import HealthProber, is_healthy_status
+from kvorum.client.transport.upstream import Upstream, encode_metadata
 from kvorum.errors import Code
 from kvorum.methods import PUT, RANGE, WATCH
 from tests.proxy.fake_member import Ended, Fake, Told, ask, lose, until, with_members
@@ -24,7 +24,7 @@ async def test_all_calls_go_to_the_one_in_use(upstream: Upstream, one: Fake, oth
 @with_members(1)
 async def test_metadata_and_deadline_arrive(upstream: Upstream, one: Fake) -> None:
     told = Told()
-    upstream.call(RANGE, b"", told, encode({"token": "abc"}), 20.0)
+    upstream.call(RANGE, b"", told, encode_metadata({"token": "abc"}), 20.0)
     await told.answer
     assert one.heads[-1].metadata == {"token": ("abc",)}
     timeout_s = one.heads[-1].timeout_s
@@ -36,13 +36,13 @@ async def test_calls_that_never_left_go_to_the_next_whatever_they_are(
     upstream: Upstream, one: Fake, other: Fake
 ) -> None:
     changes: list[Endpoint] = []
-    upstream.on_change(lambda: changes.append(upstream.endpoints.current))
+    upstream.add_change_listener(lambda: changes.append(upstream.endpoints.current))
     await one.stop()
     assert (await ask(upstream, PUT))[0] == 0
     assert (await ask(upstream, RANGE))[0] == 0
     assert other.calls == [PUT, RANGE]
     assert changes == [other.endpoint]
-    assert upstream.changes == 1
+    assert upstream.endpoint_changes == 1
 
 
 @with_members(1)
@@ -100,7 +100,7 @@ async def test_calls_wait_while_nobody_can_be_reached(upstream: Upstream, one: F
     await one.stop()
     await other.stop()
     waiting = [asyncio.ensure_future(ask(upstream, path)) for path in (PUT, RANGE)]
-    await until(lambda: upstream.changes >= 4)
+    await until(lambda: upstream.endpoint_changes >= 4)
     assert not any(call.done() for call in waiting)
     await other.start()
     assert [code for code, _ in await asyncio.gather(*waiting)] == [0, 0]
@@ -113,7 +113,7 @@ async def test_they_wait_no_longer_than_their_own_deadline(upstream: Upstream, o
 
 
 def test_and_no_longer_than_a_member_would_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upstream_module, "PATIENCE_S", 0.1)
+    monkeypatch.setattr(upstream_module, "RETRY_TIMEOUT_S", 0.1)
 
     @with_members(1)
     async def check(upstream: Upstream, one: Fake) -> None:
@@ -139,7 +139,7 @@ async def test_a_stream_ends_with_its_member_and_the_next_goes_to_another(
 
 
 def test_endpoints_that_leave_the_cluster_are_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upstream_module, "RETIRE_S", 2.0)
+    monkeypatch.setattr(upstream_module, "RETIRE_GRACE_S", 2.0)
 
     @with_members(2)
     async def check(upstream: Upstream, one: Fake, other: Fake) -> None:
@@ -187,7 +187,7 @@ def test_a_member_that_does_not_serve_is_left_by_probing(monkeypatch: pytest.Mon
     ],
 )
 def test_what_a_probe_s_answer_says(status: tuple[int, str], is_serving: bool) -> None:
-    assert serves(*status) == is_serving
+    assert is_healthy_status(*status) == is_serving
 
 
 def test_without_a_member_that_serves_nobody_moves(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from kvorum.client.blocking.calls import BlockingCalls
 from kvorum.client.blocking.fast_path import FastPathCore
 from kvorum.client.blocking.runner import Runner
-from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, DEFAULT_TTL_S, LOCAL, Timeout, UnaryCore
+from kvorum.client.interfaces import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, DEFAULT_TTL_S, Timeout, UnaryCore
 from kvorum.client.settings import TLS, Settings
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Client(BlockingCalls):
 
     def __init__(
         self,
-        endpoints: str | Sequence[str] = LOCAL,
+        endpoints: str | Sequence[str] = DEFAULT_ENDPOINT,
         *,
         tls: TLS | None = None,
         user: str | None = None,
@@ -94,22 +94,21 @@ class Client(BlockingCalls):
             keyspace_user=keyspace_user,
             keyspace_password=keyspace_password,
         )
-        self._runner = Runner(self._close_inner, self._forget)
+        self._runner = Runner(self._close_inner, self._reset_after_fork)
         self._owns_runner = True
         core = FastPathCore(self._settings, self._runner, lambda: self._inner._core)
         self._core: UnaryCore = core
         if keyspace is not None:  # only the event loop's core routes to a keyspace
             self._core = self._inner._core
-        self._direct = core.direct
-        weakref.finalize(self, self._direct.close)
+        self._pool = core.pool
+        weakref.finalize(self, self._pool.close)
 
     @cached_property
     def _inner(self) -> AsyncClient:
-        """The client in the event loop."""
-        from kvorum.client.aio import client_of
-        from kvorum.client.core import core_of
+        from kvorum.client.aio import client_from_core
+        from kvorum.client.core import create_core
 
-        return client_of(core_of(self._settings))
+        return client_from_core(create_core(self._settings))
 
     @cached_property
     def _calls(self) -> FastPathCalls | AsyncClient:
@@ -125,11 +124,11 @@ class Client(BlockingCalls):
     def close(self) -> None:
         """Close all calls, watches and connections. Leases are no longer renewed, and expire. Idempotent."""
         if self._owns_runner:
-            lines = self.__dict__.get("_lines")
-            if lines is not None:
-                lines.close()
+            watch_connections = self.__dict__.get("_watch_connections")
+            if watch_connections is not None:
+                watch_connections.close()
             self._runner.close()
-            self._direct.close()
+            self._pool.close()
         elif not self._runner.closed:
             self._runner.run(self._inner.close())
 
@@ -150,12 +149,14 @@ class Client(BlockingCalls):
         timeout: Timeout = ...,
     ) -> Iterator[KeyValue]:
         """Iterate over a range of any size, paginated at one revision. `timeout` applies to each page."""
-        from kvorum.client.calls.kv import pages
-        from kvorum.client.requests import span
+        from kvorum.client.calls.kv import iter_pages
+        from kvorum.client.requests import key_range_of
 
-        where = span(None, prefix, start, end)
-        found = pages(self._inner._core, where, revision=revision, keys_only=keys_only, timeout=timeout)
-        for page in self._each(found):
+        key_range = key_range_of(None, prefix, start, end)
+        page_iterator = iter_pages(
+            self._inner._core, key_range, revision=revision, keys_only=keys_only, timeout=timeout
+        )
+        for page in self._iterate(page_iterator):
             yield from page.items
 
     def watch(
@@ -172,17 +173,17 @@ class Client(BlockingCalls):
     ) -> Watch:
         """Watch a key or a range, after revision `after` or from now on. `previous` includes the previous values."""
         from kvorum.client.blocking.watch import Watch
-        from kvorum.client.requests import span, watch_request
+        from kvorum.client.requests import key_range_of, watch_request
         from kvorum.client.watch import AsyncWatch
 
-        where = span(key, prefix, start, end)
-        request = watch_request(where, after=after, previous=previous, puts=puts, deletes=deletes)
-        line = self._watch_line()
-        if line is None:
+        key_range = key_range_of(key, prefix, start, end)
+        request = watch_request(key_range, after=after, previous=previous, puts=puts, deletes=deletes)
+        streams = self._reserve_watch_connection()
+        if streams is None:
             return Watch(self._runner, AsyncWatch(self._inner._core, request))
-        inner = AsyncWatch(line, request)
-        line.serve(inner.replies, inner.ready)
-        return Watch(line, inner)
+        inner = AsyncWatch(streams, request)
+        streams.attach(inner.replies, inner.ready)
+        return Watch(streams, inner)
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, id: int = 0) -> Lease:
         """A lease that is kept alive in the background: `with db.lease(10) as lease`. `id` adopts an existing one."""
@@ -223,7 +224,7 @@ class Client(BlockingCalls):
 
     def leaders(self, name: Text) -> Iterator[KeyValue]:
         """Yield the current leader, then each new leader or value. Short-lived leaders may be skipped."""
-        return self._each(self._inner.leaders(name))
+        return self._iterate(self._inner.leaders(name))
 
     # Other recipes.
 
@@ -266,18 +267,18 @@ class Client(BlockingCalls):
 
     def namespace(self, prefix: Text) -> Client:
         """A client that sees only the keys under a prefix, without the prefix. It shares this client's connections."""
-        return self._seen_through(self._inner.namespace(prefix))
+        return self._wrap_layer(self._inner.namespace(prefix))
 
     def ordered(self) -> Client:
         """A client whose serializable reads never return an older revision than before, even from a member that lags.
         It shares this client's connections."""
-        return self._seen_through(self._inner.ordered())
+        return self._wrap_layer(self._inner.ordered())
 
     def leasing(self, prefix: Text) -> Client:
         """A client that caches the keys it reads until another client writes them. All writers must use a leasing
         client or proxy with the same `prefix`, which holds the protocol's own keys. Close it to release its keys.
         Raises TypeError on a namespaced, ordered or leasing client."""
-        return self._seen_through(self._inner.leasing(prefix))
+        return self._wrap_layer(self._inner.leasing(prefix))
 
     def service(self, name: Text) -> Service:
         """The registry of a service's instances, compatible with the Go client's naming package."""
@@ -291,7 +292,7 @@ class Client(BlockingCalls):
 
         return Mirror(self._runner, self._inner.mirror(prefix, revision=revision))
 
-    def _seen_through(self, inner: AsyncClient) -> Client:
+    def _wrap_layer(self, inner: AsyncClient) -> Client:
         client = Client.__new__(Client)
         client._inner = inner
         client._runner = self._runner
@@ -302,19 +303,19 @@ class Client(BlockingCalls):
 
     def log_in(self, *, timeout: Timeout = ...) -> None:
         """Authenticate now instead of at the first call, to detect a wrong password. Does nothing without a user."""
-        self._run(self._core.log_in(self._core.limit(timeout)))
+        self._run(self._core.log_in(self._core.resolve_timeout(timeout)))
 
     # Raw protobuf calls.
 
     def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
         """Send any unary request: `db.call(api.RANGE, RangeRequest(key=b"a"))`. `endpoint` selects the member."""
-        return self._run(self._core.ask(method, request, endpoint=endpoint, timeout=timeout))
+        return self._run(self._core.call(method, request, endpoint=endpoint, timeout=timeout))
 
     def replies(
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> Iterator[R]:
         """Yield the responses of a server-streaming call, such as `api.SNAPSHOT`."""
-        return self._each(self._inner.replies(method, request, endpoint=endpoint, timeout=timeout))
+        return self._iterate(self._inner.replies(method, request, endpoint=endpoint, timeout=timeout))
 
     def watch_replies(self, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0) -> WatchReplies:
         """A watch that yields raw responses, and resumes as `watch` does. `progress` includes progress notifications.
@@ -322,38 +323,38 @@ class Client(BlockingCalls):
         from kvorum.client.blocking.watch import WatchReplies
         from kvorum.client.watch import AsyncWatchReplies
 
-        line = self._watch_line()
-        if line is None:
+        streams = self._reserve_watch_connection()
+        if streams is None:
             return WatchReplies(
                 self._runner, AsyncWatchReplies(self._inner._core, request, progress=progress, seen=seen)
             )
-        inner = AsyncWatchReplies(line, request, progress=progress, seen=seen)
-        line.serve(inner)
-        return WatchReplies(line, inner)
+        inner = AsyncWatchReplies(streams, request, progress=progress, seen=seen)
+        streams.attach(inner)
+        return WatchReplies(streams, inner)
 
     # Internals.
 
     @cached_property
-    def _lines(self) -> WatchConnections | None:
+    def _watch_connections(self) -> WatchConnections | None:
         """Dedicated connections for watches; None with a layer or auto-sync, which need the event loop."""
         from kvorum.client.blocking.watch_connection import WatchConnections
 
         core = self._core
         if not isinstance(core, FastPathCore) or self._settings.auto_sync_s is not None:
             return None
-        lines = WatchConnections(self._settings, core, self._run)
-        core.direct.on_silent = lines.leave
-        return lines
+        watch_connections = WatchConnections(self._settings, core, self._run)
+        core.pool.on_unresponsive = watch_connections.fail_over_from
+        return watch_connections
 
-    def _watch_line(self) -> BlockingStreams | None:
+    def _reserve_watch_connection(self) -> BlockingStreams | None:
         """A dedicated connection for one watch; None if it shares the event loop's."""
-        lines = self._lines
-        return lines.begin() if lines is not None and not self._runner.closed else None
+        watch_connections = self._watch_connections
+        return watch_connections.reserve() if watch_connections is not None and not self._runner.closed else None
 
     def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         # While another thread uses the fast path, the whole call runs in the loop: shared code is several times faster
         # there than in threads that have just woken up.
-        if isinstance(self._core, FastPathCore) and not self._runner.closed and not self._direct.is_busy:
+        if isinstance(self._core, FastPathCore) and not self._runner.closed and not self._pool.is_busy:
             try:
                 coroutine.send(None)
             except StopIteration as done:
@@ -367,11 +368,14 @@ class Client(BlockingCalls):
     async def _close_inner(self) -> None:
         await self._inner.close()
 
-    def _forget(self) -> object:
+    def _reset_after_fork(self) -> object:
         """Reset in a forked child; see `AsyncClient.forget`."""
-        self._direct.forget()
-        inner, lines = self.__dict__.get("_inner"), self.__dict__.get("_lines")
-        return (inner.forget() if inner is not None else None, lines.forget() if lines is not None else None)
+        self._pool.reset_after_fork()
+        inner, watch_connections = self.__dict__.get("_inner"), self.__dict__.get("_watch_connections")
+        return (
+            inner.reset_after_fork() if inner is not None else None,
+            watch_connections.reset_after_fork() if watch_connections is not None else None,
+        )
 
-    def _each(self, items: AsyncIterator[T]) -> Iterator[T]:
-        return self._runner.each(items)
+    def _iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
+        return self._runner.iterate(items)

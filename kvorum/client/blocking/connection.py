@@ -29,23 +29,21 @@ if TYPE_CHECKING:
 
 RECEIVE_BYTES: Final = 64 * 1024
 """From 128 KiB on the allocator maps fresh pages for each read, which costs twice what the rest of a call does."""
-IDLE_S: Final = 30.0
+MAX_IDLE_S: Final = 30.0
 """A socket that was idle this long is replaced, since a NAT or load balancer may have dropped it."""
 
-SILENCE_S: Final = 1.0
+UNRESPONSIVE_AFTER_S: Final = 1.0
 """With several endpoints and no response for this long, a read is retried in the event loop, and a write keeps waiting
 only if the server still accepts connections."""
 
-NO_TIME_S: Final = 0.001
+POLL_TIMEOUT_S: Final = 0.001
 """The timeout for reading data that has already arrived. A TLS record may be incomplete."""
 
-PAUSE_S: Final = 1.0
+RECONNECT_DELAY_S: Final = 1.0
 """After a failure, calls use the event loop for this long."""
 
 
 class CallResult(NamedTuple):
-    """The status and response of a call."""
-
     code: int
     text: str
     message: bytes
@@ -56,7 +54,7 @@ class ServerUnresponsive(ConnectionError):
     """The connection is open, but the server does not respond."""
 
 
-class _Waited(UnaryClientCall):
+class _BlockingCall(UnaryClientCall):
     """A call that a thread waits for."""
 
     __slots__ = ("code", "text")
@@ -87,11 +85,11 @@ class BlockingConnection:
         self._server_name = server_name
         self._limits = limits
         self.used_at = time.monotonic()
-        self._waits_ms = 0
+        self._timeout_ms = 0
         """The socket's timeout; 0 is none."""
-        self.refused = False
+        self.was_unprocessed = False
         """Whether the server certainly did not process the last call."""
-        self._socket = _connected(endpoint.address, timeout_s)
+        self._socket = _connect(endpoint.address, timeout_s)
         try:
             if tls is not None:
                 host = endpoint.address.rpartition(":")[0].strip("[]") if not _is_unix(endpoint) else "localhost"
@@ -101,69 +99,71 @@ class BlockingConnection:
                     raise ConnectionError("the server does not offer HTTP/2")
             self.connection = ClientConnection(
                 limits,
-                _no_wake,
+                _ignore_wake,
                 self.used_at,
                 authority="localhost" if _is_unix(endpoint) else endpoint.address,
                 scheme="http" if tls is None else "https",
                 user_agent=f"kvorum/{__version__}",
-                on_ready=_nothing,
-                on_unprocessed=self._unprocessed,
+                on_ready=_ignore_ready,
+                on_unprocessed=self._on_unprocessed,
             )
             self._socket.settimeout(None)
-            self.wait_for(timeout_s)
+            self.set_timeout(timeout_s)
             self._is_readable = readable_check(self._socket)
             while not self.connection.ready:
                 self.flush()
-                self.take(self.read())
+                self.dispatch(self.read())
         except BaseException:
             self._socket.close()
             raise
 
     @property
-    def has_more(self) -> bool:
+    def has_unread_data(self) -> bool:
         """Whether unread data has arrived."""
         return bool(self._is_readable()) or (self._tls is not None and self._socket.pending() > 0)  # type: ignore[attr-defined]
 
     @property
-    def usable(self) -> bool:
+    def is_usable(self) -> bool:
         """Whether a call can start. Reads what has arrived since the last call, which may close the connection."""
-        if time.monotonic() - self.used_at > IDLE_S:
+        if time.monotonic() - self.used_at > MAX_IDLE_S:
             return False
         try:
             while self._is_readable():
-                self.wait_for(NO_TIME_S)
-                self.take(self.read())
+                self.set_timeout(POLL_TIMEOUT_S)
+                self.dispatch(self.read())
         except OSError:  # includes an incomplete TLS record
             return False
         return self.connection.can_start
 
-    def ask(self, call: UnaryClientCall, silence_s: float | None, *, repeatable: bool) -> None:
-        """Send a call and wait for its end. Raises OSError for a lost connection or a timeout. `silence_s` is the
-        timeout if the call is idempotent or the server does not accept a new connection."""
+    def run_call(self, call: UnaryClientCall, unresponsive_after_s: float | None, *, idempotent: bool) -> None:
+        """Send a call and wait for its end. Raises OSError for a lost connection or a timeout. `unresponsive_after_s`
+        is the timeout if the call is idempotent or the server does not accept a new connection."""
         connection = self.connection
-        self.refused = False
+        self.was_unprocessed = False
         connection.start(call, time.monotonic())
         while call.done is not None:
-            left_s = None if call.deadline_at is None else call.deadline_at - time.monotonic()
-            if left_s is not None and left_s <= 0:
+            remaining_s = None if call.deadline_at is None else call.deadline_at - time.monotonic()
+            if remaining_s is not None and remaining_s <= 0:
                 raise TimeoutError
-            is_silence = silence_s is not None and (left_s is None or silence_s < left_s)
-            self.wait_for(silence_s if is_silence else left_s)
+            is_liveness_timeout = unresponsive_after_s is not None and (
+                remaining_s is None or unresponsive_after_s < remaining_s
+            )
+            self.set_timeout(unresponsive_after_s if is_liveness_timeout else remaining_s)
             try:
                 self.flush()
-                self.take(self.read())
+                self.dispatch(self.read())
             except TimeoutError:
-                if not is_silence:
+                if not is_liveness_timeout:
                     raise
-                if repeatable or not self._answers():
+                if idempotent or not self._server_accepts_connections():
                     raise ServerUnresponsive("the server is unresponsive") from None
-                silence_s = 2 * silence_s if silence_s is not None else None
+                unresponsive_after_s = 2 * unresponsive_after_s if unresponsive_after_s is not None else None
         self.used_at = time.monotonic()
 
-    def _answers(self) -> bool:
+    def _server_accepts_connections(self) -> bool:
         """Whether the server accepts a new HTTP/2 connection, which a hung process does not."""
         try:
-            BlockingConnection(self.endpoint, self._tls, self._server_name, self._limits, SILENCE_S).close()
+            BlockingConnection(self.endpoint, self._tls, self._server_name, self._limits, UNRESPONSIVE_AFTER_S).close()
         except OSError:
             return False
         return True
@@ -176,18 +176,18 @@ class BlockingConnection:
         with suppress(OSError):  # it is closed already
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # not SSLSocket's method, which drops the session
 
-    def _unprocessed(self, _call: object) -> bool:
-        self.refused = True
+    def _on_unprocessed(self, _call: object) -> bool:
+        self.was_unprocessed = True
         return False
 
-    def wait_for(self, seconds: float | None) -> None:
+    def set_timeout(self, seconds: float | None) -> None:
         """Set the socket's timeout, rounded up so that it rarely changes."""
-        waits_ms = 0 if seconds is None else int(seconds * 100 + 1) * 10
-        if waits_ms == self._waits_ms:
+        timeout_ms = 0 if seconds is None else int(seconds * 100 + 1) * 10
+        if timeout_ms == self._timeout_ms:
             return
-        self._waits_ms = waits_ms
+        self._timeout_ms = timeout_ms
         # Not SO_RCVTIMEO: each signal restarts that timer, and gevent's sockets ignore it.
-        self._socket.settimeout(waits_ms / 1000 or None)
+        self._socket.settimeout(timeout_ms / 1000 or None)
 
     def flush(self) -> None:
         """Send the pending output."""
@@ -210,14 +210,14 @@ class BlockingConnection:
 
     def read(self) -> bytes:
         """Wait for data. Raises TimeoutError."""
-        if WAIT_SLICE_S is not None and not self.has_more:
+        if WAIT_SLICE_S is not None and not self.has_unread_data:
             wait_readable(self._socket, WAIT_SLICE_S)
         data = self._socket.recv(RECEIVE_BYTES)
         if not data:
             raise ConnectionResetError("connection closed by the server")
         return data
 
-    def take(self, data: bytes) -> None:
+    def dispatch(self, data: bytes) -> None:
         """Dispatch received data to its calls."""
         self.connection.receive(data, time.monotonic())
         if self.connection.closed:
@@ -243,22 +243,23 @@ class ConnectionPool:
         self._server_name = server_name
         self._limits = limits
         self._lock = threading.Lock()
-        self._line: BlockingConnection | None = None
-        self._not_before = 0.0
-        self._replacement: Sequence[Endpoint] = ()
-        self._named: dict[Endpoint, ConnectionPool] = {}
-        self.on_silent: Callable[[str], object] = _untold_silence
+        self._connection: BlockingConnection | None = None
+        self._reconnect_at = 0.0
+        self._new_endpoints: Sequence[Endpoint] = ()
+        self._pools_by_endpoint: dict[Endpoint, ConnectionPool] = {}
+        self.on_unresponsive: Callable[[str], object] = _ignore_unresponsive
         """Called with the address of an unresponsive member."""
 
-    def to(self, endpoint: Endpoint) -> ConnectionPool | None:
-        """The fast path to one endpoint, if there can be one."""
+    def pool_for(self, endpoint: Endpoint) -> ConnectionPool | None:
         if endpoint.secure and self._tls is None:
             return None
-        named = self._named.get(endpoint)
-        if named is None:
+        pool = self._pools_by_endpoint.get(endpoint)
+        if pool is None:
             tls = None if endpoint.secure is False else self._tls
-            named = self._named.setdefault(endpoint, ConnectionPool((endpoint,), tls, self._server_name, self._limits))
-        return named
+            pool = self._pools_by_endpoint.setdefault(
+                endpoint, ConnectionPool((endpoint,), tls, self._server_name, self._limits)
+            )
+        return pool
 
     @property
     def is_busy(self) -> bool:
@@ -275,114 +276,118 @@ class ConnectionPool:
         """All endpoints, the current one first."""
         return list(self._endpoints)
 
-    def ask(
-        self, path: str, message: bytes, fields: Fields, timeout_s: float | None, *, repeatable: bool
+    def call(
+        self, path: str, message: bytes, fields: Fields, timeout_s: float | None, *, idempotent: bool
     ) -> CallResult | None:
         """The call's result, or None if it can safely be retried in the event loop."""
         if not self._lock.acquire(blocking=False):
             return None
         try:
-            return self._ask(path, message, fields, timeout_s, repeatable)
+            return self._call_locked(path, message, fields, timeout_s, idempotent)
         except BaseException:  # an interrupt leaves the connection in an unknown state
-            self._drop()
+            self._drop_connection()
             raise
         finally:
             self._lock.release()
 
     def replace(self, endpoints: Sequence[Endpoint]) -> None:
         """Switches to these endpoints at the next call. Safe from any thread."""
-        self._replacement = endpoints
+        self._new_endpoints = endpoints
 
     def avoid(self, address: str) -> None:
         """Switch to the next endpoint, because this one has reported that it cannot serve."""
         if self._lock.acquire(blocking=False):
             try:
                 if self.current.address == address:
-                    self._fail()
+                    self._fail_over()
             finally:
                 self._lock.release()
 
     def close(self) -> None:
         """Close the connection, even during another thread's call. A later call would reconnect."""
-        for named in list(self._named.values()):
-            named.close()
-        line = self._line
-        if line is not None:
-            line.interrupt()
+        for pool in list(self._pools_by_endpoint.values()):
+            pool.close()
+        connection = self._connection
+        if connection is not None:
+            connection.interrupt()
         with self._lock:
-            self._drop()
+            self._drop_connection()
 
-    def forget(self) -> None:
+    def reset_after_fork(self) -> None:
         """Reset in a forked child."""
-        for named in self._named.values():
-            named.forget()
+        for pool in self._pools_by_endpoint.values():
+            pool.reset_after_fork()
         self._lock = threading.Lock()
-        self._drop()
+        self._drop_connection()
 
-    def _ask(
-        self, path: str, message: bytes, fields: Fields, timeout_s: float | None, repeatable: bool
+    def _call_locked(
+        self, path: str, message: bytes, fields: Fields, timeout_s: float | None, idempotent: bool
     ) -> CallResult | None:
         now = time.monotonic()
-        if self._replacement:
-            self._take_replacement()
-        several = len(self._endpoints) > 1
-        line = self._line
-        if line is not None and not line.usable:
-            self._drop()
-            line = None
-        if line is None:
-            if now < self._not_before:
+        if self._new_endpoints:
+            self._apply_new_endpoints()
+        can_fail_over = len(self._endpoints) > 1
+        connection = self._connection
+        if connection is not None and not connection.is_usable:
+            self._drop_connection()
+            connection = None
+        if connection is None:
+            if now < self._reconnect_at:
                 return None
             try:
-                patience_s = SILENCE_S if several and (timeout_s is None or timeout_s > SILENCE_S) else timeout_s
-                line = self._line = BlockingConnection(
-                    self._endpoints[0], self._tls, self._server_name, self._limits, patience_s
+                connect_timeout_s = (
+                    UNRESPONSIVE_AFTER_S
+                    if can_fail_over and (timeout_s is None or timeout_s > UNRESPONSIVE_AFTER_S)
+                    else timeout_s
+                )
+                connection = self._connection = BlockingConnection(
+                    self._endpoints[0], self._tls, self._server_name, self._limits, connect_timeout_s
                 )
             except OSError:
-                self._fail()
+                self._fail_over()
                 return None
-        address = line.endpoint.address
-        call = _Waited(path, fields, None if timeout_s is None else now + timeout_s, message, _untold)
+        address = connection.endpoint.address
+        call = _BlockingCall(path, fields, None if timeout_s is None else now + timeout_s, message, _ignore_result)
         try:
-            line.ask(call, SILENCE_S if several else None, repeatable=repeatable)
+            connection.run_call(call, UNRESPONSIVE_AFTER_S if can_fail_over else None, idempotent=idempotent)
         except OSError as error:
-            self._fail()
+            self._fail_over()
             if isinstance(error, ServerUnresponsive):
-                self.on_silent(address)
-            if repeatable:
+                self.on_unresponsive(address)
+            if idempotent:
                 return None
             if isinstance(error, TimeoutError):
                 return CallResult(Code.DEADLINE_EXCEEDED, "context deadline exceeded", b"", address)
             return CallResult(Code.UNAVAILABLE, str(error), b"", address)
-        return None if line.refused else CallResult(call.code, call.text, call.reply or b"", address)
+        return None if connection.was_unprocessed else CallResult(call.code, call.text, call.reply or b"", address)
 
-    def _take_replacement(self) -> None:
+    def _apply_new_endpoints(self) -> None:
         import random
 
-        endpoints, self._replacement = self._replacement, ()
+        endpoints, self._new_endpoints = self._new_endpoints, ()
         if self.current not in endpoints:
-            self._drop()
+            self._drop_connection()
         added = [endpoint for endpoint in endpoints if endpoint not in self._endpoints]
         random.shuffle(added)
         self._endpoints = [endpoint for endpoint in self._endpoints if endpoint in endpoints] + added
 
-    def _fail(self) -> None:
+    def _fail_over(self) -> None:
         """Switch to the next endpoint, after a pause."""
-        self._drop()
+        self._drop_connection()
         self._endpoints.append(self._endpoints.pop(0))
-        self._not_before = time.monotonic() + PAUSE_S
+        self._reconnect_at = time.monotonic() + RECONNECT_DELAY_S
 
-    def _drop(self) -> None:
-        line, self._line = self._line, None
-        if line is not None:
-            line.close()
+    def _drop_connection(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
 
 
 def _is_unix(endpoint: Endpoint) -> bool:
     return endpoint.address.startswith("unix:")
 
 
-def _connected(address: str, timeout_s: float | None) -> socket.socket:
+def _connect(address: str, timeout_s: float | None) -> socket.socket:
     if address.startswith("unix:"):
         local = socket.socket(unix_family())
         with _closed_on_error(local):
@@ -393,33 +398,33 @@ def _connected(address: str, timeout_s: float | None) -> socket.socket:
     host = host.strip("[]")
     # A str would be IDNA-encoded, which imports a module and rejects names with empty labels.
     name: str | bytes = host.encode() if host.isascii() else host
-    made = socket.create_connection((name, int(port)), timeout_s)  # type: ignore[arg-type]  # it takes bytes, too
-    with _closed_on_error(made):
-        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        enable_keepalive(made)
-    return made
+    sock = socket.create_connection((name, int(port)), timeout_s)  # type: ignore[arg-type]  # it takes bytes, too
+    with _closed_on_error(sock):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        enable_keepalive(sock)
+    return sock
 
 
 @contextmanager
-def _closed_on_error(made: socket.socket) -> Iterator[None]:
+def _closed_on_error(sock: socket.socket) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        made.close()
+        sock.close()
         raise
 
 
-def _no_wake(_connection: object) -> None:
-    """All output is sent before anything is waited for."""
+def _ignore_wake(_connection: object) -> None:
+    """Not needed: output is flushed before every wait."""
 
 
-def _untold_silence(_address: str) -> None:
+def _ignore_unresponsive(_address: str) -> None:
     """The default: no listener."""
 
 
-def _untold(_code: int, _text: str, _message: bytes) -> None:
+def _ignore_result(_code: int, _text: str, _message: bytes) -> None:
     """The waiter reads the result from the call."""
 
 
-def _nothing() -> None:
+def _ignore_ready() -> None:
     """The constructor polls for readiness instead."""

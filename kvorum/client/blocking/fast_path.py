@@ -14,7 +14,14 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from kvorum.client.blocking.connection import ConnectionPool
-from kvorum.client.exceptions import NOT_ACTIVE, NOT_APPLIED, TOKEN_REFUSED, fault, may_be_applied, needs_failover
+from kvorum.client.exceptions import (
+    NOT_ACTIVE,
+    NOT_APPLIED,
+    TOKEN_REJECTED,
+    error_from_status,
+    may_be_applied,
+    needs_failover,
+)
 from kvorum.client.interfaces import Deadline, Timeout, UnaryCore
 from kvorum.client.settings import Settings
 from kvorum.client.transport.endpoints import parse_endpoint
@@ -35,20 +42,20 @@ class Loop(Protocol):
     """The client's event loop."""
 
     @property
-    def here(self) -> bool:
+    def in_loop_thread(self) -> bool:
         """Whether the caller runs in the loop's thread."""
 
 
 class FastPathCore:
-    """Sends calls on the fast path, or in the event loop through the core that `whole` returns."""
+    """Sends calls on the fast path, or in the event loop through the core that `get_loop_core` returns."""
 
-    def __init__(self, settings: Settings, loop: Loop, whole: Callable[[], UnaryCore]) -> None:
+    def __init__(self, settings: Settings, loop: Loop, get_loop_core: Callable[[], UnaryCore]) -> None:
         self._settings = settings
         self._loop = loop
-        self._whole = whole
-        self.direct = ConnectionPool(settings.endpoints, settings.context, settings.server_name, settings.limits)
-        settings.on_sync = self.direct.replace
-        self._met_inactive = False
+        self._get_loop_core = get_loop_core
+        self.pool = ConnectionPool(settings.endpoints, settings.context, settings.server_name, settings.limits)
+        settings.on_sync = self.pool.replace
+        self._saw_inactive_cluster = False
         """An inactive cluster issues tokens that the active one rejects. Only the event loop searches for the active
         one, so it then does all logins."""
 
@@ -57,113 +64,113 @@ class FastPathCore:
         return tuple(endpoint.address for endpoint in self._settings.endpoints)
 
     @property
-    def current(self) -> str:
-        return self.direct.current.address
+    def current_endpoint(self) -> str:
+        return self.pool.current.address
 
-    def limit(self, timeout: Timeout) -> float | None:
+    def resolve_timeout(self, timeout: Timeout) -> float | None:
         return timeout if isinstance(timeout, int | float) or timeout is None else self._settings.timeout_s
 
-    async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        left: float | EllipsisType | None = timeout
-        if self._settings.must_start_sync and not self._loop.here:
-            await to_the_loop()
-        if not self._loop.here:
-            limit_s = self.limit(timeout)
-            began = time.monotonic()
-            left = limit_s
-            logged_in = not self._settings.identity.must_log_in
+    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+        remaining: float | EllipsisType | None = timeout
+        if self._settings.must_start_sync and not self._loop.in_loop_thread:
+            await switch_to_loop()
+        if not self._loop.in_loop_thread:
+            total_timeout_s = self.resolve_timeout(timeout)
+            started_at = time.monotonic()
+            remaining = total_timeout_s
+            logged_in = not self._settings.credentials.must_log_in
             if not logged_in:
-                deadline = Deadline(limit_s)
-                logged_in = self._log_in_directly(limit_s)
-                left = deadline.left_s
+                deadline = Deadline(total_timeout_s)
+                logged_in = self._try_fast_login(total_timeout_s)
+                remaining = deadline.remaining_s
             if logged_in:
-                reply = self._ask_directly(method, request, endpoint, left)
+                reply = self._try_fast_call(method, request, endpoint, remaining)
                 if reply is not None:
                     return reply
-            left = None if limit_s is None else max(0.0, limit_s - (time.monotonic() - began))
-            await to_the_loop()
-        return await self._whole().ask(method, request, endpoint=endpoint, timeout=left)
+            remaining = None if total_timeout_s is None else max(0.0, total_timeout_s - (time.monotonic() - started_at))
+            await switch_to_loop()
+        return await self._get_loop_core().call(method, request, endpoint=endpoint, timeout=remaining)
 
     async def log_in(self, timeout_s: float | None) -> None:
         deadline = Deadline(timeout_s)
-        if not self._loop.here:
-            if self._log_in_directly(timeout_s):
+        if not self._loop.in_loop_thread:
+            if self._try_fast_login(timeout_s):
                 return
-            await to_the_loop()
-        await self._whole().log_in(deadline.left_s)
+            await switch_to_loop()
+        await self._get_loop_core().log_in(deadline.remaining_s)
 
     async def renew(self, lease: int, timeout: Timeout) -> rpc.LeaseKeepAliveResponse:
-        if not self._loop.here:
-            await to_the_loop()
-        return await self._whole().renew(lease, timeout)
+        if not self._loop.in_loop_thread:
+            await switch_to_loop()
+        return await self._get_loop_core().renew(lease, timeout)
 
     def replies(
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> AsyncIterator[R]:
-        return self._whole().replies(method, request, endpoint=endpoint, timeout=timeout)
+        return self._get_loop_core().replies(method, request, endpoint=endpoint, timeout=timeout)
 
-    def _log_in_directly(self, timeout_s: float | None) -> bool:
+    def _try_fast_login(self, timeout_s: float | None) -> bool:
         """Get a token if one is needed. Returns False to fall back to the event loop."""
-        identity = self._settings.identity
-        if not identity.must_log_in:
+        credentials = self._settings.credentials
+        if not credentials.must_log_in:
             return True
-        if self._met_inactive:
+        if self._saw_inactive_cluster:
             return False
-        answer = self.direct.ask(AUTHENTICATE, identity.login_request(), (), timeout_s, repeatable=True)
-        if answer is None:
+        result = self.pool.call(AUTHENTICATE, credentials.login_request(), (), timeout_s, idempotent=True)
+        if result is None:
             return False
-        if needs_failover(answer.code, answer.text, len(self._settings.endpoints)):
-            self.direct.avoid(answer.endpoint)
+        if needs_failover(result.code, result.text, len(self._settings.endpoints)):
+            self.pool.avoid(result.endpoint)
             return False
-        if answer.text == AUTH_NOT_ENABLED.message:
-            identity.take("")
-        elif answer.code:
-            raise fault(answer.code, answer.text, answer.endpoint)
+        if result.text == AUTH_NOT_ENABLED.message:
+            credentials.set_token("")
+        elif result.code:
+            raise error_from_status(result.code, result.text, result.endpoint)
         else:
             from kvorum.pb.plain import AuthenticateResponse
 
             try:
-                identity.take(AuthenticateResponse.FromString(answer.message).token)
+                credentials.set_token(AuthenticateResponse.FromString(result.message).token)
             except DecodeError:
                 return False
         return True
 
-    def _ask_directly(
+    def _try_fast_call(
         self, method: Method[Q, R], request: Q, endpoint: str | None, timeout_s: float | None
     ) -> R | None:
         """Returns None to fall back to the event loop."""
         path = method.path
-        repeatable = path in IDEMPOTENT
-        identity = self._settings.identity
-        direct: ConnectionPool | None = self.direct
-        fields = identity.fields_for(path, request)
+        idempotent = path in IDEMPOTENT
+        credentials = self._settings.credentials
+        pool: ConnectionPool | None = self.pool
+        fields = credentials.fields_for(path, request)
         if endpoint is not None:
-            direct, fields = self.direct.to(parse_endpoint(endpoint)), identity.fields_anywhere
-        if direct is None:
+            pool, fields = self.pool.pool_for(parse_endpoint(endpoint)), credentials.leaderless_fields
+        if pool is None:
             return None
-        answer = direct.ask(path, request.SerializeToString(), fields, timeout_s, repeatable=repeatable)
-        if answer is None:
+        result = pool.call(path, request.SerializeToString(), fields, timeout_s, idempotent=idempotent)
+        if result is None:
             return None
-        code, text, message, where = answer
+        code, text, message, address = result
         if not code:
             reply = method.reply()
             try:
                 reply.ParseFromString(message)
             except DecodeError as error:
                 text = f"grpc: error unmarshalling response: {error}"
-                raise fault(Code.INTERNAL, text, where, not repeatable) from None
+                raise error_from_status(Code.INTERNAL, text, address, not idempotent) from None
             return reply
-        doubt = not repeatable and may_be_applied(code, text)
-        if text in TOKEN_REFUSED:
+        maybe_applied = not idempotent and may_be_applied(code, text)
+        if text in TOKEN_REJECTED:
             return None
-        if not doubt and (text in NOT_APPLIED or code == Code.UNAVAILABLE):
-            self._met_inactive |= text in NOT_ACTIVE
-            direct.avoid(where)
+        if not maybe_applied and (text in NOT_APPLIED or code == Code.UNAVAILABLE):
+            self._saw_inactive_cluster |= text in NOT_ACTIVE
+            pool.avoid(address)
             return None
-        raise fault(code, text, where, doubt)
+        raise error_from_status(code, text, address, maybe_applied)
 
 
 @coroutine
-def to_the_loop() -> Generator[None, None, None]:
+def switch_to_loop() -> Generator[None, None, None]:
     """Moves the rest of the awaiting coroutine to the client's event loop."""
     yield

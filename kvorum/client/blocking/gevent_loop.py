@@ -13,7 +13,7 @@ from weakref import WeakSet
 
 import gevent
 
-from kvorum.client.blocking.loop_thread import STOP_S, LoopRunner
+from kvorum.client.blocking.loop_thread import STOP_TIMEOUT_S, LoopRunner
 
 _client_tasks: Final[ContextVar[WeakSet[asyncio.Task[Any]]]] = ContextVar("client_tasks")
 """The tasks of the client whose code is running. Closing a client cancels only these."""
@@ -35,7 +35,7 @@ class _SharedLoop:
         self.loop = asyncio.new_event_loop()
         self.loop.set_task_factory(_create_task)
         self._thread_id = threading.get_native_id()
-        _by_thread[self._thread_id] = self
+        _loops_by_thread[self._thread_id] = self
         self.greenlet = gevent.spawn(self._run)
 
     def _run(self) -> None:
@@ -43,18 +43,18 @@ class _SharedLoop:
             while self.clients:
                 self.loop.run_forever()
         finally:
-            del _by_thread[self._thread_id]
+            del _loops_by_thread[self._thread_id]
             self.loop.close()
 
 
-_by_thread: Final[dict[int, _SharedLoop]] = {}
+_loops_by_thread: Final[dict[int, _SharedLoop]] = {}
 
 
 class GeventLoop(LoopRunner):
     """One client's use of the shared loop; the counterpart of `LoopThread`."""
 
     def __init__(self) -> None:
-        self._shared = _by_thread.get(threading.get_native_id()) or _SharedLoop()
+        self._shared = _loops_by_thread.get(threading.get_native_id()) or _SharedLoop()
         self._shared.clients += 1
         self._tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
         context = Context()
@@ -68,20 +68,20 @@ class GeventLoop(LoopRunner):
 
     def stop(self) -> None:
         """Cancel this client's tasks. The loop exits with its last client."""
-        if self._ended or self._loop.is_closed():
+        if self._stopped or self._loop.is_closed():
             return
-        self._ended = True
-        left = threading.Event()
-        self._loop.call_soon_threadsafe(self._loop.create_task, self._leave(left), context=self._context)
+        self._stopped = True
+        detached = threading.Event()
+        self._loop.call_soon_threadsafe(self._loop.create_task, self._detach(detached), context=self._context)
         # The garbage collector may call this in a greenlet that must not block.
         if gevent.getcurrent() not in (self._shared.greenlet, gevent.get_hub()):
-            left.wait(STOP_S + 1.0)
+            detached.wait(STOP_TIMEOUT_S + 1.0)
 
-    async def _leave(self, left: threading.Event) -> None:
-        self._refuse()
+    async def _detach(self, detached: threading.Event) -> None:
+        self._fail_queued_jobs()
         cancelled = [task for task in self._tasks if task is not asyncio.current_task() and task.cancel()]
         if cancelled:
-            await asyncio.wait(cancelled, timeout=STOP_S)
+            await asyncio.wait(cancelled, timeout=STOP_TIMEOUT_S)
         self._shared.clients -= 1
         self._loop.stop()  # it is run again if clients remain
-        left.set()
+        detached.set()

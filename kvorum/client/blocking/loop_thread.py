@@ -15,10 +15,10 @@ from kvorum.runtime.platforms import WAIT_SLICE_S, new_background_loop
 
 T = TypeVar("T")
 
-CANCEL_S: Final = 1.0
+CANCEL_TIMEOUT_S: Final = 1.0
 """How long an interrupted caller waits for its call to be cancelled."""
 
-STOP_S: Final = 2.0
+STOP_TIMEOUT_S: Final = 2.0
 """How long tasks may take to clean up when the loop stops."""
 
 
@@ -28,7 +28,7 @@ class CoroutineRunner(Protocol):
     def run(self, coroutine: Coroutine[Any, Any, T], /) -> T:
         """Run the coroutine and return its result."""
 
-    def each(self, items: AsyncIterator[T], /) -> Iterator[T]:
+    def iterate(self, items: AsyncIterator[T], /) -> Iterator[T]:
         """Iterate over an asynchronous iterator."""
 
 
@@ -45,11 +45,11 @@ class _Job(Generic[T]):
         self._result: T | None = None
         self._error: BaseException | None = None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         self._task = asyncio.get_running_loop().create_task(self._coroutine)
-        self._task.add_done_callback(self._ended)
+        self._task.add_done_callback(self._on_task_done)
 
-    def refuse(self) -> None:
+    def fail_as_closed(self) -> None:
         self._coroutine.close()
         self._error = Closed("the client was closed", Code.CANCELLED)
         self._done.release()
@@ -58,13 +58,13 @@ class _Job(Generic[T]):
         if self._task is not None:
             self._task.cancel()
 
-    def give_up(self, loop: asyncio.AbstractEventLoop) -> None:
+    def cancel_and_wait(self, loop: asyncio.AbstractEventLoop) -> None:
         """The thread was interrupted: cancel the task and briefly wait for its cleanup."""
         if self._error is None:
             loop.call_soon_threadsafe(self.cancel)
-            self._done.acquire(timeout=CANCEL_S)
+            self._done.acquire(timeout=CANCEL_TIMEOUT_S)
 
-    def _ended(self, task: asyncio.Task[T]) -> None:
+    def _on_task_done(self, task: asyncio.Task[T]) -> None:
         if task.cancelled():
             self._error = Closed("the client was closed", Code.CANCELLED)
         else:
@@ -90,41 +90,41 @@ class LoopRunner:
         self._context: Final = context
         self._jobs: deque[_Job[Any]] = deque()
         """Jobs that have not started."""
-        self._woken = False
+        self._wake_scheduled = False
         """Whether a wake-up is already scheduled: many threads share one."""
-        self._ended = False
+        self._stopped = False
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine and return its result. It is cancelled if the caller is interrupted."""
         job = _Job(coroutine)
         self._jobs.append(job)
-        if self._ended:
-            self._refuse()
-        elif not self._woken:
-            self._woken = True
+        if self._stopped:
+            self._fail_queued_jobs()
+        elif not self._wake_scheduled:
+            self._wake_scheduled = True
             try:
-                self._loop.call_soon_threadsafe(self._begin, context=self._context)
+                self._loop.call_soon_threadsafe(self._start_jobs, context=self._context)
             except RuntimeError:  # it has just been closed
-                self._refuse()
+                self._fail_queued_jobs()
         try:
             return job.wait()
         except BaseException:
-            job.give_up(self._loop)
+            job.cancel_and_wait(self._loop)
             raise
 
-    def _begin(self) -> None:
-        self._woken = False  # first: a thread that still sees it set has already added its job
+    def _start_jobs(self) -> None:
+        self._wake_scheduled = False  # first: a thread that still sees it set has already added its job
         while self._jobs:
-            self._jobs.popleft().begin()
+            self._jobs.popleft().start()
 
-    def _refuse(self) -> None:
+    def _fail_queued_jobs(self) -> None:
         """Fail the jobs that have not started. Thread-safe."""
         while True:
             try:
                 job = self._jobs.popleft()
             except IndexError:
                 return
-            job.refuse()
+            job.fail_as_closed()
 
 
 class LoopThread(LoopRunner):
@@ -137,7 +137,7 @@ class LoopThread(LoopRunner):
 
     @property
     def ident(self) -> int | None:
-        """As `threading.get_ident` gives it."""
+        """The thread's `threading.get_ident` value."""
         return self._thread.ident
 
     def stop(self) -> None:
@@ -148,25 +148,24 @@ class LoopThread(LoopRunner):
             except RuntimeError:
                 return  # it has just been closed
             if threading.current_thread() is not self._thread:
-                self._thread.join(STOP_S + 1.0)
+                self._thread.join(STOP_TIMEOUT_S + 1.0)
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
         try:
             self._loop.run_forever()
         finally:
-            self._ended = True
-            self._refuse()
-            self._tidy()
+            self._stopped = True
+            self._fail_queued_jobs()
+            self._cancel_tasks_and_close()
 
-    def _tidy(self) -> None:
-        """Cancel the remaining tasks and close the loop."""
+    def _cancel_tasks_and_close(self) -> None:
         loop = self._loop
         try:
             tasks = asyncio.all_tasks(loop)
             for task in tasks:
                 task.cancel()
             if tasks:
-                loop.run_until_complete(asyncio.wait(tasks, timeout=STOP_S))
+                loop.run_until_complete(asyncio.wait(tasks, timeout=STOP_TIMEOUT_S))
         finally:
             loop.close()

@@ -179,7 +179,7 @@ class Service:
 
     def watch(self) -> Iterator[Instances]:
         """Yield all instances now, and again after each change."""
-        return self._runner.each(self._inner.watch())
+        return self._runner.iterate(self._inner.watch())
 
 
 class Mirror:
@@ -195,12 +195,12 @@ class Mirror:
 
     def base(self) -> Iterator[Page]:
         """Yield all keys at one revision, in pages."""
-        return self._runner.each(self._inner.base())
+        return self._runner.iterate(self._inner.base())
 
     def changes(self) -> Iterator[Change]:
         """Yield the changes after `revision`, forever. After Compacted, copy `base` again and delete the keys that it
         lacks."""
-        return self._runner.each(self._inner.changes())
+        return self._runner.iterate(self._inner.changes())
 
 
 class Attempt:
@@ -259,6 +259,6 @@ def atomic(
                 if runner.run(attempts.commit(handle)):
                     return result
             except Compacted:
-                attempts.forget()
+                attempts.reset()
 
     return run

@@ -22,20 +22,19 @@ T = TypeVar("T")
 class Runner:
     """Runs coroutines for any number of threads."""
 
-    def __init__(self, close: Callable[[], Coroutine[Any, Any, None]], forget: Callable[[], object]) -> None:
-        """`close` runs before the loop stops. `forget` is called in a forked child, and returns the objects that must
+    def __init__(self, close: Callable[[], Coroutine[Any, Any, None]], reset: Callable[[], object]) -> None:
+        """`close` runs before the loop stops. `reset` is called in a forked child, and returns the objects that must
         not be garbage-collected there."""
         self._close = close
-        self._forget = forget
+        self._reset = reset
         self._lock = threading.Lock()
         self._thread: LoopThread | GeventLoop | None = None
-        self._end: weakref.finalize[[], Runner] | None = None
+        self._finalizer: weakref.finalize[[], Runner] | None = None
         self.closed = False
         _RUNNERS.add(self)
 
     @property
-    def here(self) -> bool:
-        """Whether the caller runs in the loop's thread."""
+    def in_loop_thread(self) -> bool:
         return self._thread is not None and self._thread.ident == threading.get_ident()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -43,16 +42,15 @@ class Runner:
         thread = self._thread
         if thread is None:
             try:
-                thread = self._started()
+                thread = self._ensure_started()
             except BaseException:
                 coroutine.close()
                 raise
         return thread.run(coroutine)
 
-    def each(self, items: AsyncIterator[T]) -> Iterator[T]:
-        """Iterate over an asynchronous iterator."""
+    def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
         try:
-            while not isinstance(item := self.run(_next(items)), _End):
+            while not isinstance(item := self.run(_next_or_end(items)), _EndOfIteration):
                 yield item
         finally:
             aclose = getattr(items, "aclose", None)
@@ -68,23 +66,22 @@ class Runner:
             try:
                 thread.run(self._close())
             finally:
-                assert self._end is not None
-                self._end()
+                assert self._finalizer is not None
+                self._finalizer()
 
-    def _started(self) -> LoopThread | GeventLoop:
+    def _ensure_started(self) -> LoopThread | GeventLoop:
         with self._lock:
             if self.closed:
                 raise Closed("the client is closed", Code.CANCELLED)
             if self._thread is None:
                 self._thread = _start_loop()
                 # This also stops an unclosed client, when it is collected or the interpreter exits.
-                self._end = weakref.finalize(self, self._thread.stop)
+                self._finalizer = weakref.finalize(self, self._thread.stop)
             return self._thread
 
-    def forked(self) -> None:
-        """Reset in a forked child."""
-        _FORSAKEN.append((self._thread, self._end, self._forget()))
-        self._thread = self._end = None
+    def reset_after_fork(self) -> None:
+        _INHERITED_FROM_PARENT.append((self._thread, self._finalizer, self._reset()))
+        self._thread = self._finalizer = None
         self._lock = threading.Lock()
 
 
@@ -99,22 +96,22 @@ def _start_loop() -> LoopThread | GeventLoop:
     return LoopThread()
 
 
-class _End:
+class _EndOfIteration:
     """Marks the end of an iteration."""
 
 
-async def _next(items: AsyncIterator[T]) -> T | _End:
-    return await anext(items, _End())
+async def _next_or_end(items: AsyncIterator[T]) -> T | _EndOfIteration:
+    return await anext(items, _EndOfIteration())
 
 
 _RUNNERS: Final[weakref.WeakSet[Runner]] = weakref.WeakSet()
-_FORSAKEN: Final[list[object]] = []
+_INHERITED_FROM_PARENT: Final[list[object]] = []
 """Objects that a forked child must not use or collect: their sockets are shared with the parent."""
 
 
 def _after_fork() -> None:
     for runner in list(_RUNNERS):
-        runner.forked()
+        runner.reset_after_fork()
 
 
 after_fork(_after_fork)

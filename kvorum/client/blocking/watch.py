@@ -115,8 +115,8 @@ class WatchReplies:
     def close(self) -> None:
         """Cancel the watch, from any thread."""
         if not self._runner.closed:
-            self._runner.run(_called(self._inner.close))
+            self._runner.run(_call_as_coroutine(self._inner.close))
 
 
-async def _called(function: Callable[[], None]) -> None:
+async def _call_as_coroutine(function: Callable[[], None]) -> None:
     function()

@@ -17,7 +17,7 @@ from weakref import WeakSet, ref
 
 from google.protobuf.message import Message
 
-from kvorum.client.blocking.connection import SILENCE_S, BlockingConnection
+from kvorum.client.blocking.connection import UNRESPONSIVE_AFTER_S, BlockingConnection
 from kvorum.client.exceptions import Closed, EtcdError, Unavailable, needs_failover
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import Code
@@ -36,20 +36,20 @@ Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
 T = TypeVar("T")
 
-MOST: Final = 16
-"""The most dedicated watch connections per client. Further watches share the event loop's connection."""
+MAX_CONNECTIONS: Final = 16
+"""Per client. Further watches share the event loop's connection."""
 
 TICK_S: Final = 1.0
 """The interval at which an idle connection's timers are checked."""
 
-CONNECT_S: Final = 5.0
-"""The connect timeout with a single endpoint. With several, the next is tried after `SILENCE_S`."""
+CONNECT_TIMEOUT_S: Final = 5.0
+"""The connect timeout with a single endpoint. With several, the next is tried after `UNRESPONSIVE_AFTER_S`."""
 
-MAX_TIMEOUT_S: Final = 16 * SILENCE_S
+MAX_TIMEOUT_S: Final = 16 * UNRESPONSIVE_AFTER_S
 
 
 class WaitExpired(BaseException):
-    """The timeout of `within` has passed. A BaseException, so that no handler in between catches it."""
+    """The timeout of `timeout_after` has passed. A BaseException, so that no handler in between catches it."""
 
 
 class WatchConnections:
@@ -64,37 +64,36 @@ class WatchConnections:
         self._lock = threading.RLock()
         self.closed = False
 
-    def begin(self) -> BlockingStreams | None:
+    def reserve(self) -> BlockingStreams | None:
         """Reserve a connection for a watch; None if the watch must use the event loop."""
         with self._lock:
-            if len(self._open) >= MOST:
+            if len(self._open) >= MAX_CONNECTIONS:
                 return None
             streams = BlockingStreams(self)
             self._open.add(streams)
             return streams
 
     def remove(self, streams: BlockingStreams) -> None:
-        """Its watch has ended."""
         with self._lock:
             self._open.discard(streams)
 
     def close(self) -> None:
-        """End all watches, and begin no other."""
+        """Closes all watches and rejects new ones."""
         self.closed = True
-        for streams in self._all():
+        for streams in self._open_streams():
             streams.close()
 
-    def leave(self, address: str) -> None:
+    def fail_over_from(self, address: str) -> None:
         """Move the watches of an unresponsive member to another."""
-        for streams in self._all():
-            streams.leave(address)
+        for streams in self._open_streams():
+            streams.fail_over_from(address)
 
-    def forget(self) -> object:
+    def reset_after_fork(self) -> object:
         """Reset in a forked child. Returns the objects that must not be garbage-collected there."""
         self._lock = threading.RLock()
-        return [streams.forget() for streams in self._all()]
+        return [streams.reset_after_fork() for streams in self._open_streams()]
 
-    def _all(self) -> list[BlockingStreams]:
+    def _open_streams(self) -> list[BlockingStreams]:
         with self._lock:
             return list(self._open)
 
@@ -102,17 +101,17 @@ class WatchConnections:
 class BlockingStreams:
     """The `StreamingCore` of one watch. It also runs the watch's coroutines in the waiting thread."""
 
-    def __init__(self, lines: WatchConnections) -> None:
-        self._lines = lines
-        self._settings = lines.settings
-        self.timeout_s = lines.settings.timeout_s
-        self._endpoints = lines.core.direct.endpoints
-        self.until: float | None = None
+    def __init__(self, connections: WatchConnections) -> None:
+        self._connections = connections
+        self._settings = connections.settings
+        self.timeout_s = connections.settings.timeout_s
+        self._endpoints = connections.core.pool.endpoints
+        self.deadline_at: float | None = None
         """When a wait raises WaitExpired, by the monotonic clock."""
-        self.silent_at: float | None = None
+        self.unresponsive_at: float | None = None
         """When the current member counts as unresponsive, if a response is expected."""
-        self._patience_s = SILENCE_S
-        self._ended = False
+        self._response_timeout_s = UNRESPONSIVE_AFTER_S
+        self._watch_closed = False
         # Not an Event, whose lock stays held if a signal handler raises inside it.
         self._wake = threading.Lock()
         self._wake.acquire()
@@ -123,7 +122,7 @@ class BlockingStreams:
 
     # For the waiting thread.
 
-    def serve(self, replies: AsyncWatchReplies, ready: deque[Change] | None = None) -> None:
+    def attach(self, replies: AsyncWatchReplies, ready: deque[Change] | None = None) -> None:
         """Attach the watch and its queue of changes."""
         self._replies = ref(replies)
         self._ready = ready
@@ -131,14 +130,14 @@ class BlockingStreams:
     @property
     def closed(self) -> bool:
         """Whether the client is closed."""
-        return self._lines.closed
+        return self._connections.closed
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine and return its result. If a signal handler raises meanwhile, undelivered changes are
         fetched again."""
         replies = self._replies() if self._replies is not None else None
         assert replies is not None
-        reached = replies.next_revision
+        next_revision = replies.next_revision
         try:
             coroutine.send(None)
         except StopIteration as done:
@@ -150,7 +149,7 @@ class BlockingStreams:
             coroutine.close()  # it may not have begun
             if self._ready is not None:
                 self._ready.clear()
-            replies.go_back(reached)
+            replies.go_back(next_revision)
             raise
         raise AssertionError("a watch with a connection of its own waits for no event loop")
 
@@ -160,14 +159,13 @@ class BlockingStreams:
         if replies is not None:
             replies.close()
 
-    def leave(self, address: str) -> None:
+    def fail_over_from(self, address: str) -> None:
         """Fail over if the watch is at this member."""
         call = self._call() if self._call is not None else None
         if call is not None and call.address == address:
             call.interrupt()
 
-    def forget(self) -> object:
-        """Reset in a forked child."""
+    def reset_after_fork(self) -> object:
         replies = self._replies() if self._replies is not None else None
         return replies.forget() if replies is not None else None
 
@@ -175,126 +173,132 @@ class BlockingStreams:
 
     @property
     def token(self) -> str | None:
-        return self._settings.identity.token
+        return self._settings.credentials.token
 
-    def log_in_again(self, token: str | None) -> bool:
-        return self._settings.identity.forget(token)
+    def invalidate_token(self, token: str | None) -> bool:
+        return self._settings.credentials.invalidate_token(token)
 
-    def to_watch(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
+    def rewrite_watch_request(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
         return request
 
-    def from_watch(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
+    def rewrite_watch_response(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
         return reply
 
-    async def ask(self, method: Method[Q, R], request: Q) -> R:
+    async def call(self, method: Method[Q, R], request: Q) -> R:
         try:
-            reply: R = self._lines.run(self._lines.core.ask(method, request, timeout=self._left_s(self.timeout_s)))
+            reply: R = self._connections.run(
+                self._connections.core.call(method, request, timeout=self._cap_to_deadline(self.timeout_s))
+            )
         except EtcdError:
-            self.check()
+            self.raise_if_expired()
             raise
         return reply
 
     async def stream(self, path: str) -> OpenCall:
-        if self._lines.closed:
+        if self._connections.closed:
             raise Closed("the client is closed", Code.CANCELLED)
         settings = self._settings
-        if settings.identity.must_log_in:
-            self._lines.run(self._lines.core.log_in(self._left_s(self.timeout_s)))
+        if settings.credentials.must_log_in:
+            self._connections.run(self._connections.core.log_in(self._cap_to_deadline(self.timeout_s)))
         endpoint = self._endpoints[0]
-        limit_s = self._left_s(SILENCE_S if len(self._endpoints) > 1 else CONNECT_S)
+        connect_timeout_s = self._cap_to_deadline(
+            UNRESPONSIVE_AFTER_S if len(self._endpoints) > 1 else CONNECT_TIMEOUT_S
+        )
         try:
-            line = BlockingConnection(endpoint, settings.context, settings.server_name, settings.limits, limit_s)
+            connection = BlockingConnection(
+                endpoint, settings.context, settings.server_name, settings.limits, connect_timeout_s
+            )
         except OSError as error:
-            self.check()
+            self.raise_if_expired()
             self.avoid(endpoint.address)
             raise Unavailable(str(error), Code.UNAVAILABLE, endpoint.address) from None
-        call = BlockingStreamCall(line, path, settings.identity.fields, self)
+        call = BlockingStreamCall(connection, path, settings.credentials.fields, self)
         self._call = ref(call)
         return call
 
-    def fails_over(self, code: int, text: str) -> bool:
+    def should_fail_over(self, code: int, text: str) -> bool:
         return needs_failover(code, text, len(self._endpoints))
 
     def avoid(self, address: str) -> None:
         if self._endpoints[0].address == address:
             self._endpoints.append(self._endpoints.pop(0))
 
-    def expecting(self) -> AbstractContextManager[object]:
-        return _Expecting(self)
+    def expect_response(self) -> AbstractContextManager[object]:
+        return _ResponseTimer(self)
 
-    def expect(self) -> None:
+    def start_response_timer(self) -> None:
         """Start the response timeout, if there is another endpoint."""
         if len(self._endpoints) > 1:
-            self.silent_at = time.monotonic() + self._patience_s
+            self.unresponsive_at = time.monotonic() + self._response_timeout_s
 
-    def expect_nothing(self) -> None:
+    def stop_response_timer(self) -> None:
         """Stop that timeout. It doubles after each expiry, since all members may be slow."""
-        if self.silent_at is not None:
-            is_late = time.monotonic() >= self.silent_at
-            self._patience_s = min(2 * self._patience_s, MAX_TIMEOUT_S) if is_late else SILENCE_S
-            self.silent_at = None
+        if self.unresponsive_at is not None:
+            is_late = time.monotonic() >= self.unresponsive_at
+            self._response_timeout_s = (
+                min(2 * self._response_timeout_s, MAX_TIMEOUT_S) if is_late else UNRESPONSIVE_AFTER_S
+            )
+            self.unresponsive_at = None
 
-    def within(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
-        return _Within(self, seconds)
+    def timeout_after(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
+        return _TimeoutScope(self, seconds)
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep_with_jitter(self, seconds: float) -> None:
         from random import uniform
 
-        if not self._ended:
-            self._wake.acquire(timeout=self._left_s(seconds * uniform(0.5, 1.0)) or 0)
-        self.check()
+        if not self._watch_closed:
+            self._wake.acquire(timeout=self._cap_to_deadline(seconds * uniform(0.5, 1.0)) or 0)
+        self.raise_if_expired()
 
-    def end(self) -> None:
-        self._ended = True
+    def on_watch_closed(self) -> None:
+        self._watch_closed = True
         with suppress(RuntimeError):  # an earlier call has released it
             self._wake.release()
-        self._lines.remove(self)
+        self._connections.remove(self)
 
-    def check(self) -> None:
-        """Raises WaitExpired when that is due."""
-        if self.until is not None and time.monotonic() >= self.until:
+    def raise_if_expired(self) -> None:
+        if self.deadline_at is not None and time.monotonic() >= self.deadline_at:
             raise WaitExpired
 
-    def _left_s(self, limit_s: float | None) -> float | None:
-        """What is left of a limit."""
-        if self.until is None:
-            return limit_s
-        left_s = max(0.001, self.until - time.monotonic())
-        return left_s if limit_s is None else min(limit_s, left_s)
+    def _cap_to_deadline(self, timeout_s: float | None) -> float | None:
+        if self.deadline_at is None:
+            return timeout_s
+        remaining_s = max(0.001, self.deadline_at - time.monotonic())
+        return remaining_s if timeout_s is None else min(timeout_s, remaining_s)
 
 
-class _Expecting:
+class _ResponseTimer:
     def __init__(self, streams: BlockingStreams) -> None:
         self._streams = streams
 
     def __enter__(self) -> None:
-        self._streams.expect()
+        self._streams.start_response_timer()
 
     def __exit__(self, *error: object) -> None:
-        self._streams.expect_nothing()
+        self._streams.stop_response_timer()
 
 
-class _Within:
+class _TimeoutScope:
     def __init__(self, streams: BlockingStreams, seconds: float | None) -> None:
         self._streams = streams
         self._seconds = seconds
-        self._before: float | None = None
+        self._outer_deadline_at: float | None = None
         self._is_sooner = False
 
     async def __aenter__(self) -> Self:
         streams = self._streams
-        before = self._before = streams.until
+        outer_deadline_at = self._outer_deadline_at = streams.deadline_at
         if self._seconds is not None:
             at = time.monotonic() + self._seconds
-            if before is None or at < before:
+            if outer_deadline_at is None or at < outer_deadline_at:
                 self._is_sooner = True
-                streams.until = at
+                streams.deadline_at = at
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
-        self._streams.until = self._before
+        self._streams.deadline_at = self._outer_deadline_at
         if kind is WaitExpired and self._is_sooner:
             raise TimeoutError from None
 
@@ -304,23 +308,23 @@ class _Inbox:
 
     def __init__(self) -> None:
         self.messages: deque[bytes] = deque()
-        self.end: tuple[int, str, grpc.Metadata] | None = None
+        self.status: tuple[int, str, grpc.Metadata] | None = None
 
     def on_message(self, message: bytes) -> None:
         self.messages.append(message)
 
     def on_end(self, code: int, text: str, trailers: grpc.Metadata) -> None:
-        self.end = (code, text, trailers)
+        self.status = (code, text, trailers)
 
     def on_writable(self) -> None:
-        """What is sent is small, and waits in the stream."""
+        """Not needed: requests are small, and queue in the stream."""
 
 
 class BlockingStreamCall:
     """An `OpenCall` on a dedicated connection. One thread reads. Any thread or signal handler may send or cancel."""
 
-    def __init__(self, line: BlockingConnection, path: str, fields: Fields, streams: BlockingStreams) -> None:
-        self._line = line
+    def __init__(self, connection: BlockingConnection, path: str, fields: Fields, streams: BlockingStreams) -> None:
+        self._connection = connection
         self._streams = streams
         self._inbox = _Inbox()
         self.pending: Final = self._inbox.messages
@@ -328,30 +332,30 @@ class BlockingStreamCall:
         self._reading = False
         self._cancelled = False
         self._stream = ClientStream(path, fields, None, self._inbox)
-        if not line.connection.start(self._stream, time.monotonic()):
-            self._inbox.end = (Code.UNAVAILABLE, "the server accepts no new calls", grpc.NO_METADATA)
+        if not connection.connection.start(self._stream, time.monotonic()):
+            self._inbox.status = (Code.UNAVAILABLE, "the server accepts no new calls", grpc.NO_METADATA)
 
     @property
     def address(self) -> str:
-        return self._line.endpoint.address
+        return self._connection.endpoint.address
 
     async def send(self, message: bytes) -> None:
         with self._lock:
-            if self._inbox.end is not None:
-                raise RpcError(*self._inbox.end)
+            if self._inbox.status is not None:
+                raise RpcError(*self._inbox.status)
             self._stream.send(message)
             try:
-                self._line.flush()
+                self._connection.flush()
             except OSError as error:
-                self._line.connection.on_connection_lost(str(error))
+                self._connection.connection.on_connection_lost(str(error))
                 raise RpcError(Code.UNAVAILABLE, str(error)) from None
 
     async def read(self, until: float | None = None) -> bytes | None:
         pending, inbox = self.pending, self._inbox
         while not pending:
-            if inbox.end is not None:
-                if inbox.end[0]:
-                    raise RpcError(*inbox.end)
+            if inbox.status is not None:
+                if inbox.status[0]:
+                    raise RpcError(*inbox.status)
                 return None
             if until is not None and time.monotonic() >= until:
                 raise TimeoutError
@@ -368,59 +372,59 @@ class BlockingStreamCall:
         with self._lock:
             self._cancelled = True
             if self._reading:
-                self._line.interrupt()  # its reader closes it
+                self._connection.interrupt()  # its reader closes it
             else:
-                self._line.close()
+                self._connection.close()
 
     def interrupt(self) -> None:
-        """Let it end as if its connection were lost."""
-        self._line.interrupt()
+        """Fails the call as if its connection were lost."""
+        self._connection.interrupt()
 
     def __del__(self) -> None:
-        self._line.close()
+        self._connection.close()
 
     def _receive(self) -> None:
         """Wait for data, for at most one tick."""
-        line, streams = self._line, self._streams
-        until, silent_at = streams.until, streams.silent_at
+        connection, streams = self._connection, self._streams
+        deadline_at, unresponsive_at = streams.deadline_at, streams.unresponsive_at
         wait_s = TICK_S
-        if until is not None or silent_at is not None:
+        if deadline_at is not None or unresponsive_at is not None:
             now = time.monotonic()
-            wait_s = min(wait_s, *(max(0.0, at - now) for at in (until, silent_at) if at is not None))
-            if not wait_s and not line.has_more:
-                streams.check()
-                self._lose("the server is unresponsive")
+            wait_s = min(wait_s, *(max(0.0, at - now) for at in (deadline_at, unresponsive_at) if at is not None))
+            if not wait_s and not connection.has_unread_data:
+                streams.raise_if_expired()
+                self._mark_connection_lost("the server is unresponsive")
                 return
         try:
             with self._lock:
                 if self._cancelled:
                     raise ConnectionAbortedError("the watch is closed")
-                line.wait_for(wait_s)
-                line.flush()
+                connection.set_timeout(wait_s)
+                connection.flush()
                 self._reading = True
             try:
-                data = line.read()
+                data = connection.read()
             finally:
                 with self._lock:
                     self._reading = False
                     if self._cancelled:
-                        line.close()
+                        connection.close()
             with self._lock:
-                line.take(data)
+                connection.dispatch(data)
         except TimeoutError:
             with self._lock:
-                line.connection.tick(time.monotonic())
+                connection.connection.tick(time.monotonic())
                 # Immediately, since a ping's timeout has started.
                 self._flush()
         except OSError as error:
-            self._lose(str(error))
+            self._mark_connection_lost(str(error))
 
     def _flush(self) -> None:
         try:
-            self._line.flush()
+            self._connection.flush()
         except OSError as error:
-            self._lose(str(error))
+            self._mark_connection_lost(str(error))
 
-    def _lose(self, reason: str) -> None:
+    def _mark_connection_lost(self, reason: str) -> None:
         with self._lock:
-            self._line.connection.on_connection_lost(reason)
+            self._connection.connection.on_connection_lost(reason)

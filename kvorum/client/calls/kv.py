@@ -10,7 +10,7 @@ from kvorum.client import api, values
 from kvorum.client.calls.lease import grant, revoke
 from kvorum.client.exceptions import Conflict, LeaseNotFound
 from kvorum.client.interfaces import Timeout, UnaryCore
-from kvorum.client.requests import LeaseId, Sort, lease_id, put_request, range_request, span
+from kvorum.client.requests import LeaseId, Sort, key_range_of, lease_id, put_request, range_request
 from kvorum.client.values import Deleted, KeyValue, LeaseInfo, Page, Text, Written
 from kvorum.pb import rpc_pb2 as rpc
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from kvorum.client.operations import Condition, Operation
     from kvorum.client.values import Done
 
-SCAN_PAGE = 1000
+SCAN_PAGE_KEYS = 1000
 """Keys per page, as in etcd's mirror."""
 
 
@@ -37,8 +37,8 @@ class KeyCalls:
             request.revision = revision
         if serializable:
             request.serializable = True
-        reply = await self._core.ask(api.RANGE, request, timeout=timeout)
-        return values.key_value(reply.kvs[0]) if reply.kvs else None
+        reply = await self._core.call(api.RANGE, request, timeout=timeout)
+        return values.key_value_from_proto(reply.kvs[0]) if reply.kvs else None
 
     async def range(
         self,
@@ -56,7 +56,7 @@ class KeyCalls:
     ) -> Page:
         """Read the keys with a prefix, or in [`start`, `end`), in one response."""
         request = range_request(
-            span(None, prefix, start, end),
+            key_range_of(None, prefix, start, end),
             limit=limit,
             revision=revision,
             serializable=serializable,
@@ -64,7 +64,7 @@ class KeyCalls:
             descending=descending,
             keys_only=keys_only,
         )
-        return values.page(await self._core.ask(api.RANGE, request, timeout=timeout))
+        return values.page_from_proto(await self._core.call(api.RANGE, request, timeout=timeout))
 
     async def count(
         self,
@@ -76,8 +76,8 @@ class KeyCalls:
         timeout: Timeout = ...,
     ) -> int:
         """How many keys there are in a range."""
-        request = range_request(span(None, prefix, start, end), revision=revision, count_only=True)
-        return (await self._core.ask(api.RANGE, request, timeout=timeout)).count
+        request = range_request(key_range_of(None, prefix, start, end), revision=revision, count_only=True)
+        return (await self._core.call(api.RANGE, request, timeout=timeout)).count
 
     async def put(
         self,
@@ -94,10 +94,10 @@ class KeyCalls:
         the key's `mod_revision` (0 if absent), and `if_value` its value; otherwise it raises Conflict."""
         if if_revision is None and if_value is None:
             request = put_request(key, value, lease, previous)
-            return values.written(await self._core.ask(api.PUT, request, timeout=timeout))
+            return values.written_from_proto(await self._core.call(api.PUT, request, timeout=timeout))
         from kvorum.client.operations import Put
 
-        done = await self._guarded(key, Put(key, value, lease, previous), if_revision, if_value, timeout)
+        done = await self._compare_and_swap(key, Put(key, value, lease, previous), if_revision, if_value, timeout)
         return Written(done.revision, done[0].previous)
 
     async def delete(
@@ -113,15 +113,15 @@ class KeyCalls:
         timeout: Timeout = ...,
     ) -> Deleted:
         """Delete a key or a range. `if_revision` and `if_value` work as in `put`, for a single key."""
-        first, last = span(key, prefix, start, end)
+        range_start, range_end = key_range_of(key, prefix, start, end)
         if if_revision is None and if_value is None:
-            request = rpc.DeleteRangeRequest(key=first, range_end=last, prev_kv=previous)
-            return values.deleted(await self._core.ask(api.DELETE_RANGE, request, timeout=timeout))
+            request = rpc.DeleteRangeRequest(key=range_start, range_end=range_end, prev_kv=previous)
+            return values.deleted_from_proto(await self._core.call(api.DELETE_RANGE, request, timeout=timeout))
         if key is None:
             raise TypeError("if_revision and if_value require a single key")
         from kvorum.client.operations import Delete
 
-        done = await self._guarded(key, Delete(key, previous=previous), if_revision, if_value, timeout)
+        done = await self._compare_and_swap(key, Delete(key, previous=previous), if_revision, if_value, timeout)
         return Deleted(done[0].count, done.revision, done[0].previous)
 
     async def txn(
@@ -136,14 +136,14 @@ class KeyCalls:
         from kvorum.client.operations import Txn
 
         txn = Txn(when, then, other)
-        reply = await self._core.ask(api.TXN, txn.to_request(), timeout=timeout)
+        reply = await self._core.call(api.TXN, txn.to_request(), timeout=timeout)
         return txn.done(reply, reply.header.revision)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: Timeout = ...) -> None:
         """Discard the history before a revision. `physical` waits until it is deleted from the database."""
-        await self._core.ask(api.COMPACT, rpc.CompactionRequest(revision=revision, physical=physical), timeout=timeout)
+        await self._core.call(api.COMPACT, rpc.CompactionRequest(revision=revision, physical=physical), timeout=timeout)
 
-    async def _guarded(
+    async def _compare_and_swap(
         self, key: Text, operation: Operation, revision: int | None, value: Text | None, timeout: Timeout
     ) -> Done:
         """Execute the operation if the key matches; otherwise raise Conflict."""
@@ -157,8 +157,8 @@ class KeyCalls:
         done = await self.txn(when, [operation], [Get(key)], timeout=timeout)
         if not done:
             current: KeyValue | None = done[0]
-            found = f"has revision {current.mod_revision}" if current is not None else "does not exist"
-            raise Conflict(f"{key!r} {found}", current)
+            state = f"has revision {current.mod_revision}" if current is not None else "does not exist"
+            raise Conflict(f"{key!r} {state}", current)
         return done
 
     # Leases by ID.
@@ -185,32 +185,34 @@ class KeyCalls:
     async def lease_info(self, lease: LeaseId, *, keys: bool = False, timeout: Timeout = ...) -> LeaseInfo:
         """A lease's remaining TTL, and optionally its keys. Raises LeaseNotFound."""
         request = rpc.LeaseTimeToLiveRequest(ID=lease_id(lease), keys=keys)
-        reply = await self._core.ask(api.TIME_TO_LIVE, request, timeout=timeout)
+        reply = await self._core.call(api.TIME_TO_LIVE, request, timeout=timeout)
         if reply.TTL < 0:
             raise LeaseNotFound(errors.LEASE_NOT_FOUND.message, errors.LEASE_NOT_FOUND.code)
         return LeaseInfo(reply.ID, reply.TTL, reply.grantedTTL, tuple(reply.keys))
 
     async def leases(self, *, timeout: Timeout = ...) -> tuple[int, ...]:
         """The IDs of all leases."""
-        reply = await self._core.ask(api.LEASE_LEASES, rpc.LeaseLeasesRequest(), timeout=timeout)
+        reply = await self._core.call(api.LEASE_LEASES, rpc.LeaseLeasesRequest(), timeout=timeout)
         return tuple(lease.ID for lease in reply.leases)
 
 
-async def pages(
+async def iter_pages(
     core: UnaryCore,
-    where: tuple[bytes, bytes],
+    key_range: tuple[bytes, bytes],
     *,
     revision: int = 0,
     keys_only: bool = False,
     timeout: Timeout = ...,
 ) -> AsyncIterator[Page]:
-    """A range in pages, all at one revision: the given one, or that of the first page, which all of them name."""
-    first, last = where
+    """All pages are read at one revision, which each reports: `revision`, or else that of the first page."""
+    range_start, range_end = key_range
     while True:
-        request = rpc.RangeRequest(key=first, range_end=last, limit=SCAN_PAGE, revision=revision, keys_only=keys_only)
-        page = values.page(await core.ask(api.RANGE, request, timeout=timeout))
+        request = rpc.RangeRequest(
+            key=range_start, range_end=range_end, limit=SCAN_PAGE_KEYS, revision=revision, keys_only=keys_only
+        )
+        page = values.page_from_proto(await core.call(api.RANGE, request, timeout=timeout))
         revision = revision or page.revision
         yield Page(page.items, page.count, page.more, revision)
         if not page.more:
             return
-        first = page.items[-1].key + b"\0"
+        range_start = page.items[-1].key + b"\0"

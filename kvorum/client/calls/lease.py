@@ -16,27 +16,31 @@ from kvorum.pb import rpc_pb2 as rpc
 
 async def grant(core: UnaryCore, ttl: int, id: int = 0, timeout: Timeout = ...) -> rpc.LeaseGrantResponse:
     """Grant a lease. The client chooses the ID, so that a retry finds the same lease."""
-    chosen = id or random.SystemRandom().getrandbits(62) + 1  # programs may seed the global generator alike
-    request = rpc.LeaseGrantRequest(TTL=ttl, ID=chosen)
-    reply: rpc.LeaseGrantResponse | None = await _once(core, api.LEASE_GRANT, request, errors.LEASE_EXIST, timeout)
-    return reply if reply is not None else rpc.LeaseGrantResponse(ID=chosen, TTL=ttl)
+    lease_id = id or random.SystemRandom().getrandbits(62) + 1  # programs may seed the global generator alike
+    request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id)
+    reply: rpc.LeaseGrantResponse | None = await _call_at_most_once(
+        core, api.LEASE_GRANT, request, errors.LEASE_EXIST, timeout
+    )
+    return reply if reply is not None else rpc.LeaseGrantResponse(ID=lease_id, TTL=ttl)
 
 
 async def revoke(core: UnaryCore, id: int, timeout: Timeout = ...) -> None:
     """Revoke a lease. Raises LeaseNotFound."""
-    await _once(core, api.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=id), errors.LEASE_NOT_FOUND, timeout)
+    await _call_at_most_once(core, api.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=id), errors.LEASE_NOT_FOUND, timeout)
 
 
-async def _once(core: UnaryCore, method: Method[Any, Any], request: Any, done: Status, timeout: Timeout) -> Any:
-    """The response; None if the error `done` shows that an earlier attempt succeeded."""
-    deadline = Deadline(core.limit(timeout))
-    in_doubt = False
+async def _call_at_most_once(
+    core: UnaryCore, method: Method[Any, Any], request: Any, already_done: Status, timeout: Timeout
+) -> Any:
+    """The response; None if the error `already_done` shows that an earlier attempt succeeded."""
+    deadline = Deadline(core.resolve_timeout(timeout))
+    maybe_applied = False
     while True:
         try:
-            return await core.ask(method, request, timeout=deadline.left_s)
+            return await core.call(method, request, timeout=deadline.remaining_s)
         except EtcdError as error:
-            if in_doubt and error.message == done.message:
+            if maybe_applied and error.message == already_done.message:
                 return None
-            if not error.maybe_applied or isinstance(error, NoSpace) or deadline.passed:
+            if not error.maybe_applied or isinstance(error, NoSpace) or deadline.is_expired:
                 raise
-            in_doubt = True
+            maybe_applied = True

@@ -30,19 +30,19 @@ async def save(replies: AsyncIterator[rpc.SnapshotResponse], path: str | os.Path
     version = ""
     size = 0
     digest = hashlib.sha256()
-    held = b""
-    file = await asyncio.to_thread(_create, part)
+    tail = b""
+    file = await asyncio.to_thread(_create_private_file, part)
     try:
         async for reply in replies:
             version = reply.version or version
             size += len(reply.blob)
-            held += reply.blob
-            digest.update(held[:-HASH_BYTES])
-            held = held[-HASH_BYTES:]
+            tail += reply.blob
+            digest.update(tail[:-HASH_BYTES])
+            tail = tail[-HASH_BYTES:]
             await asyncio.to_thread(file.write, reply.blob)
-        if size % PAGE_BYTES != HASH_BYTES or held != digest.digest():
+        if size % PAGE_BYTES != HASH_BYTES or tail != digest.digest():
             raise Corrupt(f"the snapshot is corrupt or truncated: {size} bytes", Code.DATA_LOSS)
-        await asyncio.to_thread(_finish, file, part, target)
+        await asyncio.to_thread(_sync_and_rename, file, part, target)
     except BaseException:
         file.close()
         part.unlink(missing_ok=True)
@@ -50,12 +50,12 @@ async def save(replies: AsyncIterator[rpc.SnapshotResponse], path: str | os.Path
     return Snapshot(str(Path(path)), size, version)
 
 
-def _create(path: Path) -> BinaryIO:
+def _create_private_file(path: Path) -> BinaryIO:
     """Only the owner may read the file, since it holds every key."""
     return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
 
 
-def _finish(file: BinaryIO, part: Path, target: Path) -> None:
+def _sync_and_rename(file: BinaryIO, part: Path, target: Path) -> None:
     file.flush()
     os.fsync(file.fileno())
     file.close()

@@ -22,62 +22,62 @@ R = TypeVar("R", bound=Message)
 class CoreLayer(Core):
     """Delegates everything to another core, whose connections it shares and never closes."""
 
-    def __init__(self, whole: Core) -> None:
-        self._whole = whole
-        self.timeout_s = whole.timeout_s
+    def __init__(self, wrapped: Core) -> None:
+        self._wrapped = wrapped
+        self.timeout_s = wrapped.timeout_s
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        return self._whole.endpoints
+        return self._wrapped.endpoints
 
     @property
-    def current(self) -> str:
-        return self._whole.current
+    def current_endpoint(self) -> str:
+        return self._wrapped.current_endpoint
 
     @property
     def token(self) -> str | None:
-        return self._whole.token
+        return self._wrapped.token
 
     async def close(self) -> None:
-        """Its owner closes the core."""
+        """Does nothing: the wrapped core's owner closes it."""
 
-    def forget(self) -> object:
+    def reset_after_fork(self) -> object:
         return None
 
-    def tidy(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        self._whole.tidy(coroutine)
+    def spawn_cleanup(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        self._wrapped.spawn_cleanup(coroutine)
 
-    async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        return await self._whole.ask(method, request, endpoint=endpoint, timeout=timeout)
+    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+        return await self._wrapped.call(method, request, endpoint=endpoint, timeout=timeout)
 
     async def stream(self, path: str, *, endpoint: str | None = None, timeout_s: float | None = None) -> Call:
-        return await self._whole.stream(path, endpoint=endpoint, timeout_s=timeout_s)
+        return await self._wrapped.stream(path, endpoint=endpoint, timeout_s=timeout_s)
 
     async def open(self, path: str, handler: CallHandler) -> tuple[ClientStream, str]:
-        return await self._whole.open(path, handler)
+        return await self._wrapped.open(path, handler)
 
     def replies(
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> AsyncIterator[R]:
-        return self._whole.replies(method, request, endpoint=endpoint, timeout=timeout)
+        return self._wrapped.replies(method, request, endpoint=endpoint, timeout=timeout)
 
     async def renew(self, lease: int, timeout: Timeout) -> rpc.LeaseKeepAliveResponse:
-        return await self._whole.renew(lease, timeout)
+        return await self._wrapped.renew(lease, timeout)
 
-    def expecting(self) -> AbstractContextManager[object]:
-        return self._whole.expecting()
+    def expect_response(self) -> AbstractContextManager[object]:
+        return self._wrapped.expect_response()
 
-    def to_watch(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
-        return self._whole.to_watch(request)
+    def rewrite_watch_request(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
+        return self._wrapped.rewrite_watch_request(request)
 
-    def from_watch(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
-        return self._whole.from_watch(reply)
+    def rewrite_watch_response(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
+        return self._wrapped.rewrite_watch_response(reply)
 
     async def log_in(self, timeout_s: float | None) -> None:
-        await self._whole.log_in(timeout_s)
+        await self._wrapped.log_in(timeout_s)
 
-    def log_in_again(self, token: str | None) -> bool:
-        return self._whole.log_in_again(token)
+    def invalidate_token(self, token: str | None) -> bool:
+        return self._wrapped.invalidate_token(token)
 
     def avoid(self, address: str) -> None:
-        self._whole.avoid(address)
+        self._wrapped.avoid(address)

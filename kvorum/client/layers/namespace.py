@@ -27,7 +27,7 @@ class Prefix:
         self.prefix = prefix
         self._end = end_of_prefix(prefix)
 
-    def into(self, request: Any) -> None:
+    def add_to_request(self, request: Any) -> None:
         """Add the prefix to a request's `key` and `range_end`."""
         if request.range_end == FROM_KEY:
             request.range_end = self._end
@@ -35,83 +35,76 @@ class Prefix:
             request.range_end = self.prefix + request.range_end
         request.key = self.prefix + request.key
 
-    def into_txn(self, txn: rpc.TxnRequest) -> None:
-        """Add the prefix throughout a transaction."""
+    def add_to_txn(self, txn: rpc.TxnRequest) -> None:
         for compare in txn.compare:
-            self.into(compare)
+            self.add_to_request(compare)
         for operation in (*txn.success, *txn.failure):
             kind = operation.WhichOneof("request")
             if kind == "request_txn":
-                self.into_txn(operation.request_txn)
+                self.add_to_txn(operation.request_txn)
             elif kind == "request_put":
                 operation.request_put.key = self.prefix + operation.request_put.key
             elif kind is not None:
-                self.into(getattr(operation, kind))
+                self.add_to_request(getattr(operation, kind))
 
-    def out_of(self, items: Iterable[mvcc.KeyValue]) -> None:
-        """Remove the prefix from these keys."""
+    def strip_from_keys(self, items: Iterable[mvcc.KeyValue]) -> None:
         skip = len(self.prefix)
         for item in items:
             item.key = item.key[skip:]
 
-    def out_of_reply(self, reply: Any) -> None:
-        """Remove the prefix throughout a response."""
+    def strip_from_reply(self, reply: Any) -> None:
         if isinstance(reply, rpc.RangeResponse):
-            self.out_of(reply.kvs)
+            self.strip_from_keys(reply.kvs)
         elif isinstance(reply, rpc.PutResponse):
             if reply.HasField("prev_kv"):
-                self.out_of((reply.prev_kv,))
+                self.strip_from_keys((reply.prev_kv,))
         elif isinstance(reply, rpc.DeleteRangeResponse):
-            self.out_of(reply.prev_kvs)
+            self.strip_from_keys(reply.prev_kvs)
         elif isinstance(reply, rpc.TxnResponse):
             for part in reply.responses:
                 kind = part.WhichOneof("response")
                 if kind is not None:
-                    self.out_of_reply(getattr(part, kind))
+                    self.strip_from_reply(getattr(part, kind))
         elif isinstance(reply, rpc.LeaseTimeToLiveResponse):
-            inside = [key[len(self.prefix) :] for key in reply.keys if key.startswith(self.prefix)]
+            stripped = [key[len(self.prefix) :] for key in reply.keys if key.startswith(self.prefix)]
             del reply.keys[:]
-            reply.keys.extend(inside)
+            reply.keys.extend(stripped)
         elif isinstance(reply, rpc.WatchResponse):
             for event in reply.events:
-                self.out_of((event.kv, event.prev_kv) if event.HasField("prev_kv") else (event.kv,))
+                self.strip_from_keys((event.kv, event.prev_kv) if event.HasField("prev_kv") else (event.kv,))
 
 
 class PrefixedCore(CoreLayer):
-    """The calls of another core, within a prefix."""
+    """Confines another core's calls to a prefix."""
 
-    def __init__(self, whole: Core, prefix: bytes) -> None:
-        super().__init__(whole)
+    def __init__(self, wrapped: Core, prefix: bytes) -> None:
+        super().__init__(wrapped)
         self._prefix = Prefix(prefix)
 
-    async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        """See Core."""
-        inside: Any = copied(request)
+    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+        prefixed: Any = copy_message(request)
         if method.path in (api.RANGE.path, api.DELETE_RANGE.path):
-            self._prefix.into(inside)
+            self._prefix.add_to_request(prefixed)
         elif method.path == api.PUT.path:
-            inside.key = self._prefix.prefix + inside.key
+            prefixed.key = self._prefix.prefix + prefixed.key
         elif method.path == api.TXN.path:
-            self._prefix.into_txn(inside)
-        reply = await self._whole.ask(method, inside, endpoint=endpoint, timeout=timeout)
-        self._prefix.out_of_reply(reply)
+            self._prefix.add_to_txn(prefixed)
+        reply = await self._wrapped.call(method, prefixed, endpoint=endpoint, timeout=timeout)
+        self._prefix.strip_from_reply(reply)
         return reply
 
-    def to_watch(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
-        """See Core."""
-        inside = copied(request)
-        self._prefix.into(inside)
-        return self._whole.to_watch(inside)
+    def rewrite_watch_request(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
+        prefixed = copy_message(request)
+        self._prefix.add_to_request(prefixed)
+        return self._wrapped.rewrite_watch_request(prefixed)
 
-    def from_watch(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
-        """See Core."""
-        reply = self._whole.from_watch(reply)
-        self._prefix.out_of_reply(reply)
+    def rewrite_watch_response(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
+        reply = self._wrapped.rewrite_watch_response(reply)
+        self._prefix.strip_from_reply(reply)
         return reply
 
 
-def copied(message: Q) -> Q:
-    """A copy that may be modified."""
+def copy_message(message: Q) -> Q:
     copy = type(message)()
     copy.CopyFrom(message)
     return copy

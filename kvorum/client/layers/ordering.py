@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from kvorum.client import api
 from kvorum.client.api import Method
-from kvorum.client.core import PAUSE_S, Core
+from kvorum.client.core import BACKOFF_FIRST_S, Core
 from kvorum.client.exceptions import RolledBack, Unavailable
 from kvorum.client.exceptions import Timeout as TimedOut
 from kvorum.client.interfaces import Deadline, Timeout
@@ -29,35 +29,35 @@ TRIES_PER_ENDPOINT: Final = 5
 
 
 class OrderedCore(CoreLayer):
-    """The calls of another core, in the order of revisions."""
+    """Wraps another core so that the revisions of its responses never decrease."""
 
-    def __init__(self, whole: Core) -> None:
-        super().__init__(whole)
-        self._newest = 0
+    def __init__(self, wrapped: Core) -> None:
+        super().__init__(wrapped)
+        self._max_revision_seen = 0
 
-    async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        """See Core. Raises Unavailable when all members lag, and RolledBack, once, after a rollback."""
+    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+        """Raises Unavailable when all members lag, and RolledBack, once, after a rollback."""
         if method.path != api.RANGE.path:
-            reply: Any = await self._whole.ask(method, request, endpoint=endpoint, timeout=timeout)
-            self._newest = max(self._newest, reply.header.revision)
-            done: R = reply
-            return done
-        deadline = Deadline(self.limit(timeout))
-        for number in range(TRIES_PER_ENDPOINT * len(self.endpoints)):
-            reply = await self._whole.ask(method, request, endpoint=endpoint, timeout=deadline.left_s)
-            if reply.header.revision >= self._newest:
-                self._newest = reply.header.revision
-                answer: R = reply
-                return answer
-            if deadline.passed:
+            reply: Any = await self._wrapped.call(method, request, endpoint=endpoint, timeout=timeout)
+            self._max_revision_seen = max(self._max_revision_seen, reply.header.revision)
+            result: R = reply
+            return result
+        deadline = Deadline(self.resolve_timeout(timeout))
+        for attempt in range(TRIES_PER_ENDPOINT * len(self.endpoints)):
+            reply = await self._wrapped.call(method, request, endpoint=endpoint, timeout=deadline.remaining_s)
+            if reply.header.revision >= self._max_revision_seen:
+                self._max_revision_seen = reply.header.revision
+                response: R = reply
+                return response
+            if deadline.is_expired:
                 break
-            self.avoid(self.current)
-            if number >= len(self.endpoints) - 1:
-                await asyncio.sleep(PAUSE_S)
-        seen = self._newest
-        read = partial(self._whole.ask, api.RANGE, timeout=deadline.left_s)
+            self.avoid(self.current_endpoint)
+            if attempt >= len(self.endpoints) - 1:
+                await asyncio.sleep(BACKOFF_FIRST_S)
+        seen = self._max_revision_seen
+        read = partial(self._wrapped.call, api.RANGE, timeout=deadline.remaining_s)
         with suppress(Unavailable, TimedOut):  # without a quorum, a rollback cannot be told from lag
             if await is_rolled_back(read, getattr(request, "key", b""), seen):
-                self._newest = 0
+                self._max_revision_seen = 0
                 raise RolledBack.below(seen)
-        raise Unavailable(f"no member has reached revision {self._newest}", Code.UNAVAILABLE)
+        raise Unavailable(f"no member has reached revision {self._max_revision_seen}", Code.UNAVAILABLE)

@@ -10,8 +10,8 @@ from google.protobuf.message import Message
 
 from kvorum.client import api
 from kvorum.client.api import Method
-from kvorum.client.core import LOGINS, Core
-from kvorum.client.exceptions import TOKEN_REFUSED, fault, may_be_applied
+from kvorum.client.core import MAX_LOGINS, Core
+from kvorum.client.exceptions import TOKEN_REJECTED, error_from_status, may_be_applied
 from kvorum.client.interfaces import Deadline, Timeout
 from kvorum.client.layers.base import CoreLayer
 from kvorum.client.leasing.guards import LeasingKeys
@@ -24,71 +24,68 @@ from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
 
-LEASED: Final = (api.RANGE.path, api.PUT.path, api.DELETE_RANGE.path, api.TXN.path)
+LEASED_METHODS: Final = (api.RANGE.path, api.PUT.path, api.DELETE_RANGE.path, api.TXN.path)
 
 
 class LeasingCore(CoreLayer):
-    """The calls of another core, by the leasing protocol."""
+    """Routes another core's KV calls through the leasing protocol."""
 
-    def __init__(self, whole: Core, prefix: bytes) -> None:
-        super().__init__(whole)
+    def __init__(self, wrapped: Core, prefix: bytes) -> None:
+        super().__init__(wrapped)
         self._keys = LeasingKeys(b"", prefix)
-        self._way: LeasingTransport | None = None
+        self._transport: LeasingTransport | None = None
 
     async def close(self) -> None:
         """Release the owned keys, so that other writers need not wait."""
-        way, self._way = self._way, None
-        if way is not None:
-            told = asyncio.Event()
-            way.stop(told.set)
-            await told.wait()
+        transport, self._transport = self._transport, None
+        if transport is not None:
+            stopped = asyncio.Event()
+            transport.stop(stopped.set)
+            await stopped.wait()
 
-    async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        """See Core."""
+    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
         path = method.path
-        if endpoint is not None or path not in LEASED:
-            return await self._whole.ask(method, request, endpoint=endpoint, timeout=timeout)
-        way = self._started()
+        if endpoint is not None or path not in LEASED_METHODS:
+            return await self._wrapped.call(method, request, endpoint=endpoint, timeout=timeout)
+        transport = self._ensure_transport()
         message = request.SerializeToString()
-        known = way.read(message) if path == api.RANGE.path else None
-        if known is not None:
-            return method.reply.FromString(known)
-        deadline = Deadline(self.limit(timeout))
+        cached = transport.read(message) if path == api.RANGE.path else None
+        if cached is not None:
+            return method.reply.FromString(cached)
+        deadline = Deadline(self.resolve_timeout(timeout))
         logins = 0
         failovers_left = len(self.endpoints) - 1
         while True:
-            await self._whole.log_in(deadline.left_s)
-            token, address = self.token, self.current
-            code, text, reply = await _through(way, path, message, deadline.left_s)
+            await self._wrapped.log_in(deadline.remaining_s)
+            token, address = self.token, self.current_endpoint
+            code, text, reply = await _call_via_transport(transport, path, message, deadline.remaining_s)
             if not code:
                 return method.reply.FromString(reply)
-            if text in TOKEN_REFUSED and logins < LOGINS and self.log_in_again(token):
+            if text in TOKEN_REJECTED and logins < MAX_LOGINS and self.invalidate_token(token):
                 logins += 1
                 continue
             if text == NOT_SUPPORTED_FOR_LEARNER.message and failovers_left:
                 failovers_left -= 1
                 self.avoid(address)
                 continue
-            raise fault(code, text, "", path != api.RANGE.path and may_be_applied(code, text))
+            raise error_from_status(code, text, "", path != api.RANGE.path and may_be_applied(code, text))
 
-    def _started(self) -> LeasingTransport:
+    def _ensure_transport(self) -> LeasingTransport:
         """The session begins with the first call."""
-        if self._way is None:
+        if self._transport is None:
             loop = asyncio.get_running_loop()
-            self._way = LeasingTransport(
-                _Shown(self._whole, self._whole.upstream),
+            self._transport = LeasingTransport(
+                _AuthenticatedUpstream(self._wrapped, self._wrapped.upstream),
                 self._keys,
                 now=time.monotonic,
                 call_later=loop.call_later,
                 logger=PythonLog(),
             )
-            self._way.start()
-        return self._way
+            self._transport.start()
+        return self._transport
 
 
-class _Shown:
-    """An upstream that adds the client's credentials to every call."""
-
+class _AuthenticatedUpstream:
     def __init__(self, core: Core, upstream: Upstream) -> None:
         self._core = core
         self._upstream = upstream
@@ -113,14 +110,15 @@ class _Shown:
         self._upstream.flush()
 
 
-async def _through(way: LeasingTransport, path: str, message: bytes, timeout_s: float | None) -> tuple[int, str, bytes]:
-    """The status and response of a call."""
+async def _call_via_transport(
+    transport: LeasingTransport, path: str, message: bytes, timeout_s: float | None
+) -> tuple[int, str, bytes]:
     future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
-    def done(code: int, text: str, reply: bytes) -> None:
+    def on_done(code: int, text: str, reply: bytes) -> None:
         if not future.done():
             future.set_result((code, text, reply))
 
-    way.call(path, message, done, (), timeout_s)
+    transport.call(path, message, on_done, (), timeout_s)
     outcome: tuple[int, str, bytes] = await future
     return outcome

@@ -25,7 +25,7 @@ from kvorum.ranges import FROM_KEY, end_of_prefix
 REVOKE: Final = b"REVOKE"
 """The value that a writer puts into a leasing key to make its owner release it."""
 
-NOT_DONE: Final = frozenset(
+REJECTED_CODES: Final = frozenset(
     {
         *(Code.INVALID_ARGUMENT, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED),
         *(Code.RESOURCE_EXHAUSTED, Code.FAILED_PRECONDITION, Code.OUT_OF_RANGE, Code.UNIMPLEMENTED),
@@ -53,72 +53,73 @@ class LeasingKeys:
 
     @property
     def end(self) -> bytes:
-        """The end of their range."""
         return end_of_prefix(self.start)
 
-    def of(self, key: bytes) -> bytes:
+    def leasing_key_of(self, key_of: bytes) -> bytes:
         """The leasing key of a key. Both include the namespace."""
-        return self.start + key[len(self.namespace) :]
+        return self.start + key_of[len(self.namespace) :]
 
-    def key(self, leasing_key: bytes) -> bytes:
-        """The key of a leasing key."""
+    def key_of(self, leasing_key: bytes) -> bytes:
         return self.namespace + leasing_key[len(self.start) :]
 
-    def of_range(self, start: bytes, end: bytes) -> Range:
-        """The leasing keys of a range of keys."""
+    def leasing_range_of(self, start: bytes, end: bytes) -> Range:
         if end == FROM_KEY or (self.namespace and not end.startswith(self.namespace)):
-            return self.of(start), self.end
-        return self.of(start), self.of(end)
+            return self.leasing_key_of(start), self.end
+        return self.leasing_key_of(start), self.leasing_key_of(end)
 
-    def is_one(self, key: bytes) -> bool:
+    def is_leasing_key(self, key_of: bytes) -> bool:
         """Whether a key is itself a leasing key, which cannot be leased."""
-        return key.startswith(self.start)
+        return key_of.startswith(self.start)
 
 
-def lone_key(request: bytes) -> bytes | None:
+def parse_single_key_range(request: bytes) -> bytes | None:
     """The key of a RangeRequest that has nothing else, shorter than 128 bytes; None for any other."""
     if len(request) > 2 and request[0] == 0x0A and request[1] == len(request) - 2 and request[1] < 0x80:
         return request[2:]
     return None
 
 
-def created(leasing_key: bytes, result: Compare.CompareResult, revision: int, end: bytes = b"") -> Compare:
+def compare_create_revision(
+    leasing_key: bytes, result: Compare.CompareResult, revision: int, end: bytes = b""
+) -> Compare:
     """A comparison of creation revisions; of all leasing keys of a range when there is an end."""
     return Compare(key=leasing_key, range_end=end, target=Compare.CREATE, result=result, create_revision=revision)
 
 
-def get(key: bytes, end: bytes = b"") -> RequestOp:
+def range_op(key: bytes, end: bytes = b"") -> RequestOp:
     return RequestOp(request_range=RangeRequest(key=key, range_end=end))
 
 
-def acquire(key: bytes, leasing_key: bytes, lease: int) -> TxnRequest:
+def acquire_txn(key: bytes, leasing_key: bytes, lease: int) -> TxnRequest:
     """Reads the key, and creates its leasing key unless that exists, or the key has a lease and may expire."""
     return TxnRequest(
         compare=[
-            created(leasing_key, Compare.EQUAL, 0),
+            compare_create_revision(leasing_key, Compare.EQUAL, 0),
             Compare(key=key, target=Compare.LEASE, result=Compare.EQUAL, lease=0),
         ],
-        success=[get(key), RequestOp(request_put=PutRequest(key=leasing_key, lease=lease))],
-        failure=[get(key)],
+        success=[range_op(key), RequestOp(request_put=PutRequest(key=leasing_key, lease=lease))],
+        failure=[range_op(key)],
     )
 
 
-def ask_for(leasing_key: bytes, revision: int) -> TxnRequest:
+def revoke_txn(leasing_key: bytes, revision: int) -> TxnRequest:
     """Requests that the owner release the leasing key that was created at `revision`."""
     put = PutRequest(key=leasing_key, value=REVOKE, ignore_lease=True)
-    return TxnRequest(compare=[created(leasing_key, Compare.EQUAL, revision)], success=[RequestOp(request_put=put)])
+    return TxnRequest(
+        compare=[compare_create_revision(leasing_key, Compare.EQUAL, revision)], success=[RequestOp(request_put=put)]
+    )
 
 
-def give_up(leasing_keys: Iterable[tuple[bytes, int]]) -> TxnRequest:
+def release_txn(leasing_keys: Iterable[tuple[bytes, int]]) -> TxnRequest:
     """Deletes leasing keys if all still have the given create revisions."""
     request = TxnRequest()
     for leasing_key, revision in leasing_keys:
-        request.compare.append(created(leasing_key, Compare.EQUAL, revision))
+        request.compare.append(compare_create_revision(leasing_key, Compare.EQUAL, revision))
         request.success.append(RequestOp(request_delete_range=DeleteRangeRequest(key=leasing_key)))
     return request
 
 
-def writes(operations: Iterable[RequestOp]) -> Iterator[Range]:
+def written_ranges(operations: Iterable[RequestOp]) -> Iterator[Range]:
     """The ranges that the operations, including nested ones, may write."""
     for operation in operations:
         match operation.WhichOneof("request"):
@@ -127,18 +128,18 @@ def writes(operations: Iterable[RequestOp]) -> Iterator[Range]:
             case "request_delete_range":
                 yield operation.request_delete_range.key, operation.request_delete_range.range_end
             case "request_txn":
-                yield from writes(operation.request_txn.success)
-                yield from writes(operation.request_txn.failure)
+                yield from written_ranges(operation.request_txn.success)
+                yield from written_ranges(operation.request_txn.failure)
 
 
-def targets(operation: RequestOp, leasing: LeasingKeys) -> tuple[list[bytes], list[Range]]:
-    """(keys, ranges) that need a guard for an operation to be done."""
+def guard_targets(operation: RequestOp, leasing: LeasingKeys) -> tuple[list[bytes], list[Range]]:
+    """The keys and the ranges that the operation needs guards for."""
     keys: dict[bytes, None] = {}
     ranges: dict[Range, None] = {}
-    for start, end in writes([operation]):
+    for start, end in written_ranges([operation]):
         if end:
             ranges[start, end] = None
-        elif not leasing.is_one(start):
+        elif not leasing.is_leasing_key(start):
             keys[start] = None
     if len(keys) > MAX_GUARDS:
         ranges[min(keys), max(keys) + b"\0"] = None
@@ -146,36 +147,34 @@ def targets(operation: RequestOp, leasing: LeasingKeys) -> tuple[list[bytes], li
     return list(keys), list(ranges)
 
 
-def guarded(
+def guarded_txn(
     operation: RequestOp,
     keys: Iterable[tuple[bytes, int]],
     ranges: Iterable[Range],
     leasing: LeasingKeys,
-    watched: Iterable[bytes],
+    read_back: Iterable[bytes],
 ) -> TxnRequest:
     """Executes the operation unless another session owns a key that it writes; otherwise reads those leasing keys.
 
-    `keys` have their leasing key's revision, or 0 if they are not owned. The keys in `watched` are read afterwards.
+    `keys` have their leasing key's revision, or 0 if they are not owned. The keys in `read_back` are read afterwards.
     """
-    request = TxnRequest(success=[operation, *[get(key) for key in watched]])
+    request = TxnRequest(success=[operation, *[range_op(key) for key in read_back]])
     for key, revision in keys:
-        leasing_key = leasing.of(key)
-        request.compare.append(created(leasing_key, Compare.LESS, revision + 1))
-        request.failure.append(get(leasing_key))
+        leasing_key = leasing.leasing_key_of(key)
+        request.compare.append(compare_create_revision(leasing_key, Compare.LESS, revision + 1))
+        request.failure.append(range_op(leasing_key))
     for start, end in ranges:
-        first, last = leasing.of_range(start, end)
-        request.compare.append(created(first, Compare.LESS, 1, last))
-        request.failure.append(get(first, last))
+        range_start, range_end = leasing.leasing_range_of(start, end)
+        request.compare.append(compare_create_revision(range_start, Compare.LESS, 1, range_end))
+        request.failure.append(range_op(range_start, range_end))
     return request
 
 
-def found(responses: Iterable[ResponseOp]) -> list[KeyValue]:
-    """The keys that gets have found."""
+def kvs_of(responses: Iterable[ResponseOp]) -> list[KeyValue]:
     return [kv for response in responses for kv in response.response_range.kvs]
 
 
-def only(response: ResponseOp) -> KeyValue | None:
-    """The result of a single-key get."""
+def single_kv(response: ResponseOp) -> KeyValue | None:
     kvs = response.response_range.kvs
     return kvs[0] if kvs else None
 
@@ -196,5 +195,5 @@ def unwrap(reply: TxnResponse) -> PutResponse | DeleteRangeResponse | TxnRespons
 
 
 def was_rejected(code: int, text: str) -> bool:
-    """Whether a write that failed so has changed nothing. etcd applies some writes that get NO_SPACE."""
-    return code in NOT_DONE and text != NO_SPACE.message
+    """Whether a write that failed with this status changed nothing. etcd applies some writes that get NO_SPACE."""
+    return code in REJECTED_CODES and text != NO_SPACE.message

@@ -24,7 +24,7 @@ from kvorum.ranges import covers
 MAX_OWNED: Final = 10_000
 """The most owned keys; the least recently read one is released first."""
 
-MAX_REMEMBERED: Final = 10_000
+MAX_RELEASE_RECORDS: Final = 10_000
 """The most remembered releases. An acquisition that is older than a forgotten release is discarded."""
 
 BLOCKED_S: Final = 2.0
@@ -32,18 +32,15 @@ BLOCKED_S: Final = 2.0
 
 
 class OwnedKey:
-    """An owned key."""
+    __slots__ = ("reply", "revision", "value_revision", "writes_in_flight")
 
-    __slots__ = ("known_at", "reply", "revision", "writing")
-
-    def __init__(self, revision: int, known_at: int, reply: bytes) -> None:
+    def __init__(self, revision: int, value_revision: int, reply: bytes) -> None:
         self.revision = revision
-        """Of the leasing key's creation."""
-        self.known_at = known_at
-        """The revision of the cached value."""
+        """The create revision of the leasing key."""
+        self.value_revision = value_revision
         self.reply = reply
         """The RangeResponse to a read of the key."""
-        self.writing = 0
+        self.writes_in_flight = 0
         """The owner's writes in flight."""
 
 
@@ -54,8 +51,8 @@ class Ownership:
         self._owned: OrderedDict[bytes, OwnedKey] = OrderedDict()
         self._acquiring: set[bytes] = set()
         # key -> (revision, until when it is not acquired), the earliest first
-        self._ended: OrderedDict[bytes, tuple[int, float]] = OrderedDict()
-        self._forgotten = 0
+        self._releases: OrderedDict[bytes, tuple[int, float]] = OrderedDict()
+        self._evicted_release_revision = 0
         self._range_writes = 0
         self.lease = 0
         """The session's lease; 0: none, and nothing may be owned."""
@@ -74,45 +71,51 @@ class Ownership:
     def read(self, key: bytes, now: float) -> bytes | None:
         """The cached response to a linearizable read of the key; None if the read must go to a member."""
         owned = self._owned.get(key)
-        if owned is None or owned.writing or now >= self.valid_until:
+        if owned is None or owned.writes_in_flight or now >= self.valid_until:
             return None
         self._owned.move_to_end(key)
         self.hits += 1
         return owned.reply
 
     def begin_acquire(self, key: bytes, now: float) -> bool:
-        """Whether to acquire the key now. If so, call `acquired` or `not_acquired` afterwards."""
+        """Whether to acquire the key now. If so, call `on_acquired` or `on_acquire_failed` afterwards."""
         if not self.lease or now >= self.valid_until or self._range_writes:
             return False
         if key in self._owned or key in self._acquiring:
             return False
-        ended = self._ended.get(key)
-        if ended is not None and now < ended[1]:
+        release = self._releases.get(key)
+        if release is not None and now < release[1]:
             return False
         self._acquiring.add(key)
         return True
 
-    def acquired(self, key: bytes, lease: int, header: ResponseHeader, kv: KeyValue | None) -> tuple[bytes, int] | None:
+    def on_acquired(
+        self, key: bytes, lease: int, header: ResponseHeader, kv: KeyValue | None
+    ) -> tuple[bytes, int] | None:
         """The transaction with this header read the key and created its leasing key for `lease`. Returns the key that
         was evicted for it, if any, with its leasing key's revision."""
         self._acquiring.discard(key)
-        ended = self._ended.get(key)
-        revision = header.revision
-        if lease != self.lease or revision <= self._forgotten or (ended is not None and revision <= ended[0]):
+        release = self._releases.get(key)
+        create_revision_of = header.revision
+        if (
+            lease != self.lease
+            or create_revision_of <= self._evicted_release_revision
+            or (release is not None and create_revision_of <= release[0])
+        ):
             return None  # released before the response arrived
-        self._owned[key] = OwnedKey(revision, revision, reply_of(header, kv))
+        self._owned[key] = OwnedKey(create_revision_of, create_revision_of, encode_range_response(header, kv))
         if len(self._owned) <= MAX_OWNED:
             return None
         oldest, owned = self._owned.popitem(last=False)
         return oldest, owned.revision
 
-    def not_acquired(self, key: bytes) -> None:
+    def on_acquire_failed(self, key: bytes) -> None:
         """The acquisition failed, or its outcome is unknown."""
         self._acquiring.discard(key)
 
     # The owner's writes.
 
-    def revision(self, key: bytes) -> int:
+    def create_revision_of(self, key: bytes) -> int:
         """The revision of the creation of the leasing key, for a write's guard: 0 when the key is not owned."""
         owned = self._owned.get(key)
         return 0 if owned is None else owned.revision
@@ -120,63 +123,63 @@ class Ownership:
     def begin_write(self, keys: Iterable[bytes]) -> None:
         """Writes to these owned keys are being sent."""
         for key in keys:
-            self._owned[key].writing += 1
+            self._owned[key].writes_in_flight += 1
 
     def end_write(self, keys: Iterable[tuple[bytes, int]]) -> None:
         """Those writes have completed. Each key has the revision that its leasing key had at the start."""
-        for key, revision in keys:
+        for key, create_revision_of in keys:
             owned = self._owned.get(key)
-            if owned is not None and owned.revision == revision:
-                owned.writing -= 1
+            if owned is not None and owned.revision == create_revision_of:
+                owned.writes_in_flight -= 1
 
-    def wrote(self, key: bytes, revision: int, header: ResponseHeader, kv: KeyValue | None) -> None:
+    def cache_write(self, key: bytes, create_revision_of: int, header: ResponseHeader, kv: KeyValue | None) -> None:
         """Cache the result of a write. The leasing key must not have changed since the write started."""
         owned = self._owned.get(key)
-        if owned is not None and owned.revision == revision and header.revision > owned.known_at:
-            owned.known_at = header.revision
-            owned.reply = reply_of(header, kv)
+        if owned is not None and owned.revision == create_revision_of and header.revision > owned.value_revision:
+            owned.value_revision = header.revision
+            owned.reply = encode_range_response(header, kv)
 
-    def begin_range_write(self, start: bytes, end: bytes) -> list[tuple[bytes, int]]:
+    def begin_range_write(self, start: bytes, release: bytes) -> list[tuple[bytes, int]]:
         """A range write is being sent, and blocks acquisitions. Returns the keys that it releases, with the revisions
         of their leasing keys, which the caller must delete."""
         self._range_writes += 1
-        given_up = [(key, owned.revision) for key, owned in self._owned.items() if covers(start, end, key)]
-        for key, _ in given_up:
+        released = [(key, owned.revision) for key, owned in self._owned.items() if covers(start, release, key)]
+        for key, _ in released:
             del self._owned[key]
-        return given_up
+        return released
 
     def end_range_write(self) -> None:
-        """The range write has completed."""
         self._range_writes -= 1
 
     # Releases.
 
-    def end(self, key: bytes, revision: int, until: float = 0.0) -> bool:
-        """Ownership that began before `revision` has ended, and the key is not acquired until that time. Whether it was
-        owned."""
+    def release(self, key: bytes, create_revision_of: int, blocked_until: float = 0.0) -> bool:
+        """Releases the key if it was acquired before `revision`, and blocks acquiring it until `blocked_until`. Returns
+        whether it was owned."""
         owned = self._owned.get(key)
-        ends = owned is not None and owned.revision < revision
-        if ends:
+        was_owned = owned is not None and owned.revision < create_revision_of
+        if was_owned:
             del self._owned[key]
-        known = self._ended.pop(key, (0, 0.0))
-        self._ended[key] = (max(known[0], revision), max(known[1], until))
-        if len(self._ended) > MAX_REMEMBERED:
-            self._forgotten = max(self._forgotten, self._ended.popitem(last=False)[1][0])
-        return ends
+        previous = self._releases.pop(key, (0, 0.0))
+        self._releases[key] = (max(previous[0], create_revision_of), max(previous[1], blocked_until))
+        if len(self._releases) > MAX_RELEASE_RECORDS:
+            self._evicted_release_revision = max(
+                self._evicted_release_revision, self._releases.popitem(last=False)[1][0]
+            )
+        return was_owned
 
-    def ended_after(self, key: bytes, revision: int) -> bool:
-        """Whether the leasing key is known to have ended after this revision."""
-        ended = self._ended.get(key)
-        return ended is not None and ended[0] > revision
+    def released_after(self, key: bytes, create_revision_of: int) -> bool:
+        """Whether the leasing key is known to have been released after this revision."""
+        release = self._releases.get(key)
+        return release is not None and release[0] > create_revision_of
 
-    def end_all(self) -> None:
-        """The session is over."""
+    def release_all(self) -> None:
         self._owned.clear()
         self.lease = 0
         self.valid_until = 0.0
 
 
-def reply_of(header: ResponseHeader, kv: KeyValue | None) -> bytes:
+def encode_range_response(header: ResponseHeader, kv: KeyValue | None) -> bytes:
     """The RangeResponse to a read of one key."""
     if kv is None:
         return RangeResponse(header=header).SerializeToString()

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.ownership import Ownership
 from kvorum.client.transport.interfaces import Transport
-from kvorum.client.transport.replies import read_as
+from kvorum.client.transport.replies import parsing_callback
 from kvorum.methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, WATCH
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import (
@@ -33,18 +33,18 @@ from kvorum.wire.calls import ClientStream, UnaryDone
 from kvorum.wire.log import Log
 
 TTL_S: Final = 15
-"""Of the session's lease. When a proxy dies, writers elsewhere wait for so long for what it owned."""
+"""The TTL of the session's lease. After a proxy dies, other writers wait this long for the keys that it owned."""
 
-MARGIN: Final = 0.9
-"""The part of the TTL in which ownership is believed: the clocks of proxy and member may differ by a tenth in speed."""
+TRUSTED_TTL_FRACTION: Final = 0.9
+"""Ownership is trusted for this part of the TTL: the clocks of proxy and member may differ by 10% in rate."""
 
-FIRST_PAUSE_S: Final = 0.1
-LAST_PAUSE_S: Final = 10.0
-"""Between sessions that never became ready; doubled each time."""
+BACKOFF_FIRST_S: Final = 0.1
+BACKOFF_MAX_S: Final = 10.0
+"""The backoff between sessions that never became ready; doubled each time."""
 
 CALL_TIMEOUT_S: Final = 7.0
 
-LEAVE_S: Final = 1.0
+RELEASE_TIMEOUT_S: Final = 1.0
 """How long a stopping owner waits for the cluster to confirm the release."""
 
 
@@ -77,59 +77,59 @@ class LeasingSession:
         self._call_later = call_later
         self._logger = logger
         self._lease = 0
-        self._number = 0
-        """The session's number; responses to earlier sessions are ignored."""
+        self._session_number = 0
+        """Responses to earlier sessions are ignored."""
         self._granted_until = 0.0
         self._streams: list[ClientStream] = []
         self._keep_alive: ClientStream | None = None
-        self._asked_at: float | None = None
+        self._renewal_sent_at: float | None = None
         self._timer: Timer | None = None
-        self._pause_s = 0.0
+        self._backoff_s = 0.0
         self._stopped = False
 
     def start(self) -> None:
         """Begins the first session."""
-        self._number += 1
+        self._session_number += 1
         sent_at = self._now()
-        number = self._number
+        session_number = self._session_number
 
-        def granted(code: int, text: str, answer: LeaseGrantResponse) -> None:
-            if number != self._number:
+        def on_granted(code: int, text: str, response: LeaseGrantResponse) -> None:
+            if session_number != self._session_number:
                 return
             if code:
-                self._lost(f"no lease: {text}")
+                self._on_session_lost(f"no lease: {text}")
                 return
-            self._lease = answer.ID
-            self._granted_until = sent_at + answer.TTL * MARGIN
-            self._watch(answer.header.revision + 1)
+            self._lease = response.ID
+            self._granted_until = sent_at + response.TTL * TRUSTED_TTL_FRACTION
+            self._start_watch(response.header.revision + 1)
 
         request = LeaseGrantRequest(TTL=TTL_S).SerializeToString()
-        self._upstream.call(LEASE_GRANT, request, read_as(LeaseGrantResponse, granted), (), CALL_TIMEOUT_S)
+        self._upstream.call(LEASE_GRANT, request, parsing_callback(LeaseGrantResponse, on_granted), (), CALL_TIMEOUT_S)
 
     def stop(self, done: Callable[[], None]) -> None:
         """Release all keys, so that other writers need not wait. Calls `done` on confirmation, or after a timeout."""
         self._stopped = True
-        lease = self._end()
+        lease = self._end_session()
         if lease:
-            self._revoke(lease, lambda _code, _text, _reply: done(), LEAVE_S)
+            self._revoke(lease, lambda _code, _text, _reply: done(), RELEASE_TIMEOUT_S)
         else:
             done()
 
-    def _watch(self, start_revision: int) -> None:
+    def _start_watch(self, start_revision: int) -> None:
         create = WatchCreateRequest(key=self._leasing.start, range_end=self._leasing.end, start_revision=start_revision)
-        stream = self._open(WATCH, self._on_watch)
+        stream = self._open_stream(WATCH, self._on_watch)
         stream.send(WatchRequest(create_request=create).SerializeToString())
 
     def _on_watch(self, message: bytes) -> None:
         response = WatchResponse.FromString(message)
         if response.canceled:
-            self._lost(f"the watch of the leasing keys was canceled: {response.cancel_reason}")
+            self._on_session_lost(f"the watch of the leasing keys was canceled: {response.cancel_reason}")
         elif response.created:
-            self._pause_s = 0.0
+            self._backoff_s = 0.0
             self._ownership.lease = self._lease
             self._ownership.valid_until = self._granted_until
             self._logger.info("leasing session started", lease=f"{self._lease:016x}")
-            self._keep_alive = self._open(KEEP_ALIVE, self._on_renewed)
+            self._keep_alive = self._open_stream(KEEP_ALIVE, self._on_renewed)
             self._renew()
         for event in response.events:
             self._on_event(event)
@@ -137,60 +137,58 @@ class LeasingSession:
     def _renew(self) -> None:
         self._timer = None
         now = self._now()
-        if self._asked_at is not None:
+        if self._renewal_sent_at is not None:
             if now >= self._ownership.valid_until:
-                self._lost("the lease was not renewed in time")
+                self._on_session_lost("the lease was not renewed in time")
             else:
                 self._timer = self._call_later(self._ownership.valid_until - now, self._renew)
             return
         assert self._keep_alive is not None
-        self._asked_at = now
+        self._renewal_sent_at = now
         self._keep_alive.send(LeaseKeepAliveRequest(ID=self._lease).SerializeToString())
         self._timer = self._call_later(TTL_S / 3, self._renew)
 
     def _on_renewed(self, message: bytes) -> None:
         reply = LeaseKeepAliveResponse.FromString(message)
-        asked_at, self._asked_at = self._asked_at, None
-        if reply.TTL <= 0 or asked_at is None:
-            self._lost("the lease expired or was revoked")
+        sent_at, self._renewal_sent_at = self._renewal_sent_at, None
+        if reply.TTL <= 0 or sent_at is None:
+            self._on_session_lost("the lease expired or was revoked")
         else:
-            self._ownership.valid_until = asked_at + reply.TTL * MARGIN
+            self._ownership.valid_until = sent_at + reply.TTL * TRUSTED_TTL_FRACTION
 
-    def _open(self, path: str, on_message: Callable[[bytes], None]) -> ClientStream:
-        stream = self._upstream.open(path, _Replies(self, self._number, on_message), ())
+    def _open_stream(self, path: str, on_message: Callable[[bytes], None]) -> ClientStream:
+        stream = self._upstream.open(path, _StreamHandler(self, self._session_number, on_message), ())
         self._streams.append(stream)
         return stream
 
-    def received(self, number: int, on_message: Callable[[bytes], None], message: bytes) -> None:
-        """A message of a stream of session `number`."""
-        if number != self._number:
+    def on_stream_message(self, session_number: int, on_message: Callable[[bytes], None], message: bytes) -> None:
+        if session_number != self._session_number:
             return
         try:
             on_message(message)
         except DecodeError as error:
-            self._lost(f"malformed response: {error}")
+            self._on_session_lost(f"malformed response: {error}")
 
-    def ended(self, number: int, text: str) -> None:
-        """A stream of session `number` has ended."""
-        if number == self._number:
-            self._lost(text or "the stream closed")
+    def on_stream_end(self, session_number: int, text: str) -> None:
+        if session_number == self._session_number:
+            self._on_session_lost(text or "the stream closed")
 
-    def _lost(self, reason: str) -> None:
-        """The session is over: another begins."""
+    def _on_session_lost(self, reason: str) -> None:
+        """Ends the session and schedules a new one."""
         self._logger.info("leasing session lost", reason=reason)
-        lease = self._end()
+        lease = self._end_session()
         if lease:
-            self._revoke(lease, _ignored, CALL_TIMEOUT_S)
-        pause_s, self._pause_s = self._pause_s, min(max(FIRST_PAUSE_S, 2 * self._pause_s), LAST_PAUSE_S)
+            self._revoke(lease, _ignore_result, CALL_TIMEOUT_S)
+        backoff_s, self._backoff_s = self._backoff_s, min(max(BACKOFF_FIRST_S, 2 * self._backoff_s), BACKOFF_MAX_S)
         if not self._stopped:
-            self._timer = self._call_later(max(pause_s, FIRST_PAUSE_S), self.start)
+            self._timer = self._call_later(max(backoff_s, BACKOFF_FIRST_S), self.start)
 
-    def _end(self) -> int:
-        """The session is over; gives its lease, which is to be revoked."""
-        self._number += 1
-        self._ownership.end_all()
+    def _end_session(self) -> int:
+        """Returns the session's lease, which the caller must revoke."""
+        self._session_number += 1
+        self._ownership.release_all()
         lease, self._lease = self._lease, 0
-        self._asked_at = None
+        self._renewal_sent_at = None
         self._keep_alive = None
         if self._timer is not None:
             self._timer.cancel()
@@ -206,25 +204,23 @@ class LeasingSession:
         self._upstream.flush()
 
 
-def _ignored(_code: int, _text: str, _reply: bytes) -> None:
+def _ignore_result(_code: int, _text: str, _reply: bytes) -> None:
     """The outcome changes nothing."""
 
 
-class _Replies:
-    """The handler of a stream."""
-
-    def __init__(self, session: LeasingSession, number: int, on_message: Callable[[bytes], None]) -> None:
+class _StreamHandler:
+    def __init__(self, session: LeasingSession, session_number: int, on_message: Callable[[bytes], None]) -> None:
         self._session = session
-        self._number = number
+        self._session_number = session_number
         self._on_message: Callable[[bytes], None] | None = on_message
 
     def on_message(self, message: bytes) -> None:
         if self._on_message is not None:
-            self._session.received(self._number, self._on_message, message)
+            self._session.on_stream_message(self._session_number, self._on_message, message)
 
     def on_end(self, _code: int, text: str, _trailers: grpc.Metadata) -> None:
         self._on_message = None
-        self._session.ended(self._number, text)
+        self._session.on_stream_end(self._session_number, text)
 
     def on_writable(self) -> None:
         """Messages are few and small."""

@@ -13,10 +13,10 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.client.leasing import guards
-from kvorum.client.leasing.guards import REVOKE, LeasingKeys, Range, lone_key, was_rejected
-from kvorum.client.leasing.ownership import BLOCKED_S, Ownership, reply_of
+from kvorum.client.leasing.guards import REVOKE, LeasingKeys, Range, parse_single_key_range, was_rejected
+from kvorum.client.leasing.ownership import BLOCKED_S, Ownership, encode_range_response
 from kvorum.client.leasing.session import LeasingSession, LeasingUpstream
-from kvorum.client.transport.replies import read_as
+from kvorum.client.transport.replies import parsing_callback
 from kvorum.methods import DELETE_RANGE, PUT, RANGE, TXN
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import (
@@ -30,27 +30,27 @@ from kvorum.timers import CallLater, Timer
 from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.wire.log import Log
 
-ASK_AGAIN_S: Final = 1.0
+REVOKE_RETRY_S: Final = 1.0
 """A waiting writer repeats its revoke at this interval."""
 
-PATIENCE_S: Final = 90.0
+DEFAULT_WRITE_TIMEOUT_S: Final = 90.0
 """How long a write without a deadline waits for an owner: longer than any session's TTL, which is a minute in etcd."""
 
 MAX_WAITING: Final = 10_000
 """The most writes that wait for owners; further ones fail immediately."""
 
-GIVE_UP_AGAIN_S: Final = 0.5
+RELEASE_RETRY_S: Final = 0.5
 """The deletion of a leasing key that failed is repeated after this."""
 
-MAX_GIVEN_UP: Final = 100
-"""Leasing keys deleted in one transaction, of which a member takes 128 operations."""
+MAX_RELEASES_PER_TXN: Final = 100
+"""A member allows 128 operations per transaction."""
 
-_WHO: Final = frozenset((b"token", b"authorization", b"hasleader"))
+_BYPASS_HEADERS: Final = frozenset((b"token", b"authorization", b"hasleader"))
 """Calls with these headers go to a member, which checks permissions and leadership."""
 
 
 class LeasingTransport:
-    """An upstream through the leasing protocol. All writers of the keys must keep to it, with the same prefix."""
+    """Wraps an upstream with the leasing protocol. All writers of the keys must follow it, with the same prefix."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class LeasingTransport:
         self.ownership = Ownership()
         self.now = now
         self.call_later = call_later
-        self.waiting: dict[bytes, set[_Write]] = {}
+        self.waiting: dict[bytes, set[_GuardedWrite]] = {}
         """Writes by the keys whose owners they wait for."""
         self.waiting_writes = 0
         self._session = LeasingSession(
@@ -82,12 +82,11 @@ class LeasingTransport:
         self._session.stop(done)
 
     def read(self, request: bytes) -> bytes | None:
-        """The reply to a RangeRequest from what is owned; None when a member must be asked."""
-        key = lone_key(request)
+        """The cached response to a RangeRequest; None if it must go to a member."""
+        key = parse_single_key_range(request)
         return None if key is None else self.ownership.read(key, self.now())
 
-    def figures(self) -> dict[str, int]:
-        """The metrics of leasing."""
+    def metrics(self) -> dict[str, int]:
         return {
             "kvorum_grpc_proxy_leasing_keys": len(self.ownership),
             "kvorum_grpc_proxy_leasing_hits_total": self.ownership.hits,
@@ -101,19 +100,18 @@ class LeasingTransport:
         metadata: Fields | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """See Upstream."""
         fields = metadata or ()
         if path == RANGE:
-            key = lone_key(message)
+            key = parse_single_key_range(message)
             if key is not None and self._may_own(key, fields) and self.ownership.begin_acquire(key, self.now()):
                 self._acquire(key, message, done, fields, timeout_s)
                 return
         elif path in (PUT, DELETE_RANGE, TXN):
-            operation = _operation(path, message)
+            operation = _parse_write(path, message)
             if operation is not None:
-                keys, ranges = guards.targets(operation, self.leasing)
+                keys, ranges = guards.guard_targets(operation, self.leasing)
                 if keys or ranges:
-                    _Write(self, operation, keys, ranges, done, fields, timeout_s).attempt()
+                    _GuardedWrite(self, operation, keys, ranges, done, fields, timeout_s).attempt()
                     return
         self.upstream.call(path, message, done, fields, timeout_s)
 
@@ -124,21 +122,20 @@ class LeasingTransport:
         metadata: Fields | None = None,
         timeout_s: float | None = None,
     ) -> ClientStream:
-        """See Upstream."""
         return self.upstream.open(path, handler, metadata, timeout_s)
 
     # Reads.
 
     def _may_own(self, key: bytes, fields: Fields) -> bool:
-        return not self.leasing.is_one(key) and not any(name in _WHO for name, _ in fields)
+        return not self.leasing.is_leasing_key(key) and not any(name in _BYPASS_HEADERS for name, _ in fields)
 
     def _acquire(self, key: bytes, message: bytes, done: UnaryDone, fields: Fields, timeout_s: float | None) -> None:
         lease = self.ownership.lease
-        request = guards.acquire(key, self.leasing.of(key), lease).SerializeToString()
-        acquired = partial(self._acquired, key, lease, message, done, fields, timeout_s)
-        self.upstream.call(TXN, request, read_as(TxnResponse, acquired), fields, timeout_s)
+        request = guards.acquire_txn(key, self.leasing.leasing_key_of(key), lease).SerializeToString()
+        on_response = partial(self._on_acquire_response, key, lease, message, done, fields, timeout_s)
+        self.upstream.call(TXN, request, parsing_callback(TxnResponse, on_response), fields, timeout_s)
 
-    def _acquired(
+    def _on_acquire_response(
         self,
         key: bytes,
         lease: int,
@@ -148,70 +145,69 @@ class LeasingTransport:
         timeout_s: float | None,
         code: int,
         _text: str,
-        answer: TxnResponse,
+        response: TxnResponse,
     ) -> None:
         ownership = self.ownership
         if code:
             # The session may be lost, or the caller may lack permission on the leasing keys: send a plain read.
-            ownership.not_acquired(key)
+            ownership.on_acquire_failed(key)
             self.upstream.call(RANGE, message, done, fields, timeout_s)
             return
-        kv = guards.only(answer.responses[0])
-        if answer.succeeded:
-            other = ownership.acquired(key, lease, answer.header, kv)
-            if other is not None:
-                self.give_up([other])
+        kv = guards.single_kv(response.responses[0])
+        if response.succeeded:
+            evicted = ownership.on_acquired(key, lease, response.header, kv)
+            if evicted is not None:
+                self.release([evicted])
         else:
-            ownership.not_acquired(key)
-        done(0, "", reply_of(answer.header, kv))
+            ownership.on_acquire_failed(key)
+        done(0, "", encode_range_response(response.header, kv))
 
     # Releases.
 
-    def give_up(self, keys: Iterable[tuple[bytes, int]]) -> None:
+    def release(self, keys: Iterable[tuple[bytes, int]]) -> None:
         """Deletes the leasing keys of keys that are no longer owned, as long as this session lasts. Each is given with
         the revision of its leasing key's creation: the key may be owned again by the time that a repeated deletion
         arrives."""
-        leasing_keys = [(self.leasing.of(key), revision) for key, revision in keys]
-        for first in range(0, len(leasing_keys), MAX_GIVEN_UP):
-            self._delete(self.ownership.lease, leasing_keys[first : first + MAX_GIVEN_UP])
+        leasing_keys = [(self.leasing.leasing_key_of(key), revision) for key, revision in keys]
+        for first in range(0, len(leasing_keys), MAX_RELEASES_PER_TXN):
+            self._delete_leasing_keys(self.ownership.lease, leasing_keys[first : first + MAX_RELEASES_PER_TXN])
 
-    def _delete(self, lease: int, leasing_keys: list[tuple[bytes, int]]) -> None:
+    def _delete_leasing_keys(self, lease: int, leasing_keys: list[tuple[bytes, int]]) -> None:
         if not lease or lease != self.ownership.lease:
             return  # they vanish with the lease
 
-        def done(code: int, _text: str, answer: TxnResponse) -> None:
+        def on_deleted(code: int, _text: str, response: TxnResponse) -> None:
             if code:
-                self.call_later(GIVE_UP_AGAIN_S, partial(self._delete, lease, leasing_keys))
-            elif len(leasing_keys) > 1 and not answer.succeeded:
+                self.call_later(RELEASE_RETRY_S, partial(self._delete_leasing_keys, lease, leasing_keys))
+            elif len(leasing_keys) > 1 and not response.succeeded:
                 for leasing_key in leasing_keys:  # one was deleted, or has another owner now
-                    self._delete(lease, [leasing_key])
+                    self._delete_leasing_keys(lease, [leasing_key])
 
-        request = guards.give_up(leasing_keys).SerializeToString()
-        self.upstream.call(TXN, request, read_as(TxnResponse, done), ())
+        request = guards.release_txn(leasing_keys).SerializeToString()
+        self.upstream.call(TXN, request, parsing_callback(TxnResponse, on_deleted), ())
 
     def _on_event(self, event: Event) -> None:
-        """Something has happened to a leasing key."""
         kv = event.kv
-        key = self.leasing.key(kv.key)
+        key = self.leasing.key_of(kv.key)
         ownership = self.ownership
         if event.type == Event.DELETE:
-            ownership.end(key, kv.mod_revision)
+            ownership.release(key, kv.mod_revision)
             for write in self.waiting.pop(key, ()):
-                write.gone(key)
+                write.on_leasing_key_deleted(key)
         elif kv.lease != ownership.lease:
-            ownership.end(key, kv.mod_revision)
+            ownership.release(key, kv.mod_revision)
         elif kv.value == REVOKE:
             # Even if the key is not owned yet: the acquisition's response may be in flight.
-            ownership.end(key, kv.mod_revision, self.now() + BLOCKED_S)
-            self.give_up([(key, kv.create_revision)])
+            ownership.release(key, kv.mod_revision, self.now() + BLOCKED_S)
+            self.release([(key, kv.create_revision)])
 
 
-class _Write:
+class _GuardedWrite:
     """A write that is retried until no other session owns its keys."""
 
     def __init__(
         self,
-        way: LeasingTransport,
+        transport: LeasingTransport,
         operation: RequestOp,
         keys: list[bytes],
         ranges: list[Range],
@@ -219,126 +215,132 @@ class _Write:
         fields: Fields,
         timeout_s: float | None,
     ) -> None:
-        self._way = way
-        self._operation = operation
+        self._transport = transport
+        self._parse_write = operation
         self._keys = keys
         self._ranges = ranges
         self._done = done
         self._fields = fields
         self._has_deadline = timeout_s is not None
-        self._until = way.now() + (PATIENCE_S if timeout_s is None else timeout_s)
+        self._deadline_at = transport.now() + (DEFAULT_WRITE_TIMEOUT_S if timeout_s is None else timeout_s)
         self._pending: set[bytes] = set()
         self._timer: Timer | None = None
 
     def attempt(self) -> None:
-        """Sends the write."""
-        way = self._way
-        ownership = way.ownership
+        transport = self._transport
+        ownership = transport.ownership
         for start, end in self._ranges:
-            given_up = ownership.begin_range_write(start, end)
-            if given_up:
-                way.give_up(given_up)  # on the way before the write
-        guarded = [(key, ownership.revision(key)) for key in self._keys]
-        own = [(key, revision) for key, revision in guarded if revision]
-        ownership.begin_write([key for key, _ in own])
-        request = guards.guarded(self._operation, guarded, self._ranges, way.leasing, [key for key, _ in own])
-        timeout_s = max(0.0, self._until - way.now())
-        done = read_as(TxnResponse, partial(self._answered, own))
-        way.upstream.call(TXN, request.SerializeToString(), done, self._fields, timeout_s)
+            released = ownership.begin_range_write(start, end)
+            if released:
+                transport.release(released)  # on the way before the write
+        guarded = [(key, ownership.create_revision_of(key)) for key in self._keys]
+        owned = [(key, revision) for key, revision in guarded if revision]
+        ownership.begin_write([key for key, _ in owned])
+        request = guards.guarded_txn(
+            self._parse_write, guarded, self._ranges, transport.leasing, [key for key, _ in owned]
+        )
+        timeout_s = max(0.0, self._deadline_at - transport.now())
+        done = parsing_callback(TxnResponse, partial(self._on_response, owned))
+        transport.upstream.call(TXN, request.SerializeToString(), done, self._fields, timeout_s)
 
-    def _answered(self, own: list[tuple[bytes, int]], code: int, text: str, answer: TxnResponse) -> None:
-        way = self._way
-        ownership = way.ownership
+    def _on_response(self, owned: list[tuple[bytes, int]], code: int, text: str, response: TxnResponse) -> None:
+        transport = self._transport
+        ownership = transport.ownership
         for _ in self._ranges:
             ownership.end_range_write()
         if code:
-            ownership.end_write(own)
+            ownership.end_write(owned)
             if not was_rejected(code, text):
-                self._lose(own)
+                self._release_owned(owned)
             if code == errors.Code.DEADLINE_EXCEEDED and not self._has_deadline:
                 code, text = errors.TIMEOUT  # the caller's context is live, so a Go client would retry (G20)
             self._done(code, text, b"")
             return
-        if not answer.succeeded:
-            ownership.end_write(own)
-            found = guards.found(answer.responses)
-            still = {(way.leasing.key(kv.key), kv.create_revision) for kv in found if kv.lease == ownership.lease}
-            self._lose([one for one in own if one not in still])
-            kept = {one for one in own if one in still}
-            in_the_way = [kv for kv in found if (way.leasing.key(kv.key), kv.create_revision) not in kept]
-            self._ask_for(in_the_way, answer.header.revision)
+        if not response.succeeded:
+            ownership.end_write(owned)
+            leasing_kvs = guards.kvs_of(response.responses)
+            still_owned = {
+                (transport.leasing.key_of(kv.key), kv.create_revision)
+                for kv in leasing_kvs
+                if kv.lease == ownership.lease
+            }
+            self._release_owned([entry for entry in owned if entry not in still_owned])
+            retained = {entry for entry in owned if entry in still_owned}
+            blocking = [
+                kv for kv in leasing_kvs if (transport.leasing.key_of(kv.key), kv.create_revision) not in retained
+            ]
+            self._revoke_and_wait(blocking, response.header.revision)
             return
-        for (key, revision), response in zip(own, answer.responses[1:], strict=True):
-            kv = guards.only(response)
+        for (key, revision), op_response in zip(owned, response.responses[1:], strict=True):
+            kv = guards.single_kv(op_response)
             if kv is not None and kv.lease:
-                self._lose([(key, revision)])  # its lease may expire
+                self._release_owned([(key, revision)])  # its lease may expire
             else:
-                ownership.wrote(key, revision, answer.header, kv)
-        ownership.end_write(own)
-        self._done(0, "", guards.unwrap(answer).SerializeToString())
+                ownership.cache_write(key, revision, response.header, kv)
+        ownership.end_write(owned)
+        self._done(0, "", guards.unwrap(response).SerializeToString())
 
-    def _lose(self, own: list[tuple[bytes, int]]) -> None:
+    def _release_owned(self, owned: list[tuple[bytes, int]]) -> None:
         """Releases keys whose state is unknown or cannot be cached."""
-        way = self._way
-        lost = [(key, revision) for key, revision in own if way.ownership.end(key, revision + 1)]
+        transport = self._transport
+        lost = [(key, revision) for key, revision in owned if transport.ownership.release(key, revision + 1)]
         if lost:
-            way.give_up(lost)
+            transport.release(lost)
 
-    def _ask_for(self, kvs: list[KeyValue], revision: int) -> None:
+    def _revoke_and_wait(self, kvs: list[KeyValue], revision: int) -> None:
         """Revokes these leasing keys, read at that revision, and waits until all are deleted."""
-        way = self._way
-        if way.waiting_writes >= MAX_WAITING:
+        transport = self._transport
+        if transport.waiting_writes >= MAX_WAITING:
             self._done(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
             return
-        way.waiting_writes += 1
-        mine: list[tuple[bytes, int]] = []
+        transport.waiting_writes += 1
+        own_keys: list[tuple[bytes, int]] = []
         for kv in kvs:
-            key = way.leasing.key(kv.key)
-            if way.ownership.ended_after(key, revision):
+            key = transport.leasing.key_of(kv.key)
+            if transport.ownership.released_after(key, revision):
                 continue
             self._pending.add(key)
-            way.waiting.setdefault(key, set()).add(self)
-            if kv.lease and kv.lease == way.ownership.lease:
-                way.ownership.end(key, revision + 1)
-                mine.append((key, kv.create_revision))
+            transport.waiting.setdefault(key, set()).add(self)
+            if kv.lease and kv.lease == transport.ownership.lease:
+                transport.ownership.release(key, revision + 1)
+                own_keys.append((key, kv.create_revision))
             else:
-                request = guards.ask_for(kv.key, kv.create_revision).SerializeToString()
-                way.upstream.call(TXN, request, _ignored, self._fields)
-        if mine:
-            way.give_up(mine)
-        pause_s = min(ASK_AGAIN_S, max(0.0, self._until - way.now())) if self._pending else 0.0
-        self._timer = way.call_later(pause_s, self._again)
+                request = guards.revoke_txn(kv.key, kv.create_revision).SerializeToString()
+                transport.upstream.call(TXN, request, _ignore_result, self._fields)
+        if own_keys:
+            transport.release(own_keys)
+        delay_s = min(REVOKE_RETRY_S, max(0.0, self._deadline_at - transport.now())) if self._pending else 0.0
+        self._timer = transport.call_later(delay_s, self._retry)
 
-    def gone(self, key: bytes) -> None:
-        """A leasing key that was waited for is gone."""
+    def on_leasing_key_deleted(self, key: bytes) -> None:
         self._pending.discard(key)
         if not self._pending:
-            self._again()
+            self._retry()
 
-    def _again(self) -> None:
-        way = self._way
+    def _retry(self) -> None:
+        transport = self._transport
         assert self._timer is not None
         self._timer.cancel()
         self._timer = None
-        way.waiting_writes -= 1
+        transport.waiting_writes -= 1
         for key in self._pending:
-            writes = way.waiting.get(key)
+            writes = transport.waiting.get(key)
             if writes is not None:
                 writes.discard(self)
                 if not writes:
-                    del way.waiting[key]
+                    del transport.waiting[key]
         self._pending.clear()
-        if way.now() >= self._until:
+        if transport.now() >= self._deadline_at:
             self._done(*errors.TIMEOUT, b"")
         else:
             self.attempt()
 
 
-def _ignored(_code: int, _text: str, _reply: bytes) -> None:
+def _ignore_result(_code: int, _text: str, _reply: bytes) -> None:
     """The writer retries on a timer."""
 
 
-def _operation(path: str, message: bytes) -> RequestOp | None:
+def _parse_write(path: str, message: bytes) -> RequestOp | None:
     """A write as a transaction's operation; None for a malformed one, which a member rejects."""
     try:
         if path == PUT:

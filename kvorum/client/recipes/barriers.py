@@ -30,22 +30,22 @@ class AsyncBarrier:
         """Block waiters. Raises Conflict if the barrier is already held."""
         txn = Txn([missing(self.name)], [Put(self.name, b"")], [Get(self.name)])
         done = txn.done(
-            reply := await self._core.ask(api.TXN, txn.to_request(), timeout=timeout), reply.header.revision
+            reply := await self._core.call(api.TXN, txn.to_request(), timeout=timeout), reply.header.revision
         )
         if not done:
             raise Conflict(f"the barrier {self.name!r} is already held", done[0])
 
     async def release(self, *, timeout: Timeout = ...) -> None:
         """Unblock all waiters."""
-        await self._core.ask(api.DELETE_RANGE, Delete(self.name).to_request(), timeout=timeout)
+        await self._core.call(api.DELETE_RANGE, Delete(self.name).to_request(), timeout=timeout)
 
     async def wait(self) -> None:
         """Wait until the barrier is not held."""
         while True:
-            reply = await self._core.ask(api.RANGE, rpc.RangeRequest(key=self.name))
+            reply = await self._core.call(api.RANGE, rpc.RangeRequest(key=self.name))
             if not reply.kvs:
                 return
-            await _gone(self._core, self.name, reply.header.revision)
+            await _wait_for_delete(self._core, self.name, reply.header.revision)
 
 
 class AsyncDoubleBarrier:
@@ -69,41 +69,43 @@ class AsyncDoubleBarrier:
         await lease.open()
         entered = False
         try:
-            stamp = time.time_ns()
+            timestamp_ns = time.time_ns()
             while True:
-                key = waiters + b"/%d" % stamp
+                key = waiters + b"/%d" % timestamp_ns
                 txn = Txn([missing(key)], [Put(key, b"", lease)])
-                if (await self._core.ask(api.TXN, txn.to_request())).succeeded:
+                if (await self._core.call(api.TXN, txn.to_request())).succeeded:
                     break
-                stamp += 1
+                timestamp_ns += 1
             self._key = key
-            reply = await self._core.ask(api.RANGE, _by_age(waiters))
-            place = [one.key for one in reply.kvs].index(key) if any(one.key == key for one in reply.kvs) else -1
-            if place < 0:
+            reply = await self._core.call(api.RANGE, _range_oldest_first(waiters))
+            position = [kv.key for kv in reply.kvs].index(key) if any(kv.key == key for kv in reply.kvs) else -1
+            if position < 0:
                 raise LockLost("the lease was lost while waiting for the other processes")
-            if place >= self._count:
+            if position >= self._count:
                 raise Refused("the barrier is full", Code.FAILED_PRECONDITION)
-            if place == self._count - 1:
-                await self._core.ask(api.PUT, rpc.PutRequest(key=ready))
+            if position == self._count - 1:
+                await self._core.call(api.PUT, rpc.PutRequest(key=ready))
             else:
-                await self._wait_ready(ready, reply.kvs[place].create_revision)
+                await self._wait_ready(ready, reply.kvs[position].create_revision)
             entered = True
         finally:
             if not entered:
-                self._core.tidy(lease.close())
+                self._core.spawn_cleanup(lease.close())
 
-    async def _wait_ready(self, ready: bytes, entered_at: int) -> None:
+    async def _wait_ready(self, ready: bytes, entered_revision: int) -> None:
         """Return when the last process has written the key `ready`."""
-        put = rpc.WatchCreateRequest(key=ready, start_revision=entered_at, filters=[rpc.WatchCreateRequest.NODELETE])
-        while not (await first_event(self._core, NextEvent((put,)))).events:
+        watch_put = rpc.WatchCreateRequest(
+            key=ready, start_revision=entered_revision, filters=[rpc.WatchCreateRequest.NODELETE]
+        )
+        while not (await first_event(self._core, NextEvent((watch_put,)))).events:
             # The history was compacted or rolled back, so the current keys decide.
-            reply = await self._core.ask(api.TXN, Txn([], [Get(self._key), Get(ready)]).to_request())
+            reply = await self._core.call(api.TXN, Txn([], [Get(self._key), Get(ready)]).to_request())
             own, written = (response.response_range.kvs for response in reply.responses)
             if not own:
                 raise LockLost("the waiter's key was deleted before all processes had entered")
-            if written and written[0].mod_revision > entered_at:
+            if written and written[0].mod_revision > entered_revision:
                 return
-            put.start_revision = reply.header.revision + 1
+            watch_put.start_revision = reply.header.revision + 1
 
     async def leave(self) -> None:
         """Wait until all processes have left."""
@@ -111,30 +113,29 @@ class AsyncDoubleBarrier:
         lease = self._lease
         if lease is None or not self._key:
             raise Refused("leave() was called before enter()", Code.FAILED_PRECONDITION)
-        gone = False
+        has_left = False
         while True:
-            reply = await self._core.ask(api.RANGE, _by_age(waiters))
-            there: list[KeyValue] = [values.key_value(one) for one in reply.kvs]
-            if not there:
+            reply = await self._core.call(api.RANGE, _range_oldest_first(waiters))
+            remaining: list[KeyValue] = [values.key_value_from_proto(kv) for kv in reply.kvs]
+            if not remaining:
                 break
-            first, last = there[0], there[-1]
-            if len(there) == 1 and first.key == self._key:
-                await self._core.ask(api.DELETE_RANGE, rpc.DeleteRangeRequest(key=self.name + b"/ready"))
+            first, last = remaining[0], remaining[-1]
+            if len(remaining) == 1 and first.key == self._key:
+                await self._core.call(api.DELETE_RANGE, rpc.DeleteRangeRequest(key=self.name + b"/ready"))
                 break
             if first.key == self._key:
-                await _gone(self._core, last.key, reply.header.revision)
+                await _wait_for_delete(self._core, last.key, reply.header.revision)
                 continue
-            if not gone:
-                await self._core.ask(api.DELETE_RANGE, rpc.DeleteRangeRequest(key=self._key))
-                gone = True
+            if not has_left:
+                await self._core.call(api.DELETE_RANGE, rpc.DeleteRangeRequest(key=self._key))
+                has_left = True
                 continue
-            await _gone(self._core, first.key, reply.header.revision)
+            await _wait_for_delete(self._core, first.key, reply.header.revision)
         self._key = b""
         await lease.close()
 
 
-def _by_age(prefix: bytes) -> rpc.RangeRequest:
-    """All keys with a prefix, the oldest first."""
+def _range_oldest_first(prefix: bytes) -> rpc.RangeRequest:
     return rpc.RangeRequest(
         key=prefix,
         range_end=end_of_prefix(prefix),
@@ -143,7 +144,7 @@ def _by_age(prefix: bytes) -> rpc.RangeRequest:
     )
 
 
-async def _gone(core: Core, key: bytes, revision: int) -> None:
+async def _wait_for_delete(core: Core, key: bytes, revision: int) -> None:
     """Wait until the key may have been deleted after a revision; the caller checks again."""
     request = rpc.WatchCreateRequest(key=key, start_revision=revision + 1, filters=[rpc.WatchCreateRequest.NOPUT])
     await first_event(core, NextEvent((request,)))

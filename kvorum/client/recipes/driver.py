@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 from kvorum.client import api
 from kvorum.client.api import Method
-from kvorum.client.core import PAUSE_MAX_S, Core
+from kvorum.client.core import BACKOFF_MAX_S, Core
 from kvorum.client.exceptions import Busy, Compacted, EtcdError, LockTimeout, Timeout, Unavailable
 from kvorum.client.recipes.protocol import NextEvent, Notify, Stepper, Steps
 from kvorum.client.watch import AsyncWatchReplies
@@ -24,38 +24,40 @@ _METHODS: Final[dict[type[Message], Method[Any, Any]]] = {
 }
 
 
-async def carry_out(core: Core, steps: Steps[T], give_up_at: float | None = None) -> T:
-    """Run a recipe and return its result. Raises EtcdError, and LockTimeout at `give_up_at` (monotonic clock). The
+async def run_recipe(core: Core, steps: Steps[T], deadline_at: float | None = None) -> T:
+    """Run a recipe and return its result. Raises EtcdError, and LockTimeout at `deadline_at` (monotonic clock). The
     caller cleans up."""
     for step in (recipe := Stepper(steps)):
         if isinstance(step, NextEvent):
             try:
-                async with asyncio.timeout(None if give_up_at is None else give_up_at - time.monotonic()):
+                async with asyncio.timeout(None if deadline_at is None else deadline_at - time.monotonic()):
                     recipe.outcome = await first_event(core, step)
             except TimeoutError:
                 raise LockTimeout("timed out waiting for the current holder", Code.DEADLINE_EXCEEDED) from None
         elif not isinstance(step, Notify):
             try:
-                recipe.outcome = await insist(core, _METHODS[type(step)], step, give_up_at)
+                recipe.outcome = await call_with_retries(core, _METHODS[type(step)], step, deadline_at)
             except EtcdError as error:
                 recipe.outcome = ApiError(Status(error.code, error.message))
     return recipe.result
 
 
-async def insist(core: Core, method: Method[Any, Any], request: Any, give_up_at: float | None = None) -> Any:
+async def call_with_retries(
+    core: Core, method: Method[Any, Any], request: Any, deadline_at: float | None = None
+) -> Any:
     """Send a recipe's request, with retries. These requests are guarded, and so idempotent."""
     while True:
         try:
-            return await core.ask(method, request)
+            return await core.call(method, request)
         except (Unavailable, Timeout, Busy):
-            if give_up_at is not None and time.monotonic() >= give_up_at:
+            if deadline_at is not None and time.monotonic() >= deadline_at:
                 raise
-            await asyncio.sleep(PAUSE_MAX_S)
+            await asyncio.sleep(BACKOFF_MAX_S)
 
 
-async def first_event(core: Core, want: NextEvent) -> rpc.WatchResponse:
+async def first_event(core: Core, step: NextEvent) -> rpc.WatchResponse:
     """The first event of any of the watches. The response is empty after a compaction or a rollback."""
-    watches = [AsyncWatchReplies(core, request, seen=request.start_revision - 1) for request in want.watches]
+    watches = [AsyncWatchReplies(core, request, seen=request.start_revision - 1) for request in step.watches]
     tasks = [asyncio.ensure_future(watch.next()) for watch in watches]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

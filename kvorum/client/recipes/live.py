@@ -9,9 +9,9 @@ from types import TracebackType
 from typing import Final, Self
 
 from kvorum.client import api, values
-from kvorum.client.core import PAUSE_MAX_S, Core
+from kvorum.client.core import BACKOFF_MAX_S, Core
 from kvorum.client.exceptions import Closed, Compacted, EtcdError, FutureRevision, Timeout, Unavailable
-from kvorum.client.requests import span
+from kvorum.client.requests import key_range_of
 from kvorum.client.settings import log
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.client.watch import AsyncWatchReplies
@@ -19,7 +19,7 @@ from kvorum.errors import Code
 from kvorum.pb import mvcc_pb2 as mvcc
 from kvorum.pb import rpc_pb2 as rpc
 
-PAGE: Final = 1000
+PAGE_KEYS: Final = 1000
 
 
 class AsyncLive(Mapping[Text, KeyValue]):
@@ -30,7 +30,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
 
     def __init__(self, core: Core, prefix: Text) -> None:
         self._core = core
-        self._range = span(prefix=prefix)
+        self._range = key_range_of(prefix=prefix)
         self._items: dict[bytes, KeyValue] = {}
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Condition()
@@ -67,8 +67,8 @@ class AsyncLive(Mapping[Text, KeyValue]):
         """Read all keys and start the watch."""
         if self._task is None:
             self._error = None
-            watch = await self._read()
-            self._task = asyncio.get_running_loop().create_task(self._follow(watch))
+            watch = await self._load()
+            self._task = asyncio.get_running_loop().create_task(self._apply_events(watch))
         return self
 
     async def changed(self, after: int | None = None) -> int:
@@ -95,7 +95,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
             with suppress(asyncio.CancelledError):
                 await task
         self._error = self._error or Closed("the live prefix is closed", Code.CANCELLED)
-        await self._tell(self.revision)
+        await self._notify_waiters(self.revision)
 
     async def __aenter__(self) -> Self:
         return await self.open()
@@ -105,59 +105,59 @@ class AsyncLive(Mapping[Text, KeyValue]):
     ) -> None:
         await self.close()
 
-    async def _read(self) -> AsyncWatchReplies:
+    async def _load(self) -> AsyncWatchReplies:
         """List all keys at one revision, and return the watch that follows it."""
         items: dict[bytes, KeyValue] = {}
-        first, last = self._range
+        range_start, range_end = self._range
         revision = 0
         while True:
-            reply = await self._core.ask(
-                api.RANGE, rpc.RangeRequest(key=first, range_end=last, limit=PAGE, revision=revision)
+            reply = await self._core.call(
+                api.RANGE, rpc.RangeRequest(key=range_start, range_end=range_end, limit=PAGE_KEYS, revision=revision)
             )
             revision = revision or reply.header.revision
             for message in reply.kvs:
-                items[message.key] = values.key_value(message)
+                items[message.key] = values.key_value_from_proto(message)
             if not reply.more:
                 break
-            first = reply.kvs[-1].key + b"\0"
+            range_start = reply.kvs[-1].key + b"\0"
         self._items = items
         if revision <= self.revision:
             self._reloads += 1
-        await self._tell(revision)
+        await self._notify_waiters(revision)
         request = rpc.WatchCreateRequest(key=self._range[0], range_end=self._range[1], start_revision=revision + 1)
         return AsyncWatchReplies(self._core, request, seen=revision)
 
-    async def _follow(self, watch: AsyncWatchReplies) -> None:
+    async def _apply_events(self, watch: AsyncWatchReplies) -> None:
         try:
             while True:
                 try:
                     reply = await watch.next()
                 except Compacted as error:
                     log().info("reloading a live prefix: %s", error)
-                    watch = await self._read_again()
+                    watch = await self._reload_with_retries()
                     continue
                 for event in reply.events:
                     if event.type == mvcc.Event.DELETE:
                         self._items.pop(event.kv.key, None)
                     else:
-                        self._items[event.kv.key] = values.key_value(event.kv)
-                await self._tell(reply.events[-1].kv.mod_revision)
+                        self._items[event.kv.key] = values.key_value_from_proto(event.kv)
+                await self._notify_waiters(reply.events[-1].kv.mod_revision)
         except EtcdError as error:
             if not isinstance(error, Closed):
                 log().warning("a live prefix is no longer updated: %s", error)
             self._error = error
-            await self._tell(self.revision)
+            await self._notify_waiters(self.revision)
         finally:
             watch.close()
 
-    async def _read_again(self) -> AsyncWatchReplies:
+    async def _reload_with_retries(self) -> AsyncWatchReplies:
         while True:
             try:
-                return await self._read()
+                return await self._load()
             except (Unavailable, Timeout, Compacted, FutureRevision):
-                await asyncio.sleep(PAUSE_MAX_S)
+                await asyncio.sleep(BACKOFF_MAX_S)
 
-    async def _tell(self, revision: int) -> None:
+    async def _notify_waiters(self, revision: int) -> None:
         async with self._changed:
             self.revision = revision
             self._changed.notify_all()

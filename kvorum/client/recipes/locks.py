@@ -23,7 +23,7 @@ from kvorum.client.interfaces import Timeout
 from kvorum.client.leases import AsyncLease
 from kvorum.client.operations import Condition, Key, Put, Txn
 from kvorum.client.recipes import protocol
-from kvorum.client.recipes.driver import carry_out, first_event, insist
+from kvorum.client.recipes.driver import call_with_retries, first_event, run_recipe
 from kvorum.client.recipes.protocol import NextEvent, QueueEntry, Steps
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.errors import ApiError
@@ -50,8 +50,8 @@ class AsyncHold:
         self._lease = new_lease()
         self._steps = steps
         self._wait_s = wait
-        self._place: QueueEntry | None = None
-        self._body: asyncio.Task[object] | None = None
+        self._entry: QueueEntry | None = None
+        self._body_task: asyncio.Task[object] | None = None
         self._cancelled_before = 0
         self._interrupted = False
         self.name = to_bytes(name)
@@ -64,33 +64,33 @@ class AsyncHold:
     @property
     def locked(self) -> bool:
         """Whether the caller holds it, and its lease cannot have expired."""
-        return self._place is not None and self._lease.alive
+        return self._entry is not None and self._lease.alive
 
     @property
     def key(self) -> bytes:
         """The holder's key. Raises LockError when it is not held."""
-        return self._held_place().key
+        return self._held_entry().key
 
     @property
     def lease_id(self) -> int:
         """The ID of the holder's lease. Raises LockError when it is not held."""
-        return self._held_place().lease
+        return self._held_entry().lease
 
     @property
     def header(self) -> rpc.ResponseHeader:
         """The header of the response that created the key. Raises LockError when it is not held."""
-        return self._held_place().header
+        return self._held_entry().header
 
     @property
     def fence(self) -> int:
         """A fencing token, which increases with every holder. Raises LockError when it is not held."""
-        return self._held_place().revision
+        return self._held_entry().revision
 
     @property
     def held(self) -> Condition:
         """A transaction condition: the caller is still the holder. Raises LockError when it is not held."""
-        place = self._held_place()
-        return Key(place.key).create_revision == place.revision
+        entry = self._held_entry()
+        return Key(entry.key).create_revision == entry.revision
 
     def when_lost(self, listener: Callable[[], object]) -> None:
         """Call `listener` once in the event loop when it is lost."""
@@ -99,19 +99,19 @@ class AsyncHold:
     async def acquire(self, *, wait: float | None = None) -> Self:
         """Acquire it, waiting at most `wait` seconds (0: do not wait). Raises LockTimeout, and LockLost if its lease
         expires meanwhile."""
-        if self._place is not None:
+        if self._entry is not None:
             raise LockError(f"{self.name!r} is already held")
-        limit_s = self._wait_s if wait is None else wait
-        give_up_at = None if limit_s is None else time.monotonic() + limit_s
+        timeout_s = self._wait_s if wait is None else wait
+        deadline_at = None if timeout_s is None else time.monotonic() + timeout_s
         self._lease = self._new_lease()
         await self._lease.open()
-        waiting = asyncio.ensure_future(carry_out(self._core, self._steps(self._lease.id), give_up_at))
+        waiting = asyncio.ensure_future(run_recipe(self._core, self._steps(self._lease.id), deadline_at))
         self._lease.when_lost(waiting.cancel)
         try:
-            place = await waiting
+            entry = await waiting
             if not self._lease.alive:
                 raise LockLost(f"the lease of {self.name!r} was lost while waiting")
-            self._place = place
+            self._entry = entry
         except asyncio.CancelledError:
             if self._lease.lost.is_set() and waiting.cancelled():
                 raise LockLost(f"the lease of {self.name!r} was lost while waiting") from None
@@ -121,16 +121,16 @@ class AsyncHold:
             raise LockLost(f"{error.status.message}: {self.name!r}", error.status.code) from None
         finally:
             self._lease.forget(waiting.cancel)
-            if self._place is None:
-                self._core.tidy(self._lease.close())
+            if self._entry is None:
+                self._core.spawn_cleanup(self._lease.close())
         return self
 
     async def release(self) -> None:
         """Release it to the next waiter; if no member is reachable, that happens when the lease expires. Raises
         LockLost if it was already lost, and LockError if it was not held."""
-        if self._place is None:
+        if self._entry is None:
             raise LockError(f"{self.name!r} is not held")
-        self._place = None
+        self._entry = None
         lost = not self._lease.alive
         await self._lease.close()
         if lost:
@@ -138,24 +138,24 @@ class AsyncHold:
 
     async def __aenter__(self) -> Self:
         await self.acquire()
-        task = self._body = asyncio.current_task()
+        task = self._body_task = asyncio.current_task()
         assert task is not None
         self._cancelled_before = task.cancelling()
         self._interrupted = False
-        self._lease.when_lost(self._interrupt)
+        self._lease.when_lost(self._cancel_body)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
-        task, self._body = self._body, None
+        task, self._body_task = self._body_task, None
         assert task is not None
-        self._lease.forget(self._interrupt)
+        self._lease.forget(self._cancel_body)
         if self._interrupted:
-            only_ours = task.uncancel() <= self._cancelled_before
-            self._place = None
-            self._core.tidy(self._lease.close())
-            if error is None or (only_ours and isinstance(error, asyncio.CancelledError)):
+            only_our_cancel = task.uncancel() <= self._cancelled_before
+            self._entry = None
+            self._core.spawn_cleanup(self._lease.close())
+            if error is None or (only_our_cancel and isinstance(error, asyncio.CancelledError)):
                 raise LockLost(f"{self.name!r} was lost while it was held") from None
             return
         try:
@@ -164,15 +164,15 @@ class AsyncHold:
             if error is None:
                 raise
 
-    def _interrupt(self) -> None:
-        if self._body is not None:
+    def _cancel_body(self) -> None:
+        if self._body_task is not None:
             self._interrupted = True
-            self._body.cancel()
+            self._body_task.cancel()
 
-    def _held_place(self) -> QueueEntry:
-        if self._place is None:
+    def _held_entry(self) -> QueueEntry:
+        if self._entry is None:
             raise LockError(f"{self.name!r} is not held")
-        return self._place
+        return self._entry
 
 
 class AsyncLock(AsyncHold):
@@ -184,9 +184,9 @@ class AsyncTerm(AsyncHold):
 
     async def announce(self, value: Text, *, timeout: Timeout = ...) -> None:
         """Publish a new value to the election's observers. Raises NotLeader."""
-        place = self._held_place()
-        txn = Txn([self.held], [Put(place.key, value, place.lease)])
-        reply = await self._core.ask(api.TXN, txn.to_request(), timeout=timeout)
+        entry = self._held_entry()
+        txn = Txn([self.held], [Put(entry.key, value, entry.lease)])
+        reply = await self._core.call(api.TXN, txn.to_request(), timeout=timeout)
         if not reply.succeeded:
             raise NotLeader("election: not leader")
 
@@ -201,10 +201,10 @@ def shared_lock(
 ) -> AsyncLock:
     """One side of a read-write lock, not yet acquired."""
 
-    def take(lease: int) -> Steps[QueueEntry]:
+    def acquire_steps(lease: int) -> Steps[QueueEntry]:
         return protocol.acquire_shared(to_bytes(name), lease, time.time_ns(), write=write)
 
-    return AsyncLock(core, new_lease, name, take, wait)
+    return AsyncLock(core, new_lease, name, acquire_steps, wait)
 
 
 def campaign(core: Core, new_lease: Callable[[], AsyncLease], name: Text, value: Text, wait: float | None) -> AsyncTerm:
@@ -222,16 +222,16 @@ async def leader(core: Core, name: Text, timeout: Timeout = ...) -> KeyValue | N
         sort_order=rpc.RangeRequest.ASCEND,
         limit=1,
     )
-    reply = await core.ask(api.RANGE, request, timeout=timeout)
-    return values.key_value(reply.kvs[0]) if reply.kvs else None
+    reply = await core.call(api.RANGE, request, timeout=timeout)
+    return values.key_value_from_proto(reply.kvs[0]) if reply.kvs else None
 
 
 async def leaders(core: Core, name: Text) -> AsyncIterator[KeyValue]:
     """Yield the current leader, then each new leader or value. Short-lived leaders may be skipped."""
     for step in (recipe := protocol.Stepper(protocol.observe(to_bytes(name)))):
         if isinstance(step, protocol.Notify):
-            yield values.key_value(step.reply.kv)  # type: ignore[attr-defined]
+            yield values.key_value_from_proto(step.reply.kv)  # type: ignore[attr-defined]
         elif isinstance(step, NextEvent):
             recipe.outcome = await first_event(core, step)
         else:
-            recipe.outcome = await insist(core, api.RANGE, step)
+            recipe.outcome = await call_with_retries(core, api.RANGE, step)

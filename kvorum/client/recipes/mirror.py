@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from kvorum.client.calls.kv import pages
+from kvorum.client.calls.kv import iter_pages
 from kvorum.client.core import Core
-from kvorum.client.requests import span
+from kvorum.client.requests import key_range_of
 from kvorum.client.values import Change, Page, Text
 from kvorum.client.watch import AsyncWatch
 from kvorum.pb import rpc_pb2 as rpc
@@ -22,15 +22,15 @@ class AsyncMirror:
 
     async def base(self) -> AsyncIterator[Page]:
         """Yield all keys at one revision, in pages."""
-        async for page in pages(self._core, span(prefix=self._prefix), revision=self.revision):
+        async for page in iter_pages(self._core, key_range_of(prefix=self._prefix), revision=self.revision):
             self.revision = page.revision
             yield page
 
     async def changes(self) -> AsyncIterator[Change]:
         """Yield the changes after `revision`, forever. After Compacted, copy `base` again and delete the keys that it
         lacks."""
-        first, last = span(prefix=self._prefix)
-        request = rpc.WatchCreateRequest(key=first, range_end=last, start_revision=self.revision + 1)
+        range_start, range_end = key_range_of(prefix=self._prefix)
+        request = rpc.WatchCreateRequest(key=range_start, range_end=range_end, start_revision=self.revision + 1)
         async with AsyncWatch(self._core, request, seen=self.revision) as watch:
             async for change in watch:
                 yield change

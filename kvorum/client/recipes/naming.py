@@ -12,7 +12,7 @@ from kvorum.client.core import Core
 from kvorum.client.exceptions import Compacted, InvalidRequest
 from kvorum.client.interfaces import Timeout
 from kvorum.client.operations import Put
-from kvorum.client.requests import LeaseId, span
+from kvorum.client.requests import LeaseId, key_range_of
 from kvorum.client.values import Text, to_bytes
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import Code
@@ -59,58 +59,58 @@ class AsyncService:
             raise InvalidRequest("an instance needs an address", Code.INVALID_ARGUMENT)
         value = json.dumps({"Op": 0, "Addr": address, "Metadata": metadata}, separators=(",", ":"))
         put = Put(self._prefix + to_bytes(instance), value, lease)
-        await self._core.ask(api.PUT, put.to_request(), timeout=timeout)
+        await self._core.call(api.PUT, put.to_request(), timeout=timeout)
 
     async def remove(self, instance: Text, *, timeout: Timeout = ...) -> None:
         """Deregister an instance."""
         request = rpc.DeleteRangeRequest(key=self._prefix + to_bytes(instance))
-        await self._core.ask(api.DELETE_RANGE, request, timeout=timeout)
+        await self._core.call(api.DELETE_RANGE, request, timeout=timeout)
 
     async def instances(self, *, timeout: Timeout = ...) -> Instances:
         """The registered instances, by name."""
-        return Instances((await self._read(timeout))[0])
+        return Instances((await self._list_instances(timeout))[0])
 
     async def watch(self) -> AsyncIterator[Instances]:
         """Yield all instances now, and again after each change."""
         while True:
-            found, revision = await self._read(...)
-            yield Instances(found)
-            first, last = span(prefix=self._prefix)
+            instances, revision = await self._list_instances(...)
+            yield Instances(instances)
+            range_start, range_end = key_range_of(prefix=self._prefix)
             replies = AsyncWatchReplies(
                 self._core,
-                rpc.WatchCreateRequest(key=first, range_end=last, start_revision=revision + 1),
+                rpc.WatchCreateRequest(key=range_start, range_end=range_end, start_revision=revision + 1),
                 seen=revision,
             )
             try:
                 while True:
                     for event in (await replies.next()).events:
                         name = event.kv.key.removeprefix(self._prefix)
-                        address = read(event.kv.value) if event.type == mvcc.Event.PUT else None
+                        address = parse_address(event.kv.value) if event.type == mvcc.Event.PUT else None
                         if address is None:
-                            found.pop(name, None)
+                            instances.pop(name, None)
                         else:
-                            found[name] = address
-                    yield Instances(found)
+                            instances[name] = address
+                    yield Instances(instances)
             except Compacted:
                 continue
             finally:
                 replies.close()
 
-    async def _read(self, timeout: Timeout) -> tuple[dict[bytes, Address], int]:
-        first, last = span(prefix=self._prefix)
-        page = values.page(
-            await self._core.ask(api.RANGE, rpc.RangeRequest(key=first, range_end=last), timeout=timeout)
+    async def _list_instances(self, timeout: Timeout) -> tuple[dict[bytes, Address], int]:
+        range_start, range_end = key_range_of(prefix=self._prefix)
+        page = values.page_from_proto(
+            await self._core.call(api.RANGE, rpc.RangeRequest(key=range_start, range_end=range_end), timeout=timeout)
         )
-        read_all = {item.key.removeprefix(self._prefix): read(item.value) for item in page.items}
-        return {name: address for name, address in read_all.items() if address is not None}, page.revision
+        parsed = {item.key.removeprefix(self._prefix): parse_address(item.value) for item in page.items}
+        return {name: address for name, address in parsed.items() if address is not None}, page.revision
 
 
-def read(value: bytes) -> Address | None:
+def parse_address(value: bytes) -> Address | None:
     """Parse a registration. None for a malformed one, which is skipped, as in the Go client."""
     try:
-        told = json.loads(value)
+        document = json.loads(value)
     except ValueError:
         return None
-    if not isinstance(told, dict) or not isinstance(told.get("Addr"), str):
+    if not isinstance(document, dict) or not isinstance(document.get("Addr"), str):
         return None
-    return Address(told["Addr"], told.get("Metadata"))
+    return Address(document["Addr"], document.get("Metadata"))

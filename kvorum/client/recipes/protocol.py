@@ -66,9 +66,9 @@ class Notify(NamedTuple):
     reply: Message
 
 
-Want = TxnRequest | RangeRequest | DeleteRangeRequest | LeaseGrantRequest | NextEvent | Notify
+Step = TxnRequest | RangeRequest | DeleteRangeRequest | LeaseGrantRequest | NextEvent | Notify
 T = TypeVar("T")
-Steps = Generator[Want, Any, T]
+Steps = Generator[Step, Any, T]
 Recipe = Steps[None]
 
 
@@ -81,7 +81,7 @@ class Stepper(Generic[T]):
         self._steps = steps
         self.outcome: Message | ApiError | None = None
 
-    def __iter__(self) -> Iterator[Want]:
+    def __iter__(self) -> Iterator[Step]:
         try:
             while True:
                 outcome, self.outcome = self.outcome, None
@@ -105,13 +105,13 @@ class QueueEntry(NamedTuple):
 
 def lock(name: bytes, lease: int) -> Recipe:
     """Delivers a LockResponse once the lock is held (LE1-LE8)."""
-    place = yield from _enter(name, lease, b"")
+    entry = yield from _enqueue(name, lease, b"")
     try:
-        header = place.header if place.is_first else (yield from _wait(place, SESSION_EXPIRED))
-        yield Notify(LockResponse(header=header, key=place.key))
+        header = entry.header if entry.is_first else (yield from _wait_until_first(entry, SESSION_EXPIRED))
+        yield Notify(LockResponse(header=header, key=entry.key))
     except ApiError:
-        if place.is_new or not place.is_first:
-            yield from _leave(place)
+        if entry.is_new or not entry.is_first:
+            yield from _dequeue(entry)
         raise
 
 
@@ -120,22 +120,22 @@ def acquire(name: bytes, lease: int, value: bytes = b"") -> Steps[QueueEntry]:
 
     The lease must be dedicated to this, because the caller releases or cancels by revoking it.
     """
-    place = yield from _enter(name, lease, value)
-    if place.value != value:
-        yield from _put_as(LeaderKey(key=place.key, rev=place.revision, lease=lease), value)
-    if not place.is_first:
-        yield from _wait(place, SESSION_EXPIRED)
-    return place
+    entry = yield from _enqueue(name, lease, value)
+    if entry.value != value:
+        yield from _put_as_leader(LeaderKey(key=entry.key, rev=entry.revision, lease=lease), value)
+    if not entry.is_first:
+        yield from _wait_until_first(entry, SESSION_EXPIRED)
+    return entry
 
 
-def acquire_shared(name: bytes, lease: int, stamp: int, *, write: bool) -> Steps[QueueEntry]:
+def acquire_shared(name: bytes, lease: int, timestamp_ns: int, *, write: bool) -> Steps[QueueEntry]:
     """The same for a read-write lock: readers wait for earlier writers, and writers for all earlier callers.
 
-    `stamp` is the Unix time in nanoseconds, which names these keys.
+    `timestamp_ns` is the Unix time in nanoseconds, which names these keys.
     """
     prefix = name + b"/"
     while True:
-        key = prefix + (b"write/%d" if write else b"read/%d") % stamp
+        key = prefix + (b"write/%d" if write else b"read/%d") % timestamp_ns
         reply = yield TxnRequest(
             compare=[Compare(key=key, target=Compare.VERSION, result=Compare.EQUAL, version=0)],
             success=[RequestOp(request_put=PutRequest(key=key, lease=lease))],
@@ -144,23 +144,23 @@ def acquire_shared(name: bytes, lease: int, stamp: int, *, write: bool) -> Steps
         if reply.succeeded:
             revision = reply.header.revision
             break
-        (found,) = reply.responses[0].response_range.kvs
-        if found.lease == lease:  # a retry: the first response was lost
-            revision = found.create_revision
+        (existing,) = reply.responses[0].response_range.kvs
+        if existing.lease == lease:  # a retry: the first response was lost
+            revision = existing.create_revision
             break
-        stamp += 1
-    place = QueueEntry(prefix, key, lease, revision, b"", True, False, reply.header)
-    yield from _wait(place, SESSION_EXPIRED, prefix if write else prefix + b"write/")
-    return place
+        timestamp_ns += 1
+    entry = QueueEntry(prefix, key, lease, revision, b"", True, False, reply.header)
+    yield from _wait_until_first(entry, SESSION_EXPIRED, prefix if write else prefix + b"write/")
+    return entry
 
 
-def until_lost(place: QueueEntry) -> Recipe:
+def wait_until_lost(entry: QueueEntry) -> Recipe:
     """Returns once the holder's key has been deleted."""
     while True:
-        reply = yield RangeRequest(key=place.key)
-        if not reply.kvs or reply.kvs[0].create_revision != place.revision:
+        reply = yield RangeRequest(key=entry.key)
+        if not reply.kvs or reply.kvs[0].create_revision != entry.revision:
             return
-        yield NextEvent((WatchCreateRequest(key=place.key, start_revision=reply.header.revision + 1),))
+        yield NextEvent((WatchCreateRequest(key=entry.key, start_revision=reply.header.revision + 1),))
 
 
 def unlock(key: bytes) -> Recipe:
@@ -171,17 +171,17 @@ def unlock(key: bytes) -> Recipe:
 
 def campaign(name: bytes, lease: int, value: bytes) -> Recipe:
     """Delivers a CampaignResponse once the caller leads (LE13-LE15)."""
-    place = yield from _enter(name, lease, value)
-    leader = LeaderKey(name=name, key=place.key, rev=place.revision, lease=place.lease)
+    entry = yield from _enqueue(name, lease, value)
+    leader = LeaderKey(name=name, key=entry.key, rev=entry.revision, lease=entry.lease)
     try:
-        if place.value != value:
-            yield from _put_as(leader, value)
-        if not place.is_first:
-            yield from _wait(place, NOT_LEADER)
-        yield Notify(CampaignResponse(header=place.header, leader=leader))
+        if entry.value != value:
+            yield from _put_as_leader(leader, value)
+        if not entry.is_first:
+            yield from _wait_until_first(entry, NOT_LEADER)
+        yield Notify(CampaignResponse(header=entry.header, leader=leader))
     except ApiError:
-        if place.is_new or not place.is_first:
-            yield from _leave(place)
+        if entry.is_new or not entry.is_first:
+            yield from _dequeue(entry)
         raise
 
 
@@ -190,9 +190,9 @@ def proclaim(leader: LeaderKey | None, value: bytes) -> Recipe:
     if leader is None:
         raise ApiError(LEADER_MISSING)
     if not leader.lease:
-        lease = yield from _session(0)
+        lease = yield from _ensure_lease(0)
         leader = LeaderKey(name=leader.name, key=leader.key, rev=leader.rev, lease=lease)
-    header = yield from _put_as(leader, value)
+    header = yield from _put_as_leader(leader, value)
     yield Notify(ProclaimResponse(header=header))
 
 
@@ -200,13 +200,13 @@ def resign(leader: LeaderKey | None) -> Recipe:
     """Delivers a ResignResponse, whether or not the caller led (LE18, LE19)."""
     if leader is None:
         raise ApiError(LEADER_MISSING)
-    reply = yield _if_still(leader.key, leader.rev, _delete(leader.key))
+    reply = yield _if_created_at(leader.key, leader.rev, _delete_op(leader.key))
     yield Notify(ResignResponse(header=reply.header))
 
 
 def leader_of(name: bytes) -> Recipe:
     """Delivers a LeaderResponse (LE16)."""
-    reply = yield _oldest(name + b"/")
+    reply = yield _range_oldest(name + b"/")
     if not reply.kvs:
         raise ApiError(NO_LEADER)
     yield Notify(LeaderResponse(header=reply.header, kv=reply.kvs[0]))
@@ -216,7 +216,7 @@ def observe(name: bytes) -> Recipe:
     """Delivers the current leader, then each new leader or value. Short-lived leaders may be skipped (LE20)."""
     prefix = name + b"/"
     while True:
-        reply = yield _oldest(prefix)
+        reply = yield _range_oldest(prefix)
         header = reply.header
         if reply.kvs:
             leader = reply.kvs[0]
@@ -239,19 +239,19 @@ def observe(name: bytes) -> Recipe:
             header, leader = reply.header, reply.events[0].kv
 
 
-def _session(lease: int) -> Steps[int]:
+def _ensure_lease(lease: int) -> Steps[int]:
     if lease:
         return lease
     granted = yield LeaseGrantRequest(TTL=SESSION_TTL_S)
     return int(granted.ID)
 
 
-def _enter(name: bytes, lease: int, value: bytes) -> Steps[QueueEntry]:
+def _enqueue(name: bytes, lease: int, value: bytes) -> Steps[QueueEntry]:
     """Join the queue, or find the lease's existing entry."""
-    lease = yield from _session(lease)
+    lease = yield from _ensure_lease(lease)
     prefix = name + b"/"
     key = prefix + b"%x" % lease
-    oldest = RequestOp(request_range=_oldest(prefix))
+    oldest = RequestOp(request_range=_range_oldest(prefix))
     reply = yield TxnRequest(
         compare=[Compare(key=key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=0)],
         success=[RequestOp(request_put=PutRequest(key=key, value=value, lease=lease)), oldest],
@@ -266,30 +266,32 @@ def _enter(name: bytes, lease: int, value: bytes) -> Steps[QueueEntry]:
     return QueueEntry(prefix, key, lease, revision, value, reply.succeeded, is_first, reply.header)
 
 
-def _wait(place: QueueEntry, lost: Status, among: bytes | None = None) -> Steps[ResponseHeader]:
-    """Waits until all earlier entries, or those with the prefix `among`, are deleted. Raises `lost` if the caller's key
-    is.
+def _wait_until_first(
+    entry: QueueEntry, lost_status: Status, predecessor_prefix: bytes | None = None
+) -> Steps[ResponseHeader]:
+    """Waits until all earlier entries, or those with the prefix `predecessor_prefix`, are deleted. Raises `lost_status`
+    if the caller's key is.
 
     Each caller watches only its predecessor, so that a release wakes one waiter (LE4).
     """
-    prefix = place.prefix if among is None else among
-    before = RangeRequest(
+    prefix = entry.prefix if predecessor_prefix is None else predecessor_prefix
+    predecessor = RangeRequest(
         key=prefix,
         range_end=end_of_prefix(prefix),
         sort_target=RangeRequest.CREATE,
         sort_order=RangeRequest.DESCEND,
         limit=1,
-        max_create_revision=place.revision - 1,
+        max_create_revision=entry.revision - 1,
         keys_only=True,
     )
-    look = TxnRequest(
-        success=[RequestOp(request_range=RangeRequest(key=place.key)), RequestOp(request_range=before)],
+    check = TxnRequest(
+        success=[RequestOp(request_range=RangeRequest(key=entry.key)), RequestOp(request_range=predecessor)],
     )
     while True:
-        reply = yield look
+        reply = yield check
         own, older = (response.response_range.kvs for response in reply.responses)
-        if not own or own[0].create_revision != place.revision:
-            raise ApiError(lost)
+        if not own or own[0].create_revision != entry.revision:
+            raise ApiError(lost_status)
         if not older:
             header: ResponseHeader = reply.header
             return header
@@ -298,18 +300,18 @@ def _wait(place: QueueEntry, lost: Status, among: bytes | None = None) -> Steps[
                 WatchCreateRequest(
                     key=key, start_revision=reply.header.revision + 1, filters=[WatchCreateRequest.NOPUT]
                 )
-                for key in (older[0].key, place.key)
+                for key in (older[0].key, entry.key)
             )
         )
 
 
-def _leave(place: QueueEntry) -> Recipe:
+def _dequeue(entry: QueueEntry) -> Recipe:
     """Leave the queue. If that fails, the key expires with its lease, and the caller gets the original error."""
     with suppress(ApiError):
-        yield _if_still(place.key, place.revision, _delete(place.key))
+        yield _if_created_at(entry.key, entry.revision, _delete_op(entry.key))
 
 
-def _oldest(prefix: bytes) -> RangeRequest:
+def _range_oldest(prefix: bytes) -> RangeRequest:
     return RangeRequest(
         key=prefix,
         range_end=end_of_prefix(prefix),
@@ -319,19 +321,19 @@ def _oldest(prefix: bytes) -> RangeRequest:
     )
 
 
-def _if_still(key: bytes, revision: int, operation: RequestOp) -> TxnRequest:
+def _if_created_at(key: bytes, revision: int, operation: RequestOp) -> TxnRequest:
     """The operation, guarded by the key's create revision: the same lease may have recreated the key."""
-    still = Compare(key=key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=revision)
-    return TxnRequest(compare=[still], success=[operation])
+    unchanged = Compare(key=key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=revision)
+    return TxnRequest(compare=[unchanged], success=[operation])
 
 
-def _delete(key: bytes) -> RequestOp:
+def _delete_op(key: bytes) -> RequestOp:
     return RequestOp(request_delete_range=DeleteRangeRequest(key=key))
 
 
-def _put_as(leader: LeaderKey, value: bytes) -> Steps[ResponseHeader]:
+def _put_as_leader(leader: LeaderKey, value: bytes) -> Steps[ResponseHeader]:
     put = PutRequest(key=leader.key, value=value, lease=leader.lease)
-    reply = yield _if_still(leader.key, leader.rev, RequestOp(request_put=put))
+    reply = yield _if_created_at(leader.key, leader.rev, RequestOp(request_put=put))
     if not reply.succeeded:
         raise ApiError(NOT_LEADER)
     header: ResponseHeader = reply.header

@@ -21,7 +21,7 @@ HIGHEST_PRIORITY = 65535
 class AsyncQueue:
     """A FIFO queue. Each item goes to one consumer, and is deleted when it is taken."""
 
-    _order = rpc.RangeRequest.MOD
+    _sort_target = rpc.RangeRequest.MOD
 
     def __init__(self, core: Core, name: Text) -> None:
         self._core = core
@@ -30,19 +30,19 @@ class AsyncQueue:
 
     async def put(self, item: Text, *, timeout: Timeout = ...) -> None:
         """Add an item."""
-        deadline = Deadline(self._core.limit(timeout))
-        stamp = time.time_ns()
+        deadline = Deadline(self._core.resolve_timeout(timeout))
+        timestamp_ns = time.time_ns()
         while True:
-            key = self._prefix + b"%d" % stamp
+            key = self._prefix + b"%d" % timestamp_ns
             txn = Txn([missing(key)], [Put(key, item)])
-            if (await self._core.ask(api.TXN, txn.to_request(), timeout=deadline.left_s)).succeeded:
+            if (await self._core.call(api.TXN, txn.to_request(), timeout=deadline.remaining_s)).succeeded:
                 return
-            stamp += 1
+            timestamp_ns += 1
 
     async def take(self) -> bytes:
         """The next item; waits until there is one."""
         while True:
-            item, revision = await self._try_take(Deadline(self._core.limit(...)))
+            item, revision = await self._try_take(Deadline(self._core.resolve_timeout(...)))
             if item is not None:
                 return item
             if not revision:
@@ -57,7 +57,7 @@ class AsyncQueue:
 
     async def take_now(self, *, timeout: Timeout = ...) -> bytes | None:
         """The next item, or None if there is none."""
-        deadline = Deadline(self._core.limit(timeout))
+        deadline = Deadline(self._core.resolve_timeout(timeout))
         while True:
             item, revision = await self._try_take(deadline)
             if item is not None or revision:
@@ -68,23 +68,23 @@ class AsyncQueue:
         first = rpc.RangeRequest(
             key=self._prefix,
             range_end=end_of_prefix(self._prefix),
-            sort_target=self._order,
+            sort_target=self._sort_target,
             sort_order=rpc.RangeRequest.ASCEND,
             limit=1,
         )
-        reply = await self._core.ask(api.RANGE, first, timeout=deadline.left_s)
+        reply = await self._core.call(api.RANGE, first, timeout=deadline.remaining_s)
         if not reply.kvs:
             return None, reply.header.revision
-        found: mvcc.KeyValue = reply.kvs[0]
-        claim = Txn([Key(found.key).mod_revision == found.mod_revision], [Delete(found.key)])
-        done = await self._core.ask(api.TXN, claim.to_request(), timeout=deadline.left_s)
-        return (found.value if done.succeeded else None), 0
+        head: mvcc.KeyValue = reply.kvs[0]
+        claim = Txn([Key(head.key).mod_revision == head.mod_revision], [Delete(head.key)])
+        response = await self._core.call(api.TXN, claim.to_request(), timeout=deadline.remaining_s)
+        return (head.value if response.succeeded else None), 0
 
 
 class AsyncPriorityQueue(AsyncQueue):
     """A queue that yields the lowest priority number first, and is FIFO within one priority."""
 
-    _order = rpc.RangeRequest.KEY
+    _sort_target = rpc.RangeRequest.KEY
 
     async def put(self, item: Text, priority: int = 0, *, timeout: Timeout = ...) -> None:
         """Add an item."""
@@ -100,13 +100,13 @@ class AsyncPriorityQueue(AsyncQueue):
             limit=1,
             keys_only=True,
         )
-        deadline = Deadline(self._core.limit(timeout))
+        deadline = Deadline(self._core.resolve_timeout(timeout))
         while True:
-            reply = await self._core.ask(api.RANGE, last, timeout=deadline.left_s)
+            reply = await self._core.call(api.RANGE, last, timeout=deadline.remaining_s)
             number = int(reply.kvs[0].key.rpartition(b"/")[2]) + 1 if reply.kvs else 0
             txn = Txn(
                 [Key(counter).mod_revision < reply.header.revision + 1],
                 [Put(counter, b""), Put(group + b"/%016d" % number, item)],
             )
-            if (await self._core.ask(api.TXN, txn.to_request(), timeout=deadline.left_s)).succeeded:
+            if (await self._core.call(api.TXN, txn.to_request(), timeout=deadline.remaining_s)).succeeded:
                 return

@@ -27,8 +27,8 @@ Level = Literal["snapshot", "serializable", "repeatable", "committed"]
 since. `serializable` allows changes to keys that are only written. With `repeatable`, the keys read are unchanged at
 the commit, but an attempt may see several revisions. `committed` overwrites concurrent changes."""
 
-PAUSE_MAX_S: Final = 0.1
-"""Before a function runs again that has met a conflict several times."""
+BACKOFF_MAX_S: Final = 0.1
+"""The longest backoff after repeated conflicts."""
 
 
 class AsyncAttempt:
@@ -37,9 +37,9 @@ class AsyncAttempt:
     def __init__(self, core: Core, level: Level, known: dict[bytes, KeyValue | None], revision: int) -> None:
         self._core = core
         self._level = level
-        self._known = known
+        self._prefetched = known
         """The stored keys that the last attempt read, at `revision`."""
-        self._read: dict[bytes, KeyValue | None] = {}
+        self._read_set: dict[bytes, KeyValue | None] = {}
         self._writes: dict[bytes, Put | Delete] = {}
         self._revision = revision
 
@@ -49,8 +49,8 @@ class AsyncAttempt:
         written = self._writes.get(name)
         if written is not None:
             return to_bytes(written.value) if isinstance(written, Put) else None
-        found = await self.item(name)
-        return found.value if found is not None else None
+        item = await self.item(name)
+        return item.value if item is not None else None
 
     async def text(self, key: Text) -> str | None:
         """The value as text (UTF-8)."""
@@ -60,12 +60,12 @@ class AsyncAttempt:
     async def item(self, key: Text) -> KeyValue | None:
         """The stored key, without this attempt's writes."""
         name = to_bytes(key)
-        if name not in self._read:
-            if name in self._known:
-                self._read[name] = self._known[name]
+        if name not in self._read_set:
+            if name in self._prefetched:
+                self._read_set[name] = self._prefetched[name]
             else:
-                self._read[name] = await self._fetch(name)
-        return self._read[name]
+                self._read_set[name] = await self._fetch(name)
+        return self._read_set[name]
 
     def put(self, key: Text, value: Text, *, lease: int = 0) -> None:
         """Write a key at the commit."""
@@ -78,21 +78,23 @@ class AsyncAttempt:
     async def _fetch(self, key: bytes) -> KeyValue | None:
         strict = self._level in ("snapshot", "serializable")
         request = rpc.RangeRequest(key=key, revision=self._revision if strict else 0, serializable=not strict)
-        reply = await self._core.ask(api.RANGE, request)
+        reply = await self._core.call(api.RANGE, request)
         if strict and not self._revision:
             self._revision = reply.header.revision
-        return values.key_value(reply.kvs[0]) if reply.kvs else None
+        return values.key_value_from_proto(reply.kvs[0]) if reply.kvs else None
 
     def _conditions(self) -> list[Condition]:
-        """What must hold for the writes to be done."""
+        """The comparisons that guard the commit."""
         if self._level == "committed":
             return []
         conditions = [
-            Key(key).mod_revision == (found.mod_revision if found is not None else 0)
-            for key, found in self._read.items()
+            Key(key).mod_revision == (item.mod_revision if item is not None else 0)
+            for key, item in self._read_set.items()
         ]
         if self._level == "snapshot" and self._revision:
-            conditions += [Key(key).mod_revision < self._revision + 1 for key in self._writes if key not in self._read]
+            conditions += [
+                Key(key).mod_revision < self._revision + 1 for key in self._writes if key not in self._read_set
+            ]
         return conditions
 
     async def commit(self) -> tuple[dict[bytes, KeyValue | None], int] | None:
@@ -101,20 +103,20 @@ class AsyncAttempt:
         conditions = self._conditions()
         if not self._writes and (not conditions or self._level in ("snapshot", "serializable")):
             return None  # all it read was of one revision
-        again = [rpc.RequestOp(request_range=rpc.RangeRequest(key=key)) for key in self._read]
+        rereads = [rpc.RequestOp(request_range=rpc.RangeRequest(key=key)) for key in self._read_set]
         request = rpc.TxnRequest(
             compare=[condition.to_message() for condition in conditions],
             success=[operation.to_message() for operation in self._writes.values()],
-            failure=again,
+            failure=rereads,
         )
-        reply = await self._core.ask(api.TXN, request)
+        reply = await self._core.call(api.TXN, request)
         if reply.succeeded:
             return None
-        found: dict[bytes, KeyValue | None] = {}
-        for key, part in zip(self._read, reply.responses, strict=True):
+        current: dict[bytes, KeyValue | None] = {}
+        for key, part in zip(self._read_set, reply.responses, strict=True):
             kvs = part.response_range.kvs
-            found[key] = values.key_value(kvs[0]) if kvs else None
-        return found, reply.header.revision
+            current[key] = values.key_value_from_proto(kvs[0]) if kvs else None
+        return current, reply.header.revision
 
 
 class Attempts:
@@ -123,28 +125,27 @@ class Attempts:
     def __init__(self, core: Core, level: Level) -> None:
         self._core = core
         self._level = level
-        self._known: dict[bytes, KeyValue | None] = {}
+        self._prefetched: dict[bytes, KeyValue | None] = {}
         self._revision = 0
-        self._pause_s = 0.0
+        self._backoff_s = 0.0
 
     def next(self) -> AsyncAttempt:
-        """The handle for another run."""
-        return AsyncAttempt(self._core, self._level, self._known, self._revision)
+        return AsyncAttempt(self._core, self._level, self._prefetched, self._revision)
 
     async def commit(self, handle: AsyncAttempt) -> bool:
-        """Whether its writes are done; else the function is to run again."""
+        """Returns False after a conflict: the function must run again."""
         conflict = await handle.commit()
         if conflict is None:
             return True
-        self._known, self._revision = conflict
-        if self._pause_s:
-            await asyncio.sleep(self._pause_s * random.random())
-        self._pause_s = min(max(2 * self._pause_s, 0.001), PAUSE_MAX_S)
+        self._prefetched, self._revision = conflict
+        if self._backoff_s:
+            await asyncio.sleep(self._backoff_s * random.random())
+        self._backoff_s = min(max(2 * self._backoff_s, 0.001), BACKOFF_MAX_S)
         return False
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """The read revision was compacted, so the next attempt reads all keys again."""
-        self._known, self._revision = {}, 0
+        self._prefetched, self._revision = {}, 0
 
 
 def atomic(
@@ -162,6 +163,6 @@ def atomic(
                 if await attempts.commit(handle):
                     return result
             except Compacted:
-                attempts.forget()
+                attempts.reset()
 
     return run

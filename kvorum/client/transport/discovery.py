@@ -12,19 +12,19 @@ from kvorum.runtime.exit import StartFailed
 from kvorum.wire.log import Log
 
 
-def discover(domain: str, suffix: str, insecure: bool, services: SrvLookup, log: Log) -> tuple[Endpoint, ...]:
-    """All that the domain names, the most preferred first. Raises StartFailed when there is none."""
+def discover_endpoints(domain: str, suffix: str, insecure: bool, services: SrvLookup, log: Log) -> tuple[Endpoint, ...]:
+    """The domain's endpoints, the most preferred first. Raises StartFailed if there are none."""
     try:
         records = client_srv_records(domain, suffix, services)
     except ResolveFailed as error:
         raise StartFailed(str(error)) from None
-    found = [f"{scheme}://{record.target.removesuffix('.')}:{record.port}" for scheme, record in records]
-    log.info("discovered cluster from SRV", srv_server=domain, endpoints=found)
+    urls = [f"{scheme}://{record.target.removesuffix('.')}:{record.port}" for scheme, record in records]
+    log.info("discovered cluster from SRV", srv_server=domain, endpoints=urls)
     if not insecure:
-        left_out = [url for url in found if not url.startswith("https:")]
-        if left_out:
-            log.warn("ignored endpoints without TLS; see --insecure-discovery", endpoints=left_out)
-        found = [url for url in found if url.startswith("https:")]
-    if not found:
+        without_tls = [url for url in urls if not url.startswith("https:")]
+        if without_tls:
+            log.warn("ignored endpoints without TLS; see --insecure-discovery", endpoints=without_tls)
+        urls = [url for url in urls if url.startswith("https:")]
+    if not urls:
         raise StartFailed("etcdclient: no available endpoints")
-    return tuple(dict.fromkeys(parse_endpoint(url) for url in found))
+    return tuple(dict.fromkeys(parse_endpoint(url) for url in urls))

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.client.transport.endpoints import Endpoint, parse_endpoint
-from kvorum.client.transport.replies import read_as
+from kvorum.client.transport.replies import parsing_callback
 from kvorum.client.transport.upstream import Upstream
 from kvorum.methods import MEMBER_LIST
 from kvorum.pb.rpc_pb2 import Member, MemberListRequest, MemberListResponse
@@ -19,13 +19,13 @@ REQUEST: Final = MemberListRequest(linearizable=True).SerializeToString()
 def endpoints_of(members: Sequence[Member]) -> tuple[Endpoint, ...]:
     """The client URLs of the voters that have started."""
     urls = [url for member in members if member.name and not member.isLearner for url in member.clientURLs]
-    found: dict[Endpoint, None] = {}
+    endpoints: dict[Endpoint, None] = {}
     for url in urls:
         try:
-            found[parse_endpoint(url)] = None
+            endpoints[parse_endpoint(url)] = None
         except ValueError:
             continue  # a malformed advertised URL
-    return tuple(found)
+    return tuple(endpoints)
 
 
 class EndpointSync:
@@ -36,30 +36,36 @@ class EndpointSync:
         self._interval_s = interval_s
         self._logger = logger
         self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = self._loop.call_later(interval_s, self._ask)
+        self._timer: asyncio.TimerHandle | None = self._loop.call_later(interval_s, self._list_members)
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _ask(self) -> None:
+    def _list_members(self) -> None:
         self._upstream.call(
-            MEMBER_LIST, REQUEST, read_as(MemberListResponse, self._answered), None, max(1.0, self._interval_s)
+            MEMBER_LIST,
+            REQUEST,
+            parsing_callback(MemberListResponse, self._on_member_list),
+            None,
+            max(1.0, self._interval_s),
         )
 
-    def _answered(self, code: int, text: str, response: MemberListResponse) -> None:
+    def _on_member_list(self, code: int, text: str, response: MemberListResponse) -> None:
         if self._timer is None:
             return
-        self._timer = self._loop.call_later(self._interval_s, self._ask)
+        self._timer = self._loop.call_later(self._interval_s, self._list_members)
         if code:
             self._logger.warn("cannot get the members of the cluster", code=code, error=text)
             return
         endpoints = endpoints_of(response.members)
         if endpoints:
-            self._upstream.search.with_standby(endpoints, self._replace)
+            self._upstream.search.merge_with_standby(endpoints, self._replace)
 
     def _replace(self, endpoints: Sequence[Endpoint]) -> None:
         if set(endpoints) != set(self._upstream.endpoints.all):
-            self._logger.info("synced endpoints with the member list", endpoints=[one.address for one in endpoints])
+            self._logger.info(
+                "synced endpoints with the member list", endpoints=[endpoint.address for endpoint in endpoints]
+            )
             self._upstream.replace(endpoints)

@@ -17,12 +17,12 @@ class Health(Enum):
 
     UNKNOWN = "unknown"
     UP = "up"
-    SICK = "sick"
+    UNHEALTHY = "sick"
     """It can be reached, but does not serve: it has no leader, or is too slow."""
     DOWN = "down"
 
 
-class Service(IntEnum):
+class ServiceLevel(IntEnum):
     """What a probe has shown an endpoint to serve, from least to most."""
 
     NONE = 0
@@ -51,9 +51,9 @@ def parse_endpoint(text: str) -> Endpoint:
     """Read `host:port`, `http[s]://host:port` or `unix[s]://PATH`. Raises ValueError."""
     if text.startswith(("unix:", "unixs://")):
         unix_family()  # raises where there are no Unix sockets
-    scheme, mark, rest = text.partition("://")
+    scheme, separator, rest = text.partition("://")
     secure: bool | None = None
-    if mark:
+    if separator:
         if scheme not in _SCHEMES:
             raise ValueError(f'endpoint "{text}": unknown scheme "{scheme}"')
         secure = _SCHEMES[scheme]
@@ -83,16 +83,16 @@ def parse_endpoint(text: str) -> Endpoint:
 class Endpoints:
     """The endpoints of one client; `current` is the one in use.
 
-    `choose` picks one of several, at random. Every event tells whether `current` changed by it.
+    `choose` picks one of several at random. Every event method returns whether `current` changed.
     """
 
     def __init__(self, endpoints: Sequence[Endpoint], choose: Callable[[Sequence[Endpoint]], Endpoint]) -> None:
         assert endpoints
         self._choose = choose
         self._health: dict[Endpoint, Health] = dict.fromkeys(endpoints, Health.UNKNOWN)
-        self._failed_in_turn: dict[Endpoint, int] = {}
-        self._service: dict[Endpoint, Service] = {}
-        """Of the sick endpoints that have been probed."""
+        self._failure_order: dict[Endpoint, int] = {}
+        self._service: dict[Endpoint, ServiceLevel] = {}
+        """The service level of each unhealthy endpoint that has been probed."""
         self._failures = 0
         self.current = choose(list(self._health))
 
@@ -114,27 +114,31 @@ class Endpoints:
             return False
         self._health[endpoint] = Health.UP
         self._service.pop(endpoint, None)
-        if self._health[self.current] in (Health.SICK, Health.DOWN):
-            return self._move()
+        if self._health[self.current] in (Health.UNHEALTHY, Health.DOWN):
+            return self._select_best()
         return False
 
-    def on_sick(self, endpoint: Endpoint) -> bool:
+    def on_unhealthy(self, endpoint: Endpoint) -> bool:
         """The endpoint cannot serve now. The client leaves it only once another passes a probe, because the whole
         cluster may be without a leader."""
         if self._health.get(endpoint) not in (None, Health.DOWN):
-            self._health[endpoint] = Health.SICK
+            self._health[endpoint] = Health.UNHEALTHY
         return False
 
-    def on_degraded(self, endpoint: Endpoint, service: Service) -> bool:
+    def on_degraded(self, endpoint: Endpoint, service: ServiceLevel) -> bool:
         """The endpoint failed a probe. While no endpoint passes, the client uses the one that serves most."""
-        if endpoint not in self._health or (self._health[endpoint] is Health.DOWN and service is Service.NONE):
+        if endpoint not in self._health or (self._health[endpoint] is Health.DOWN and service is ServiceLevel.NONE):
             return False
-        self._health[endpoint], self._service[endpoint] = Health.SICK, service
-        own, best = self._service.get(self.current), max(self._service.values())
-        if own is None or own == best or {Health.UP, Health.UNKNOWN}.intersection(self._health.values()):
+        self._health[endpoint], self._service[endpoint] = Health.UNHEALTHY, service
+        current_level, best = self._service.get(self.current), max(self._service.values())
+        if (
+            current_level is None
+            or current_level == best
+            or {Health.UP, Health.UNKNOWN}.intersection(self._health.values())
+        ):
             return False
         # Older results may predate an election, so only a new one displaces an endpoint that still responds.
-        return (own is Service.NONE or service is best) and self._move()
+        return (current_level is ServiceLevel.NONE or service is best) and self._select_best()
 
     def on_down(self, endpoint: Endpoint) -> bool:
         """It could not be reached, or its connection was lost."""
@@ -143,8 +147,8 @@ class Endpoints:
         self._health[endpoint] = Health.DOWN
         self._service.pop(endpoint, None)
         self._failures += 1
-        self._failed_in_turn[endpoint] = self._failures
-        return endpoint == self.current and self._move()
+        self._failure_order[endpoint] = self._failures
+        return endpoint == self.current and self._select_best()
 
     def use(self, endpoint: Endpoint) -> bool:
         """Makes a known endpoint the current one."""
@@ -154,21 +158,28 @@ class Endpoints:
         return True
 
     def replace(self, endpoints: Sequence[Endpoint]) -> bool:
-        """The cluster has these endpoints now; what is known of those that stay is kept."""
+        """Replaces the endpoints, keeping the state of those that remain."""
         assert endpoints
         self._health = {endpoint: self._health.get(endpoint, Health.UNKNOWN) for endpoint in endpoints}
-        self._failed_in_turn = {one: turn for one, turn in self._failed_in_turn.items() if one in self._health}
-        self._service = {one: service for one, service in self._service.items() if one in self._health}
-        return self.current not in self._health and self._move()
+        self._failure_order = {
+            candidate: order for candidate, order in self._failure_order.items() if candidate in self._health
+        }
+        self._service = {
+            candidate: service for candidate, service in self._service.items() if candidate in self._health
+        }
+        return self.current not in self._health and self._select_best()
 
-    def _move(self) -> bool:
-        """Take one that is up, else one of which less is known, else the one that failed longest ago."""
-        before = self.current
-        for wanted in (Health.UP, Health.UNKNOWN, Health.SICK):
-            found = [endpoint for endpoint, health in self._health.items() if health is wanted]
-            if found:
-                best = max(self._service.get(one, Service.NONE) for one in found)
-                self.current = self._choose([one for one in found if self._service.get(one, Service.NONE) is best])
-                return self.current != before
-        self.current = min(self._health, key=lambda endpoint: self._failed_in_turn[endpoint])
-        return self.current != before
+    def _select_best(self) -> bool:
+        """Prefers a healthy endpoint, then an unknown one, then an unhealthy one, then the one that failed longest
+        ago."""
+        previous = self.current
+        for preferred in (Health.UP, Health.UNKNOWN, Health.UNHEALTHY):
+            candidates = [endpoint for endpoint, health in self._health.items() if health is preferred]
+            if candidates:
+                best = max(self._service.get(candidate, ServiceLevel.NONE) for candidate in candidates)
+                self.current = self._choose(
+                    [candidate for candidate in candidates if self._service.get(candidate, ServiceLevel.NONE) is best]
+                )
+                return self.current != previous
+        self.current = min(self._health, key=lambda endpoint: self._failure_order[endpoint])
+        return self.current != previous

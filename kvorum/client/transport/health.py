@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
 from kvorum.client.exceptions import NOT_ACTIVE
-from kvorum.client.transport.endpoints import Endpoint, Service
+from kvorum.client.transport.endpoints import Endpoint, ServiceLevel
 from kvorum.errors import Code
 from kvorum.methods import RANGE
 from kvorum.pb.rpc_pb2 import RangeRequest
@@ -26,26 +26,26 @@ if TYPE_CHECKING:
 INTERVAL_S: Final = 2.0
 TIMEOUT_S: Final = 4.0
 
-REQUEST: Final = RangeRequest(key=b"health", limit=1, keys_only=True).SerializeToString()
-_SERIALIZABLE: Final = REQUEST + RangeRequest(serializable=True).SerializeToString()
+PROBE_REQUEST: Final = RangeRequest(key=b"health", limit=1, keys_only=True).SerializeToString()
+_SERIALIZABLE: Final = PROBE_REQUEST + RangeRequest(serializable=True).SerializeToString()
 
-_SILENT: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED)
+_NO_RESPONSE_CODES: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED)
 
 
-def serves(code: int, text: str) -> bool:
+def is_healthy_status(code: int, text: str) -> bool:
     """Whether a probe's status shows a healthy member. An authentication error or a leader change does; a learner's
     rejection does not."""
     if text == errors.LEADER_CHANGED.message:
         return True
-    return code not in _SILENT and text != errors.NOT_SUPPORTED_FOR_LEARNER.message
+    return code not in _NO_RESPONSE_CODES and text != errors.NOT_SUPPORTED_FOR_LEARNER.message
 
 
-def probe(upstream: Upstream, endpoint: Endpoint, timeout_s: float, done: Callable[[Service], None]) -> None:
+def probe(upstream: Upstream, endpoint: Endpoint, timeout_s: float, done: Callable[[ServiceLevel], None]) -> None:
     """Find out what an endpoint serves. `done` is called once, never within this call."""
-    results: list[Service] = []
+    results: list[ServiceLevel] = []
     is_done = False
 
-    def on_result(service: Service, *, is_final: bool = False) -> None:
+    def on_result(service: ServiceLevel, *, is_final: bool = False) -> None:
         nonlocal is_done
         results.append(service)
         if not is_done and (is_final or len(results) == 2):
@@ -53,21 +53,21 @@ def probe(upstream: Upstream, endpoint: Endpoint, timeout_s: float, done: Callab
             done(service if is_final else max(results))
 
     def on_linearizable(code: int, text: str, _message: bytes) -> None:
-        if serves(code, text) or (text in NOT_ACTIVE and upstream.serves_any_keyspace):
-            on_result(Service.FULL, is_final=True)
+        if is_healthy_status(code, text) or (text in NOT_ACTIVE and upstream.serves_any_keyspace):
+            on_result(ServiceLevel.FULL, is_final=True)
         elif text in NOT_ACTIVE:  # a member checks the state after it has reached a quorum
-            on_result(Service.INACTIVE, is_final=True)
+            on_result(ServiceLevel.INACTIVE, is_final=True)
         else:
-            on_result(Service.NONE, is_final=text == errors.NOT_SUPPORTED_FOR_LEARNER.message)
+            on_result(ServiceLevel.NONE, is_final=text == errors.NOT_SUPPORTED_FOR_LEARNER.message)
 
     def on_serializable(code: int, text: str, _message: bytes) -> None:
         if text in NOT_ACTIVE:
-            on_result(Service.INACTIVE_WITHOUT_QUORUM)
+            on_result(ServiceLevel.INACTIVE_WITHOUT_QUORUM)
         else:
-            on_result(Service.WITHOUT_QUORUM if serves(code, text) else Service.NONE)
+            on_result(ServiceLevel.WITHOUT_QUORUM if is_healthy_status(code, text) else ServiceLevel.NONE)
 
     channel = upstream.channel(endpoint)
-    channel.call(RANGE, REQUEST, on_linearizable, None, timeout_s)
+    channel.call(RANGE, PROBE_REQUEST, on_linearizable, None, timeout_s)
     channel.call(RANGE, _SERIALIZABLE, on_serializable, None, timeout_s)
 
 
@@ -77,38 +77,38 @@ class HealthProber:
     def __init__(self, upstream: Upstream) -> None:
         self._upstream = upstream
         self._loop = asyncio.get_running_loop()
-        self._asked: set[Endpoint] = set()
-        self._timer: asyncio.TimerHandle | None = self._loop.call_later(INTERVAL_S, self._round)
+        self._probing: set[Endpoint] = set()
+        self._timer: asyncio.TimerHandle | None = self._loop.call_later(INTERVAL_S, self._probe_all)
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _round(self) -> None:
-        self._timer = self._loop.call_later(INTERVAL_S, self._round)
+    def _probe_all(self) -> None:
+        self._timer = self._loop.call_later(INTERVAL_S, self._probe_all)
         upstream = self._upstream
         endpoints = upstream.endpoints.all
         if len(endpoints) < 2 and not upstream.search.inactive:
             return
         for endpoint in endpoints:
-            if endpoint not in self._asked:
-                self._asked.add(endpoint)
-                probe(upstream, endpoint, TIMEOUT_S, partial(self._answered, endpoint))
+            if endpoint not in self._probing:
+                self._probing.add(endpoint)
+                probe(upstream, endpoint, TIMEOUT_S, partial(self._on_probe_result, endpoint))
 
-    def _answered(self, endpoint: Endpoint, service: Service) -> None:
-        self._asked.discard(endpoint)
+    def _on_probe_result(self, endpoint: Endpoint, service: ServiceLevel) -> None:
+        self._probing.discard(endpoint)
         if self._timer is not None:
             self._upstream.on_service(endpoint, service)
 
 
-SILENCE_S: Final = 1.0
+UNRESPONSIVE_AFTER_S: Final = 1.0
 """Endpoints are probed after this long with calls in flight and no response."""
 
-LOOK_S: Final = SILENCE_S / 4
+CHECK_INTERVAL_S: Final = UNRESPONSIVE_AFTER_S / 4
 """The interval of that check."""
 
-ANSWER_S: Final = 1.0
+FAST_PROBE_TIMEOUT_S: Final = 1.0
 """The timeout of those probes."""
 
 
@@ -119,61 +119,64 @@ class FailureDetector:
         self._upstream = upstream
         self._loop = asyncio.get_running_loop()
         self.in_flight = 0
-        self.answered = True
+        self.saw_response = True
         """Whether a call has completed since the last check, or none was in flight then."""
-        self._answered_at = 0.0
+        self._last_response_at = 0.0
         self.timer: asyncio.TimerHandle | None = None
-        """Of the next check."""
-        self._asked: set[Endpoint] = set()
-        self._serving: dict[Endpoint, Service] = {}
+        """The timer of the next check."""
+        self._probing: set[Endpoint] = set()
+        self._probe_results: dict[Endpoint, ServiceLevel] = {}
         self._closed = False
 
     def __enter__(self) -> None:
-        """A call has begun that is to be answered soon. `Core.ask` has these lines too."""
+        """A call that expects a prompt response has started. `Core.call` inlines these lines."""
         self.in_flight += 1
         if self.timer is None:
-            self.look_soon()
+            self.schedule_check()
 
     def __exit__(self, *error: object) -> None:
         self.in_flight -= 1
-        self.answered = True
+        self.saw_response = True
 
-    def look_soon(self) -> None:
-        """Schedule the next check."""
+    def schedule_check(self) -> None:
         if not self._closed:
-            self.timer = self._loop.call_later(LOOK_S, self._look)
+            self.timer = self._loop.call_later(CHECK_INTERVAL_S, self._check)
 
     def close(self) -> None:
         self._closed = True
         if self.timer is not None:
             self.timer.cancel()
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         self.timer = None
         if self._closed:
             return
         if not self.in_flight:
-            self.answered = True
+            self.saw_response = True
             return
         now = self._loop.time()
-        if self.answered:
-            self.answered = False
-            self._answered_at = now
-        if now >= self._answered_at + SILENCE_S and not self._asked and len(self._upstream.endpoints.all) > 1:
-            self._ask()
-        self.look_soon()
+        if self.saw_response:
+            self.saw_response = False
+            self._last_response_at = now
+        if (
+            now >= self._last_response_at + UNRESPONSIVE_AFTER_S
+            and not self._probing
+            and len(self._upstream.endpoints.all) > 1
+        ):
+            self._probe_all()
+        self.schedule_check()
 
-    def _ask(self) -> None:
-        self._serving = {}
-        self._asked = set(self._upstream.endpoints.all)
+    def _probe_all(self) -> None:
+        self._probe_results = {}
+        self._probing = set(self._upstream.endpoints.all)
         for endpoint in self._upstream.endpoints.all:
-            probe(self._upstream, endpoint, ANSWER_S, partial(self._told, endpoint))
+            probe(self._upstream, endpoint, FAST_PROBE_TIMEOUT_S, partial(self._on_probe_result, endpoint))
 
-    def _told(self, endpoint: Endpoint, service: Service) -> None:
-        self._asked.discard(endpoint)
-        self._serving[endpoint] = service
-        if self._asked or self._closed:
+    def _on_probe_result(self, endpoint: Endpoint, service: ServiceLevel) -> None:
+        self._probing.discard(endpoint)
+        self._probe_results[endpoint] = service
+        if self._probing or self._closed:
             return
         # Unresponsive endpoints first: only then does a healthy one replace the current one.
-        for one, serving in sorted(self._serving.items(), key=lambda item: item[1]):
-            self._upstream.on_service(one, serving)
+        for probed, level in sorted(self._probe_results.items(), key=lambda item: item[1]):
+            self._upstream.on_service(probed, level)

@@ -30,10 +30,10 @@ class Stream(Protocol):
     """The minimal interface of a client stream."""
 
     def send(self, message: bytes, /) -> None:
-        """One message."""
+        """Sends one message."""
 
     def cancel(self) -> None:
-        """End it; its handler is told CANCELLED."""
+        """Cancels the stream; its handler gets CANCELLED."""
 
 
 class BasicTransport(UnaryTransport, Protocol):

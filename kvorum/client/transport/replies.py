@@ -13,23 +13,22 @@ from kvorum.wire.calls import UnaryDone
 M = TypeVar("M", bound=Message)
 
 
-def unreadable(error: Exception) -> Status:
-    """The status for a response that cannot be parsed."""
+def unmarshal_error_status(error: Exception) -> Status:
     return Status(Code.INTERNAL, f"grpc: error unmarshalling response: {error}")
 
 
-def read_as(kind: type[M], done: Callable[[int, str, M], None]) -> UnaryDone:
+def parsing_callback(message_type: type[M], done: Callable[[int, str, M], None]) -> UnaryDone:
     """A callback that parses the response and calls `done(code, text, response)`. After an error, including a parse
     error, the response is empty."""
 
-    def read(code: int, text: str, message: bytes) -> None:
-        reply = kind()
+    def on_response(code: int, text: str, message: bytes) -> None:
+        reply = message_type()
         if not code:
             try:
                 reply.ParseFromString(message)
             except DecodeError as error:
-                code, text = unreadable(error)
-                reply = kind()
+                code, text = unmarshal_error_status(error)
+                reply = message_type()
         done(code, text, reply)
 
-    return read
+    return on_response

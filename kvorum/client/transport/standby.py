@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.client.exceptions import NOT_ACTIVE
 from kvorum.client.transport.endpoints import Endpoint
-from kvorum.client.transport.health import ANSWER_S, REQUEST, serves
+from kvorum.client.transport.health import FAST_PROBE_TIMEOUT_S, PROBE_REQUEST, is_healthy_status
 from kvorum.errors import Code
 from kvorum.methods import RANGE
 from kvorum.wire import grpc
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from kvorum.client.transport.upstream import PendingCall, Upstream
 
 FIRST_INTERVAL_S: Final = 0.025
-LAST_INTERVAL_S: Final = 0.2
+MAX_INTERVAL_S: Final = 0.2
 """Bounds of the backoff between rounds of probes."""
 
-HELD_BYTES: Final = 32 << 20
-CALL_BYTES: Final = 1024
+MAX_HELD_BYTES: Final = 32 << 20
+CALL_OVERHEAD_BYTES: Final = 1024
 """Limit on held calls, each counted as its request plus this overhead. Further calls fail with the rejection."""
 
-MARGIN_S: Final = 0.25
+DEADLINE_MARGIN_S: Final = 0.25
 """A rejected call fails up to this long before its deadline, so that the caller sees the reason and not a timeout."""
 
 DRAIN_S: Final = 1.0
@@ -36,7 +36,7 @@ DRAIN_S: Final = 1.0
 their outcome unknown."""
 
 
-class ActiveSearch:
+class ActiveClusterSearch:
     """The part of an Upstream that handles replicas, and frozen and retired clusters."""
 
     def __init__(self, upstream: Upstream) -> None:
@@ -55,23 +55,23 @@ class ActiveSearch:
     def on_rejection(self, endpoint: Endpoint | None) -> None:
         """The endpoint has rejected a call or stream: probe all endpoints."""
         if endpoint is not None:
-            self._mark(endpoint)
+            self._mark_inactive(endpoint)
         if self._timer is None:
-            self._timer = self._loop.call_later(0, self._round, FIRST_INTERVAL_S)
+            self._timer = self._loop.call_later(0, self._probe_round, FIRST_INTERVAL_S)
 
     def hold(self, call: PendingCall, text: str, until: float) -> bool:
         """Retry the call once an endpoint serves, or fail it with `text` by `until`. False if a limit is reached."""
         now = self._loop.time()
         if call.deadline_at is not None:
-            until = min(until, call.deadline_at - min(MARGIN_S, (call.deadline_at - now) / 4))
-        if now >= until or self._held_bytes + _size(call) > HELD_BYTES:
+            until = min(until, call.deadline_at - min(DEADLINE_MARGIN_S, (call.deadline_at - now) / 4))
+        if now >= until or self._held_bytes + _held_size(call) > MAX_HELD_BYTES:
             return False
         call.reset_for_retry()
-        self._held_bytes += _size(call)
+        self._held_bytes += _held_size(call)
         self._held[call] = self._loop.call_at(until, self._fail, call, Code.UNAVAILABLE, text)
         return True
 
-    def leave(self, endpoint: Endpoint) -> None:
+    def drain_and_disconnect(self, endpoint: Endpoint) -> None:
         """Soon close the connection to an endpoint that stays inactive: a frozen cluster keeps its watches open."""
 
         def drop() -> None:
@@ -80,26 +80,26 @@ class ActiveSearch:
 
         self._loop.call_later(DRAIN_S, self._probe, endpoint, lambda _serving: drop())
 
-    def with_standby(self, listed: Sequence[Endpoint], done: Callable[[tuple[Endpoint, ...]], object]) -> None:
+    def merge_with_standby(self, listed: Sequence[Endpoint], done: Callable[[tuple[Endpoint, ...]], object]) -> None:
         """Pass `done` the endpoints to use after a member list, which must not displace those of the other cluster."""
         known = self._upstream.endpoints.all
         unlisted = [endpoint for endpoint in known if endpoint not in listed]
         pending = {*listed, *unlisted}
 
-        def probed(endpoint: Endpoint, _serving: bool) -> None:
+        def on_probed(endpoint: Endpoint, _serving: bool) -> None:
             pending.remove(endpoint)
             if pending:
                 return
             if self.inactive.intersection(listed):
                 done(tuple(known))
             else:
-                done((*listed, *(one for one in unlisted if one in self._standby)))
+                done((*listed, *(standby for standby in unlisted if standby in self._standby)))
 
         if not unlisted:
             done(tuple(listed))
             return
         for endpoint in pending:
-            self._probe(endpoint, partial(probed, endpoint))
+            self._probe(endpoint, partial(on_probed, endpoint))
 
     def close(self) -> None:
         """Stop probing, and cancel the held calls."""
@@ -107,26 +107,26 @@ class ActiveSearch:
         for call in list(self._held):
             self._fail(call, Code.CANCELLED, "grpc: the client connection is closing")
 
-    def _mark(self, endpoint: Endpoint) -> None:
+    def _mark_inactive(self, endpoint: Endpoint) -> None:
         self.inactive.add(endpoint)
         self._standby.add(endpoint)
-        self._upstream.endpoints.on_sick(endpoint)
+        self._upstream.endpoints.on_unhealthy(endpoint)
 
     def _probe(self, endpoint: Endpoint, done: Callable[[bool], None]) -> None:
-        def answered(code: int, text: str, _message: bytes) -> None:
-            serving = serves(code, text) or (text in NOT_ACTIVE and self._upstream.serves_any_keyspace)
+        def on_response(code: int, text: str, _message: bytes) -> None:
+            serving = is_healthy_status(code, text) or (text in NOT_ACTIVE and self._upstream.serves_any_keyspace)
             if serving:
                 self.inactive.discard(endpoint)
             elif text in NOT_ACTIVE:
-                self._mark(endpoint)
+                self._mark_inactive(endpoint)
             if not self._closed:
                 done(serving)
 
         if not self._closed:
-            self._upstream.channel(endpoint).call(RANGE, REQUEST, answered, None, ANSWER_S)
+            self._upstream.channel(endpoint).call(RANGE, PROBE_REQUEST, on_response, None, FAST_PROBE_TIMEOUT_S)
 
-    def _round(self, interval_s: float) -> None:
-        self._timer = self._loop.call_later(interval_s, self._next_round, min(2 * interval_s, LAST_INTERVAL_S))
+    def _probe_round(self, interval_s: float) -> None:
+        self._timer = self._loop.call_later(interval_s, self._next_round, min(2 * interval_s, MAX_INTERVAL_S))
         for endpoint in self._upstream.endpoints.all:
             if endpoint not in self._probing:
                 self._probing.add(endpoint)
@@ -135,7 +135,7 @@ class ActiveSearch:
     def _next_round(self, interval_s: float) -> None:
         self._timer = None
         if self._held:
-            self._round(interval_s)
+            self._probe_round(interval_s)
 
     def _on_probe(self, endpoint: Endpoint, serving: bool) -> None:
         self._probing.remove(endpoint)
@@ -151,7 +151,7 @@ class ActiveSearch:
 
     def _release(self, call: PendingCall) -> None:
         self._held.pop(call).cancel()
-        self._held_bytes -= _size(call)
+        self._held_bytes -= _held_size(call)
 
     def _fail(self, call: PendingCall, code: int, text: str) -> None:
         self._release(call)
@@ -159,5 +159,5 @@ class ActiveSearch:
         call.finish(code, text, grpc.NO_METADATA)
 
 
-def _size(call: PendingCall) -> int:
-    return len(call.message or b"") + CALL_BYTES
+def _held_size(call: PendingCall) -> int:
+    return len(call.message or b"") + CALL_OVERHEAD_BYTES

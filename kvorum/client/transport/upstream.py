@@ -16,9 +16,9 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvorum.client.exceptions import NOT_ACTIVE
-from kvorum.client.transport.endpoints import Endpoint, Endpoints, Health, Service
-from kvorum.client.transport.replies import unreadable
-from kvorum.client.transport.standby import ActiveSearch
+from kvorum.client.transport.endpoints import Endpoint, Endpoints, Health, ServiceLevel
+from kvorum.client.transport.replies import unmarshal_error_status
+from kvorum.client.transport.standby import ActiveClusterSearch
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
 from kvorum.methods import IDEMPOTENT as IDEMPOTENT
 from kvorum.wire import grpc
@@ -27,13 +27,13 @@ from kvorum.wire.client import Channel, MetadataInput
 from kvorum.wire.limits import ClientLimits
 from kvorum.wire.log import Log
 
-PATIENCE_S: Final = 7.0
+RETRY_TIMEOUT_S: Final = 7.0
 """How long a call is retried: a member's request timeout (P12)."""
 
-LOG_AGAIN_S: Final = 10.0
+LOG_REPEAT_INTERVAL_S: Final = 10.0
 """The minimum interval between identical warnings about an unreachable endpoint."""
 
-RETIRE_S: Final = 5.0
+RETIRE_GRACE_S: Final = 5.0
 """How long calls may go on at an endpoint that has left the cluster."""
 
 
@@ -42,7 +42,7 @@ class DialOptions(NamedTuple):
 
     limits: ClientLimits
     tls: ssl.SSLContext | None = None
-    """For endpoints whose URL does not say http."""
+    """For endpoints whose scheme is not http."""
     tls_by_scheme: ssl.SSLContext | None = None
     """For https endpoints, where `tls` is None."""
     server_name: str | None = None
@@ -51,19 +51,19 @@ class DialOptions(NamedTuple):
 class PendingCall(UnaryClientCall):
     """A unary call in flight."""
 
-    __slots__ = ("answers", "channel", "give_up_at", "pinned", "upstream")
+    __slots__ = ("channel", "error_responses", "pinned", "retry_until", "upstream")
 
     channel: Channel
     upstream: Upstream
-    give_up_at: float
-    answers: int
+    retry_until: float
+    error_responses: int
     pinned: bool
-    """Whether it is meant for one endpoint alone."""
+    """Whether the call is bound to one endpoint."""
 
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
-        if code and text == NOT_SUPPORTED_FOR_LEARNER.message and self.upstream.try_voter(self):
+        if code and text == NOT_SUPPORTED_FOR_LEARNER.message and self.upstream.retry_at_voter(self):
             return
-        if code != Code.UNAVAILABLE or self.done is None or not self.upstream.try_again(self, text):
+        if code != Code.UNAVAILABLE or self.done is None or not self.upstream.retry_if_safe(self, text):
             super().finish(code, text, trailers)
 
 
@@ -88,12 +88,12 @@ class AwaitableCall(PendingCall):
         return self.connection is not None
 
     @property
-    def answer(self) -> bytes:
+    def reply_bytes(self) -> bytes:
         """The message, if the code is OK."""
         return self.reply or b""
 
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
-        if self.done is None or (code == Code.UNAVAILABLE and self.upstream.try_again(self, text)):
+        if self.done is None or (code == Code.UNAVAILABLE and self.upstream.retry_if_safe(self, text)):
             return
         self.done = None
         if not code and self.reply is None:
@@ -104,9 +104,9 @@ class AwaitableCall(PendingCall):
         if connection is not None and connection.finished_calls is not None:
             connection.finished_calls.append(self)
         else:
-            self.upstream.loop.call_soon(self.go_on)
+            self.upstream.loop.call_soon(self.resume)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume the waiting task. Must not be called from another task."""
         self._context.run(self._wake, self)
 
@@ -138,7 +138,8 @@ class AwaitableCall(PendingCall):
 
 
 class UpstreamStream(ClientStream):
-    """A stream to a member. A message that its handler cannot read ends it: what follows could not be trusted."""
+    """A stream to a member. A message that its handler cannot parse aborts it, since later ones could not be
+    trusted."""
 
     __slots__ = ("endpoint", "upstream")
 
@@ -157,11 +158,11 @@ class UpstreamStream(ClientStream):
                 handler.on_message(message)
             except DecodeError as error:
                 if self.connection is not None:
-                    self.connection.abort_call(self, *unreadable(error))
+                    self.connection.abort_call(self, *unmarshal_error_status(error))
 
 
 class Upstream:
-    """Calls to the cluster. Metadata is given as `encode` makes it."""
+    """Calls to the cluster. Metadata arguments come from `encode_metadata`."""
 
     serves_any_keyspace = False
     """Whether the state of the default keyspace is irrelevant to the choice of an endpoint."""
@@ -169,11 +170,11 @@ class Upstream:
     def __init__(
         self,
         endpoints: Endpoints,
-        dialing: DialOptions,
+        dial_options: DialOptions,
         logger: Log,
     ) -> None:
         self.endpoints = endpoints
-        self._dialing = dialing
+        self._dial_options = dial_options
         self._logger = logger
         self.loop = asyncio.get_running_loop()
         self.now: Callable[[], float] = time.monotonic
@@ -183,13 +184,12 @@ class Upstream:
         self._listeners: list[Callable[[], None]] = []
         self._retiring: dict[Channel, asyncio.TimerHandle] = {}
         self._closing: set[asyncio.Task[None]] = set()
-        self._said: dict[Endpoint, tuple[str, float]] = {}
-        """Why endpoints could not be reached, and when that was logged."""
+        self._last_errors: dict[Endpoint, tuple[str, float]] = {}
+        """Each unreachable endpoint's error, and when it was logged."""
         self._closed = False
-        self.changes = 0
-        """How often another endpoint has come into use."""
+        self.endpoint_changes = 0
         self._channel = self.channel(endpoints.current)
-        self.search = ActiveSearch(self)
+        self.search = ActiveClusterSearch(self)
 
     @property
     def connected(self) -> bool:
@@ -216,11 +216,11 @@ class Upstream:
         """A unary call; `done` gets (code, text, message), never within this call. With an endpoint it goes only
         there."""
         now = self.now()
-        ticket = PendingCall(path, metadata or (), None if timeout_s is None else now + timeout_s, message, done)
-        self._launch(ticket, endpoint, now)
-        return ticket
+        pending_call = PendingCall(path, metadata or (), None if timeout_s is None else now + timeout_s, message, done)
+        self._launch(pending_call, endpoint, now)
+        return pending_call
 
-    def ask(
+    def call_awaitable(
         self,
         path: str,
         message: bytes,
@@ -230,9 +230,9 @@ class Upstream:
         endpoint: Endpoint | None = None,
     ) -> AwaitableCall:
         """The same for a coroutine, which must await it at once. Times are from `now`."""
-        ticket = AwaitableCall(path, metadata, deadline_at, message, _untold)
-        self._launch(ticket, endpoint, now)
-        return ticket
+        pending_call = AwaitableCall(path, metadata, deadline_at, message, _ignore_result)
+        self._launch(pending_call, endpoint, now)
+        return pending_call
 
     def open(
         self,
@@ -249,10 +249,10 @@ class Upstream:
         return stream
 
     def flush(self) -> None:
-        """Write what calls have produced. Optional: it happens in the next turn of the loop anyway."""
+        """Writes pending output now. Optional: it happens in the next event loop iteration anyway."""
         self._channel.flush()
 
-    def on_change(self, listener: Callable[[], None]) -> None:
+    def add_change_listener(self, listener: Callable[[], None]) -> None:
         """`listener` is called whenever another endpoint has come into use."""
         self._listeners.append(listener)
 
@@ -272,20 +272,20 @@ class Upstream:
     # For health checks and endpoint sync.
 
     def channel(self, endpoint: Endpoint) -> Channel:
-        """The channel to an endpoint; made when first asked for."""
+        """The channel to an endpoint, created on first use."""
         channel = self._channels.get(endpoint)
         if channel is None:
-            dialing = self._dialing
-            tls = dialing.tls
+            dial_options = self._dial_options
+            tls = dial_options.tls
             if endpoint.secure is False:
                 tls = None
             elif endpoint.secure and tls is None:
-                tls = dialing.tls_by_scheme
+                tls = dial_options.tls_by_scheme
             channel = self._new_channel(
                 endpoint.address,
                 tls=tls,
-                server_name=dialing.server_name,
-                limits=dialing.limits,
+                server_name=dial_options.server_name,
+                limits=dial_options.limits,
                 on_lost=self._on_lost,
             )
             self._channels[endpoint] = channel
@@ -296,37 +296,36 @@ class Upstream:
         return Channel(address, **options)
 
     def on_probe(self, endpoint: Endpoint, ok: bool) -> None:
-        """A probe of an endpoint has ended."""
-        self.on_service(endpoint, Service.FULL if ok else Service.NONE)
+        self.on_service(endpoint, ServiceLevel.FULL if ok else ServiceLevel.NONE)
 
-    def on_service(self, endpoint: Endpoint, service: Service) -> None:
+    def on_service(self, endpoint: Endpoint, service: ServiceLevel) -> None:
         """A probe has shown what an endpoint serves."""
         if self._closed:
             return
-        before, ok = self.endpoints.current, service is Service.FULL
+        previous, ok = self.endpoints.current, service is ServiceLevel.FULL
         if ok:
             self.search.inactive.discard(endpoint)
         if self.endpoints.on_up(endpoint) if ok else self.endpoints.on_degraded(endpoint, service):
-            self._moved()
-            if ok and before in self.search.inactive:
-                self.search.leave(before)
+            self._on_endpoint_changed()
+            if ok and previous in self.search.inactive:
+                self.search.drain_and_disconnect(previous)
             else:
                 # Its calls and streams would hang, so they restart at the new endpoint.
-                self.channel(before).drop("the endpoint is unhealthy")
+                self.channel(previous).drop("the endpoint is unhealthy")
 
     def avoid(self, endpoint: Endpoint) -> None:
         """Send new calls to another endpoint, if there is one. Calls in flight continue."""
         if not self._closed and self.endpoints.on_down(endpoint):
-            self._moved()
+            self._on_endpoint_changed()
 
     def prefer(self, endpoint: Endpoint) -> None:
         """Send new calls to this endpoint. Calls in flight continue."""
         if not self._closed and self.endpoints.use(endpoint):
-            self._moved()
+            self._on_endpoint_changed()
 
-    def trouble(self, endpoint: Endpoint) -> str:
+    def last_error(self, endpoint: Endpoint) -> str:
         """The endpoint's last connection error, or an empty string."""
-        return self._said.get(endpoint, ("", 0.0))[0]
+        return self._last_errors.get(endpoint, ("", 0.0))[0]
 
     def endpoint_of(self, channel: Channel) -> Endpoint | None:
         """Where a channel leads; None for one that has been closed."""
@@ -337,47 +336,47 @@ class Upstream:
         if self._closed:
             return
         if self.endpoints.replace(endpoints):
-            self._moved()
+            self._on_endpoint_changed()
         known = set(self.endpoints.all)
-        for endpoint in [one for one in self._channels if one not in known]:
+        for endpoint in [other for other in self._channels if other not in known]:
             channel = self._channels.pop(endpoint)
-            self._said.pop(endpoint, None)
-            self._retiring[channel] = self.loop.call_later(RETIRE_S, self._retired, channel)
+            self._last_errors.pop(endpoint, None)
+            self._retiring[channel] = self.loop.call_later(RETIRE_GRACE_S, self._close_retired, channel)
 
     # Internals.
 
-    def _launch(self, ticket: PendingCall, endpoint: Endpoint | None, now: float) -> None:
-        ticket.upstream = self
-        ticket.give_up_at = 0.0
-        ticket.answers = 0
-        ticket.pinned = endpoint is not None
-        ticket.channel = channel = self._channel if endpoint is None else self.channel(endpoint)
-        channel.launch(ticket, now)
+    def _launch(self, pending_call: PendingCall, endpoint: Endpoint | None, now: float) -> None:
+        pending_call.upstream = self
+        pending_call.retry_until = 0.0
+        pending_call.error_responses = 0
+        pending_call.pinned = endpoint is not None
+        pending_call.channel = channel = self._channel if endpoint is None else self.channel(endpoint)
+        channel.launch(pending_call, now)
 
-    def try_again(self, pending_call: PendingCall, text: str = "") -> bool:
-        """A call ended with UNAVAILABLE: whether it will be retried."""
+    def retry_if_safe(self, pending_call: PendingCall, text: str = "") -> bool:
+        """Retries a call that failed with UNAVAILABLE, if that is safe. Returns whether it will be retried."""
         if self._closed or pending_call.pinned:
             return False
         if text in NOT_ACTIVE:
             self.search.on_rejection(self._endpoint_of.get(pending_call.channel))
-            pending_call.give_up_at = pending_call.give_up_at or self.loop.time() + PATIENCE_S
-            return self.search.hold(pending_call, text, pending_call.give_up_at)
+            pending_call.retry_until = pending_call.retry_until or self.loop.time() + RETRY_TIMEOUT_S
+            return self.search.hold(pending_call, text, pending_call.retry_until)
         if pending_call.head is not None:
             # The member returned this error. Each other member is tried once.
-            pending_call.answers += 1
-            if not self._is_idempotent(pending_call.path) or pending_call.answers >= len(self.endpoints.all):
+            pending_call.error_responses += 1
+            if not self._is_idempotent(pending_call.path) or pending_call.error_responses >= len(self.endpoints.all):
                 return False
             endpoint = self._endpoint_of.get(pending_call.channel)
-            others = [one for one in self.endpoints.all if one != endpoint]
-            channel = self.channel(others[(pending_call.answers - 1) % len(others)])
+            others = [other for other in self.endpoints.all if other != endpoint]
+            channel = self.channel(others[(pending_call.error_responses - 1) % len(others)])
         elif pending_call.connection is not None and not self._is_idempotent(pending_call.path):
             return False  # it may have been acted on
         else:
             channel = self._channel
         now = self.loop.time()
-        if not pending_call.give_up_at:
-            pending_call.give_up_at = now + PATIENCE_S
-        if now >= pending_call.give_up_at:
+        if not pending_call.retry_until:
+            pending_call.retry_until = now + RETRY_TIMEOUT_S
+        if now >= pending_call.retry_until:
             return False  # a call whose own deadline has passed goes on, and ends by that at once
         pending_call.reset_for_retry()
         pending_call.channel = channel
@@ -391,16 +390,21 @@ class Upstream:
     def _is_idempotent(self, path: str) -> bool:
         return path in IDEMPOTENT
 
-    def try_voter(self, ticket: PendingCall) -> bool:
-        """A learner has rejected a call, without executing it: whether it has been sent to another endpoint."""
-        endpoint = self._endpoint_of.get(ticket.channel)
-        ticket.answers += 1
-        if self._closed or ticket.pinned or endpoint is None or ticket.answers >= len(self.endpoints.all):
+    def retry_at_voter(self, pending_call: PendingCall) -> bool:
+        """Resends a call that a learner has rejected without executing it. Returns whether it was resent."""
+        endpoint = self._endpoint_of.get(pending_call.channel)
+        pending_call.error_responses += 1
+        if (
+            self._closed
+            or pending_call.pinned
+            or endpoint is None
+            or pending_call.error_responses >= len(self.endpoints.all)
+        ):
             return False
         self.avoid(endpoint)
-        ticket.reset_for_retry()
-        ticket.channel = self._channel
-        self._channel.launch(ticket, self.loop.time())
+        pending_call.reset_for_retry()
+        pending_call.channel = self._channel
+        self._channel.launch(pending_call, self.loop.time())
         return True
 
     def _on_lost(self, channel: Channel, reason: str) -> None:
@@ -408,26 +412,26 @@ class Upstream:
         if endpoint is None or self._closed:
             return
         if endpoint in self._channels:
-            self._say(endpoint, reason)
+            self._log_unreachable(endpoint, reason)
         if self.endpoints.on_down(endpoint):
-            self._moved()
+            self._on_endpoint_changed()
 
-    def _say(self, endpoint: Endpoint, reason: str) -> None:
+    def _log_unreachable(self, endpoint: Endpoint, reason: str) -> None:
         now = self.loop.time()
-        said = self._said.get(endpoint)
-        if said is None or said[0] != reason or now >= said[1] + LOG_AGAIN_S:
-            self._said[endpoint] = (reason, now)
+        last_error = self._last_errors.get(endpoint)
+        if last_error is None or last_error[0] != reason or now >= last_error[1] + LOG_REPEAT_INTERVAL_S:
+            self._last_errors[endpoint] = (reason, now)
             self._logger.warn("an endpoint cannot be reached", endpoint=endpoint.address, error=reason)
 
-    def _moved(self) -> None:
+    def _on_endpoint_changed(self) -> None:
         endpoint = self.endpoints.current
         self._channel = self.channel(endpoint)
-        self.changes += 1
+        self.endpoint_changes += 1
         self._logger.info("endpoint in use changed", endpoint=endpoint.address)
         for listener in self._listeners:
             self.loop.call_soon(listener)
 
-    def _retired(self, channel: Channel) -> None:
+    def _close_retired(self, channel: Channel) -> None:
         del self._retiring[channel]
         channel.drop("the member has left the cluster")
         self._close_channel(channel)
@@ -439,10 +443,10 @@ class Upstream:
         task.add_done_callback(self._closing.discard)
 
 
-def encode(metadata: MetadataInput | None) -> Fields:
-    """Metadata as it travels: encode it once for many calls. Raises ValueError for what HTTP/2 cannot carry."""
+def encode_metadata(metadata: MetadataInput | None) -> Fields:
+    """Encodes metadata once for many calls. Raises ValueError for metadata that HTTP/2 cannot carry."""
     return tuple(grpc.encode_metadata(metadata)) if metadata else ()
 
 
-def _untold(_code: int, _text: str, _message: bytes) -> None:
+def _ignore_result(_code: int, _text: str, _message: bytes) -> None:
     """The waiter reads the result from the call."""

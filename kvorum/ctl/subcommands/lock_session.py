@@ -91,7 +91,7 @@ class LockSession:
         place = self._place
         if place is not None:
             with suppress(LockLost):  # the renewals noticed it first
-                carry_out(self._client, protocol.until_lost(place), self.lost)
+                carry_out(self._client, protocol.wait_until_lost(place), self.lost)
             self.lost.set()
 
     def release(self) -> None:

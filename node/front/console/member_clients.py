@@ -12,7 +12,7 @@ from typing import Final
 import orjson
 
 from kvorum.client.transport.endpoints import Endpoints, parse_endpoint
-from kvorum.client.transport.upstream import DialOptions, Upstream, encode
+from kvorum.client.transport.upstream import DialOptions, Upstream, encode_metadata
 from kvorum.node.config import Config
 from kvorum.node.front.console.cluster import REPORT, ReportDone, parse_report_response
 from kvorum.telemetry.log import Level, LogFormat, Logger
@@ -51,7 +51,7 @@ class MemberClients:
             REPORT,
             orjson.dumps(since),
             lambda code, text, message: on_done(parse_report_response(code, text, message)),
-            encode({"authorization": (token,)}) if token else None,
+            encode_metadata({"authorization": (token,)}) if token else None,
             TIMEOUT_S,
         )
 

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvorum import Client, Unavailable
-from kvorum.client.auto_sync import follow_members
+from kvorum.client.auto_sync import sync_endpoints_forever
 from kvorum.embed import Cluster, Server
 from kvorum.pb.rpc_pb2 import Member, MemberListResponse
 from loadtest.harness.launcher import Port, wait_until
@@ -50,7 +50,7 @@ def test_errors_learners_and_urls_without_tls_change_nothing():
     core = Mock(current="c:1", ask=AsyncMock(side_effect=[Unavailable("down"), *responses, EOFError]))
     settings = Mock(endpoints=())
     with pytest.raises(EOFError):
-        asyncio.run(follow_members(core, settings, 0))
+        asyncio.run(sync_endpoints_forever(core, settings, 0))
     core.upstream.replace.assert_called_once_with((("c:1", True),))
 
 

@@ -86,7 +86,7 @@ def test_wrong_arguments_are_named(db):
 
 
 def test_a_scan_reads_all_pages_at_one_revision(db, monkeypatch):
-    monkeypatch.setattr("kvorum.client.calls.kv.SCAN_PAGE", 3)
+    monkeypatch.setattr("kvorum.client.calls.kv.SCAN_PAGE_KEYS", 3)
     for number in range(10):
         db.put(f"k{number}", "old")
     found = []

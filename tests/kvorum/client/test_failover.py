@@ -144,7 +144,7 @@ async def until(condition):
 
 def in_use(db, started):
     """The member that the client uses now, and the other."""
-    return sorted(started, key=lambda member: member.address != db._core.current)
+    return sorted(started, key=lambda member: member.address != db._core.current_endpoint)
 
 
 def test_a_lease_is_renewed_where_there_is_a_leader():

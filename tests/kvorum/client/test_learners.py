@@ -50,7 +50,7 @@ def test_login(endpoints, voter):
 
 @pytest.mark.parametrize("own_connections", [16, 0])
 def test_watch(db, voter, monkeypatch, own_connections):
-    monkeypatch.setattr("kvorum.client.blocking.watch_connection.MOST", own_connections)
+    monkeypatch.setattr("kvorum.client.blocking.watch_connection.MAX_CONNECTIONS", own_connections)
     revision = voter.put("k", "v").revision
     with db.watch("k", after=revision - 1) as watch:
         assert watch.next(30).revision == revision

@@ -212,7 +212,7 @@ def test_closing_ends_what_is_under_way():
         workers += [threading.Thread(target=work, args=(call,)) for call in calls]
         for worker in workers[2:]:
             worker.start()
-        until(lambda: db._direct._lock.locked())
+        until(lambda: db._pool._lock.locked())
         db.close()
         for worker in workers:
             worker.join(20)

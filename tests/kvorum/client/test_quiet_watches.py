@@ -12,8 +12,8 @@ from tests.servers import start_gateway
 
 @pytest.mark.parametrize("own_connections", [16, 0])
 def test_resuming_after_a_compaction(db, server, monkeypatch, own_connections):
-    monkeypatch.setattr("kvorum.client.watch.QUIET_S", 0.05)
-    monkeypatch.setattr("kvorum.client.blocking.watch_connection.MOST", own_connections)
+    monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.05)
+    monkeypatch.setattr("kvorum.client.blocking.watch_connection.MAX_CONNECTIONS", own_connections)
     with (
         start_gateway([server.address]) as balancer,
         Client(balancer.address, timeout=30) as client,
@@ -44,7 +44,7 @@ def test_progress_that_overtakes_an_event_does_not_drop_it(db):
 
 
 def test_an_uninterrupted_wait_requests_progress(server, monkeypatch):
-    monkeypatch.setattr("kvorum.client.watch.QUIET_S", 0.05)
+    monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.05)
 
     async def main():
         async with AsyncClient(server.address, timeout=30) as db, db.watch("quiet") as watch, asyncio.timeout(30):

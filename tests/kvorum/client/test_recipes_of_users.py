@@ -186,7 +186,7 @@ def test_services(db):
 
 
 def test_mirrors(db, monkeypatch):
-    monkeypatch.setattr("kvorum.client.calls.kv.SCAN_PAGE", 2)
+    monkeypatch.setattr("kvorum.client.calls.kv.SCAN_PAGE_KEYS", 2)
     for number in range(5):
         db.put(f"m{number}", "x")
     mirror = db.mirror("m")

@@ -68,7 +68,7 @@ def test_recipes_reload_and_watches_raise(kind):
 
 
 def test_behind_a_proxy_that_keeps_the_stream_open(monkeypatch):
-    monkeypatch.setattr("kvorum.client.watch.QUIET_S", 0.2)
+    monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.2)
     monkeypatch.setattr("kvorum.client.blocking.watch_connection.TICK_S", 0.05)
     with start(Kind.KVORUM) as server, start_proxy([server.address]) as proxy, Client(proxy.address, timeout=30) as db:
         advance(db)
@@ -81,7 +81,7 @@ def test_behind_a_proxy_that_keeps_the_stream_open(monkeypatch):
 
 
 def test_a_start_in_the_future_is_no_rollback(db, monkeypatch):
-    monkeypatch.setattr("kvorum.client.watch.QUIET_S", 0.05)
+    monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.05)
     monkeypatch.setattr("kvorum.client.blocking.watch_connection.TICK_S", 0.01)
     with db.watch("k", after=db.put("other", "").revision + 20) as watch:
         with pytest.raises(Timeout):

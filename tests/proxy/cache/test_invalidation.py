@@ -40,7 +40,7 @@ from kvorum.proxy.cache.invalidation import (
     Invalidator,
     header_revision,
     is_serializable,
-    lone_key,
+    parse_single_key_range,
     to_linearizable,
     to_serializable,
 )
@@ -80,9 +80,9 @@ def test_a_reply_without_a_header(reply: bytes) -> None:
 
 
 def test_requests_are_told_apart_by_their_bytes() -> None:
-    assert lone_key(get(b"k")) == b"k"
+    assert parse_single_key_range(get(b"k")) == b"k"
     for other in (get(b"k", limit=1), get(b"k" * 128), get(b"k") + get(b"l"), b"\n\x00", b"", b"\n"):
-        assert lone_key(other) is None
+        assert parse_single_key_range(other) is None
     assert is_serializable(get(b"k", serializable=True))
     assert not is_serializable(get(b"8\x01"))
     assert not is_serializable(b"8\x01\xff")

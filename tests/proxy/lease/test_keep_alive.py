@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum import errors
-from kvorum.client.transport.upstream import Upstream, encode
+from kvorum.client.transport.upstream import Upstream, encode_metadata
 from kvorum.errors import ApiError, Code
 from kvorum.methods import KEEP_ALIVE as PATH
 from kvorum.methods import LEASE_REVOKE
@@ -104,7 +104,7 @@ class Proxy:
     def resolve(self, _connection: Any, head: Head) -> Caller:
         if self.refuse is not None:
             raise ApiError(self.refuse)
-        return Caller("", "hasleader" in head.metadata, encode(head.metadata), None, None)
+        return Caller("", "hasleader" in head.metadata, encode_metadata(head.metadata), None, None)
 
     def turn(self) -> None:
         """One turn of the loop."""

@@ -55,7 +55,7 @@ def test_a_named_endpoint_that_is_lost_is_told_at_once(address):
 def test_after_a_refusal_nothing_is_done_twice(address):
     with Client(address, user="root", password="r") as client:
         client.put("refused", "x")
-        client._direct._line.refused = True  # as the server would say while it has too many calls
+        client._pool._connection.was_unprocessed = True  # as the server would say while it has too many calls
         client.put("refused", "y")
         assert client.get("refused").version == 2
 
@@ -71,7 +71,7 @@ def many_files():
 
 def test_programs_with_many_open_files(address, many_files, monkeypatch):
     threads = set(threading.enumerate())
-    connect = connection._connected
+    connect = connection._connect
     numbers = []
 
     def connect_high(*arguments):
@@ -81,7 +81,7 @@ def test_programs_with_many_open_files(address, many_files, monkeypatch):
         numbers.append(high.fileno())
         return high
 
-    monkeypatch.setattr(connection, "_connected", connect_high)
+    monkeypatch.setattr(connection, "_connect", connect_high)
     with Client(address, user="root", password="r") as client:
         for _ in range(2):
             assert client.get("a") is None
@@ -93,5 +93,5 @@ def test_programs_with_many_open_files(address, many_files, monkeypatch):
 def test_a_failed_connect_to_a_unix_socket_closes_its_descriptor(tmp_path):
     before = len(list(Path("/proc/self/fd").iterdir()))
     with pytest.raises(FileNotFoundError) as failure:
-        connection._connected(f"unix:{tmp_path}/none", 1.0)
+        connection._connect(f"unix:{tmp_path}/none", 1.0)
     assert len(list(Path("/proc/self/fd").iterdir())) <= before, failure  # whose traceback has the socket

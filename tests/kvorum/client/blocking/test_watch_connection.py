@@ -46,7 +46,7 @@ def test_what_has_come_is_told_though_no_time_is_left(db):
 
 
 def test_more_than_have_room(db, monkeypatch):
-    monkeypatch.setattr(watch_connection, "MOST", 2)
+    monkeypatch.setattr(watch_connection, "MAX_CONNECTIONS", 2)
     start = db.put("a", "0").revision
     watches = [db.watch("a", after=start) for _ in range(4)]
     revision = db.put("a", "x").revision
@@ -133,6 +133,6 @@ def test_a_lost_connection_is_made_again(db):
     with db.watch_replies(WatchCreateRequest(key=b"a")) as replies:
         written = []
         for _ in range(3):
-            db._lines.leave(replies._inner._call.address)
+            db._connections.fail_over_from(replies._inner._call.address)
             written.append(db.put("a", "x").revision)
             assert replies.next().events[0].kv.mod_revision == written[-1]

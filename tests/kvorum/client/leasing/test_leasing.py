@@ -8,9 +8,9 @@ import pytest
 
 from kvorum import errors
 from kvorum.client.leasing import ownership as ownership_module
-from kvorum.client.leasing.guards import MAX_GUARDS, LeasingKeys, give_up, guarded, targets
+from kvorum.client.leasing.guards import MAX_GUARDS, LeasingKeys, guard_targets, guarded_txn, release_txn
 from kvorum.client.leasing.ownership import BLOCKED_S
-from kvorum.client.leasing.session import MARGIN, TTL_S
+from kvorum.client.leasing.session import TRUSTED_TTL_FRACTION, TTL_S
 from kvorum.errors import Code
 from kvorum.methods import DELETE_RANGE, PUT, RANGE, TXN
 from kvorum.pb.rpc_pb2 import (
@@ -41,7 +41,7 @@ def test_the_second_read_is_answered_here(world: World) -> None:
     assert get(one, b"k") == b"1" and get(one, b"absent") is None
     assert one.upstream.calls == calls
     assert world.leasing_keys() == [b"leasing/absent", b"leasing/k"]
-    assert one.way.figures() == {"kvorum_grpc_proxy_leasing_keys": 2, "kvorum_grpc_proxy_leasing_hits_total": 2}
+    assert one.way.metrics() == {"kvorum_grpc_proxy_leasing_keys": 2, "kvorum_grpc_proxy_leasing_hits_total": 2}
 
 
 def test_the_owner_writes_and_goes_on_owning(world: World) -> None:
@@ -249,7 +249,7 @@ def test_ownership_ends_before_the_lease_does(world: World) -> None:
         if one.owns(b"k") is not None:
             assert not put_at
             owned_until = world.clock.now
-    assert began < owned_until < began + TTL_S * MARGIN + 1
+    assert began < owned_until < began + TTL_S * TRUSTED_TTL_FRACTION + 1
     assert put_at[0] > owned_until
 
 
@@ -343,20 +343,20 @@ def test_in_a_namespace_leasing_keys_are_in_it_too() -> None:
 
 def test_where_leasing_keys_are() -> None:
     plain, inside = LeasingKeys(b"", b"p/"), LeasingKeys(b"ns/", b"p/")
-    assert plain.of(b"k") == b"p/k" and inside.of(b"ns/k") == b"ns/p/k"
-    assert plain.key(b"p/k") == b"k" and inside.key(b"ns/p/k") == b"ns/k"
-    assert plain.of_range(b"a", b"b") == (b"p/a", b"p/b")
-    assert plain.of_range(b"a", b"\0") == (b"p/a", b"p0")
-    assert inside.of_range(b"ns/a", b"ns0") == (b"ns/p/a", b"ns/p0")
+    assert plain.leasing_key_of(b"k") == b"p/k" and inside.leasing_key_of(b"ns/k") == b"ns/p/k"
+    assert plain.key_of(b"p/k") == b"k" and inside.key_of(b"ns/p/k") == b"ns/k"
+    assert plain.leasing_range_of(b"a", b"b") == (b"p/a", b"p/b")
+    assert plain.leasing_range_of(b"a", b"\0") == (b"p/a", b"p0")
+    assert inside.leasing_range_of(b"ns/a", b"ns0") == (b"ns/p/a", b"ns/p0")
 
 
 def test_a_transaction_of_many_keys_guards_their_whole_range() -> None:
     leasing = LeasingKeys(b"", b"p/")
     puts = [RequestOp(request_put=PutRequest(key=b"k%03d" % number)) for number in range(MAX_GUARDS + 20)]
     operation = RequestOp(request_txn=TxnRequest(success=puts))
-    keys, ranges = targets(operation, leasing)
+    keys, ranges = guard_targets(operation, leasing)
     assert (keys, ranges) == ([], [(b"k000", b"k119\0")])
-    request = guarded(operation, [], ranges, leasing, [])
+    request = guarded_txn(operation, [], ranges, leasing, [])
     assert len(request.compare) == len(request.failure) == 1
 
 
@@ -364,7 +364,7 @@ def test_a_deletion_that_comes_late_leaves_the_key_of_a_later_ownership(world: W
     one, _ = world.proxies
     get(one, b"k")
     (first,) = world.cluster.model.within(b"leasing/k", b"")
-    deletion = give_up([(b"leasing/k", first.create_revision)]).SerializeToString()
+    deletion = release_txn([(b"leasing/k", first.create_revision)]).SerializeToString()
     assert TxnResponse.FromString(world.cluster.execute(TXN, deletion)).succeeded
     world.clock.advance(1.0)
     get(one, b"k")

@@ -21,7 +21,7 @@ def owning() -> Ownership:
     ownership = Ownership()
     ownership.lease, ownership.valid_until = 7, 10.0
     assert ownership.begin_acquire(b"k", 0.0)
-    assert ownership.acquired(b"k", 7, ResponseHeader(revision=5), state(b"0")) is None
+    assert ownership.on_acquired(b"k", 7, ResponseHeader(revision=5), state(b"0")) is None
     return ownership
 
 
@@ -30,7 +30,7 @@ def test_nothing_is_owned_longer_than_the_lease_surely_lives() -> None:
     assert ownership.read(b"k", 9.9) is not None
     assert ownership.read(b"k", 10.0) is None
     assert not ownership.begin_acquire(b"l", 10.0)
-    ownership.end_all()
+    ownership.release_all()
     assert not ownership.begin_acquire(b"l", 0.0)
 
 
@@ -38,10 +38,10 @@ def test_answers_to_writes_may_come_in_any_order() -> None:
     ownership = owning()
     ownership.begin_write([b"k"])
     ownership.begin_write([b"k"])
-    ownership.wrote(b"k", 5, ResponseHeader(revision=7), state(b"2"))
+    ownership.cache_write(b"k", 5, ResponseHeader(revision=7), state(b"2"))
     ownership.end_write([(b"k", 5)])
     assert ownership.read(b"k", 0.0) is None  # the other is still under way
-    ownership.wrote(b"k", 5, ResponseHeader(revision=6), state(b"1"))
+    ownership.cache_write(b"k", 5, ResponseHeader(revision=6), state(b"1"))
     ownership.end_write([(b"k", 5)])
     kept = ownership.read(b"k", 0.0)
     assert kept is not None and RangeResponse.FromString(kept).kvs[0].value == b"2"
@@ -49,22 +49,22 @@ def test_answers_to_writes_may_come_in_any_order() -> None:
 
 def test_the_end_of_an_earlier_ownership_leaves_a_later_one() -> None:
     ownership = owning()
-    assert not ownership.end(b"k", 5)
+    assert not ownership.release(b"k", 5)
     assert ownership.read(b"k", 0.0) is not None
-    assert ownership.end(b"k", 6)
-    assert ownership.ended_after(b"k", 5) and not ownership.ended_after(b"k", 6)
+    assert ownership.release(b"k", 6)
+    assert ownership.released_after(b"k", 5) and not ownership.released_after(b"k", 6)
 
 
 def test_ends_of_ownership_that_are_forgotten_count_for_all_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ownership_module, "MAX_REMEMBERED", 1)
+    monkeypatch.setattr(ownership_module, "MAX_RELEASE_RECORDS", 1)
     ownership = owning()
-    ownership.end(b"k", 6)
-    ownership.end(b"l", 7)  # of k nothing is known any more
+    ownership.release(b"k", 6)
+    ownership.release(b"l", 7)  # of k nothing is known any more
     assert ownership.begin_acquire(b"k", 0.0)
-    ownership.acquired(b"k", 7, ResponseHeader(revision=6), state(b"late"))
+    ownership.on_acquired(b"k", 7, ResponseHeader(revision=6), state(b"late"))
     assert ownership.read(b"k", 0.0) is None
     assert ownership.begin_acquire(b"k", 0.0)
-    ownership.acquired(b"k", 7, ResponseHeader(revision=8), state(b"new"))
+    ownership.on_acquired(b"k", 7, ResponseHeader(revision=8), state(b"new"))
     assert ownership.read(b"k", 0.0) is not None
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvorum import errors
-from kvorum.client.transport.health import serves
+from kvorum.client.transport.health import is_healthy_status
 from kvorum.errors import Code
 from kvorum.methods import WATCH
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
@@ -25,7 +25,7 @@ from kvorum.wire.client import Channel, RpcError
     ],
 )
 def test_what_an_answer_to_a_probe_says(answer, good):
-    assert serves(*answer) is good
+    assert is_healthy_status(*answer) is good
 
 
 def test_streams_hear_why_their_connection_is_left(server):

@@ -40,7 +40,7 @@ async def test_the_caller_sees_the_rejection_before_its_deadline(upstream, repli
 @with_members(1)
 async def test_held_bytes_are_limited(upstream, source):
     reject(source, IS_FROZEN)
-    with patch.object(standby, "HELD_BYTES", 3000):
+    with patch.object(standby, "MAX_HELD_BYTES", 3000):
         held, excess = (asyncio.create_task(ask(upstream, PUT, bytes(1000))) for _ in range(2))
         assert await excess == (Code.UNAVAILABLE, IS_FROZEN.message.encode())
     source.act = source.reply
@@ -50,7 +50,7 @@ async def test_held_bytes_are_limited(upstream, source):
 @with_members(1)
 async def test_a_cancelled_write_is_not_retried(upstream, source):
     async def write():
-        await upstream.ask(PUT, b"", (), upstream.now(), None)
+        await upstream.call_awaitable(PUT, b"", (), upstream.now(), None)
 
     reject(source, IS_FROZEN)
     cancelled, other = asyncio.create_task(write()), asyncio.create_task(write())
@@ -66,9 +66,9 @@ async def test_a_cancelled_write_is_not_retried(upstream, source):
 async def test_a_member_list_does_not_displace_the_other_cluster(upstream, source, removed, replica):
     reject(replica, IS_REPLICA)
     results = asyncio.Queue()
-    upstream.search.with_standby([source.endpoint], results.put_nowait)
+    upstream.search.merge_with_standby([source.endpoint], results.put_nowait)
     assert await results.get() == (source.endpoint, replica.endpoint)
-    upstream.search.with_standby([replica.endpoint], results.put_nowait)
+    upstream.search.merge_with_standby([replica.endpoint], results.put_nowait)
     assert await results.get() == (source.endpoint, removed.endpoint, replica.endpoint)
 
 

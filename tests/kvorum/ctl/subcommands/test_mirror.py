@@ -265,7 +265,7 @@ def test_deleted_keys_are_named_and_pruned(servers, sides):
 
 @pytest.mark.parametrize("phase", ["copying", "comparing"])
 def test_a_compaction_between_two_pages(servers, sides, monkeypatch, phase):
-    monkeypatch.setattr("kvorum.client.calls.kv.SCAN_PAGE", 2)
+    monkeypatch.setattr("kvorum.client.calls.kv.SCAN_PAGE_KEYS", 2)
     source, mirror = sides
     for name in "abcde":
         source.put(name, "1")
