@@ -10,7 +10,7 @@ from kvorum.cli.commands import EXIT_FAILED, Command, Invocation
 from kvorum.cli.flags import STRINGS, Flag, duration, switch, text
 from kvorum.gateway.config import DEFAULT_RETRY_DELAY_S, GatewayConfig
 from kvorum.net.listeners import ListenFailed
-from kvorum.runtime.exit import StartFailed, die_by
+from kvorum.runtime.exit import StartFailed, exit_by_signal
 from kvorum.telemetry.log import Logger, LogSettings
 
 FLAGS: Final = (
@@ -34,17 +34,17 @@ def start(call: Invocation) -> int:
     """Run the gateway until a signal stops it."""
     from kvorum.gateway.process import run
 
-    flags = call.given
+    flags = call.flags
     config = GatewayConfig(
         listen_addr=flags["listen-addr"],
-        endpoints=daemon.trimmed(flags["endpoints"]),
+        endpoints=daemon.strip_items(flags["endpoints"]),
         has_explicit_endpoints="endpoints" in flags.changed,
         discovery_srv=flags["discovery-srv"],
         discovery_srv_name=flags["discovery-srv-name"],
         insecure_discovery=flags["insecure-discovery"],
         trusted_ca_file=flags["trusted-ca-file"],
         retry_delay_s=flags["retry-delay"] / 1e9 if flags["retry-delay"] > 0 else DEFAULT_RETRY_DELAY_S,
-        standby_endpoints=daemon.trimmed(flags["standby-endpoints"]),
+        standby_endpoints=daemon.strip_items(flags["standby-endpoints"]),
         cacert=flags["cacert"],
         cert=flags["cert"],
         key=flags["key"],
@@ -58,7 +58,7 @@ def start(call: Invocation) -> int:
     except (StartFailed, ListenFailed) as error:
         sys.stderr.write(f"{error}\n")
         return EXIT_FAILED
-    die_by(signal_number)
+    exit_by_signal(signal_number)
     return 0
 
 

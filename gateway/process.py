@@ -198,7 +198,7 @@ class Gateway:
             configure_socket(client)
             self._dialing.add(client)
             if 2 * self._connections > self._connections_max:
-                self._fd_monitor.look(self._now())
+                self._fd_monitor.check(self._now())
             self._dial_backend(client)
 
     def _fds_in_use(self) -> int:

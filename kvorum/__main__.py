@@ -1,6 +1,6 @@
-"""The command `kvorum`: `kvorum gateway …`, `kvorum grpc-proxy …`, or a member with the flags given.
+"""The `kvorum` command: `kvorum gateway …`, `kvorum grpc-proxy …`, or else a member.
 
-Each is imported only when it is asked for: they share little, and a start should load what it needs.
+Only the selected command is imported: they share little code, and imports dominate the start-up time.
 """
 
 import gc
@@ -19,7 +19,7 @@ COMMANDS: Final = {
 
 
 def main() -> NoReturn:
-    """Run what the process's arguments ask for, and end as it ends."""
+    """Runs the command that the process's arguments select, and exits with its status."""
     exit_unless_linux()
     defer_unused_imports()
     module = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None

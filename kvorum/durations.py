@@ -21,15 +21,15 @@ _DURATION_PART: Final = re.compile(r"([0-9]*)(?:\.([0-9]*))?(ns|us|µs|μs|ms|s|
 
 
 PING_INTERVAL_MIN_S: Final = 1.0
-"""A server pings its clients no more often, whatever it is told."""
+"""The minimum interval of a server's keepalive pings, whatever the flag says."""
 
 DIAL_PING_INTERVAL_MIN_S: Final = 10.0
-"""Nor a client its server: servers of the API cut off whoever does."""
+"""The minimum interval of a client's keepalive pings: etcd servers disconnect clients that ping more often."""
 
 
-def or_never_s(duration_ns: int, least_s: float = 0.0) -> float:
-    """A duration in seconds, at least `least_s`; 0 and less is never, as in --grpc-keepalive-interval=0."""
-    return max(duration_ns / 1e9, least_s) if duration_ns > 0 else math.inf
+def seconds_or_infinity(duration_ns: int, min_s: float = 0.0) -> float:
+    """A duration in seconds, at least `min_s`. 0 or less means never, as in --grpc-keepalive-interval=0."""
+    return max(duration_ns / 1e9, min_s) if duration_ns > 0 else math.inf
 
 
 def parse_duration_ns(text: str) -> int:
@@ -43,8 +43,8 @@ def parse_duration_ns(text: str) -> int:
         unit_ns = _UNITS_NS[unit]
         total_ns += int(whole or "0") * unit_ns
         if fraction:
-            kept = fraction[:30]
-            total_ns += int(kept) * unit_ns // 10 ** len(kept)
+            digits = fraction[:30]
+            total_ns += int(digits) * unit_ns // 10 ** len(digits)
     if total_ns > 2**63 - 1:
         raise ValueError(PARSE_ERROR)
     return -total_ns if text.startswith("-") else total_ns
@@ -53,13 +53,13 @@ def parse_duration_ns(text: str) -> int:
 def format_duration(duration_ns: int) -> str:
     """A duration as Go writes it: `1h0m0s`, `1.5s`, `100ms`, `0s`."""
     sign = "-" if duration_ns < 0 else ""
-    left_ns = abs(duration_ns)
-    if left_ns == 0:
+    magnitude_ns = abs(duration_ns)
+    if magnitude_ns == 0:
         return "0s"
     for unit, unit_ns in (("ns", 1), ("µs", 1_000), ("ms", 1_000_000)):
-        if left_ns < unit_ns * 1000:
-            return f"{sign}{_decimal(left_ns, unit_ns)}{unit}"
-    minutes, seconds_ns = divmod(left_ns, _UNITS_NS["m"])
+        if magnitude_ns < unit_ns * 1000:
+            return f"{sign}{_decimal(magnitude_ns, unit_ns)}{unit}"
+    minutes, seconds_ns = divmod(magnitude_ns, _UNITS_NS["m"])
     hours, minutes = divmod(minutes, 60)
     text = f"{_decimal(seconds_ns, _UNITS_NS['s'])}s"
     if hours:

@@ -49,7 +49,7 @@ CODE_NAMES: Final[Mapping[int, str]] = {
     Code.DATA_LOSS: "DataLoss",
     Code.UNAUTHENTICATED: "Unauthenticated",
 }
-"""As errors' texts and the label grpc_code name them."""
+"""The names used in error texts and in the label grpc_code."""
 
 
 class Status(NamedTuple):
@@ -86,7 +86,7 @@ MEMBER_EXIST: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: member ID al
 PEER_URL_EXIST: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists")
 MEMBER_NOT_ENOUGH_STARTED: Final = Status(
     Code.UNKNOWN, "etcdserver: re-configuration failed due to not enough started members"
-)  # the reference answers UNKNOWN on the wire, not the code of its own table
+)  # etcd sends UNKNOWN on the wire, not the code of its own table
 MEMBER_BAD_URLS: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: given member URLs are invalid")
 MEMBER_NOT_FOUND: Final = Status(Code.NOT_FOUND, "etcdserver: member not found")
 MEMBER_NOT_LEARNER: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: can only promote a learner member")
@@ -98,7 +98,7 @@ CLUSTER_ID_MISMATCH: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: clust
 REQUEST_TOO_LARGE: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: request is too large")
 REQUEST_TOO_MANY_REQUESTS: Final = Status(
     Code.UNKNOWN, "etcdserver: too many requests"
-)  # the reference answers UNKNOWN on the wire, not the code of its own table
+)  # etcd sends UNKNOWN on the wire, not the code of its own table
 ROOT_USER_NOT_EXIST: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: root user does not exist")
 ROOT_ROLE_NOT_EXIST: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: root user does not have root role")
 USER_ALREADY_EXIST: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: user name already exists")
@@ -165,5 +165,5 @@ DIVERGED: Final = Status(Code.DATA_LOSS, "kvorum: the changes do not match the r
 
 
 def unmarshal_error(error: Exception) -> Status:
-    """What a message that is no protobuf is answered with (G8)."""
+    """The status for a request that is not valid protobuf (G8)."""
     return Status(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")

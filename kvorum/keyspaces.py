@@ -34,7 +34,7 @@ _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]{0,62}")
 _PATH: Final = re.compile(r"/ks/([1-9a-f][0-9a-f]{0,15})\.(0|[1-9][0-9]{0,18})(/.*)")
 
 
-def is_name(name: str) -> bool:
+def is_valid_name(name: str) -> bool:
     """See NAME_RULE."""
     return _NAME.fullmatch(name) is not None
 

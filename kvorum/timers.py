@@ -8,11 +8,11 @@ class Timer(Protocol):
     """The handle that `call_later` returns."""
 
     def cancel(self) -> object:
-        """The callback will not come."""
+        """Prevents the callback from running."""
 
 
 CallSoon = Callable[[Callable[[], None]], object]
-"""(callback): at the end of this turn of the loop."""
+"""(callback): runs it at the end of this event loop iteration."""
 
 CallLater = Callable[[float, Callable[[], None]], Timer]
 """(delay in seconds, callback)."""

@@ -45,7 +45,7 @@ def watch_id_field(watch_id: int) -> bytes:
     return _WATCH_ID + varint(watch_id) if watch_id else b""
 
 
-class Headers:
+class HeaderEncoder:
     """An encoder for field 1, the ResponseHeader, of one member's responses."""
 
     def __init__(self, cluster_id: int, member_id: int) -> None:
@@ -54,32 +54,31 @@ class Headers:
         )
         self._term = 0
         self._block = -1
-        self._before = self._after = b""
+        self._prefix = self._suffix = b""
 
-    def at(self, revision: int, term: int) -> bytes:
+    def encode(self, revision: int, term: int) -> bytes:
         """The header with a revision and the raft term."""
         # The headers of 128 consecutive revisions differ in one byte.
         if revision >> 7 == self._block and term == self._term:
-            return self._before + (revision & 0x7F | 0x80).to_bytes() + self._after
+            return self._prefix + (revision & 0x7F | 0x80).to_bytes() + self._suffix
         rest = (b"\x18" + varint(revision) if revision else b"") + (b"\x20" + varint(term) if term else b"")
         start = b"\x0a" + varint(len(self._identity) + len(rest)) + self._identity
         if revision >= 0x80:
             self._block, self._term = revision >> 7, term
-            self._before, self._after = start + rest[:1], rest[2:]
+            self._prefix, self._suffix = start + rest[:1], rest[2:]
         return start + rest
 
 
-def canceled(header: bytes, id_field: bytes, reason: str) -> bytes:
-    """The response that cancels a watch."""
+def encode_canceled(header: bytes, id_field: bytes, reason: str) -> bytes:
     return header + id_field + CANCELED + _reason_field(reason)
 
 
-def canceled_compacted(header: bytes, id_field: bytes, compacted: int) -> bytes:
+def encode_compacted(header: bytes, id_field: bytes, compacted: int) -> bytes:
     """The response that cancels a watch whose next revision is compacted (W14)."""
     return header + id_field + CANCELED + _COMPACT_REVISION + varint(compacted)
 
 
-def refused(header: bytes, reason: str) -> bytes:
+def encode_rejected(header: bytes, reason: str) -> bytes:
     """The response that rejects a create (W5, W7, W9, W25)."""
     return header + watch_id_field(NO_WATCH) + CREATED + CANCELED + _reason_field(reason)
 
@@ -111,8 +110,7 @@ class Reply:
         """Its size in memory."""
         return len(self.header) + sum(map(len, self.tails))
 
-    def forget_framed(self) -> None:
-        """Clears the cache of framed messages."""
+    def clear_framed(self) -> None:
         self._framed.clear()
 
     def framed(self, id_field: bytes) -> bytes:
@@ -147,9 +145,9 @@ class Reply:
             if step >= len(id_fields):
                 yield b"".join((prefix, between.join(id_fields), tail)), len(id_fields)
                 return
-            for at in range(0, len(id_fields), step):
-                some = id_fields[at : at + step]
-                yield b"".join((prefix, between.join(some), tail)), len(some)
+            for offset in range(0, len(id_fields), step):
+                batch = id_fields[offset : offset + step]
+                yield b"".join((prefix, between.join(batch), tail)), len(batch)
             return
         for id_field in id_fields:  # a response's fragments must be consecutive (WE15)
             yield self._frame(id_field), 1
@@ -163,15 +161,15 @@ def split_events(events: bytes, overhead_bytes: int, limit_bytes: int) -> list[b
     """
     if overhead_bytes + len(events) < limit_bytes:
         return [events]
-    room = limit_bytes - overhead_bytes - len(FRAGMENT) - 1
+    capacity = limit_bytes - overhead_bytes - len(FRAGMENT) - 1
     cuts = [0]
-    at = 0
-    while at < len(events):
-        size, next_at = read_varint(events, at + 1)
-        next_at += size
-        if next_at - cuts[-1] > room and at > cuts[-1]:
-            cuts.append(at)
-        at = next_at
+    offset = 0
+    while offset < len(events):
+        size, next_offset = read_varint(events, offset + 1)
+        next_offset += size
+        if next_offset - cuts[-1] > capacity and offset > cuts[-1]:
+            cuts.append(offset)
+        offset = next_offset
     cuts.append(len(events))
     pieces = [events[start:end] for start, end in itertools.pairwise(cuts)]
     return [FRAGMENT + piece for piece in pieces[:-1]] + pieces[-1:]

@@ -36,7 +36,7 @@ from kvorum.node.start.bootstrap import RemoteLookups, RemoteOptions
 from kvorum.node.start.discovery import Interrupted, discover
 from kvorum.node.start.first_start import ClusterFull
 from kvorum.node.start.remote_cluster import RemoteCluster
-from kvorum.runtime.exit import StartFailed, die_by, missing
+from kvorum.runtime.exit import StartFailed, exit_by_signal, missing_package_message
 from kvorum.runtime.systemd import notify_ready, notify_stopping
 from kvorum.telemetry.log import Level, Logger, LogSettings
 
@@ -86,7 +86,7 @@ def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., S
 def exit_with(exit_status: ExitStatus) -> NoReturn:
     """Exits with the exit code or, except as pid 1, by the signal that stopped the member (S49)."""
     if exit_status.signal is not None:
-        die_by(exit_status.signal)
+        exit_by_signal(exit_status.signal)
     sys.exit(exit_status.code)
 
 
@@ -142,7 +142,7 @@ def _run_member(
 def _check_packages(config: Config) -> None:
     """Checks that the optional packages that these settings need are installed. Raises StartFailed."""
     if not _is_installed(STORE_PACKAGE):
-        raise StartFailed(missing(STORE_PACKAGE))
+        raise StartFailed(missing_package_message(STORE_PACKAGE))
     if config.tracing is not None and not all(map(_is_installed, TRACING_PACKAGES)):
         raise StartFailed("--enable-distributed-tracing needs OpenTelemetry: pip install 'kvorum[tracing]'")
 

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import Final, NoReturn
 
 from kvorum.cli.commands import EXIT_FAILED, Command, Invocation
-from kvorum.cli.daemon import run, trimmed
+from kvorum.cli.daemon import run, strip_items
 from kvorum.cli.flags import STRINGS, UINT, UINT32, BadFlag, Flag, ParsedFlags, duration, number, switch, text
-from kvorum.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, or_never_s
+from kvorum.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, seconds_or_infinity
 from kvorum.net.ciphers import openssl_ciphers
 from kvorum.proxy.config import (
     Keepalive,
@@ -20,7 +20,7 @@ from kvorum.proxy.config import (
     read_endpoints,
     read_metrics_addr,
 )
-from kvorum.runtime.exit import StartFailed, die_by
+from kvorum.runtime.exit import StartFailed, exit_by_signal
 from kvorum.telemetry.log import Level, Logger, LogSettings
 from kvorum.wire.frames import UNLIMITED_STREAMS
 
@@ -81,7 +81,7 @@ ROOT: Final = Command("grpc-proxy", "The gRPC proxy: multiplexes many clients on
 
 def start(call: Invocation) -> int:
     """Run the proxy. Returns the exit code, or the negated number of the signal that stopped it."""
-    flags = call.given
+    flags = call.flags
     if extra := flags.arguments:
         raise BadFlag(f"Got unexpected extra argument{'s' if len(extra) > 1 else ''} ({' '.join(extra)})")
     try:
@@ -102,7 +102,7 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
     """Convert flags to a configuration. Raises StartFailed."""
     dial_s, dial_timeout_s = flags["dial-keepalive-time"] / 1e9, flags["dial-keepalive-timeout"] / 1e9
     return ProxyConfig(
-        endpoints=() if flags["discovery-srv"] else read_endpoints(trimmed(flags["endpoints"])),
+        endpoints=() if flags["discovery-srv"] else read_endpoints(strip_items(flags["endpoints"])),
         endpoints_auto_sync_interval_s=flags["endpoints-auto-sync-interval"] / 1e9,
         discovery_srv=flags["discovery-srv"],
         discovery_srv_name=flags["discovery-srv-name"],
@@ -129,8 +129,8 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
             dial_timeout_s=dial_timeout_s if dial_timeout_s > 0 else DEFAULT_DIAL_TIMEOUT_S,
             permit_without_stream=flags["permit-without-stream"],
             min_time_s=flags["grpc-keepalive-min-time"] / 1e9,
-            interval_s=or_never_s(flags["grpc-keepalive-interval"], PING_INTERVAL_MIN_S),
-            timeout_s=or_never_s(flags["grpc-keepalive-timeout"]),
+            interval_s=seconds_or_infinity(flags["grpc-keepalive-interval"], PING_INTERVAL_MIN_S),
+            timeout_s=seconds_or_infinity(flags["grpc-keepalive-timeout"]),
         ),
         max_send_bytes=flags["max-send-bytes"] if flags["max-send-bytes"] > 0 else DEFAULT_SEND_BYTES,
         max_recv_bytes=flags["max-recv-bytes"] if flags["max-recv-bytes"] > 0 else DEFAULT_RECV_BYTES,
@@ -146,7 +146,7 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
 
 def _listen_tls(flags: ParsedFlags) -> ListenTls | None:
     cert_file, key_file = flags["cert-file"], flags["key-file"]
-    suites = trimmed(flags["listen-cipher-suites"])
+    suites = strip_items(flags["listen-cipher-suites"])
     if not (cert_file or key_file):
         if not flags["auto-tls"]:
             for name in ("trusted-ca-file", "client-crl-file", "listen-cipher-suites"):
@@ -184,5 +184,5 @@ def main(arguments: Sequence[str]) -> NoReturn:
     """Run `grpc-proxy`, then exit with its code or signal."""
     status = run(ROOT, arguments, "kvorum grpc-proxy")
     if status < 0:
-        die_by(-status)
+        exit_by_signal(-status)
     sys.exit(max(status, 0))

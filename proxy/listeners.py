@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum.net.listeners import ListenFailed, bind_tcp, bind_unix, format_tcp_address, listen_error
 from kvorum.runtime.exit import StartFailed
-from kvorum.runtime.lifeline import inherit
+from kvorum.runtime.lifeline import inherit_fd
 from kvorum.urls import Url, split_host_port
 
 BACKLOG: Final = 4096
@@ -27,7 +27,7 @@ class BoundSocket:
         self.fd = fd
 
     def __reduce__(self) -> tuple[type[BoundSocket], tuple[int]]:
-        return BoundSocket, (inherit(self.fd),)
+        return BoundSocket, (inherit_fd(self.fd),)
 
     def socket(self) -> socket.socket:
         """The socket, to listen on."""

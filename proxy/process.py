@@ -227,7 +227,7 @@ class Control(Protocol):
 
 def run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     """Run one worker until it is stopped. Fatal errors propagate."""
-    malloc.keep_large_buffers()
+    malloc.tune_malloc()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_run(worker, logger, control))
 

@@ -30,8 +30,8 @@ from kvorum.proxy.worker_context import WorkerContext, load_namespaces_file
 from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.fd_limits import FdMonitor, raise_fd_limit
 from kvorum.runtime.lifeline import TEXT_MAX_BYTES, ControlMessage, Lifeline, decode, encode, tie_to_parent
-from kvorum.runtime.liveness import BUSY_LIMIT_S, Activity, AwakeClock
-from kvorum.runtime.socket_dir import SocketDir, make_socket_dir, shared_places
+from kvorum.runtime.liveness import BUSY_LIMIT_S, AwakeClock, ProcessActivity
+from kvorum.runtime.socket_dir import SocketDir, make_socket_dir, safe_temp_dirs
 from kvorum.runtime.spawn import STOP_SIGNALS, ChildProcess
 from kvorum.runtime.systemd import notify_ready, notify_stopping
 from kvorum.telemetry.log import Level, Logger, LogSettings
@@ -114,7 +114,7 @@ def _monitor_fds(logger: Logger) -> None:
     monitor = FdMonitor(logger)
 
     def check() -> None:
-        monitor.look(time.monotonic())
+        monitor.check(time.monotonic())
         loop.call_later(HEARTBEAT_INTERVAL_S, check)
 
     check()
@@ -192,7 +192,7 @@ class _ParentControl:
                 stop()
 
         def beat() -> None:
-            lifeline.beat(time.monotonic())
+            lifeline.heartbeat(time.monotonic())
             loop.call_later(HEARTBEAT_INTERVAL_S, beat)
 
         loop.add_reader(lifeline.fileno(), on_control_message)
@@ -201,7 +201,7 @@ class _ParentControl:
         _monitor_fds(self._logger)
 
     def ready(self) -> None:
-        self._lifeline.ready()
+        self._lifeline.report_ready()
 
 
 def run_worker(worker: WorkerContext, lifeline: Lifeline, parent_pid: int) -> None:
@@ -213,7 +213,7 @@ def run_worker(worker: WorkerContext, lifeline: Lifeline, parent_pid: int) -> No
     try:
         run(worker, logger, _ParentControl(lifeline, logger))
     except Exception as error:
-        lifeline.failed(f"{type(error).__name__}: {error}")
+        lifeline.report_failure(f"{type(error).__name__}: {error}")
         logger.error("a worker failed", worker=worker.index, error=repr(error), stacktrace=traceback.format_exc())
         raise SystemExit(EXIT_FAILED) from None
 
@@ -223,7 +223,7 @@ class _WorkerProcess:
     index: int
     process: ChildProcess
     control_socket: socket.socket
-    activity: Activity
+    activity: ProcessActivity
     last_message_s: float
     timeout_s: float = STARTUP_TIMEOUT_S
     ready: bool = False
@@ -279,7 +279,7 @@ class Supervisor:
     def _make_run_dir(self) -> SocketDir:
         """The directory that workers share. The proxy is stateless, so its data directory is the last choice."""
         try:
-            return make_socket_dir([*shared_places(os.environ), Path(self._config.data_dir)])
+            return make_socket_dir([*safe_temp_dirs(os.environ), Path(self._config.data_dir)])
         except OSError as error:
             raise StartFailed(str(error)) from None
 
@@ -315,7 +315,9 @@ class Supervisor:
             process = ChildProcess(run_worker, arguments, f"kvorum-proxy{index}", run_dir.inherited_fds)
             process.start()
         assert process.pid is not None
-        self._workers[index] = _WorkerProcess(index, process, parent_socket, Activity(process.pid), self._awake_s())
+        self._workers[index] = _WorkerProcess(
+            index, process, parent_socket, ProcessActivity(process.pid), self._awake_s()
+        )
 
     def _run_once(self, wake: int, timeout_s: float) -> bool:
         """One loop iteration. Returns False if the proxy must exit."""

@@ -7,12 +7,10 @@ from kvorum.cli import help
 from kvorum.cli.commands import Invocation
 
 
-def version(call: Invocation) -> None:
-    """Runs `version`."""
-    level = API_VERSION.rpartition(".")[0]
-    sys.stdout.write(f"{call.path[0].name} version: {__version__}\nAPI version: {level}\n")
+def version(invocation: Invocation) -> None:
+    api_minor_version = API_VERSION.rpartition(".")[0]
+    sys.stdout.write(f"{invocation.path[0].name} version: {__version__}\nAPI version: {api_minor_version}\n")
 
 
-def options(call: Invocation) -> None:
-    """Runs `options`."""
-    sys.stdout.write(help.options(call.path[0].flags))
+def options(invocation: Invocation) -> None:
+    sys.stdout.write(help.format_flags(invocation.path[0].flags))

@@ -19,7 +19,7 @@ EXIT_BAD_FORMAT: Final = 4
 EXIT_BAD_ARGUMENTS: Final = 128
 
 COMPLETE: Final = "__complete"
-"""What shells call, with the words so far, the last being the one to complete."""
+"""The hidden command that shells call with the words typed so far; the last is the one to complete."""
 
 
 class CommandFailed(Exception):
@@ -34,8 +34,6 @@ class CommandFailed(Exception):
 
 
 class Command(NamedTuple):
-    """A command, or a group of them."""
-
     name: str
     help: str
     """One line."""
@@ -43,21 +41,18 @@ class Command(NamedTuple):
     """`package.module:function`, which takes an `Invocation`; empty for a group."""
     arguments: str = ""
     flags: tuple[Flag, ...] = ()
-    """With those of a group, its commands have them too."""
+    """A group's flags are inherited by its commands."""
     commands: tuple[Command, ...] = ()
-    more: str = ""
-    """Further help."""
+    long_help: str = ""
     formats: tuple[str, ...] = ()
     """The supported values of --write-out; empty if the command ignores that flag."""
     hidden: bool = False
 
 
 class Invocation(NamedTuple):
-    """A parsed command line."""
-
     path: tuple[Command, ...]
     """From the root to the command."""
-    given: ParsedFlags
+    flags: ParsedFlags
 
     @property
     def command(self) -> Command:
@@ -73,49 +68,49 @@ class UnknownCommand(Exception):
     """There is no such command."""
 
 
-def find(root: Command, arguments: Sequence[str]) -> tuple[tuple[Command, ...], list[str]]:
+def find_command(root: Command, arguments: Sequence[str]) -> tuple[tuple[Command, ...], list[str]]:
     """The command that a command line names, with its groups, and the arguments left. Raises UnknownCommand."""
     path: tuple[Command, ...] = (root,)
-    left = list(arguments)
+    remaining = list(arguments)
     while path[-1].commands:
-        place = _first_argument(path, left)
-        if place is None:
+        index = _first_positional_index(path, remaining)
+        if index is None:
             break
-        command = _named(path[-1], left[place])
+        command = _find_subcommand(path[-1], remaining[index])
         if command is None:
             if len(path) == 1:
-                raise UnknownCommand(unknown_text(root, left[place]))
+                raise UnknownCommand(unknown_command_message(root, remaining[index]))
             break
         path = (*path, command)
-        del left[place]
-    return path, left
+        del remaining[index]
+    return path, remaining
 
 
-def _named(group: Command, word: str) -> Command | None:
-    """The command of that name, or the only one that begins so."""
+def _find_subcommand(group: Command, word: str) -> Command | None:
+    """The subcommand with that name, or the only one with that prefix."""
     exact = [command for command in group.commands if command.name == word]
-    near = [command for command in group.commands if command.name.startswith(word) and not command.hidden]
-    found = exact or near
-    return found[0] if len(found) == 1 else None
+    similar = [command for command in group.commands if command.name.startswith(word) and not command.hidden]
+    matches = exact or similar
+    return matches[0] if len(matches) == 1 else None
 
 
-def _first_argument(path: Sequence[Command], arguments: Sequence[str]) -> int | None:
-    """Where the first argument stands that is no flag, nor the value of one."""
-    known = {f"--{flag.name}": flag for flag in flags_of(path)}
-    known |= {f"-{flag.short}": flag for flag in known.values() if flag.short}
-    place = 0
-    while place < len(arguments):
-        argument = arguments[place]
+def _first_positional_index(path: Sequence[Command], arguments: Sequence[str]) -> int | None:
+    """The index of the first argument that is neither a flag nor a flag's value."""
+    flags_by_name = {f"--{flag.name}": flag for flag in flags_of(path)}
+    flags_by_name |= {f"-{flag.short}": flag for flag in flags_by_name.values() if flag.short}
+    index = 0
+    while index < len(arguments):
+        argument = arguments[index]
         if argument == "--":
             return None
         if not argument.startswith("-"):
             if argument:
-                return place
+                return index
         elif "=" not in argument:
-            flag = known.get(argument)
+            flag = flags_by_name.get(argument)
             takes_next = flag.kind != BOOL if flag is not None else False
-            place += takes_next
-        place += 1
+            index += takes_next
+        index += 1
     return None
 
 
@@ -124,47 +119,50 @@ def flags_of(path: Sequence[Command]) -> list[Flag]:
     return [flag for command in path for flag in command.flags]
 
 
-def unknown_text(root: Command, word: str) -> str:
-    """That there is no such command, and which ones may have been meant."""
-    near = [
+def unknown_command_message(root: Command, word: str) -> str:
+    """The error text, with suggestions of similar commands."""
+    similar = [
         command.name
         for command in root.commands
-        if not command.hidden and (_distance(word.lower(), command.name) <= 2 or command.name.startswith(word.lower()))
+        if not command.hidden
+        and (_edit_distance(word.lower(), command.name) <= 2 or command.name.startswith(word.lower()))
     ]
     text = f'unknown command "{word}" for "{root.name}"'
-    if near:
-        text += "\n\nDid you mean this?\n" + "".join(f"\t{name}\n" for name in near)
+    if similar:
+        text += "\n\nDid you mean this?\n" + "".join(f"\t{name}\n" for name in similar)
     return text
 
 
-def _distance(one: str, other: str) -> int:
-    """The edit distance."""
-    row = list(range(len(other) + 1))
-    for number, letter in enumerate(one, 1):
-        corner, row[0] = row[0], number
-        for place, against in enumerate(other, 1):
-            corner, row[place] = row[place], min(row[place] + 1, row[place - 1] + 1, corner + (letter != against))
+def _edit_distance(first: str, second: str) -> int:
+    row = list(range(len(second) + 1))
+    for number, letter in enumerate(first, 1):
+        diagonal, row[0] = row[0], number
+        for index, other_letter in enumerate(second, 1):
+            diagonal, row[index] = (
+                row[index],
+                min(row[index] + 1, row[index - 1] + 1, diagonal + (letter != other_letter)),
+            )
     return row[-1]
 
 
-def call(root: Command, arguments: Sequence[str]) -> Invocation:
-    """Read a command line. Raises UnknownCommand, BadFlag and HelpWanted."""
-    path, left = find(root, arguments)
-    return Invocation(path, parse(flags_of(path), left))
+def parse_command_line(root: Command, arguments: Sequence[str]) -> Invocation:
+    """Raises UnknownCommand, BadFlag and HelpRequested."""
+    path, remaining = find_command(root, arguments)
+    return Invocation(path, parse(flags_of(path), remaining))
 
 
-def handler(command: Command) -> Callable[[Invocation], int | None]:
-    """The function that runs a command. Raises Failed if that lacks a package."""
+def load_handler(command: Command) -> Callable[[Invocation], int | None]:
+    """Imports the command's function. Raises CommandFailed if it needs a package that is not installed."""
     module, _, name = command.run.partition(":")
     try:
-        found: Any = getattr(import_module(module), name)
+        function: Any = getattr(import_module(module), name)
     except ModuleNotFoundError as error:
         if str(error.name).startswith("kvorum"):
             raise
-        from kvorum.runtime.exit import missing
+        from kvorum.runtime.exit import missing_package_message
 
-        raise CommandFailed(missing(str(error.name))) from error
-    return found  # type: ignore[no-any-return]  # a test resolves the names of all commands
+        raise CommandFailed(missing_package_message(str(error.name))) from error
+    return function  # type: ignore[no-any-return]  # a test resolves the names of all commands
 
 
 def run(root: Command, arguments: Sequence[str]) -> int:
@@ -173,54 +171,56 @@ def run(root: Command, arguments: Sequence[str]) -> int:
         from kvorum.cli.completion import complete
 
         return complete(root, arguments[1:])
-    place = _first_argument((root,), arguments)
-    if place is not None and arguments[place] == "help":
-        arguments = [*arguments[:place], *arguments[place + 1 :], "--help"]
-    elif place is None and "--version" in arguments and _named(root, "version"):
+    index = _first_positional_index((root,), arguments)
+    if index is not None and arguments[index] == "help":
+        arguments = [*arguments[:index], *arguments[index + 1 :], "--help"]
+    elif index is None and "--version" in arguments and _find_subcommand(root, "version"):
         arguments = ["version"]
     try:
-        made = call(root, arguments)
-        if not made.command.run:
+        invocation = parse_command_line(root, arguments)
+        if not invocation.command.run:
             raise HelpRequested
-        return handler(made.command)(made) or 0
+        return load_handler(invocation.command)(invocation) or 0
     except HelpRequested:
-        from kvorum.cli.help import page
+        from kvorum.cli.help import help_page
 
-        sys.stdout.write(page(find(root, arguments)[0]))
+        sys.stdout.write(help_page(find_command(root, arguments)[0]))
         return 0
     except UnknownCommand as error:
-        return say(f"{error}\nRun '{root.name} --help' for usage.", EXIT_FAILED)
+        return print_error(f"{error}\nRun '{root.name} --help' for usage.", EXIT_FAILED)
     except BadFlag as error:
         from kvorum.cli.help import usage
 
-        return say(f"{error}\n{usage(find(root, arguments)[0])}".rstrip("\n"), EXIT_FAILED)
+        return print_error(f"{error}\n{usage(find_command(root, arguments)[0])}".rstrip("\n"), EXIT_FAILED)
     except UnicodeEncodeError as error:
         if error.encoding != "utf-8":
             raise
-        return say("names and passwords must be UTF-8; only keys and values may be any bytes", EXIT_BAD_ARGUMENTS)
+        return print_error(
+            "names and passwords must be UTF-8; only keys and values may be any bytes", EXIT_BAD_ARGUMENTS
+        )
     except CommandFailed as error:
-        return say(f"{error.text}\n{error.hint}".rstrip("\n"), error.code) if error.text else error.code
+        return print_error(f"{error.text}\n{error.hint}".rstrip("\n"), error.code) if error.text else error.code
 
 
-def reason(error: OSError) -> str:
-    """What an error of the system is about, without Python's numbers and quotes."""
+def format_os_error(error: OSError) -> str:
+    """The error's text, without Python's errno and quotes."""
     text = error.strerror.lower() if error.strerror else str(error)
     file = error.filename2 or error.filename
     return f"{os.fsdecode(file)}: {text}" if isinstance(file, (str, bytes)) else text
 
 
-def say(text: str, code: int) -> int:
-    """Write an error; gives the exit code back."""
+def print_error(text: str, code: int) -> int:
+    """Returns `code`."""
     sys.stdout.flush()
-    word = "Error:"
+    label = "Error:"
     if sys.stderr.isatty():
-        from kvorum.cli.terminal import RED, has_colours, painted
+        from kvorum.cli.terminal import RED, colourize, colours_enabled
 
-        word = painted(word, RED) if has_colours(sys.stderr) else word
-    return _complain(f"{word} {text}\n", code)
+        label = colourize(label, RED) if colours_enabled(sys.stderr) else label
+    return _write_stderr(f"{label} {text}\n", code)
 
 
-def main(root: Command, run_it: Callable[[Command, Sequence[str]], int] = run) -> None:
+def main(root: Command, run_command: Callable[[Command, Sequence[str]], int] = run) -> None:
     """Run the process's command line and exit, skipping the interpreter's cleanup, which is slower than many
     commands."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
@@ -228,18 +228,18 @@ def main(root: Command, run_it: Callable[[Command, Sequence[str]], int] = run) -
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123  # for as long as the process lives
     use_utf8_output()
     try:
-        code = run_it(root, sys.argv[1:])
+        code = run_command(root, sys.argv[1:])
         sys.stdout.flush()
     except BrokenPipeError:  # the reader of our output has exited
-        _die_of("SIGPIPE")
+        _exit_by_signal("SIGPIPE")
     except OSError as error:  # of the output: a full disk
-        code = _complain(f"Error: {reason(error)}\n", EXIT_FAILED)
+        code = _write_stderr(f"Error: {format_os_error(error)}\n", EXIT_FAILED)
     except KeyboardInterrupt:
-        _die_of("SIGINT")
+        _exit_by_signal("SIGINT")
     os._exit(code)
 
 
-def _die_of(name: str) -> NoReturn:
+def _exit_by_signal(name: str) -> NoReturn:
     """Exit by the signal's default action, as shells expect."""
     import signal
 
@@ -249,8 +249,8 @@ def _die_of(name: str) -> NoReturn:
     os._exit(EXIT_FAILED)  # the signal is blocked or unknown
 
 
-def _complain(text: str, code: int) -> int:
-    """Write to standard error; gives the exit code back, which counts also where nobody can read why."""
+def _write_stderr(text: str, code: int) -> int:
+    """Returns `code`, even if the write fails."""
     try:
         sys.stderr.write(text)
         sys.stderr.flush()

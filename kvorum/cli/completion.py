@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from kvorum.cli.commands import EXIT_FAILED, Command, CommandFailed, Invocation, UnknownCommand, find, flags_of
+from kvorum.cli.commands import EXIT_FAILED, Command, CommandFailed, Invocation, UnknownCommand, find_command, flags_of
 from kvorum.cli.flags import BOOL, BadFlag, Flag, HelpRequested, parse
 
 _BASH: Final = """\
@@ -77,14 +77,13 @@ Register-ArgumentCompleter -Native -CommandName NAME -ScriptBlock {
 SCRIPTS: Final = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH, "powershell": _POWERSHELL}
 
 
-def command(program: str) -> Command:
-    """The `completion` subcommand for a program."""
+def completion_command(program: str) -> Command:
     return Command(
         "completion",
         "Print a shell completion script.",
         "kvorum.cli.completion:completion",
         "|".join(SCRIPTS),
-        more=(
+        long_help=(
             "Add the line for your shell to its startup file:\n"
             f"  bash        source <({program} completion bash)\n"
             f"  zsh         source <({program} completion zsh), after `autoload -U compinit; compinit`\n"
@@ -94,12 +93,11 @@ def command(program: str) -> Command:
     )
 
 
-def completion(call: Invocation) -> None:
-    """Runs `completion`."""
-    arguments = call.given.arguments
+def completion(invocation: Invocation) -> None:
+    arguments = invocation.flags.arguments
     if len(arguments) != 1 or arguments[0] not in SCRIPTS:
         raise CommandFailed(f"completion needs one of {', '.join(SCRIPTS)}", EXIT_FAILED)
-    sys.stdout.write(SCRIPTS[arguments[0]].replace("NAME", call.path[0].name))
+    sys.stdout.write(SCRIPTS[arguments[0]].replace("NAME", invocation.path[0].name))
 
 
 def complete(root: Command, words: Sequence[str]) -> int:
@@ -114,41 +112,43 @@ def candidates(root: Command, words: Sequence[str]) -> list[tuple[str, str]]:
     if last == "=" and before:
         before, last = [*before, "="], ""
     try:
-        path, left = find(root, [word for word in before if word != "="])
+        path, remaining = find_command(root, [word for word in before if word != "="])
     except UnknownCommand:
         return []
     flags = {f"--{flag.name}": flag for flag in flags_of(path)}
     flags |= {f"-{flag.short}": flag for flag in flags.values() if flag.short}
     if len(before) > 1 and before[-1] == "=":
-        return _values(flags.get(before[-2]), last)
-    name, mark, value = last.partition("=")
-    if mark and name in flags:
-        return [(f"{name}={word}", help) for word, help in _values(flags[name], value)]
+        return _flag_values(flags.get(before[-2]), last)
+    name, separator, value = last.partition("=")
+    if separator and name in flags:
+        return [(f"{name}={word}", help) for word, help in _flag_values(flags[name], value)]
     previous = flags.get(before[-1]) if before else None
     if previous is not None and previous.kind != BOOL:
-        return _values(previous, last)
+        return _flag_values(previous, last)
     if last.startswith("-"):
-        return _beginning(last, ((name, flag.help) for name, flag in flags.items() if name.startswith("--")))
+        return _with_prefix(last, ((name, flag.help) for name, flag in flags.items() if name.startswith("--")))
     if path[-1].commands:
-        return _beginning(last, ((one.name, one.help) for one in path[-1].commands if not one.hidden))
-    return _beginning(last, ((word, "") for word in _choices(path, left)))
+        return _with_prefix(
+            last, ((subcommand.name, subcommand.help) for subcommand in path[-1].commands if not subcommand.hidden)
+        )
+    return _with_prefix(last, ((word, "") for word in _positional_choices(path, remaining)))
 
 
-def _choices(path: Sequence[Command], before: Sequence[str]) -> list[str]:
+def _positional_choices(path: Sequence[Command], before: Sequence[str]) -> list[str]:
     """The values for the next argument, if the usage line lists alternatives such as `read|write`."""
     try:
-        place = len(parse(flags_of(path), before).arguments)
+        index = len(parse(flags_of(path), before).arguments)
     except (BadFlag, HelpRequested):
         return []
-    shape = path[-1].arguments.split()[place : place + 1]
-    return [word for one in shape if "|" in one for word in one.split("|")]
+    placeholders = path[-1].arguments.split()[index : index + 1]
+    return [word for placeholder in placeholders if "|" in placeholder for word in placeholder.split("|")]
 
 
-def _values(flag: Flag | None, begun: str) -> list[tuple[str, str]]:
+def _flag_values(flag: Flag | None, prefix: str) -> list[tuple[str, str]]:
     if flag is None:
         return []
-    return _beginning(begun, ((value, "") for value in (("true", "false") if flag.kind == BOOL else flag.values)))
+    return _with_prefix(prefix, ((value, "") for value in (("true", "false") if flag.kind == BOOL else flag.values)))
 
 
-def _beginning(begun: str, words: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
-    return sorted(word for word in words if word[0].startswith(begun))
+def _with_prefix(prefix: str, words: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
+    return sorted(word for word in words if word[0].startswith(prefix))

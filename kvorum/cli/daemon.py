@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Iterable, Sequence
 
-from kvorum.cli.commands import EXIT_FAILED, Command, Invocation, flags_of, handler
+from kvorum.cli.commands import EXIT_FAILED, Command, Invocation, flags_of, load_handler
 from kvorum.cli.flags import BadFlag, HelpRequested, parse
 from kvorum.cli.help import usage
 
@@ -14,12 +14,12 @@ def run(group: Command, arguments: Sequence[str], program: str) -> int:
     (start,) = root.commands
     path = (root, start) if start.name in arguments else (root,)
     try:
-        given = parse(flags_of(path), arguments[1:] if "--" in arguments[:1] else arguments)
-        if not given.arguments:
+        flags = parse(flags_of(path), arguments[1:] if "--" in arguments[:1] else arguments)
+        if not flags.arguments:
             raise BadFlag("Missing command.") if arguments else HelpRequested
-        if (name := given.arguments.pop(0)) != start.name:
+        if (name := flags.arguments.pop(0)) != start.name:
             raise BadFlag(f"No such command {name!r}.")
-        return handler(start)(Invocation(path, given)) or 0
+        return load_handler(start)(Invocation(path, flags)) or 0
     except HelpRequested:
         sys.stdout.write(usage(path).replace("\n", f"\n\n{path[-1].help}\n", 1))
         return 0
@@ -28,6 +28,6 @@ def run(group: Command, arguments: Sequence[str], program: str) -> int:
         return EXIT_FAILED
 
 
-def trimmed(items: Iterable[str]) -> tuple[str, ...]:
+def strip_items(items: Iterable[str]) -> tuple[str, ...]:
     """The items of a list flag without surrounding blanks. Empty items are dropped."""
     return tuple(filter(None, map(str.strip, items)))

@@ -36,7 +36,7 @@ class Flag(NamedTuple):
     """Candidates for shell completion."""
 
     @property
-    def shown(self) -> str:
+    def display_name(self) -> str:
         """The flag's name in error messages."""
         return f"-{self.short}, --{self.name}" if self.short else f"--{self.name}"
 
@@ -54,7 +54,6 @@ DURATION: Final = "duration"
 
 
 def switch(name: str, help: str, default: bool = False, short: str = "") -> Flag:
-    """A boolean flag."""
     return Flag(name, BOOL, default, help, short)
 
 
@@ -64,7 +63,6 @@ def text(name: str, help: str, default: str = "", short: str = "", values: tuple
 
 
 def number(name: str, help: str, default: int = 0) -> Flag:
-    """An int64 flag."""
     return Flag(name, INT, default, help)
 
 
@@ -76,75 +74,75 @@ def duration(name: str, help: str, default_s: int = 0) -> Flag:
 class ParsedFlags:
     """A parsed command line: positional arguments and flag values."""
 
-    def __init__(self, flags: Iterable[Flag]) -> None:
-        self.flags: Mapping[str, Flag] = {flag.name: flag for flag in flags}
+    def __init__(self, definitions: Iterable[Flag]) -> None:
+        self.definitions: Mapping[str, Flag] = {flag.name: flag for flag in definitions}
         self.arguments: list[str] = []
-        self.before_dashes: int | None = None
+        self.args_before_dashes: int | None = None
         """The number of arguments before `--`; None without one."""
         self.changed: set[str] = set()
         """The flags that were given."""
-        self._values: dict[str, Any] = {flag.name: flag.default for flag in self.flags.values()}
+        self._values: dict[str, Any] = {flag.name: flag.default for flag in self.definitions.values()}
 
     def __getitem__(self, name: str) -> Any:
         return self._values[name]
 
-    def put(self, flag: Flag, value: str) -> None:
+    def set_value(self, flag: Flag, value: str) -> None:
         """Parse and set a flag's value. Raises ValueError."""
-        read = read_value(flag.kind, value)
+        parsed_value = parse_value(flag.kind, value)
         if flag.kind in (STRINGS, REPEATED) and flag.name in self.changed:
-            read = (*self._values[flag.name], *read)
-        self._values[flag.name] = read
+            parsed_value = (*self._values[flag.name], *parsed_value)
+        self._values[flag.name] = parsed_value
         self.changed.add(flag.name)
 
 
 def parse(flags: Iterable[Flag], arguments: Sequence[str]) -> ParsedFlags:
     """Parse a command line. Raises BadFlag and HelpRequested."""
-    given = ParsedFlags(flags)
-    shorts = {flag.short: flag for flag in given.flags.values() if flag.short}
+    parsed = ParsedFlags(flags)
+    shorts = {flag.short: flag for flag in parsed.definitions.values() if flag.short}
     rest = list(reversed(arguments))
     while rest:
         argument = rest.pop()
         if argument == "--":
-            given.before_dashes = len(given.arguments)
-            given.arguments += reversed(rest)
+            parsed.args_before_dashes = len(parsed.arguments)
+            parsed.arguments += reversed(rest)
             break
         if argument.startswith("--"):
-            _long(given, argument, rest)
+            _parse_long_flag(parsed, argument, rest)
         elif argument.startswith("-") and argument != "-":
-            _short(given, shorts, argument[1:], rest)
+            _parse_short_flags(parsed, shorts, argument[1:], rest)
         else:
-            given.arguments.append(argument)
-    return given
+            parsed.arguments.append(argument)
+    return parsed
 
 
-def _long(given: ParsedFlags, argument: str, rest: list[str]) -> None:
-    name, mark, value = argument[2:].partition("=")
+def _parse_long_flag(parsed: ParsedFlags, argument: str, rest: list[str]) -> None:
+    name, separator, value = argument[2:].partition("=")
     if not name or name.startswith("-"):
         raise BadFlag(f"bad flag syntax: {argument}")
-    flag = given.flags.get(name)
+    flag = parsed.definitions.get(name)
     if flag is None:
         if name == "help":
             raise HelpRequested
         raise BadFlag(f"unknown flag: --{name}")
-    if not mark:
+    if not separator:
         if flag.kind == BOOL:
             value = "true"
         elif rest:
             value = rest.pop()
         else:
             raise BadFlag(f"flag needs an argument: {argument}")
-    _put(given, flag, value)
+    _set_flag(parsed, flag, value)
 
 
-def _short(given: ParsedFlags, shorts: Mapping[str, Flag], letters: str, rest: list[str]) -> None:
-    whole = letters
+def _parse_short_flags(parsed: ParsedFlags, shorts: Mapping[str, Flag], letters: str, rest: list[str]) -> None:
+    cluster = letters
     while letters:
         letter, letters = letters[0], letters[1:]
         flag = shorts.get(letter)
         if flag is None:
             if letter == "h":
                 raise HelpRequested
-            raise BadFlag(f"unknown shorthand flag: '{letter}' in -{whole}")
+            raise BadFlag(f"unknown shorthand flag: '{letter}' in -{cluster}")
         if len(letters) > 1 and letters[0] == "=":
             value, letters = letters[1:], ""
         elif flag.kind == BOOL:
@@ -154,31 +152,31 @@ def _short(given: ParsedFlags, shorts: Mapping[str, Flag], letters: str, rest: l
         elif rest:
             value = rest.pop()
         else:
-            raise BadFlag(f"flag needs an argument: '{letter}' in -{whole}")
-        _put(given, flag, value)
+            raise BadFlag(f"flag needs an argument: '{letter}' in -{cluster}")
+        _set_flag(parsed, flag, value)
 
 
-def _put(given: ParsedFlags, flag: Flag, value: str) -> None:
+def _set_flag(parsed: ParsedFlags, flag: Flag, value: str) -> None:
     try:
-        given.put(flag, value)
+        parsed.set_value(flag, value)
     except ValueError as error:
-        raise BadFlag(f"invalid argument {quoted(value)} for {quoted(flag.shown)} flag: {error}") from None
+        raise BadFlag(f"invalid argument {quoted(value)} for {quoted(flag.display_name)} flag: {error}") from None
 
 
-def read_value(kind: str, value: str) -> Any:
+def parse_value(kind: str, value: str) -> Any:
     """Parse a flag value. Raises ValueError with Go's error text."""
     if kind == BOOL:
         if value not in _TRUE and value not in _FALSE:
             raise ValueError(f"strconv.ParseBool: parsing {quoted(value)}: invalid syntax")
         return value in _TRUE
     if kind == STRINGS:
-        return _items(value)
+        return _split_csv(value)
     if kind == REPEATED:
         return (value,)
     if kind == INT:
-        return read_int(value, -INT64_MAX - 1, INT64_MAX, "ParseInt")
+        return parse_int(value, -INT64_MAX - 1, INT64_MAX, "ParseInt")
     if kind in (UINT, UINT32):
-        return read_int(value, 0, UINT64_MAX if kind == UINT else 2**32 - 1, "ParseUint")
+        return parse_int(value, 0, UINT64_MAX if kind == UINT else 2**32 - 1, "ParseUint")
     if kind == DURATION:
         from kvorum.durations import parse_duration_ns
 
@@ -191,7 +189,7 @@ def read_value(kind: str, value: str) -> Any:
     return value
 
 
-def _items(value: str) -> tuple[str, ...]:
+def _split_csv(value: str) -> tuple[str, ...]:
     if '"' not in value:
         return tuple(value.split(",")) if value else ()
     import csv
@@ -202,9 +200,9 @@ def _items(value: str) -> tuple[str, ...]:
         raise ValueError(str(error)) from None
 
 
-def read_int(value: str, least: int, most: int, parser: str, base: int = 0) -> int:
+def parse_int(value: str, minimum: int, maximum: int, parser: str, base: int = 0) -> int:
     """Parse an integer like Go's strconv; base 0 infers the base. Raises ValueError with Go's error text."""
-    digits = value[1:] if least < 0 and value[:1] in ("+", "-") else value
+    digits = value[1:] if minimum < 0 and value[:1] in ("+", "-") else value
     octal = base == 0 and len(digits) > 1 and digits[0] == "0" and digits[1] in "01234567_"
     try:
         if not digits or not digits.isascii() or not digits[0].isalnum() or digits[-1].isspace():
@@ -212,10 +210,10 @@ def read_int(value: str, least: int, most: int, parser: str, base: int = 0) -> i
         if (base and "_" in digits) or (base == 16 and digits[:2] in ("0x", "0X")):
             raise ValueError
         is_huge = digits.isdigit() and len(digits.lstrip("0")) > 100  # int() rejects thousands of digits
-        read = 10**100 if is_huge else int(digits, 8 if octal else base)
+        result = 10**100 if is_huge else int(digits, 8 if octal else base)
     except ValueError:
         raise ValueError(f"strconv.{parser}: parsing {quoted(value)}: invalid syntax") from None
-    read = -read if value.startswith("-") else read
-    if not least <= read <= most:
+    result = -result if value.startswith("-") else result
+    if not minimum <= result <= maximum:
         raise ValueError(f"strconv.{parser}: parsing {quoted(value)}: value out of range")
-    return read
+    return result

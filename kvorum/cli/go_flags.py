@@ -13,7 +13,7 @@ from kvorum.cli.quoting import quoted
 _HELP = ("h", "help")
 
 
-def read(root: Command, words: Sequence[str], aliases: Mapping[str, str]) -> tuple[Invocation, bool]:
+def parse_command_line(root: Command, words: Sequence[str], aliases: Mapping[str, str]) -> tuple[Invocation, bool]:
     """The invocation, and whether it asks for help. Raises UnknownCommand with the word, and BadFlag."""
     path: tuple[Command, ...] = (root,)
     values: list[tuple[str, Flag, str]] = []
@@ -23,14 +23,21 @@ def read(root: Command, words: Sequence[str], aliases: Mapping[str, str]) -> tup
     while rest:
         word, command = rest.pop(), path[-1]
         is_flag = before_dashes is None and word.startswith("-") and word != "-"
-        name, mark, value = word.removeprefix("-").removeprefix("-").partition("=")
-        flag = next((one for one in command.flags if name and aliases.get(name, name) in (one.name, one.short)), None)
+        name, separator, value = word.removeprefix("-").removeprefix("-").partition("=")
+        flag = next(
+            (
+                candidate
+                for candidate in command.flags
+                if name and aliases.get(name, name) in (candidate.name, candidate.short)
+            ),
+            None,
+        )
         if is_flag and word == "--":
             before_dashes = None if command.commands else len(arguments)
         elif is_flag and flag is not None:
-            if not mark and flag.kind != BOOL and not rest:
+            if not separator and flag.kind != BOOL and not rest:
                 raise BadFlag(f"flag needs an argument: -{name}")
-            values.append((name, flag, value if mark else "true" if flag.kind == BOOL else rest.pop()))
+            values.append((name, flag, value if separator else "true" if flag.kind == BOOL else rest.pop()))
         elif is_flag and not arguments:
             if name not in _HELP:
                 raise BadFlag(f"flag provided but not defined: -{name}")
@@ -39,16 +46,16 @@ def read(root: Command, words: Sequence[str], aliases: Mapping[str, str]) -> tup
             arguments.append(word)
         elif word in _HELP:
             wants_help = True
-        elif named := [one for one in command.commands if one.name == word]:
-            path = (*path, named[0])
+        elif matches := [candidate for candidate in command.commands if candidate.name == word]:
+            path = (*path, matches[0])
         else:
             raise UnknownCommand(word)
-    given = ParsedFlags(flags_of(path))
-    given.arguments, given.before_dashes = arguments, before_dashes
+    parsed = ParsedFlags(flags_of(path))
+    parsed.arguments, parsed.args_before_dashes = arguments, before_dashes
     for name, flag, value in values:
         try:
-            given.put(flag, value)
+            parsed.set_value(flag, value)
         except ValueError:
             text = f"boolean value {quoted(value)} for" if flag.kind == BOOL else f"value {quoted(value)} for flag"
             raise BadFlag(f"invalid {text} -{name}: parse error") from None
-    return Invocation(path, given), wants_help
+    return Invocation(path, parsed), wants_help

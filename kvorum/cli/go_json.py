@@ -23,45 +23,45 @@ _ESCAPES: Final = {
     **dict.fromkeys(range(56448, 56576), "\\ufffd"),  # surrogate escapes of non-UTF-8 bytes
 }
 
-Members = Callable[["Message"], "Mapping[str, Any] | None"]
+FieldOverrides = Callable[["Message"], "Mapping[str, Any] | None"]
 """Overrides the JSON fields of a message, or returns None for the default."""
 
 
-def dumps(value: Any, members: Members | None = None) -> str:
+def dumps(value: Any, overrides: FieldOverrides | None = None) -> str:
     """Serialize mappings, sequences, messages, strings, bytes and numbers as one line of JSON, without a newline."""
-    write = _PLAIN.get(type(value))
+    write = _SCALAR_ENCODERS.get(type(value))
     if write is not None:
         return write(value)
     if hasattr(value, "ListFields"):
-        shown = members and members(value)
+        overridden = overrides and overrides(value)
         kind: Any = type(value)
-        flat = None if shown else _flat(kind)
-        if flat is not None:
-            names, writers, values = flat
+        layout = None if overridden else _scalar_only_layout(kind)
+        if layout is not None:
+            names, writers, values = layout
             items = zip(names, writers, values(value), strict=True)
             return f"{{{','.join([name + write(item) for name, write, item in items if item])}}}"
-        value = shown or message(value)
+        value = overridden or message_to_dict(value)
     if isinstance(value, Mapping):
-        return f"{{{','.join([_name(name) + dumps(item, members) for name, item in value.items()])}}}"
+        return f"{{{','.join([_encode_field_name(name) + dumps(item, overrides) for name, item in value.items()])}}}"
     if isinstance(value, int):
         return str(int(value))
-    return f"[{','.join([dumps(item, members) for item in value])}]"
+    return f"[{','.join([dumps(item, overrides) for item in value])}]"
 
 
-def _text(value: str) -> str:
+def _encode_string(value: str) -> str:
     if value.isalnum() and value.isascii():
         return f'"{value}"'
     return f'"{value.translate(_ESCAPES)}"'
 
 
 @cache
-def _name(name: str) -> str:
+def _encode_field_name(name: str) -> str:
     """An encoded field name, cached because a list of keys repeats the same few."""
-    return f"{_text(name)}:"
+    return f"{_encode_string(name)}:"
 
 
-_PLAIN: Final[Mapping[type, Callable[[Any], str]]] = {
-    str: _text,
+_SCALAR_ENCODERS: Final[Mapping[type, Callable[[Any], str]]] = {
+    str: _encode_string,
     bytes: lambda value: f'"{b2a_base64(value, newline=False).decode()}"',
     int: str,
     bool: lambda value: "true" if value else "false",
@@ -70,25 +70,27 @@ _PLAIN: Final[Mapping[type, Callable[[Any], str]]] = {
 
 
 @cache
-def _flat(kind: Any) -> tuple[list[str], list[Callable[[Any], str]], Callable[[Any], tuple[Any, ...]]] | None:
+def _scalar_only_layout(
+    kind: Any,
+) -> tuple[list[str], list[Callable[[Any], str]], Callable[[Any], tuple[Any, ...]]] | None:
     """A fast path, over twice as fast, for message types with only scalar fields such as KeyValue; None for others."""
     descriptor = getattr(kind, "DESCRIPTOR", None)
     fields = kind.FIELDS.values() if descriptor is None else descriptor.fields
     names = [field.name for field in sorted(fields, key=lambda field: field.number)]
     empty = kind()
-    writers = [_PLAIN.get(type(getattr(empty, name))) for name in names]
+    writers = [_SCALAR_ENCODERS.get(type(getattr(empty, name))) for name in names]
     if len(names) < 2 or not all(writers) or (descriptor is not None and descriptor.oneofs):
         return None
-    return [_name(name) for name in names], writers, attrgetter(*names)  # type: ignore[return-value]  # none is None
+    return [_encode_field_name(name) for name in names], writers, attrgetter(*names)  # type: ignore[return-value]  # none is None
 
 
-def message(value: Message) -> dict[str, Any]:
+def message_to_dict(value: Message) -> dict[str, Any]:
     """A message's set fields by API name. A oneof field is nested under the oneof's name."""
-    found: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     for field, item in value.ListFields():
-        choice = field.containing_oneof
-        if choice is None:
-            found[field.name] = item
+        oneof = field.containing_oneof
+        if oneof is None:
+            result[field.name] = item
         else:
-            found[choice.name[0].upper() + choice.name[1:]] = {field.name: item}
-    return found
+            result[oneof.name[0].upper() + oneof.name[1:]] = {field.name: item}
+    return result

@@ -6,12 +6,12 @@ from kvorum.cli.commands import Command
 from kvorum.cli.flags import BOOL, DURATION, STRING, STRINGS, Flag
 
 
-def page(path: Sequence[Command]) -> str:
+def help_page(path: Sequence[Command]) -> str:
     """The full help of a command or group: description, subcommands and flags."""
     command = path[-1]
     parts = [f"{command.help}\n"]
-    if command.more:
-        parts.append(f"{command.more.strip()}\n")
+    if command.long_help:
+        parts.append(f"{command.long_help.strip()}\n")
     parts.append(usage(path))
     if len(path) == 1 and not command.run:
         name = path[0].name
@@ -24,34 +24,35 @@ def page(path: Sequence[Command]) -> str:
 def usage(path: Sequence[Command]) -> str:
     """A command's usage line, subcommands and flags."""
     command = path[-1]
-    words = [" ".join(one.name for one in path)]
-    own = [flag for one in path[1:] for flag in one.flags]
+    words = [" ".join(ancestor.name for ancestor in path)]
+    own_flags = [flag for ancestor in path[1:] for flag in ancestor.flags]
     if command.commands:
         words.append("COMMAND")
-    if own:
+    if own_flags:
         words.append("[flags]")
     if command.arguments:
         words.append(command.arguments)
     text = f"Usage: {' '.join(words)}\n"
     if command.commands:
-        text += "\nCommands:\n" + _aligned((one.name, one.help) for one in command.commands if not one.hidden)
-    if own:
-        text += "\nFlags:\n" + options(own)
+        text += "\nCommands:\n" + _align_columns(
+            (ancestor.name, ancestor.help) for ancestor in command.commands if not ancestor.hidden
+        )
+    if own_flags:
+        text += "\nFlags:\n" + format_flags(own_flags)
     return text
 
 
-def options(flags: Iterable[Flag]) -> str:
-    """A line for each flag."""
-    return _aligned((_left(flag), _right(flag)) for flag in sorted(flags))
+def format_flags(flags: Iterable[Flag]) -> str:
+    return _align_columns((_flag_signature(flag), _flag_description(flag)) for flag in sorted(flags))
 
 
-def _left(flag: Flag) -> str:
+def _flag_signature(flag: Flag) -> str:
     short = f"-{flag.short}, " if flag.short else "    "
     kind = "" if flag.kind == BOOL else f" {flag.kind}"
     return f"{short}--{flag.name}{kind}"
 
 
-def _right(flag: Flag) -> str:
+def _flag_description(flag: Flag) -> str:
     default = flag.default
     if not default:
         return flag.help
@@ -68,7 +69,7 @@ def _right(flag: Flag) -> str:
     return f"{flag.help} (default {default})"
 
 
-def _aligned(lines: Iterable[tuple[str, str]]) -> str:
+def _align_columns(lines: Iterable[tuple[str, str]]) -> str:
     pairs = list(lines)
     width = max((len(left) for left, _ in pairs), default=0)
     return "".join(f"  {left:<{width}}  {right}\n" for left, right in pairs)

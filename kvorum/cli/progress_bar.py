@@ -10,7 +10,7 @@ from typing import Final, Self, TextIO
 
 from kvorum.cli.terminal import supports_escapes
 
-PATIENCE_S: Final = 1.0
+SHOW_AFTER_S: Final = 1.0
 REDRAW_S: Final = 0.1
 CELLS: Final = 30
 
@@ -30,19 +30,18 @@ class ProgressBar:
         self.total = total
         self._file = sys.stderr if file is None else file
         self._now = now
-        self._began = now()
+        self._started_at = now()
         visible = supports_escapes(sys.stderr) if file is None else file.isatty()
-        self._next_at = self._began + PATIENCE_S if visible else float("inf")
+        self._next_draw_at = self._started_at + SHOW_AFTER_S if visible else float("inf")
         self._done = 0
         self._drawn = False
 
     def advance(self, amount: int) -> None:
-        """Adds completed work."""
         self._done += amount
         now = self._now()
-        if now >= self._next_at:
-            self._next_at = now + REDRAW_S
-            self._draw(now - self._began)
+        if now >= self._next_draw_at:
+            self._next_draw_at = now + REDRAW_S
+            self._draw(now - self._started_at)
 
     def close(self) -> None:
         """Erases the bar."""
@@ -57,13 +56,13 @@ class ProgressBar:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self.close()
 
-    def _draw(self, took_s: float) -> None:
-        minutes, seconds = divmod(int(took_s), 60)
+    def _draw(self, elapsed_s: float) -> None:
+        minutes, seconds = divmod(int(elapsed_s), 60)
         text = f"{self.label} {minutes}:{seconds:02}"
         if self.total:
-            part = min(1.0, self._done / self.total)
-            full = int(part * CELLS)
-            text = f"{self.label} {'█' * full}{'░' * (CELLS - full)} {part:4.0%} {minutes}:{seconds:02}"
+            fraction = min(1.0, self._done / self.total)
+            filled_cells = int(fraction * CELLS)
+            text = f"{self.label} {'█' * filled_cells}{'░' * (CELLS - filled_cells)} {fraction:4.0%} {minutes}:{seconds:02}"
         self._file.write(_CLEAR + text)
         self._file.flush()
         self._drawn = True

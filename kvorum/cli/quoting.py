@@ -2,7 +2,17 @@
 
 from typing import Final
 
-_NAMED: Final = {7: "\\a", 8: "\\b", 12: "\\f", 10: "\\n", 13: "\\r", 9: "\\t", 11: "\\v", 92: "\\\\", 34: '\\"'}
+_NAMED_ESCAPES: Final = {
+    7: "\\a",
+    8: "\\b",
+    12: "\\f",
+    10: "\\n",
+    13: "\\r",
+    9: "\\t",
+    11: "\\v",
+    92: "\\\\",
+    34: '\\"',
+}
 
 
 def quoted(text: str | bytes) -> str:
@@ -16,8 +26,8 @@ def quoted(text: str | bytes) -> str:
 
 def _escaped(character: str) -> str:
     code = ord(character)
-    if code in _NAMED:
-        return _NAMED[code]
+    if code in _NAMED_ESCAPES:
+        return _NAMED_ESCAPES[code]
     if 0xDC80 <= code <= 0xDCFF:  # surrogate escape of a non-UTF-8 byte
         return f"\\x{code - 0xDC00:02x}"
     if character.isprintable():

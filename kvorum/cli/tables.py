@@ -6,7 +6,7 @@ from typing import Final
 _UNITS: Final = ("B", "kB", "MB", "GB", "TB", "PB", "EB")
 
 
-def table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def format_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """A boxed table with upper-case headings."""
     names = [heading.upper().replace("_", " ") for heading in headings]
     widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
@@ -30,7 +30,7 @@ def _centred(text: str, width: int) -> str:
     return " " * left + text + " " * (width - len(text) - left)
 
 
-def size(size_bytes: int) -> str:
+def format_size(size_bytes: int) -> str:
     """Bytes in decimal units, with one digit after the point below 10."""
     if size_bytes < 10:
         return f"{size_bytes} B"

@@ -79,9 +79,9 @@ class Settings:
         self.credentials = self._operator_credentials = Credentials(user, password, token)
         self.keyspace = keyspace
         if keyspace is not None:
-            from kvorum.keyspaces import NAME_RULE, is_name
+            from kvorum.keyspaces import NAME_RULE, is_valid_name
 
-            if not is_name(keyspace):
+            if not is_valid_name(keyspace):
                 raise ValueError(f"invalid keyspace {keyspace!r}: {NAME_RULE}")
             self.credentials = Credentials(keyspace_user, keyspace_password, None, in_keyspace=True)
         elif keyspace_user is not None or keyspace_password is not None:

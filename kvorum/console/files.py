@@ -12,16 +12,16 @@ from typing import Final, NamedTuple
 from kvorum.wire.exchange import NO_SNIFF, Fields, Request
 
 ROOT: Final = "/console"
-FILES: Final = Path(__file__).with_name("static")
+STATIC_DIR: Final = Path(__file__).with_name("static")
 
-TYPES: Final = {
+CONTENT_TYPES: Final = {
     ".html": b"text/html; charset=utf-8",
     ".css": b"text/css; charset=utf-8",
     ".js": b"text/javascript; charset=utf-8",
     ".svg": b"image/svg+xml",
 }
 
-GUARDS: Final = (
+SECURITY_HEADERS: Final = (
     NO_SNIFF,
     (
         b"Content-Security-Policy",
@@ -39,36 +39,38 @@ NO_STORE: Final = (b"Cache-Control", b"no-store")
 class ServerKind(Enum):
     """The kind of server that hosts the console, which determines its pages."""
 
-    BY_MEMBER = b"member"
-    BY_PROXY = b"proxy"
-    TO_TENANTS = b"tenants"
+    MEMBER = b"member"
+    PROXY = b"proxy"
+    TENANT_PROXY = b"tenants"
     """A multi-tenant proxy."""
 
 
-SERVED: Final = b'data-served="%s"'
+SERVER_KIND_ATTRIBUTE: Final = b'data-served="%s"'
 """The attribute of index.html that holds the server kind."""
 
 
-class File(NamedTuple):
+class StaticFile(NamedTuple):
     """A static file with its content type and ETag."""
 
     type: bytes
-    tag: bytes
+    etag: bytes
     content: bytes
 
 
 @cache
-def files(served: ServerKind) -> Mapping[str, File]:
+def files(server_kind: ServerKind) -> Mapping[str, StaticFile]:
     """All files by URL path, loaded at the first request."""
-    found = {}
-    for path in FILES.iterdir():
+    by_path = {}
+    for path in STATIC_DIR.iterdir():
         content = path.read_bytes()
         if path.name == "index.html":
-            content = content.replace(SERVED % ServerKind.BY_MEMBER.value, SERVED % served.value)
-        tag = b'"%s"' % hashlib.sha256(content).hexdigest()[:16].encode()
-        found[f"{ROOT}/{path.name}"] = File(TYPES[path.suffix], tag, content)
-    found[f"{ROOT}/"] = found[f"{ROOT}/index.html"]
-    return found
+            content = content.replace(
+                SERVER_KIND_ATTRIBUTE % ServerKind.MEMBER.value, SERVER_KIND_ATTRIBUTE % server_kind.value
+            )
+        etag = b'"%s"' % hashlib.sha256(content).hexdigest()[:16].encode()
+        by_path[f"{ROOT}/{path.name}"] = StaticFile(CONTENT_TYPES[path.suffix], etag, content)
+    by_path[f"{ROOT}/"] = by_path[f"{ROOT}/index.html"]
+    return by_path
 
 
 def redirect_browser(request: Request) -> bool:
@@ -81,14 +83,14 @@ def redirect_browser(request: Request) -> bool:
     return True
 
 
-def send_file(request: Request, served: ServerKind) -> None:
+def send_file(request: Request, server_kind: ServerKind) -> None:
     """Serves a GET for a path under /console."""
-    file = files(served).get(request.path)
+    file = files(server_kind).get(request.path)
     if file is None:
         request.not_found()
         return
-    headers: Fields = ((b"ETag", file.tag), (b"Cache-Control", b"no-cache"), *GUARDS)
-    if request.header(b"if-none-match") == file.tag.decode():
+    headers: Fields = ((b"ETag", file.etag), (b"Cache-Control", b"no-cache"), *SECURITY_HEADERS)
+    if request.header(b"if-none-match") == file.etag.decode():
         request.respond(304, headers, b"")
     else:
         request.respond(200, ((b"Content-Type", file.type), *headers), file.content)

@@ -7,9 +7,9 @@ from kvorum.cli.commands import Command
 from kvorum.cli.flags import DURATION, INT, STRINGS, Flag, number, switch, text
 from kvorum.ctl.operator_commands import KEYSPACE, MIGRATE, REPLICA
 
-_S: Final = 1_000_000_000
+_NS_PER_S: Final = 1_000_000_000
 
-GLOBAL: Final = (
+GLOBAL_FLAGS: Final = (
     Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated gRPC endpoints of the cluster."),
     text(
         "write-out",
@@ -19,10 +19,10 @@ GLOBAL: Final = (
         values=("simple", "json", "fields", "table", "protobuf"),
     ),
     switch("hex", "Print byte strings in hexadecimal."),
-    Flag("command-timeout", DURATION, 5 * _S, "Timeout for each request, including the time to connect."),
-    Flag("dial-timeout", DURATION, 2 * _S, "Timeout for authentication."),
-    Flag("keepalive-time", DURATION, 2 * _S, "Idle time before a keepalive ping is sent."),
-    Flag("keepalive-timeout", DURATION, 6 * _S, "Timeout for the response to a keepalive ping."),
+    Flag("command-timeout", DURATION, 5 * _NS_PER_S, "Timeout for each request, including the time to connect."),
+    Flag("dial-timeout", DURATION, 2 * _NS_PER_S, "Timeout for authentication."),
+    Flag("keepalive-time", DURATION, 2 * _NS_PER_S, "Idle time before a keepalive ping is sent."),
+    Flag("keepalive-timeout", DURATION, 6 * _NS_PER_S, "Timeout for the response to a keepalive ping."),
     Flag("max-request-bytes", INT, 0, "Maximum request size in bytes; 0 means 2 MiB."),
     Flag("max-recv-bytes", INT, 0, "Maximum response size in bytes; 0 means 2 GiB."),
     text("user", "User for authentication, as NAME or NAME:PASSWORD; prompts for a missing password."),
@@ -43,9 +43,9 @@ GLOBAL: Final = (
 """Global flags. Each has environment variables, such as KVORUMCTL_ENDPOINTS and ETCDCTL_ENDPOINTS."""
 
 ALL_FORMATS: Final = ("simple", "json", "fields", "table", "protobuf")
-_TABLED: Final = ("simple", "json", "fields", "table")
-_KEYS: Final = ("simple", "json", "fields", "protobuf")
-_PLAIN: Final = ("simple", "json", "protobuf")
+_TABLE_FORMATS: Final = ("simple", "json", "fields", "table")
+_KV_FORMATS: Final = ("simple", "json", "fields", "protobuf")
+_BASIC_FORMATS: Final = ("simple", "json", "protobuf")
 
 _PREFIX: Final = switch("prefix", "Select all keys with the prefix KEY.")
 _FROM_KEY: Final = switch("from-key", "Select all keys greater than or equal to KEY.")
@@ -76,7 +76,7 @@ GET: Final = Command(
         number("max-mod-rev", "Return only keys with at most this mod revision."),
         switch("stream", "Stream a large result in chunks (RangeStream)."),
     ),
-    formats=_KEYS,
+    formats=_KV_FORMATS,
 )
 PUT: Final = Command(
     "put",
@@ -89,8 +89,8 @@ PUT: Final = Command(
         switch("ignore-value", "Keep the key's current value."),
         switch("ignore-lease", "Keep the key's current lease."),
     ),
-    more="If VALUE is omitted, it is read from standard input. Use `put KEY -- VALUE` if it starts with a dash.",
-    formats=_KEYS,
+    long_help="If VALUE is omitted, it is read from standard input. Use `put KEY -- VALUE` if it starts with a dash.",
+    formats=_KV_FORMATS,
 )
 DEL: Final = Command(
     "del",
@@ -103,7 +103,7 @@ DEL: Final = Command(
         switch("prev-kv", "Also print the deleted key-value pairs."),
         switch("range", "Confirm deletion of the range [KEY, END), without a warning."),
     ),
-    formats=_KEYS,
+    formats=_KV_FORMATS,
 )
 WATCH: Final = Command(
     "watch",
@@ -118,7 +118,7 @@ WATCH: Final = Command(
         switch("progress-notify", "Print periodic progress notifications while there are no events."),
         text("format", "Event template, such as '{type} {key} {value:q}'; an unknown field lists all fields."),
     ),
-    formats=_KEYS,
+    formats=_KV_FORMATS,
 )
 
 
@@ -126,7 +126,7 @@ def _group(name: str, help: str, *commands: Command, flags: tuple[Flag, ...] = (
     return Command(name, help, commands=commands, flags=flags)
 
 
-_BENCHMARK: Final = (
+_BENCHMARK_FLAGS: Final = (
     number("total", "Number of requests.", 10_000),
     number("clients", "Requests in flight.", 16),
     number("connections", "Connections, spread over the endpoints; 0 is one per endpoint."),
@@ -139,7 +139,7 @@ _BENCHMARK: Final = (
 
 def _benchmark(name: str, help: str, *flags: Flag) -> Command:
     run = "kvorum.ctl.subcommands.benchmark:benchmark"
-    return Command(name, help, run, flags=(*_BENCHMARK, *flags), formats=("simple", "json", "table"))
+    return Command(name, help, run, flags=(*_BENCHMARK_FLAGS, *flags), formats=("simple", "json", "table"))
 
 
 _CONSISTENCY: Final = text(
@@ -153,24 +153,26 @@ _LEASES: Final = "kvorum.ctl.subcommands.leases"
 _SAVE: Final = "kvorum.ctl.subcommands.snapshots:save"
 _USERS: Final = "kvorum.ctl.subcommands.auth"
 
-_RESTORE: Final = (
+_RESTORE_FLAGS: Final = (
     *(text(name, "") for name in ("data-dir", "wal-dir", "name", "initial-cluster", "initial-cluster-token")),
     text("initial-advertise-peer-urls", ""),
     switch("skip-hash-check", ""),
 )
 """Flags of the snapshot commands that moved from etcdctl to etcdutl."""
 
-_ASK: Final = switch("interactive", "Prompt for the password; if false, read it from standard input.", default=True)
-_NEW_USER: Final = (
+_INTERACTIVE: Final = switch(
+    "interactive", "Prompt for the password; if false, read it from standard input.", default=True
+)
+_NEW_USER_FLAGS: Final = (
     text("new-user-password", "Password of the new user; the argument is then only the name."),
     switch("no-password", "Create a user without a password, for certificate authentication only."),
-    _ASK,
+    _INTERACTIVE,
 )
 
 ROOT: Final = Command(
     "kvorumctl",
     "Command-line client for kvorum and etcd clusters.",
-    flags=GLOBAL,
+    flags=GLOBAL_FLAGS,
     commands=(
         GET,
         PUT,
@@ -181,11 +183,11 @@ ROOT: Final = Command(
             "kvorum.ctl.subcommands.txn:txn",
             "",
             (switch("interactive", "Prompt for each block of the transaction.", short="i"),),
-            more=(
+            long_help=(
                 "Standard input has three blocks, each followed by an empty line: comparisons, success requests\n"
                 'and failure requests. A comparison is `mod("key") > "0"`, a request `put key "a value"`.'
             ),
-            formats=_KEYS,
+            formats=_KV_FORMATS,
         ),
         Command(
             "compaction",
@@ -198,7 +200,7 @@ ROOT: Final = Command(
         _group(
             "lease",
             "Manage leases, which delete their keys when they expire.",
-            Command("grant", "Grant a lease with a TTL in seconds.", f"{_LEASES}:grant", "TTL", formats=_KEYS),
+            Command("grant", "Grant a lease with a TTL in seconds.", f"{_LEASES}:grant", "TTL", formats=_KV_FORMATS),
             Command(
                 "revoke",
                 "Revoke a lease and delete its keys.",
@@ -212,16 +214,16 @@ ROOT: Final = Command(
                 f"{_LEASES}:time_to_live",
                 "ID",
                 (switch("keys", "Also list the keys attached to the lease."),),
-                formats=_KEYS,
+                formats=_KV_FORMATS,
             ),
-            Command("list", "List all leases.", f"{_LEASES}:leases", formats=_KEYS),
+            Command("list", "List all leases.", f"{_LEASES}:leases", formats=_KV_FORMATS),
             Command(
                 "keep-alive",
                 "Renew a lease continuously.",
                 f"{_LEASES}:keep_alive",
                 "ID",
                 (switch("once", "Renew the lease once and exit."),),
-                formats=_KEYS,
+                formats=_KV_FORMATS,
             ),
         ),
         _group(
@@ -231,16 +233,16 @@ ROOT: Final = Command(
                 "status",
                 "Print each endpoint's version, DB size, leadership and Raft index.",
                 f"{_ENDPOINTS}:status",
-                formats=_TABLED,
+                formats=_TABLE_FORMATS,
             ),
-            Command("health", "Check the health of each endpoint.", f"{_ENDPOINTS}:health", formats=_TABLED),
+            Command("health", "Check the health of each endpoint.", f"{_ENDPOINTS}:health", formats=_TABLE_FORMATS),
             Command(
                 "hashkv",
                 "Print each endpoint's hash of the key history, to check consistency.",
                 f"{_ENDPOINTS}:hash_kv",
                 "",
                 (number("rev", "Revision to hash up to; 0 means the latest."),),
-                formats=_TABLED,
+                formats=_TABLE_FORMATS,
             ),
             flags=(switch("cluster", "Query all endpoints from the member list."),),
         ),
@@ -254,17 +256,26 @@ ROOT: Final = Command(
                 f"{_MEMBER}:add",
                 "NAME",
                 (_PEER_URLS, switch("learner", "Add the member as a non-voting learner.")),
-                formats=_PLAIN,
+                formats=_BASIC_FORMATS,
             ),
-            Command("remove", "Remove a member.", f"{_MEMBER}:remove", "ID", formats=_PLAIN),
-            Command("update", "Change a member's peer URLs.", f"{_MEMBER}:update", "ID", (_PEER_URLS,), formats=_PLAIN),
-            Command("promote", "Promote a learner to a voting member.", f"{_MEMBER}:promote", "ID", formats=_PLAIN),
+            Command("remove", "Remove a member.", f"{_MEMBER}:remove", "ID", formats=_BASIC_FORMATS),
+            Command(
+                "update",
+                "Change a member's peer URLs.",
+                f"{_MEMBER}:update",
+                "ID",
+                (_PEER_URLS,),
+                formats=_BASIC_FORMATS,
+            ),
+            Command(
+                "promote", "Promote a learner to a voting member.", f"{_MEMBER}:promote", "ID", formats=_BASIC_FORMATS
+            ),
         ),
         _group(
             "alarm",
             "Manage NOSPACE and CORRUPT alarms.",
-            Command("list", "List the active alarms.", f"{_MAINTENANCE}:alarms", formats=_KEYS),
-            Command("disarm", "Disarm all alarms.", f"{_MAINTENANCE}:disarm", formats=_KEYS),
+            Command("list", "List the active alarms.", f"{_MAINTENANCE}:alarms", formats=_KV_FORMATS),
+            Command("disarm", "Disarm all alarms.", f"{_MAINTENANCE}:disarm", formats=_KV_FORMATS),
         ),
         Command(
             "defrag",
@@ -276,35 +287,46 @@ ROOT: Final = Command(
         _group(
             "user",
             "Manage users.",
-            Command("add", "Add a user.", f"{_USERS}:user_add", "NAME[:PASSWORD]", _NEW_USER, formats=_KEYS),
-            Command("delete", "Delete a user.", f"{_USERS}:user_delete", "NAME", formats=_KEYS),
+            Command(
+                "add", "Add a user.", f"{_USERS}:user_add", "NAME[:PASSWORD]", _NEW_USER_FLAGS, formats=_KV_FORMATS
+            ),
+            Command("delete", "Delete a user.", f"{_USERS}:user_delete", "NAME", formats=_KV_FORMATS),
             Command(
                 "get",
                 "Print a user's roles.",
                 f"{_USERS}:user_get",
                 "NAME",
                 (switch("detail", "Also print the permissions of each role."),),
-                formats=_PLAIN,
+                formats=_BASIC_FORMATS,
             ),
-            Command("list", "List the users.", f"{_USERS}:user_list", formats=_PLAIN),
-            Command("passwd", "Change a user's password.", f"{_USERS}:user_password", "NAME", (_ASK,), formats=_KEYS),
-            Command("grant-role", "Grant a role to a user.", f"{_USERS}:user_grant", "NAME ROLE", formats=_KEYS),
-            Command("revoke-role", "Revoke a role from a user.", f"{_USERS}:user_revoke", "NAME ROLE", formats=_KEYS),
+            Command("list", "List the users.", f"{_USERS}:user_list", formats=_BASIC_FORMATS),
+            Command(
+                "passwd",
+                "Change a user's password.",
+                f"{_USERS}:user_password",
+                "NAME",
+                (_INTERACTIVE,),
+                formats=_KV_FORMATS,
+            ),
+            Command("grant-role", "Grant a role to a user.", f"{_USERS}:user_grant", "NAME ROLE", formats=_KV_FORMATS),
+            Command(
+                "revoke-role", "Revoke a role from a user.", f"{_USERS}:user_revoke", "NAME ROLE", formats=_KV_FORMATS
+            ),
         ),
         _group(
             "role",
             "Manage roles and their key permissions (RBAC).",
-            Command("add", "Add a role.", f"{_USERS}:role_add", "ROLE", formats=_KEYS),
-            Command("delete", "Delete a role.", f"{_USERS}:role_delete", "ROLE", formats=_KEYS),
-            Command("get", "Print a role's permissions.", f"{_USERS}:role_get", "ROLE", formats=_KEYS),
-            Command("list", "List the roles.", f"{_USERS}:role_list", formats=_KEYS),
+            Command("add", "Add a role.", f"{_USERS}:role_add", "ROLE", formats=_KV_FORMATS),
+            Command("delete", "Delete a role.", f"{_USERS}:role_delete", "ROLE", formats=_KV_FORMATS),
+            Command("get", "Print a role's permissions.", f"{_USERS}:role_get", "ROLE", formats=_KV_FORMATS),
+            Command("list", "List the roles.", f"{_USERS}:role_list", formats=_KV_FORMATS),
             Command(
                 "grant-permission",
                 "Grant a role permission to read or write keys.",
                 f"{_USERS}:role_grant",
                 "ROLE read|write|readwrite KEY [END]",
                 (_PREFIX, _FROM_KEY),
-                formats=_KEYS,
+                formats=_KV_FORMATS,
             ),
             Command(
                 "revoke-permission",
@@ -312,7 +334,7 @@ ROOT: Final = Command(
                 f"{_USERS}:role_revoke",
                 "ROLE KEY [END]",
                 (_PREFIX, _FROM_KEY),
-                formats=_KEYS,
+                formats=_KV_FORMATS,
             ),
         ),
         _group(
@@ -320,14 +342,23 @@ ROOT: Final = Command(
             "Manage authentication.",
             Command("enable", "Enable authentication.", f"{_USERS}:auth_enable"),
             Command("disable", "Disable authentication.", f"{_USERS}:auth_disable"),
-            Command("status", "Print whether authentication is enabled.", f"{_USERS}:auth_status", formats=_PLAIN),
+            Command(
+                "status", "Print whether authentication is enabled.", f"{_USERS}:auth_status", formats=_BASIC_FORMATS
+            ),
         ),
         _group(
             "snapshot",
             "Back up a member's database.",
             Command("save", "Save a snapshot to a file, for `kvorumutl snapshot restore`.", _SAVE, "FILE"),
             *(
-                Command(name, "Use kvorumutl.", "kvorum.ctl.subcommands.snapshots:moved", "FILE", _RESTORE, hidden=True)
+                Command(
+                    name,
+                    "Use kvorumutl.",
+                    "kvorum.ctl.subcommands.snapshots:moved",
+                    "FILE",
+                    _RESTORE_FLAGS,
+                    hidden=True,
+                )
                 for name in ("status", "restore")
             ),
         ),
@@ -340,8 +371,8 @@ ROOT: Final = Command(
                 number("ttl", "Lease TTL in seconds: how long the lock outlives a crashed holder.", 10),
                 switch("terminate-on-loss", "If the lock is lost, send the program SIGTERM, and SIGKILL after 5 s."),
             ),
-            more="The program's environment has ETCD_LOCK_KEY and ETCD_LOCK_REV, an increasing fencing token.",
-            formats=_KEYS,
+            long_help="The program's environment has ETCD_LOCK_KEY and ETCD_LOCK_REV, an increasing fencing token.",
+            formats=_KV_FORMATS,
         ),
         Command(
             "elect",
@@ -349,20 +380,20 @@ ROOT: Final = Command(
             "kvorum.ctl.subcommands.locks:elect",
             "NAME [PROPOSAL]",
             (switch("listen", "Observe the election and print each leader.", short="l"),),
-            formats=_KEYS,
+            formats=_KV_FORMATS,
         ),
         Command(
             "move-leader",
             "Transfer Raft leadership to another member.",
             f"{_MAINTENANCE}:move_leader",
             "ID",
-            formats=_PLAIN,
+            formats=_BASIC_FORMATS,
         ),
         _group(
             "downgrade",
             "Manage a cluster downgrade to the previous minor version.",
             *(
-                Command(name, help, f"{_MAINTENANCE}:downgrade_{name}", arguments, formats=_PLAIN)
+                Command(name, help, f"{_MAINTENANCE}:downgrade_{name}", arguments, formats=_BASIC_FORMATS)
                 for name, help, arguments in (
                     ("validate", "Check whether the cluster can be downgraded to VERSION.", "VERSION"),
                     ("enable", "Start a downgrade: allow members of VERSION to join.", "VERSION"),
@@ -436,17 +467,17 @@ ROOT: Final = Command(
                 number("watchers", "Watchers that each receive every event.", 10),
             ),
         ),
-        completion.command("kvorumctl"),
+        completion.completion_command("kvorumctl"),
         Command(
             "top",
             "Show live metrics of all members.",
             "kvorum.ctl.subcommands.top:top",
             "",
             (
-                Flag("interval", DURATION, 2 * _S, "Refresh interval."),
+                Flag("interval", DURATION, 2 * _NS_PER_S, "Refresh interval."),
                 number("count", "Number of refreshes; 0 means until Ctrl-C on a terminal, otherwise one."),
             ),
-            more="`read ms` is the latency of a linearizable read, `fsync ms` that of a WAL sync.",
+            long_help="`read ms` is the latency of a linearizable read, `fsync ms` that of a WAL sync.",
             formats=("simple",),
         ),
         Command(

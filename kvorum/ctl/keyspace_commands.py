@@ -18,7 +18,7 @@ def cluster_flags(flag: str, role: str, endpoints: str = "gRPC endpoints") -> tu
     )
 
 
-TO: Final = cluster_flags("to", "target")
+TARGET_FLAGS: Final = cluster_flags("to", "target")
 
 SETTINGS: Final = (
     text("quota", "Storage quota of the keyspace, such as 500MB; 0 means none. A new keyspace gets 2GiB."),
@@ -30,13 +30,13 @@ SETTINGS: Final = (
         values=("periodic", "revision"),
     ),
 )
-RATE: Final = text("import-rate", "Maximum bytes per second for importing a snapshot into a keyspace.", "64MiB")
-SEED: Final = (switch("reseed", "Replace the replica of --keyspace from a new snapshot."), RATE, *SETTINGS)
-FREEZE: Final = duration("freeze-timeout", "Abort if the final copy from a kvorum source takes longer.", 2)
+IMPORT_RATE: Final = text("import-rate", "Maximum bytes per second for importing a snapshot into a keyspace.", "64MiB")
+SEED: Final = (switch("reseed", "Replace the replica of --keyspace from a new snapshot."), IMPORT_RATE, *SETTINGS)
+FREEZE_TIMEOUT: Final = duration("freeze-timeout", "Abort if the final copy from a kvorum source takes longer.", 2)
 YES: Final = switch("yes", "Do not ask for confirmation.")
-_FILE: Final = (
+_SNAPSHOT_FILE_FLAGS: Final = (
     text("from-keyspace", 'Named keyspace to take from a cluster snapshot; "-" is its default keyspace.'),
-    RATE,
+    IMPORT_RATE,
     switch("skip-hash-check", "Accept a file without a checksum, such as a copy from a data directory."),
 )
 
@@ -69,7 +69,7 @@ KEYSPACE: Final = Command(
             "Create a keyspace from an etcd snapshot file.",
             "NAME FILE",
             *SETTINGS,
-            *_FILE,
+            *_SNAPSHOT_FILE_FLAGS,
             Flag("bump-revision", UINT, 0, "Amount to add to the revision, so clients never see it decrease."),
             switch("mark-compacted", "Compact the history before the new revision; required by --bump-revision."),
         ),
@@ -77,16 +77,16 @@ KEYSPACE: Final = Command(
             "restore",
             "Replace a keyspace's keys, leases and users with those of a snapshot file, in one step.",
             "NAME FILE",
-            *_FILE,
+            *_SNAPSHOT_FILE_FLAGS,
             YES,
         ),
         _keyspace(
             "move",
             "Move a keyspace to another cluster while it serves, or finish an interrupted move.",
             "NAME",
-            *TO,
-            RATE,
-            FREEZE,
+            *TARGET_FLAGS,
+            IMPORT_RATE,
+            FREEZE_TIMEOUT,
             switch("keep-source", "Keep the retired copy at the source."),
             switch("abort", "Undo an interrupted move, and delete its copy at the target."),
         ),

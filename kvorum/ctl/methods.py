@@ -25,4 +25,6 @@ def method_of(request: Message) -> Any:
         return PlainMethod(BY_NAME[name], getattr(plain, f"{name}Response"))
     from kvorum.client import api
 
-    return next(one for one in vars(api).values() if isinstance(one, api.Method) and one.request is type(request))
+    return next(
+        method for method in vars(api).values() if isinstance(method, api.Method) and method.request is type(request)
+    )

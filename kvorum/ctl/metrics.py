@@ -29,20 +29,20 @@ def parse(page: str) -> list[Sample]:
     """Parse the Prometheus text format, skipping malformed lines."""
     samples = []
     for line in page.splitlines():
-        found = None if line.startswith("#") else _SAMPLE.match(line)
-        if found is not None:
+        match = None if line.startswith("#") else _SAMPLE.match(line)
+        if match is not None:
             try:
-                value = float(found[3])
+                value = float(match[3])
             except ValueError:
                 continue
-            samples.append(Sample(found[1], dict(_LABEL.findall(found[2] or "")), value))
+            samples.append(Sample(match[1], dict(_LABEL.findall(match[2] or "")), value))
     return samples
 
 
-def total(samples: Iterable[Sample], name: str, **labels: str) -> float:
+def sum_series(samples: Iterable[Sample], name: str, **labels: str) -> float:
     """The sum of a series over all labels that are not given."""
-    wanted = labels.items()
-    return sum([one.value for one in samples if one.name == name and wanted <= one.labels.items()])
+    required_labels = labels.items()
+    return sum([sample.value for sample in samples if sample.name == name and required_labels <= sample.labels.items()])
 
 
 def http_context(tls: TLS | None) -> SSLContext | None:

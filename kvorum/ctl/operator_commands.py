@@ -4,12 +4,12 @@ from typing import Final
 
 from kvorum.cli.commands import Command
 from kvorum.cli.flags import REPEATED, Flag, number, switch, text
-from kvorum.ctl.keyspace_commands import FREEZE, KEYSPACE, SEED, SETTINGS, TO, YES, cluster_flags
+from kvorum.ctl.keyspace_commands import FREEZE_TIMEOUT, KEYSPACE, SEED, SETTINGS, TARGET_FLAGS, YES, cluster_flags
 
 __all__ = ["KEYSPACE", "MIGRATE", "OTHER_CLUSTER", "REPLICA", "SEED", "SETTINGS", "SOURCE"]
 
 SOURCE: Final = (*cluster_flags("source", "source"), text("source-keyspace", "Named keyspace of a kvorum source."))
-OTHER_CLUSTER: Final = (*SOURCE, *TO)
+OTHER_CLUSTER: Final = (*SOURCE, *TARGET_FLAGS)
 """Like the global flags, these have environment variables."""
 
 
@@ -35,7 +35,7 @@ REPLICA: Final = Command(
             "Freeze the source and promote the replica, without losing a write.",
             *SOURCE,
             text("stop-source", "Shell command that stops every etcd member for good; the default is to prompt."),
-            FREEZE,
+            FREEZE_TIMEOUT,
             switch("leave-behind", "Cut over although v2 keys, or keyspaces without a replica, stay at the source."),
             switch("dry-run", "Run the checks and change nothing."),
             json=True,
@@ -74,6 +74,6 @@ MIGRATE: Final = Command(
         switch("allow-replaced", "Copy names and values with U+FFFD, which may stand for invalid UTF-8."),
         switch("dry-run", "Compare with the target and report, but write nothing."),
     ),
-    more="Exits with 1 if something was not copied or the source changed. A rerun skips the nodes already present.",
+    long_help="Exits with 1 if something was not copied or the source changed. A rerun skips the nodes already present.",
     formats=("simple", "json"),
 )

@@ -15,40 +15,39 @@ PREFIXES: Final = ("KVORUMCTL_", "ETCDCTL_")
 
 EXIT_NO_LOGIN: Final = 2
 
-TIME_OUT: Final = "context deadline exceeded"
+TIMEOUT_TEXT: Final = "context deadline exceeded"
 """etcdctl's error when --command-timeout expires."""
 
-OTHERS: Final = ("API", "WATCH_KEY", "WATCH_RANGE_END")
+FLAGLESS_VARIABLES: Final = ("API", "WATCH_KEY", "WATCH_RANGE_END")
 """Variables without a flag: API selects the v2 or v3 commands, and `watch` reads the others."""
 
 
-def variable(flag: Flag, prefix: str = PREFIXES[0]) -> str:
-    """The environment variable for a flag."""
+def env_variable(flag: Flag, prefix: str = PREFIXES[0]) -> str:
     return prefix + flag.name.upper().replace("-", "_")
 
 
-def apply_environment(given: ParsedFlags, flags: Sequence[Flag], environment: Mapping[str, str]) -> list[str]:
+def apply_environment(parsed: ParsedFlags, flags: Sequence[Flag], environment: Mapping[str, str]) -> list[str]:
     """Fill unset flags from the environment, and return warnings.
 
     A flag overrides its KVORUMCTL_ variable. Combining it with its ETCDCTL_ variable is an error, as in etcdctl.
     """
     warnings: list[str] = []
-    known = {prefix + name for prefix in PREFIXES for name in OTHERS}
-    known |= {variable(flag, prefix) for prefix in PREFIXES for flag in OTHER_CLUSTER}
-    from_command_line = frozenset(given.changed)
+    known = {prefix + name for prefix in PREFIXES for name in FLAGLESS_VARIABLES}
+    known |= {env_variable(flag, prefix) for prefix in PREFIXES for flag in OTHER_CLUSTER}
+    from_command_line = frozenset(parsed.changed)
     for flag in flags:
-        ours, theirs = (variable(flag, prefix) for prefix in PREFIXES)
-        known |= {ours, theirs}
+        kvorum_variable, etcd_variable = (env_variable(flag, prefix) for prefix in PREFIXES)
+        known |= {kvorum_variable, etcd_variable}
         if flag.name in from_command_line:
-            if environment.get(theirs):
-                raise CommandFailed(f"both --{flag.name} and the variable {theirs} are set: unset one of them")
+            if environment.get(etcd_variable):
+                raise CommandFailed(f"both --{flag.name} and the variable {etcd_variable} are set: unset one of them")
             continue
-        value = environment.get(ours) or environment.get(theirs)
+        value = environment.get(kvorum_variable) or environment.get(etcd_variable)
         if value:
             try:
-                given.put(flag, value)
+                parsed.set_value(flag, value)
             except ValueError as error:
-                name = ours if environment.get(ours) else theirs
+                name = kvorum_variable if environment.get(kvorum_variable) else etcd_variable
                 warnings.append(f"the variable {name} is ignored: {error}")
     unknown = [name for name in sorted(environment) if name.startswith(PREFIXES) and name not in known]
     return [*warnings, *[f"the variable {name} is ignored: no flag has this name" for name in unknown]]
@@ -70,26 +69,28 @@ class Tls(NamedTuple):
     verify: bool
 
 
-def tls_of(given: ParsedFlags) -> Tls | None:
+def tls_of(parsed: ParsedFlags) -> Tls | None:
     """The TLS settings, or None to use TLS only for https endpoints."""
     for name in ("cert", "key", "cacert"):
-        if name in given.changed and not given[name]:
+        if name in parsed.changed and not parsed[name]:
             raise CommandFailed(f"empty string is passed to --{name} option", EXIT_BAD_ARGUMENTS)
-    if bool(given["cert"]) != bool(given["key"]):
-        texts = f"key: {given['key']}, cert: {given['cert']}"
+    if bool(parsed["cert"]) != bool(parsed["key"]):
+        texts = f"key: {parsed['key']}, cert: {parsed['cert']}"
         raise CommandFailed(f"--cert and --key must both be present or both absent: {texts}", EXIT_BAD_ARGUMENTS)
-    asked = given["cert"] or given["cacert"] or not given["insecure-transport"] or given["insecure-skip-tls-verify"]
-    if not asked:
+    wants_tls = (
+        parsed["cert"] or parsed["cacert"] or not parsed["insecure-transport"] or parsed["insecure-skip-tls-verify"]
+    )
+    if not wants_tls:
         return None
-    return Tls(given["cacert"], given["cert"], given["key"], not given["insecure-skip-tls-verify"])
+    return Tls(parsed["cacert"], parsed["cert"], parsed["key"], not parsed["insecure-skip-tls-verify"])
 
 
-def user_of(given: ParsedFlags) -> User | None:
+def user_of(parsed: ParsedFlags) -> User | None:
     """The user to authenticate as. Prompts for a missing password."""
-    return None if given["auth-jwt-token"] else user_from(given["user"], given["password"], "Password: ")
+    return None if parsed["auth-jwt-token"] else parse_user(parsed["user"], parsed["password"], "Password: ")
 
 
-def user_from(text: str, password: str, prompt: str) -> User | None:
+def parse_user(text: str, password: str, prompt: str) -> User | None:
     """Parse `NAME:PASSWORD`, or only a name if the password is given separately."""
     if not text:
         return None
@@ -97,24 +98,24 @@ def user_from(text: str, password: str, prompt: str) -> User | None:
         return User(text, password)
     name, colon, password = text.partition(":")
     if not colon:
-        from kvorum.ctl.text.stdin import ask
+        from kvorum.ctl.text.stdin import prompt_password
 
-        password = ask(prompt)
+        password = prompt_password(prompt)
     return User(name, password) if password else None
 
 
-def say_settings(given: ParsedFlags, flags: tuple[Flag, ...]) -> None:
+def print_settings(parsed: ParsedFlags, flags: tuple[Flag, ...]) -> None:
     """Print the effective settings for --debug, without secrets."""
     for flag in sorted(flags):
-        value = given[flag.name]
+        value = parsed[flag.name]
         if flag.name in ("password", "auth-jwt-token") and value:
             value = "********"
         elif flag.name in ("user", "keyspace-user") and ":" in value:
             value = value.partition(":")[0] + ":********"
-        sys.stderr.write(f"{variable(flag)}={shown(flag, value)}\n")
+        sys.stderr.write(f"{env_variable(flag)}={format_flag_value(flag, value)}\n")
 
 
-def shown(flag: Flag, value: object) -> str:
+def format_flag_value(flag: Flag, value: object) -> str:
     """A flag's value in command-line syntax."""
     if isinstance(value, bool):
         return "true" if value else "false"

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 M = TypeVar("M", bound="Message")
 
-MANY: Final = 300
+MAX_PLAIN_ITEMS: Final = 300
 """Beyond this many repeated items, importing protobuf and parsing with it is faster."""
 
 
@@ -55,8 +55,8 @@ class Plain:
 
     FIELDS: ClassVar[dict[int, Field]]
 
-    def __init__(self, **given: Any) -> None:
-        for name, value in given.items():
+    def __init__(self, **values: Any) -> None:
+        for name, value in values.items():
             assert hasattr(type(self), name), name
             setattr(self, name, value)
 
@@ -64,25 +64,25 @@ class Plain:
         return name in vars(self)
 
     def ListFields(self) -> list[tuple[Field, Any]]:
-        found = [(field, vars(self).get(field.name)) for field in self.FIELDS.values()]
-        return [(field, value) for field, value in found if value]
+        pairs = [(field, vars(self).get(field.name)) for field in self.FIELDS.values()]
+        return [(field, value) for field, value in pairs if value]
 
     def SerializeToString(self) -> bytes:
         parts = []
         for field, value in self.ListFields():
-            for one in value if field.repeated else (value,):
-                if isinstance(one, int):
-                    parts += [varint(field.number << 3), varint(one)]
+            for item in value if field.repeated else (value,):
+                if isinstance(item, int):
+                    parts += [varint(field.number << 3), varint(item)]
                 else:
-                    data = _written(one)
+                    data = _encode_field(item)
                     parts += [varint(field.number << 3 | 2), varint(len(data)), data]
         return b"".join(parts)
 
     @classmethod
     def FromString(cls, data: bytes) -> Self:
-        made = cls()
-        made.ParseFromString(data)
-        return made
+        message = cls()
+        message.ParseFromString(data)
+        return message
 
     def ParseFromString(self, data: bytes) -> None:
         """Raises DecodeError."""
@@ -92,44 +92,46 @@ class Plain:
             raise DecodeError("truncated or overlong varint") from None
 
     def _parse(self, data: bytes) -> None:
-        at = 0
-        while at < len(data):
-            tag, at = read_varint(data, at)
+        offset = 0
+        while offset < len(data):
+            tag, offset = read_varint(data, offset)
             field = self.FIELDS.get(tag >> 3)
             if tag & 7 == 0:
-                number, at = read_varint(data, at)
+                number, offset = read_varint(data, offset)
                 if field is not None and issubclass(field.kind, int):
                     signed = field.kind is int and number >> 63
                     setattr(self, field.name, field.kind(number - (1 << 64) if signed else number))
             elif tag & 7 == 2:
-                size, at = read_varint(data, at)
-                part, at = data[at : at + size], at + size
+                size, offset = read_varint(data, offset)
+                part, offset = data[offset : offset + size], offset + size
                 if field is None or issubclass(field.kind, int):
                     continue
                 if not field.repeated:
-                    setattr(self, field.name, _read(field.kind, part, vars(self).get(field.name)))
-                elif len(items := vars(self).setdefault(field.name, [])) < MANY:
-                    items.append(_read(field.kind, part))
+                    setattr(self, field.name, _decode_field(field.kind, part, vars(self).get(field.name)))
+                elif len(items := vars(self).setdefault(field.name, [])) < MAX_PLAIN_ITEMS:
+                    items.append(_decode_field(field.kind, part))
                 else:
-                    vars(self).update((one.name, value) for one, value in _protobuf(self, data).ListFields())
+                    vars(self).update(
+                        (descriptor.name, value) for descriptor, value in _parse_with_protobuf(self, data).ListFields()
+                    )
                     return
             elif tag & 7 in (1, 5):
-                at += 8 if tag & 7 == 1 else 4
+                offset += 8 if tag & 7 == 1 else 4
             else:
                 raise DecodeError("unknown wire type")
-        if at > len(data):
+        if offset > len(data):
             raise DecodeError("truncated message")
 
 
-def _written(value: Any) -> bytes:
+def _encode_field(value: Any) -> bytes:
     if isinstance(value, str):
         return value.encode()
     data: bytes = value if isinstance(value, bytes) else value.SerializeToString()
     return data
 
 
-def _read(kind: type, data: bytes, before: Any = None) -> Any:
-    """Decode a string, bytes or message field. A message is merged into `before`, if given."""
+def _decode_field(kind: type, data: bytes, existing: Any = None) -> Any:
+    """Decode a string, bytes or message field. A message is merged into `existing`, if given."""
     if kind is bytes:
         return data
     if kind is str:
@@ -137,21 +139,21 @@ def _read(kind: type, data: bytes, before: Any = None) -> Any:
             return data.decode()
         except UnicodeDecodeError as error:
             raise DecodeError(f"invalid UTF-8 in a string: {error}") from None
-    message = before or kind()
+    message = existing or kind()
     message.ParseFromString(data)
     return message
 
 
-def _protobuf(message: Any, data: bytes) -> Any:
+def _parse_with_protobuf(message: Any, data: bytes) -> Any:
     from kvorum.pb import rpc_pb2
 
     return getattr(rpc_pb2, type(message).__name__).FromString(data)
 
 
-def whole(message: M) -> M:
+def to_protobuf(message: M) -> M:
     """Convert to a real protobuf message, for nesting in another."""
-    made: M = _protobuf(message, message.SerializeToString())
-    return made
+    converted: M = _parse_with_protobuf(message, message.SerializeToString())
+    return converted
 
 
 if not TYPE_CHECKING:
@@ -160,16 +162,16 @@ if not TYPE_CHECKING:
         """Create a message class on first access."""
         if name not in TYPES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        fields, more = {}, {}
+        fields, attributes = {}, {}
         for number, part in enumerate(TYPES[name].split(), 1):
             if "=" in part:
                 constant, _, value = part.partition("=")
-                more[constant] = int(value)
+                attributes[constant] = int(value)
                 continue
             field, _, kind = part.partition(":")
             repeated, kind = kind.endswith("*"), kind.removesuffix("*")
-            found = KINDS.get(kind) or globals().get(kind) or __getattr__(kind)
-            fields[number] = Field(number, field, found, repeated)
-            more[field] = () if repeated else found()
-        made = globals()[name] = type(name, (Plain,), {"FIELDS": fields, **more})
-        return made
+            field_type = KINDS.get(kind) or globals().get(kind) or __getattr__(kind)
+            fields[number] = Field(number, field, field_type, repeated)
+            attributes[field] = () if repeated else field_type()
+        message_class = globals()[name] = type(name, (Plain,), {"FIELDS": fields, **attributes})
+        return message_class

@@ -29,13 +29,13 @@ def build(module: dict[str, Any], file: bytes) -> None:
 
 def is_repeated(field: Any) -> bool:
     """Whether a field is repeated. protobuf 6.31 added a property for this and deprecated `label`."""
-    said = getattr(field, "is_repeated", None)
-    return bool(said if said is not None else field.label == field.LABEL_REPEATED)
+    flag = getattr(field, "is_repeated", None)
+    return bool(flag if flag is not None else field.label == field.LABEL_REPEATED)
 
 
 def _message_class(descriptor: Any, module: str) -> Any:
-    made = GetMessageClass(descriptor)
-    made.__module__ = module
+    message_class = GetMessageClass(descriptor)
+    message_class.__module__ = module
     for nested in descriptor.nested_types:
-        setattr(made, nested.name, _message_class(nested, module))
-    return made
+        setattr(message_class, nested.name, _message_class(nested, module))
+    return message_class

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-SHORT: Final = 1 << 11
+TABLE_SIZE: Final = 1 << 11
 """The size of the `VARINT` table."""
 
 _LAST: Final = [bytes((n,)) for n in range(128)]
@@ -10,27 +10,27 @@ _NOT_LAST: Final = [bytes((n | 128,)) for n in range(128)]
 
 # A table lookup takes 0.03 us, against 0.3 us for a loop. The table is small because unbatched requests find it cold in
 # the CPU caches.
-VARINT: Final = _LAST + [low + high for high in _LAST[1 : SHORT >> 7] for low in _NOT_LAST]
+VARINT: Final = _LAST + [low + high for high in _LAST[1 : TABLE_SIZE >> 7] for low in _NOT_LAST]
 
 
 def varint(number: int) -> bytes:
     """The base-128 varint of an int64 or uint64; a negative number takes ten bytes (protobuf encoding, int64)."""
-    if 0 <= number < SHORT:
+    if 0 <= number < TABLE_SIZE:
         return VARINT[number]
     if number < 0:
         number += 1 << 64
-    if number < SHORT << 7:
+    if number < TABLE_SIZE << 7:
         return _NOT_LAST[number & 127] + VARINT[number >> 7]
     return _NOT_LAST[number & 127] + _NOT_LAST[number >> 7 & 127] + varint(number >> 14)
 
 
-def read_varint(data: bytes, at: int) -> tuple[int, int]:
+def read_varint(data: bytes, offset: int) -> tuple[int, int]:
     """The uint64 at an offset, and the offset after it. Raises IndexError if it is truncated or exceeds ten bytes."""
     number = shift = 0
-    while (byte := data[at]) >= 0x80:
+    while (byte := data[offset]) >= 0x80:
         number |= (byte & 0x7F) << shift
         shift += 7
-        at += 1
+        offset += 1
         if shift > 63:
             raise IndexError("varint exceeds ten bytes")
-    return (number | byte << shift) & 0xFFFF_FFFF_FFFF_FFFF if shift else byte, at + 1
+    return (number | byte << shift) & 0xFFFF_FFFF_FFFF_FFFF if shift else byte, offset + 1

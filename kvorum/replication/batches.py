@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchResponse
 from kvorum.pb.varint import read_varint
-from kvorum.replication.interfaces import Connection, Diverged, Interrupted
+from kvorum.replication.interfaces import Connection, Diverged, TransientError
 
 BATCH_BYTES: Final = 65_000
 """Fits a member's HTTP/2 stream window, so that an upload needs no round trip."""
@@ -29,26 +29,26 @@ class Batch(NamedTuple):
     data: bytes
 
 
-class Events:
+class RawWatchResponse:
     """The events of one serialized WatchResponse. It can be huge, so only events at batch boundaries are parsed."""
 
     def __init__(self, response: bytes) -> None:
         self.response = response
         self.size = size = len(response)
-        at = 0
-        while at < size and (tag := response[at]) != _EVENTS_TAG:
-            number, at = read_varint(response, at + 1)
-            at += number if tag & 7 == 2 else 0
-        self._offsets = offsets = array("Q", (at,))
-        while at < size and response[at] == _EVENTS_TAG:
-            number, at = read_varint(response, at + 1)
-            at += number
-            offsets.append(at)
-        self.head = WatchResponse.FromString(response[: offsets[0]] + response[at:])
+        offset = 0
+        while offset < size and (tag := response[offset]) != _EVENTS_TAG:
+            number, offset = read_varint(response, offset + 1)
+            offset += number if tag & 7 == 2 else 0
+        self._offsets = offsets = array("Q", (offset,))
+        while offset < size and response[offset] == _EVENTS_TAG:
+            number, offset = read_varint(response, offset + 1)
+            offset += number
+            offsets.append(offset)
+        self.head = WatchResponse.FromString(response[: offsets[0]] + response[offset:])
         """The other fields."""
         self.count = len(offsets) - 1
-        self.first = self._revision(0) if self.count else 0
-        self.last = self._revision(self.count - 1) if self.count > 1 else self.first
+        self.first = self._revision_at(0) if self.count else 0
+        self.last = self._revision_at(self.count - 1) if self.count > 1 else self.first
 
     def batches(self, after: int, max_bytes: int) -> Iterator[Batch]:
         """The revisions above `after`."""
@@ -56,45 +56,45 @@ class Events:
         if self.first > after and self.size <= max_bytes and self.count <= BATCH_EVENTS:
             yield Batch(self.first, self.last, self.count, self.response[offsets[0] : offsets[-1]])
             return
-        start = self._end_of(after)
+        start = self._index_after(after)
         while start < self.count:
-            first = self._revision(start)
+            first = self._revision_at(start)
             end = min(start + BATCH_EVENTS, bisect_right(offsets, offsets[start] + max_bytes) - 1)
             if end < self.count:
-                end = self._end_of(max(first, self._revision(end) - 1), end)
-            yield Batch(first, self._revision(end - 1), end - start, self.response[offsets[start] : offsets[end]])
+                end = self._index_after(max(first, self._revision_at(end) - 1), end)
+            yield Batch(first, self._revision_at(end - 1), end - start, self.response[offsets[start] : offsets[end]])
             start = end
 
     def up_to(self, revision: int) -> WatchResponse:
         """The parsed events of this revision and earlier ones."""
-        return WatchResponse.FromString(self.response[self._offsets[0] : self._offsets[self._end_of(revision)]])
+        return WatchResponse.FromString(self.response[self._offsets[0] : self._offsets[self._index_after(revision)]])
 
-    def _end_of(self, revision: int, guess: int = 0) -> int:
-        if self._revision(guess) > revision and (not guess or self._revision(guess - 1) <= revision):
+    def _index_after(self, revision: int, guess: int = 0) -> int:
+        if self._revision_at(guess) > revision and (not guess or self._revision_at(guess - 1) <= revision):
             return guess
-        return bisect_right(range(self.count), revision, key=self._revision)
+        return bisect_right(range(self.count), revision, key=self._revision_at)
 
-    def _revision(self, index: int) -> int:
+    def _revision_at(self, index: int) -> int:
         event = self.response[self._offsets[index] : self._offsets[index + 1]]
         return WatchResponse.FromString(event).events[0].kv.mod_revision
 
 
-class Overtaken(Diverged):
+class SourceCompacted(Diverged):
     """The revisions that the replica needs are compacted."""
 
     def __init__(self, compact_revision: int) -> None:
         super().__init__(f"the source has compacted its history up to revision {compact_revision}, past the replica")
 
 
-async def watch_all(connection: Connection, path: str, start: int) -> AsyncGenerator[Events]:
+async def watch_all(connection: Connection, path: str, start: int) -> AsyncGenerator[RawWatchResponse]:
     """All events from a revision on. It never requests fragments, which take etcd quadratic time."""
     request = WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=start)
     async with aclosing(connection.watch(path, request)) as responses:
         async for response in responses:
-            events = Events(response)
+            events = RawWatchResponse(response)
             if events.count:
                 yield events
             elif events.head.compact_revision:
-                raise Overtaken(events.head.compact_revision)
+                raise SourceCompacted(events.head.compact_revision)
             elif events.head.canceled:
-                raise Interrupted(f"the watch was cancelled: {events.head.cancel_reason}")
+                raise TransientError(f"the watch was cancelled: {events.head.cancel_reason}")

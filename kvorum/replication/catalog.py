@@ -16,9 +16,9 @@ from kvorum.pb.operator_pb2 import (
     ListRequest,
     Settings,
 )
-from kvorum.replication.etcd import unimplemented
-from kvorum.replication.interfaces import Connection, Host, ReplicationError, Unsuitable, retried
-from kvorum.replication.keyspace import Keyspace
+from kvorum.replication.etcd import is_unimplemented
+from kvorum.replication.interfaces import Connection, Host, ReplicationError, WrongRole, with_retries
+from kvorum.replication.operator_client import OperatorClient
 
 CREATE: Final = Method(methods.OPERATOR_CREATE, CreateRequest, Description)
 
@@ -26,58 +26,63 @@ SERVING: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
 _PREFERRED: Final = (*SERVING, CatalogEntry.REPLICA, CatalogEntry.RETIRED, CatalogEntry.IMPORTING)
 
 
-class Keyspaces:
+class CatalogClient:
     """One cluster's named keyspaces."""
 
     def __init__(self, connection: Connection, host: Host) -> None:
         self.connection = connection
         self._host = host
 
-    def open(self, entry: CatalogEntry) -> Keyspace:
-        """The operator service of a copy."""
-        return Keyspace(self.connection.in_keyspace(entry.id))
+    def open(self, entry: CatalogEntry) -> OperatorClient:
+        """An operator client for one copy."""
+        return OperatorClient(self.connection.in_keyspace(entry.id))
 
     async def catalog(self, *names: str) -> Catalog:
-        """All copies with these names, or all keyspaces. The copy that a name stands for comes before its others."""
-        request, whole = ListRequest(names=names, usage=True), Catalog()
+        """All copies with these names, or all keyspaces. A name's preferred copy comes first."""
+        request, merged = ListRequest(names=names, usage=True), Catalog()
         try:
             while True:
-                page = await retried(lambda: self.connection.call(LIST, request))
-                whole.MergeFrom(page)
+                page = await with_retries(lambda: self.connection.call(LIST, request))
+                merged.MergeFrom(page)
                 if not page.more:
                     break
                 request.after_id = page.keyspaces[-1].entry.id
         except ReplicationError as error:
-            raise Unsuitable(keyspaces.UNSUPPORTED) if unimplemented(error) else error from None
-        whole.keyspaces.sort(
-            key=lambda one: (one.entry.name, _PREFERRED.index(one.entry.state), -one.entry.epoch, -one.header.revision)
+            raise WrongRole(keyspaces.UNSUPPORTED) if is_unimplemented(error) else error from None
+        merged.keyspaces.sort(
+            key=lambda keyspace: (
+                keyspace.entry.name,
+                _PREFERRED.index(keyspace.entry.state),
+                -keyspace.entry.epoch,
+                -keyspace.header.revision,
+            )
         )
-        return whole
+        return merged
 
     async def copies(self, name: str, *states: int) -> list[CatalogEntry]:
         """The copies of a name in these states."""
-        return [one.entry for one in (await self.catalog(name)).keyspaces if one.entry.state in states]
+        return [keyspace.entry for keyspace in (await self.catalog(name)).keyspaces if keyspace.entry.state in states]
 
     async def find(self, name: str) -> Description:
-        """The copy that a name stands for."""
-        if not (found := (await self.catalog(name)).keyspaces):
-            raise Unsuitable(f'keyspace "{name}" does not exist at {",".join(self.connection.endpoints)}')
-        return found[0]
+        """The preferred copy with this name."""
+        if not (copies := (await self.catalog(name)).keyspaces):
+            raise WrongRole(f'keyspace "{name}" does not exist at {",".join(self.connection.endpoints)}')
+        return copies[0]
 
     async def create(self, name: str, settings: Settings, lineage: int, *, importing: bool = False) -> Description:
         """Creates a copy exactly once, although the request may be repeated."""
         nonce = self._host.new_id() >> 32
         request = CreateRequest(name=name, nonce=nonce, lineage=lineage, settings=settings, importing=importing)
         try:
-            return await retried(lambda: self.connection.call(CREATE, request))
+            return await with_retries(lambda: self.connection.call(CREATE, request))
         except ReplicationError as error:
             if error.status == errors.NO_SPACE:
                 raise ReplicationError("the cluster has a NOSPACE alarm: free disk space, and disarm it") from None
             if error.status != errors.KEYSPACE_EXISTS:
-                raise Unsuitable(keyspaces.UNSUPPORTED) if unimplemented(error) else error from None
-        for one in (await self.catalog(name)).keyspaces:
-            if one.entry.id >> 32 == nonce:
-                return one
+                raise WrongRole(keyspaces.UNSUPPORTED) if is_unimplemented(error) else error from None
+        for keyspace in (await self.catalog(name)).keyspaces:
+            if keyspace.entry.id >> 32 == nonce:
+                return keyspace
         raise already_exists(name)
 
     async def delete(self, entry: CatalogEntry) -> None:
@@ -91,4 +96,4 @@ class Keyspaces:
 
 def already_exists(name: str) -> ReplicationError:
     """The error for a duplicate name."""
-    return Unsuitable(f'keyspace "{name}" already exists at the target')
+    return WrongRole(f'keyspace "{name}" already exists at the target')

@@ -10,20 +10,28 @@ from typing import Final, NamedTuple
 from kvorum import errors
 from kvorum.pb.operator_pb2 import CatalogEntry, Description, Progress, Users
 from kvorum.pb.rpc_pb2 import AlarmType
-from kvorum.replication.batches import Overtaken
+from kvorum.replication.batches import SourceCompacted
 from kvorum.replication.etcd import Source
-from kvorum.replication.interfaces import RETRY_S, Diverged, Host, ReplicationError, Unsuitable, retried, together
-from kvorum.replication.keyspace import Keyspace, state_name
+from kvorum.replication.interfaces import (
+    RETRY_DELAY_S,
+    Diverged,
+    Host,
+    ReplicationError,
+    WrongRole,
+    gather_or_cancel,
+    with_retries,
+)
+from kvorum.replication.operator_client import OperatorClient, state_name
 
 COMPARED_REVISIONS: Final = 16
 HISTORY_TIMEOUT_S: Final = 60.0
 COMPACTED_HISTORY_TIMEOUT_S: Final = 3.0
 RECHECK_S: Final = 1.0
 
-_FOREIGN: Final = "the replica was not seeded from this source, or the source was restored from a backup"
+_NOT_A_COPY_HINT: Final = "the replica was not seeded from this source, or the source was restored from a backup"
 
 
-class Pair(NamedTuple):
+class CheckedPair(NamedTuple):
     """A source and a replica that passed the checks."""
 
     source: Description
@@ -40,9 +48,9 @@ def auth_version(users: Users) -> tuple[int, bool]:
 def require_replica(entry: CatalogEntry) -> None:
     """Raises unless the target can be written to."""
     if entry.state != CatalogEntry.REPLICA and entry.name:
-        raise Unsuitable(f'the target keyspace "{entry.name}" is {state_name(entry)}, not a replica')
+        raise WrongRole(f'the target keyspace "{entry.name}" is {state_name(entry)}, not a replica')
     if entry.state != CatalogEntry.REPLICA:
-        raise Unsuitable(
+        raise WrongRole(
             f"the cluster at --endpoints is {state_name(entry)}, not a replica: "
             "seed one with `kvorumutl snapshot restore --replica`"
         )
@@ -53,7 +61,7 @@ def require_replica(entry: CatalogEntry) -> None:
 def require_source(entry: CatalogEntry) -> None:
     """Raises unless the source has the latest writes."""
     if entry.state not in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN):
-        raise Unsuitable(f'the source is in the state "{state_name(entry)}": --source must be the active cluster')
+        raise WrongRole(f'the source is in the state "{state_name(entry)}": --source must be the active cluster')
 
 
 def require_capacity(source: Description, replica: Description) -> None:
@@ -68,108 +76,118 @@ def require_capacity(source: Description, replica: Description) -> None:
         raise ReplicationError(f"the replica has a {AlarmType.Name(replica.alarms[0].alarm)} alarm")
 
 
-async def check_pair(source: Source, target: Keyspace, host: Host, *, thorough: bool = False) -> Pair:
+async def check_pair(source: Source, target: OperatorClient, host: Host, *, thorough: bool = False) -> CheckedPair:
     """Raises unless the replica can follow the source. Hashes are compared at first contact, or if `thorough`."""
     replica = await target.describe()
     while True:
         require_replica(replica.entry)
-        origin = await source.describe()
-        _check_descriptions(origin, replica, isinstance(source, Keyspace))
-        if origin.compact_revision <= replica.header.revision:
+        source_state = await source.describe()
+        _check_descriptions(source_state, replica, isinstance(source, OperatorClient))
+        if source_state.compact_revision <= replica.header.revision:
             break
         # A running replicator may already have received the compacted revisions.
         await asyncio.sleep(RECHECK_S if replica.entry.replicator else 0)
         before, replica = replica, await target.describe()
         if replica.header.revision == before.header.revision:
-            raise Overtaken(origin.compact_revision)
+            raise SourceCompacted(source_state.compact_revision)
     progress = replica.entry.progress
-    known = progress.verified_ms and progress.source_cluster_id == origin.header.cluster_id
+    was_verified = progress.verified_ms and progress.source_cluster_id == source_state.header.cluster_id
     has_history = replica.header.revision > max(1, replica.compact_revision)
-    comparable = max(1, origin.compact_revision) == max(1, replica.compact_revision)
+    comparable = max(1, source_state.compact_revision) == max(1, replica.compact_revision)
     verified = None
-    if comparable and (thorough or not known or not has_history):
+    if comparable and (thorough or not was_verified or not has_history):
         verified = await compare_hashes(source, target, replica.header.revision, replica.compact_revision, host)
-    if verified is None and (has_history or (not known and replica.header.revision > 1)):
+    if verified is None and (has_history or (not was_verified and replica.header.revision > 1)):
         try:
-            await retried(lambda: _compare_history(source, target, replica.header.revision, origin.compact_revision))
-        except Overtaken:
-            await asyncio.sleep(RETRY_S)
+            await with_retries(
+                lambda: _compare_history(source, target, replica.header.revision, source_state.compact_revision)
+            )
+        except SourceCompacted:
+            await asyncio.sleep(RETRY_DELAY_S)
             return await check_pair(source, target, host, thorough=thorough)
-    return Pair(origin, replica, verified)
+    return CheckedPair(source_state, replica, verified)
 
 
 def _check_descriptions(source: Description, replica: Description, is_kvorum: bool) -> None:
-    theirs, ours = source.entry, replica.entry
+    source_entry, replica_entry = source.entry, replica.entry
 
-    if theirs.id == ours.id if is_kvorum else source.header.cluster_id == replica.header.cluster_id:
+    if source_entry.id == replica_entry.id if is_kvorum else source.header.cluster_id == replica.header.cluster_id:
         raise ReplicationError("--source and --endpoints name the same cluster")
-    require_source(theirs)
-    if is_kvorum and ours.lineage not in (0, theirs.lineage):
-        raise Unsuitable(f"the source has another lineage: {_FOREIGN}")
-    if is_kvorum and theirs.epoch < ours.epoch:
-        raise Unsuitable(f"the source is at epoch {theirs.epoch}, and was replaced at epoch {ours.epoch}")
-    for name, there, here in (
+    require_source(source_entry)
+    if is_kvorum and replica_entry.lineage not in (0, source_entry.lineage):
+        raise WrongRole(f"the source has another lineage: {_NOT_A_COPY_HINT}")
+    if is_kvorum and source_entry.epoch < replica_entry.epoch:
+        raise WrongRole(f"the source is at epoch {source_entry.epoch}, and was replaced at epoch {replica_entry.epoch}")
+    for name, source_value, replica_value in (
         ("revision", source.header.revision, replica.header.revision),
         ("compact revision", source.compact_revision, replica.compact_revision),
         ("auth revision", source.users.revision, replica.users.revision),
     ):
-        if max(1, there) < here:
-            raise Diverged(f"the source's {name} {there} is below the replica's {here}: {_FOREIGN}")
+        if max(1, source_value) < replica_value:
+            raise Diverged(
+                f"the source's {name} {source_value} is below the replica's {replica_value}: {_NOT_A_COPY_HINT}"
+            )
     require_capacity(source, replica)
 
 
 async def compare_hashes(
-    source: Source, target: Keyspace, revision: int, compact_revision: int, host: Host
+    source: Source, target: OperatorClient, revision: int, compact_revision: int, host: Host
 ) -> Progress | None:
     """The hash that both sides have at a revision; None if they are not comparable right now. Raises Diverged."""
     # At the compact revision, servers return an error or the hash from before the compaction. 0 is the latest revision.
     requested = revision if revision > compact_revision else 0
     # The hash of a store without live keys includes rows that a compaction has yet to delete, so a mismatch must recur.
-    for pause_s in (0, RECHECK_S):
-        await asyncio.sleep(pause_s)
+    for delay_s in (0, RECHECK_S):
+        await asyncio.sleep(delay_s)
         try:
-            theirs, ours = await retried(lambda: together(source.hash(requested), target.hash(requested)))
+            source_hash, replica_hash = await with_retries(
+                lambda: gather_or_cancel(source.hash(requested), target.hash(requested))
+            )
         except ReplicationError as error:
             if error.status not in (errors.COMPACTED, errors.FUTURE_REV):
                 raise
             return None
-        if max(1, theirs.compact_revision) != max(1, ours.compact_revision):
+        if max(1, source_hash.compact_revision) != max(1, replica_hash.compact_revision):
             return None
-        if not requested and not theirs.header.revision == ours.header.revision == revision:
+        if not requested and not source_hash.header.revision == replica_hash.header.revision == revision:
             return None
-        if theirs.hash == ours.hash:
+        if source_hash.hash == replica_hash.hash:
             return Progress(
                 verified_ms=host.now_ms(),
                 verified_revision=revision,
-                verified_compact_revision=ours.compact_revision,
-                verified_hash=ours.hash,
+                verified_compact_revision=replica_hash.compact_revision,
+                verified_hash=replica_hash.hash,
             )
-    raise Diverged(f"HashKV at revision {revision} is {theirs.hash} at the source, but {ours.hash} here: {_FOREIGN}")
+    raise Diverged(
+        f"HashKV at revision {revision} is {source_hash.hash} at the source, but {replica_hash.hash} here: {_NOT_A_COPY_HINT}"
+    )
 
 
-async def _compare_history(source: Source, target: Keyspace, last: int, compacted: int) -> None:
+async def _compare_history(source: Source, target: OperatorClient, last: int, compacted: int) -> None:
     """Compares the replica's latest revisions. This is quick, and needs no equal compact revisions."""
     first = min(last, max(2, compacted + 1, last - COMPARED_REVISIONS + 1))
     partial = first == compacted
-    ours = None
+    replica_puts = None
     try:
         async with asyncio.timeout(COMPACTED_HISTORY_TIMEOUT_S if partial else HISTORY_TIMEOUT_S):
-            ours = await _last_puts(target, first, last)
-            if partial and not ours:
+            replica_puts = await _last_puts(target, first, last)
+            if partial and not replica_puts:
                 return  # the compaction may have removed the whole revision
-            theirs = await _last_puts(source, first, last)
+            source_puts = await _last_puts(source, first, last)
     except TimeoutError:
-        if partial and ours is None:
+        if partial and replica_puts is None:
             return  # the revision has no events left, or was bumped
-        raise ReplicationError(f"the source did not send revision {last}: it is overloaded, or {_FOREIGN}") from None
-    if ours != theirs:
-        raise Diverged(f"revisions {first} to {last} differ at the source: {_FOREIGN}")
+        raise ReplicationError(
+            f"the source did not send revision {last}: it is overloaded, or {_NOT_A_COPY_HINT}"
+        ) from None
+    if replica_puts != source_puts:
+        raise Diverged(f"revisions {first} to {last} differ at the source: {_NOT_A_COPY_HINT}")
 
 
-async def _last_puts(side: Source, first: int, last: int) -> dict[tuple[int, bytes], int]:
+async def _last_puts(cluster: Source, first: int, last: int) -> dict[tuple[int, bytes], int]:
     """Checksums of the keys that each revision left in place, which survive a compaction at that revision."""
     puts = {}
-    async with aclosing(side.watch(first)) as responses:
+    async with aclosing(cluster.watch(first)) as responses:
         async for events in responses:
             for event in events.up_to(last).events:
                 if event.kv.version:

@@ -10,10 +10,18 @@ from typing import Any, Final, NoReturn
 from kvorum import errors
 from kvorum.limits import MAX_NAME_BYTES
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Changes, Description, Progress, ReplicateRequest
-from kvorum.replication.checks import Pair
+from kvorum.replication.checks import CheckedPair
 from kvorum.replication.etcd import Source
-from kvorum.replication.interfaces import RETRY_S, TRIES, Diverged, Fenced, Host, Interrupted, ReplicationError
-from kvorum.replication.keyspace import Keyspace
+from kvorum.replication.interfaces import (
+    MAX_ATTEMPTS,
+    RETRY_DELAY_S,
+    Diverged,
+    Fenced,
+    Host,
+    ReplicationError,
+    TransientError,
+)
+from kvorum.replication.operator_client import OperatorClient
 
 FOLLOW: Final = "follow"
 CUTOVER: Final = "cutover"
@@ -29,13 +37,13 @@ _ENVELOPE_BYTES: Final = 128
 """More than the other fields of a ReplicateRequest."""
 
 
-async def is_running(target: Keyspace, entry: CatalogEntry) -> bool:
+async def is_replicator_alive(target: OperatorClient, entry: CatalogEntry) -> bool:
     """Whether the entry's replicator is alive, or was just replaced. It compares no clocks."""
-    for _ in range(round(TAKEOVER_S / RETRY_S) if entry.replicator else 0):
-        await asyncio.sleep(RETRY_S)
-        now = (await target.describe()).entry
-        if now != entry:
-            return bool(now.replicator)
+    for _ in range(round(TAKEOVER_S / RETRY_DELAY_S) if entry.replicator else 0):
+        await asyncio.sleep(RETRY_DELAY_S)
+        current = (await target.describe()).entry
+        if current != entry:
+            return bool(current.replicator)
     return False
 
 
@@ -47,7 +55,7 @@ def already_running(entry: CatalogEntry) -> ReplicationError:
 class Claim:
     """Writes to a claimed replica, and tracks its revisions."""
 
-    def __init__(self, target: Keyspace, claimed: Description, max_request_bytes: int, host: Host) -> None:
+    def __init__(self, target: OperatorClient, claimed: Description, max_request_bytes: int, host: Host) -> None:
         self.target = target
         self.entry = claimed.entry
         self.revision = claimed.header.revision
@@ -58,21 +66,25 @@ class Claim:
         self.max_bytes = max(1, min(CHUNK_BYTES, max_request_bytes - _ENVELOPE_BYTES))
         self.failed_writes = 0
         self._host = host
-        self._exclusive = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
         """Held while the version changes or chunks are staged."""
 
     @classmethod
-    async def take(cls, source: Source, target: Keyspace, pair: Pair, command: str, host: Host) -> Claim:
+    async def acquire(
+        cls, source: Source, target: OperatorClient, pair: CheckedPair, command: str, host: Host
+    ) -> Claim:
         """Links the source if necessary, and fences the previous replicator."""
         origin = pair.source.entry
-        if isinstance(source, Keyspace) and not origin.lineage:
+        if isinstance(source, OperatorClient) and not origin.lineage:
             ids = {"new_id": host.new_id(), "lineage": host.new_id()}
-            origin = (await source.change(origin, ChangeRequest.LINK, lambda now: bool(now.lineage), **ids)).entry
+            origin = (
+                await source.change(origin, ChangeRequest.LINK, lambda current: bool(current.lineage), **ids)
+            ).entry
         name = f"{command} on {host.name}, run {host.new_id() & 0xFFFFFFFF:08x}"
         claimed = await target.change(
             pair.replica.entry,
             ChangeRequest.CLAIM,
-            lambda now: now.replicator == name and now.version == pair.replica.entry.version + 1,
+            lambda current: current.replicator == name and current.version == pair.replica.entry.version + 1,
             replicator=name,
             lineage=origin.lineage,
             epoch=origin.epoch,
@@ -81,12 +93,14 @@ class Claim:
         claim.progress.source_cluster_id = pair.source.header.cluster_id
         return claim
 
-    async def change(self, action: ChangeRequest.Action, done: Callable[[CatalogEntry], bool], **fields: Any) -> None:
-        """`Keyspace.change`, keeping the claim."""
-        async with self._exclusive:
+    async def change(
+        self, action: ChangeRequest.Action, is_applied: Callable[[CatalogEntry], bool], **fields: Any
+    ) -> None:
+        """`OperatorClient.change`, keeping the claim."""
+        async with self._write_lock:
             version = self.entry.version + 1
             changed = await self.target.change(
-                self.entry, action, lambda now: now.version == version and done(now), **fields
+                self.entry, action, lambda current: current.version == version and is_applied(current), **fields
             )
             self.entry = changed.entry
 
@@ -103,21 +117,21 @@ class Claim:
         `previous` write, but retried only after it."""
         if previous is not None and len(data) > self.max_bytes:
             await previous
-        for tried in range(1, TRIES + 1):
+        for attempt in range(1, MAX_ATTEMPTS + 1):
             try:
-                return self._note(await self._replicate(data))
+                return self._update_revisions(await self._replicate(data))
             except ReplicationError as error:
                 if error.status == errors.DIVERGED:
                     raise Diverged("the source's events do not match the replica's keys") from None
                 self.failed_writes += 1
                 rejected = error.status in (errors.ENTRY_CHANGED, errors.OUT_OF_SEQUENCE)
-                if not rejected and not isinstance(error, Interrupted):
+                if not rejected and not isinstance(error, TransientError):
                     raise
-                if tried == TRIES:
-                    raise Interrupted(str(error)) from None
+                if attempt == MAX_ATTEMPTS:
+                    raise TransientError(str(error)) from None
             if previous is not None:
                 await previous
-            await asyncio.sleep(RETRY_S * (tried - 1))
+            await asyncio.sleep(RETRY_DELAY_S * (attempt - 1))
             await self.refresh()
             if 0 < last <= self.revision:
                 break
@@ -125,15 +139,15 @@ class Claim:
 
     async def refresh(self) -> Description:
         """Describes the replica. Raises Fenced."""
-        async with self._exclusive:
-            now = await self.target.describe()
-            if (now.entry.id, now.entry.version) != (self.entry.id, self.entry.version):
+        async with self._write_lock:
+            current = await self.target.describe()
+            if (current.entry.id, current.entry.version) != (self.entry.id, self.entry.version):
                 raise Fenced("another replica command has taken over the replica")
-        self._note(now)
-        return now
+        self._update_revisions(current)
+        return current
 
     async def _replicate(self, data: bytes) -> Description:
-        async with self._exclusive:
+        async with self._write_lock:
             request = ReplicateRequest(id=self.entry.id, version=self.entry.version)
             if len(data) > self.max_bytes:
                 request.total_bytes, request.checksum = len(data), zlib.crc32(data)
@@ -144,22 +158,21 @@ class Claim:
         request.data = data
         return await self.target.replicate(request)
 
-    def _note(self, description: Description) -> None:
+    def _update_revisions(self, description: Description) -> None:
         self.revision = max(self.revision, description.header.revision)
         self.compact_revision = max(self.compact_revision, description.compact_revision)
 
-    async def report(self) -> None:
-        """Stores the progress in the entry."""
+    async def report_progress(self) -> None:
         self.progress.reported_ms = self._host.now_ms()
         self.progress.source_revision = max(self.progress.source_revision, self.revision)
         await self.send(Changes(progress=self.progress))
 
-    async def heartbeats(self) -> NoReturn:
+    async def send_heartbeats(self) -> NoReturn:
         """Reports until fenced."""
         while True:
             try:
-                await self.report()
-            except Interrupted as error:
+                await self.report_progress()
+            except TransientError as error:
                 self._host.log(f"Cannot report progress: {error}")
             await asyncio.sleep(HEARTBEAT_S)
 
@@ -173,7 +186,7 @@ class Claim:
                 self.entry = entry
                 if isinstance(cause, Diverged):
                     self.progress.error = str(cause)
-                await self.report()
-                await self.change(ChangeRequest.CLAIM, lambda now: not now.replicator)
+                await self.report_progress()
+                await self.change(ChangeRequest.CLAIM, lambda current: not current.replicator)
         except (ReplicationError, TimeoutError) as error:
             self._host.log(f"Cannot release the replica: {str(error) or 'timed out'}")

@@ -15,10 +15,17 @@ from kvorum.client.transport.endpoints import parse_endpoint
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, DescribeRequest, Description, Users
-from kvorum.replication.batches import Events, watch_all
-from kvorum.replication.interfaces import Connection, Interrupted, ReplicationError, cancel, retried, together
-from kvorum.replication.keyspace import DESCRIBE, Keyspace
-from kvorum.replication.shutdown import listening
+from kvorum.replication.batches import RawWatchResponse, watch_all
+from kvorum.replication.interfaces import (
+    Connection,
+    ReplicationError,
+    TransientError,
+    cancel_and_wait,
+    gather_or_cancel,
+    with_retries,
+)
+from kvorum.replication.operator_client import DESCRIBE, OperatorClient
+from kvorum.replication.shutdown import listening_endpoints
 
 RESPONSE_REVISIONS: Final = 1000
 """etcd sends a watcher that is behind at most this many revisions per scan of its history."""
@@ -26,7 +33,7 @@ SCAN_BYTES: Final = 32 << 20
 SCAN_WATCHES: Final = 16
 """Limits on the watches that share one scan."""
 
-LEASE_CALLS: Final = 64
+MAX_LEASE_CALLS: Final = 64
 """Concurrent LeaseTimeToLive calls."""
 COMPACTED_TIMEOUT_S: Final = 10.0
 
@@ -40,17 +47,16 @@ USERS_CHANGED: Final = (
 )
 
 
-def unimplemented(error: ReplicationError) -> bool:
-    """Whether the server lacks the method."""
+def is_unimplemented(error: ReplicationError) -> bool:
     return error.status is not None and error.status.code == Code.UNIMPLEMENTED
 
 
-class Etcd:
-    """Offers the source methods of `Keyspace`. Its descriptions have an empty catalog entry."""
+class EtcdSource:
+    """Offers the source methods of `OperatorClient`. Its descriptions have an empty catalog entry."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._compacted = -1
+        self._known_compact_revision = -1
         self._auth = Users()
         self._leader: str | None = None
         self._quotas: dict[str, int] = {}
@@ -58,23 +64,23 @@ class Etcd:
 
     async def position(self) -> Description:
         """The header and compact revision, linearizable."""
-        return await retried(self._position)
+        return await with_retries(self._position)
 
     async def _position(self) -> Description:
-        request = rpc.RangeRequest(key=b"\0", revision=max(1, self._compacted), count_only=True)
+        request = rpc.RangeRequest(key=b"\0", revision=max(1, self._known_compact_revision), count_only=True)
         try:
             reply = await self._connection.call(api.RANGE, request)
         except ReplicationError as error:
             if error.status not in (errors.COMPACTED, errors.FUTURE_REV):
                 raise
-            self._compacted = await self._compact_revision() if error.status == errors.COMPACTED else -1
+            self._known_compact_revision = await self._compact_revision() if error.status == errors.COMPACTED else -1
             request.revision = 0
             reply = await self._connection.call(api.RANGE, request)
-        return Description(header=reply.header, compact_revision=self._compacted)
+        return Description(header=reply.header, compact_revision=self._known_compact_revision)
 
     async def _compact_revision(self) -> int:
         """Only a cancelled watch returns it without a scan of the store."""
-        request = rpc.WatchCreateRequest(key=b"\0", start_revision=max(1, self._compacted))
+        request = rpc.WatchCreateRequest(key=b"\0", start_revision=max(1, self._known_compact_revision))
         try:
             async with (
                 asyncio.timeout(COMPACTED_TIMEOUT_S),
@@ -84,11 +90,11 @@ class Etcd:
                     pass
                 return revision
         except TimeoutError:
-            raise Interrupted("the source did not report its compact revision") from None
+            raise TransientError("the source did not report its compact revision") from None
 
     async def describe(self) -> Description:
         """The position, size, auth revision and alarms."""
-        return await retried(self._describe)
+        return await with_retries(self._describe)
 
     async def _describe(self) -> Description:
         alarms = await self._connection.call(api.ALARM, rpc.AlarmRequest(action=rpc.AlarmRequest.GET))
@@ -100,14 +106,14 @@ class Etcd:
 
     async def auth_status(self) -> Users:
         """The auth revision, and whether authentication is enabled. The call is an entry in etcd's Raft log."""
-        return await retried(self._auth_status)
+        return await with_retries(self._auth_status)
 
     async def _auth_status(self) -> Users:
         try:
             status = await self._connection.call(api.AUTH_STATUS, rpc.AuthStatusRequest())
             return Users(revision=status.authRevision, enabled=status.enabled)
         except ReplicationError as error:
-            if not unimplemented(error):
+            if not is_unimplemented(error):
                 raise
         # etcd 3.4. Disabling authentication raises the revision; enabling it does not.
         revision = int(await self._connection.metric("etcd_debugging_auth_revision"))
@@ -126,25 +132,27 @@ class Etcd:
 
     async def hash(self, revision: int) -> rpc.HashKVResponse:
         """HashKV, which scans the store and stalls that member's writes, so a follower computes it if possible."""
-        call, member = self._connection.call, await self._follower()
+        call, member = self._connection.call, await self._follower_endpoint()
         reply = await call(api.HASH_KV, rpc.HashKVRequest(revision=revision), endpoint=member, timeout=None)
-        self._compacted = max(self._compacted, reply.compact_revision)  # a Range cannot detect 0 or 1
+        self._known_compact_revision = max(
+            self._known_compact_revision, reply.compact_revision
+        )  # a Range cannot detect 0 or 1
         return reply
 
-    async def _follower(self) -> str | None:
+    async def _follower_endpoint(self) -> str | None:
         """A configured endpoint of a voter that is not the leader, and has applied all earlier writes."""
         endpoints = self._connection.endpoints
         if len(endpoints) == 1:
             return None
-        for endpoint, status in zip(endpoints, await together(*map(self._status, endpoints)), strict=True):
+        for endpoint, status in zip(endpoints, await gather_or_cancel(*map(self._status, endpoints)), strict=True):
             if status is not None and not status.isLearner and status.leader not in (0, status.header.member_id):
-                with suppress(Interrupted):  # the next one may work
+                with suppress(TransientError):  # the next one may work
                     request = rpc.RangeRequest(key=b"\0", count_only=True)
                     await self._connection.call(api.RANGE, request, endpoint=endpoint)
                     return endpoint
         return None
 
-    async def watch(self, start: int) -> AsyncGenerator[Events]:
+    async def watch(self, start: int) -> AsyncGenerator[RawWatchResponse]:
         """All events from a revision on. Responses may overlap.
 
         etcd scans the whole backlog for each response, at most every 100 ms. All watchers share that scan, so a large
@@ -154,61 +162,60 @@ class Etcd:
             async with aclosing(watch_all(self._connection, methods.WATCH, start)) as responses:
                 async for events in responses:
                     yield events
-                    if len(_next_starts(events)) > 1:
+                    if len(_next_watch_starts(events)) > 1:
                         break
-            while len(starts := _next_starts(events)) > 1:
-                reads = deque(asyncio.create_task(self._first_response(one)) for one in starts)
+            while len(starts := _next_watch_starts(events)) > 1:
+                reads = deque(asyncio.create_task(self._first_response(watch_start)) for watch_start in starts)
                 try:
-                    for one in starts:
-                        if one > events.last + 1:
+                    for watch_start in starts:
+                        if watch_start > events.last + 1:
                             break
                         events = await reads.popleft()
                         yield events
                 finally:
-                    await cancel(reads)
+                    await cancel_and_wait(reads)
             start = events.last + 1
 
-    async def _first_response(self, start: int) -> Events:
+    async def _first_response(self, start: int) -> RawWatchResponse:
         async with aclosing(watch_all(self._connection, methods.WATCH, start)) as responses:
             return await anext(responses)
 
     async def may_have_v2(self) -> bool:
         """etcd 3.6 removed the v2 API."""
-        status = await retried(lambda: self._connection.call(api.STATUS, rpc.StatusRequest()))
+        status = await with_retries(lambda: self._connection.call(api.STATUS, rpc.StatusRequest()))
         return status.version.startswith(("3.4.", "3.5."))
 
     async def _members(self) -> rpc.MemberListResponse:
-        return await retried(lambda: self._connection.call(api.MEMBER_LIST, rpc.MemberListRequest()))
+        return await with_retries(lambda: self._connection.call(api.MEMBER_LIST, rpc.MemberListRequest()))
 
     async def member_ids(self) -> set[int]:
-        """The IDs of all members."""
         return {member.ID for member in (await self._members()).members}
 
     async def member_endpoints(self) -> list[str]:
         """A working endpoint of every member. An endpoint that never worked could not show that a member is stopped."""
         listed = await self._members()
         candidates = [url for member in listed.members for url in member.clientURLs] + list(self._connection.endpoints)
-        found: dict[int, str] = {}
+        endpoint_by_member: dict[int, str] = {}
         leader = 0
-        for endpoint, status in zip(candidates, await together(*map(self._status, candidates)), strict=True):
+        for endpoint, status in zip(candidates, await gather_or_cancel(*map(self._status, candidates)), strict=True):
             if status is not None and status.header.cluster_id == listed.header.cluster_id:
-                found.setdefault(status.header.member_id, endpoint)
+                endpoint_by_member.setdefault(status.header.member_id, endpoint)
                 leader = status.leader or leader
         if not listed.members or not all(member.ID for member in listed.members):
             raise ReplicationError("the source is a proxy: --source must name the members")
         for member in listed.members:
-            if member.ID not in found:
+            if member.ID not in endpoint_by_member:
                 raise ReplicationError(
                     f"the source's member {member.name or format(member.ID, 'x')} is unreachable, so the cutover could "
                     "not verify that it stops: start it, remove it, or add its address to --source"
                 )
-            if not member.isLearner and await _has_operator_service(self._connection, found[member.ID]):
+            if not member.isLearner and await _has_operator_service(self._connection, endpoint_by_member[member.ID]):
                 raise ReplicationError(
                     "the source is a kvorum cluster behind a proxy or in a rolling upgrade: "
                     "name its members in --source, and finish the upgrade"
                 )
-        self._leader = found.get(leader)
-        return list(found.values())
+        self._leader = endpoint_by_member.get(leader)
+        return list(endpoint_by_member.values())
 
     async def peer_endpoints(self, endpoints: Sequence[str]) -> list[str]:
         """One open peer port of each member that has one on the hosts of these endpoints. On another host, such as
@@ -219,7 +226,7 @@ class Etcd:
                 with suppress(ValueError):  # not an address that can be checked from here
                     if _host(url) in hosts:
                         peers[url] = member.ID
-        return list({peers[url]: url for url in await listening(self._connection, list(peers))}.values())
+        return list({peers[url]: url for url in await listening_endpoints(self._connection, list(peers))}.values())
 
     async def read_quotas(self, endpoints: Sequence[str], log: Callable[[str], None]) -> None:
         """Learns the members' quotas, and raises unless each has enough of it free."""
@@ -243,12 +250,12 @@ class Etcd:
 
     async def _statuses(self, endpoints: Iterable[str]) -> list[rpc.StatusResponse]:
         call = partial(self._connection.call, api.STATUS, rpc.StatusRequest())
-        return await together(*(retried(partial(call, endpoint=endpoint)) for endpoint in endpoints))
+        return await gather_or_cancel(*(with_retries(partial(call, endpoint=endpoint)) for endpoint in endpoints))
 
     async def _status(self, endpoint: str) -> rpc.StatusResponse | None:
         try:
             return await self._connection.call(api.STATUS, rpc.StatusRequest(), endpoint=endpoint)
-        except Interrupted:
+        except TransientError:
             return None
 
     async def freeze(self, attempt: Attempt) -> Description:
@@ -259,7 +266,7 @@ class Etcd:
         if final.users != users:
             raise ReplicationError(USERS_CHANGED)
         await self._require_free_quota()
-        final.leases.extend(await retried(self._leases))
+        final.leases.extend(await with_retries(self._leases))
         return final
 
     async def _leases(self) -> list[rpc.LeaseGrantRequest]:
@@ -273,10 +280,10 @@ class Etcd:
             for lease in listed:
                 reply = await call(api.TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=lease.ID), endpoint=member)
                 if reply.grantedTTL <= 0:
-                    raise Interrupted(f"the source did not report the TTL of lease {lease.ID:x}")
+                    raise TransientError(f"the source did not report the TTL of lease {lease.ID:x}")
                 leases.append(rpc.LeaseGrantRequest(ID=lease.ID, TTL=reply.grantedTTL))
 
-        await together(*(look_up() for _ in range(LEASE_CALLS)))
+        await gather_or_cancel(*(look_up() for _ in range(MAX_LEASE_CALLS)))
         return leases
 
     def is_frozen(self, description: Description, attempt: Attempt) -> bool:
@@ -289,10 +296,10 @@ class Etcd:
 
     async def _alarm(self, action: rpc.AlarmRequest.AlarmAction, attempt: Attempt) -> None:
         request = rpc.AlarmRequest(action=action, memberID=attempt.id, alarm=rpc.CORRUPT)
-        await retried(lambda: self._connection.call(api.ALARM, request))
+        await with_retries(lambda: self._connection.call(api.ALARM, request))
 
 
-Source = Keyspace | Etcd
+Source = OperatorClient | EtcdSource
 
 
 def corrupt_alarms(description: Description) -> list[int]:
@@ -303,16 +310,16 @@ def corrupt_alarms(description: Description) -> list[int]:
 async def open_source(connection: Connection) -> Source:
     """Detects the kind of source, and checks for the root role."""
     if await _has_operator_service(connection):
-        return Keyspace(connection)
-    await retried(lambda: connection.call(api.ROLE_LIST, rpc.AuthRoleListRequest()))
-    return Etcd(connection)
+        return OperatorClient(connection)
+    await with_retries(lambda: connection.call(api.ROLE_LIST, rpc.AuthRoleListRequest()))
+    return EtcdSource(connection)
 
 
 async def _has_operator_service(connection: Connection, endpoint: str | None = None) -> bool:
     try:
         await connection.call(DESCRIBE, DescribeRequest(), endpoint=endpoint)
     except ReplicationError as error:
-        if not unimplemented(error):
+        if not is_unimplemented(error):
             raise
         return False
     return True
@@ -322,7 +329,7 @@ def _host(endpoint: str) -> str:
     return parse_endpoint(endpoint).address.rpartition(":")[0]
 
 
-def _next_starts(events: Events) -> range:
+def _next_watch_starts(events: RawWatchResponse) -> range:
     """The start revisions of the watches that can share the next scan; none unless this response was full."""
     if events.last - events.first + 1 != RESPONSE_REVISIONS:
         return range(0)

@@ -6,22 +6,22 @@ import asyncio
 from typing import Final, NoReturn
 
 from kvorum.pb.operator_pb2 import CatalogEntry
-from kvorum.replication.checks import Pair, check_pair, require_replica
-from kvorum.replication.claim import FOLLOW, Claim, already_running, is_running
+from kvorum.replication.checks import CheckedPair, check_pair, require_replica
+from kvorum.replication.claim import FOLLOW, Claim, already_running, is_replicator_alive
 from kvorum.replication.etcd import Source, open_source
 from kvorum.replication.interfaces import (
     IN_PROGRESS,
-    RETRY_S,
+    RETRY_DELAY_S,
     Connection,
     Fenced,
     Host,
-    Interrupted,
     ReplicationError,
-    alongside,
+    TransientError,
+    run_with_background,
 )
-from kvorum.replication.keyspace import Keyspace
+from kvorum.replication.operator_client import OperatorClient
 from kvorum.replication.pipeline import Pipeline
-from kvorum.replication.session import Session
+from kvorum.replication.session import ReplicationSession
 from kvorum.replication.spool import Spool
 
 BACKOFF_MAX_S: Final = 2.0
@@ -30,7 +30,7 @@ BACKOFF_MAX_S: Final = 2.0
 class Follower:
     """One run of `replica follow`."""
 
-    def __init__(self, source: Connection, target: Keyspace, host: Host, spool: Spool | None = None) -> None:
+    def __init__(self, source: Connection, target: OperatorClient, host: Host, spool: Spool | None = None) -> None:
         """`spool` has the events since the snapshot, if this process has just seeded the replica."""
         self._spool = spool
         self._connection = source
@@ -48,22 +48,22 @@ class Follower:
         started = False
         while True:
             try:
-                entry = await self._wait_until_free()
+                entry = await self._wait_until_unclaimed()
                 if entry.state != CatalogEntry.REPLICA:
                     break
                 source = await open_source(self._connection)
                 if self._spool is None:
                     pair = await check_pair(source, self._target, self._host)
                 else:
-                    pair = Pair(await source.describe(), await self._target.describe(), None)
+                    pair = CheckedPair(await source.describe(), await self._target.describe(), None)
                 if pair.replica.entry.version == entry.version:
                     started = True
-                    await self._hold(source, pair)
+                    await self._claim_and_follow(source, pair)
             except Fenced:
                 if self.expects_takeover:
                     return
                 self._host.log("Another command has taken over the replica")
-            except Interrupted as error:
+            except TransientError as error:
                 if not started:
                     raise
                 await self._back_off(error, BACKOFF_MAX_S)
@@ -77,32 +77,32 @@ class Follower:
             require_replica(entry)
         self._host.log(f"The replica was promoted at epoch {entry.epoch}")
 
-    async def _wait_until_free(self) -> CatalogEntry:
+    async def _wait_until_unclaimed(self) -> CatalogEntry:
         logged = False
         while (entry := (await self._target.describe()).entry).state == CatalogEntry.REPLICA:
             if entry.attempt.phase not in IN_PROGRESS:
-                if not await is_running(self._target, entry):
+                if not await is_replicator_alive(self._target, entry):
                     break
                 if entry.replicator.startswith(FOLLOW):
                     raise already_running(entry)
             if not logged:
                 self._host.log("Waiting for a cutover. If it was interrupted, run `replica cutover` or `replica abort`")
                 logged = True
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RETRY_DELAY_S)
         return entry
 
-    async def _hold(self, source: Source, pair: Pair) -> None:
-        claim = self.claim = await Claim.take(source, self._target, pair, FOLLOW, self._host)
+    async def _claim_and_follow(self, source: Source, pair: CheckedPair) -> None:
+        claim = self.claim = await Claim.acquire(source, self._target, pair, FOLLOW, self._host)
         try:
-            await alongside(self._sessions(source, pair, claim), claim.heartbeats())
+            await run_with_background(self._run_sessions(source, pair, claim), claim.send_heartbeats())
         except (ReplicationError, asyncio.CancelledError) as error:
             await claim.release(error)
             raise
         finally:
             self.claim = None
 
-    async def _sessions(self, source: Source, pair: Pair | None, claim: Claim) -> NoReturn:
-        pause_s = RETRY_S / 4
+    async def _run_sessions(self, source: Source, pair: CheckedPair | None, claim: Claim) -> NoReturn:
+        delay_s = RETRY_DELAY_S / 4
         while True:
             revision = claim.revision
             try:
@@ -115,14 +115,14 @@ class Follower:
                 self._host.log(f"Following cluster {pair.source.header.cluster_id:x} from revision {claim.revision}")
                 pipeline = Pipeline(self._spool or source, claim.revision)
                 self._spool = None
-                session = Session(source, claim, pipeline, pair, self._host)
-                await session.run(alongside(session.maintain(), pipeline.read()))
-            except Interrupted as error:
+                session = ReplicationSession(source, claim, pipeline, pair, self._host)
+                await session.run(run_with_background(session.maintain(), pipeline.read()))
+            except TransientError as error:
                 pair = None
-                pause_s = RETRY_S / 4 if claim.revision > revision else min(2 * pause_s, BACKOFF_MAX_S)
-                await self._back_off(error, pause_s)
+                delay_s = RETRY_DELAY_S / 4 if claim.revision > revision else min(2 * delay_s, BACKOFF_MAX_S)
+                await self._back_off(error, delay_s)
 
-    async def _back_off(self, error: Interrupted, pause_s: float) -> None:
+    async def _back_off(self, error: TransientError, delay_s: float) -> None:
         self.interruptions += 1
         self._host.log(f"Retrying: {error}")
-        await asyncio.sleep(pause_s)
+        await asyncio.sleep(delay_s)

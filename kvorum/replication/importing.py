@@ -10,10 +10,10 @@ from typing import Final, NamedTuple, Protocol
 
 from kvorum import errors
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ChangeRequest, Changes, CreateRequest, Description, Settings
-from kvorum.replication.catalog import CREATE, SERVING, Keyspaces, already_exists
+from kvorum.replication.catalog import CREATE, SERVING, CatalogClient, already_exists
 from kvorum.replication.claim import TAKEOVER_S, Claim
 from kvorum.replication.cutover import LEASES_PER_WRITE
-from kvorum.replication.interfaces import Host, Interrupted, ReplicationError, retried
+from kvorum.replication.interfaces import Host, ReplicationError, TransientError, with_retries
 from kvorum.replication.ordered_writes import OrderedWrites
 from kvorum.replication.snapshot_file import SnapshotFile
 
@@ -29,7 +29,7 @@ MIN_RATE_BYTES: Final = 1 << 20
 """A slower import would look abandoned."""
 
 
-class Meter(Protocol):
+class ProgressMeter(Protocol):
     """A progress display."""
 
     def advance(self, amount: int) -> None:
@@ -39,22 +39,22 @@ class Meter(Protocol):
 class Importer(NamedTuple):
     """Imports the keyspace `name`. `meter` takes a label and the total."""
 
-    target: Keyspaces
+    target: CatalogClient
     name: str
     rate_bytes: int
-    meter: Callable[[str, int], AbstractContextManager[Meter]]
+    meter: Callable[[str, int], AbstractContextManager[ProgressMeter]]
     host: Host
 
     async def prepare(self, size_bytes: int, *, as_replica: bool) -> None:
         """Checks the name and the disk space, and deletes what an interrupted import has left."""
         catalog = await self.target.catalog(self.name)
-        entries = [one.entry for one in catalog.keyspaces]
-        if any(one.state in SERVING or not (as_replica or one.state == CatalogEntry.IMPORTING) for one in entries):
+        entries = [copy.entry for copy in catalog.keyspaces]
+        if any(copy.state in SERVING or not (as_replica or copy.state == CatalogEntry.IMPORTING) for copy in entries):
             raise already_exists(self.name)
-        await self._make_space(catalog, size_bytes)
+        await self._check_space_and_clean_up(catalog, size_bytes)
 
-    async def _make_space(self, catalog: Catalog, size_bytes: int) -> None:
-        entries = [one.entry for one in catalog.keyspaces]
+    async def _check_space_and_clean_up(self, catalog: Catalog, size_bytes: int) -> None:
+        entries = [copy.entry for copy in catalog.keyspaces]
         if catalog.free_bytes < 2 * size_bytes:  # the WAL holds it too
             raise ReplicationError(f"the target's disk has {catalog.free_bytes} bytes free, and needs {2 * size_bytes}")
         if unfinished := [entry for entry in entries if entry.state == CatalogEntry.IMPORTING]:
@@ -79,9 +79,11 @@ class Importer(NamedTuple):
 
     async def restore(self, file: SnapshotFile, old: CatalogEntry) -> Description:
         """Imports a copy beside the active one, which serves until that copy replaces it."""
-        await self._make_space(await self.target.catalog(self.name), file.size_bytes)
+        await self._check_space_and_clean_up(await self.target.catalog(self.name), file.size_bytes)
         self._log_omissions(file)
-        return await self._fill_or_delete(await self._stage(old), file, ChangeRequest.REPLACE, replaces=old.id)
+        return await self._fill_or_delete(
+            await self._create_replacement(old), file, ChangeRequest.REPLACE, replaces=old.id
+        )
 
     def _log_omissions(self, file: SnapshotFile) -> None:
         if file.has_named_keyspaces and file.entry is None:
@@ -92,19 +94,19 @@ class Importer(NamedTuple):
         if file.has_v2_tree and file.entry is None:
             self.host.log("The snapshot also holds v2 keys, which are not imported")
 
-    async def _stage(self, old: CatalogEntry) -> Description:
+    async def _create_replacement(self, old: CatalogEntry) -> Description:
         nonce = self.host.new_id() >> 32
         request = CreateRequest(
             name=self.name, nonce=nonce, lineage=old.lineage, settings=old.settings, importing=True, replaces=old.id
         )
         try:
-            return await retried(lambda: self.target.connection.call(CREATE, request))
+            return await with_retries(lambda: self.target.connection.call(CREATE, request))
         except ReplicationError as error:
             if error.status != errors.KEYSPACE_EXISTS:
                 raise
-        for one in (await self.target.catalog(self.name)).keyspaces:
-            if one.entry.id >> 32 == nonce:  # only the response was lost
-                return one
+        for copy in (await self.target.catalog(self.name)).keyspaces:
+            if copy.entry.id >> 32 == nonce:  # only the response was lost
+                return copy
         raise ReplicationError('kvorum: capability "keyspace-restore" requires an upgrade of every member to 0.8.0')
 
     async def _fill_or_delete(
@@ -133,7 +135,8 @@ class Importer(NamedTuple):
         revision = max(1, file.compact_revision)
         with self.meter("importing", file.size_bytes) as meter:
             revision = max(
-                revision, await self._write(claim, _bumped(file.history(meter.advance), revision, bump_revision))
+                revision,
+                await self._write_rows(claim, _with_bump_marker(file.history(meter.advance), revision, bump_revision)),
             )
         leases = [] if action == ChangeRequest.FINISH_SEED else file.leases
         for start in range(0, len(leases), LEASES_PER_WRITE):
@@ -146,15 +149,17 @@ class Importer(NamedTuple):
             )
         compact_revision = revision if bump_revision else file.compact_revision
         numbers = {"revision": revision, "compact_revision": compact_revision, "lease_count": len(leases)}
-        await claim.change(action, lambda now: now.state != CatalogEntry.IMPORTING, replaces=replaces, **numbers)
+        await claim.change(
+            action, lambda current: current.state != CatalogEntry.IMPORTING, replaces=replaces, **numbers
+        )
         return await keyspace.describe()
 
-    async def _write(self, claim: Claim, rows: Iterator[tuple[bytes, bytes]]) -> int:
+    async def _write_rows(self, claim: Claim, rows: Iterator[tuple[bytes, bytes]]) -> int:
         """Writes the rows at the configured rate. Returns the last one's revision, or 0."""
         now = asyncio.get_running_loop().time
-        began = now()
+        started_at = now()
         await claim.refresh()
-        max_in_flight = min(MAX_IN_FLIGHT, 1 + int((now() - began) / CHUNK_S))
+        max_in_flight = min(MAX_IN_FLIGHT, 1 + int((now() - started_at) / CHUNK_S))
         last = b""
         async with aclosing(OrderedWrites(claim)) as writes:
             for chunk in _chunks(rows):
@@ -169,12 +174,12 @@ class Importer(NamedTuple):
 async def _write_chunk(claim: Claim, data: bytes, last_row: bytes, previous: Awaitable[None] | None) -> None:
     try:
         await claim.write(data, previous=previous)
-    except Interrupted:
+    except TransientError:
         if (await claim.refresh()).entry.imported_row < last_row:  # otherwise only the response was lost
             raise
 
 
-def _bumped(rows: Iterator[tuple[bytes, bytes]], revision: int, bump: int) -> Iterator[tuple[bytes, bytes]]:
+def _with_bump_marker(rows: Iterator[tuple[bytes, bytes]], revision: int, bump: int) -> Iterator[tuple[bytes, bytes]]:
     """Appends the empty row with which a restored snapshot marks its bumped revision."""
     for row in rows:
         revision = max(revision, int.from_bytes(row[0][:8]))

@@ -24,8 +24,8 @@ T = TypeVar("T")
 
 IN_PROGRESS: Final = (Attempt.OPEN, Attempt.SEALED)
 
-TRIES: Final = 5
-RETRY_S: Final = 0.2
+MAX_ATTEMPTS: Final = 5
+RETRY_DELAY_S: Final = 0.2
 """How often a step is tried before its error is raised, and the pause between tries."""
 
 
@@ -37,7 +37,7 @@ class ReplicationError(Exception):
         self.status = status
 
 
-class Interrupted(ReplicationError):
+class TransientError(ReplicationError):
     """A temporary failure. A write may have been applied."""
 
 
@@ -45,7 +45,7 @@ class Fenced(ReplicationError):
     """Another process has changed the catalog entry."""
 
 
-class Unsuitable(ReplicationError):
+class WrongRole(ReplicationError):
     """A cluster is not in the role that the command requires, so a restart of the command does not help."""
 
 
@@ -78,10 +78,10 @@ class Connection(Protocol):
     async def metric(self, name: str, endpoint: str | None = None) -> float:
         """The value of a member's metric."""
 
-    async def v2_nodes(self) -> int | None:
+    async def count_v2_nodes(self) -> int | None:
         """The visible keys and directories in the root of the v2 tree; None if the v2 API is disabled."""
 
-    async def listens(self, endpoint: str) -> bool:
+    async def is_listening(self, endpoint: str) -> bool:
         """Whether the endpoint accepts connections."""
 
 
@@ -96,7 +96,7 @@ class Host(NamedTuple):
     log: Callable[[str], None]
 
 
-async def cancel(tasks: Iterable[asyncio.Future[Any]]) -> None:
+async def cancel_and_wait(tasks: Iterable[asyncio.Future[Any]]) -> None:
     """Cancels tasks whose results are no longer needed, and waits for them."""
     tasks = list(tasks)
     for task in tasks:
@@ -104,31 +104,31 @@ async def cancel(tasks: Iterable[asyncio.Future[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def together(*steps: Awaitable[T]) -> list[T]:
+async def gather_or_cancel(*steps: Awaitable[T]) -> list[T]:
     """Runs steps concurrently. The first error cancels the others and, unlike in a TaskGroup, is raised unwrapped."""
     tasks = [asyncio.ensure_future(step) for step in steps]
     try:
         return await asyncio.gather(*tasks)
     finally:
-        await cancel(tasks)
+        await cancel_and_wait(tasks)
 
 
-async def alongside(main: Coroutine[Any, Any, T], *loops: Coroutine[Any, Any, Any]) -> T:
+async def run_with_background(main: Coroutine[Any, Any, T], *background: Coroutine[Any, Any, Any]) -> T:
     """Runs endless loops for as long as `main` takes. An error in any of them cancels all."""
-    tasks = [asyncio.create_task(step) for step in (main, *loops)]
+    tasks = [asyncio.create_task(step) for step in (main, *background)]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         result: T = next(task for task in tasks if task.done()).result()
         return result
     finally:
-        await cancel(tasks)
+        await cancel_and_wait(tasks)
 
 
-async def retried(step: Callable[[], Awaitable[T]]) -> T:
+async def with_retries(step: Callable[[], Awaitable[T]]) -> T:
     """Repeats an idempotent step after temporary failures."""
-    for _ in range(TRIES - 1):
+    for _ in range(MAX_ATTEMPTS - 1):
         try:
             return await step()
-        except Interrupted:
-            await asyncio.sleep(RETRY_S)
+        except TransientError:
+            await asyncio.sleep(RETRY_DELAY_S)
     return await step()

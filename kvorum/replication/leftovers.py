@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from kvorum.pb.operator_pb2 import CatalogEntry, Description
-from kvorum.replication.catalog import SERVING, Keyspaces
-from kvorum.replication.etcd import Etcd, Source
-from kvorum.replication.interfaces import ReplicationError, Unsuitable
-from kvorum.replication.keyspace import Keyspace
+from kvorum.replication.catalog import SERVING, CatalogClient
+from kvorum.replication.etcd import EtcdSource, Source
+from kvorum.replication.interfaces import ReplicationError, WrongRole
+from kvorum.replication.operator_client import OperatorClient
 
 LISTED_NAMES: Final = 20
 
@@ -25,29 +25,29 @@ class Leftover(NamedTuple):
     """Rules out a cutover even with consent."""
 
 
-def listed(entries: Iterable[CatalogEntry]) -> str:
+def format_names(entries: Iterable[CatalogEntry]) -> str:
     """The first names of these keyspaces."""
     names = sorted({entry.name for entry in entries})
     more = f" and {len(names) - LISTED_NAMES} more" if len(names) > LISTED_NAMES else ""
     return ", ".join(names[:LISTED_NAMES]) + more
 
 
-async def named_entries(cluster: Keyspaces) -> list[CatalogEntry]:
+async def named_entries(cluster: CatalogClient) -> list[CatalogEntry]:
     """All copies of named keyspaces; none in a release without them."""
     try:
-        return [one.entry for one in (await cluster.catalog()).keyspaces]
-    except Unsuitable:
+        return [item.entry for item in (await cluster.catalog()).keyspaces]
+    except WrongRole:
         return []
 
 
-def stranded_keyspaces(here: list[CatalogEntry], there: list[CatalogEntry]) -> list[Leftover]:
+def stranded_keyspaces(source_entries: list[CatalogEntry], target_entries: list[CatalogEntry]) -> list[Leftover]:
     """Sorts the source's keyspaces by whether the target has a replica that can follow them."""
     epochs: dict[int, int] = {}
-    for entry in there:
+    for entry in target_entries:
         if entry.state == CatalogEntry.REPLICA and not entry.progress.error:
             epochs[entry.lineage] = max(entry.epoch, epochs.get(entry.lineage, 0))
-    serving = [entry for entry in here if entry.state in SERVING]
-    known = {entry.lineage for entry in serving + there}
+    serving = [entry for entry in source_entries if entry.state in SERVING]
+    known = {entry.lineage for entry in serving + target_entries}
     groups = (
         (
             [entry for entry in serving if epochs.get(entry.lineage, -1) < entry.epoch],
@@ -60,56 +60,64 @@ def stranded_keyspaces(here: list[CatalogEntry], there: list[CatalogEntry]) -> l
             False,
         ),
         (
-            [entry for entry in here if entry.lineage not in known],
+            [entry for entry in source_entries if entry.lineage not in known],
             "Retired or replica keyspaces that the target lacks: {}",
             False,
         ),
     )
-    return [Leftover(text.format(listed(entries)), needs_consent) for entries, text, needs_consent in groups if entries]
+    return [
+        Leftover(text.format(format_names(entries)), needs_consent)
+        for entries, text, needs_consent in groups
+        if entries
+    ]
 
 
-class Leftovers:
+class LeftoverChecker:
     """Compares the clusters of one command."""
 
-    def __init__(self, source: Keyspaces, target: Keyspaces, log: Callable[[str], None], *, consent: bool) -> None:
+    def __init__(
+        self, source: CatalogClient, target: CatalogClient, log: Callable[[str], None], *, consent: bool
+    ) -> None:
         self._source = source
         self._target = target
         self._log = log
         self._consent = consent
         self.reported: list[str] = []
-        """All that was logged."""
+        """The texts logged so far."""
 
-    async def find(self, source: Source, origin: Description, replica: Description) -> list[Leftover]:
+    async def find(self, source: Source, source_state: Description, replica: Description) -> list[Leftover]:
         """Everything that stays behind."""
-        if origin.entry.name:
-            if origin.entry.settings == replica.entry.settings:
+        if source_state.entry.name:
+            if source_state.entry.settings == replica.entry.settings:
                 return []
             return [Leftover("The quota or auto-compaction, which differ at the target: see `keyspace status`")]
-        found = await self._v2(source)
-        here = await named_entries(self._source) if isinstance(source, Keyspace) else []
-        if here and all(entry.id != replica.entry.id for entry in here):  # otherwise both sides are one cluster
-            found += stranded_keyspaces(here, await named_entries(self._target))
-        return found
+        leftovers = await self._v2_leftovers(source)
+        source_entries = await named_entries(self._source) if isinstance(source, OperatorClient) else []
+        if source_entries and all(
+            entry.id != replica.entry.id for entry in source_entries
+        ):  # otherwise both sides are one cluster
+            leftovers += stranded_keyspaces(source_entries, await named_entries(self._target))
+        return leftovers
 
-    async def _v2(self, source: Source) -> list[Leftover]:
-        if isinstance(source, Etcd):
-            return await self._listed_v2("") if await source.may_have_v2() else []
+    async def _v2_leftovers(self, source: Source) -> list[Leftover]:
+        if isinstance(source, EtcdSource):
+            return await self._v2_leftovers_from_listing("") if await source.may_have_v2() else []
         described = await source.describe(v2=True)
         summary = described.v2
         problem = "" if summary.all_members_stop else "the source's release would go on serving v2 keys: upgrade it"
         if not described.HasField("v2"):
-            return await self._listed_v2(problem)
-        found = []
+            return await self._v2_leftovers_from_listing(problem)
+        leftovers = []
         if summary.nodes:
             count = f"{'At least ' * summary.more}{summary.nodes} v2 keys and directories"
-            found.append(Leftover(f"{count}, which the source stops serving. {_COPY_V2}", True, problem))
+            leftovers.append(Leftover(f"{count}, which the source stops serving. {_COPY_V2}", True, problem))
         if summary.accounts or summary.auth_enabled:
-            found.append(Leftover("v2 users and roles. Set them up at the target"))
-        return found
+            leftovers.append(Leftover("v2 users and roles. Set them up at the target"))
+        return leftovers
 
-    async def _listed_v2(self, problem: str) -> list[Leftover]:
+    async def _v2_leftovers_from_listing(self, problem: str) -> list[Leftover]:
         try:
-            count = await self._source.connection.v2_nodes()
+            count = await self._source.connection.count_v2_nodes()
         except ReplicationError as error:
             return [Leftover(f"Any v2 keys, which cannot be listed: {error}", True, problem)]
         if count is None:
@@ -118,24 +126,26 @@ class Leftovers:
             return [Leftover("Any hidden v2 keys (_name), v2 users and roles. The v2 API lists no keys")]
         return [Leftover(f"v2 keys under {count} top-level names, and any v2 users. {_COPY_V2}", True, problem)]
 
-    def report(self, found: list[Leftover]) -> None:
+    def report(self, leftovers: list[Leftover]) -> None:
         """Logs what was not logged before."""
-        if new := [one.text for one in found if one.text not in self.reported]:
+        if new := [item.text for item in leftovers if item.text not in self.reported]:
             self._log("\n- ".join(["Not replicated, so this stays at the source:", *new]))
             self.reported += new
 
-    async def check(self, source: Source, origin: Description, replica: Description) -> None:
+    async def check(self, source: Source, source_state: Description, replica: Description) -> None:
         """Reports what stays behind, and raises unless the cutover may leave it."""
-        self._require_consent(await self.find(source, origin, replica))
+        self._require_consent(await self.find(source, source_state, replica))
 
     async def recheck(self, source: Source, final: Description) -> None:
-        """The same for the v2 keys of the frozen source, which clients may have written since."""
+        """Like `check`, for the v2 keys of the frozen source, which clients may have written since."""
         if not final.entry.name:
-            self._require_consent([one for one in await self._v2(source) if one.problem or not self._consent])
+            self._require_consent(
+                [item for item in await self._v2_leftovers(source) if item.problem or not self._consent]
+            )
 
-    def _require_consent(self, found: list[Leftover]) -> None:
-        self.report(found)
-        if problem := next((one.problem for one in found if one.problem), ""):
+    def _require_consent(self, leftovers: list[Leftover]) -> None:
+        self.report(leftovers)
+        if problem := next((item.problem for item in leftovers if item.problem), ""):
             raise ReplicationError(problem)
-        if not self._consent and any(one.needs_consent for one in found):
+        if not self._consent and any(item.needs_consent for item in leftovers):
             raise ReplicationError("the cutover would leave this data behind: pass --leave-behind to accept that")

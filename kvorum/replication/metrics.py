@@ -27,19 +27,19 @@ class _FollowerCollector(Collector):
         if claim is None:
             return
         progress = claim.progress
-        caught_up = progress.caught_up_ms / 1000 or self._started
+        caught_up_at = progress.caught_up_ms / 1000 or self._started
         for name, text, value in (
             ("revision", "The replica's revision.", claim.revision),
             ("source_revision", "The source's revision at the last poll.", progress.source_revision),
             ("lag_revisions", "Revisions that the replica lacks.", max(0, progress.source_revision - claim.revision)),
-            ("lag_seconds", "Age of the last source state that the replica has.", max(0, time.time() - caught_up)),
+            ("lag_seconds", "Age of the last source state that the replica has.", max(0, time.time() - caught_up_at)),
             ("verified_timestamp_seconds", "Time of the last matching HashKV.", progress.verified_ms / 1000),
         ):
             yield GaugeMetricFamily(f"kvorum_replicator_{name}", text, value)
 
 
 @contextmanager
-def serving(follower: Callable[[], Follower | None], host: str, port: int) -> Iterator[None]:
+def serve_metrics(follower: Callable[[], Follower | None], host: str, port: int) -> Iterator[None]:
     """Serves HTTP in a thread. Raises OSError."""
     registry = CollectorRegistry()
     registry.register(_FollowerCollector(follower))

@@ -8,28 +8,30 @@ from contextlib import contextmanager
 
 from kvorum.pb.operator_pb2 import Attempt, Catalog, CatalogEntry, ChangeRequest, Description, Settings
 from kvorum.replication import recovery
-from kvorum.replication.catalog import SERVING, Keyspaces, already_exists
-from kvorum.replication.cutover import Cutover, Options
+from kvorum.replication.catalog import SERVING, CatalogClient, already_exists
+from kvorum.replication.cutover import Cutover, CutoverOptions
 from kvorum.replication.follow import Follower
 from kvorum.replication.importing import Importer
-from kvorum.replication.interfaces import Diverged, Fenced, ReplicationError, cancel
-from kvorum.replication.keyspace import state_name
+from kvorum.replication.interfaces import Diverged, Fenced, ReplicationError, cancel_and_wait
+from kvorum.replication.operator_client import state_name
 from kvorum.replication.recovery import frozen_notice
-from kvorum.replication.seed import seeded, verified
+from kvorum.replication.seed import seed_replica, wait_until_verified
 
 
 class Move:
     """One run of `keyspace move`. It continues after any step of an earlier run."""
 
-    def __init__(self, source: Keyspaces, importer: Importer, freeze_timeout_s: float, abort_command: str = "") -> None:
+    def __init__(
+        self, source: CatalogClient, importer: Importer, freeze_timeout_s: float, abort_command: str = ""
+    ) -> None:
         self._source = source
         self._importer = importer
         self._target, self._name, self._host = importer.target, importer.name, importer.host
         abort_command = abort_command or f"kvorumctl keyspace move {self._name} --abort"
-        self._options = Options(freeze_timeout_s, None, copies_settings=True, abort_command=abort_command)
+        self._options = CutoverOptions(freeze_timeout_s, None, copies_settings=True, abort_command=abort_command)
         self._found_frozen = False
         """An earlier run has frozen the source, and no cutover of this run has taken that over."""
-        self.pause_s: float | None = None
+        self.delay_s: float | None = None
 
     async def run(self, *, keep_source: bool) -> Description:
         """Returns the active copy at the target."""
@@ -46,27 +48,27 @@ class Move:
             raise
 
     async def _source_catalog(self) -> Catalog:
-        here = await self._source.catalog(self._name)
-        self._found_frozen = any(one.entry.state == CatalogEntry.FROZEN for one in here.keyspaces)
-        return here
+        at_source = await self._source.catalog(self._name)
+        self._found_frozen = any(copy.entry.state == CatalogEntry.FROZEN for copy in at_source.keyspaces)
+        return at_source
 
     async def _run(self, keep_source: bool) -> Description:
-        here, there = await self._source_catalog(), await self._target.catalog(self._name)
-        sources = {one.entry.id: one.entry for one in here.keyspaces}
+        at_source, at_target = await self._source_catalog(), await self._target.catalog(self._name)
+        sources = {copy.entry.id: copy.entry for copy in at_source.keyspaces}
         if (
-            any(one.entry.id in sources for one in there.keyspaces)
-            and here.header.cluster_id == there.header.cluster_id
+            any(copy.entry.id in sources for copy in at_target.keyspaces)
+            and at_source.header.cluster_id == at_target.header.cluster_id
         ):
             raise ReplicationError("--to and --endpoints name the same cluster")
-        if there.keyspaces and (moved := there.keyspaces[0]).entry.state in SERVING:
+        if at_target.keyspaces and (moved := at_target.keyspaces[0]).entry.state in SERVING:
             attempt = moved.entry.attempt
-            is_ours = attempt.phase == Attempt.PROMOTED and attempt.source_cluster_id == here.header.cluster_id
-            if not is_ours or any(one.state in SERVING and one.id != attempt.source_id for one in sources.values()):
+            is_ours = attempt.phase == Attempt.PROMOTED and attempt.source_cluster_id == at_source.header.cluster_id
+            if not is_ours or any(copy.state in SERVING and copy.id != attempt.source_id for copy in sources.values()):
                 raise already_exists(self._name)
             if attempt.source_id in sources:
                 await self._cut_over(sources[attempt.source_id], moved.entry)
         else:
-            origin = await self._origin()
+            origin = await self._source_entry()
             moved = await self._resume(origin) or await self._start(origin)
         for entry in await self._source.copies(self._name, CatalogEntry.RETIRED):
             if entry.id == moved.entry.attempt.source_id and not keep_source:
@@ -86,8 +88,8 @@ class Move:
                 raise ReplicationError(
                     "cannot abort: the keyspace is active at the target. Run the move again to finish"
                 )
-            await self._discard_unfinished(await self._origin())
-            _require_unfrozen(await self._origin())
+            await self._discard_unfinished(await self._source_entry())
+            _require_unfrozen(await self._source_entry())
 
     async def _discard_unfinished(self, origin: CatalogEntry) -> None:
         for entry in await self._target.copies(self._name, CatalogEntry.REPLICA, CatalogEntry.IMPORTING):
@@ -97,7 +99,7 @@ class Move:
                 except Fenced:  # by a delayed request of the interrupted run
                     await self._discard(origin, entry)
 
-    async def _origin(self) -> CatalogEntry:
+    async def _source_entry(self) -> CatalogEntry:
         origin = (await self._source.find(self._name)).entry
         if origin.state not in SERVING:
             raise ReplicationError(f'keyspace "{self._name}" is in the state "{state_name(origin)}" at --endpoints')
@@ -108,7 +110,7 @@ class Move:
         for replica in await self._target.copies(self._name, CatalogEntry.REPLICA):
             if replica.lineage != origin.lineage:
                 raise already_exists(self._name)
-            await self._lift_quota(replica)
+            await self._remove_quota(replica)
             try:
                 return await self._cut_over(origin, replica)
             except Diverged as error:
@@ -116,20 +118,22 @@ class Move:
                 await self._discard(origin, replica)
         return None
 
-    async def _lift_quota(self, replica: CatalogEntry) -> None:
+    async def _remove_quota(self, replica: CatalogEntry) -> None:
         """Removes a quota that would keep the replica from catching up. The cutover sets the source's."""
         target = self._target.open(replica)
-        here, there = await self._source.find(self._name), await target.describe()
-        entry, quota = there.entry, there.quota_bytes
-        is_full = quota and (there.alarms or quota <= max(here.used_bytes, there.used_bytes))
+        at_source, at_target = await self._source.find(self._name), await target.describe()
+        entry, quota = at_target.entry, at_target.quota_bytes
+        is_full = quota and (at_target.alarms or quota <= max(at_source.used_bytes, at_target.used_bytes))
         if is_full and entry.state == CatalogEntry.REPLICA and entry.attempt.phase != Attempt.SEALED:
             settings = _without_quota(entry.settings)
-            await target.change(entry, ChangeRequest.UPDATE, lambda now: now.settings == settings, settings=settings)
+            await target.change(
+                entry, ChangeRequest.UPDATE, lambda current: current.settings == settings, settings=settings
+            )
 
     async def _start(self, origin: CatalogEntry) -> Description:
-        _require_unfrozen(await self._origin())
+        _require_unfrozen(await self._source_entry())
         source = self._source.connection.in_keyspace(origin.id)
-        async with seeded(source, self._importer, _without_quota(origin.settings)) as (replica, follower):
+        async with seed_replica(source, self._importer, _without_quota(origin.settings)) as (replica, follower):
             try:
                 return await self._follow_and_cut_over(origin, replica, follower)
             except (ReplicationError, asyncio.CancelledError):
@@ -143,7 +147,7 @@ class Move:
     async def _follow_and_cut_over(
         self, origin: CatalogEntry, replica: CatalogEntry, follower: Follower
     ) -> Description:
-        following, ready = asyncio.create_task(follower.run()), asyncio.create_task(verified(follower))
+        following, ready = asyncio.create_task(follower.run()), asyncio.create_task(wait_until_verified(follower))
         try:
             await asyncio.wait([following, ready], return_when=asyncio.FIRST_COMPLETED)
             if following.done():
@@ -151,28 +155,28 @@ class Move:
             follower.expects_takeover = True
             return await self._cut_over(origin, replica)  # it fences the follower
         finally:
-            await cancel([following, ready])
+            await cancel_and_wait([following, ready])
 
     async def _cut_over(self, origin: CatalogEntry, replica: CatalogEntry) -> Description:
         source, target = self._source.connection.in_keyspace(origin.id), self._target.open(replica)
         cutover = Cutover(source, target, self._host, self._options)
         self._found_frozen = False
         moved = await cutover.run()
-        self.pause_s = cutover.pause_s
+        self.delay_s = cutover.delay_s
         return moved
 
     async def _discard(self, origin: CatalogEntry, entry: CatalogEntry) -> None:
         """The replica holds the only record that allows a thaw, so it is deleted last."""
         target = self._target.open(entry)
-        is_overtaken = entry.attempt.source_id not in (0, origin.id) and entry.epoch < origin.epoch
-        if entry.state == CatalogEntry.REPLICA and is_overtaken:
+        is_superseded = entry.attempt.source_id not in (0, origin.id) and entry.epoch < origin.epoch
+        if entry.state == CatalogEntry.REPLICA and is_superseded:
             await recovery.close_attempt(target, entry.attempt)  # its source was replaced, and must not thaw
         elif entry.state == CatalogEntry.REPLICA:
             await recovery.abort(self._source.connection.in_keyspace(origin.id), target)
-        now = (await target.describe()).entry
-        if now.state != entry.state:
-            raise ReplicationError(f"the copy at the target has become {state_name(now)}")
-        await self._target.delete(now)
+        current = (await target.describe()).entry
+        if current.state != entry.state:
+            raise ReplicationError(f"the copy at the target has become {state_name(current)}")
+        await self._target.delete(current)
 
 
 def _without_quota(settings: Settings) -> Settings:

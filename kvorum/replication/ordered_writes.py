@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from kvorum.replication.claim import Claim
-from kvorum.replication.interfaces import cancel
+from kvorum.replication.interfaces import cancel_and_wait
 
 Write = Callable[[Awaitable[None] | None], Coroutine[Any, Any, None]]
 """Takes the previous write, as `Claim.write` does."""
@@ -47,4 +47,4 @@ class OrderedWrites:
 
     async def aclose(self) -> None:
         """Cancels the remaining writes."""
-        await cancel(self._tasks)
+        await cancel_and_wait(self._tasks)

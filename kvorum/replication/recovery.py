@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Description
-from kvorum.replication.etcd import Etcd, Source, corrupt_alarms, open_source
-from kvorum.replication.interfaces import IN_PROGRESS, Connection, Interrupted, ReplicationError
-from kvorum.replication.keyspace import Keyspace, state_name
+from kvorum.replication.etcd import EtcdSource, Source, corrupt_alarms, open_source
+from kvorum.replication.interfaces import IN_PROGRESS, Connection, ReplicationError, TransientError
+from kvorum.replication.operator_client import OperatorClient, state_name
 
 
 def frozen_notice(abort_command: str) -> str:
-    """For every exit that may leave the source frozen."""
+    """The warning for every exit that may leave the source frozen."""
     return f"The source may still be frozen, and then rejects all writes. To return to it, run:\n  {abort_command}"
 
 
@@ -27,19 +27,19 @@ def is_source_of(source: Description, attempt: Attempt) -> bool:
 
 async def source_of(connection: Connection, attempt: Attempt) -> Source:
     """The attempt's source. Raises if the connection leads elsewhere."""
-    source = await open_source(connection) if attempt.source_id else Etcd(connection)
+    source = await open_source(connection) if attempt.source_id else EtcdSource(connection)
     if not is_source_of(await source.position(), attempt):
         raise ReplicationError(f"--source must name members of the cutover's source, {attempt.source_cluster_id:x}")
     return source
 
 
-async def abort_attempt(source: Source, target: Keyspace, attempt: Attempt) -> None:
+async def abort_attempt(source: Source, target: OperatorClient, attempt: Attempt) -> None:
     """Rules out the attempt's promotion, and only then thaws the source."""
     await close_attempt(target, attempt)
     await source.thaw(attempt)
 
 
-async def close_attempt(target: Keyspace, attempt: Attempt) -> None:
+async def close_attempt(target: OperatorClient, attempt: Attempt) -> None:
     """Rules out the attempt's promotion."""
     entry = (await target.describe()).entry
     while entry.state == CatalogEntry.REPLICA and entry.attempt.id == attempt.id and entry.attempt.phase in IN_PROGRESS:
@@ -52,7 +52,7 @@ def _require_abortable(entry: CatalogEntry) -> None:
         raise ReplicationError(f"cannot abort: the cluster at --endpoints is {state_name(entry)}, not a replica")
 
 
-async def abort(connection: Connection, target: Keyspace, on_failure: Callable[[], None] = lambda: None) -> bool:
+async def abort(connection: Connection, target: OperatorClient, on_failure: Callable[[], None] = lambda: None) -> bool:
     """Aborts the replica's latest attempt. Returns whether it has made any.
 
     `on_failure` is called if an error may leave the source frozen.
@@ -69,11 +69,11 @@ async def abort(connection: Connection, target: Keyspace, on_failure: Callable[[
     return True
 
 
-async def _abort(connection: Connection, target: Keyspace, entry: CatalogEntry) -> None:
+async def _abort(connection: Connection, target: OperatorClient, entry: CatalogEntry) -> None:
     attempt = entry.attempt
     try:
         source = await source_of(connection, attempt)
-    except Interrupted as error:
+    except TransientError as error:
         if attempt.source_id:
             raise
         # A stopped etcd may start again only when no delayed PROMOTE can succeed.
@@ -81,22 +81,26 @@ async def _abort(connection: Connection, target: Keyspace, entry: CatalogEntry) 
         advice = "The cutover is closed. Start etcd, and run `replica abort` again to disarm its alarm"
         raise ReplicationError(f"{error}\n{advice}") from None
     await abort_attempt(source, target, attempt)
-    now = (await target.describe()).entry
-    if attempt.phase in IN_PROGRESS and now.state == CatalogEntry.REPLICA and now.replicator == entry.replicator:
-        await target.change(now, ChangeRequest.CLAIM, lambda _: True)  # the next replicator need not wait
+    current = (await target.describe()).entry
+    if (
+        attempt.phase in IN_PROGRESS
+        and current.state == CatalogEntry.REPLICA
+        and current.replicator == entry.replicator
+    ):
+        await target.change(current, ChangeRequest.CLAIM, lambda _: True)  # the next replicator need not wait
 
 
 async def freezing_attempts(source: Source) -> list[Attempt]:
     """The attempts that hold a source frozen, for a thaw without their replica."""
-    now = await source.describe()
-    if isinstance(source, Etcd):
+    current = await source.describe()
+    if isinstance(source, EtcdSource):
         members = await source.member_ids()  # an alarm for a member, or for 0, reports real corruption
-        return [Attempt(id=alarm) for alarm in corrupt_alarms(now) if alarm and alarm not in members]
-    return [now.entry.attempt] if now.entry.state == CatalogEntry.FROZEN else []
+        return [Attempt(id=alarm) for alarm in corrupt_alarms(current) if alarm and alarm not in members]
+    return [current.entry.attempt] if current.entry.state == CatalogEntry.FROZEN else []
 
 
 async def force_promotion(
-    target: Keyspace, entry: CatalogEntry, bump_revision: int, keep_leases: bool, now_ms: int
+    target: OperatorClient, entry: CatalogEntry, bump_revision: int, keep_leases: bool, now_ms: int
 ) -> Description:
     """Activates a copy without its source."""
     epoch = entry.epoch + 2  # a cutover that this copy does not know of may have used the next one
@@ -106,13 +110,13 @@ async def force_promotion(
     return await target.change(
         entry,
         ChangeRequest.FORCE,
-        lambda now: (now.state, now.epoch) == (CatalogEntry.ACTIVE, epoch),
+        lambda current: (current.state, current.epoch) == (CatalogEntry.ACTIVE, epoch),
         epoch=epoch,
         bump_revision=bump_revision,
         keep_leases=keep_leases,
     )
 
 
-async def retire(target: Keyspace, entry: CatalogEntry) -> None:
+async def retire(target: OperatorClient, entry: CatalogEntry) -> None:
     """Makes a copy reject its clients."""
-    await target.change(entry, ChangeRequest.RETIRE, lambda now: now.state == CatalogEntry.RETIRED)
+    await target.change(entry, ChangeRequest.RETIRE, lambda current: current.state == CatalogEntry.RETIRED)

@@ -8,42 +8,44 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from kvorum.pb.operator_pb2 import CatalogEntry, Settings
-from kvorum.replication.batches import Overtaken
-from kvorum.replication.claim import already_running, is_running
-from kvorum.replication.etcd import Etcd, open_source
+from kvorum.replication.batches import SourceCompacted
+from kvorum.replication.claim import already_running, is_replicator_alive
+from kvorum.replication.etcd import EtcdSource, open_source
 from kvorum.replication.follow import Follower
 from kvorum.replication.importing import Importer
-from kvorum.replication.interfaces import RETRY_S, Connection, ReplicationError, Unsuitable, alongside
-from kvorum.replication.keyspace import state_name
+from kvorum.replication.interfaces import RETRY_DELAY_S, Connection, ReplicationError, WrongRole, run_with_background
+from kvorum.replication.operator_client import state_name
 from kvorum.replication.spool import spooling
 
 
 @asynccontextmanager
-async def seeded(
+async def seed_replica(
     connection: Connection, importer: Importer, settings: Settings
 ) -> AsyncIterator[tuple[CatalogEntry, Follower]]:
     """Imports a new snapshot. Yields the replica, and the follower that must run to apply the events since."""
     host = importer.host
     source = await open_source(connection)
-    origin = await source.describe()
-    if origin.entry.state != CatalogEntry.ACTIVE:
-        raise Unsuitable(f'the source is in the state "{state_name(origin.entry)}"')
-    if 0 < settings.quota_bytes <= origin.used_bytes:
-        raise ReplicationError(f"the quota of {settings.quota_bytes} bytes is too small for {origin.used_bytes} bytes")
-    await importer.prepare(origin.used_bytes, as_replica=True)
+    source_state = await source.describe()
+    if source_state.entry.state != CatalogEntry.ACTIVE:
+        raise WrongRole(f'the source is in the state "{state_name(source_state.entry)}"')
+    if 0 < settings.quota_bytes <= source_state.used_bytes:
+        raise ReplicationError(
+            f"the quota of {settings.quota_bytes} bytes is too small for {source_state.used_bytes} bytes"
+        )
+    await importer.prepare(source_state.used_bytes, as_replica=True)
     async with spooling(source, (await source.position()).header.revision + 1) as spool:
-        host.log(f"Saving a snapshot of {origin.used_bytes / 1e6:.1f} MB")
+        host.log(f"Saving a snapshot of {source_state.used_bytes / 1e6:.1f} MB")
         async with connection.snapshot() as file:
             host.log("Importing the snapshot")
-            lineage = host.new_id() if isinstance(source, Etcd) else origin.entry.lineage
+            lineage = host.new_id() if isinstance(source, EtcdSource) else source_state.entry.lineage
             replica = await importer.load(file, settings, lineage, as_replica=True)
         yield replica.entry, Follower(connection, importer.target.open(replica.entry), host, spool)
 
 
-async def verified(follower: Follower) -> None:
+async def wait_until_verified(follower: Follower) -> None:
     """Waits until a running follower has caught up and compared hashes."""
     while follower.claim is None or not follower.claim.progress.verified_ms:
-        await asyncio.sleep(RETRY_S / 4)
+        await asyncio.sleep(RETRY_DELAY_S / 4)
 
 
 async def follow_named(
@@ -62,25 +64,27 @@ async def follow_named(
     target, name, host = importer.target, importer.name, importer.host
 
     async def delete_when_verified(old: list[CatalogEntry], follower: Follower) -> None:
-        await verified(follower)
+        await wait_until_verified(follower)
         for entry in old:
             await target.delete(entry)
         await asyncio.Future()
 
     while True:
-        origin = await (await open_source(connection)).position()
+        source_state = await (await open_source(connection)).position()
         replicas = await target.copies(name, CatalogEntry.REPLICA)
         try:
             if replicas and not reseed:
                 follower = Follower(connection, target.open(replicas[0]), host)
-                return await alongside(drive(follower), delete_when_verified(replicas[1:], follower))
-            if replicas and await is_running(target.open(replicas[0]), replicas[0]):
+                return await run_with_background(drive(follower), delete_when_verified(replicas[1:], follower))
+            if replicas and await is_replicator_alive(target.open(replicas[0]), replicas[0]):
                 raise already_running(replicas[0])
-            inherited = replicas[0].settings if replicas else origin.entry.settings if origin.entry.name else None
-            async with seeded(connection, importer, settings(inherited)) as (_, follower):
-                return await alongside(drive(follower), delete_when_verified(replicas, follower))
-        except Overtaken as error:
-            if (await target.find(name)).entry.progress.source_cluster_id != origin.header.cluster_id:
+            inherited = (
+                replicas[0].settings if replicas else source_state.entry.settings if source_state.entry.name else None
+            )
+            async with seed_replica(connection, importer, settings(inherited)) as (_, follower):
+                return await run_with_background(drive(follower), delete_when_verified(replicas, follower))
+        except SourceCompacted as error:
+            if (await target.find(name)).entry.progress.source_cluster_id != source_state.header.cluster_id:
                 raise
             host.log(f"Seeding again: {error}")
             reseed = True

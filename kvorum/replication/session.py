@@ -8,10 +8,10 @@ from collections.abc import Coroutine
 from typing import Any, Final, NoReturn, TypeVar
 
 from kvorum.pb.operator_pb2 import Changes, Description, Progress
-from kvorum.replication.checks import Pair, auth_version, compare_hashes, require_source
+from kvorum.replication.checks import CheckedPair, auth_version, compare_hashes, require_source
 from kvorum.replication.claim import Claim
-from kvorum.replication.etcd import Etcd, Source
-from kvorum.replication.interfaces import RETRY_S, Host, Interrupted, alongside, retried
+from kvorum.replication.etcd import EtcdSource, Source
+from kvorum.replication.interfaces import RETRY_DELAY_S, Host, TransientError, run_with_background, with_retries
 from kvorum.replication.pipeline import Pipeline
 
 T = TypeVar("T")
@@ -25,107 +25,110 @@ ETCD_VERIFY_S: Final = 3600.0
 """The pause between hashes of etcd while no event can have been lost. Each stalls the writes of a member."""
 STALLED_S: Final = 60.0
 """A watch that is behind and delivers nothing for this long is opened again."""
-SAMPLES: Final = 20_000
+MAX_LAG_SAMPLES: Final = 20_000
 """Polls that the replica has not reached yet. Beyond these, the lag is overestimated."""
 VERIFY_TRIES: Final = 20
-VERIFY_REST: Final = 4
+VERIFY_BACKOFF_FACTOR: Final = 4
 """After a verification, the next waits this many times as long as it took, however often the source compacts."""
 
 
-class Session:
+class ReplicationSession:
     """Ends with its watch. The next session checks the source again, which may have been restored in between."""
 
-    def __init__(self, source: Source, claim: Claim, pipeline: Pipeline, pair: Pair, host: Host) -> None:
+    def __init__(self, source: Source, claim: Claim, pipeline: Pipeline, pair: CheckedPair, host: Host) -> None:
         self._source = source
         self._claim = claim
         self._pipeline = pipeline
         self._host = host
-        self._first = self._latest = pair.source
-        self._auth = auth_version(pair.replica.users)
-        self._samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
+        self._initial = self._latest = pair.source
+        self._auth_version = auth_version(pair.replica.users)
+        self._samples: deque[tuple[int, int]] = deque(maxlen=MAX_LAG_SAMPLES)
         self._now = asyncio.get_running_loop().time
         self._verified_at = 0.0
-        self._intact = 0
+        self._intact_revision = 0
         """The replica is known to equal the source up to this revision; 0 before the session's first verification."""
         if pair.verified is not None:
-            self._record(pair.verified)
+            self._record_verification(pair.verified)
 
     async def run(self, main: Coroutine[Any, Any, T]) -> T:
         """Copies events for as long as `main` takes. The caller runs the pipeline's `read`."""
-        return await alongside(main, self._pipeline.write(self._claim), self._track())
+        return await run_with_background(main, self._pipeline.write(self._claim), self._track_source())
 
     async def maintain(self) -> NoReturn:
         """Copies compactions and users, and verifies at the start and after each compaction."""
-        await alongside(self._follow_compactions(), self._follow_users())
+        await run_with_background(self._follow_compactions(), self._follow_users())
 
     async def _follow_compactions(self) -> NoReturn:
         claim, not_before = self._claim, 0.0
-        interval_s = ETCD_VERIFY_S if isinstance(self._source, Etcd) else 0.0
+        interval_s = ETCD_VERIFY_S if isinstance(self._source, EtcdSource) else 0.0
         while True:
             await self.compact(self._latest.compact_revision)
-            due = not self._intact or claim.compact_revision > claim.progress.verified_compact_revision
+            due = not self._intact_revision or claim.compact_revision > claim.progress.verified_compact_revision
             if self.is_intact(self._latest) and self._now() < self._verified_at + interval_s:
                 due = False
             # The scan would slow down the catch-up.
-            if due and claim.revision >= self._first.header.revision and (began := self._now()) >= not_before:
+            if due and claim.revision >= self._initial.header.revision and (started_at := self._now()) >= not_before:
                 await self._try_verify()
-                not_before = self._now() + (self._now() - began) * VERIFY_REST
+                not_before = self._now() + (self._now() - started_at) * VERIFY_BACKOFF_FACTOR
             await asyncio.sleep(POLL_S)
 
     async def _follow_users(self) -> NoReturn:
         while True:
-            if isinstance(self._source, Etcd):
+            if isinstance(self._source, EtcdSource):
                 await self.copy_users(Description(users=await self._source.auth_status()))
                 await asyncio.sleep(ETCD_USERS_POLL_S)
             else:
                 await self.copy_users(await self._source.describe())
                 await asyncio.sleep(USERS_POLL_S)
 
-    async def _track(self) -> NoReturn:
-        revision, moved_at = 0, self._now()
+    async def _track_source(self) -> NoReturn:
+        revision, advanced_at = 0, self._now()
         while True:
             await self._poll()
             if revision != self._claim.revision or revision >= self._latest.header.revision:
-                revision, moved_at = self._claim.revision, self._now()
-            elif self._now() - moved_at > STALLED_S:
-                raise Interrupted(f"replication has stalled at revision {revision}")
+                revision, advanced_at = self._claim.revision, self._now()
+            elif self._now() - advanced_at > STALLED_S:
+                raise TransientError(f"replication has stalled at revision {revision}")
             await asyncio.sleep(POLL_S)
 
     async def _poll(self) -> Description:
-        received, asked_ms = self._pipeline.received, self._host.now_ms()
-        now = await self._source.position()
-        require_source(now.entry)
-        same = (now.header.cluster_id, now.entry.epoch) == (self._first.header.cluster_id, self._first.entry.epoch)
-        if not same or now.header.revision < received:
-            raise Interrupted("the source was replaced or restored")
-        if self.is_intact(now):
-            self._intact = max(self._intact, received)
-        self._latest = now
-        self._claim.progress.source_revision = now.header.revision
-        self._samples.append((now.header.revision, asked_ms))
-        self._note_lag()
-        return now
+        received, polled_at_ms = self._pipeline.received_revision, self._host.now_ms()
+        position = await self._source.position()
+        require_source(position.entry)
+        is_same_source = (position.header.cluster_id, position.entry.epoch) == (
+            self._initial.header.cluster_id,
+            self._initial.entry.epoch,
+        )
+        if not is_same_source or position.header.revision < received:
+            raise TransientError("the source was replaced or restored")
+        if self.is_intact(position):
+            self._intact_revision = max(self._intact_revision, received)
+        self._latest = position
+        self._claim.progress.source_revision = position.header.revision
+        self._samples.append((position.header.revision, polled_at_ms))
+        self._update_lag()
+        return position
 
-    def _note_lag(self) -> None:
+    def _update_lag(self) -> None:
         while self._samples and self._samples[0][0] <= self._claim.revision:
             self._claim.progress.caught_up_ms = self._samples.popleft()[1]
 
     def is_intact(self, source: Description) -> bool:
         """Whether no event can have been lost since the last verification. A watch can omit events of the compact
         revision, but not if it delivered them before the compaction."""
-        return self._intact >= max(1, source.compact_revision)
+        return self._intact_revision >= max(1, source.compact_revision)
 
-    async def reach(self, revision: int) -> None:
+    async def wait_for_revision(self, revision: int) -> None:
         """Waits until the replica has this revision."""
-        await self._pipeline.until(lambda: self._claim.revision >= revision)
-        self._note_lag()
+        await self._pipeline.wait_until(lambda: self._claim.revision >= revision)
+        self._update_lag()
 
     async def catch_up(self) -> Description:
         """Waits until the replica has the source's current revision and compaction."""
-        now = await self._poll()
-        await self.reach(now.header.revision)
-        await self.compact(now.compact_revision)
-        return now
+        position = await self._poll()
+        await self.wait_for_revision(position.header.revision)
+        await self.compact(position.compact_revision)
+        return position
 
     async def compact(self, revision: int) -> None:
         """Follows a compaction, if the replica has reached it."""
@@ -134,10 +137,10 @@ class Session:
 
     async def copy_users(self, source: Description) -> None:
         """Copies the users and roles if they have changed."""
-        if auth_version(source.users) > self._auth:
-            users = await retried(self._source.users)
+        if auth_version(source.users) > self._auth_version:
+            users = await with_retries(self._source.users)
             await self._claim.send(Changes(users=users))
-            self._auth = max(self._auth, auth_version(users))
+            self._auth_version = max(self._auth_version, auth_version(users))
             self._host.log(f"Copied users and roles at auth revision {users.revision}")
 
     async def verify(self) -> None:
@@ -145,19 +148,19 @@ class Session:
         for _ in range(VERIFY_TRIES):
             if await self._try_verify():
                 return
-            await asyncio.sleep(RETRY_S / 4)
-        raise Interrupted("cannot compare hashes: the source compacts too often")
+            await asyncio.sleep(RETRY_DELAY_S / 4)
+        raise TransientError("cannot compare hashes: the source compacts too often")
 
     async def _try_verify(self) -> bool:
         await self.catch_up()
         claim = self._claim
         match = await compare_hashes(self._source, claim.target, claim.revision, claim.compact_revision, self._host)
         if match is not None:
-            self._record(match)
+            self._record_verification(match)
         return match is not None
 
-    def _record(self, match: Progress) -> None:
-        self._intact, self._verified_at = max(self._intact, match.verified_revision), self._now()
+    def _record_verification(self, match: Progress) -> None:
+        self._intact_revision, self._verified_at = max(self._intact_revision, match.verified_revision), self._now()
         progress = self._claim.progress
         progress.verified_compact_revision = progress.verified_hash = 0  # a merge skips zeros
         progress.MergeFrom(match)

@@ -14,8 +14,14 @@ from typing import Final
 
 from kvorum import errors, methods
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
-from kvorum.replication.batches import Events
-from kvorum.replication.interfaces import RETRY_S, Connection, ReplicationError, alongside, together
+from kvorum.replication.batches import RawWatchResponse
+from kvorum.replication.interfaces import (
+    RETRY_DELAY_S,
+    Connection,
+    ReplicationError,
+    gather_or_cancel,
+    run_with_background,
+)
 
 DRAIN_S: Final = 8.0
 """The wait for a member to which no stream could be opened. etcd drains for 5 s plus two election timeouts."""
@@ -27,13 +33,13 @@ STOP_TIMEOUT_S: Final = 60.0
 STOP_POLL_S: Final = 0.02
 
 
-async def listening(connection: Connection, endpoints: Sequence[str]) -> list[str]:
+async def listening_endpoints(connection: Connection, endpoints: Sequence[str]) -> list[str]:
     """The endpoints that accept connections."""
-    results = await together(*map(connection.listens, endpoints))
+    results = await gather_or_cancel(*map(connection.is_listening, endpoints))
     return [endpoint for endpoint, listens in zip(endpoints, results, strict=True) if listens]
 
 
-class Shutdown:
+class ShutdownDetector:
     """The streams are watches after the final `revision`, so they also report a write that the freeze let through."""
 
     def __init__(self, connection: Connection, endpoints: Sequence[str], peers: Sequence[str], revision: int) -> None:
@@ -46,20 +52,20 @@ class Shutdown:
         """By endpoint, after the first attempt to open its stream. Infinite while the stream is open."""
         self.saw_write = False
 
-    async def hold(self) -> None:
+    async def hold_streams(self) -> None:
         """Keeps a stream open to every member. Returns only after a write."""
-        await alongside(*map(self._hold, self._endpoints))
+        await run_with_background(*map(self._hold_stream, self._endpoints))
 
-    async def _hold(self, endpoint: str) -> None:
+    async def _hold_stream(self, endpoint: str) -> None:
         while not self.saw_write:
-            if await self._connection.listens(endpoint):
-                drain_s = await self._stream(endpoint)
+            if await self._connection.is_listening(endpoint):
+                drain_s = await self._watch_until_closed(endpoint)
                 self._serves_until[endpoint] = self._now() + drain_s
             else:
                 self._serves_until.setdefault(endpoint, self._now() + DRAIN_S)
-            await asyncio.sleep(0 if self.saw_write else RETRY_S)
+            await asyncio.sleep(0 if self.saw_write else RETRY_DELAY_S)
 
-    async def _stream(self, endpoint: str) -> float:
+    async def _watch_until_closed(self, endpoint: str) -> float:
         """Returns, once the stream has ended, how much longer the member may serve other streams."""
         drain_s = DRAIN_S
         try:
@@ -70,7 +76,7 @@ class Shutdown:
                 async for response in responses:
                     opening.reschedule(None)
                     self._serves_until[endpoint], drain_s = inf, 0.0
-                    if Events(response).count:
+                    if RawWatchResponse(response).count:
                         self.saw_write = True
                         break
         except ReplicationError as error:
@@ -80,16 +86,16 @@ class Shutdown:
             return DRAIN_S
         return drain_s
 
-    async def held(self) -> None:
+    async def wait_until_held(self) -> None:
         """Waits for the first attempt at every member. A member that is stopping accepts no new stream."""
         while len(self._serves_until) < len(set(self._endpoints)):
             await asyncio.sleep(STOP_POLL_S / 4)
 
-    async def stopped(self) -> None:
+    async def wait_until_stopped(self) -> None:
         """Waits until no member can serve a client, or raises ReplicationError."""
         deadline, closed_at, is_graceful = self._now() + STOP_TIMEOUT_S, inf, False
         while True:
-            if ports := await listening(self._connection, [*self._endpoints, *self._peers]):
+            if ports := await listening_endpoints(self._connection, [*self._endpoints, *self._peers]):
                 activity = f"accepts connections at {', '.join(ports)}"
             elif streams := [endpoint for endpoint, until in self._serves_until.items() if until > self._now()]:
                 activity = f"serves open streams at {', '.join(streams)}"

@@ -22,7 +22,7 @@ LISTED_KEYSPACES: Final = 10
 
 
 @contextmanager
-def reading(name: str) -> Iterator[None]:
+def snapshot_errors(name: str) -> Iterator[None]:
     """Turns the errors of a snapshot file into ReplicationError."""
     if not hasattr(os, "pread"):
         raise ReplicationError("reading a snapshot requires Linux or macOS")
@@ -35,29 +35,29 @@ def reading(name: str) -> Iterator[None]:
 
 
 class SnapshotFile:
-    """Everything but the history is read at once. Use it within `reading`.
+    """Everything but the history is read at once. Use it within `snapshot_errors`.
 
     `keyspace` selects a named keyspace of a cluster's file instead of the default one. It has an `entry`.
     """
 
     def __init__(self, descriptor: int, keyspace: str | None = None) -> None:
-        whole = self._file = BackupDatabase(descriptor)
-        if b"key" not in whole.buckets:
+        database = self._file = BackupDatabase(descriptor)
+        if b"key" not in database.buckets:
             raise CorruptFile("it has no bucket of keys")
-        entries = named_keyspaces(whole)
+        entries = named_keyspaces(database)
         self.keyspaces = sorted({entry.name for entry in entries})
         self.has_named_keyspaces = bool(entries)
-        self.has_v2_tree = V2_BUCKET in whole.buckets
-        self.size_bytes = whole.size_bytes
+        self.has_v2_tree = V2_BUCKET in database.buckets
+        self.size_bytes = database.size_bytes
         self.entry: CatalogEntry | None = None
-        file: Buckets = whole
+        file: Buckets = database
         if keyspace is not None:
-            if (entry := next((one for one in entries if one.name == keyspace), None)) is None:
+            if (entry := next((candidate for candidate in entries if candidate.name == keyspace), None)) is None:
                 raise ReplicationError(f'the snapshot has no keyspace "{keyspace}"; it has {self.listed_keyspaces}')
-            file, self.entry = KeyspaceBuckets(whole, entry.id), entry
+            file, self.entry = KeyspaceBuckets(database, entry.id), entry
             self.size_bytes = sum(len(row) + len(kv) for row, kv in file.rows(b"key"))
-        self._part = file
-        state, marks = dict(file.rows(b"auth")), dict(file.rows(b"meta"))
+        self._buckets = file
+        state, meta = dict(file.rows(b"auth")), dict(file.rows(b"meta"))
         self.users = Users(
             revision=int.from_bytes(state.get(b"authRevision", b"")[:8]),
             enabled=state.get(b"authEnabled") == b"\1",
@@ -66,7 +66,7 @@ class SnapshotFile:
         )
         leases = (StoredLease.FromString(row) for _, row in file.rows(b"lease"))
         self.leases = [LeaseGrantRequest(ID=lease.ID, TTL=lease.TTL) for lease in leases]
-        compactions = (marks[name] for name in (b"scheduledCompactRev", b"finishedCompactRev") if name in marks)
+        compactions = (meta[name] for name in (b"scheduledCompactRev", b"finishedCompactRev") if name in meta)
         self.compact_revision = max((int.from_bytes(mark[:8], signed=True) for mark in compactions), default=-1)
 
     @property
@@ -78,4 +78,4 @@ class SnapshotFile:
     def history(self, on_read: Callable[[int], object]) -> Iterator[tuple[bytes, bytes]]:
         """The rows in order of revision."""
         self._file.rewind(on_read)
-        return iter(self._part.rows(b"key"))
+        return iter(self._buckets.rows(b"key"))

@@ -8,9 +8,9 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from typing import IO
 
-from kvorum.replication.batches import Events
+from kvorum.replication.batches import RawWatchResponse
 from kvorum.replication.etcd import Source
-from kvorum.replication.interfaces import ReplicationError, cancel
+from kvorum.replication.interfaces import ReplicationError, cancel_and_wait
 
 
 class Spool:
@@ -34,18 +34,18 @@ class Spool:
                     raise ReplicationError(f"cannot spool events in {tempfile.gettempdir()}: {error}") from None
                 self._changed.set()
 
-    async def watch(self, start: int) -> AsyncGenerator[Events]:
+    async def watch(self, start: int) -> AsyncGenerator[RawWatchResponse]:
         """The recorded responses from a revision on, then the live ones. Only one watch is possible."""
-        at = 0
+        offset = 0
         try:
             while True:
-                while at < self._end:
-                    self._file.seek(at)
-                    events = Events(self._file.read(int.from_bytes(self._file.read(8))))
-                    at += 8 + events.size
+                while offset < self._end:
+                    self._file.seek(offset)
+                    events = RawWatchResponse(self._file.read(int.from_bytes(self._file.read(8))))
+                    offset += 8 + events.size
                     if events.last >= start:
                         yield events
-                at = self._end = self._file.truncate(0)
+                offset = self._end = self._file.truncate(0)
                 if self.recording.done():
                     self.recording.result()
                 self._changed.clear()
@@ -62,4 +62,4 @@ async def spooling(source: Source, start: int) -> AsyncIterator[Spool]:
         try:
             yield spool
         finally:
-            await cancel([spool.recording])
+            await cancel_and_wait([spool.recording])

@@ -18,7 +18,7 @@ class StartFailed(Exception):
         self.bare = bare
 
 
-def missing(package: str) -> str:
+def missing_package_message(package: str) -> str:
     """The error message for a missing package. pip omits packages that have no build for a very new Python."""
     if not is_linux():
         return "this command requires Linux"
@@ -26,9 +26,9 @@ def missing(package: str) -> str:
     return f"the required package {package} is not installed; it may not be available for Python {version} yet"
 
 
-def die_by(number: int) -> None:
+def exit_by_signal(signum: int) -> None:
     """Kills this process with the signal, as its sender expects. Returns in pid 1, which ignores it (S49)."""
     if os.getpid() != 1:
         sys.stderr.flush()
-        signal.signal(number, signal.SIG_DFL)
-        os.kill(os.getpid(), number)
+        signal.signal(signum, signal.SIG_DFL)
+        os.kill(os.getpid(), signum)

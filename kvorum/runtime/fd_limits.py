@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum.telemetry.log import Logger
 
-WARN_AGAIN_S: Final = 60.0
+WARN_INTERVAL_S: Final = 60.0
 
 
 def raise_fd_limit() -> int:
@@ -27,9 +27,9 @@ def fds_in_use() -> int:
     """The number of open descriptors. Before Linux 6.2, this is the lowest free descriptor, which is equivalent while
     the number grows."""
     with suppress(FileNotFoundError):  # /proc may not be mounted
-        told = Path("/proc/self/fd").stat().st_size
-        if told:
-            return told
+        count = Path("/proc/self/fd").stat().st_size
+        if count:
+            return count
     try:
         lowest = os.open("/", os.O_PATH | os.O_CLOEXEC)
     except OSError:  # no descriptor is free
@@ -44,13 +44,13 @@ class FdMonitor:
     def __init__(self, log: Logger, in_use: Callable[[], int] = fds_in_use) -> None:
         self._log = log
         self._in_use = in_use
-        self._due_s = 0.0
+        self._next_check_s = 0.0
 
-    def look(self, now_s: float) -> None:
+    def check(self, now_s: float) -> None:
         """Call about once a second with time.monotonic(). Takes 15 us, and logs at most once a minute."""
-        if now_s < self._due_s:
+        if now_s < self._next_check_s:
             return
         used, limit = self._in_use(), resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         if used >= limit // 5 * 4:
-            self._due_s = now_s + WARN_AGAIN_S
+            self._next_check_s = now_s + WARN_INTERVAL_S
             self._log.warn("80% of file descriptors are used", used=used, limit=limit)

@@ -27,24 +27,24 @@ class _Popen(popen_fork.Popen):
 
     def _launch(self, process_obj: "BaseProcess") -> None:
         assert isinstance(process_obj, ForkedProcess)
-        sentinel, held_by_child = os.pipe()
+        sentinel, child_end = os.pipe()
         self.pid = os.fork()
         if self.pid == 0:
             status = 1
             try:
                 signal.set_wakeup_fd(-1)
-                _close_all_but({*STANDARD_STREAMS, held_by_child, *process_obj.kept_fds})
+                _close_all_but({*STANDARD_STREAMS, child_end, *process_obj.inherited_fds})
                 status = process_obj._bootstrap()  # type: ignore[attr-defined]  # typeshed leaves it out
             finally:
                 os._exit(status)
-        os.close(held_by_child)
+        os.close(child_end)
         self.finalizer = util.Finalize(self, os.close, (sentinel,))
         self.sentinel = sentinel
 
 
-def _close_all_but(kept: Iterable[int]) -> None:
+def _close_all_but(keep_fds: Iterable[int]) -> None:
     first = 0
-    for fd in sorted(kept):
+    for fd in sorted(keep_fds):
         if fd > first:  # closerange(0, 0) closes all
             os.closerange(first, fd)
         first = fd + 1
@@ -55,14 +55,14 @@ def _close_all_but(kept: Iterable[int]) -> None:
 class ForkedProcess(context.ForkProcess):
     """A forked child, called `name` in logs. Its sentinel becomes readable when it exits.
 
-    It keeps `kept_fds` and the standard streams. SIGINT and SIGTERM stay blocked until it has set its handlers.
+    It keeps `inherited_fds` and the standard streams. SIGINT and SIGTERM stay blocked until it has set its handlers.
     """
 
     def __init__(
-        self, target: Callable[..., None], args: tuple[object, ...], name: str, kept_fds: Iterable[int]
+        self, target: Callable[..., None], args: tuple[object, ...], name: str, inherited_fds: Iterable[int]
     ) -> None:
         super().__init__(target=target, args=args, name=name)
-        self.kept_fds = tuple(kept_fds)
+        self.inherited_fds = tuple(inherited_fds)
 
     @staticmethod
     def _Popen(process_obj: "BaseProcess") -> popen_fork.Popen:

@@ -11,7 +11,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, Final
 
-UNUSED: Final = (
+DEFERRED_MODULES: Final = (
     "google.protobuf.internal.python_message",  # the fallback for protobuf's C extension
     "inspect",  # asyncio uses it to classify a few functions
     "bz2",  # only needed for archives
@@ -21,7 +21,7 @@ UNUSED: Final = (
 LOAD_ERRORS: Final = (OSError, ImportError)
 """What a first use raises when no file descriptor is free. A compiled module then fails with ImportError."""
 
-_loading: Final = threading.RLock()
+_import_lock: Final = threading.RLock()
 
 
 class LazyModule(ModuleType):
@@ -30,7 +30,7 @@ class LazyModule(ModuleType):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)  # the import system probes every module for these
-        with _loading:
+        with _import_lock:
             if sys.modules.get(self.__name__) is self:
                 del sys.modules[self.__name__]
             return getattr(import_module(self.__name__), name)
@@ -38,5 +38,5 @@ class LazyModule(ModuleType):
 
 def defer_unused_imports() -> None:
     """Installs the lazy modules. Call it before anything imports them."""
-    for name in UNUSED:
+    for name in DEFERRED_MODULES:
         sys.modules.setdefault(name, LazyModule(name))

@@ -21,7 +21,7 @@ _PR_SET_NAME: Final = 15
 class ControlMessage(IntEnum):
     """The message types. The supervisor sends `STOP`, a child the others."""
 
-    BEAT = ord(".")
+    HEARTBEAT = ord(".")
     READY = ord("r")
     LONG_BEGIN = ord("b")
     LONG_END = ord("e")
@@ -32,9 +32,9 @@ class ControlMessage(IntEnum):
     STOP = ord("s")
 
 
-def encode(word: ControlMessage, text: str = "") -> bytes:
+def encode(message: ControlMessage, text: str = "") -> bytes:
     """Encodes a control message, truncating long text."""
-    return bytes((word,)) + text.encode("utf-8", "backslashreplace")[:TEXT_MAX_BYTES]
+    return bytes((message,)) + text.encode("utf-8", "backslashreplace")[:TEXT_MAX_BYTES]
 
 
 def decode(packet: bytes) -> tuple[ControlMessage, str]:
@@ -43,35 +43,35 @@ def decode(packet: bytes) -> tuple[ControlMessage, str]:
 
 
 class Lifeline:
-    """The child's end. Its main loop calls `beat` in each iteration, so that the supervisor detects a hang.
+    """The child's end. Its main loop calls `heartbeat` in each iteration, so that the supervisor detects a hang.
 
     The descriptor becomes readable on a stop request: poll it, then call `stop_requested`. No call blocks: while the
     supervisor does not read, heartbeats are dropped, and up to 16 other messages wait for the next call.
     """
 
-    def __init__(self, fd: int, beat_interval_s: float = 1.0) -> None:
+    def __init__(self, fd: int, heartbeat_interval_s: float = 1.0) -> None:
         self._fd = fd
-        self._beat_interval_s = beat_interval_s
-        self._next_beat_s = 0.0
+        self._heartbeat_interval_s = heartbeat_interval_s
+        self._next_heartbeat_s = 0.0
         self._pending: list[bytes] = []
-        self._stop = False
+        self._stop_requested = False
         os.set_blocking(fd, False)
 
     def __reduce__(self) -> tuple[type["Lifeline"], tuple[int, float]]:
-        return Lifeline, (inherit(self._fd), self._beat_interval_s)
+        return Lifeline, (inherit_fd(self._fd), self._heartbeat_interval_s)
 
     def fileno(self) -> int:
         return self._fd
 
-    def beat(self, now_s: float) -> None:
+    def heartbeat(self, now_s: float) -> None:
         """Sends a heartbeat, at most once per interval; `now_s` is time.monotonic()."""
-        if now_s >= self._next_beat_s:
-            self._next_beat_s = now_s + self._beat_interval_s
+        if now_s >= self._next_heartbeat_s:
+            self._next_heartbeat_s = now_s + self._heartbeat_interval_s
             if not self._flush():
                 return
             self._write(b".")
 
-    def ready(self) -> None:
+    def report_ready(self) -> None:
         """Reports, once, that this process is ready to serve."""
         self._send(ControlMessage.READY)
 
@@ -84,42 +84,42 @@ class Lifeline:
         finally:
             self._send(ControlMessage.LONG_END)
 
-    def failed(self, text: str) -> None:
+    def report_failure(self, text: str) -> None:
         """Reports why this process is about to exit; the member starts a new generation."""
         self._send(ControlMessage.FAILED, text)
 
-    def give_up(self, text: str) -> None:
+    def report_fatal(self, text: str) -> None:
         """Report an error that a new generation would meet again: the member exits."""
         self._send(ControlMessage.FATAL, text)
 
-    def finished(self, text: str) -> None:
+    def report_finished(self, text: str) -> None:
         """Reports that the work is complete. For a member removed from the cluster, all processes stop gracefully with
         exit code 0. A one-shot process passes its result as `text`."""
         self._send(ControlMessage.FINISHED, text)
 
-    def restart(self, text: str) -> None:
+    def request_restart(self, text: str) -> None:
         """Requests a new generation to install a snapshot, which is not a failure. Until it is stopped, this process
         must do nothing that its successor could not know of."""
         self._send(ControlMessage.RESTART, text)
 
     def stop_requested(self) -> bool:
         """Whether the supervisor has requested a stop or has exited."""
-        while not self._stop:
+        while not self._stop_requested:
             try:
                 packet = os.read(self._fd, 64)
             except BlockingIOError:
                 return False
             except ConnectionError:
                 packet = b""
-            self._stop = not packet or packet[0] == ControlMessage.STOP
+            self._stop_requested = not packet or packet[0] == ControlMessage.STOP
         return True
 
     def close(self) -> None:
         os.close(self._fd)
 
-    def _send(self, word: ControlMessage, text: str = "") -> None:
+    def _send(self, message: ControlMessage, text: str = "") -> None:
         assert len(self._pending) < _PENDING_MAX, "the supervisor has not read for long, and this child says too much"
-        self._pending.append(encode(word, text))
+        self._pending.append(encode(message, text))
         self._flush()
 
     def _flush(self) -> bool:
@@ -139,7 +139,7 @@ class Lifeline:
         return True
 
 
-def inherit(fd: int) -> int:
+def inherit_fd(fd: int) -> int:
     """During a spawn: lets the child inherit `fd` under the same number."""
     from multiprocess.context import get_spawning_popen
 

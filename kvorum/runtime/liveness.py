@@ -1,4 +1,4 @@
-"""Tells a hung child process from one that is busy, or that was paused together with its supervisor."""
+"""Distinguishes a hung child process from one that is busy, or that was paused together with its supervisor."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ class AwakeClock:
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
-        self._now_s = self._read_s = monotonic()
+        self._now_s = self._last_read_s = monotonic()
 
     def __call__(self) -> float:
-        before, self._read_s = self._read_s, self._monotonic()
-        self._now_s += min(self._read_s - before, POLL_S)
+        before, self._last_read_s = self._last_read_s, self._monotonic()
+        self._now_s += min(self._last_read_s - before, POLL_S)
         return self._now_s
 
 
-class Activity:
+class ProcessActivity:
     """Samples a process in /proc (proc_pid_stat(5))."""
 
     def __init__(self, pid: int) -> None:
@@ -42,15 +42,15 @@ class Activity:
         Other threads count too: in a write stall, RocksDB blocks the main thread while its own threads work.
         """
         try:
-            fields = _stat(self._directory)
+            fields = _read_stat_fields(self._directory)
             before, self._ticks = self._ticks, int(fields[11]) + int(fields[12])
             if fields[0] == b"R" or (before is not None and self._ticks - before >= _BUSY_TICKS):
                 return True
-            return any(_stat(thread)[0] == b"D" for thread in (self._directory / "task").iterdir())
+            return any(_read_stat_fields(thread)[0] == b"D" for thread in (self._directory / "task").iterdir())
         except OSError:  # it has exited, or /proc is hidden: only its heartbeats count then
             return False
 
 
-def _stat(directory: Path) -> list[bytes]:
+def _read_stat_fields(directory: Path) -> list[bytes]:
     """The fields after the process name, from the state on."""
     return (directory / "stat").read_bytes().rpartition(b")")[2].split()

@@ -11,14 +11,14 @@ from typing import Final
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 
-REUSED_BYTES: Final = 32 << 20
-KEPT_BYTES: Final = 64 << 20
+MMAP_THRESHOLD_BYTES: Final = 32 << 20
+TRIM_THRESHOLD_BYTES: Final = 64 << 20
 
 TRIM_INTERVAL_S: Final = 10.0
 
 
 @cache
-def keep_large_buffers() -> None:
+def tune_malloc() -> None:
     """Reuses buffers of up to 32 MiB instead of mapping each one (mallopt(3)). Call it after any fork.
 
     glibc uses mmap above 128 KiB, and the kernel zeroes every page: a third of a microsecond per watcher for an event
@@ -27,17 +27,17 @@ def keep_large_buffers() -> None:
     library = ctypes.CDLL(None)
     mallopt = getattr(library, "mallopt", None)
     if mallopt is not None:
-        mallopt(_M_MMAP_THRESHOLD, REUSED_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, KEPT_BYTES)
+        mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
     trim = getattr(library, "malloc_trim", None)
     if trim is not None:
         # The thread inherits the mask: signals must keep interrupting the main thread.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        threading.Thread(target=_trim_regularly, args=(trim,), name="malloc-trim", daemon=True).start()
+        threading.Thread(target=_trim_periodically, args=(trim,), name="malloc-trim", daemon=True).start()
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _trim_regularly(trim: Callable[[ctypes.c_size_t], int]) -> None:
+def _trim_periodically(trim: Callable[[ctypes.c_size_t], int]) -> None:
     """free(3) only shrinks the top of the heap, so one live block pins all that a burst has used below it.
     malloc_trim(3) returns the free pages in between, too."""
     while True:

@@ -87,9 +87,9 @@ def wait_readable(sock: socket.socket, slice_s: float) -> None:
     import select
     import socket
 
-    left_s = sock.gettimeout() or float("inf")
-    while sock.fileno() >= 0 and not select.select([sock], [], [], min(slice_s, left_s))[0]:
-        if (left_s := left_s - slice_s) <= 0:
+    remaining_s = sock.gettimeout() or float("inf")
+    while sock.fileno() >= 0 and not select.select([sock], [], [], min(slice_s, remaining_s))[0]:
+        if (remaining_s := remaining_s - slice_s) <= 0:
             raise TimeoutError("timed out")
         socket.socket.send(sock, b"")  # raises after another thread's shutdown, which does not wake select()
 
@@ -181,17 +181,17 @@ def terminal_has_escapes() -> bool:
     return os.environ.get("TERM", os.environ.get("WT_SESSION", "")) not in ("", "dumb")
 
 
-def read_hidden(prompt: str, read_line: Callable[[], str]) -> str:
+def read_without_echo(prompt: str, read_line: Callable[[], str]) -> str:
     """Prompts for a line on the terminal, without echo."""
     if sys.platform != "win32":
         with suppress(ImportError):
             import termios
 
             previous = termios.tcgetattr(sys.stdin)
-            hidden = [*previous]
-            hidden[3] &= ~termios.ECHO
+            no_echo = [*previous]
+            no_echo[3] &= ~termios.ECHO
             try:
-                termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, hidden)  # discards typed input, so before the prompt
+                termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, no_echo)  # discards typed input, so before the prompt
                 print(prompt, end="", flush=True)
                 return read_line()
             finally:

@@ -16,9 +16,9 @@ SWITCH_INTERVAL_S: Final = 0.0002
 
 
 class RunInThread(Protocol):
-    """Runs `work` in a thread, then calls `done` with its result in the event loop."""
+    """Runs `work` in a thread, then calls `on_done` with its result in the event loop."""
 
-    def __call__(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
+    def __call__(self, work: Callable[[], T], on_done: Callable[[T], None]) -> None:
         """`work` must not touch state that the loop changes. An exception in it is fatal, as in the loop itself."""
 
 
@@ -33,7 +33,7 @@ class SideThread:
         self._executor: ThreadPoolExecutor | None = None
         self._closed = False
 
-    def run(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
+    def run(self, work: Callable[[], T], on_done: Callable[[T], None]) -> None:
         """See RunInThread. Does nothing after `close`, when the requesting clients are disconnected."""
         if self._closed:
             return
@@ -42,7 +42,7 @@ class SideThread:
             self._executor = ThreadPoolExecutor(1, "side")
         # Not loop.run_in_executor: its two futures form a reference cycle that holds the result (200 KiB for a metrics
         # scrape), and fronts run without the cyclic garbage collector.
-        self._executor.submit(self._run, work, done)
+        self._executor.submit(self._run, work, on_done)
 
     def close(self) -> None:
         """Cancels queued work and waits for running work, so that nothing calls a closed loop."""
@@ -51,13 +51,13 @@ class SideThread:
             self._executor.shutdown(cancel_futures=True)
             self._executor = None
 
-    def _run(self, work: Callable[[], Any], done: Callable[[Any], None]) -> None:
+    def _run(self, work: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
         try:
             result = work()
         except BaseException as error:
             self._loop.call_soon_threadsafe(_raise, error)
         else:
-            self._loop.call_soon_threadsafe(done, result)
+            self._loop.call_soon_threadsafe(on_done, result)
 
 
 def _raise(error: BaseException) -> NoReturn:

@@ -1,7 +1,7 @@
-"""A directory for the unix sockets between the processes of one program, which no other user can enter.
+"""A directory for the Unix sockets between the processes of one program, which no other user can enter.
 
-A socket's path may have 107 bytes at most. Where the directory's own is too long, the processes call it by a
-descriptor that they inherit.
+A socket path is limited to 107 bytes. If the directory's path is too long, the processes reach it through an inherited
+file descriptor.
 """
 
 import fcntl
@@ -41,34 +41,34 @@ class SocketDir(NamedTuple):
         shutil.rmtree(self.path, ignore_errors=True)
 
 
-def make_socket_dir(places: Iterable[Path]) -> SocketDir:
-    """Creates a 0700 directory in the first of `places` that supports sockets. Raises OSError with the reasons."""
-    refusals: list[str] = []
-    for place in places:
+def make_socket_dir(parents: Iterable[Path]) -> SocketDir:
+    """Creates a 0700 directory in the first of `parents` that supports sockets. Raises OSError with the reasons."""
+    failures: list[str] = []
+    for parent in parents:
         try:
-            return _make(place.absolute())
+            return _create_in(parent.absolute())
         except OSError as error:
-            refusals.append(f"{place}: {(error.strerror or str(error)).lower()}")
-    raise OSError(f"no usable directory for the IPC sockets ({'; '.join(refusals)})")
+            failures.append(f"{parent}: {(error.strerror or str(error)).lower()}")
+    raise OSError(f"no usable directory for the IPC sockets ({'; '.join(failures)})")
 
 
-def shared_places(environ: Mapping[str, str]) -> list[Path]:
+def safe_temp_dirs(environ: Mapping[str, str]) -> list[Path]:
     """The system's temporary directories, except those where another user could replace the socket directory."""
-    places = [Path(name) for name in (environ.get("TMPDIR"), "/tmp", "/var/tmp", "/dev/shm") if name]
-    return [place for place in places if _is_safe(place)]
+    parents = [Path(name) for name in (environ.get("TMPDIR"), "/tmp", "/var/tmp", "/dev/shm") if name]
+    return [parent for parent in parents if _is_safe(parent)]
 
 
-def _is_safe(place: Path) -> bool:
+def _is_safe(parent: Path) -> bool:
     try:
-        found = place.stat()
+        info = parent.stat()
     except OSError:
         return False
-    others_write = found.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not found.st_mode & stat.S_ISVTX
-    return found.st_uid in (0, os.geteuid()) and not others_write
+    is_writable_by_others = info.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not info.st_mode & stat.S_ISVTX
+    return info.st_uid in (0, os.geteuid()) and not is_writable_by_others
 
 
-def _make(place: Path) -> SocketDir:
-    path = place / (PREFIX + os.urandom(6).hex())
+def _create_in(parent: Path) -> SocketDir:
+    path = parent / (PREFIX + os.urandom(6).hex())
     path.mkdir(0o700)
     try:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -78,17 +78,16 @@ def _make(place: Path) -> SocketDir:
     with suppress(OSError):  # temporary file cleaners skip locked directories; some file systems lack locks
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     is_short = len(os.fsencode(path)) + 1 + SOCKET_NAME_MAX_BYTES <= SOCKET_PATH_MAX_BYTES
-    made = SocketDir(path, str(path) if is_short else f"/proc/self/fd/{fd}", fd)
+    socket_dir = SocketDir(path, str(path) if is_short else f"/proc/self/fd/{fd}", fd)
     try:
-        _try_socket(f"{made.address}/try")
+        _check_socket_support(f"{socket_dir.address}/try")
     except OSError:
-        made.remove()
+        socket_dir.remove()
         raise
-    return made
+    return socket_dir
 
 
-def _try_socket(path: str) -> None:
-    """Checks that the file system supports sockets."""
+def _check_socket_support(path: str) -> None:
     with socket.socket(socket.AF_UNIX) as sock:
         sock.bind(path)
     Path(path).unlink()

@@ -36,7 +36,7 @@ class _Popen(popen_spawn_posix.Popen):
 
     def __init__(self, process_obj: "BaseProcess") -> None:
         assert isinstance(process_obj, ChildProcess)
-        self._passed_fds = list(process_obj.kept_fds)
+        self._passed_fds = list(process_obj.inherited_fds)
         super().__init__(process_obj)
 
     def duplicate_for_child(self, fd: int) -> int:
@@ -64,8 +64,8 @@ class _Popen(popen_spawn_posix.Popen):
         self.finalizer = util.Finalize(self, _close_fds, (sentinel, parent_w))
         self.sentinel = sentinel
         try:
-            *head, program, mark = spawn.get_command_line(tracker_fd=None, pipe_handle=child_r)
-            command = [*head, _WITHOUT_DILL + program, mark, process_obj.name]
+            *head, program, fork_flag = spawn.get_command_line(tracker_fd=None, pipe_handle=child_r)
+            command = [*head, _WITHOUT_DILL + program, fork_flag, process_obj.name]
             passed_fds = [*self._passed_fds, child_r, child_w]
             self.pid = util.spawnv_passfds(os.fsencode(sys.executable), command, passed_fds)
         finally:
@@ -86,14 +86,15 @@ def _close_fds(*fds: int) -> None:
 class ChildProcess(context.SpawnProcess):
     """A child in a new interpreter, called `name` in process lists. Its sentinel becomes readable when it exits.
 
-    SIGINT and SIGTERM stay blocked until it has set its handlers. It inherits `kept_fds` and the descriptors in `args`.
+    SIGINT and SIGTERM stay blocked until it has set its handlers. It inherits `inherited_fds` and the descriptors in
+    `args`.
     """
 
     def __init__(
-        self, target: Callable[..., None], args: tuple[object, ...], name: str, kept_fds: Sequence[int] = ()
+        self, target: Callable[..., None], args: tuple[object, ...], name: str, inherited_fds: Sequence[int] = ()
     ) -> None:
         super().__init__(target=target, args=args, name=name)
-        self.kept_fds = tuple(kept_fds)
+        self.inherited_fds = tuple(inherited_fds)
 
     @staticmethod
     def _Popen(process_obj: "BaseProcess") -> popen_spawn_posix.Popen:

@@ -33,8 +33,6 @@ class Level(IntEnum):
 
 
 class LogFormat(StrEnum):
-    """How a line is written."""
-
     JSON = "json"
     CONSOLE = "console"
 
@@ -48,7 +46,7 @@ DEFAULT, STDERR, STDOUT, JOURNAL = "default", "stderr", "stdout", "systemd/journ
 
 @dataclass(frozen=True, slots=True)
 class LogSettings:
-    """Level (least that is written), format, and outputs: the names above or paths of files."""
+    """The minimum level, the format, and the outputs: the names above or file paths."""
 
     level: Level = Level.INFO
     format: LogFormat = LogFormat.JSON
@@ -84,11 +82,11 @@ class Logger:
     """
 
     def __init__(
-        self, sinks: tuple[Sink, ...], level: Level, form: LogFormat, clock: Callable[[], int] = time.time_ns
+        self, sinks: tuple[Sink, ...], level: Level, log_format: LogFormat, clock: Callable[[], int] = time.time_ns
     ) -> None:
         self.level = level
         self._sinks = sinks
-        self._encode = _json_line if form is LogFormat.JSON else _console_line
+        self._encode = _json_line if log_format is LogFormat.JSON else _console_line
         self._clock = clock
         self._second = -1
         self._second_text = ""
@@ -134,18 +132,18 @@ class Logger:
         second = now_ns // 1_000_000_000
         if second != self._second:
             self._second = second
-            self._second_text, self._zone_text = _second_texts(second)
+            self._second_text, self._zone_text = _format_second(second)
             self._counts.clear()
-        if level is not Level.FATAL and not self._sampled(level, msg):
+        if level is not Level.FATAL and not self._passes_sampling(level, msg):
             return
         ts = f"{self._second_text}.{now_ns // 1000 % 1_000_000:06d}{self._zone_text}"
-        code = frame.f_code.co_filename
-        cut = code.rfind("/", 0, max(code.rfind("/"), 0))
-        line = self._encode(level, ts, f"{code[cut + 1 :]}:{frame.f_lineno}", msg, fields)
+        filename = frame.f_code.co_filename
+        slash_at = filename.rfind("/", 0, max(filename.rfind("/"), 0))
+        line = self._encode(level, ts, f"{filename[slash_at + 1 :]}:{frame.f_lineno}", msg, fields)
         for sink in self._sinks:
             sink(level, line)
 
-    def _sampled(self, level: Level, msg: str) -> bool:
+    def _passes_sampling(self, level: Level, msg: str) -> bool:
         counts = self._counts
         if len(counts) >= _SAMPLE_MESSAGES_MAX:
             counts.clear()
@@ -153,20 +151,20 @@ class Logger:
         return count <= _SAMPLE_FIRST or (count - _SAMPLE_FIRST) % _SAMPLE_EVERY == 0
 
 
-def _second_texts(second: int) -> tuple[str, str]:
+def _format_second(second: int) -> tuple[str, str]:
     local = time.localtime(second)
     zone = "Z" if local.tm_gmtoff == 0 else time.strftime("%z", local)
     return time.strftime("%Y-%m-%dT%H:%M:%S", local), zone
 
 
-def _field(value: object) -> object:
+def _json_default(value: object) -> object:
     """Converts values that orjson cannot serialize to text: exceptions, URLs, ints beyond 64 bits."""
     return str(value)
 
 
 def _fields_json(value: dict[str, object]) -> bytes:
     try:
-        return orjson.dumps(value, default=_field, option=orjson.OPT_NON_STR_KEYS)
+        return orjson.dumps(value, default=_json_default, option=orjson.OPT_NON_STR_KEYS)
     except orjson.JSONEncodeError:  # a nested value is invalid UTF-8 or too large an int
         texts = {key: repr(item).encode("utf-8", "backslashreplace").decode() for key, item in value.items()}
         return orjson.dumps(texts)
@@ -174,10 +172,10 @@ def _fields_json(value: dict[str, object]) -> bytes:
 
 def _json_line(level: Level, ts: str, caller: str, msg: str, fields: dict[str, object]) -> bytes:
     line = {"level": level.name.lower(), "ts": ts, "caller": caller, "msg": msg}
-    return _fields_json({**line, **{_free_key(key): value for key, value in fields.items()}}) + b"\n"
+    return _fields_json({**line, **{_log_key(key): value for key, value in fields.items()}}) + b"\n"
 
 
-def _free_key(key: str) -> str:
+def _log_key(key: str) -> str:
     """Converts a Python field name to a hyphenated log key."""
     return key.replace("_", "-")
 
@@ -185,7 +183,7 @@ def _free_key(key: str) -> str:
 def _console_line(level: Level, ts: str, caller: str, msg: str, fields: dict[str, object]) -> bytes:
     line = "\t".join((ts, level.name.lower(), caller, msg)).encode("utf-8", "backslashreplace")
     if fields:
-        line += b"\t" + _fields_json({_free_key(key): value for key, value in fields.items()})
+        line += b"\t" + _fields_json({_log_key(key): value for key, value in fields.items()})
     return line + b"\n"
 
 
@@ -212,10 +210,10 @@ class _OutputSink:
     def __call__(self, level: Level, line: bytes) -> None:
         self._output.write(self._frame(level, line))
 
-    def report_drops(self, line_for: Callable[[int], bytes]) -> None:
-        """`line_for` encodes the warning about a number of dropped lines."""
+    def report_drops(self, encode_warning: Callable[[int], bytes]) -> None:
+        """`encode_warning` encodes the warning about a number of dropped lines."""
         frame = self._frame
-        self._output.report = lambda count: frame(Level.WARN, line_for(count))
+        self._output.format_drop_warning = lambda count: frame(Level.WARN, encode_warning(count))
 
 
 def _file_sink(fd: int) -> Sink:
@@ -225,7 +223,7 @@ def _file_sink(fd: int) -> Sink:
 def _drop_warning(encode: Callable[[Level, str, str, str, dict[str, object]], bytes], count: int) -> bytes:
     """It is written at any log level."""
     second, micros = divmod(time.time_ns() // 1000, 1_000_000)
-    text, zone = _second_texts(second)
+    text, zone = _format_second(second)
     caller = f"telemetry/log.py:{sys._getframe().f_lineno}"
     fields: dict[str, object] = {"count": count, "pid": os.getpid()}
     return encode(Level.WARN, f"{text}.{micros:06d}{zone}", caller, "dropped log lines", fields)

@@ -29,7 +29,7 @@ LOCK_PAUSE_S: Final = 0.0001
 FOLLOW_TRIES: Final = 10
 """The number of consecutive rotations to follow before a line is written regardless."""
 
-COMPRESSED: Final = ".gz"
+GZIP_SUFFIX: Final = ".gz"
 _COPY_BYTES: Final = 1 << 18
 _NICE: Final = 10
 _TIME: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d)\.(\d{3})")
@@ -48,8 +48,7 @@ class Rotation:
     compress: bool = False
 
     @property
-    def cleans(self) -> bool:
-        """Whether rotated files need deletion or compression."""
+    def needs_cleanup(self) -> bool:
         return self.compress or self.max_backups > 0 or self.max_age_s > 0
 
 
@@ -60,8 +59,8 @@ class Backup(NamedTuple):
     name: str
 
     @property
-    def plain_name(self) -> str:
-        return self.name.removesuffix(COMPRESSED)
+    def uncompressed_name(self) -> str:
+        return self.name.removesuffix(GZIP_SUFFIX)
 
 
 class CleanupPlan(NamedTuple):
@@ -74,8 +73,7 @@ class CleanupPlan(NamedTuple):
 class RotatingFile:
     """A log file. `write` never raises and never waits for long: a line that cannot be written is lost.
 
-    `now` gives seconds since the epoch, `aside` runs a function beside what this process does. Opening makes missing
-    directories, and raises OSError.
+    `now` returns seconds since the epoch. Opening creates missing directories, and raises OSError.
     """
 
     def __init__(
@@ -83,23 +81,23 @@ class RotatingFile:
         path: str,
         rotation: Rotation,
         now: Callable[[], float] = time.time,
-        aside: Callable[[Callable[[], None]], None] | None = None,
+        run_in_background: Callable[[Callable[[], None]], None] | None = None,
     ) -> None:
         self._path = Path(path).absolute()
         self._rotation = rotation
         self._now = now
-        self._aside = aside or _in_thread
-        self._mine = threading.RLock()  # a file lock does not exclude threads of the same process
+        self._run_in_background = run_in_background or _in_thread
+        self._thread_lock = threading.RLock()  # a file lock does not exclude threads of the same process
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._fd = _open(self._path, 0o644)
-        self._clean()
+        self._start_cleanup()
 
     def write(self, line: bytes) -> None:
         """Appends a line, rotating first if the file would exceed its size limit."""
-        with self._mine:
+        with self._thread_lock:
             locked = False
             try:
-                locked = self._take(len(line))
+                locked = self._lock_and_rotate(len(line))
                 while line:
                     line = line[os.write(self._fd, line) :]
             except OSError:
@@ -108,65 +106,65 @@ class RotatingFile:
                 if locked:
                     fcntl.flock(self._fd, fcntl.LOCK_UN)
 
-    def _take(self, size: int) -> bool:
+    def _lock_and_rotate(self, size: int) -> bool:
         """Locks the current file, trying to rotate it if `size` bytes do not fit. Returns whether it is locked."""
         for _ in range(FOLLOW_TRIES):
-            if not _lock(self._fd):
+            if not _try_lock(self._fd):
                 return False
-            own = os.fstat(self._fd)
+            file_stat = os.fstat(self._fd)
             try:
-                rotate = self._is_current(own)
+                rotate = self._is_current(file_stat)
                 if rotate:
-                    if not own.st_size or own.st_size + size <= self._rotation.max_size_bytes:
+                    if not file_stat.st_size or file_stat.st_size + size <= self._rotation.max_size_bytes:
                         return True
-                    self._path.rename(self._free_path())
-                fd = _open(self._path, own.st_mode & 0o777)
+                    self._path.rename(self._unused_backup_path())
+                fd = _open(self._path, file_stat.st_mode & 0o777)
             except OSError:
                 return True  # a file that grows too large is better than no log
             os.close(self._fd)  # which unlocks it
             self._fd = fd
             with suppress(OSError):
-                os.fchown(fd, own.st_uid, own.st_gid)
+                os.fchown(fd, file_stat.st_uid, file_stat.st_gid)
             if rotate:
-                self._clean()
+                self._start_cleanup()
         return False
 
-    def _is_current(self, own: os.stat_result) -> bool:
+    def _is_current(self, file_stat: os.stat_result) -> bool:
         """Whether the path still refers to the open file."""
         try:
-            return os.path.samestat(own, self._path.stat())
+            return os.path.samestat(file_stat, self._path.stat())
         except FileNotFoundError:
             return False
 
-    def _free_path(self) -> Path:
+    def _unused_backup_path(self) -> Path:
         now_ms = int(self._now() * 1000)
         while True:
             path = self._path.with_name(backup_name(self._path.name, now_ms, self._rotation.local_time))
-            if not (path.exists() or _packed(path).exists()):
+            if not (path.exists() or _compressed_path(path).exists()):
                 return path
             now_ms += 1
 
-    def _clean(self) -> None:
-        if self._rotation.cleans:
-            self._aside(lambda: clean(self._path, self._rotation, self._now()))
+    def _start_cleanup(self) -> None:
+        if self._rotation.needs_cleanup:
+            self._run_in_background(lambda: clean_backups(self._path, self._rotation, self._now()))
 
 
 def backup_name(name: str, time_ms: int, local_time: bool) -> str:
     """The name of a rotated file: `NAME-2006-01-02T15-04-05.000.EXT`."""
-    start, extension = _parts(name)
+    stem, extension = _split_extension(name)
     second = (time.localtime if local_time else time.gmtime)(time_ms // 1000)
-    return f"{start}-{time.strftime('%Y-%m-%dT%H-%M-%S', second)}.{time_ms % 1000:03d}{extension}"
+    return f"{stem}-{time.strftime('%Y-%m-%dT%H-%M-%S', second)}.{time_ms % 1000:03d}{extension}"
 
 
-def backups(name: str, beside: Iterable[str], local_time: bool) -> list[Backup]:
-    """The rotated files of `name` among the directory entries `beside`, newest first."""
-    start, extension = _parts(name)
-    found = []
-    for one in beside:
-        plain = one.removesuffix(COMPRESSED) if one.endswith(extension + COMPRESSED) else one
-        if not (plain.startswith(start + "-") and plain.endswith(extension)):
+def find_backups(name: str, entries: Iterable[str], local_time: bool) -> list[Backup]:
+    """The rotated files of `name` among the directory entries `entries`, newest first."""
+    stem, extension = _split_extension(name)
+    backups = []
+    for entry in entries:
+        uncompressed = entry.removesuffix(GZIP_SUFFIX) if entry.endswith(extension + GZIP_SUFFIX) else entry
+        if not (uncompressed.startswith(stem + "-") and uncompressed.endswith(extension)):
             continue
-        match = _TIME.fullmatch(plain[len(start) + 1 : len(plain) - len(extension)])
+        match = _TIME.fullmatch(uncompressed[len(stem) + 1 : len(uncompressed) - len(extension)])
         if match is None:
             continue
         try:
@@ -174,40 +172,40 @@ def backups(name: str, beside: Iterable[str], local_time: bool) -> list[Backup]:
         except ValueError:
             continue
         whole_s = time.mktime(second) if local_time else timegm(second)
-        found.append(Backup(whole_s + int(match[2]) / 1000, one))
-    return sorted(found, reverse=True)
+        backups.append(Backup(whole_s + int(match[2]) / 1000, entry))
+    return sorted(backups, reverse=True)
 
 
-def plan(found: Iterable[Backup], rotation: Rotation, now_s: float) -> CleanupPlan:
-    """Selects the rotated files to delete or compress; `found` is sorted newest first.
+def plan_cleanup(backups: Iterable[Backup], rotation: Rotation, now_s: float) -> CleanupPlan:
+    """Selects the rotated files to delete or compress; `backups` is sorted newest first.
 
     A file that exists in both forms after an interrupted compression counts once.
     """
-    cleaning = CleanupPlan([], [])
-    kept: set[str] = set()
-    for backup in found:
-        kept.add(backup.plain_name)
-        too_many = 0 < rotation.max_backups < len(kept)
+    cleanup = CleanupPlan([], [])
+    seen: set[str] = set()
+    for backup in backups:
+        seen.add(backup.uncompressed_name)
+        too_many = 0 < rotation.max_backups < len(seen)
         too_old = 0 < rotation.max_age_s < now_s - backup.time_s
         if too_many or too_old:
-            cleaning.delete.append(backup.name)
-        elif rotation.compress and backup.name == backup.plain_name:
-            cleaning.compress.append(backup.name)
-    return cleaning
+            cleanup.delete.append(backup.name)
+        elif rotation.compress and backup.name == backup.uncompressed_name:
+            cleanup.compress.append(backup.name)
+    return cleanup
 
 
-def clean(path: Path, rotation: Rotation, now_s: float) -> None:
+def clean_backups(path: Path, rotation: Rotation, now_s: float) -> None:
     """Deletes and compresses the rotated files of `path`. Several processes may run it concurrently. Never raises:
     failures are retried at the next rotation."""
     try:
-        names = [one.name for one in path.parent.iterdir()]
+        names = [entry.name for entry in path.parent.iterdir()]
     except OSError:
         return
-    due = plan(backups(path.name, names, rotation.local_time), rotation, now_s)
-    for name in due.delete:
+    cleanup = plan_cleanup(find_backups(path.name, names, rotation.local_time), rotation, now_s)
+    for name in cleanup.delete:
         with suppress(OSError):
             path.with_name(name).unlink()
-    for name in due.compress:
+    for name in cleanup.compress:
         with suppress(OSError):
             compress(path.with_name(name))
 
@@ -217,13 +215,13 @@ def compress(path: Path) -> None:
     import gzip
 
     with path.open("rb") as source:
-        if not _lock(source.fileno()):
+        if not _try_lock(source.fileno()):
             return  # a suspended writer holds the lock; retry later
         fcntl.flock(source, fcntl.LOCK_UN)  # later writers see that the file was rotated
-        own = os.fstat(source.fileno())
-        target = _packed(path)
+        file_stat = os.fstat(source.fileno())
+        target = _compressed_path(path)
         # Overwrite the output of an interrupted process. A process that is still compressing holds the lock.
-        with os.fdopen(os.open(target, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, own.st_mode & 0o777), "wb") as file:
+        with os.fdopen(os.open(target, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, file_stat.st_mode & 0o777), "wb") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -233,12 +231,12 @@ def compress(path: Path) -> None:
                     target.unlink()
                 return
             with suppress(PermissionError):
-                os.fchown(file.fileno(), own.st_uid, own.st_gid)
+                os.fchown(file.fileno(), file_stat.st_uid, file_stat.st_gid)
             file.truncate(0)
             try:
-                with gzip.GzipFile(filename="", mode="wb", fileobj=file, mtime=own.st_mtime) as packed:
+                with gzip.GzipFile(filename="", mode="wb", fileobj=file, mtime=file_stat.st_mtime) as gzip_file:
                     while block := source.read(_COPY_BYTES):
-                        packed.write(block)
+                        gzip_file.write(block)
                 file.flush()
                 os.fsync(file.fileno())
             except OSError:
@@ -247,21 +245,20 @@ def compress(path: Path) -> None:
             path.unlink()
 
 
-def _packed(path: Path) -> Path:
-    return path.with_name(path.name + COMPRESSED)
+def _compressed_path(path: Path) -> Path:
+    return path.with_name(path.name + GZIP_SUFFIX)
 
 
-def _parts(name: str) -> tuple[str, str]:
-    """Splits a name into stem and extension."""
-    start, dot, extension = name.rpartition(".")
-    return (start, dot + extension) if dot else (name, "")
+def _split_extension(name: str) -> tuple[str, str]:
+    stem, dot, extension = name.rpartition(".")
+    return (stem, dot + extension) if dot else (name, "")
 
 
 def _open(path: Path, mode: int) -> int:
     return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, mode)
 
 
-def _lock(fd: int) -> bool:
+def _try_lock(fd: int) -> bool:
     for _ in range(LOCK_TRIES):
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

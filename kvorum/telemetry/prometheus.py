@@ -12,12 +12,12 @@ from typing import Final
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.metrics_core import Metric
 
-_WHOLE: Final = re.compile(rb"(?<=\d)\.0$", re.MULTILINE)
+_TRAILING_ZERO: Final = re.compile(rb"(?<=\d)\.0$", re.MULTILINE)
 
 
-def page_of(registry: CollectorRegistry) -> bytes:
+def render_metrics(registry: CollectorRegistry) -> bytes:
     """Renders the metrics in text format 0.0.4; a whole number is `3` or `1.048576e+06`, not `3.0`."""
-    return _WHOLE.sub(b"", generate_latest(registry))
+    return _TRAILING_ZERO.sub(b"", generate_latest(registry))
 
 
 class TolerantProcessCollector(ProcessCollector):

@@ -10,15 +10,15 @@ from kvorum.cli.flags import DURATION, UINT, Flag, number, switch, text
 
 FORMATS: Final = ("simple", "json", "fields", "table")
 
-_CLUSTER: Final = "http://localhost:2380"
+_DEFAULT_PEER_URL: Final = "http://localhost:2380"
 
-_NEW_MEMBER: Final = (
+_NEW_MEMBER_FLAGS: Final = (
     text("data-dir", "Data directory of the new member; must be missing or empty (default NAME.kvorum)."),
     text("wal-dir", "Separate WAL directory of the new member; must be missing or empty."),
     text("name", "Name of the new member.", "default"),
-    text("initial-cluster", "All members of the new cluster: NAME=URL,…", f"default={_CLUSTER}"),
+    text("initial-cluster", "All members of the new cluster: NAME=URL,…", f"default={_DEFAULT_PEER_URL}"),
     text("initial-cluster-token", "Cluster token for bootstrapping the new cluster.", "etcd-cluster"),
-    text("initial-advertise-peer-urls", "Comma-separated peer URLs of the new member.", _CLUSTER),
+    text("initial-advertise-peer-urls", "Comma-separated peer URLs of the new member.", _DEFAULT_PEER_URL),
 )
 """Flags for the new member's identity and directories."""
 
@@ -39,7 +39,7 @@ _SNAPSHOT: Final = Command(
             "kvorum.utl.restore_commands:restore",
             "FILE",
             (
-                *_NEW_MEMBER,
+                *_NEW_MEMBER_FLAGS,
                 text("from-wal-dir", "WAL directory of the data directory to restore, if it has a separate one."),
                 switch("skip-hash-check", "Accept a file without a checksum, such as a copy from a data directory."),
                 Flag("bump-revision", UINT, 0, "Amount to add to the revision, so clients never see it decrease."),
@@ -47,7 +47,7 @@ _SNAPSHOT: Final = Command(
                 switch("replica", "Seed a replica, which rejects clients and follows the snapshot's source."),
                 Flag("initial-memory-map-size", UINT, 0, "Ignored with a warning: no database is mapped into memory."),
             ),
-            more="Restore every member of the new cluster from the same file, each with its own --name. "
+            long_help="Restore every member of the new cluster from the same file, each with its own --name. "
             "FILE may also be the data directory of a stopped kvorum member, or only its store (member/db).",
         ),
     ),
@@ -81,9 +81,9 @@ ROOT: Final = Command(
                 text("from", "etcd data directory to migrate; it is not modified."),
                 text("from-wal-dir", "etcd's WAL directory, if it has a separate one."),
                 switch("without-log", "Migrate only the database, if the WAL is lost; recent writes may be missing."),
-                *_NEW_MEMBER,
+                *_NEW_MEMBER_FLAGS,
             ),
-            more="Entries that are only in the WAL after a crash are replayed.",
+            long_help="Entries that are only in the WAL after a crash are replayed.",
         ),
         Command(
             "defrag",
@@ -98,7 +98,7 @@ ROOT: Final = Command(
             "DATA_DIR",
             (text("wal-dir", "The member's WAL directory, if it has a separate one."),),
         ),
-        completion.command("kvorumutl"),
+        completion.completion_command("kvorumutl"),
         Command("version", "Print the tool and API versions.", "kvorum.cli.about:version"),
         Command("options", "List the global flags.", "kvorum.cli.about:options"),
     ),

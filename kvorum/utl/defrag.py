@@ -15,14 +15,13 @@ from kvorum.utl.files import file_errors, lock_timeout_s
 from kvorum.utl.stopped_member import read_store
 
 
-def defrag(call: Invocation) -> None:
-    """`defrag --data-dir DIR`"""
-    data_dir = call.given["data-dir"]
+def defrag(invocation: Invocation) -> None:
+    data_dir = invocation.flags["data-dir"]
     if not data_dir:
         raise BadFlag('required flag(s) "data-dir" not set')
     log = Logger.open(LogSettings(Level.INFO, LogFormat.CONSOLE, ("stderr",)))
     with file_errors("open"):
-        before, after = defragment(data_dir, lock_timeout_s(call))
+        before, after = defragment(data_dir, lock_timeout_s(invocation))
     log.info("defragmented", data_dir=data_dir, size_bytes_before=before, size_bytes=after)
 
 

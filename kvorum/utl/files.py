@@ -11,7 +11,7 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from kvorum.cli.commands import CommandFailed, Invocation, reason
+from kvorum.cli.commands import CommandFailed, Invocation, format_os_error
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.backup.page import CorruptFile
 from kvorum.node.datadir import DataDirError, format_syscall_error
@@ -21,20 +21,20 @@ from kvorum.runtime.exit import StartFailed
 _RETRY_S: Final = 0.05
 
 
-def lock_timeout_s(call: Invocation) -> float:
+def lock_timeout_s(invocation: Invocation) -> float:
     """The timeout for a file lock. --timeout=0 waits indefinitely."""
-    nanoseconds: int = call.given["timeout"]
+    nanoseconds: int = invocation.flags["timeout"]
     return nanoseconds / 1e9 or inf
 
 
 @contextmanager
-def file_errors(call: str) -> Iterator[None]:
-    """Converts file errors to CommandFailed. `call` names the operation that was attempted first."""
+def file_errors(operation: str) -> Iterator[None]:
+    """Converts file errors to CommandFailed. `operation` names the operation that was attempted first."""
     try:
         yield
     except OSError as error:
         raise CommandFailed(
-            format_syscall_error(call, Path(error.filename), error) if error.filename else reason(error)
+            format_syscall_error(operation, Path(error.filename), error) if error.filename else format_os_error(error)
         ) from error
     except (StartFailed, DataDirError, CorruptFile, LogError, ValueError) as error:
         raise CommandFailed(str(error)) from error
@@ -51,14 +51,14 @@ def locked(path: Path, lock_timeout_s: float, *, exclusive: bool = False, holder
     Raises DataDirError if the file is still locked after `lock_timeout_s`.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    until_s = time.monotonic() + lock_timeout_s
+    deadline_at = time.monotonic() + lock_timeout_s
     try:
         while True:
             try:
                 fcntl.flock(descriptor, (fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH) | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
-                if time.monotonic() >= until_s:
+                if time.monotonic() >= deadline_at:
                     raise DataDirError(f"{path} is in use: stop {holder} first, with SIGTERM") from None
                 time.sleep(_RETRY_S)
         yield descriptor

@@ -28,12 +28,12 @@ from kvorum.utl.files import locked
 from kvorum.utl.new_member import NewMember, make_data_dir, term_of
 from kvorum.utl.v2_keys import warn_of_v2_keys
 
-_CHANGE: Final = 1
-_ADDS: Final = (0, 3)
-_REMOVES: Final = 1
+_CONF_CHANGE_ENTRY: Final = 1
+_ADD_NODE_TYPES: Final = (0, 3)
+_REMOVE_NODE_TYPE: Final = 1
 """Enum values of etcd's entry and membership change types."""
 
-_ANOTHER: Final = "migrate another member, or restore a snapshot of a running one"
+_USE_ANOTHER_MEMBER_HINT: Final = "migrate another member, or restore a snapshot of a running one"
 
 
 class Source(NamedTuple):
@@ -51,34 +51,34 @@ class Source(NamedTuple):
 def migrate(source: Source, member: NewMember, resolve: Resolve, log: Logger) -> None:
     """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, Damaged and OSError."""
     snap = _snap_directory(Path(source.data_dir))
-    identity = member.found(resolve)
+    identity = member.bootstrap_identity(resolve)
     with ExitStack() as opened:
         file = BackupDatabase(opened.enter_context(locked(snap / "db", source.lock_timeout_s, exclusive=True)))
         index = _applied_index(file)
-        written = None if source.without_log else _read_log(source, log)
-        if written is not None:
-            if written.snapshot > index:
-                file = BackupDatabase(opened.enter_context(_received(snap, written.snapshot)))
+        wal = None if source.without_log else _read_log(source, log)
+        if wal is not None:
+            if wal.snapshot > index:
+                file = BackupDatabase(opened.enter_context(_open_received_snapshot(snap, wal.snapshot)))
                 index = _applied_index(file)
-            _check_complete(written, index)
-            members = _members(file, written.entries(index))
+            _check_complete(wal, index)
+            members = _count_members(file, wal.entries(index))
             if members > 1:
                 log.warn(
                     "other members may hold later writes: migrate the one with the highest log index",
                     members=members,
-                    last_term=written.last_term,
-                    last_index=written.last_index,
+                    last_term=wal.last_term,
+                    last_index=wal.last_index,
                 )
-        warn_of_v2_keys(snap, written, log)
+        warn_of_v2_keys(snap, wal, log)
         log.info("migrating etcd data", source=source.data_dir, data_dir=member.data_dir, applied_index=index)
-        term = max(1, term_of(file), 0 if written is None else written.last_term)
-        revision = make_data_dir(member, identity, _Fill(file, index, _cluster_version(file), written), log, term)
-    executed = 0 if written is None else max(0, written.last_index - index)
-    log.info("migrated etcd data", data_dir=member.data_dir, revision=revision, entries_from_log=executed)
+        term = max(1, term_of(file), 0 if wal is None else wal.last_term)
+        revision = make_data_dir(member, identity, _EtcdFill(file, index, _cluster_version(file), wal), log, term)
+    replayed = 0 if wal is None else max(0, wal.last_index - index)
+    log.info("migrated etcd data", data_dir=member.data_dir, revision=revision, entries_from_log=replayed)
 
 
 @dataclass(frozen=True, slots=True)
-class _Fill:
+class _EtcdFill:
     """A `Fill` that imports etcd's database and then replays the newer WAL entries."""
 
     file: BackupDatabase
@@ -90,17 +90,17 @@ class _Fill:
         count = 0 if self.log is None else self.log.last_index - self.index
         with ProgressBar("reading the database", self.file.size_bytes) as progress:
             self.file.rewind(progress.advance)
-            taken = EtcdImport(self.file, database)
+            db_import = EtcdImport(self.file, database)
             if self.log is None or count <= 0:
-                return taken.run(0, own_rows, cursor)
-            taken.run(0, (), Cursor(self.index))
+                return db_import.run(0, own_rows, cursor)
+            db_import.run(0, (), Cursor(self.index))
         with ProgressBar("replaying the WAL", count) as progress:
-            rest = EtcdWalImport(database, self.version)
-            rest.execute(_counted(self.log.entries(self.index), progress))
-            return rest.finish(own_rows, cursor)
+            wal_import = EtcdWalImport(database, self.version)
+            wal_import.execute(_with_progress(self.log.entries(self.index), progress))
+            return wal_import.finish(own_rows, cursor)
 
 
-def _counted(entries: Iterable[LogEntry], progress: ProgressBar) -> Iterator[LogEntry]:
+def _with_progress(entries: Iterable[LogEntry], progress: ProgressBar) -> Iterator[LogEntry]:
     for entry in entries:
         progress.advance(1)
         yield entry
@@ -117,14 +117,14 @@ def _snap_directory(data_dir: Path) -> Path:
 
 
 @contextmanager
-def _received(snap: Path, index: int) -> Iterator[int]:
+def _open_received_snapshot(snap: Path, index: int) -> Iterator[int]:
     """Opens a snapshot that the member had received but not yet installed."""
     path = snap / f"{index:016x}.snap.db"
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
         raise CorruptFile(
-            f"the WAL continues from entry {index}, and its database {path} is missing: {_ANOTHER}"
+            f"the WAL continues from entry {index}, and its database {path} is missing: {_USE_ANOTHER_MEMBER_HINT}"
         ) from None
     try:
         yield descriptor
@@ -142,38 +142,38 @@ def _cluster_version(file: BackupDatabase) -> str:
     return dict(file.rows(b"cluster")).get(b"clusterVersion", b"").decode(errors="replace")
 
 
-def _members(file: BackupDatabase, entries: Iterable[LogEntry]) -> int:
+def _count_members(file: BackupDatabase, entries: Iterable[LogEntry]) -> int:
     """The number of members after these entries."""
     members = {int(name, 16) for name, _ in file.rows(b"members")}
     for entry in entries:
-        if entry.type == _CHANGE:
+        if entry.type == _CONF_CHANGE_ENTRY:
             change = LogChange.FromString(entry.data)
-            if change.type in _ADDS:
+            if change.type in _ADD_NODE_TYPES:
                 members.add(change.member_id)
-            elif change.type == _REMOVES:
+            elif change.type == _REMOVE_NODE_TYPE:
                 members.discard(change.member_id)
     return len(members)
 
 
 def _read_log(source: Source, log: Logger) -> EtcdWal:
     directory = Path(source.wal_dir or f"{source.data_dir}/member/wal")
-    found = EtcdWal(directory) if directory.is_dir() else None
-    if found is None or found.is_empty:
+    wal = EtcdWal(directory) if directory.is_dir() else None
+    if wal is None or wal.is_empty:
         raise DataDirError(
             f"there is no WAL in {directory}, and the database may lack recent writes: specify its directory with "
             "--from-wal-dir, or migrate only the database with --without-log"
         )
-    if found.torn is not None:
-        log.warn("ignored a torn write at the end of the WAL", file=str(found.torn.file), offset=found.torn.offset)
-    return found
+    if wal.torn is not None:
+        log.warn("ignored a torn write at the end of the WAL", file=str(wal.torn.file), offset=wal.torn.offset)
+    return wal
 
 
-def _check_complete(written: EtcdWal, index: int) -> None:
-    if written.has_gap_after(index):
+def _check_complete(wal: EtcdWal, index: int) -> None:
+    if wal.has_gap_after(index):
         raise CorruptFile(
-            f"the database is at entry {index}, but the WAL starts at entry {written.first_index}: "
-            f"the entries between are missing; {_ANOTHER}"
+            f"the database is at entry {index}, but the WAL starts at entry {wal.first_index}: "
+            f"the entries between are missing; {_USE_ANOTHER_MEMBER_HINT}"
         )
-    last = max(index, written.last_index)
-    if written.commit > last:
-        raise CorruptFile(f"the WAL ends at entry {last}, but {written.commit} were committed: {_ANOTHER}")
+    last = max(index, wal.last_index)
+    if wal.commit > last:
+        raise CorruptFile(f"the WAL ends at entry {last}, but {wal.commit} were committed: {_USE_ANOTHER_MEMBER_HINT}")

@@ -32,7 +32,7 @@ from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 
-FOUNDED: Final = Cursor(index=1, term=1)
+BOOTSTRAP_CURSOR: Final = Cursor(index=1, term=1)
 """The Raft log starts after this entry."""
 
 TERM_MARGIN: Final = 1000
@@ -50,16 +50,15 @@ class NewMember(NamedTuple):
     wal_dir: str
     cluster: Mapping[str, Sequence[Url]]
     cluster_token: str
-    advertised: Sequence[Url]
+    advertised_urls: Sequence[Url]
 
     @property
     def wal_path(self) -> str:
-        """The WAL directory."""
         return self.wal_dir or f"{self.data_dir}/member/wal"
 
-    def found(self, resolve: Resolve) -> MemberIdentity:
+    def bootstrap_identity(self, resolve: Resolve) -> MemberIdentity:
         """Checks the directories and returns the member's identity. Raises StartFailed and DataDirError."""
-        check_bootstrap_flags(self.name, self.cluster, self.advertised, resolve)
+        check_bootstrap_flags(self.name, self.cluster, self.advertised_urls, resolve)
         data_dir = Path(self.data_dir)
         if not _is_unused(data_dir, Path(self.wal_path)):
             raise DataDirError(f'data-dir "{data_dir}" not empty or could not be read')
@@ -88,33 +87,35 @@ def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: 
 
     Raises DataDirError, OSError and any error from `fill`.
     """
-    was_there = Path(member.data_dir).exists()
-    wal_was_there = Path(member.wal_path).exists()
+    data_dir_existed = Path(member.data_dir).exists()
+    wal_dir_existed = Path(member.wal_path).exists()
     try:
         datadir.prepare(member.data_dir, member.wal_dir, log)
-        revision = _fill(member, identity, fill, log, source_term + TERM_MARGIN if source_term else FOUNDED.term)
+        revision = _create_store_and_wal(
+            member, identity, fill, log, source_term + TERM_MARGIN if source_term else BOOTSTRAP_CURSOR.term
+        )
         write_identity(member.data_dir, identity)
     except BaseException:
-        created = [f"{member.data_dir}/member" if was_there else member.data_dir]
-        if wal_was_there:
+        created = [f"{member.data_dir}/member" if data_dir_existed else member.data_dir]
+        if wal_dir_existed:
             for file in filter(Path.is_file, Path(member.wal_path).iterdir()):
                 file.unlink()
         else:
             created.append(member.wal_path)
-        for made in created:
+        for path in created:
             with suppress(FileNotFoundError):
-                shutil.rmtree(made)
+                shutil.rmtree(path)
         raise
     return revision
 
 
-def _fill(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger, term: int) -> int:
+def _create_store_and_wal(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger, term: int) -> int:
     membership = Membership()
     members = membership.bootstrap(encode_bootstrap_entry(identity))
     db_path = f"{member.data_dir}/member/db"
     database = Database(db_path)
     try:
-        revision = fill(database, members, FOUNDED)
+        revision = fill(database, members, BOOTSTRAP_CURSOR)
         if CatalogEntry.FromString(database.get(catalog.ROW) or b"").state == catalog.RETIRED:
             log.warn(
                 "the data has been part of a replication, so the cluster starts retired: make sure that no other "
@@ -129,11 +130,11 @@ def _fill(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger, 
     finally:
         database.close()
     metadata = METADATA.pack(identity.member_id, identity.cluster_id)
-    snapshot = SnapshotRecord(FOUNDED.index, FOUNDED.term, encode_conf_state(membership.conf_state()))
+    snapshot = SnapshotRecord(BOOTSTRAP_CURSOR.index, BOOTSTRAP_CURSOR.term, encode_conf_state(membership.conf_state()))
     wal_path = Path(member.wal_path)
     with WriteAheadLog.create(DiskDirectory(wal_path), metadata, snapshot=snapshot) as wal:
         # Entry 1 keeps its term, so that members whose sources differ in their terms still have the same log.
-        wal.append([], HardState(term, 0, FOUNDED.index))
+        wal.append([], HardState(term, 0, BOOTSTRAP_CURSOR.index))
         wal.sync()
     sync_directory_tree(wal_path)
     sync_directory_tree(Path(db_path))

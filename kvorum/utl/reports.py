@@ -12,7 +12,7 @@ from kvorum.cli import go_json
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, CommandFailed, Invocation
 from kvorum.cli.flags import BadFlag
 from kvorum.cli.progress_bar import ProgressBar
-from kvorum.cli.tables import size, table
+from kvorum.cli.tables import format_size, format_table
 from kvorum.node.backup.contents import count_v2_nodes, named_keyspaces
 from kvorum.node.backup.hashing import FileHash, NoSuchRevision, hash_kv
 from kvorum.node.backup.page import CorruptFile
@@ -23,121 +23,133 @@ from kvorum.utl.files import file_errors, lock_timeout_s, locked
 
 
 class _Report(NamedTuple):
-    """One keyspace's values: `members` for JSON, `names` for `fields`, otherwise `cells`."""
+    """One keyspace's values: `json_fields` for JSON, `field_names` for `fields`, otherwise `cells`."""
 
-    members: Mapping[str, Any]
-    names: tuple[str, ...]
+    json_fields: Mapping[str, Any]
+    field_names: tuple[str, ...]
     cells: Mapping[str, str]
 
 
-def status(call: Invocation) -> None:
+def status(invocation: Invocation) -> None:
     """`snapshot status FILE`"""
-    path = _only_file(call)
-    with file_errors("stat"), locked(path, lock_timeout_s(call)) as descriptor:
+    path = _file_argument(invocation)
+    with file_errors("stat"), locked(path, lock_timeout_s(invocation)) as descriptor:
         size_bytes = os.fstat(descriptor).st_size
         if not size_bytes:
             raise CommandFailed(f"{path}: the file is empty")
         with ProgressBar("reading", size_bytes) as progress:
             file = BackupDatabase(descriptor, progress.advance)
             try:
-                found = summarize(file)
+                result = summarize(file)
                 file.rewind(lambda _bytes: None)
                 named = [(entry, summarize_keyspace(file, entry.id)) for entry in named_keyspaces(file)]
                 nodes = count_v2_nodes(file)
             except CorruptFile as error:
-                faults = str(error).splitlines()
-                heading = f"snapshot file integrity check failed. {len(faults)} errors found."
-                raise CommandFailed("\n".join([heading, *faults])) from None
-    _write(call, _status(found), [(entry, _status(one)) for entry, one in named], nodes)
+                problems = str(error).splitlines()
+                heading = f"snapshot file integrity check failed. {len(problems)} errors found."
+                raise CommandFailed("\n".join([heading, *problems])) from None
+    _print_reports(invocation, _status_report(result), [(entry, _status_report(item)) for entry, item in named], nodes)
 
 
-def _status(found: Summary) -> _Report:
+def _status_report(result: Summary) -> _Report:
     return _Report(
         {
-            "hash": found.hash,
-            "revision": found.revision,
-            "totalKey": found.keys,
-            "totalSize": found.size_bytes,
-            "version": found.version,
+            "hash": result.hash,
+            "revision": result.revision,
+            "totalKey": result.keys,
+            "totalSize": result.size_bytes,
+            "version": result.version,
         },
         ("Hash", "Revision", "Keys", "Size", "Version"),
         {
-            "HASH": f"{found.hash:x}",
-            "REVISION": str(found.revision),
-            "TOTAL KEYS": str(found.keys),
-            "TOTAL SIZE": size(found.size_bytes),
-            "VERSION": found.version,
+            "HASH": f"{result.hash:x}",
+            "REVISION": str(result.revision),
+            "TOTAL KEYS": str(result.keys),
+            "TOTAL SIZE": format_size(result.size_bytes),
+            "VERSION": result.version,
         },
     )
 
 
-def hashkv(call: Invocation) -> None:
+def hashkv(invocation: Invocation) -> None:
     """`hashkv FILE`. Does not modify the file."""
-    count = len(call.given.arguments)
+    count = len(invocation.flags.arguments)
     if count != 1:  # worded differently from the `snapshot` commands, and prints the usage
         raise BadFlag(f"accepts 1 arg(s), received {count}")
-    path = _only_file(call)
+    path = _file_argument(invocation)
     with (
         file_errors("stat"),
-        locked(path, lock_timeout_s(call)) as descriptor,
+        locked(path, lock_timeout_s(invocation)) as descriptor,
         ProgressBar("reading", 2 * os.fstat(descriptor).st_size) as progress,
     ):
-        file, name, revision = BackupDatabase(descriptor, progress.advance), call.given["keyspace"], call.given["rev"]
+        file, name, revision = (
+            BackupDatabase(descriptor, progress.advance),
+            invocation.flags["keyspace"],
+            invocation.flags["rev"],
+        )
         entries, keyspace_id = named_keyspaces(file), 0
-        if "keyspace" in call.given.changed:
+        if "keyspace" in invocation.flags.changed:
             if not (keyspace_id := next((entry.id for entry in entries if entry.name == name), 0)):
                 raise CommandFailed(f'the snapshot has no keyspace "{name}"')
         elif entries and revision:
             print("--rev applies to the default keyspace; select a named one with --keyspace", file=sys.stderr)
         try:
-            found = hash_kv(file, revision, keyspace_id)
+            result = hash_kv(file, revision, keyspace_id)
         except NoSuchRevision as error:
             raise CommandFailed(str(error)) from None
         named = []
         for entry in () if keyspace_id or revision else entries:
             file.rewind()
-            named.append((entry, _hash(hash_kv(file, 0, entry.id))))
-    _write(call, _hash(found), named)
+            named.append((entry, _hash_report(hash_kv(file, 0, entry.id))))
+    _print_reports(invocation, _hash_report(result), named)
 
 
-def _hash(found: FileHash) -> _Report:
+def _hash_report(result: FileHash) -> _Report:
     return _Report(
-        {"hash": found.hash, "hashRevision": found.revision, "compactRevision": found.compacted_revision},
+        {"hash": result.hash, "hashRevision": result.revision, "compactRevision": result.compacted_revision},
         ("Hash", "Hash revision", "Compact revision"),
-        dict(zip(("HASH", "HASH REVISION", "COMPACT REVISION"), map(str, found), strict=True)),
+        dict(zip(("HASH", "HASH REVISION", "COMPACT REVISION"), map(str, result), strict=True)),
     )
 
 
-def _only_file(call: Invocation) -> Path:
-    if call.given["write-out"] not in call.command.formats:
+def _file_argument(invocation: Invocation) -> Path:
+    if invocation.flags["write-out"] not in invocation.command.formats:
         raise CommandFailed("unsupported output format", EXIT_BAD_FORMAT)
-    if len(call.given.arguments) != 1:
-        raise CommandFailed(f"{call.name.partition(' ')[2]} requires exactly one argument", EXIT_BAD_ARGUMENTS)
-    return Path(call.given.arguments[0])
+    if len(invocation.flags.arguments) != 1:
+        raise CommandFailed(f"{invocation.name.partition(' ')[2]} requires exactly one argument", EXIT_BAD_ARGUMENTS)
+    return Path(invocation.flags.arguments[0])
 
 
-def _write(call: Invocation, default: _Report, named: Sequence[tuple[CatalogEntry, _Report]], nodes: int = 0) -> None:
+def _print_reports(
+    invocation: Invocation, default: _Report, named: Sequence[tuple[CatalogEntry, _Report]], nodes: int = 0
+) -> None:
     """Prints etcdutl's output for the default keyspace, then the named keyspaces and the number of v2 nodes, if any."""
-    form = call.given["write-out"]
-    reports = [_labelled(*one) for one in named]
-    if form == "json":
-        more = {"keyspaces": [one.members for one in reports], "v2Nodes": nodes}
-        text = go_json.dumps({**default.members, **{name: value for name, value in more.items() if value}}) + "\n"
-    elif form == "fields":
-        pairs = [pair for one in (default, *reports) for pair in zip(one.names, one.members.values(), strict=True)]
+    output_format = invocation.flags["write-out"]
+    reports = [_labelled(*item) for item in named]
+    if output_format == "json":
+        extra = {"keyspaces": [item.json_fields for item in reports], "v2Nodes": nodes}
+        text = go_json.dumps({**default.json_fields, **{name: value for name, value in extra.items() if value}}) + "\n"
+    elif output_format == "fields":
+        pairs = [
+            pair
+            for item in (default, *reports)
+            for pair in zip(item.field_names, item.json_fields.values(), strict=True)
+        ]
         text = "".join(f'"{name}" : {value}\n' for name, value in pairs + [("V2 nodes", nodes)] * bool(nodes))
-    elif form == "table":
+    elif output_format == "table":
         groups = [[default], reports] if reports else [[default]]
-        text = "".join(table(tuple(group[0].cells), [tuple(one.cells.values()) for one in group]) for group in groups)
+        text = "".join(
+            format_table(tuple(group[0].cells), [tuple(item.cells.values()) for item in group]) for group in groups
+        )
     else:
-        text = "".join(", ".join(one.cells.values()) + "\n" for one in (default, *reports))
-    sys.stdout.write(text + f"v2 nodes: {nodes}\n" * (nodes > 0 and form in ("simple", "table")))
+        text = "".join(", ".join(item.cells.values()) + "\n" for item in (default, *reports))
+    sys.stdout.write(text + f"v2 nodes: {nodes}\n" * (nodes > 0 and output_format in ("simple", "table")))
 
 
 def _labelled(entry: CatalogEntry, report: _Report) -> _Report:
     state = CatalogEntry.State.Name(entry.state).lower() if entry.state in CatalogEntry.State.values() else "unknown"
     return _Report(
-        {"name": entry.name, "state": state, **report.members},
-        ("Keyspace", "State", *report.names),
+        {"name": entry.name, "state": state, **report.json_fields},
+        ("Keyspace", "State", *report.field_names),
         {"KEYSPACE": entry.name, "STATE": state, **report.cells},
     )

@@ -23,25 +23,25 @@ class RestoreOptions(NamedTuple):
     replica: bool = False
 
 
-def restore(path: str, member: NewMember, how: RestoreOptions, resolve: Resolve, log: Logger) -> None:
+def restore(path: str, member: NewMember, options: RestoreOptions, resolve: Resolve, log: Logger) -> None:
     """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, Damaged and OSError."""
-    identity = member.found(resolve)
-    replica_cluster = identity.cluster_id if how.replica else 0
+    identity = member.bootstrap_identity(resolve)
+    replica_cluster = identity.cluster_id if options.replica else 0
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         size_bytes = os.fstat(descriptor).st_size
-        if not how.skip_hash_check:
+        if not options.skip_hash_check:
             with ProgressBar("checking", size_bytes) as progress:
                 checksum.verify_checksum(descriptor, progress.advance)
         log.info("restoring snapshot", path=path, wal_dir=member.wal_path, data_dir=member.data_dir)
-        _warn_of_omissions(BackupDatabase(descriptor), how.replica, log)
+        _warn_of_omissions(BackupDatabase(descriptor), options.replica, log)
         with ProgressBar("restoring", size_bytes) as progress:
             file = BackupDatabase(descriptor, progress.advance)
             revision = make_data_dir(
                 member,
                 identity,
                 lambda database, members, cursor: EtcdImport(file, database, replica_cluster).run(
-                    how.bump_revision, members, cursor
+                    options.bump_revision, members, cursor
                 ),
                 log,
                 term_of(BackupDatabase(descriptor)),

@@ -17,56 +17,56 @@ from kvorum.utl.new_member import NewMember
 from kvorum.utl.restore_store import Source, restore_store
 
 
-def restore(call: Invocation) -> None:
+def restore(invocation: Invocation) -> None:
     """`snapshot restore FILE`"""
-    given = call.given
-    if len(given.arguments) != 1:
+    flags = invocation.flags
+    if len(flags.arguments) != 1:
         raise CommandFailed("snapshot restore requires exactly one argument", EXIT_BAD_ARGUMENTS)
-    if (given["bump-revision"] > 0) != given["mark-compacted"]:
+    if (flags["bump-revision"] > 0) != flags["mark-compacted"]:
         raise CommandFailed("--mark-compacted and --bump-revision must be set together", EXIT_BAD_ARGUMENTS)
-    if given["replica"] and given["bump-revision"]:
+    if flags["replica"] and flags["bump-revision"]:
         raise CommandFailed("--replica keeps the source's revisions: remove --bump-revision", EXIT_BAD_ARGUMENTS)
-    if given["replica"] and Path(given.arguments[0]).is_dir():
+    if flags["replica"] and Path(flags.arguments[0]).is_dir():
         raise CommandFailed("--replica requires a snapshot file, not a directory", EXIT_BAD_ARGUMENTS)
-    log = _log()
-    if given["initial-memory-map-size"]:
+    log = _stderr_logger()
+    if flags["initial-memory-map-size"]:
         log.warn("--initial-memory-map-size has no effect: kvorum maps no database into memory")
-    path = Path(given.arguments[0])
+    path = Path(flags.arguments[0])
     with file_errors("open"):
-        if given["from-wal-dir"] and not (path / "member").is_dir():
+        if flags["from-wal-dir"] and not (path / "member").is_dir():
             raise CommandFailed("--from-wal-dir applies only when restoring a data directory", EXIT_BAD_ARGUMENTS)
         if path.is_dir():
-            source = Source(path, given["from-wal-dir"], lock_timeout_s(call))
-            restore_store(source, _member(call), given["bump-revision"], Resolver(log), log)
+            source = Source(path, flags["from-wal-dir"], lock_timeout_s(invocation))
+            restore_store(source, _new_member(invocation), flags["bump-revision"], Resolver(log), log)
         else:
-            how = restoring.RestoreOptions(given["skip-hash-check"], given["bump-revision"], given["replica"])
-            restoring.restore(given.arguments[0], _member(call), how, Resolver(log), log)
+            options = restoring.RestoreOptions(flags["skip-hash-check"], flags["bump-revision"], flags["replica"])
+            restoring.restore(flags.arguments[0], _new_member(invocation), options, Resolver(log), log)
 
 
-def migrate(call: Invocation) -> None:
+def migrate(invocation: Invocation) -> None:
     """`migrate --from DIR`"""
-    given = call.given
-    if not given["from"]:
+    flags = invocation.flags
+    if not flags["from"]:
         raise BadFlag('required flag(s) "from" not set')
-    if given.arguments:
+    if flags.arguments:
         raise CommandFailed("migrate takes no arguments, only flags", EXIT_BAD_ARGUMENTS)
-    log = _log()
-    source = migrating.Source(given["from"], given["from-wal-dir"], given["without-log"], lock_timeout_s(call))
+    log = _stderr_logger()
+    source = migrating.Source(flags["from"], flags["from-wal-dir"], flags["without-log"], lock_timeout_s(invocation))
     with file_errors("open"):
-        migrating.migrate(source, _member(call), Resolver(log), log)
+        migrating.migrate(source, _new_member(invocation), Resolver(log), log)
 
 
-def _member(call: Invocation) -> NewMember:
-    given = call.given
+def _new_member(invocation: Invocation) -> NewMember:
+    flags = invocation.flags
     return NewMember(
-        name=given["name"],
-        data_dir=given["data-dir"] or f"{given['name']}.kvorum",
-        wal_dir=given["wal-dir"],
-        cluster=parse_initial_cluster(given["initial-cluster"]),
-        cluster_token=given["initial-cluster-token"],
-        advertised=parse_urls(given["initial-advertise-peer-urls"]),
+        name=flags["name"],
+        data_dir=flags["data-dir"] or f"{flags['name']}.kvorum",
+        wal_dir=flags["wal-dir"],
+        cluster=parse_initial_cluster(flags["initial-cluster"]),
+        cluster_token=flags["initial-cluster-token"],
+        advertised_urls=parse_urls(flags["initial-advertise-peer-urls"]),
     )
 
 
-def _log() -> Logger:
+def _stderr_logger() -> Logger:
     return Logger.open(LogSettings(Level.INFO, LogFormat.CONSOLE, ("stderr",)))

@@ -25,7 +25,7 @@ from kvorum.node.raft.data_check import METADATA
 from kvorum.node.raft.wal.errors import LogError
 from kvorum.telemetry.log import Logger
 from kvorum.utl.new_member import NewMember, make_data_dir
-from kvorum.utl.stopped_member import read_store, stopped
+from kvorum.utl.stopped_member import lock_stopped_member, read_store
 from kvorum.utl.wal_salvage import entries_after
 
 _COPY_ROWS: Final = 100
@@ -41,17 +41,17 @@ class Source(NamedTuple):
 
 def restore_store(source: Source, member: NewMember, bump_revision: int, resolve: Resolve, log: Logger) -> None:
     """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, Damaged and OSError."""
-    identity = member.found(resolve)
+    identity = member.bootstrap_identity(resolve)
     datadir.reject_etcd(str(source.path))
     is_data_dir = (source.path / "member").is_dir()
     db_path = source.path / "member" / "db" if is_data_dir else source.path
-    with stopped(db_path.resolve().parent, source.timeout_s), read_store(db_path) as store:
+    with lock_stopped_member(db_path.resolve().parent, source.timeout_s), read_store(db_path) as store:
         if unlisted := store.unlisted_files():
             log.warn("ignoring files that the MANIFEST lacks: the member crashed, or it is truncated", files=unlisted)
         if not is_data_dir and not store.position.cursor.index:
             raise DataDirError(f"{db_path} holds no data: it was never flushed, or its MANIFEST is truncated")
         if is_data_dir:
-            entries = _unapplied(source, store.position.cursor, log)
+            entries = _unapplied_entries(source, store.position.cursor, log)
         else:
             entries = []
             log.warn(
@@ -60,7 +60,10 @@ def restore_store(source: Source, member: NewMember, bump_revision: int, resolve
             )
 
         def fill(database: Database, members: Iterable[Row], cursor: Cursor) -> int:
-            with _caught_up(store, entries, member) as complete, ProgressBar("restoring", 0) as progress:
+            with (
+                _store_with_entries_applied(store, entries, member) as complete,
+                ProgressBar("restoring", 0) as progress,
+            ):
                 return EtcdImport(_StoreBuckets(complete, progress), database).run(bump_revision, members, cursor)
 
         log.info("restoring snapshot", path=str(db_path), wal_dir=member.wal_path, data_dir=member.data_dir)
@@ -69,7 +72,7 @@ def restore_store(source: Source, member: NewMember, bump_revision: int, resolve
     log.info("restored snapshot", data_dir=member.data_dir, revision=revision, entries_from_wal=len(entries))
 
 
-def _unapplied(source: Source, cursor: Cursor, log: Logger) -> list[Entry]:
+def _unapplied_entries(source: Source, cursor: Cursor, log: Logger) -> list[Entry]:
     # Only a WAL from elsewhere can be another member's, and the identity file may be the damaged part.
     owner = read_identity(str(source.path)) if source.wal_dir else None
     metadata = None if owner is None else METADATA.pack(owner.member_id, owner.cluster_id)
@@ -83,7 +86,7 @@ def _unapplied(source: Source, cursor: Cursor, log: Logger) -> list[Entry]:
 
 
 @contextmanager
-def _caught_up(store: Database, entries: list[Entry], member: NewMember) -> Iterator[Database]:
+def _store_with_entries_applied(store: Database, entries: list[Entry], member: NewMember) -> Iterator[Database]:
     """The store after these entries: a temporary copy, because the original must not change."""
     if not entries:
         yield store

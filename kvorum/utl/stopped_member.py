@@ -14,7 +14,7 @@ from kvorum.node.datadir import DataDirError
 from kvorum.utl.files import locked
 
 
-def stopped(member_dir: Path, timeout_s: float) -> AbstractContextManager[object]:
+def lock_stopped_member(member_dir: Path, timeout_s: float) -> AbstractContextManager[object]:
     """Keeps the member from starting. Raises DataDirError if it still runs after the timeout."""
     lock = member_dir / "lock"
     return locked(lock, timeout_s, holder="the member") if lock.exists() else nullcontext()

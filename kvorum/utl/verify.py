@@ -17,19 +17,19 @@ from kvorum.node.raft import data_check
 from kvorum.node.raft.wal.read_only import read_log
 from kvorum.node.raft.wal.replay import Replay
 from kvorum.utl.files import file_errors, lock_timeout_s
-from kvorum.utl.stopped_member import read_store, stopped
+from kvorum.utl.stopped_member import lock_stopped_member, read_store
 
 
-def verify(call: Invocation) -> None:
+def verify(invocation: Invocation) -> None:
     """`verify DATA_DIR`"""
-    if len(call.given.arguments) != 1:
+    if len(invocation.flags.arguments) != 1:
         raise CommandFailed("verify requires exactly one argument", EXIT_BAD_ARGUMENTS)
-    data_dir = call.given.arguments[0]
-    with file_errors("open"), stopped(Path(data_dir, "member"), lock_timeout_s(call)):
+    data_dir = invocation.flags.arguments[0]
+    with file_errors("open"), lock_stopped_member(Path(data_dir, "member"), lock_timeout_s(invocation)):
         datadir.reject_etcd(data_dir)
         if not Path(data_dir, "member").is_dir():
             raise DataDirError(f"{data_dir} is not a data directory: it has no subdirectory member")
-        checks = _Checks(data_dir, call.given["wal-dir"])
+        checks = _Checks(data_dir, invocation.flags["wal-dir"])
         passed = [_report("identity", checks.identity), _report("WAL", checks.wal), _report("store", checks.store)]
         if all(passed) and _report("consistency", checks.consistency):
             return

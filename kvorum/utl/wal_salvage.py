@@ -29,23 +29,23 @@ def entries_after(wal: Path, cursor: Cursor, metadata: bytes | None, log: Logger
     entries: list[Entry] = []
     gap: LogError | None = LogError(f"{wal} does not hold the entries after {cursor.index}")
     term_at_cursor, snapshot_index = cursor.term, 0
-    for found in _records(wal):
-        if isinstance(found, LogDamaged):
-            log.warn("skipping a damaged part of the WAL", file=found.file, offset=found.offset, error=found.reason)
-            entries, gap, term_at_cursor = [], found, cursor.term
-        elif found.type == RecordType.SEGMENT_HEAD:
-            if records.decode_segment_head(found.payload).first_index <= cursor.index + 1:
+    for item in _records(wal):
+        if isinstance(item, LogDamaged):
+            log.warn("skipping a damaged part of the WAL", file=item.file, offset=item.offset, error=item.reason)
+            entries, gap, term_at_cursor = [], item, cursor.term
+        elif item.type == RecordType.SEGMENT_HEAD:
+            if records.decode_segment_head(item.payload).first_index <= cursor.index + 1:
                 gap = None
-        elif found.type == RecordType.METADATA:
-            if metadata not in (None, found.payload):
+        elif item.type == RecordType.METADATA:
+            if metadata not in (None, item.payload):
                 raise LogError(f"{wal} is the WAL of another member")
-        elif found.type == RecordType.SNAPSHOT:
-            snapshot = records.decode_snapshot(found.payload)
+        elif item.type == RecordType.SNAPSHOT:
+            snapshot = records.decode_snapshot(item.payload)
             snapshot_index = snapshot.index
             if snapshot.index == cursor.index and snapshot.term != term_at_cursor:  # the leader's replaced the log
                 entries, term_at_cursor = [], snapshot.term
-        elif found.type == RecordType.ENTRY:
-            term, index, _, _ = entry = records.decode_entry(found.payload)
+        elif item.type == RecordType.ENTRY:
+            term, index, _, _ = entry = records.decode_entry(item.payload)
             position = index - cursor.index - 1
             if index == cursor.index:
                 term_at_cursor = term

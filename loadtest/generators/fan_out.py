@@ -115,7 +115,7 @@ def main() -> None:
     parser.add_argument("--watchers", type=int, default=1000, help="watchers per connection, on one stream")
     parser.add_argument("--puts", type=int, default=50)
     args = parser.parse_args()
-    malloc.keep_large_buffers()
+    malloc.tune_malloc()
     with selectors.DefaultSelector() as selector:
         all_watching = [Watching(args.address, args.watchers) for _ in range(args.connections)]
         for watching in all_watching:

@@ -87,7 +87,7 @@ def main() -> None:
     parser.add_argument("--token", default="", help="authentication token")
     parser.add_argument("--warm-up", type=int, default=0, metavar="REQUESTS", help="unmeasured warm-up requests")
     args = parser.parse_args()
-    malloc.keep_large_buffers()  # otherwise each buffer needs an mmap, which costs more than a request
+    malloc.tune_malloc()  # otherwise each buffer needs an mmap, which costs more than a request
     messages = fresh_puts(args.fresh_puts) if args.fresh_puts else same(grpc_message(bytes.fromhex(args.message)))
     addresses = itertools.cycle(args.address.split(","))
     connections = [

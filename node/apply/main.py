@@ -26,12 +26,12 @@ def main(child: ChildContext) -> None:
     except Exception as error:
         corruption = corruption_cause(error)
         if corruption is not None:
-            child.lifeline.give_up(f"{child.config.db_path}: {describe_store_error(corruption)}")
+            child.lifeline.report_fatal(f"{child.config.db_path}: {describe_store_error(corruption)}")
         raise
 
 
 def _run(child: ChildContext) -> None:
-    malloc.keep_large_buffers()
+    malloc.tune_malloc()
     sys.setswitchinterval(THREAD_SWITCH_S)
     logger = Logger.open(child.config.log)
     fronts = [Process.FRONT + i for i in range(child.config.front_workers)]
@@ -47,7 +47,7 @@ def _run(child: ChildContext) -> None:
         return
     gc.freeze()
     gc.disable()
-    child.lifeline.ready()
+    child.lifeline.report_ready()
     apply.start()
     reader = BlockingReader(links, child.lifeline)
     while (arrivals := reader.wait(apply.poll_timeout_s())) is not None:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final, cast
 
-from kvorum.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, or_never_s, parse_duration_ns
+from kvorum.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, parse_duration_ns, seconds_or_infinity
 from kvorum.net.ciphers import openssl_ciphers
 from kvorum.node.config import (
     AutoCompaction,
@@ -233,8 +233,8 @@ def build_config(
         max_request_bytes=values.number("max-request-bytes"),
         max_concurrent_streams=values.number("max-concurrent-streams") or UNLIMITED_STREAMS,
         grpc_keepalive_min_time_s=values.duration_s("grpc-keepalive-min-time"),
-        grpc_keepalive_interval_s=or_never_s(values.number("grpc-keepalive-interval"), PING_INTERVAL_MIN_S),
-        grpc_keepalive_timeout_s=or_never_s(values.number("grpc-keepalive-timeout")),
+        grpc_keepalive_interval_s=seconds_or_infinity(values.number("grpc-keepalive-interval"), PING_INTERVAL_MIN_S),
+        grpc_keepalive_timeout_s=seconds_or_infinity(values.number("grpc-keepalive-timeout")),
         socket_reuse_port=values.switch("socket-reuse-port"),
         client_tls=client_tls if secure else None,
         peer_tls=peer_tls,

@@ -34,7 +34,7 @@ class ValueKind(Enum):
 def _parse(kind: str, text: str) -> Any:
     """Go's flag package accepts the same values as pflag, but shortens the errors."""
     try:
-        return flags.read_value(kind, text)
+        return flags.parse_value(kind, text)
     except ValueError as error:
         raise ValueError(OUT_OF_RANGE if str(error).endswith(OUT_OF_RANGE) else PARSE_ERROR) from None
 
@@ -46,7 +46,7 @@ parse_uint: Final[Callable[[str], int]] = partial(_parse, flags.UINT)
 
 def parse_uint32(text: str) -> int:
     """Parses an unsigned 32-bit decimal integer, with etcd's error messages."""
-    return flags.read_int(text, 0, 2**32 - 1, "ParseUint", 10)
+    return flags.parse_int(text, 0, 2**32 - 1, "ParseUint", 10)
 
 
 def parse_strings(text: str) -> tuple[str, ...]:

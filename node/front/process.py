@@ -475,7 +475,7 @@ class FrontProcess:
         if error is not None:
             self._fail(error)
         elif not before_ready:
-            self._child.lifeline.ready()
+            self._child.lifeline.report_ready()
 
     async def stop(self) -> None:
         """Stops accepting calls, closes long-lived streams, then drains the remaining calls.
@@ -562,7 +562,7 @@ def server_limits(child: ChildContext, limits_pings: bool) -> ServerLimits:
 
 def main(child: ChildContext) -> None:
     """Runs a front process until the supervisor stops it."""
-    malloc.keep_large_buffers()
+    malloc.tune_malloc()
     logger = Logger.open(child.config.log)
 
     def build(fail: event_loop.Fail) -> FrontProcess:

@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum.node.config import Config
 from kvorum.node.links.shared_indexes import SharedIndexes
-from kvorum.runtime.lifeline import Lifeline, inherit, tie_to_parent
+from kvorum.runtime.lifeline import Lifeline, inherit_fd, tie_to_parent
 from kvorum.runtime.socket_dir import SocketDir
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
@@ -63,7 +63,7 @@ class InheritedFd:
     fd: int
 
     def __reduce__(self) -> tuple[type["InheritedFd"], tuple[int]]:
-        return InheritedFd, (inherit(self.fd),)
+        return InheritedFd, (inherit_fd(self.fd),)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,7 @@ def run_child(child: ChildContext, entry: str) -> None:
         getattr(sys.modules[module_name], function_name)(child)
     except Exception as error:
         text = f"{type(error).__name__}: {error}"
-        child.lifeline.failed(text)
+        child.lifeline.report_failure(text)
         trace = traceback.format_exc()
         Logger.open(child.config.log).error("process failed", process=child.title, error=text, stacktrace=trace)
         sys.exit(1)

@@ -76,8 +76,8 @@ async def _run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
 
     def on_tick() -> None:
         now_s = time.monotonic()
-        child.lifeline.beat(now_s)
-        fd_monitor.look(now_s)
+        child.lifeline.heartbeat(now_s)
+        fd_monitor.check(now_s)
         tick()
         loop.call_later(TICK_S, on_tick)
 

@@ -70,7 +70,7 @@ class Generation:
         child.busy_s = 0.0
         child.timeout_s = self._heartbeat_timeout_s
         match message:
-            case ControlMessage.BEAT:
+            case ControlMessage.HEARTBEAT:
                 pass
             case ControlMessage.READY:
                 child.ready = True

@@ -10,7 +10,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from kvorum.runtime.socket_dir import PREFIX, SocketDir, make_socket_dir, shared_places
+from kvorum.runtime.socket_dir import PREFIX, SocketDir, make_socket_dir, safe_temp_dirs
 
 
 def make_run_dir(data_dir: str, environ: Mapping[str, str] = os.environ) -> SocketDir:
@@ -18,7 +18,7 @@ def make_run_dir(data_dir: str, environ: Mapping[str, str] = os.environ) -> Sock
     member = Path(data_dir) / "member"
     link = member / "run"
     _remove_linked(link)
-    run_dir = make_socket_dir([member, *shared_places(environ)])
+    run_dir = make_socket_dir([member, *safe_temp_dirs(environ)])
     try:
         link.symlink_to(run_dir.path.name if run_dir.path.parent == member.absolute() else run_dir.path)
     except OSError as error:

@@ -28,7 +28,7 @@ from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.fd_limits import raise_fd_limit
 from kvorum.runtime.fork import ForkedProcess
 from kvorum.runtime.lifeline import TEXT_MAX_BYTES, ControlMessage, Lifeline, decode, encode
-from kvorum.runtime.liveness import POLL_S, Activity, AwakeClock
+from kvorum.runtime.liveness import POLL_S, AwakeClock, ProcessActivity
 from kvorum.runtime.socket_dir import SocketDir
 from kvorum.runtime.spawn import STOP_SIGNALS
 from kvorum.telemetry.log import Logger
@@ -63,7 +63,7 @@ class _RunningChild:
     name: str
     process: ForkedProcess
     control_socket: socket.socket
-    activity: Activity
+    activity: ProcessActivity
     alive: bool = True
     is_control_open: bool = True
     """The child's end of the control socket is open."""
@@ -243,7 +243,9 @@ class Supervisor:
                 parent_end.close()
                 raise
         assert process.pid is not None
-        self._children.append(_RunningChild(role, _child_name(role, index), process, parent_end, Activity(process.pid)))
+        self._children.append(
+            _RunningChild(role, _child_name(role, index), process, parent_end, ProcessActivity(process.pid))
+        )
         self._poll.register(process.sentinel, select.POLLIN)
         self._poll.register(parent_end, select.POLLIN)
 

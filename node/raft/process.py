@@ -179,8 +179,8 @@ class RaftProcess:
             now=time.monotonic,
             random=random.Random(),
             logger=logger,
-            finish=child.lifeline.finished,
-            restart=child.lifeline.restart,
+            finish=child.lifeline.report_finished,
+            restart=child.lifeline.request_restart,
             indexes=child.indexes,
             storage_error=watchdog.stall_error,
             call_soon=loop.call_soon,
@@ -251,10 +251,10 @@ TRANSFER_POLL_S: Final = 0.005
 def main(child: ChildContext) -> None:
     """Runs the raft process until the supervisor stops it."""
     sys.setswitchinterval(THREAD_SWITCH_S)
-    malloc.keep_large_buffers()  # a batch of 1 MiB to a member costs 0.4 ms instead of 1.8
+    malloc.tune_malloc()  # a batch of 1 MiB to a member costs 0.4 ms instead of 1.8
     activity = DiskActivity()
     # Neither a logger nor a lifeline is thread-safe, so the watchdog has its own.
-    watchdog = DiskWatchdog(activity, Logger.open(child.config.log), Lifeline(child.lifeline.fileno()).beat)
+    watchdog = DiskWatchdog(activity, Logger.open(child.config.log), Lifeline(child.lifeline.fileno()).heartbeat)
     with watchdog.running():
         _run(child, activity, watchdog)
 
@@ -266,7 +266,7 @@ def _run(child: ChildContext, activity: DiskActivity, watchdog: DiskWatchdog) ->
     except Stopped:
         return
     except (LogDamaged, LogMismatch) as error:
-        child.lifeline.give_up(f"{error}; `kvorumutl verify {child.config.data_dir}` shows what can be recovered")
+        child.lifeline.report_fatal(f"{error}; `kvorumutl verify {child.config.data_dir}` shows what can be recovered")
         raise
     snapshot_files.recover_snapshots(child.config.snap_path, log.snapshot.index, snapshot_files.Files())
 
@@ -274,7 +274,7 @@ def _run(child: ChildContext, activity: DiskActivity, watchdog: DiskWatchdog) ->
         fronts = [Process.FRONT + i for i in range(child.config.front_workers)]
         links = Links(child.run_dir, Process.RAFT, [Process.APPLY, *fronts])
         raft = RaftProcess(child, links, log, logger, fail, watchdog)
-        child.lifeline.ready()
+        child.lifeline.report_ready()
         return raft
 
     event_loop.run(child, build)

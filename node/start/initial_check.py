@@ -67,7 +67,7 @@ def main(child: ChildContext) -> None:
     )
     if snapshot_files.pending_snapshot_index(child.config.snap_path, snapshot_files.Files()) is not None:
         log.info("skipped initial corruption check; a snapshot from the leader replaces the data")
-        child.lifeline.finished("")
+        child.lifeline.report_finished("")
         return
     with child.lifeline.long_operation("comparing hashes with peers"):
         local_hash, peers = read_hash_and_members(child.config.db_path)
@@ -76,7 +76,7 @@ def main(child: ChildContext) -> None:
             return remote_http.fetch_hash(url, child.cluster_id, revision, child.config.peer_tls, timeout_s)
 
         if count_hash_mismatches(child.member_id, local_hash, peers, fetch_hash, log):
-            child.lifeline.finished(f"{member} found data inconsistency with peers")
+            child.lifeline.report_finished(f"{member} found data inconsistency with peers")
             return
     log.info("initial corruption checking passed; no corruption", local_member_id=member)
-    child.lifeline.finished("")
+    child.lifeline.report_finished("")

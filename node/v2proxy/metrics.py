@@ -4,7 +4,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Histogram
 
-from kvorum.telemetry.prometheus import TolerantProcessCollector, page_of
+from kvorum.telemetry.prometheus import TolerantProcessCollector, render_metrics
 
 METHODS: Final = frozenset(("GET", "HEAD", "PUT", "POST", "DELETE", "PATCH"))
 """Clients choose the method, so all others share one label."""
@@ -42,7 +42,7 @@ class Metrics:
         self._dropped.labels(_label(method), error).inc()
 
     def render(self) -> bytes:
-        return page_of(self._registry)
+        return render_metrics(self._registry)
 
 
 def _label(method: str) -> str:

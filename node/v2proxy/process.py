@@ -148,7 +148,7 @@ async def _tick(clients: ClientConnections, pool: Pool, log: Logger) -> NoReturn
         now_s = asyncio.get_running_loop().time()
         clients.tick(now_s)
         pool.expire(now_s)
-        fd_monitor.look(now_s)
+        fd_monitor.check(now_s)
 
 
 async def _serve_socket(

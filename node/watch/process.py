@@ -99,19 +99,19 @@ class Watch:
 
 def main(child: ChildContext) -> None:
     """Runs the watch process until the supervisor stops it."""
-    malloc.keep_large_buffers()
+    malloc.tune_malloc()
     fronts = [Process.FRONT + i for i in range(child.config.front_workers)]
     links = Links(child.run_dir, Process.WATCH, [Process.APPLY, *fronts])
     try:
         watch = Watch(fronts, links, time.monotonic)
         watch.start()
-        child.lifeline.ready()
+        child.lifeline.report_ready()
         gc.collect()
         gc.freeze()
         gc.disable()
         reader = BlockingReader(links, child.lifeline)
         while (arrivals := reader.wait(watch.poll_timeout_s())) is not None:
-            child.lifeline.beat(time.monotonic())
+            child.lifeline.heartbeat(time.monotonic())
             watch.run_once(arrivals)
     finally:
         links.close()

@@ -68,13 +68,13 @@ def _subcommands(parent: Command, prefix: str) -> Iterator[str]:
         yield prose(command.help)
         if command.arguments:
             yield f"Arguments: `{command.arguments}`"
-        yield paragraphs(command.more)
+        yield paragraphs(command.long_help)
         yield _flags(command.flags)
         yield from _subcommands(command, name)
 
 
 def _flags(flags: Iterable[Flag]) -> str:
-    rows = [(code(flag.shown), flag.kind, code(_default(flag)), prose(flag.help)) for flag in sorted(flags)]
+    rows = [(code(flag.display_name), flag.kind, code(_default(flag)), prose(flag.help)) for flag in sorted(flags)]
     return table(("flag", "type", "default", "description"), rows)
 
 

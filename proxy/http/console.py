@@ -12,7 +12,7 @@ from typing import Any, Final
 import orjson
 
 from kvorum import errors
-from kvorum.console.files import GUARDS, NO_STORE, ROOT, ServerKind, redirect_browser, send_file
+from kvorum.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, redirect_browser, send_file
 from kvorum.errors import ApiError, Code, Status
 from kvorum.json.call import JsonHead, metadata_of, respond_with_error
 from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
@@ -44,7 +44,7 @@ class ConsoleHttp:
         self._pages = pages
         self._gateway = gateway
         self._usage = usage
-        self._server_kind = ServerKind.TO_TENANTS if has_tenants else ServerKind.BY_PROXY
+        self._server_kind = ServerKind.TENANT_PROXY if has_tenants else ServerKind.PROXY
 
     def handle(self, exchange: Exchange) -> None:
         request = Request(exchange)
@@ -112,7 +112,7 @@ class UsageEndpoint:
         usage = proxy_usage(metrics) if tenant is None else tenant_usage(tenant, metrics)
         if keys is not None:
             usage["keys"] = keys
-        request.respond(200, (JSON, NO_STORE, *GUARDS), orjson.dumps({"at": self._now(), **usage}))
+        request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), orjson.dumps({"at": self._now(), **usage}))
 
 
 class _KeyCountSink:

@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
 from kvorum.proxy.metrics import SERIES, MetricValues
-from kvorum.telemetry.prometheus import TolerantProcessCollector, page_of
+from kvorum.telemetry.prometheus import TolerantProcessCollector, render_metrics
 
 
 class ProxyCollector(Collector):
@@ -50,4 +50,4 @@ def render(metrics: MetricValues) -> bytes:
     assert not unknown, f"figures without a series: {unknown}"
     _COLLECTOR.metrics = metrics
     # The library appends `_total` to each counter's family name, even if it already ends so.
-    return page_of(_REGISTRY).replace(b"_total_total ", b"_total ")
+    return render_metrics(_REGISTRY).replace(b"_total_total ", b"_total ")

@@ -207,7 +207,7 @@ class _FileParser:
 
     def _keyspace(self, fields: dict[str, yaml.Node], location: str) -> str:
         name = self._string(fields["keyspace"], f"{location}.keyspace")
-        if not keyspaces.is_name(name):
+        if not keyspaces.is_valid_name(name):
             raise self._error(fields["keyspace"], f"{location}.keyspace", keyspaces.NAME_RULE)
         if "namespace" in fields:
             raise self._error(fields["namespace"], location, "set either namespace or keyspace, not both")

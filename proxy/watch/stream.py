@@ -23,9 +23,9 @@ from kvorum.watch_replies import (
     DUPLICATE_ID,
     EMPTY_RANGE,
     NO_WATCH,
-    canceled,
-    canceled_compacted,
-    refused,
+    encode_canceled,
+    encode_compacted,
+    encode_rejected,
     watch_id_field,
 )
 from kvorum.wire.routes import CancelReason
@@ -283,10 +283,10 @@ class WatchStream:
             del self.watches[queued.id_field]
             queued.group.remove_progress_watch(self, queued.id_field)
             self._deduct_watches()
-        self.wire.send(refused(header, rejection_text(*status)))
+        self.wire.send(encode_rejected(header, rejection_text(*status)))
 
     def send_rejected(self, header: bytes, reason: str) -> None:
-        self.wire.send(refused(header, reason))
+        self.wire.send(encode_rejected(header, reason))
 
     def send_canceled(self, header: bytes, id_field: bytes) -> None:
         self.wire.send(header + id_field + CANCELED)
@@ -320,10 +320,10 @@ class WatchStream:
         self._deduct_watches()
         if reply.compact_revision:
             self.watches[id_field] = None
-            self.wire.send(canceled_compacted(header, id_field, reply.compact_revision))
+            self.wire.send(encode_compacted(header, id_field, reply.compact_revision))
         else:
             del self.watches[id_field]
-            self.wire.send(canceled(header, id_field, reply.cancel_reason))
+            self.wire.send(encode_canceled(header, id_field, reply.cancel_reason))
 
     # Flow control.
 

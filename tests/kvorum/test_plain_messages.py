@@ -113,7 +113,7 @@ def test_a_message_that_is_cut_off(theirs, data):
 
 
 def test_many_keys_are_left_to_protobuf():
-    pairs = [mvcc_pb2.KeyValue(key=b"%d" % number, version=number) for number in range(plain.MANY + 10)]
+    pairs = [mvcc_pb2.KeyValue(key=b"%d" % number, version=number) for number in range(plain.MAX_PLAIN_ITEMS + 10)]
     theirs = rpc_pb2.RangeResponse(kvs=pairs, count=len(pairs))
     ours = plain.RangeResponse()
     ours.ParseFromString(theirs.SerializeToString())

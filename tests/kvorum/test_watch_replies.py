@@ -14,10 +14,10 @@ from kvorum.watch_replies import (
     CHUNK_BYTES,
     CREATED,
     MAX_SHARED,
-    Headers,
+    HeaderEncoder,
     Reply,
-    canceled_compacted,
-    refused,
+    encode_compacted,
+    encode_rejected,
     split_events,
     watch_id_field,
 )
@@ -46,25 +46,25 @@ def event(size_bytes: int, name: bytes = b"k") -> Event:
 @given(UINT64, UINT64, st.integers(0, 2**63 - 1), UINT64, INT64)
 def test_fields_are_what_protobuf_writes(cluster: int, member: int, revision: int, term: int, watch_id: int) -> None:
     header = ResponseHeader(cluster_id=cluster, member_id=member, revision=revision, raft_term=term)
-    headers = Headers(cluster, member)
-    ours = headers.at(revision, term)
+    headers = HeaderEncoder(cluster, member)
+    ours = headers.encode(revision, term)
     assert ours == WatchResponse(header=header).SerializeToString()
-    assert headers.at(revision, term) == ours, "the second time from what was kept"
+    assert headers.encode(revision, term) == ours, "the second time from what was kept"
     id_field = watch_id_field(watch_id)
     created = WatchResponse(header=header, watch_id=watch_id, created=True)
     assert ours + id_field + CREATED == created.SerializeToString()
     canceled = WatchResponse(header=header, watch_id=watch_id, canceled=True)
     assert ours + id_field + CANCELED == canceled.SerializeToString()
     compacted = WatchResponse(header=header, watch_id=watch_id, canceled=True, compact_revision=300)
-    assert canceled_compacted(ours, id_field, 300) == compacted.SerializeToString()
+    assert encode_compacted(ours, id_field, 300) == compacted.SerializeToString()
     no = WatchResponse(header=header, watch_id=-1, created=True, canceled=True, cancel_reason="é" * 100)
-    assert refused(ours, "é" * 100) == no.SerializeToString()
+    assert encode_rejected(ours, "é" * 100) == no.SerializeToString()
 
 
 @pytest.mark.parametrize("count", [1, 2, 500])
 @pytest.mark.parametrize("value_bytes", [0, 256, CHUNK_BYTES])
 def test_a_chunk_holds_a_whole_message_for_each_watch(count: int, value_bytes: int) -> None:
-    header = Headers(1, 2).at(9, 3)
+    header = HeaderEncoder(1, 2).encode(9, 3)
     body = WatchResponse(events=[event(value_bytes)]).SerializeToString()
     reply = Reply(header, (body,), 1)
     ids = [watch_id_field(200 + number) for number in range(count)]
@@ -97,7 +97,7 @@ def test_lone_watches_with_the_same_id_share_their_bytes_and_few_are_kept() -> N
 def test_fragments_hold_all_events_in_order_and_stay_below_the_limit(
     sizes: list[int], limit_bytes: int, watch_id: int
 ) -> None:
-    header = Headers(1, 2).at(9, 3)
+    header = HeaderEncoder(1, 2).encode(9, 3)
     events = [event(size, b"%d" % number) for number, size in enumerate(sizes)]
     body = WatchResponse(events=events).SerializeToString()
     tails = split_events(body, len(header) + 11, limit_bytes)
@@ -134,8 +134,8 @@ def test_the_pieces_of_a_reply_follow_each_other_for_each_watch() -> None:
 
 @pytest.mark.parametrize("first", [0, 2**14 - 200, 2**21 - 200, 2**63 - 400])
 def test_headers_of_consecutive_revisions(first: int) -> None:
-    headers = Headers(1, 2**63)
+    headers = HeaderEncoder(1, 2**63)
     for number in range(first, first + 400):
         for revision, term in ((number, number // 50), (number % 2, 1)):
             header = ResponseHeader(cluster_id=1, member_id=2**63, revision=revision, raft_term=term)
-            assert headers.at(revision, term) == WatchResponse(header=header).SerializeToString()
+            assert headers.encode(revision, term) == WatchResponse(header=header).SerializeToString()

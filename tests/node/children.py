@@ -54,7 +54,7 @@ def report(child: ChildContext) -> None:
 def main(child: ChildContext) -> None:
     lifeline = child.lifeline
     if told_once(child, "die") or told(child, "die"):
-        lifeline.failed("told to die")
+        lifeline.report_failure("told to die")
         os._exit(3)
     if told(child, "raise"):
         raise RuntimeError("told to raise")
@@ -71,10 +71,10 @@ def main(child: ChildContext) -> None:
     for fd, server in servers.items():
         server.listen()
         poller.register(fd, select.POLLIN)
-    lifeline.ready()
+    lifeline.report_ready()
     log = Logger.open(child.config.log)
     while not lifeline.stop_requested():
-        lifeline.beat(time.monotonic())
+        lifeline.heartbeat(time.monotonic())
         for fd, _ in poller.poll(20):
             if fd in servers:
                 serve(servers[fd], child)
@@ -82,11 +82,11 @@ def main(child: ChildContext) -> None:
             until_s = time.monotonic() + 3
             while time.monotonic() < until_s:
                 pass
-            lifeline.finished("done with long work")
+            lifeline.report_finished("done with long work")
         if told_once(child, "finish"):
-            lifeline.finished("told to finish")
+            lifeline.report_finished("told to finish")
         if told_once(child, "restart"):
-            lifeline.restart("told to ask for another generation")
+            lifeline.request_restart("told to ask for another generation")
         if told_once(child, "close-line"):
             os.dup2(os.open("/dev/null", os.O_RDONLY), lifeline.fileno())
     if told(child, "linger"):
@@ -97,14 +97,14 @@ def main(child: ChildContext) -> None:
 def check(child: ChildContext) -> None:
     """In the place of `kvorum.node.start.initial_check:main`."""
     if told(child, "differ"):
-        child.lifeline.finished("1 found data inconsistency with peers")
+        child.lifeline.report_finished("1 found data inconsistency with peers")
     elif told(child, "raise"):
         raise RuntimeError("told to raise")
     elif told(child, "linger"):
         os.kill(child.parent_pid, signal.SIGTERM)
         signal.pause()
     else:
-        child.lifeline.finished("")
+        child.lifeline.report_finished("")
 
 
 def serve(listener: socket.socket, child: ChildContext) -> None:

@@ -13,7 +13,7 @@ from kvorum.keyspaces import ANY_EPOCH, path_prefix
 from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, CreateRequest, DescribeRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest
 from kvorum.replication.catalog import CREATE
-from kvorum.replication.keyspace import CHANGE, DESCRIBE
+from kvorum.replication.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import tool
 from tests.upgrade.releases import WITH_V2, export, install, release_of

@@ -8,7 +8,7 @@ from typing import Any
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.migrate.plan import Problem, Reason
 from kvorum.ctl.v2.client import Client, Request
-from kvorum.ctl.v2.responses import field, items, strings
+from kvorum.ctl.v2.responses import json_field, json_list, json_strings
 
 Accounts = Mapping[str, frozenset[str]]
 """The roles of each `user NAME`, the permissions of each `role NAME`, and `authentication` if it is enabled."""
@@ -16,25 +16,28 @@ Accounts = Mapping[str, frozenset[str]]
 
 def read_accounts(client: Client) -> Accounts | None:
     """None without the permission to list them. Raises V2Error."""
-    found: dict[str, frozenset[str]] = {}
+    accounts: dict[str, frozenset[str]] = {}
     for kind, grants in (("user", _roles), ("role", _permissions)):
         response = client.send(Request("GET", f"/v2/auth/{kind}s"))
         if response.status == 401:
             return None
-        found |= {f"{kind} {field(one, kind, '')}": grants(one) for one in items(response.checked(), f"{kind}s")}
-    found.pop("role root", None)  # built in
-    if field(client.send(Request("GET", "/v2/auth/enable")).checked(), "enabled", False):
-        found["authentication"] = frozenset()
-    return found
+        accounts |= {
+            f"{kind} {json_field(account, kind, '')}": grants(account)
+            for account in json_list(response.json_or_raise(), f"{kind}s")
+        }
+    accounts.pop("role root", None)  # built in
+    if json_field(client.send(Request("GET", "/v2/auth/enable")).json_or_raise(), "enabled", False):
+        accounts["authentication"] = frozenset()
+    return accounts
 
 
 def _roles(user: Any) -> frozenset[str]:
-    return frozenset(field(role, "role", "") for role in items(user, "roles"))
+    return frozenset(json_field(role, "role", "") for role in json_list(user, "roles"))
 
 
 def _permissions(role: Any) -> frozenset[str]:
-    keys = field(field(role, "permissions", dict[str, Any]()), "kv", dict[str, Any]())
-    return frozenset(f"{access} {pattern}" for access in ("read", "write") for pattern in strings(keys, access))
+    keys = json_field(json_field(role, "permissions", dict[str, Any]()), "kv", dict[str, Any]())
+    return frozenset(f"{access} {pattern}" for access in ("read", "write") for pattern in json_strings(keys, access))
 
 
 def differences(source: Accounts | None, target: Accounts) -> list[Problem]:
@@ -44,14 +47,14 @@ def differences(source: Accounts | None, target: Accounts) -> list[Problem]:
     if "authentication" in source and "role guest" in target:  # without that role, anonymous clients have no access
         source = {"role guest": frozenset(), **source}
     return [
-        Problem(Reason.ACCOUNT, name, _detail(name, grants, target.get(name)))
+        Problem(Reason.ACCOUNT, name, _describe_difference(name, grants, target.get(name)))
         for name, grants in source.items()
         if target.get(name) != grants
     ]
 
 
-def _detail(name: str, wanted: frozenset[str], found: frozenset[str] | None) -> str:
-    if found is None:
+def _describe_difference(name: str, source_grants: frozenset[str], target_grants: frozenset[str] | None) -> str:
+    if target_grants is None:
         return "enabled only in the source" if name == "authentication" else ""
-    sides = (("source", wanted - found), ("target", found - wanted))
+    sides = (("source", source_grants - target_grants), ("target", target_grants - source_grants))
     return "; ".join(f"only in the {side}: {', '.join(map(quoted, sorted(only)))}" for side, only in sides if only)

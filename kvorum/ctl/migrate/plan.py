@@ -46,24 +46,25 @@ class Problem(NamedTuple):
     detail: str = ""
 
 
-class Done(Enum):
-    """The target has the node, or would have it but for --dry-run."""
+class Success(Enum):
+    """The target has the node, or would have it without --dry-run."""
 
     COPIED = "copied"
     PRESENT = "present"
 
 
-Outcome = Done | Problem
+Outcome = Success | Problem
 
 
 class Item(NamedTuple):
-    """A node to copy. `deadline` is its own. It disappears at `until`, when `expires_with` does: itself or a parent."""
+    """A node to copy. `deadline` is its own. It disappears at `expires_at`, when `expires_with` does: itself or a
+    parent."""
 
     path: str
     value: str = ""
     is_dir: bool = False
     deadline: float = NEVER
-    until: float = NEVER
+    expires_at: float = NEVER
     expires_with: str = ""
 
 
@@ -82,34 +83,36 @@ def deadline_of(node: Node) -> float:
         raise InvalidResponse from None
 
 
-def source_time(nodes: Iterable[Node], local: float, took_s: float) -> float:
+def source_time(nodes: Iterable[Node], local: float, elapsed_s: float) -> float:
     """The source's time at the end of a listing: the local time, unless the listed TTLs contradict it."""
     earliest = max((deadline_of(node) - node.ttl for node in nodes if node.expiration), default=None)
-    return local if earliest is None or earliest <= local <= earliest + 1 + took_s else earliest
+    return local if earliest is None or earliest <= local <= earliest + 1 + elapsed_s else earliest
 
 
 def ancestors(path: str) -> list[str]:
     """The directories above a path, from the top and without the root."""
-    return [path[:place] for place, character in enumerate(path) if place and character == "/"]
+    return [path[:index] for index, character in enumerate(path) if index and character == "/"]
 
 
 def plan(nodes: Iterable[Node], *, directories: bool, allow_replaced: bool) -> Plan:
     """`nodes` may repeat, and their own `nodes` are not visited. `directories` says whether the target has them."""
-    found: dict[str, Item] = {}
+    by_path: dict[str, Item] = {}
     indexes: dict[str, int] = {}
     problems: list[Problem] = []
     for node in sorted(nodes, key=lambda node: node.key):
-        if node.key in found:
+        if node.key in by_path:
             if "\ufffd" in node.key and node.created_index != indexes[node.key]:
                 problems.append(Problem(Reason.INVALID_UTF8, node.key, "another name is listed the same way"))
             continue
-        deadline, parent = deadline_of(node), found.get(node.key.rpartition("/")[0], Item(""))
-        until, owner = (deadline, node.key) if deadline < parent.until else (parent.until, parent.expires_with)
-        found[node.key] = Item(node.key, node.value, node.is_dir, deadline, until, owner)
+        deadline, parent = deadline_of(node), by_path.get(node.key.rpartition("/")[0], Item(""))
+        expires_at, owner = (
+            (deadline, node.key) if deadline < parent.expires_at else (parent.expires_at, parent.expires_with)
+        )
+        by_path[node.key] = Item(node.key, node.value, node.is_dir, deadline, expires_at, owner)
         indexes[node.key] = node.created_index
-    parents = {path.rpartition("/")[0] for path in found}
+    parents = {path.rpartition("/")[0] for path in by_path}
     items: list[Item] = []
-    for item in found.values():
+    for item in by_path.values():
         if not allow_replaced and ("\ufffd" in item.path or "\ufffd" in item.value):
             problems.append(Problem(Reason.INVALID_UTF8, item.path))
         elif directories or not item.is_dir:
@@ -137,9 +140,9 @@ def is_same_node(item: Item, existing: Node, now: float) -> bool:
 
 def lease_id(item: Item, origin: bytes) -> int:
     """The lease of a v3 key, or 0. Keys of one origin that expire in the same second share it, also in a rerun."""
-    if item.until == NEVER:
+    if item.expires_at == NEVER:
         return 0
-    return int.from_bytes(blake2b(b"%d %b" % (math.ceil(item.until), origin), digest_size=8).digest()) >> 1 or 1
+    return int.from_bytes(blake2b(b"%d %b" % (math.ceil(item.expires_at), origin), digest_size=8).digest()) >> 1 or 1
 
 
 def levels(items: Iterable[Item]) -> list[list[Item]]:

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from kvorum.cli.quoting import quoted
-from kvorum.ctl.migrate.plan import Done, Outcome, Problem, Reason
+from kvorum.ctl.migrate.plan import Outcome, Problem, Reason, Success
 
-EXAMPLES: Final = 20
+MAX_EXAMPLES: Final = 20
 """The names shown for each reason. The JSON report has all."""
 
 
@@ -20,7 +20,7 @@ class Report:
         self.final_index: int | None = None
         """The source's index after the copy; None if the copy did not finish."""
         self.dry_run = dry_run
-        self.counts = dict.fromkeys(Done, 0)
+        self.counts = dict.fromkeys(Success, 0)
         self.problems: list[Problem] = []
 
     def add(self, outcomes: Iterable[Outcome]) -> None:
@@ -36,18 +36,24 @@ class Report:
 
     def _by_reason(self) -> list[tuple[Reason, list[Problem]]]:
         ordered = sorted(self.problems, key=lambda problem: problem.name)
-        return [(reason, found) for reason in Reason if (found := [one for one in ordered if one.reason is reason])]
+        return [
+            (reason, problems_of_reason)
+            for reason in Reason
+            if (problems_of_reason := [entry for entry in ordered if entry.reason is reason])
+        ]
 
     def text(self) -> str:
         lines = [
-            f"{'Would copy' if self.dry_run else 'Copied'}: {self.counts[Done.COPIED]}, already present: "
-            f"{self.counts[Done.PRESENT]}, not copied: {len(self.problems)} (source index {self.index})"
+            f"{'Would copy' if self.dry_run else 'Copied'}: {self.counts[Success.COPIED]}, already present: "
+            f"{self.counts[Success.PRESENT]}, not copied: {len(self.problems)} (source index {self.index})"
         ]
         for reason, problems in self._by_reason():
             lines.append(f"Not copied ({len(problems)}): {reason.value}")
-            lines += [f"  {quoted(one.name)}{': ' * bool(one.detail)}{one.detail}" for one in problems[:EXAMPLES]]
-            if len(problems) > EXAMPLES:
-                lines.append(f"  and {len(problems) - EXAMPLES} more; -w json lists all")
+            lines += [
+                f"  {quoted(entry.name)}{': ' * bool(entry.detail)}{entry.detail}" for entry in problems[:MAX_EXAMPLES]
+            ]
+            if len(problems) > MAX_EXAMPLES:
+                lines.append(f"  and {len(problems) - MAX_EXAMPLES} more; -w json lists all")
         if self.source_changed:
             lines.append(f"The source changed during the copy: its index went from {self.index} to {self.final_index}.")
         lines.append("The source's v3 data is not copied: keys, leases, users, keyspaces and settings.")
@@ -60,10 +66,10 @@ class Report:
             "finished": self.final_index is not None,
             "source_index": self.index,
             "source_changed": self.source_changed,
-            **{done.value: count for done, count in self.counts.items()},
+            **{success.value: count for success, count in self.counts.items()},
             "not_copied": [
-                {"name": one.name, "reason": reason.name.lower(), "detail": one.detail}
+                {"name": entry.name, "reason": reason.name.lower(), "detail": entry.detail}
                 for reason, problems in self._by_reason()
-                for one in problems
+                for entry in problems
             ],
         }

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.ctl.migrate.plan import Problem, Reason, ancestors, source_time
-from kvorum.ctl.v2.client import Client, Unavailable, clean, keys_request
+from kvorum.ctl.v2.client import Client, Unavailable, keys_request, normalize_key
 from kvorum.ctl.v2.responses import NOT_A_DIRECTORY, NOT_FOUND, KeysError, Node, Response
 from kvorum.limits import V2_LISTING_ADVICE
 
-_ABSENT: Final = "/_kvorumctl-migrate"
+_ABSENT_KEY: Final = "/_kvorumctl-migrate"
 """Read for the index in the response, since the root may have a long listing."""
 
 
@@ -21,15 +21,15 @@ class Source:
     def __init__(self, client: Client, hidden: Sequence[str]) -> None:
         """Raises V2Error."""
         self._client = client
-        began = time.monotonic()
+        started_at = time.monotonic()
         response, root = _read_tree(client, "/")
         self._listed_at, local = time.monotonic(), time.time()
         self.index, self.cluster_id = response.etcd_index, response.cluster_id
-        self.nodes = list(root.below())
-        self._time = source_time(self.nodes, local, self._listed_at - began)
+        self.nodes = list(root.descendants())
+        self._source_time = source_time(self.nodes, local, self._listed_at - started_at)
         self.problems: list[Problem] = []
         known = {node.key for node in self.nodes}
-        for path in sorted({clean(path).rstrip("/") for path in hidden} - {""}):
+        for path in sorted({normalize_key(path).rstrip("/") for path in hidden} - {""}):
             try:
                 parents = [self._get(parent, recursive=False) for parent in ancestors(path) if parent not in known]
                 top = self._get(path, recursive=True)
@@ -38,20 +38,23 @@ class Source:
                     raise
                 self.problems.append(Problem(Reason.NOT_FOUND, path))
                 continue
-            self.nodes += (found := [*parents, top, *top.below()])
-            known.update(node.key for node in found)
+            self.nodes += (hidden_nodes := [*parents, top, *top.descendants()])
+            known.update(node.key for node in hidden_nodes)
 
     def _get(self, path: str, *, recursive: bool) -> Node:
-        began = time.monotonic()
+        started_at = time.monotonic()
         _, node = _read_tree(self._client, path) if recursive else _read(self._client, path, recursive=False)
-        ended = time.monotonic()
+        finished_at = time.monotonic()
         # The first listing may have had no TTL to compare the clocks by.
-        self._time, self._listed_at = source_time([node, *node.below()], self.now(), ended - began), ended
+        self._source_time, self._listed_at = (
+            source_time([node, *node.descendants()], self.now(), finished_at - started_at),
+            finished_at,
+        )
         return node
 
     def now(self) -> float:
         """The time by the source's clock."""
-        return self._time + time.monotonic() - self._listed_at
+        return self._source_time + time.monotonic() - self._listed_at
 
     def current_index(self) -> int:
         """Raises V2Error."""
@@ -85,7 +88,7 @@ def _read_tree(client: Client, path: str) -> tuple[Response, Node]:
 def index_of(client: Client) -> int:
     """The index of a v2 tree. Raises V2Error."""
     try:
-        return client.keys("GET", _ABSENT, {"quorum": "true"}).etcd_index
+        return client.keys("GET", _ABSENT_KEY, {"quorum": "true"}).etcd_index
     except KeysError as error:
         if error.code != NOT_FOUND:
             raise

@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvorum.ctl.migrate.accounts import Accounts, read_accounts
-from kvorum.ctl.migrate.plan import Done, Item, Outcome, Problem, Reason, is_same_node, levels, ttl_s
+from kvorum.ctl.migrate.plan import Item, Outcome, Problem, Reason, Success, is_same_node, levels, ttl_s
 from kvorum.ctl.migrate.source import index_of
 from kvorum.ctl.v2 import responses
-from kvorum.ctl.v2.client import Access, Client, Fields, Request
+from kvorum.ctl.v2.client import Client, ClientSettings, Fields, Request
 from kvorum.ctl.v2.responses import KeysError, Node, V2Error
 from kvorum.limits import MAX_PATH_BYTES
 
@@ -31,7 +31,7 @@ class V2Target:
     threads = 32
     """The API has no batches, so concurrent requests share the WAL syncs."""
 
-    def __init__(self, access: Access, now: Callable[[], float], *, overwrite: bool, dry_run: bool) -> None:
+    def __init__(self, access: ClientSettings, now: Callable[[], float], *, overwrite: bool, dry_run: bool) -> None:
         self._access = access
         self._now = now
         self._overwrite = overwrite
@@ -69,7 +69,7 @@ class V2Target:
             client.close()
 
     def _copy(self, client: Client, item: Item) -> Outcome:
-        if item.until <= self._now():
+        if item.expires_at <= self._now():
             return Problem(Reason.EXPIRED, item.path)
         if len(item.path.encode()) > MAX_PATH_BYTES:  # the member might reject the URL before it reads the request
             return Problem(Reason.LIMIT, item.path, f"a key is limited to {MAX_PATH_BYTES} bytes")
@@ -77,23 +77,23 @@ class V2Target:
             existing = self._create(client, item)
             if existing is not None:
                 if is_same_node(item, existing, self._now()):
-                    return Done.PRESENT
+                    return Success.PRESENT
                 if existing.is_dir and not item.is_dir:  # never delete a subtree
                     return Problem(Reason.BLOCKED, item.path)
                 if not self._overwrite:
                     return Problem(Reason.CONFLICT, item.path)
                 if not self._dry_run:
-                    self._put(client, item, _replacing(item, existing))
+                    self._put(client, item, _overwrite_condition(item, existing))
         except KeysError as error:
             if error.code not in _REASONS:
                 raise
             if error.code == responses.NOT_A_DIRECTORY and self._dry_run and self._overwrite:
-                return Done.COPIED  # the parent would have replaced that key
+                return Success.COPIED  # the parent would have replaced that key
             return Problem(_REASONS[error.code], item.path, str(error))
-        return Done.COPIED if item.until > self._now() else Problem(Reason.EXPIRED, item.path)
+        return Success.COPIED if item.expires_at > self._now() else Problem(Reason.EXPIRED, item.path)
 
     def _create(self, client: Client, item: Item) -> Node | None:
-        """Returns the node that is in the way, if any."""
+        """Returns the existing node that prevents the creation, if any."""
         if not self._dry_run:
             try:
                 self._put(client, item, {"prevExist": "false"})
@@ -113,10 +113,10 @@ class V2Target:
         if ttl := ttl_s(item.deadline, self._now()):
             form["ttl"] = str(ttl)
         index = client.keys("PUT", item.path, condition, form).node.modified_index
-        if item.until <= self._now() and item.expires_with != item.path:
-            self._remove_revived(client, item.expires_with, index)
+        if item.expires_at <= self._now() and item.expires_with != item.path:
+            self._remove_recreated_directory(client, item.expires_with, index)
 
-    def _remove_revived(self, client: Client, directory: str, index: int) -> None:
+    def _remove_recreated_directory(self, client: Client, directory: str, index: int) -> None:
         """A write that arrives just after its directory has expired creates that again, without a TTL."""
         try:
             if client.keys("GET", directory, {"quorum": "true"}).node.created_index == index:
@@ -126,7 +126,7 @@ class V2Target:
                 raise
 
 
-def _replacing(item: Item, existing: Node) -> Fields:
+def _overwrite_condition(item: Item, existing: Node) -> Fields:
     """The condition of an overwrite. The API has none for replacing a key with a directory."""
     if existing.is_dir:
         return {"prevExist": "true"}

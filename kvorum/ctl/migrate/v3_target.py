@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from kvorum import Client, EtcdError, errors
 from kvorum.client import api
 from kvorum.ctl.migrate.accounts import Accounts
-from kvorum.ctl.migrate.plan import Done, Item, Outcome, Problem, Reason, batches, lease_id, ttl_s
+from kvorum.ctl.migrate.plan import Item, Outcome, Problem, Reason, Success, batches, lease_id, ttl_s
 from kvorum.pb import rpc_pb2 as rpc
 
 
@@ -38,9 +38,9 @@ class V3Target:
         return [list(batches(items))]
 
     def copy(self, batch: Sequence[Item]) -> list[Outcome]:
-        """One outcome per item. A rejected batch is halved until the key at fault is alone. Thread-safe."""
+        """One outcome per item. A rejected batch is bisected to isolate the offending key. Thread-safe."""
         try:
-            outcomes = self._attempt(batch)
+            outcomes = self._try_copy(batch)
             if outcomes is not None:
                 return outcomes
             reason, detail = Reason.CONFLICT, "another client wrote it during the copy"
@@ -58,7 +58,7 @@ class V3Target:
     def close(self) -> None:
         self._client.close()
 
-    def _attempt(self, batch: Sequence[Item]) -> list[Outcome] | None:
+    def _try_copy(self, batch: Sequence[Item]) -> list[Outcome] | None:
         """None if a key changed between the read and the write."""
         keys = [self._prefix + item.path.encode() for item in batch]
         read = rpc.TxnRequest(success=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key)) for key in keys])
@@ -67,26 +67,26 @@ class V3Target:
         for item, key, response in zip(batch, keys, self._client.call(api.TXN, read).responses, strict=True):
             existing = next(iter(response.response_range.kvs), None)
             value, lease = item.value.encode(), lease_id(item, self._origin)
-            if item.until <= self._now():
+            if item.expires_at <= self._now():
                 outcomes.append(Problem(Reason.EXPIRED, item.path))
             elif existing is not None and (existing.value, existing.lease) == (value, lease):
-                outcomes.append(Done.PRESENT)
+                outcomes.append(Success.PRESENT)
             elif existing is not None and not self._overwrite:
                 outcomes.append(Problem(Reason.CONFLICT, item.path))
             else:
-                outcomes.append(Done.COPIED)
+                outcomes.append(Success.COPIED)
                 if not self._dry_run:
-                    self._grant(lease, item.until)
+                    self._grant(lease, item.expires_at)
                     revision = 0 if existing is None else existing.mod_revision
                     write.compare.add(key=key, target=rpc.Compare.MOD, mod_revision=revision)
                     write.success.add(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
         return outcomes if not write.success or self._client.call(api.TXN, write).succeeded else None
 
-    def _grant(self, lease: int, until: float) -> None:
+    def _grant(self, lease: int, expires_at: float) -> None:
         if lease and lease not in self._granted:
             try:
                 self._client.call(
-                    api.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=ttl_s(math.ceil(until), self._now()))
+                    api.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=ttl_s(math.ceil(expires_at), self._now()))
                 )
             except EtcdError as error:
                 if error.message != errors.LEASE_EXIST.message:  # from another thread or an earlier run

@@ -16,7 +16,7 @@ from kvorum.cli.commands import CommandFailed
 from kvorum.cli.flags import ParsedFlags
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.client.watch import AsyncWatchReplies
-from kvorum.ctl.session import failed, raw
+from kvorum.ctl.session import argument_bytes, to_command_error
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 from kvorum.ranges import end_of_prefix
 
@@ -45,28 +45,28 @@ class Latencies:
 
     def percentiles_ms(self) -> dict[str, float]:
         """By nearest rank; empty without samples."""
-        found: dict[str, float] = {}
+        percentiles: dict[str, float] = {}
         seen = 0
         for bucket in sorted(self._buckets, key=float):
             seen += self._buckets[bucket]
             for name, thousandths in PERCENTILES.items():
                 if 1000 * seen >= thousandths * self.count:
-                    found.setdefault(name, float(bucket))
-        return found
+                    percentiles.setdefault(name, float(bucket))
+        return percentiles
 
 
 class Benchmark:
     """One run. It stops at the first failure, so that it adds no load to a cluster in trouble."""
 
     def __init__(
-        self, given: ParsedFlags, connections: Sequence[AsyncClient], prefix: str, timeout_s: float | None
+        self, flags: ParsedFlags, connections: Sequence[AsyncClient], prefix: str, timeout_s: float | None
     ) -> None:
-        self._given = given
+        self._flags = flags
         self._connections = connections
-        self._prefix = raw(prefix)
+        self._prefix = argument_bytes(prefix)
         self._timeout_s = math.inf if timeout_s is None else timeout_s
-        self._keys: int = given["keys"]
-        self._value_size: int = given["value-size"]
+        self._keys: int = flags["keys"]
+        self._value_size: int = flags["value-size"]
         self._noise = os.urandom(NOISE_BYTES + self._value_size)
         self._revisions: dict[int, int] = {}
         self.latencies: dict[str, Latencies] = {}
@@ -86,31 +86,31 @@ class Benchmark:
             requests = self.latencies["put" if watches else name] = Latencies()
             if watches:
                 self.latencies["event"] = Latencies()
-            receivers = [asyncio.create_task(self._guarded(self._receive(watch))) for watch in watches]
+            receivers = [asyncio.create_task(self._stop_on_error(self._receive(watch))) for watch in watches]
             request = {"put": self._put, "range": self._range, "txn": self._txn, "watch": self._put_timestamp}[name]
-            began, cpu_before = time.perf_counter(), time.process_time()
-            await self._send(name, self._given["total"], request, requests)
-            requests.seconds = time.perf_counter() - began
+            started_at, cpu_before = time.perf_counter(), time.process_time()
+            await self._send(name, self._flags["total"], request, requests)
+            requests.seconds = time.perf_counter() - started_at
             await self._await_events(set(receivers))
-            self.seconds, self.cpu_s = time.perf_counter() - began, time.process_time() - cpu_before
+            self.seconds, self.cpu_s = time.perf_counter() - started_at, time.process_time() - cpu_before
             if watches:
                 self.latencies["event"].seconds = self.seconds
 
-    async def _guarded(self, work: Awaitable[None]) -> None:
+    async def _stop_on_error(self, work: Awaitable[None]) -> None:
         try:
             await work
         except Conflict:
             self.stop(CommandFailed("another client has changed a key of the benchmark"))
         except EtcdError as error:
-            self.stop(failed(error))
+            self.stop(to_command_error(error))
 
     async def _send(self, label: str, total: int, request: Request, latencies: Latencies) -> None:
-        numbers, rate, began = iter(range(total)), self._given["rate"], time.perf_counter()
+        numbers, rate, started_at = iter(range(total)), self._flags["rate"], time.perf_counter()
 
         async def work(client: int) -> None:
             for number in numbers:
                 # A request that is late because all clients were busy counts from the time that it was due.
-                start = due = began + number / rate if rate else time.perf_counter()
+                start = due = started_at + number / rate if rate else time.perf_counter()
                 while not self.failure and (early_s := due - time.perf_counter()) > 0:
                     await asyncio.sleep(min(early_s, POLL_S))
                     start = time.perf_counter()
@@ -121,7 +121,7 @@ class Benchmark:
                 progress.advance(1)
 
         with ProgressBar(label, total) as progress:
-            await asyncio.gather(*(self._guarded(work(client)) for client in range(self._given["clients"])))
+            await asyncio.gather(*(self._stop_on_error(work(client)) for client in range(self._flags["clients"])))
 
     def _key(self, number: int) -> bytes:
         return b"%b%010d" % (self._prefix, number)
@@ -141,7 +141,7 @@ class Benchmark:
         await connection.put(self._key(number % self._keys), value)
 
     async def _range(self, connection: AsyncClient, _client: int, _number: int) -> None:
-        limit, serializable = self._given["limit"], self._given["consistency"] == "s"
+        limit, serializable = self._flags["limit"], self._flags["consistency"] == "s"
         first = random.randrange(self._keys - limit + 1)
         if limit == 1:
             await connection.get(self._key(first), serializable=serializable)
@@ -149,13 +149,13 @@ class Benchmark:
             await connection.range(start=self._key(first), end=self._key(first + limit), serializable=serializable)
 
     async def _txn(self, connection: AsyncClient, client: int, _number: int) -> None:
-        own = random.randrange(client, self._keys, self._given["clients"])
-        written = await connection.put(self._key(own), self._value(), if_revision=self._revisions[own])
-        self._revisions[own] = written.revision
+        key_number = random.randrange(client, self._keys, self._flags["clients"])
+        written = await connection.put(self._key(key_number), self._value(), if_revision=self._revisions[key_number])
+        self._revisions[key_number] = written.revision
 
     async def _open_watches(self, stack: ExitStack) -> list[AsyncWatchReplies]:
         watches: list[AsyncWatchReplies] = []
-        while len(watches) < self._given["watchers"] and not self.failure:
+        while len(watches) < self._flags["watchers"] and not self.failure:
             connection = self._connections[len(watches) % len(self._connections)]
             request = WatchCreateRequest(key=self._prefix, range_end=end_of_prefix(self._prefix))
             watches.append(stack.enter_context(closing(connection.watch_replies(request))))
@@ -163,7 +163,7 @@ class Benchmark:
         return watches
 
     async def _receive(self, watch: AsyncWatchReplies) -> None:
-        latencies, missing = self.latencies["event"], self._given["total"]
+        latencies, missing = self.latencies["event"], self._flags["total"]
         while missing > 0:
             events = (await watch.next()).events
             now = time.perf_counter()
@@ -177,10 +177,10 @@ class Benchmark:
     async def _await_events(self, receivers: set[asyncio.Task[None]]) -> None:
         last_event_at = time.perf_counter()
         while receivers and not self.failure:
-            before = self.latencies["event"].count
+            events_before = self.latencies["event"].count
             done, receivers = await asyncio.wait(receivers, timeout=POLL_S)
             await asyncio.gather(*done)
-            if done or self.latencies["event"].count > before:
+            if done or self.latencies["event"].count > events_before:
                 last_event_at = time.perf_counter()
             elif time.perf_counter() - last_event_at > self._timeout_s:
                 self.stop(CommandFailed(f"{len(receivers)} watchers timed out waiting for events"))

@@ -16,7 +16,7 @@ from kvorum import AsyncClient, EtcdError
 from kvorum.cli.commands import EXIT_BAD_FORMAT, EXIT_FAILED, CommandFailed, Invocation
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.cli.quoting import quoted
-from kvorum.ctl.metrics import http_context, read_metrics, total
+from kvorum.ctl.metrics import http_context, read_metrics, sum_series
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.scratch import SIGNALS, delete_in_batches, on_first_signal, open_client
 from kvorum.runtime.cpus import usable_cpus
@@ -24,18 +24,18 @@ from kvorum.runtime.platforms import signals_blocked
 
 EXIT_NOT_EMPTY: Final = 3
 
-SECONDS: Final = 60
+PERF_DURATION_S: Final = 60
 VALUE: Final = b"\0" * 1024
-SLOWEST_S: Final = 0.5
-DEVIATION_S: Final = 0.1
-SHARE: Final = 0.9
-"""Of the writes that a load has in a second: with fewer the check fails."""
+MAX_LATENCY_S: Final = 0.5
+MAX_STDDEV_S: Final = 0.1
+MIN_THROUGHPUT_FRACTION: Final = 0.9
+"""The check fails below this fraction of the workload's write rate."""
 
 WRITES_PER_PROCESS: Final = 2500
 TICK_S: Final = 0.005
-METRICS_S: Final = 5.0
+METRICS_TIMEOUT_S: Final = 5.0
 
-MEMORY: Final = "process_resident_memory_bytes"
+MEMORY_METRIC: Final = "process_resident_memory_bytes"
 MIB: Final = 1024 * 1024
 
 
@@ -45,7 +45,7 @@ class Workload(NamedTuple):
     writes_per_s: int
     clients: int
     keys: int
-    """Of `check datascale`."""
+    """The number of keys that `check datascale` writes."""
 
 
 _LOADS: Final = {
@@ -57,7 +57,7 @@ _LOADS: Final = {
 
 
 class StopEvent(Protocol):
-    """Ends the writes early: an event of threads, or of processes."""
+    """Stops the writes early: a threading or multiprocessing event."""
 
     def is_set(self) -> bool: ...
 
@@ -67,84 +67,85 @@ class StopEvent(Protocol):
 class WriteResults(NamedTuple):
     """The latencies and errors of the writes."""
 
-    took_s: Sequence[float]
-    """Of each that was answered."""
+    latencies_s: Sequence[float]
+    """One per successful write."""
     errors: Counter[str]
-    all_s: float
+    elapsed_s: float
 
 
 def load_of(name: str) -> Workload:
-    """The load of that name. Raises Failed."""
+    """Raises CommandFailed for an unknown name."""
     for names, load in _LOADS.items():
         if name in names:
             return load
     raise CommandFailed(f"unknown load option {name}", EXIT_BAD_FORMAT)
 
 
-def verdict(times: WriteResults, load: Workload) -> tuple[list[str], bool]:
-    """What is said of the writes, and whether the cluster passes."""
-    lines = _problems(times.errors)
+def verdict(results: WriteResults, load: Workload) -> tuple[list[str], bool]:
+    """The report's lines, and whether the cluster passes."""
+    lines = _error_lines(results.errors)
     passed = [not lines]
-    per_s = len(times.took_s) / times.all_s
-    slowest, deviation = (max(times.took_s), pstdev(times.took_s)) if times.took_s else (0.0, 0.0)
-    passed.append(per_s > SHARE * load.writes_per_s)
+    per_s = len(results.latencies_s) / results.elapsed_s
+    slowest, deviation = (max(results.latencies_s), pstdev(results.latencies_s)) if results.latencies_s else (0.0, 0.0)
+    passed.append(per_s > MIN_THROUGHPUT_FRACTION * load.writes_per_s)
     lines.append(f"{'PASS: Throughput is' if passed[-1] else 'FAIL: Throughput too low:'} {int(per_s) + 1} writes/s")
-    passed.append(slowest <= SLOWEST_S)
+    passed.append(slowest <= MAX_LATENCY_S)
     lines.append(f"{'PASS: Slowest request took' if passed[-1] else 'Slowest request took too long:'} {slowest:f}s")
-    passed.append(deviation <= DEVIATION_S)
+    passed.append(deviation <= MAX_STDDEV_S)
     lines.append(f"{'PASS: Stddev is' if passed[-1] else 'Stddev too high:'} {deviation:f}s")
     return [*lines, "PASS" if all(passed) else "FAIL"], all(passed)
 
 
-def _problems(errors: Counter[str]) -> list[str]:
+def _error_lines(errors: Counter[str]) -> list[str]:
     if not errors:
         return []
     return ["FAIL: too many errors", *(f"FAIL: ERROR({text}) -> {count}" for text, count in errors.items())]
 
 
-async def write(client: AsyncClient, prefix: str, clients: int, due: AsyncIterator[int], value: bytes) -> WriteResults:
-    """Write a random key for each number that comes, by so many clients that each wait for their answers."""
-    took_s: list[float] = []
+async def write_keys(
+    client: AsyncClient, prefix: str, clients: int, schedule: AsyncIterator[int], value: bytes
+) -> WriteResults:
+    """Writes a random key for each item of `schedule`, from `clients` closed-loop workers."""
+    latencies_s: list[float] = []
     errors: Counter[str] = Counter()
     queue: asyncio.Queue[int] = asyncio.Queue(clients)
 
     async def work() -> None:
         while await queue.get():
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             try:
                 await client.put(f"{prefix}{os.urandom(12).hex()}", value)
-                took_s.append(time.perf_counter() - began)
+                latencies_s.append(time.perf_counter() - started_at)
             except EtcdError as error:
                 errors[error.message] += 1
 
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     workers = [asyncio.create_task(work()) for _ in range(clients)]
-    async for number in due:
+    async for number in schedule:
         await queue.put(number)
     for _ in workers:
         await queue.put(0)
     await asyncio.gather(*workers)
-    return WriteResults(took_s, errors, time.perf_counter() - began)
+    return WriteResults(latencies_s, errors, time.perf_counter() - started_at)
 
 
-async def at_rate(per_s: float, seconds: int, stop: StopEvent) -> AsyncIterator[int]:
-    """Numbers from 1 on, so many a second."""
-    began = time.perf_counter()
+async def paced_sequence(per_s: float, seconds: int, stop: StopEvent) -> AsyncIterator[int]:
+    """Yields 1, 2, 3 … at `per_s` per second."""
+    started_at = time.perf_counter()
     number = 0
     with ProgressBar("writing", seconds) as progress:
-        shown_s = 0
-        while (passed_s := time.perf_counter() - began) < seconds and not stop.is_set():
-            if int(passed_s) > shown_s:
-                progress.advance(int(passed_s) - shown_s)
-                shown_s = int(passed_s)
-            while number < passed_s * per_s:
+        reported_s = 0
+        while (elapsed_s := time.perf_counter() - started_at) < seconds and not stop.is_set():
+            if int(elapsed_s) > reported_s:
+                progress.advance(int(elapsed_s) - reported_s)
+                reported_s = int(elapsed_s)
+            while number < elapsed_s * per_s:
                 number += 1
                 yield number
             await asyncio.sleep(TICK_S)
 
 
-async def so_many(count: int, stop: StopEvent) -> AsyncIterator[int]:
-    """Numbers from 1 to `count`."""
+async def counted_sequence(count: int, stop: StopEvent) -> AsyncIterator[int]:
     with ProgressBar("writing", count) as progress:
         for number in range(1, count + 1):
             if stop.is_set():
@@ -156,114 +157,119 @@ async def so_many(count: int, stop: StopEvent) -> AsyncIterator[int]:
 class WorkerLoad(NamedTuple):
     """One process's share of the load. A single Python process would be the bottleneck."""
 
-    access: dict[str, Any]
+    client_kwargs: dict[str, Any]
     prefix: str
     clients: int
     writes_per_s: float
     seconds: int
-    """0: write `keys`, as fast as they are answered."""
+    """0 writes `keys` keys as fast as possible."""
     keys: int
 
 
-def shares(access: dict[str, Any], prefix: str, load: Workload, seconds: int) -> list[WorkerLoad]:
-    """The work of each process."""
+def split_workload(client_kwargs: dict[str, Any], prefix: str, load: Workload, seconds: int) -> list[WorkerLoad]:
     count = min(usable_cpus(), -(-load.writes_per_s // WRITES_PER_PROCESS))
     return [
         WorkerLoad(
-            access, prefix, -(-load.clients // count), load.writes_per_s / count, seconds, -(-load.keys // count)
+            client_kwargs, prefix, -(-load.clients // count), load.writes_per_s / count, seconds, -(-load.keys // count)
         )
     ] * count
 
 
-def carry_out(all_shares: Sequence[WorkerLoad], stop: StopEvent) -> WriteResults:
-    """Do the work, in as many processes; what became of all of it."""
-    if len(all_shares) == 1:
-        return _share(all_shares[0], stop)
+def run_workers(worker_loads: Sequence[WorkerLoad], stop: StopEvent) -> WriteResults:
+    """Runs each load in its own process, and merges the results."""
+    if len(worker_loads) == 1:
+        return _run_worker(worker_loads[0], stop)
     from concurrent.futures import ProcessPoolExecutor
     from multiprocessing import get_context
 
-    # A terminal sends Ctrl-C to all of them: it is for the first process, which tells the others by `stop`.
+    # A terminal sends Ctrl-C to all of them. Only the parent handles it, and stops the workers through `stop`.
     with (
         signals_blocked(SIGNALS),
-        ProcessPoolExecutor(len(all_shares), get_context("spawn"), _stop_by, (stop,)) as pool,
+        ProcessPoolExecutor(len(worker_loads), get_context("spawn"), _init_worker, (stop,)) as pool,
     ):
-        found = list(pool.map(_share, all_shares))
-    errors = sum([times.errors for times in found], Counter[str]())
+        per_worker = list(pool.map(_run_worker, worker_loads))
+    errors = sum([results.errors for results in per_worker], Counter[str]())
     return WriteResults(
-        [took_s for times in found for took_s in times.took_s], errors, max(times.all_s for times in found)
+        [latency_s for results in per_worker for latency_s in results.latencies_s],
+        errors,
+        max(results.elapsed_s for results in per_worker),
     )
 
 
 _stop: StopEvent = threading.Event()
-"""In a process that does a share: its parent's."""
+"""In a worker process, the parent's stop event."""
 
 
-def _stop_by(stop: StopEvent) -> None:
+def _init_worker(stop: StopEvent) -> None:
     global _stop
     _stop = stop
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # for systems that cannot block it
 
 
-def _share(share: WorkerLoad, stop: StopEvent | None = None) -> WriteResults:
-    ended = stop or _stop
+def _run_worker(worker_load: WorkerLoad, stop: StopEvent | None = None) -> WriteResults:
+    stop_event = stop or _stop
 
     async def work() -> WriteResults:
-        due = at_rate(share.writes_per_s, share.seconds, ended) if share.seconds else so_many(share.keys, ended)
-        async with AsyncClient(**share.access) as client:
-            return await write(client, share.prefix, share.clients, due, VALUE)
+        schedule = (
+            paced_sequence(worker_load.writes_per_s, worker_load.seconds, stop_event)
+            if worker_load.seconds
+            else counted_sequence(worker_load.keys, stop_event)
+        )
+        async with AsyncClient(**worker_load.client_kwargs) as client:
+            return await write_keys(client, worker_load.prefix, worker_load.clients, schedule, VALUE)
 
     return asyncio.run(work())
 
 
-async def _written(all_shares: Sequence[WorkerLoad]) -> tuple[WriteResults, bool]:
-    """Do the work, until a signal comes: then what was written so far counts. Whether none has come."""
+async def _write_until_signal(worker_loads: Sequence[WorkerLoad]) -> tuple[WriteResults, bool]:
+    """Returns the results so far, and whether the run completed without a signal."""
     stop: StopEvent = threading.Event()
-    if len(all_shares) > 1:
+    if len(worker_loads) > 1:
         from multiprocessing import get_context
 
         stop = get_context("spawn").Event()
 
     with on_first_signal(stop.set):
-        return await asyncio.to_thread(carry_out, all_shares, stop), not stop.is_set()
+        return await asyncio.to_thread(run_workers, worker_loads, stop), not stop.is_set()
 
 
-def perf(call: Invocation) -> int:
-    """Runs `check perf`."""
-    return asyncio.run(_perf(Session(call, patient=True), load_of(call.given["load"]), SECONDS))
+def perf(invocation: Invocation) -> int:
+    return asyncio.run(
+        _perf(Session(invocation, no_default_timeout=True), load_of(invocation.flags["load"]), PERF_DURATION_S)
+    )
 
 
 async def _perf(session: Session, load: Workload, seconds: int) -> int:
-    prefix: str = session.given["prefix"]
+    prefix: str = session.flags["prefix"]
     async with open_client(session) as client:
-        await _see_that_it_is_empty(client, prefix)
-        times, _ = await _written(shares(session.access, prefix, load, seconds))
-        await _tidy_up(session, client, prefix)
-    lines, passed = verdict(times, load)
+        await _require_empty_prefix(client, prefix)
+        results, _ = await _write_until_signal(split_workload(session.client_kwargs, prefix, load, seconds))
+        await _clean_up(session, client, prefix)
+    lines, passed = verdict(results, load)
     session.write("\n".join(lines) + "\n")
     return 0 if passed else EXIT_FAILED
 
 
-def datascale(call: Invocation) -> int:
-    """Runs `check datascale`."""
-    return asyncio.run(_datascale(Session(call, patient=True), load_of(call.given["load"])))
+def datascale(invocation: Invocation) -> int:
+    return asyncio.run(_datascale(Session(invocation, no_default_timeout=True), load_of(invocation.flags["load"])))
 
 
 async def _datascale(session: Session, load: Workload) -> int:
-    prefix: str = session.given["prefix"]
+    prefix: str = session.flags["prefix"]
     async with open_client(session) as client:
-        await _see_that_it_is_empty(client, prefix)
-        before = _memory(session, "before")
+        await _require_empty_prefix(client, prefix)
+        before = _resident_memory(session, "before")
         session.write(
             f"Start data scale check for work load [{load.keys} key-value pairs, {len(VALUE)} bytes per key-value,"
             f" {load.clients} concurrent clients].\n"
         )
         session.flush()
-        times, complete = await _written(shares(session.access, prefix, load, 0))
-        after = _memory(session, "after")
-        await _tidy_up(session, client, prefix)
+        results, complete = await _write_until_signal(split_workload(session.client_kwargs, prefix, load, 0))
+        after = _resident_memory(session, "after")
+        await _clean_up(session, client, prefix)
     if not complete:
         raise CommandFailed("stopped before all keys were written; they are deleted")
-    problems = _problems(times.errors)
+    problems = _error_lines(results.errors)
     if problems:
         session.write("\n".join(problems) + "\n")
         return EXIT_FAILED
@@ -271,32 +277,32 @@ async def _datascale(session: Session, load: Workload) -> int:
     return 0
 
 
-async def _see_that_it_is_empty(client: AsyncClient, prefix: str) -> None:
+async def _require_empty_prefix(client: AsyncClient, prefix: str) -> None:
     if await client.count(prefix=prefix):
         text = f"prefix {quoted(prefix)} has keys. Delete with kvorumctl del --prefix {prefix} first"
         raise CommandFailed(text, EXIT_NOT_EMPTY)
 
 
-def _memory(session: Session, when: str) -> float:
-    """What the first endpoint's member takes."""
-    context = http_context(session.access["tls"])
+def _resident_memory(session: Session, when: str) -> float:
+    """The resident memory of the first endpoint's member, in bytes."""
+    context = http_context(session.client_kwargs["tls"])
     try:
-        found = total(read_metrics(session.endpoints[0], context, METRICS_S), MEMORY)
+        memory_bytes = sum_series(read_metrics(session.endpoints[0], context, METRICS_TIMEOUT_S), MEMORY_METRIC)
     except OSError:
-        found = 0
-    if not found:
-        raise CommandFailed(f"FAIL: Could not read {MEMORY} {when} the put operations.")
-    return found
+        memory_bytes = 0
+    if not memory_bytes:
+        raise CommandFailed(f"FAIL: Could not read {MEMORY_METRIC} {when} the put operations.")
+    return memory_bytes
 
 
-async def _tidy_up(session: Session, client: AsyncClient, prefix: str) -> None:
-    """Delete what was written, and give its space back if that is asked for."""
+async def _clean_up(session: Session, client: AsyncClient, prefix: str) -> None:
+    """Deletes the test keys, then compacts and defragments if the flags request it."""
     revision = await delete_in_batches(client, prefix, len(VALUE))
-    if session.given["auto-compact"]:
+    if session.flags["auto-compact"]:
         session.write(f"Compacting with revision {revision}\n")
         await client.compact(revision, physical=True)
         session.write(f"Compacted with revision {revision}\n")
-    if session.given["auto-defrag"]:
+    if session.flags["auto-defrag"]:
         for endpoint in session.endpoints:
             session.write(f"Defragmenting {quoted(endpoint)}\n")
             await client.defragment(endpoint)

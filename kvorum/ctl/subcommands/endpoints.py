@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 from kvorum.cli.commands import EXIT_FAILED, CommandFailed, Invocation
 from kvorum.cli.quoting import quoted
-from kvorum.cli.tables import size
-from kvorum.ctl.session import LoginRefused, Session
-from kvorum.ctl.text.printers import fields_header, truth
+from kvorum.cli.tables import format_size
+from kvorum.ctl.session import LoginRejected, Session
+from kvorum.ctl.text.printers import fields_header, format_bool
 from kvorum.durations import format_duration
 from kvorum.errors import PERMISSION_DENIED
 from kvorum.pb.plain import (
@@ -26,7 +26,7 @@ from kvorum.pb.plain import (
     StatusResponse,
 )
 
-ALARMS = ("NONE", "NOSPACE", "CORRUPT")
+ALARM_NAMES = ("NONE", "NOSPACE", "CORRUPT")
 """Indexed by enum value."""
 
 STATUS_COLUMNS = (
@@ -36,12 +36,12 @@ STATUS_COLUMNS = (
 )
 
 
-def targets(session: Session) -> tuple[str, ...]:
+def target_endpoints(session: Session) -> tuple[str, ...]:
     """The endpoints to query: with --cluster, the client URLs of all members."""
-    if not session.given["cluster"]:
+    if not session.flags["cluster"]:
         return session.endpoints
     try:
-        members = session.ask(MemberListRequest(linearizable=True)).members
+        members = session.call(MemberListRequest(linearizable=True)).members
     except CommandFailed as error:
         raise CommandFailed(f"failed to fetch endpoints from etcd cluster member list: {error.text}") from None
     return tuple(dict.fromkeys(url for member in members for url in member.clientURLs))
@@ -56,116 +56,114 @@ class Health(NamedTuple):
     error: str
 
 
-def health(call: Invocation) -> int:
-    """Runs `endpoint health`."""
-    session = Session(call)
+def health(invocation: Invocation) -> int:
+    session = Session(invocation)
     session.check_format()
-    found = _all_healths(session, targets(session))
+    results = _check_all(session, target_endpoints(session))
     columns = ("endpoint", "health", "took", "error")
-    rows = [(one.endpoint, truth(one.healthy), one.took, one.error) for one in found]
+    rows = [(result.endpoint, format_bool(result.healthy), result.took, result.error) for result in results]
     if session.format == "simple":
-        for one in found:
-            if one.healthy:
-                session.write(f"{one.endpoint} is healthy: successfully committed proposal: took = {one.took}\n")
+        for result in results:
+            if result.healthy:
+                session.write(f"{result.endpoint} is healthy: successfully committed proposal: took = {result.took}\n")
             else:
                 session.flush()
-                sys.stderr.write(f"{one.endpoint} is unhealthy: failed to commit proposal: {one.error}\n")
+                sys.stderr.write(f"{result.endpoint} is unhealthy: failed to commit proposal: {result.error}\n")
     else:
         session.show(
             None,
             lambda: "",
             table=(columns, rows),
             fields=lambda: "".join(
-                f'"Endpoint" : {quoted(one.endpoint)}\n"Health" : {truth(one.healthy)}\n'
-                f'"Took" : {one.took}\n"Error" : {one.error}\n\n'
-                for one in found
+                f'"Endpoint" : {quoted(result.endpoint)}\n"Health" : {format_bool(result.healthy)}\n'
+                f'"Took" : {result.took}\n"Error" : {result.error}\n\n'
+                for result in results
             ),
             json=[
                 {
-                    "endpoint": one.endpoint,
-                    "health": one.healthy,
-                    "took": one.took,
-                    **({"error": one.error} if one.error else {}),
+                    "endpoint": result.endpoint,
+                    "health": result.healthy,
+                    "took": result.took,
+                    **({"error": result.error} if result.error else {}),
                 }
-                for one in found
+                for result in results
             ],
         )
-    if all(one.healthy for one in found):
+    if all(result.healthy for result in results):
         return 0
     raise CommandFailed("unhealthy cluster")
 
 
-def _all_healths(session: Session, endpoints: Sequence[str]) -> list[Health]:
+def _check_all(session: Session, endpoints: Sequence[str]) -> list[Health]:
     """Check concurrently, because each unreachable endpoint takes the full --command-timeout."""
     if len(endpoints) < 2:
-        return [_health(session, endpoint) for endpoint in endpoints]
+        return [_check_health(session, endpoint) for endpoint in endpoints]
     from concurrent.futures import ThreadPoolExecutor
 
-    session.connected  # noqa: B018  # one for all threads
+    session.unauthenticated_client  # noqa: B018  # one for all threads
     with ThreadPoolExecutor(len(endpoints)) as pool:
-        return list(pool.map(partial(_health, session), endpoints))
+        return list(pool.map(partial(_check_health, session), endpoints))
 
 
 def _storage_error(session: Session, endpoint: str) -> str:
     """A member reports a corrupt store in Status only, since an alarm would stop the whole cluster."""
     try:
-        return "; ".join(session.ask(StatusRequest(), endpoint=endpoint).errors)
+        return "; ".join(session.call(StatusRequest(), endpoint=endpoint).errors)
     except CommandFailed as failure:
         if PERMISSION_DENIED.message not in failure.text:  # some etcd releases serve Status to root only
             raise
         return ""
 
 
-def _health(session: Session, endpoint: str) -> Health:
-    began = time.perf_counter_ns()
+def _check_health(session: Session, endpoint: str) -> Health:
+    started_at = time.perf_counter_ns()
     error = ""
     try:
-        confirm(session, endpoint)
-        alarms: AlarmResponse = session.ask(AlarmRequest(), endpoint=endpoint)
-        names = [ALARMS[alarm.alarm] for alarm in alarms.alarms if alarm.alarm]
+        linearizable_read(session, endpoint)
+        alarms: AlarmResponse = session.call(AlarmRequest(), endpoint=endpoint)
+        names = [ALARM_NAMES[alarm.alarm] for alarm in alarms.alarms if alarm.alarm]
         error = f"Active Alarm(s): {', '.join(names)}" if names else _storage_error(session, endpoint)
     except CommandFailed as failure:
         error = failure.text
-    return Health(endpoint, not error, format_duration(time.perf_counter_ns() - began), error)
+    return Health(endpoint, not error, format_duration(time.perf_counter_ns() - started_at), error)
 
 
-def confirm(session: Session, endpoint: str) -> None:
+def linearizable_read(session: Session, endpoint: str) -> None:
     """Make a linearizable read at one member. Raises CommandFailed."""
     try:
-        session.ask(RangeRequest(key=b"health", limit=1, keys_only=True), endpoint=endpoint)
+        session.call(RangeRequest(key=b"health", limit=1, keys_only=True), endpoint=endpoint)
     except CommandFailed as error:
         if error.text != PERMISSION_DENIED.message:  # a denial also proves that there is a quorum
             raise
 
 
-def _each(session: Session, request: Any, what: str) -> tuple[list[tuple[str, Any]], str]:
+def _query_each(session: Session, request: Any, subject: str) -> tuple[list[tuple[str, Any]], str]:
     """Query each endpoint. Returns the responses and the last error."""
-    found, problem = [], ""
-    for endpoint in targets(session):
+    results, last_error = [], ""
+    for endpoint in target_endpoints(session):
         try:
-            found.append((endpoint, session.ask(request, endpoint=endpoint)))
-        except LoginRefused:
+            results.append((endpoint, session.call(request, endpoint=endpoint)))
+        except LoginRejected:
             raise
         except CommandFailed as error:
-            problem = error.text
-            sys.stderr.write(f"Failed to get the {what} of endpoint {endpoint} ({error.text})\n")
-    return found, problem
+            last_error = error.text
+            sys.stderr.write(f"Failed to get the {subject} of endpoint {endpoint} ({error.text})\n")
+    return results, last_error
 
 
-def status(call: Invocation) -> int:
-    """Runs `endpoint status`."""
-    session = Session(call)
+def status(invocation: Invocation) -> int:
+    session = Session(invocation)
     session.check_format()
-    found, problem = _each(session, StatusRequest(), "status")
-    rows = [_status_row(endpoint, reply) for endpoint, reply in found]
+    results, last_error = _query_each(session, StatusRequest(), "status")
+    rows = [_status_row(endpoint, reply) for endpoint, reply in results]
     session.show(
         None,
         lambda: "".join(", ".join(row) + "\n" for row in rows),
         table=(STATUS_COLUMNS, rows),
-        fields=lambda: "".join(_status_fields(session, endpoint, reply) for endpoint, reply in found),
-        json=[{"Endpoint": endpoint, "Status": reply} for endpoint, reply in found] or None,
+        fields=lambda: "".join(_status_fields(session, endpoint, reply) for endpoint, reply in results),
+        json=[{"Endpoint": endpoint, "Status": reply} for endpoint, reply in results] or None,
     )
-    return EXIT_FAILED if problem else 0
+    return EXIT_FAILED if last_error else 0
 
 
 def _status_row(endpoint: str, reply: StatusResponse) -> tuple[str, ...]:
@@ -175,18 +173,18 @@ def _status_row(endpoint: str, reply: StatusResponse) -> tuple[str, ...]:
         f"{reply.header.member_id:x}",
         reply.version,
         reply.storageVersion,
-        size(reply.dbSize),
-        size(reply.dbSizeInUse),
+        format_size(reply.dbSize),
+        format_size(reply.dbSizeInUse),
         f"{unused}%",
-        size(reply.dbSizeQuota),
-        truth(reply.leader == reply.header.member_id),
-        truth(reply.isLearner),
+        format_size(reply.dbSizeQuota),
+        format_bool(reply.leader == reply.header.member_id),
+        format_bool(reply.isLearner),
         str(reply.raftTerm),
         str(reply.raftIndex),
         str(reply.raftAppliedIndex),
         ", ".join(reply.errors),
         reply.downgradeInfo.targetVersion,
-        truth(reply.downgradeInfo.enabled),
+        format_bool(reply.downgradeInfo.enabled),
     )
 
 
@@ -199,32 +197,31 @@ def _status_fields(session: Session, endpoint: str, reply: StatusResponse) -> st
         f'"DBSizeInUse" : {reply.dbSizeInUse}\n'
         f'"DBSizeQuota" : {reply.dbSizeQuota}\n'
         f'"Leader" : {reply.leader}\n'
-        f'"IsLearner" : {truth(reply.isLearner)}\n'
+        f'"IsLearner" : {format_bool(reply.isLearner)}\n'
         f'"RaftIndex" : {reply.raftIndex}\n'
         f'"RaftTerm" : {reply.raftTerm}\n'
         f'"RaftAppliedIndex" : {reply.raftAppliedIndex}\n'
         f'"Errors" : [{" ".join(reply.errors)}]\n'
         f'"Endpoint" : {quoted(endpoint)}\n'
         f'"DowngradeTargetVersion" : {quoted(reply.downgradeInfo.targetVersion)}\n'
-        f'"DowngradeEnabled" : {truth(reply.downgradeInfo.enabled)}\n\n'
+        f'"DowngradeEnabled" : {format_bool(reply.downgradeInfo.enabled)}\n\n'
     )
 
 
-def hash_kv(call: Invocation) -> None:
-    """Runs `endpoint hashkv`."""
-    session = Session(call)
+def hash_kv(invocation: Invocation) -> None:
+    session = Session(invocation)
     session.check_format()
-    found, problem = _each(session, HashKVRequest(revision=call.given["rev"]), "hash")
-    rows = [(endpoint, str(reply.hash), str(reply.hash_revision)) for endpoint, reply in found]
+    results, last_error = _query_each(session, HashKVRequest(revision=invocation.flags["rev"]), "hash")
+    rows = [(endpoint, str(reply.hash), str(reply.hash_revision)) for endpoint, reply in results]
     session.show(
         None,
         lambda: "".join(", ".join(row) + "\n" for row in rows),
         table=(("endpoint", "hash", "hash revision"), rows),
-        fields=lambda: "".join(_hash_fields(session, endpoint, reply) for endpoint, reply in found),
-        json=[{"Endpoint": endpoint, "HashKV": reply} for endpoint, reply in found] or None,
+        fields=lambda: "".join(_hash_fields(session, endpoint, reply) for endpoint, reply in results),
+        json=[{"Endpoint": endpoint, "HashKV": reply} for endpoint, reply in results] or None,
     )
-    if problem:
-        raise CommandFailed(problem)
+    if last_error:
+        raise CommandFailed(last_error)
 
 
 def _hash_fields(session: Session, endpoint: str, reply: HashKVResponse) -> str:

@@ -10,7 +10,7 @@ import threading
 from contextlib import suppress
 from typing import Final
 
-from kvorum.cli.commands import EXIT_FAILED, reason
+from kvorum.cli.commands import EXIT_FAILED, format_os_error
 from kvorum.ctl.subcommands.lock_session import LockSession
 from kvorum.errors import ApiError
 from kvorum.runtime.platforms import WAIT_SLICE_S, known_signals, signal_process_group
@@ -22,13 +22,13 @@ KILL_AFTER_S: Final = 5.0
 """Between SIGTERM and SIGKILL."""
 
 
-def run(program: list[str], held: LockSession, terminate_on_loss: bool) -> int:
+def run(program: list[str], lock: LockSession, terminate_on_loss: bool) -> int:
     """The program's exit code. SIGTERM is forwarded to it.
 
     With `terminate_on_loss` it gets a process group, so that its children end too, and the terminal's signals are
     forwarded as well.
     """
-    variables = {"ETCD_LOCK_KEY": os.fsdecode(held.key), "ETCD_LOCK_REV": str(held.header.revision)}
+    variables = {"ETCD_LOCK_KEY": os.fsdecode(lock.key), "ETCD_LOCK_REV": str(lock.header.revision)}
     signal.signal(signal.SIGINT, lambda *_: None)
     try:
         child = subprocess.Popen(
@@ -38,7 +38,7 @@ def run(program: list[str], held: LockSession, terminate_on_loss: bool) -> int:
             process_group=0 if terminate_on_loss else None,
         )
     except OSError as error:
-        sys.stderr.write(f"Error: {reason(error)}\n")
+        sys.stderr.write(f"Error: {format_os_error(error)}\n")
         return EXIT_FAILED
     if terminate_on_loss:
         for forwarded in known_signals("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT"):
@@ -46,32 +46,32 @@ def run(program: list[str], held: LockSession, terminate_on_loss: bool) -> int:
     else:
         signal.signal(signal.SIGTERM, lambda *_: child.terminate())
     exited = threading.Event()
-    threading.Thread(target=_watch_key, args=(held, exited), daemon=True).start()
-    threading.Thread(target=_handle_loss, args=(held, exited, child, terminate_on_loss), daemon=True).start()
+    threading.Thread(target=_watch_key, args=(lock, exited), daemon=True).start()
+    threading.Thread(target=_handle_loss, args=(lock, exited, child, terminate_on_loss), daemon=True).start()
     while (code := child.poll()) is None:
         with suppress(subprocess.TimeoutExpired):
             child.wait(WAIT_SLICE_S)
     exited.set()
-    if terminate_on_loss and held.lost.is_set():
+    if terminate_on_loss and lock.lost.is_set():
         signal_process_group(child.pid)  # children that outlive the program
     if code:
         sys.stderr.write(f"Error: {f'exit status {code}' if code > 0 else f'signal: {signal.strsignal(-code)}'}\n")
     return code if code >= 0 else EXIT_FAILED
 
 
-def _watch_key(held: LockSession, exited: threading.Event) -> None:
+def _watch_key(lock: LockSession, exited: threading.Event) -> None:
     """Renewals notice a revoked lease only after a third of the TTL, and a deleted key never."""
     if exited.wait(WATCH_AFTER_S):
         return
     try:
-        held.watch_key()
+        lock.watch_key()
     except ApiError as error:
         if not exited.is_set():
             _warn(f"cannot watch the lock's key: {error.status.message}")
 
 
-def _handle_loss(held: LockSession, exited: threading.Event, child: subprocess.Popen[bytes], terminate: bool) -> None:
-    held.lost.wait()
+def _handle_loss(lock: LockSession, exited: threading.Event, child: subprocess.Popen[bytes], terminate: bool) -> None:
+    lock.lost.wait()
     if exited.is_set():
         return
     if not terminate:

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-PAUSE_S: Final = 0.5
-"""Before a request is sent again that no member has answered."""
+RETRY_DELAY_S: Final = 0.5
+"""The delay before retrying a request that got no response."""
 
-LOOK_S: Final = 1.0
+KEY_CHECK_INTERVAL_S: Final = 1.0
 """The interval at which a waiter checks that its own key still exists."""
 
 
@@ -43,113 +43,113 @@ class LockSession:
         self._ttl = ttl
         self._value = value
         self._lease = 0
-        self._ends_at = self._due_at = 0.0
-        self._place: QueueEntry | None = None
-        self._renewing: threading.Thread | None = None
-        self._over = threading.Event()
+        self._expires_at = self._renew_at = 0.0
+        self._entry: QueueEntry | None = None
+        self._renew_thread: threading.Thread | None = None
+        self._released = threading.Event()
         self.lost = threading.Event()
         """Set when it is lost: its lease expired, was revoked, or could not be renewed in time."""
 
     @property
     def locked(self) -> bool:
-        """Whether it is surely held."""
-        return self._place is not None and not self.lost.is_set() and time.monotonic() < self._ends_at
+        """Whether it is certainly held."""
+        return self._entry is not None and not self.lost.is_set() and time.monotonic() < self._expires_at
 
     @property
     def key(self) -> bytes:
-        return self._held.key
+        return self._held_entry.key
 
     @property
     def header(self) -> ResponseHeader:
-        """Of the reply that made the key."""
-        return self._held.header
+        """The header of the response that created the key."""
+        return self._held_entry.header
 
     @property
-    def _held(self) -> QueueEntry:
-        assert self._place is not None
-        return self._place
+    def _held_entry(self) -> QueueEntry:
+        assert self._entry is not None
+        return self._entry
 
     def acquire(self) -> None:
         """Wait until it is held. Raises LockLost if the caller's key is deleted. Cleans up after any error."""
         try:
-            began = time.monotonic()
+            started_at = time.monotonic()
             self._lease = self._client.grant_lease(self._ttl)
-            self._lives(began, self._ttl)
-            self._renewing = threading.Thread(target=self._renew, name="kvorumctl-lease", daemon=True)
-            self._renewing.start()
+            self._extend_expiry(started_at, self._ttl)
+            self._renew_thread = threading.Thread(target=self._renew_loop, name="kvorumctl-lease", daemon=True)
+            self._renew_thread.start()
             steps = protocol.acquire(self._name, self._lease, self._value)
-            self._place = carry_out(self._client, steps, self.lost)
+            self._entry = run_recipe(self._client, steps, self.lost)
         except ApiError as error:
-            self._give_back()
+            self._revoke_lease()
             raise LockLost(error.status.message, error.status.code) from None
         except BaseException:
-            self._give_back()
+            self._revoke_lease()
             raise
 
     def watch_key(self) -> None:
         """Wait until the holder's key is deleted, then set `lost`. Raises ApiError if the key cannot be watched."""
-        place = self._place
-        if place is not None:
+        entry = self._entry
+        if entry is not None:
             with suppress(LockLost):  # the renewals noticed it first
-                carry_out(self._client, protocol.wait_until_lost(place), self.lost)
+                run_recipe(self._client, protocol.wait_until_lost(entry), self.lost)
             self.lost.set()
 
     def release(self) -> None:
         """Release it to the next waiter. Raises LockLost if it was already lost."""
         locked = self.locked
-        self._give_back()
+        self._revoke_lease()
         if not locked:
             raise LockLost("it was lost before it was released")
 
-    def _give_back(self) -> None:
+    def _revoke_lease(self) -> None:
         """Revoke the lease. If no member is reachable, it is left to expire."""
-        self._over.set()
-        self._place = None
+        self._released.set()
+        self._entry = None
         lease, self._lease = self._lease, 0
         if lease:
             try:
-                self._client.revoke_lease(lease, timeout=max(PAUSE_S, self._ends_at - time.monotonic()))
+                self._client.revoke_lease(lease, timeout=max(RETRY_DELAY_S, self._expires_at - time.monotonic()))
             except (LeaseNotFound, Unavailable, Timeout):
                 return
 
-    def _lives(self, asked_at: float, ttl: int) -> None:
-        self._ends_at = lost_at(asked_at, ttl)
-        self._due_at = renew_at(asked_at, ttl)
+    def _extend_expiry(self, sent_at: float, ttl: int) -> None:
+        self._expires_at = lost_at(sent_at, ttl)
+        self._renew_at = renew_at(sent_at, ttl)
 
-    def _renew(self) -> None:
+    def _renew_loop(self) -> None:
         """Renew the lease until it is released or lost."""
         lease = self._lease
-        while not self._over.wait(self._due_at - time.monotonic()):
+        while not self._released.wait(self._renew_at - time.monotonic()):
             now = time.monotonic()
-            left_s = self._ends_at - now
-            if left_s <= 0:
+            remaining_s = self._expires_at - now
+            if remaining_s <= 0:
                 break
             try:
-                ttl = self._client.keep_alive_once(lease, timeout=left_s).TTL
+                ttl = self._client.keep_alive_once(lease, timeout=remaining_s).TTL
             except EtcdError:
-                self._due_at = min(time.monotonic() + PAUSE_S, self._ends_at)
+                self._renew_at = min(time.monotonic() + RETRY_DELAY_S, self._expires_at)
                 continue
             if ttl <= 0:
                 break
-            self._lives(now, ttl)
-        if not self._over.is_set():
+            self._extend_expiry(now, ttl)
+        if not self._released.is_set():
             self.lost.set()
 
 
 def leaders(client: Client, name: bytes) -> Iterator[KeyValue]:
-    """The leader there is, then each new one or new value; see `AsyncClient.leaders`."""
+    """Yields the current leader, then each new leader or value; see `AsyncClient.leaders`."""
     for step in (recipe := Stepper(protocol.observe(name))):
         if isinstance(step, Notify):
             yield step.reply.kv  # type: ignore[attr-defined]
         else:
-            recipe.outcome = _answer(client, step, threading.Event())
+            recipe.outcome = _execute_step(client, step, threading.Event())
 
 
-def carry_out(client: Client, steps: Steps[T], lost: threading.Event) -> T:
-    """What the recipe returns. Raises LockLost when `lost` is set while it waits."""
+def run_recipe(client: Client, steps: Steps[T], lost: threading.Event) -> T:
+    """Returns the recipe's result. Raises LockLost if `lost` is set while it waits."""
     for step in (recipe := Stepper(steps)):
         try:
-            recipe.outcome = _answer(client, step, lost)
+            recipe.outcome = _execute_step(client, step, lost)
         except LockLost:
             raise
         except EtcdError as error:
@@ -157,29 +157,29 @@ def carry_out(client: Client, steps: Steps[T], lost: threading.Event) -> T:
     return recipe.result
 
 
-def _answer(client: Client, want: Any, lost: threading.Event) -> Any:
+def _execute_step(client: Client, step: Any, lost: threading.Event) -> Any:
     """The outcome of a recipe's step, with retries. Its requests are guarded, and so idempotent."""
     while not lost.is_set():
         try:
-            if isinstance(want, NextEvent):
-                return _first_event(client, want, lost)
-            return client.call(method_of(want), want)
+            if isinstance(step, NextEvent):
+                return _first_event(client, step, lost)
+            return client.call(method_of(step), step)
         except (Unavailable, Timeout, Busy):
-            lost.wait(PAUSE_S)
+            lost.wait(RETRY_DELAY_S)
     raise LockLost("the lease was lost while waiting")
 
 
-def _first_event(client: Client, want: NextEvent, lost: threading.Event) -> WatchResponse:
+def _first_event(client: Client, step: NextEvent, lost: threading.Event) -> WatchResponse:
     """The first event of any of the watches; none after a compaction. Waits on the predecessor and polls the others."""
-    first, *others = [client.watch_replies(request, seen=request.start_revision - 1) for request in want.watches]
+    first, *others = [client.watch_replies(request, seen=request.start_revision - 1) for request in step.watches]
     try:
         for replies in (first, *others):
             replies.open()
         while not lost.is_set():
-            for replies, wait_s in ((first, LOOK_S), *((other, 0.0) for other in others)):
-                found = _event_within(replies, wait_s)
-                if found is not None:
-                    return found
+            for replies, wait_s in ((first, KEY_CHECK_INTERVAL_S), *((other, 0.0) for other in others)):
+                response = _event_within(replies, wait_s)
+                if response is not None:
+                    return response
     except Compacted:
         return WatchResponse()
     finally:
@@ -193,6 +193,6 @@ def _event_within(replies: WatchReplies, wait_s: float) -> WatchResponse | None:
         event = replies.next(wait_s).events[0]
     except Timeout:
         return None
-    made = WatchResponse(events=[event])
-    made.header.revision = event.kv.mod_revision
-    return made
+    response = WatchResponse(events=[event])
+    response.header.revision = event.kv.mod_revision
+    return response

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, CommandFailed, Invocation
-from kvorum.cli.flags import UINT64_MAX, read_int
-from kvorum.cli.go_json import message
+from kvorum.cli.flags import UINT64_MAX, parse_int
+from kvorum.cli.go_json import message_to_dict
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.session import Session
-from kvorum.ctl.text.printers import fields_header, truth
+from kvorum.ctl.text.printers import fields_header, format_bool
 from kvorum.pb.plain import Member, MemberListRequest, MemberListResponse
 from kvorum.urls import parse_url
 
@@ -17,21 +17,21 @@ if TYPE_CHECKING:
     from kvorum.pb.rpc_pb2 import MemberAddResponse
 
 
-def member_id(call: Invocation) -> int:
+def parse_member_id(invocation: Invocation) -> int:
     """Parse the only argument as a hexadecimal member ID. Raises CommandFailed."""
-    if len(call.given.arguments) != 1:
+    if len(invocation.flags.arguments) != 1:
         raise CommandFailed("member ID is not provided", EXIT_BAD_ARGUMENTS)
     try:
-        return read_int(call.given.arguments[0], 0, UINT64_MAX, "ParseUint", 16)
+        return parse_int(invocation.flags.arguments[0], 0, UINT64_MAX, "ParseUint", 16)
     except ValueError as error:
         raise CommandFailed(f"bad member ID arg ({error}), expecting ID in Hex", EXIT_BAD_ARGUMENTS) from None
 
 
-def peer_urls(call: Invocation) -> list[str]:
+def parse_peer_urls(invocation: Invocation) -> list[str]:
     """Parse --peer-urls. Raises CommandFailed with the Go client's error for an invalid URL."""
-    if not call.given["peer-urls"]:
+    if not invocation.flags["peer-urls"]:
         raise CommandFailed("member peer urls not provided", EXIT_BAD_ARGUMENTS)
-    urls: list[str] = call.given["peer-urls"].split(",")
+    urls: list[str] = invocation.flags["peer-urls"].split(",")
     try:
         for url in urls:
             parse_url(url)
@@ -44,20 +44,19 @@ def hex_ids(value: Any) -> dict[str, Any] | None:
     """Render cluster and member IDs as hexadecimal strings, for --hex."""
     kind = type(value).__name__  # a protobuf or a plain message
     if kind == "ResponseHeader":
-        own = {"cluster_id": f"{value.cluster_id:x}", "member_id": f"{value.member_id:x}"}
-        return own | {name: item for name, item in message(value).items() if name not in own}
+        ids = {"cluster_id": f"{value.cluster_id:x}", "member_id": f"{value.member_id:x}"}
+        return ids | {name: item for name, item in message_to_dict(value).items() if name not in ids}
     if kind == "Member":
-        return {"ID": f"{value.ID:x}"} | {name: item for name, item in message(value).items() if name != "ID"}
+        return {"ID": f"{value.ID:x}"} | {name: item for name, item in message_to_dict(value).items() if name != "ID"}
     return None
 
 
-def members(call: Invocation) -> None:
-    """Runs `member list`."""
-    consistency = call.given["consistency"]
+def members(invocation: Invocation) -> None:
+    consistency = invocation.flags["consistency"]
     if consistency not in ("l", "s"):
         raise CommandFailed(f"unknown consistency flag {quoted(consistency)}", EXIT_BAD_FORMAT)
-    session = Session(call)
-    reply: MemberListResponse = session.ask(MemberListRequest(linearizable=consistency == "l"))
+    session = Session(invocation)
+    reply: MemberListResponse = session.call(MemberListRequest(linearizable=consistency == "l"))
     rows = [
         (
             f"{member.ID:x}",
@@ -65,7 +64,7 @@ def members(call: Invocation) -> None:
             member.name,
             ",".join(member.peerURLs),
             ",".join(member.clientURLs),
-            truth(member.isLearner),
+            format_bool(member.isLearner),
         )
         for member in reply.members
     ]
@@ -74,33 +73,34 @@ def members(call: Invocation) -> None:
         lambda: "".join(", ".join(row) + "\n" for row in rows),
         table=(("ID", "status", "name", "peer addrs", "client addrs", "is learner"), rows),
         fields=lambda: (
-            fields_header(reply.header, session.style) + "".join(_fields(session, one) for one in reply.members)
+            fields_header(reply.header, session.style) + "".join(_fields(session, member) for member in reply.members)
         ),
-        members=hex_ids if session.style.hex else None,
+        json_overrides=hex_ids if session.style.hex else None,
     )
 
 
 def _fields(session: Session, member: Member) -> str:
     peers = "".join(f'"PeerURL" : {quoted(url)}\n' for url in member.peerURLs)
     clients = "".join(f'"ClientURL" : {quoted(url)}\n' for url in member.clientURLs)
-    named = f'"ID" : {session.style.id(member.ID)}\n"Name" : {quoted(member.name)}\n'
-    return f'{named}{peers}{clients}"IsLearner" : {truth(member.isLearner)}\n\n'
+    identity = f'"ID" : {session.style.format_id(member.ID)}\n"Name" : {quoted(member.name)}\n'
+    return f'{identity}{peers}{clients}"IsLearner" : {format_bool(member.isLearner)}\n\n'
 
 
-def add(call: Invocation) -> None:
-    """Runs `member add`."""
+def add(invocation: Invocation) -> None:
     from kvorum.pb.rpc_pb2 import MemberAddRequest
 
-    arguments = call.given.arguments
+    arguments = invocation.flags.arguments
     if not arguments:
         raise CommandFailed("member name not provided", EXIT_BAD_ARGUMENTS)
     if len(arguments) > 1:
-        meant = [f", did you mean --peer-urls={one}" for one in arguments if one.startswith("http")]
-        raise CommandFailed("too many arguments" + "".join(meant), EXIT_BAD_ARGUMENTS)
-    urls = peer_urls(call)
-    name, learner = arguments[0], call.given["learner"]
-    session = Session(call)
-    reply: MemberAddResponse = session.ask(MemberAddRequest(peerURLs=urls, isLearner=learner))
+        suggestions = [
+            f", did you mean --peer-urls={argument}" for argument in arguments if argument.startswith("http")
+        ]
+        raise CommandFailed("too many arguments" + "".join(suggestions), EXIT_BAD_ARGUMENTS)
+    urls = parse_peer_urls(invocation)
+    name, learner = arguments[0], invocation.flags["learner"]
+    session = Session(invocation)
+    reply: MemberAddResponse = session.call(MemberAddRequest(peerURLs=urls, isLearner=learner))
 
     def simple() -> str:
         added = f"Member {reply.member.ID:16x} added {'as learner ' if learner else ''}to cluster"
@@ -117,35 +117,36 @@ def add(call: Invocation) -> None:
             'ETCD_INITIAL_CLUSTER_STATE="existing"\n'
         )
 
-    session.show(reply, simple, members=hex_ids if session.style.hex else None)
+    session.show(reply, simple, json_overrides=hex_ids if session.style.hex else None)
 
 
-def _change(call: Invocation, request: Any, done: str) -> None:
-    session = Session(call)
-    reply = session.ask(request)
+def _send_and_print(invocation: Invocation, request: Any, action_text: str) -> None:
+    session = Session(invocation)
+    reply = session.call(request)
     session.show(
         reply,
-        lambda: f"Member {request.ID:16x} {done} cluster {reply.header.cluster_id:16x}\n",
-        members=hex_ids if session.style.hex else None,
+        lambda: f"Member {request.ID:16x} {action_text} cluster {reply.header.cluster_id:16x}\n",
+        json_overrides=hex_ids if session.style.hex else None,
     )
 
 
-def remove(call: Invocation) -> None:
-    """Runs `member remove`."""
+def remove(invocation: Invocation) -> None:
     from kvorum.pb.rpc_pb2 import MemberRemoveRequest
 
-    _change(call, MemberRemoveRequest(ID=member_id(call)), "removed from")
+    _send_and_print(invocation, MemberRemoveRequest(ID=parse_member_id(invocation)), "removed from")
 
 
-def update(call: Invocation) -> None:
-    """Runs `member update`."""
+def update(invocation: Invocation) -> None:
     from kvorum.pb.rpc_pb2 import MemberUpdateRequest
 
-    _change(call, MemberUpdateRequest(ID=member_id(call), peerURLs=peer_urls(call)), "updated in")
+    _send_and_print(
+        invocation,
+        MemberUpdateRequest(ID=parse_member_id(invocation), peerURLs=parse_peer_urls(invocation)),
+        "updated in",
+    )
 
 
-def promote(call: Invocation) -> None:
-    """Runs `member promote`."""
+def promote(invocation: Invocation) -> None:
     from kvorum.pb.rpc_pb2 import MemberPromoteRequest
 
-    _change(call, MemberPromoteRequest(ID=member_id(call)), "promoted in")
+    _send_and_print(invocation, MemberPromoteRequest(ID=parse_member_id(invocation)), "promoted in")

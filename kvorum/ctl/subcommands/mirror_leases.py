@@ -15,15 +15,15 @@ from kvorum.client.values import LeaseInfo
 K = TypeVar("K")
 T = TypeVar("T")
 
-AT_ONCE: Final = 64
+MAX_IN_FLIGHT: Final = 64
 """Maximum calls in flight."""
 
-LOOKS: Final = 4
+CHECKS_PER_TTL: Final = 4
 """Checks per lease TTL."""
 
 INTERVAL_MAX_S: Final = 10.0
 
-PAUSE_S: Final = 0.5
+RETRY_DELAY_S: Final = 0.5
 """Delay before retrying a call to an unreachable cluster."""
 
 
@@ -34,89 +34,89 @@ class MirrorLeases:
         self,
         source: AsyncClient,
         mirror: AsyncClient,
-        on_ended: Callable[[], object],
+        on_expired: Callable[[], object],
         warn: Callable[[str], object],
     ) -> None:
-        """`on_ended` is called when `ended` grows. `warn` receives warnings for the user."""
+        """`on_expired` is called when `expired` grows. `warn` receives warnings for the user."""
         self._source = source
         self._mirror = mirror
-        self._on_ended = on_ended
+        self._on_expired = on_expired
         self._warn = warn
-        self._known: dict[int, int] = {}
+        self._ttls: dict[int, int] = {}
         """Granted TTLs by lease ID."""
-        self.ended: set[int] = set()
+        self.expired: set[int] = set()
         """Leases that expired only in the destination, as in a long outage. They are granted again, and the mirror's
         writer takes them from this set and rewrites their keys."""
-        self._following: asyncio.Task[None] | None = None
+        self._renew_task: asyncio.Task[None] | None = None
         self._warned = False
 
-    async def carried(self, lease: int) -> int:
+    async def mirror_lease(self, lease: int) -> int:
         """The lease for a mirrored key; 0 if the source lease just expired, so the key is about to be deleted."""
-        if not lease or lease in self._known:
+        if not lease or lease in self._ttls:
             return lease
         try:
-            found = await patiently(lambda: self._source.lease_info(lease))
+            info = await with_retries(lambda: self._source.lease_info(lease))
         except LeaseNotFound:
             return 0
-        await self._grant(lease, found.granted_ttl)
-        self._know(lease, found.granted_ttl)
+        await self._grant(lease, info.granted_ttl)
+        self._track(lease, info.granted_ttl)
         return lease
 
-    async def take_up(self, prefix: bytes) -> None:
+    async def resume(self, prefix: bytes) -> None:
         """Resume renewing an earlier run's leases that have keys under the prefix."""
 
-        async def found(lease: int) -> LeaseInfo | None:
+        async def source_info(lease: int) -> LeaseInfo | None:
             try:
-                return await patiently(partial(self._source.lease_info, lease, keys=True))
+                return await with_retries(partial(self._source.lease_info, lease, keys=True))
             except LeaseNotFound:
                 return None
 
-        async for lease in for_each(found, await patiently(self._source.leases)):
+        async for lease in map_concurrently(source_info, await with_retries(self._source.leases)):
             if lease is not None and any(key.startswith(prefix) for key in lease.keys):
-                self._know(lease.id, lease.granted_ttl)
-                await patiently(partial(self._renew, lease.id))
+                self._track(lease.id, lease.granted_ttl)
+                await with_retries(partial(self._renew, lease.id))
 
-    async def carried_again(self, lease: int) -> int:
-        """Like `carried`, after the destination rejected a write because a lease was missing."""
-        if lease not in self._known:
+    async def regrant_lease(self, lease: int) -> int:
+        """Like `mirror_lease`, after the destination rejected a write because a lease was missing."""
+        if lease not in self._ttls:
             return 0
-        await patiently(lambda: self._renew(lease))
-        return lease if lease in self._known else 0
+        await with_retries(lambda: self._renew(lease))
+        return lease if lease in self._ttls else 0
 
-    def _know(self, lease: int, ttl: int) -> None:
-        self._known[lease] = ttl
-        if self._following is None:
-            self._following = asyncio.create_task(self._follow())
+    def _track(self, lease: int, ttl: int) -> None:
+        self._ttls[lease] = ttl
+        if self._renew_task is None:
+            self._renew_task = asyncio.create_task(self._renew_loop())
 
     async def _grant(self, lease: int, ttl: int) -> None:
         try:
-            await patiently(lambda: self._mirror.grant_lease(ttl, id=lease))
+            await with_retries(lambda: self._mirror.grant_lease(ttl, id=lease))
         except EtcdError as error:
             if "lease already exists" not in error.message:
                 raise
 
-    async def _follow(self) -> None:
+    async def _renew_loop(self) -> None:
         while True:
-            await asyncio.sleep(min([INTERVAL_MAX_S, *(ttl / LOOKS for ttl in self._known.values())]))
-            problems = [problem async for problem in for_each(self._look, self._known) if problem]
+            await asyncio.sleep(min([INTERVAL_MAX_S, *(ttl / CHECKS_PER_TTL for ttl in self._ttls.values())]))
+            problems = [problem async for problem in map_concurrently(self._check_lease, self._ttls) if problem]
             if problems and not self._warned:
                 self._warn(f"Warning: leases of the mirror are not renewed: {problems[0]}")
             self._warned = bool(problems)
 
-    async def _look(self, lease: int) -> str:
+    async def _check_lease(self, lease: int) -> str:
         """Renew the lease, or revoke it if the source's is gone. Returns the error text, if any."""
         try:
-            await self._renew_or_end(lease)
+            await self._renew_or_revoke(lease)
         except EtcdError as error:
             return error.message
         return ""
 
-    async def _renew_or_end(self, lease: int) -> None:
+    async def _renew_or_revoke(self, lease: int) -> None:
         try:
             await self._source.lease_info(lease)
         except LeaseNotFound:
-            self._known.pop(lease, None)
-            self.ended.discard(lease)
+            self._ttls.pop(lease, None)
+            self.expired.discard(lease)
             with suppress(LeaseNotFound):  # already expired
                 await self._mirror.revoke_lease(lease)
             return
@@ -127,27 +127,27 @@ class MirrorLeases:
         try:
             await self._mirror.renew_lease(lease)
         except LeaseNotFound:
-            ttl = self._known.get(lease)
+            ttl = self._ttls.get(lease)
             if ttl is None:
                 return  # the source lease is gone by now
             await self._grant(lease, ttl)
             self._warn(f"Lease {lease:016x} expired in the mirror: rewriting its keys")
-            self.ended.add(lease)
-            self._on_ended()
+            self.expired.add(lease)
+            self._on_expired()
 
 
-async def patiently(ask: Callable[[], Awaitable[T]]) -> T:
+async def with_retries(request: Callable[[], Awaitable[T]]) -> T:
     """Retry a call until the cluster is reachable."""
     while True:
         try:
-            return await ask()
+            return await request()
         except (Unavailable, Timeout):
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_DELAY_S)
 
 
-async def for_each(ask: Callable[[K], Awaitable[T]], items: Iterable[K]) -> AsyncIterator[T]:
+async def map_concurrently(request: Callable[[K], Awaitable[T]], items: Iterable[K]) -> AsyncIterator[T]:
     """Run a call for each item concurrently, and yield the results in order."""
-    left = iter(list(items))
-    while part := list(islice(left, AT_ONCE)):
-        for found in await asyncio.gather(*map(ask, part)):
-            yield found
+    remaining = iter(list(items))
+    while batch := list(islice(remaining, MAX_IN_FLIGHT)):
+        for result in await asyncio.gather(*map(request, batch)):
+            yield result

@@ -1,4 +1,4 @@
-"""What `kvorumctl replica` and `kvorumctl keyspace` share: connections, settings, prompts and signals."""
+"""Shared by `kvorumctl replica` and `kvorumctl keyspace`: connections, settings, prompts and signals."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from typing import Any, Final, NoReturn
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.cli.terminal import supports_escapes
-from kvorum.ctl.session import Session, access, connect
-from kvorum.ctl.settings import Tls, user_from
+from kvorum.ctl.session import Session, client_kwargs, create_client
+from kvorum.ctl.settings import Tls, parse_user
 from kvorum.ctl.subcommands.scratch import on_first_signal
 from kvorum.ctl.text import stdin
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.durations import parse_duration_ns
-from kvorum.keyspaces import NAME_RULE, is_name
+from kvorum.keyspaces import NAME_RULE, is_valid_name
 from kvorum.pb.operator_pb2 import Settings
-from kvorum.replication.catalog import Keyspaces
+from kvorum.replication.catalog import CatalogClient
 from kvorum.replication.follow import Follower
 from kvorum.replication.importing import MIN_RATE_BYTES, Importer
 from kvorum.replication.interfaces import (
@@ -36,10 +36,10 @@ from kvorum.replication.interfaces import (
     Diverged,
     Host,
     ReplicationError,
-    Unsuitable,
+    WrongRole,
 )
-from kvorum.replication.keyspace import Keyspace
-from kvorum.replication.network import Cluster
+from kvorum.replication.network import ClusterConnection
+from kvorum.replication.operator_client import OperatorClient
 
 EXIT_RESEED: Final = 6
 """Tells a service manager that a restart will not help."""
@@ -59,13 +59,13 @@ def log(text: str) -> None:
     print(_CLEAR_LINE * supports_escapes(sys.stderr) + text, file=sys.stderr, flush=True)
 
 
-class Run:
+class OperatorContext:
     """The clusters and settings of one command."""
 
     def __init__(self, session: Session, group: str) -> None:
         self.group = group
         self.session = session
-        self.given = session.given
+        self.flags = session.flags
         self.stack = AsyncExitStack()
         self.host = Host(
             name=f"{socket.gethostname()}, pid {os.getpid()}",
@@ -73,50 +73,50 @@ class Run:
             new_id=lambda: secrets.randbits(63) or 1,
             log=log,
         )
-        role = "target" if "source" in self.given.flags else "cluster"
-        self.keyspaces = Keyspaces(self._connect(role, session.cluster_access), self.host)
+        role = "target" if "source" in self.flags.definitions else "cluster"
+        self.keyspaces = CatalogClient(self._connect(role, session.cluster_client_kwargs), self.host)
 
-    async def target(self) -> Keyspace:
+    async def target(self) -> OperatorClient:
         """The default keyspace at --endpoints, or that of --keyspace."""
         if not (name := self.session.keyspace):
-            return Keyspace(self.keyspaces.connection)
+            return OperatorClient(self.keyspaces.connection)
         return self.keyspaces.open((await self.keyspaces.find(name)).entry)
 
     async def source(self) -> Connection:
         """The default keyspace at --source, or that of --source-keyspace."""
-        cluster = self.other("source", "source")
-        if "source-keyspace" not in self.given.changed:
+        cluster = self.other_cluster("source", "source")
+        if "source-keyspace" not in self.flags.changed:
             return cluster
-        found = await Keyspaces(cluster, self.host).find(checked_name(self.given["source-keyspace"]))
-        return cluster.in_keyspace(found.entry.id)
+        description = await CatalogClient(cluster, self.host).find(validate_name(self.flags["source-keyspace"]))
+        return cluster.in_keyspace(description.entry.id)
 
-    def other(self, flag: str, role: str) -> Cluster:
+    def other_cluster(self, flag: str, role: str) -> ClusterConnection:
         """The second cluster, from --source or --to and its TLS and login flags."""
-        given, session = self.given, self.session
-        endpoints = tuple(one.strip() for one in given[flag] if one.strip())
+        flags, session = self.flags, self.session
+        endpoints = tuple(endpoint.strip() for endpoint in flags[flag] if endpoint.strip())
         if not endpoints:
             raise CommandFailed(f"--{flag} is required", EXIT_BAD_ARGUMENTS)
-        files = given[f"{flag}-cacert"], given[f"{flag}-cert"], given[f"{flag}-key"]
+        files = flags[f"{flag}-cacert"], flags[f"{flag}-cert"], flags[f"{flag}-key"]
         tls = Tls(*files, verify=True) if any(files) else None
-        user = user_from(given[f"{flag}-user"], given[f"{flag}-password"], f"{role.title()} password: ")
-        return self._connect(role, access(endpoints, tls, user, session.timeout_s, session.limits))
+        user = parse_user(flags[f"{flag}-user"], flags[f"{flag}-password"], f"{role.title()} password: ")
+        return self._connect(role, client_kwargs(endpoints, tls, user, session.timeout_s, session.limits))
 
-    def importer(self, target: Keyspaces, name: str) -> Importer:
+    def importer(self, target: CatalogClient, name: str) -> Importer:
         """An importer at the pace of --import-rate."""
-        rate_bytes = self._size("import-rate")
+        rate_bytes = self._size_flag("import-rate")
         if rate_bytes < MIN_RATE_BYTES:
             raise CommandFailed("--import-rate must be at least 1MiB", EXIT_BAD_ARGUMENTS)
         return Importer(target, name, rate_bytes, ProgressBar, self.host)
 
     def settings(self, base: Settings | None = None) -> Settings:
         """A keyspace's settings: `base` or the defaults, overridden by the flags."""
-        settings, given = Settings(quota_bytes=DEFAULT_QUOTA_BYTES), self.given
+        settings, flags = Settings(quota_bytes=DEFAULT_QUOTA_BYTES), self.flags
         if base is not None:
             settings.CopyFrom(base)
-        if "quota" in given.changed:
-            settings.quota_bytes = self._size("quota")
-        mode, retention = given["auto-compaction-mode"], given["auto-compaction-retention"]
-        if {"auto-compaction-mode", "auto-compaction-retention"} & set(given.changed):
+        if "quota" in flags.changed:
+            settings.quota_bytes = self._size_flag("quota")
+        mode, retention = flags["auto-compaction-mode"], flags["auto-compaction-retention"]
+        if {"auto-compaction-mode", "auto-compaction-retention"} & set(flags.changed):
             settings.retention_seconds = settings.retention_revisions = 0
             try:
                 if mode == "revision" and retention.isdecimal():
@@ -134,64 +134,65 @@ class Run:
 
     @property
     def freeze_timeout_s(self) -> float:
-        """--freeze-timeout"""
-        if (timeout_ns := int(self.given["freeze-timeout"])) <= 0:
+        if (timeout_ns := int(self.flags["freeze-timeout"])) <= 0:
             raise CommandFailed("--freeze-timeout must be positive", EXIT_BAD_ARGUMENTS)
         return timeout_ns / 1e9
 
-    def _size(self, flag: str) -> int:
-        match = re.fullmatch(r"([0-9]{1,18}(?:\.[0-9]+)?) ?(?:([kmgt])(i?))?b?", self.given[flag].lower())
+    def _size_flag(self, flag: str) -> int:
+        match = re.fullmatch(r"([0-9]{1,18}(?:\.[0-9]+)?) ?(?:([kmgt])(i?))?b?", self.flags[flag].lower())
         unit = match and (1024 if match[3] else 1000) ** " kmgt".index(match[2] or " ")
         if not match or not unit or float(match[1]) * unit >= 1 << 62:
             raise CommandFailed(
-                f'--{flag} must be a size such as 500MB or 2GiB, not "{self.given[flag]}"', EXIT_BAD_ARGUMENTS
+                f'--{flag} must be a size such as 500MB or 2GiB, not "{self.flags[flag]}"', EXIT_BAD_ARGUMENTS
             )
         return ceil(float(match[1]) * int(unit))
 
-    def _connect(self, role: str, settings: dict[str, Any]) -> Cluster:
+    def _connect(self, role: str, settings: dict[str, Any]) -> ClusterConnection:
         limits = self.session.limits_with(stream_window_bytes=WATCH_WINDOW_BYTES)
-        cluster = connect(Cluster, {**settings, "role": role, "limits": limits})
+        cluster = create_client(ClusterConnection, {**settings, "role": role, "limits": limits})
         self.stack.push_async_exit(aclosing(cluster))
         return cluster
 
     async def confirm(self, warning: str) -> None:
         log(warning)
-        if not self.given["yes"] and not await agrees('Type "yes" to continue: '):
+        if not self.flags["yes"] and not await prompt_yes_no('Type "yes" to continue: '):
             raise CommandFailed("not confirmed; nothing was changed")
 
     def show(self, text: str, fields: dict[str, Any]) -> None:
         self.session.write(json.dumps(fields) + "\n" if self.session.format == "json" else text)
 
 
-def checked_name(name: str) -> str:
+def validate_name(name: str) -> str:
     """Raises CommandFailed for a malformed keyspace name."""
-    if not is_name(name):
+    if not is_valid_name(name):
         raise CommandFailed(f"invalid name {name!r}: {NAME_RULE}", EXIT_BAD_ARGUMENTS)
     return name
 
 
-def operator_command(body: Callable[[Run], Coroutine[Any, Any, None]]) -> Callable[[Invocation], None]:
-    """Makes a command of a coroutine, which the first signal cancels."""
+def operator_command(body: Callable[[OperatorContext], Coroutine[Any, Any, None]]) -> Callable[[Invocation], None]:
+    """Wraps a coroutine as a command. The first signal cancels it."""
 
-    async def supervise(run: Run) -> None:
-        async with run.stack:
-            task = asyncio.create_task(body(run))
+    async def supervise(context: OperatorContext) -> None:
+        async with context.stack:
+            task = asyncio.create_task(body(context))
             with on_first_signal(task.cancel):
                 await asyncio.wait([task])
             if task.cancelled():
-                raise CommandFailed("interrupted", hint=f"`{run.group} status` shows what is unfinished.")
+                raise CommandFailed("interrupted", hint=f"`{context.group} status` shows what is unfinished.")
             task.result()
 
-    def command(call: Invocation) -> None:
-        group, wanted = call.path[-2].name, call.command.arguments
-        if len(call.given.arguments) != len(wanted.split()):
-            raise CommandFailed(f"{group} {call.command.name} takes {wanted or 'no arguments'}", EXIT_BAD_ARGUMENTS)
-        session = Session(call)
+    def command(invocation: Invocation) -> None:
+        group, expected_arguments = invocation.path[-2].name, invocation.command.arguments
+        if len(invocation.flags.arguments) != len(expected_arguments.split()):
+            raise CommandFailed(
+                f"{group} {invocation.command.name} takes {expected_arguments or 'no arguments'}", EXIT_BAD_ARGUMENTS
+            )
+        session = Session(invocation)
         session.check_format()
         try:
-            asyncio.run(supervise(Run(session, group)))
+            asyncio.run(supervise(OperatorContext(session, group)))
         except ReplicationError as error:
-            if group != "replica" or not isinstance(error, Diverged | Unsuitable):
+            if group != "replica" or not isinstance(error, Diverged | WrongRole):
                 raise CommandFailed(str(error), hint=_tls_hint(str(error), group)) from None
             hint = "Check --source, or seed the replica again from a new snapshot."
             raise CommandFailed(str(error), EXIT_RESEED, hint * isinstance(error, Diverged)) from None
@@ -206,14 +207,14 @@ def _tls_hint(error: str, group: str) -> str:
     return tls_hint(error, prefixes[role[1]]) if role else ""
 
 
-async def agrees(prompt: str) -> bool:
+async def prompt_yes_no(prompt: str) -> bool:
     """Reads the answer in a daemon thread: the event loop would wait for its own threads after a signal."""
     answer: Future[str] = Future()
     answer.set_running_or_notify_cancel()
 
     def read() -> None:
         try:
-            answer.set_result(stdin.line())
+            answer.set_result(stdin.read_line())
         except (OSError, CommandFailed) as error:
             answer.set_exception(error)
 

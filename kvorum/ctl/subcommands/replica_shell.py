@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from kvorum.ctl.settings import variable
-from kvorum.ctl.subcommands.operator import Run, log
+from kvorum.ctl.settings import env_variable
+from kvorum.ctl.subcommands.operator import OperatorContext, log
 from kvorum.replication.interfaces import ReplicationError
 
 _SHELL: Final = "/bin/sh"
@@ -65,18 +65,18 @@ async def run_stop_command(command: str, endpoints: Sequence[str]) -> None:
         raise ReplicationError(f"the --stop-source command failed with exit status {code}")
 
 
-def command_line(run: Run, *words: str) -> str:
+def command_line(context: OperatorContext, *words: str) -> str:
     """A kvorumctl command with this run's connection flags. It prompts for the passwords, which are left out."""
-    given, flags = run.given, []
-    for name, flag in given.flags.items():
-        conflicts = os.environ.get(variable(flag, "ETCDCTL_"))  # a flag cannot override this variable
-        if name in given.changed and _CONNECTION_FLAG.fullmatch(name) and not conflicts:
-            value = given[name]
+    flags, options = context.flags, []
+    for name, flag in flags.definitions.items():
+        conflicts = os.environ.get(env_variable(flag, "ETCDCTL_"))  # a flag cannot override this variable
+        if name in flags.changed and _CONNECTION_FLAG.fullmatch(name) and not conflicts:
+            value = flags[name]
             if isinstance(value, bool):
                 value = str(value).lower()
             elif not isinstance(value, str):
                 value = ",".join(value)
             elif name.endswith("user"):
                 value = value.partition(":")[0]
-            flags.append(f"--{name}={value}")
-    return shlex.join(["kvorumctl", *words, *flags])
+            options.append(f"--{name}={value}")
+    return shlex.join(["kvorumctl", *words, *options])

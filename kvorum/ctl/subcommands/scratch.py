@@ -9,7 +9,7 @@ from typing import Final
 from kvorum import AsyncClient, EtcdError
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.cli.progress_bar import ProgressBar
-from kvorum.ctl.session import Session, connect, failed, raw
+from kvorum.ctl.session import Session, argument_bytes, create_client, to_command_error
 from kvorum.ranges import end_of_prefix
 from kvorum.runtime.platforms import signal_handler
 
@@ -22,16 +22,18 @@ BATCH_BYTES: Final = 4 << 20
 async def open_client(session: Session, endpoint: str | None = None) -> AsyncIterator[AsyncClient]:
     """A logged-in client for one endpoint, or for all. An EtcdError in the block fails the command."""
     session.check_format()
-    if not session.given["prefix"]:
+    if not session.flags["prefix"]:
         raise CommandFailed(
             "--prefix must not be empty: it separates temporary keys from your data", EXIT_BAD_ARGUMENTS
         )
     try:
-        async with connect(AsyncClient, session.access | ({"endpoints": [endpoint]} if endpoint else {})) as client:
+        async with create_client(
+            AsyncClient, session.client_kwargs | ({"endpoints": [endpoint]} if endpoint else {})
+        ) as client:
             await session.log_in(client)
             yield client
     except EtcdError as error:
-        raise failed(error) from None
+        raise to_command_error(error) from None
 
 
 @contextmanager
@@ -50,12 +52,12 @@ def on_first_signal(stop: Callable[[], object]) -> Iterator[None]:
 
 async def delete_in_batches(client: AsyncClient, prefix: str, value_bytes: int) -> int:
     """Deletes a prefix and returns the last revision. One large delete would stall the cluster's other clients."""
-    start, end = raw(prefix), end_of_prefix(raw(prefix))
+    start, end = argument_bytes(prefix), end_of_prefix(argument_bytes(prefix))
     limit = max(1, min(BATCH_KEYS, BATCH_BYTES // max(1, value_bytes)))
     with ProgressBar("deleting", 0) as progress:
         while (page := await client.range(start=start, end=end, limit=limit, keys_only=True)).more:
             progress.total = progress.total or page.count
-            following = page.items[-1].key + b"\0"
-            progress.advance((await client.delete(start=start, end=following)).count)
-            start = following
+            next_key = page.items[-1].key + b"\0"
+            progress.advance((await client.delete(start=start, end=next_key)).count)
+            start = next_key
     return (await client.delete(start=start, end=end)).revision

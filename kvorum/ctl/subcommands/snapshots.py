@@ -9,37 +9,36 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from kvorum import AsyncClient, EtcdError
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, reason
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, format_os_error
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.client import api
 from kvorum.client.calls.snapshot import save as write
 from kvorum.client.values import Snapshot
-from kvorum.ctl.session import Session, connect, failed
+from kvorum.ctl.session import Session, create_client, to_command_error
 from kvorum.ctl.subcommands.as_operator import snapshot_method
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 
 EXIT_NOT_SAVED = 5
 
 
-def save(call: Invocation) -> None:
-    """Runs `snapshot save`."""
-    if len(call.given.arguments) != 1:
+def save(invocation: Invocation) -> None:
+    if len(invocation.flags.arguments) != 1:
         raise CommandFailed("snapshot save expects one argument", EXIT_BAD_ARGUMENTS)
-    (path,) = call.given.arguments
-    session = Session(call, patient=True)
+    (path,) = invocation.flags.arguments
+    session = Session(invocation, no_default_timeout=True)
     session.check_format()
     if len(session.endpoints) != 1:
-        several = " ".join(session.endpoints)
+        endpoint_list = " ".join(session.endpoints)
         raise CommandFailed(
-            f"snapshot must be requested to one selected node, not multiple [{several}]", EXIT_NOT_SAVED
+            f"snapshot must be requested to one selected node, not multiple [{endpoint_list}]", EXIT_NOT_SAVED
         )
     try:
         saved = asyncio.run(_save(session, path))
     except EtcdError as error:
-        problem = failed(error)
-        raise CommandFailed(problem.text, EXIT_NOT_SAVED, problem.hint) from None
+        failure = to_command_error(error)
+        raise CommandFailed(failure.text, EXIT_NOT_SAVED, failure.hint) from None
     except OSError as error:
-        raise CommandFailed(f"could not save the snapshot: {reason(error)}", EXIT_NOT_SAVED) from None
+        raise CommandFailed(f"could not save the snapshot: {format_os_error(error)}", EXIT_NOT_SAVED) from None
     session.write(f"Snapshot saved at {path}\n")
     if saved.version:
         session.write(f"Server version {saved.version}\n")
@@ -49,12 +48,12 @@ def save(call: Invocation) -> None:
 
 def _ignored_by_etcd(path: str) -> str:
     from kvorum.replication.interfaces import ReplicationError
-    from kvorum.replication.snapshot_file import SnapshotFile, reading
+    from kvorum.replication.snapshot_file import SnapshotFile, snapshot_errors
 
     if not hasattr(os, "pread"):  # Windows
         return ""
     try:
-        with reading(path), Path(path).open("rb") as opened:
+        with snapshot_errors(path), Path(path).open("rb") as opened:
             file = SnapshotFile(opened.fileno())
     except ReplicationError as error:
         print(f"Warning: {error}", file=sys.stderr)
@@ -63,23 +62,31 @@ def _ignored_by_etcd(path: str) -> str:
     return " and ".join(named + ["v2 data"] * file.has_v2_tree)
 
 
-def moved(call: Invocation) -> None:
+def moved(invocation: Invocation) -> None:
     """Fails `snapshot status` and `snapshot restore`, which etcdctl had until 3.5, so that scripts stop."""
-    name = call.command.name
+    name = invocation.command.name
     raise CommandFailed(f"this command has moved: use `kvorumutl snapshot {name}`, with the same arguments")
 
 
 async def _save(session: Session, path: str) -> Snapshot:
-    as_operator = None if session.given["keyspace-user"] else session.keyspace
-    async with connect(AsyncClient, session.cluster_access if as_operator else session.access) as client:
+    operator_keyspace = None if session.flags["keyspace-user"] else session.keyspace
+    async with create_client(
+        AsyncClient, session.cluster_client_kwargs if operator_keyspace else session.client_kwargs
+    ) as client:
         await client.log_in(timeout=session.login_timeout_s)
-        method = await snapshot_method(client, as_operator, session.login_timeout_s) if as_operator else api.SNAPSHOT
+        method = (
+            await snapshot_method(client, operator_keyspace, session.login_timeout_s)
+            if operator_keyspace
+            else api.SNAPSHOT
+        )
         with ProgressBar("saving", 0) as progress:
             replies = client.replies(method, SnapshotRequest(), timeout=session.timeout_s)
-            return await write(_counted(replies, progress), path)
+            return await write(_with_progress(replies, progress), path)
 
 
-async def _counted(replies: AsyncIterator[SnapshotResponse], progress: ProgressBar) -> AsyncIterator[SnapshotResponse]:
+async def _with_progress(
+    replies: AsyncIterator[SnapshotResponse], progress: ProgressBar
+) -> AsyncIterator[SnapshotResponse]:
     async for reply in replies:
         progress.total = progress.total or len(reply.blob) + reply.remaining_bytes
         progress.advance(len(reply.blob))

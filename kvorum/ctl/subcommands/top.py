@@ -10,12 +10,12 @@ from shutil import get_terminal_size
 from typing import Any, Final, NamedTuple
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
-from kvorum.cli.tables import size
-from kvorum.cli.terminal import columns, supports_escapes
-from kvorum.ctl.metrics import Sample, http_context, read_metrics, total
+from kvorum.cli.tables import format_size
+from kvorum.cli.terminal import format_columns, supports_escapes
+from kvorum.ctl.metrics import Sample, http_context, read_metrics, sum_series
 from kvorum.ctl.session import Session
-from kvorum.ctl.signals import Stopped, stoppable
-from kvorum.ctl.subcommands.endpoints import confirm
+from kvorum.ctl.signals import Stopped, raise_on_signal
+from kvorum.ctl.subcommands.endpoints import linearizable_read
 from kvorum.pb.rpc_pb2 import MemberListRequest, StatusRequest, StatusResponse
 
 HEADINGS: Final = (
@@ -39,62 +39,62 @@ class MemberSample(NamedTuple):
     at_s: float
     status: StatusResponse | None
     """None if the member did not respond; `problem` has the reason."""
-    read_s: float
+    read_latency_s: float
     """The latency of a linearizable read; 0 if none succeeded."""
     samples: Sequence[Sample]
     problem: str = ""
 
 
-def row(name: str, endpoint: str, before: MemberSample, now: MemberSample) -> tuple[str, ...]:
+def member_row(name: str, endpoint: str, before: MemberSample, latest: MemberSample) -> tuple[str, ...]:
     """A table row, with rates between two samples."""
-    status = now.status
+    status = latest.status
     address = endpoint.partition("://")[2] or endpoint
     if status is None:
-        return (name, address, "lost", *[""] * (len(HEADINGS) - 4), now.problem)
+        return (name, address, "lost", *[""] * (len(HEADINGS) - 4), latest.problem)
     role = "leader" if status.leader == status.header.member_id else "learner" if status.isLearner else "follower"
-    known = bool(now.samples)
-    passed_s = now.at_s - before.at_s
+    has_metrics = bool(latest.samples)
+    elapsed_s = latest.at_s - before.at_s
     calls = {
-        methods: sum([_grown(before, now, HANDLED, grpc_method=method) for method in methods])
+        methods: sum([_counter_increase(before, latest, HANDLED, grpc_method=method) for method in methods])
         for methods in (READS, WRITES)
     }
-    others = _grown(before, now, HANDLED) - sum(calls.values())
-    syncs = _grown(before, now, f"{FSYNC}_count")
+    others = _counter_increase(before, latest, HANDLED) - sum(calls.values())
+    syncs = _counter_increase(before, latest, f"{FSYNC}_count")
     return (
         name,
         address,
         role,
-        *[_rate(count, passed_s) if known else "" for count in (calls[READS], calls[WRITES], others)],
-        f"{now.read_s * 1000:.1f}" if now.read_s else "",
-        f"{_grown(before, now, f'{FSYNC}_sum') / syncs * 1000:.1f}" if syncs else "",
-        f"{total(now.samples, 'etcd_debugging_mvcc_watcher_total'):.0f}" if known else "",
-        f"{total(now.samples, 'etcd_debugging_mvcc_slow_watcher_total'):.0f}" if known else "",
-        size(status.dbSizeInUse),
-        size(status.dbSize),
+        *[_rate(count, elapsed_s) if has_metrics else "" for count in (calls[READS], calls[WRITES], others)],
+        f"{latest.read_latency_s * 1000:.1f}" if latest.read_latency_s else "",
+        f"{_counter_increase(before, latest, f'{FSYNC}_sum') / syncs * 1000:.1f}" if syncs else "",
+        f"{sum_series(latest.samples, 'etcd_debugging_mvcc_watcher_total'):.0f}" if has_metrics else "",
+        f"{sum_series(latest.samples, 'etcd_debugging_mvcc_slow_watcher_total'):.0f}" if has_metrics else "",
+        format_size(status.dbSizeInUse),
+        format_size(status.dbSize),
         str(status.header.revision),
-        ", ".join([*status.errors, *([now.problem] if now.problem else [])]),
+        ", ".join([*status.errors, *([latest.problem] if latest.problem else [])]),
     )
 
 
-def _grown(before: MemberSample, now: MemberSample, name: str, **labels: str) -> float:
+def _counter_increase(before: MemberSample, latest: MemberSample, name: str, **labels: str) -> float:
     """A counter's increase; after a reset, its current value."""
-    last, current = total(before.samples, name, **labels), total(now.samples, name, **labels)
+    last, current = sum_series(before.samples, name, **labels), sum_series(latest.samples, name, **labels)
     return current - last if current >= last else current
 
 
-def _rate(count: float, passed_s: float) -> str:
-    return f"{count / passed_s:.0f}" if passed_s > 0 else ""
+def _rate(count: float, elapsed_s: float) -> str:
+    return f"{count / elapsed_s:.0f}" if elapsed_s > 0 else ""
 
 
-class _Members:
+class _MemberSampler:
     """A sampler that queries all members concurrently."""
 
     def __init__(self, session: Session, names: Sequence[tuple[str, str]]) -> None:
         self._session = session
         self._names = names
         self._pool = ThreadPoolExecutor(len(names))
-        access: dict[str, Any] = session.access
-        self._context = http_context(access["tls"])
+        client_kwargs: dict[str, Any] = session.client_kwargs
+        self._context = http_context(client_kwargs["tls"])
 
     def read(self) -> list[MemberSample]:
         return list(self._pool.map(self._read, [endpoint for _, endpoint in self._names]))
@@ -102,15 +102,15 @@ class _Members:
     def _read(self, endpoint: str) -> MemberSample:
         session, timeout_s = self._session, self._session.timeout_s
         try:
-            status: StatusResponse = session.ask(StatusRequest(), endpoint=endpoint)
+            status: StatusResponse = session.call(StatusRequest(), endpoint=endpoint)
         except CommandFailed as error:
             return MemberSample(time.perf_counter(), None, 0.0, (), error.text)
-        read_s, problems = 0.0, []
+        read_latency_s, problems = 0.0, []
         if not status.isLearner:  # learners reject linearizable reads
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             try:
-                confirm(session, endpoint)
-                read_s = time.perf_counter() - began
+                linearizable_read(session, endpoint)
+                read_latency_s = time.perf_counter() - started_at
             except CommandFailed as error:
                 problems.append(f"no reads: {error.text}")
         samples: Sequence[Sample] = ()
@@ -118,33 +118,34 @@ class _Members:
             samples = read_metrics(endpoint, self._context, timeout_s or 5.0)
         except OSError as error:
             problems.append(f"no metrics: {error}")
-        return MemberSample(time.perf_counter(), status, read_s, samples, ", ".join(problems))
+        return MemberSample(time.perf_counter(), status, read_latency_s, samples, ", ".join(problems))
 
 
-def top(call: Invocation) -> int:
-    """Runs `top`."""
-    interval_s = call.given["interval"] / 1e9
-    if interval_s <= 0 or call.given["count"] < 0:
+def top(invocation: Invocation) -> int:
+    interval_s = invocation.flags["interval"] / 1e9
+    if interval_s <= 0 or invocation.flags["count"] < 0:
         raise CommandFailed("--interval must be positive and --count must not be negative", EXIT_BAD_ARGUMENTS)
-    session = Session(call)
+    session = Session(invocation)
     live = supports_escapes(sys.stdout)
-    rounds = call.given["count"] or (-1 if sys.stdout.isatty() else 1)
-    found = session.ask(MemberListRequest()).members
-    names = [(member.name, member.clientURLs[0]) for member in found if member.clientURLs]
+    rounds = invocation.flags["count"] or (-1 if sys.stdout.isatty() else 1)
+    listed = session.call(MemberListRequest()).members
+    names = [(member.name, member.clientURLs[0]) for member in listed if member.clientURLs]
     if not names:
         raise CommandFailed("no member advertises a client URL")
-    members = _Members(session, names)
+    sampler = _MemberSampler(session, names)
     try:
-        with stoppable():
-            before = members.read()
+        with raise_on_signal():
+            before = sampler.read()
             if live:
                 session.write("\x1b[2J")
             while rounds:
                 time.sleep(interval_s)
-                now = members.read()
-                rows = [row(*name, *both) for name, *both in zip(names, before, now, strict=True)]
+                latest = sampler.read()
+                rows = [
+                    member_row(*name, *sample_pair) for name, *sample_pair in zip(names, before, latest, strict=True)
+                ]
                 _draw(session, rows, live)
-                before = now
+                before = latest
                 rounds -= 1
     except Stopped:
         pass
@@ -153,7 +154,7 @@ def top(call: Invocation) -> int:
 
 def _draw(session: Session, rows: Sequence[Sequence[str]], live: bool) -> None:
     width = get_terminal_size().columns if live else 1000
-    text = columns(HEADINGS, rows, width, session.style.colours)
+    text = format_columns(HEADINGS, rows, width, session.style.colours)
     if live:
         head = f"{time.strftime('%H:%M:%S')}  {len(rows)} members, Ctrl-C to quit\n\n"
         text = _HOME + (head + text).replace("\n", f"{_CLEAR_LINE}\n") + _CLEAR_REST

@@ -11,11 +11,11 @@ from typing import Final, NamedTuple
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.cli.quoting import quoted
-from kvorum.ctl.session import Session, raw
+from kvorum.ctl.session import Session, argument_bytes
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.ranges import FROM_KEY, end_of_prefix
 
-Ask = Callable[[RangeRequest], RangeResponse]
+RangeCall = Callable[[RangeRequest], RangeResponse]
 
 _BRANCHES: Final = (("├── ", "│   "), ("└── ", "    "))
 
@@ -28,67 +28,78 @@ class Child(NamedTuple):
     """0 for a key."""
 
 
-def children(ask: Ask, folder: bytes, separator: bytes, revision: int, most: int) -> tuple[list[Child], int]:
+def list_children(
+    call_range: RangeCall, folder: bytes, separator: bytes, revision: int, max_children: int
+) -> tuple[list[Child], int]:
     """The first children of a folder, and the number of remaining keys."""
     end = end_of_prefix(folder) if folder else FROM_KEY
     start = folder or b"\0"
-    found: list[Child] = []
+    listed: list[Child] = []
     while True:
-        reply = ask(RangeRequest(key=start, range_end=end, limit=1, keys_only=True, revision=revision))
-        if not reply.kvs or len(found) == most:
-            return found, reply.count
+        reply = call_range(RangeRequest(key=start, range_end=end, limit=1, keys_only=True, revision=revision))
+        if not reply.kvs or len(listed) == max_children:
+            return listed, reply.count
         key = reply.kvs[0].key
-        place = key.find(separator, len(folder))
-        if place < 0:
-            found.append(Child(key, 0))
+        index = key.find(separator, len(folder))
+        if index < 0:
+            listed.append(Child(key, 0))
             start = key + b"\0"
             continue
-        child = key[: place + len(separator)]
-        below = end_of_prefix(child)
-        counted = ask(RangeRequest(key=child, range_end=below, count_only=True, revision=revision))
-        found.append(Child(child, counted.count))
-        if below == FROM_KEY or (end != FROM_KEY and below >= end):
-            return found, 0
-        start = below
+        child = key[: index + len(separator)]
+        child_end = end_of_prefix(child)
+        counted = call_range(RangeRequest(key=child, range_end=child_end, count_only=True, revision=revision))
+        listed.append(Child(child, counted.count))
+        if child_end == FROM_KEY or (end != FROM_KEY and child_end >= end):
+            return listed, 0
+        start = child_end
 
 
-def drawn(
-    ask: Ask, folder: bytes, separator: bytes, revision: int, depth: int, most: int, before: str = ""
+def tree_lines(
+    call_range: RangeCall,
+    folder: bytes,
+    separator: bytes,
+    revision: int,
+    depth: int,
+    max_children: int,
+    indent: str = "",
 ) -> Iterator[str]:
-    """The output lines of a folder, `depth` levels deep, with up to `most` children per folder."""
-    found, left = children(ask, folder, separator, revision, most)
-    for number, child in enumerate(found, 1):
-        corner, below = _BRANCHES[number == len(found) and not left]
+    """The output lines of a folder, `depth` levels deep, with up to `max_children` children per folder."""
+    listed, remaining = list_children(call_range, folder, separator, revision, max_children)
+    for number, child in enumerate(listed, 1):
+        branch, child_indent = _BRANCHES[number == len(listed) and not remaining]
         count = f"  ({child.keys} key{'s' if child.keys > 1 else ''})" if child.keys else ""
-        yield f"{before}{corner}{shown(child.path[len(folder) :])}{count}"
+        yield f"{indent}{branch}{display_name(child.path[len(folder) :])}{count}"
         if child.keys and depth > 1:
-            yield from drawn(ask, child.path, separator, revision, depth - 1, most, before + below)
-    if left:
-        yield f"{before}{_BRANCHES[1][0]}… {left} more key{'s' if left > 1 else ''}"
+            yield from tree_lines(
+                call_range, child.path, separator, revision, depth - 1, max_children, indent + child_indent
+            )
+    if remaining:
+        yield f"{indent}{_BRANCHES[1][0]}… {remaining} more key{'s' if remaining > 1 else ''}"
 
 
-def shown(name: bytes) -> str:
+def display_name(name: bytes) -> str:
     """A name, quoted if it is not printable."""
     text = name.decode("utf-8", "surrogateescape")
     return text if text.isprintable() and text else quoted(name)
 
 
-def tree(call: Invocation) -> None:
-    """Runs `tree`."""
-    given = call.given
-    if len(given.arguments) > 1:
+def tree(invocation: Invocation) -> None:
+    flags = invocation.flags
+    if len(flags.arguments) > 1:
         raise CommandFailed("tree takes at most one prefix", EXIT_BAD_ARGUMENTS)
-    separator = raw(given["separator"])
-    if not separator or given["depth"] < 1 or given["width"] < 1:
+    separator = argument_bytes(flags["separator"])
+    if not separator or flags["depth"] < 1 or flags["width"] < 1:
         raise CommandFailed(
             "--separator must not be empty, and --depth and --width must be at least 1", EXIT_BAD_ARGUMENTS
         )
-    session = Session(call)
-    folder = raw(given.arguments[0]) if given.arguments else b""
+    session = Session(invocation)
+    folder = argument_bytes(flags.arguments[0]) if flags.arguments else b""
     end = end_of_prefix(folder) if folder else FROM_KEY
-    first: RangeResponse = session.ask(RangeRequest(key=folder or b"\0", range_end=end, count_only=True))
-    session.write(f"{shown(folder) if folder else '(all)'}  ({first.count} key{'' if first.count == 1 else 's'})\n")
+    first: RangeResponse = session.call(RangeRequest(key=folder or b"\0", range_end=end, count_only=True))
+    session.write(
+        f"{display_name(folder) if folder else '(all)'}  ({first.count} key{'' if first.count == 1 else 's'})\n"
+    )
     revision = first.header.revision
-    for line in drawn(session.ask, folder, separator, revision, given["depth"], given["width"]):
+    for line in tree_lines(session.call, folder, separator, revision, flags["depth"], flags["width"]):
         session.write(line + "\n")
         session.flush()

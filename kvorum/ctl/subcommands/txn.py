@@ -7,26 +7,26 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, UnknownCommand, find, flags_of
-from kvorum.cli.flags import INT64_MAX, BadFlag, HelpRequested, parse, read_int
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, UnknownCommand, find_command, flags_of
+from kvorum.cli.flags import INT64_MAX, BadFlag, HelpRequested, parse, parse_int
 from kvorum.ctl.commands import DEL, GET, PUT
-from kvorum.ctl.session import Session, raw
-from kvorum.ctl.subcommands.kv import delete_request, put_request, range_request, warn_of_range
+from kvorum.ctl.session import Session, argument_bytes
+from kvorum.ctl.subcommands.kv import delete_request, put_request, range_request, warn_about_range_delete
 from kvorum.ctl.text import stdin
 from kvorum.ctl.text.printers import fields_txn, simple_txn
 from kvorum.ctl.text.stdin import EXIT_BAD_INPUT
-from kvorum.ctl.text.tokenizer import unquoted, words
-from kvorum.pb.plain import whole
+from kvorum.ctl.text.tokenizer import split_words, unquoted
+from kvorum.pb.plain import to_protobuf
 from kvorum.pb.rpc_pb2 import Compare, RequestOp, TxnRequest, TxnResponse
 
-BLOCKS: Final = ("compares:", "success requests (get, put, del):", "failure requests (get, put, del):")
+BLOCK_PROMPTS: Final = ("compares:", "success requests (get, put, del):", "failure requests (get, put, del):")
 
 _QUOTED: Final = r'"(?:\\.|[^"\\])*"|`[^`]*`'
 _COMPARISON: Final = re.compile(
     rf"(?P<target>[^(]*)\((?P<key>{_QUOTED})\)\s+(?P<result>\S+)\s+(?P<value>{_QUOTED})", re.DOTALL
 )
 _RESULTS: Final = {"=": Compare.EQUAL, "!=": Compare.NOT_EQUAL, ">": Compare.GREATER, "<": Compare.LESS}
-_NUMBERS: Final = {
+_NUMERIC_FIELDS: Final = {
     **dict.fromkeys(("ver", "version"), "version"),
     **dict.fromkeys(("c", "create"), "create_revision"),
     **dict.fromkeys(("m", "mod"), "mod_revision"),
@@ -47,59 +47,59 @@ class BadInput(CommandFailed):
         super().__init__(text, EXIT_BAD_INPUT, hint)
 
 
-def comparison(line: str) -> Compare:
+def parse_comparison(line: str) -> Compare:
     """`TARGET("KEY") OP "VALUE"`. Raises BadInput."""
-    found = _COMPARISON.match(line)
-    if found is None:
+    match = _COMPARISON.match(line)
+    if match is None:
         raise BadInput(f"malformed comparison: {line}")
-    target, result = found["target"], found["result"]
+    target, result = match["target"], match["result"]
     try:
-        key, value = (raw(_literal(found[part])) for part in ("key", "value"))
+        key, value = (argument_bytes(_unquote_literal(match[part])) for part in ("key", "value"))
     except ValueError as error:
         raise BadInput(f"malformed comparison: {line} ({error})") from None
     if result not in _RESULTS:
         raise BadInput(f"malformed comparison: {line} (unknown operator {result}: expected = != < >)")
     if target in ("val", "value"):
         return Compare(result=_RESULTS[result], target=Compare.VALUE, key=key, value=value)
-    if target not in _NUMBERS:
+    if target not in _NUMERIC_FIELDS:
         raise BadInput(f"malformed comparison: {line} (unknown target {target})")
-    field = _NUMBERS[target]
+    field = _NUMERIC_FIELDS[target]
     try:
         base = 16 if field == "lease" else 10
-        number = read_int(value.decode("utf-8", "replace"), -INT64_MAX - 1, INT64_MAX, "ParseInt", base)
+        number = parse_int(value.decode("utf-8", "replace"), -INT64_MAX - 1, INT64_MAX, "ParseInt", base)
     except ValueError as error:
         raise BadInput(f"invalid txn compare request: {line} ({error})") from None
-    made = Compare(result=_RESULTS[result], target=_TARGETS[field], key=key)
-    setattr(made, field, number)  # even 0, to set the oneof
-    return made
+    compare = Compare(result=_RESULTS[result], target=_TARGETS[field], key=key)
+    setattr(compare, field, number)  # even 0, to set the oneof
+    return compare
 
 
-def _literal(text: str) -> str:
+def _unquote_literal(text: str) -> str:
     return text[1:-1] if text[0] == "`" else unquoted(text[1:-1])
 
 
-def operation(line: str) -> RequestOp:
+def parse_operation(line: str) -> RequestOp:
     """Parse a `get`, `put` or `del` line. Raises BadInput, or CommandFailed for invalid arguments."""
     try:
-        said = words(line)
+        tokens = split_words(line)
     except ValueError as error:
         raise BadInput(str(error)) from None
-    if len(said) < 2:
+    if len(tokens) < 2:
         raise BadInput(f"invalid txn compare request: {line}")
     try:
-        path, left = find(_REQUESTS, said)
-        given = parse(flags_of(path), left)
+        path, remaining = find_command(_REQUESTS, tokens)
+        flags = parse(flags_of(path), remaining)
     except (UnknownCommand, BadFlag, HelpRequested):
         raise BadInput(f"invalid txn request: {line}") from None
     command = path[-1]
     if command is GET:
-        return RequestOp(request_range=whole(range_request(given)))
+        return RequestOp(request_range=to_protobuf(range_request(flags)))
     if command is PUT:
-        return RequestOp(request_put=whole(put_request(given, _no_value)))
+        return RequestOp(request_put=to_protobuf(put_request(flags, _no_value)))
     if command is DEL:
-        request = delete_request(given)
-        warn_of_range(given)
-        return RequestOp(request_delete_range=whole(request))
+        request = delete_request(flags)
+        warn_about_range_delete(flags)
+        return RequestOp(request_delete_range=to_protobuf(request))
     raise BadInput(f"invalid txn request: {line}")
 
 
@@ -110,19 +110,19 @@ def _no_value() -> bytes:
     return b""
 
 
-def read(lines: Iterator[str], say: Callable[[str], None]) -> TxnRequest:
-    """Parse a transaction, passing each prompt to `say`. Raises BadInput and CommandFailed."""
+def parse_txn(lines: Iterator[str], prompt: Callable[[str], None]) -> TxnRequest:
+    """Parse a transaction, passing each prompt to `prompt`. Raises BadInput and CommandFailed."""
     request = TxnRequest()
-    say(BLOCKS[0])
-    request.compare.extend([comparison(line) for line in _block(lines)])
-    say(BLOCKS[1])
-    request.success.extend([operation(line) for line in _block(lines)])
-    say(BLOCKS[2])
-    request.failure.extend([operation(line) for line in _block(lines)])
+    prompt(BLOCK_PROMPTS[0])
+    request.compare.extend([parse_comparison(line) for line in _read_block(lines)])
+    prompt(BLOCK_PROMPTS[1])
+    request.success.extend([parse_operation(line) for line in _read_block(lines)])
+    prompt(BLOCK_PROMPTS[2])
+    request.failure.extend([parse_operation(line) for line in _read_block(lines)])
     return request
 
 
-def _block(lines: Iterator[str]) -> Iterator[str]:
+def _read_block(lines: Iterator[str]) -> Iterator[str]:
     for line in lines:
         if not line.endswith("\n"):
             break
@@ -133,18 +133,17 @@ def _block(lines: Iterator[str]) -> Iterator[str]:
     raise BadInput("EOF", "The input has three blocks, and each must end with an empty line, including the last.")
 
 
-def txn(call: Invocation) -> None:
-    """Runs `txn`."""
-    if call.given.arguments:
+def txn(invocation: Invocation) -> None:
+    if invocation.flags.arguments:
         raise CommandFailed("txn command does not accept argument", EXIT_BAD_ARGUMENTS)
-    session = Session(call)
+    session = Session(invocation)
     session.check_format()
-    interactive = call.given["interactive"] or sys.stdin.isatty()
+    interactive = invocation.flags["interactive"] or sys.stdin.isatty()
 
-    def say(what: str) -> None:
+    def prompt(text: str) -> None:
         if interactive:
-            session.write(what + "\n")
+            session.write(text + "\n")
             session.flush()
 
-    reply: TxnResponse = session.ask(read(iter(stdin.line, ""), say))
+    reply: TxnResponse = session.call(parse_txn(iter(stdin.read_line, ""), prompt))
     session.show(reply, lambda: simple_txn(reply, session.style), fields=lambda: fields_txn(reply, session.style))

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.cli.quoting import quoted
-from kvorum.cli.terminal import CYAN, GREEN, RED, painted
+from kvorum.cli.terminal import CYAN, GREEN, RED, colourize
 
 if TYPE_CHECKING:
     from kvorum.pb.mvcc_pb2 import Event, KeyValue
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
         WatchResponse,
     )
 
-TYPES: Final = ("PUT", "DELETE")
+EVENT_TYPE_NAMES: Final = ("PUT", "DELETE")
 """Indexed by enum value."""
 
 
@@ -31,30 +31,29 @@ class Style(NamedTuple):
     value_only: bool = False
     colours: bool = False
 
-    def raw(self, text: bytes) -> bytes:
+    def format_bytes(self, text: bytes) -> bytes:
         """A key or a value in the format `simple`."""
         return "".join([f"\\x{byte:02x}" for byte in text]).encode() if self.hex else text
 
-    def painted(self, line: bytes, colour: str) -> bytes:
-        """A line in a colour, on a terminal."""
+    def colourize(self, line: bytes, colour: str) -> bytes:
         return b"\x1b[%sm%s\x1b[m" % (colour.encode(), line)
 
-    def id(self, number: int) -> str:
+    def format_id(self, number: int) -> str:
         """A cluster's or a member's id in the format `fields`."""
         return f"{number:x}" if self.hex else str(number)
 
-    def lease(self, number: int) -> str:
+    def format_lease(self, number: int) -> str:
         """A lease's id in the format `fields`."""
         return f"{number:016x}" if self.hex else str(number)
 
 
 def simple_pair(pair: KeyValue, style: Style) -> bytes:
     """A key and its value, a line each."""
-    value = style.raw(pair.value) + b"\n"
+    value = style.format_bytes(pair.value) + b"\n"
     if style.value_only:
         return value
-    key = style.raw(pair.key)
-    return (style.painted(key, CYAN) if style.colours else key) + b"\n" + value
+    key = style.format_bytes(pair.key)
+    return (style.colourize(key, CYAN) if style.colours else key) + b"\n" + value
 
 
 def _simple_pairs(pairs: Iterable[KeyValue], style: Style) -> bytes:
@@ -75,27 +74,27 @@ def simple_delete(reply: DeleteRangeResponse, style: Style) -> bytes:
 
 def simple_txn(reply: TxnResponse, style: Style) -> bytes:
     parts = [b"SUCCESS\n" if reply.succeeded else b"FAILURE\n"]
-    for one in reply.responses:
-        parts += [b"\n", _simple_op(one, style)]
+    for op_response in reply.responses:
+        parts += [b"\n", _simple_op(op_response, style)]
     return b"".join(parts)
 
 
-def _simple_op(one: ResponseOp, style: Style) -> bytes:
-    kind = one.WhichOneof("response")
+def _simple_op(op_response: ResponseOp, style: Style) -> bytes:
+    kind = op_response.WhichOneof("response")
     if kind == "response_range":
-        return simple_range(one.response_range, style)
+        return simple_range(op_response.response_range, style)
     if kind == "response_put":
-        return simple_put(one.response_put, style)
+        return simple_put(op_response.response_put, style)
     if kind == "response_delete_range":
-        return simple_delete(one.response_delete_range, style)
-    return simple_txn(one.response_txn, style)
+        return simple_delete(op_response.response_delete_range, style)
+    return simple_txn(op_response.response_txn, style)
 
 
 def simple_events(events: Iterable[Event], style: Style) -> bytes:
     parts = []
     for event in events:
-        name = TYPES[event.type]
-        parts.append((painted(name, GREEN if event.type == 0 else RED) if style.colours else name).encode() + b"\n")
+        name = EVENT_TYPE_NAMES[event.type]
+        parts.append((colourize(name, GREEN if event.type == 0 else RED) if style.colours else name).encode() + b"\n")
         if event.HasField("prev_kv"):
             parts.append(simple_pair(event.prev_kv, style))
         parts.append(simple_pair(event.kv, style))
@@ -103,34 +102,32 @@ def simple_events(events: Iterable[Event], style: Style) -> bytes:
 
 
 def fields_header(header: ResponseHeader, style: Style) -> str:
-    """The lines of a header; the revision is left out where there is none."""
+    """The revision is omitted if it is 0."""
     revision = f'"Revision" : {header.revision}\n' if header.revision else ""
     return (
-        f'"ClusterID" : {style.id(header.cluster_id)}\n"MemberID" : {style.id(header.member_id)}\n'
+        f'"ClusterID" : {style.format_id(header.cluster_id)}\n"MemberID" : {style.format_id(header.member_id)}\n'
         f'{revision}"RaftTerm" : {header.raft_term}\n'
     )
 
 
-def fields_pair(pair: KeyValue, style: Style, before: str = "") -> str:
-    """The fields of a key-value pair, each name prefixed with `before`."""
+def fields_pair(pair: KeyValue, style: Style, name_prefix: str = "") -> str:
     return (
-        f'"{before}Key" : {quoted(pair.key)}\n'
-        f'"{before}CreateRevision" : {pair.create_revision}\n'
-        f'"{before}ModRevision" : {pair.mod_revision}\n'
-        f'"{before}Version" : {pair.version}\n'
-        f'"{before}Value" : {quoted(pair.value)}\n'
-        f'"{before}Lease" : {style.lease(pair.lease)}\n'
+        f'"{name_prefix}Key" : {quoted(pair.key)}\n'
+        f'"{name_prefix}CreateRevision" : {pair.create_revision}\n'
+        f'"{name_prefix}ModRevision" : {pair.mod_revision}\n'
+        f'"{name_prefix}Version" : {pair.version}\n'
+        f'"{name_prefix}Value" : {quoted(pair.value)}\n'
+        f'"{name_prefix}Lease" : {style.format_lease(pair.lease)}\n'
     )
 
 
-def truth(value: bool) -> str:
-    """A boolean as Go prints it."""
+def format_bool(value: bool) -> str:
     return "true" if value else "false"
 
 
 def fields_range(reply: RangeResponse, style: Style) -> str:
     pairs = "".join([fields_pair(pair, style) for pair in reply.kvs])
-    return f'{fields_header(reply.header, style)}{pairs}"More" : {truth(reply.more)}\n"Count" : {reply.count}\n'
+    return f'{fields_header(reply.header, style)}{pairs}"More" : {format_bool(reply.more)}\n"Count" : {reply.count}\n'
 
 
 def fields_put(reply: PutResponse, style: Style) -> str:
@@ -144,24 +141,24 @@ def fields_delete(reply: DeleteRangeResponse, style: Style) -> str:
 
 
 def fields_txn(reply: TxnResponse, style: Style) -> str:
-    parts = [fields_header(reply.header, style), f'"Succeeded" : {truth(reply.succeeded)}\n']
-    for one in reply.responses:
-        kind = one.WhichOneof("response")
+    parts = [fields_header(reply.header, style), f'"Succeeded" : {format_bool(reply.succeeded)}\n']
+    for op_response in reply.responses:
+        kind = op_response.WhichOneof("response")
         if kind == "response_range":
-            parts.append(fields_range(one.response_range, style))
+            parts.append(fields_range(op_response.response_range, style))
         elif kind == "response_put":
-            parts.append(fields_put(one.response_put, style))
+            parts.append(fields_put(op_response.response_put, style))
         elif kind == "response_delete_range":
-            parts.append(fields_delete(one.response_delete_range, style))
+            parts.append(fields_delete(op_response.response_delete_range, style))
         else:
-            parts.append(fields_txn(one.response_txn, style))
+            parts.append(fields_txn(op_response.response_txn, style))
     return "".join(parts)
 
 
 def fields_events(reply: WatchResponse, style: Style) -> str:
     parts = [fields_header(reply.header, style)]
     for event in reply.events:
-        parts.append(f'"Type" : {TYPES[event.type]}\n')
+        parts.append(f'"Type" : {EVENT_TYPE_NAMES[event.type]}\n')
         if event.HasField("prev_kv"):
             parts.append(fields_pair(event.prev_kv, style, "Prev"))
         parts.append(fields_pair(event.kv, style))

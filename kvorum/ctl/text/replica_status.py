@@ -8,8 +8,8 @@ from typing import Any
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description
 from kvorum.replication.catalog import SERVING
-from kvorum.replication.keyspace import state_name
-from kvorum.replication.leftovers import listed
+from kvorum.replication.leftovers import format_names
+from kvorum.replication.operator_client import state_name
 
 
 def status_of(description: Description, now_ms: int) -> dict[str, Any]:
@@ -28,24 +28,26 @@ def status_of(description: Description, now_ms: int) -> dict[str, Any]:
         "lag_revisions": max(0, progress.source_revision - revision) if following else None,
         "lag_seconds": max(0, now_ms - progress.caught_up_ms) / 1000 if following and progress.caught_up_ms else None,
         "replicator": entry.replicator or None if following else None,
-        "reported_at": _time(progress.reported_ms) if following else None,
+        "reported_at": _format_time(progress.reported_ms) if following else None,
         "verified_hash": progress.verified_hash if verified else None,
         "verified_revision": progress.verified_revision if verified else None,
         "verified_compact_revision": progress.verified_compact_revision if verified else None,
-        "verified_at": _time(verified) if verified else None,
+        "verified_at": _format_time(verified) if verified else None,
         "cutover": Attempt.Phase.Name(entry.attempt.phase).lower() if entry.attempt.id else None,
         "error": progress.error or None if following else None,
     }
 
 
-def lines(status: dict[str, Any]) -> str:
+def format_status(status: dict[str, Any]) -> str:
     """One aligned line per known field."""
     known = {f"{name.replace('_', ' ')}:": value for name, value in status.items() if value is not None}
     width = max(map(len, known))
     return "".join(f"{name:<{width}} {value}\n" for name, value in known.items())
 
 
-def losses(description: Description, bump_revision: int, keep_leases: bool, named: Sequence[CatalogEntry] = ()) -> str:
+def forced_promotion_warning(
+    description: Description, bump_revision: int, keep_leases: bool, named: Sequence[CatalogEntry] = ()
+) -> str:
     """The consequences of a forced promotion. `named` has the cluster's keyspaces, if the default one is promoted."""
     entry, revision = description.entry, description.header.revision
     progress = entry.progress
@@ -53,7 +55,7 @@ def losses(description: Description, bump_revision: int, keep_leases: bool, name
     if entry.state == CatalogEntry.REPLICA:
         if progress.caught_up_ms:
             points.append(
-                f"The replica has all writes up to {_time(progress.caught_up_ms)}. "
+                f"The replica has all writes up to {_format_time(progress.caught_up_ms)}. "
                 f"At the last report it lacked {max(0, progress.source_revision - revision)} revisions."
             )
         if progress.error:
@@ -66,10 +68,12 @@ def losses(description: Description, bump_revision: int, keep_leases: bool, name
                 "This cluster grants v2 locks that are held there."
             )
     if description.v2.nodes:
-        points.append(f"This cluster starts to serve its own {_v2_nodes(description)}, which may be out of date.")
-    served = {one.name for one in named if one.state in SERVING}
-    if waiting := [one for one in named if one.name not in served]:
-        points.append(f"These keyspaces stay inactive until each is promoted with --keyspace: {listed(waiting)}.")
+        points.append(
+            f"This cluster starts to serve its own {_format_v2_count(description)}, which may be out of date."
+        )
+    served = {keyspace.name for keyspace in named if keyspace.state in SERVING}
+    if waiting := [keyspace for keyspace in named if keyspace.name not in served]:
+        points.append(f"These keyspaces stay inactive until each is promoted with --keyspace: {format_names(waiting)}.")
     if keep_leases:
         points.append("Leases are kept: a client may renew one and believe that it holds a lock whose key was lost.")
     else:
@@ -79,17 +83,17 @@ def losses(description: Description, bump_revision: int, keep_leases: bool, name
     return "A forced promotion has these effects:\n" + "\n".join(f"- {point}" for point in points)
 
 
-def retirement(description: Description, named: Sequence[CatalogEntry]) -> str:
-    """What else a retirement of the default keyspace does, and does not do."""
-    text = f" It stops serving its {_v2_nodes(description)}." if description.v2.nodes else ""
-    if serving := [one for one in named if one.state in SERVING]:
-        text += f" These keyspaces stay active until each is retired with --keyspace: {listed(serving)}."
+def retirement_warning(description: Description, named: Sequence[CatalogEntry]) -> str:
+    """The further effects of retiring the default keyspace, and the keyspaces that stay active."""
+    text = f" It stops serving its {_format_v2_count(description)}." if description.v2.nodes else ""
+    if serving := [keyspace for keyspace in named if keyspace.state in SERVING]:
+        text += f" These keyspaces stay active until each is retired with --keyspace: {format_names(serving)}."
     return text
 
 
-def _v2_nodes(description: Description) -> str:
+def _format_v2_count(description: Description) -> str:
     return f"{description.v2.nodes}{' or more' * description.v2.more} v2 keys and directories"
 
 
-def _time(unix_ms: int) -> str:
+def _format_time(unix_ms: int) -> str:
     return datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -5,31 +5,28 @@ import sys
 from typing import Final
 
 from kvorum.cli.commands import CommandFailed
-from kvorum.runtime.platforms import read_hidden
+from kvorum.runtime.platforms import read_without_echo
 
 EXIT_BAD_INPUT: Final = 3
 
-_UTF_8: Final = b"\xef\xbb\xbf"
-_UTF_16: Final = (b"\xff\xfe", b"\xfe\xff")
-"""Byte order marks."""
+_UTF_8_BOM: Final = b"\xef\xbb\xbf"
+_UTF_16_BOMS: Final = (b"\xff\xfe", b"\xfe\xff")
 
 
-def line() -> str:
-    """The next line of standard input with its end; empty when there is none. Raises Failed.
-
-    Bytes that are no UTF-8 become what `surrogateescape` makes of them.
-    """
-    read = sys.stdin.buffer.readline()
-    if read.startswith(_UTF_16):
+def read_line() -> str:
+    """The next line of standard input with its line ending; empty at EOF. Bytes that are not UTF-8 become surrogate
+    escapes. Raises CommandFailed for UTF-16 input."""
+    data = sys.stdin.buffer.readline()
+    if data.startswith(_UTF_16_BOMS):
         raise CommandFailed(
             "standard input is UTF-16, as some programs on Windows write it: give it as UTF-8", EXIT_BAD_INPUT
         )
-    return read.removeprefix(_UTF_8).decode("utf-8", "surrogateescape")
+    return data.removeprefix(_UTF_8_BOM).decode("utf-8", "surrogateescape")
 
 
-def ask(prompt: str) -> str:
-    """One line, without its end; empty at the end of the input."""
+def prompt_password(prompt: str) -> str:
+    """One line without its line ending; empty at EOF. A terminal does not echo it."""
     if not sys.stdin.isatty():
-        print(prompt, flush=True)  # so that what is printed next begins a line
-        return line().rstrip("\r\n")
-    return read_hidden(prompt, line).rstrip("\r\n")
+        print(prompt, flush=True)  # so that the next output starts on a new line
+        return read_line().rstrip("\r\n")
+    return read_without_echo(prompt, read_line).rstrip("\r\n")

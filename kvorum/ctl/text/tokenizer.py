@@ -5,7 +5,7 @@ from typing import Final
 
 _WORD: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|[^\s"'][^\s]*|["'])""", re.DOTALL)
 _ESCAPE: Final = re.compile(r"\\(?:x([0-9a-fA-F]{2})|([0-7]{3})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|(.?))", re.DOTALL)
-_NAMED: Final = dict(zip('abfnrtv\\"', '\a\b\f\n\r\t\v\\"', strict=True))
+_NAMED_ESCAPES: Final = dict(zip('abfnrtv\\"', '\a\b\f\n\r\t\v\\"', strict=True))
 
 BAD_QUOTES: Final = "invalid syntax"
 
@@ -18,17 +18,17 @@ def unquoted(text: str) -> str:
     if "\\" not in text:
         return text
     parts: list[bytes] = []
-    place = 0
-    for found in _ESCAPE.finditer(text):
-        parts.append(text[place : found.start()].encode("utf-8", "surrogateescape"))
-        place = found.end()
-        parts.append(_escaped(found))
-    parts.append(text[place:].encode("utf-8", "surrogateescape"))
+    offset = 0
+    for match in _ESCAPE.finditer(text):
+        parts.append(text[offset : match.start()].encode("utf-8", "surrogateescape"))
+        offset = match.end()
+        parts.append(_decode_escape(match))
+    parts.append(text[offset:].encode("utf-8", "surrogateescape"))
     return b"".join(parts).decode("utf-8", "surrogateescape")
 
 
-def _escaped(found: re.Match[str]) -> bytes:
-    hexadecimal, octal, short, long, other = found.groups()
+def _decode_escape(match: re.Match[str]) -> bytes:
+    hexadecimal, octal, short, long, other = match.groups()
     if hexadecimal:
         return bytes((int(hexadecimal, 16),))
     if octal:
@@ -40,22 +40,22 @@ def _escaped(found: re.Match[str]) -> bytes:
         if code > 0x10FFFF or 0xD800 <= code < 0xE000:
             raise ValueError(BAD_QUOTES)
         return chr(code).encode()
-    if other not in _NAMED:
+    if other not in _NAMED_ESCAPES:
         raise ValueError(BAD_QUOTES)
-    return _NAMED[other].encode()
+    return _NAMED_ESCAPES[other].encode()
 
 
-def words(line: str) -> list[str]:
+def split_words(line: str) -> list[str]:
     """Split a line into words: double-quoted with escapes, single-quoted verbatim, or separated by whitespace.
 
     Raises ValueError for an invalid escape. An unmatched opening quote is dropped.
     """
-    found = []
+    tokens = []
     for word in _WORD.findall(line):
         if word[0] == '"' and len(word) > 1:
-            found.append(unquoted(word[1:-1]))
+            tokens.append(unquoted(word[1:-1]))
         elif word[0] == "'" and len(word) > 1:
-            found.append(word[1:-1])
+            tokens.append(word[1:-1])
         elif word not in ('"', "'"):
-            found.append(word)
-    return found
+            tokens.append(word)
+    return tokens

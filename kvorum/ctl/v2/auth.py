@@ -3,17 +3,17 @@
 from typing import Any
 
 from kvorum.cli.commands import CommandFailed
-from kvorum.ctl.text.stdin import ask
-from kvorum.ctl.v2.client import Request, clean
-from kvorum.ctl.v2.responses import field, items, strings
+from kvorum.ctl.text.stdin import prompt_password
+from kvorum.ctl.v2.client import Request, normalize_key
+from kvorum.ctl.v2.responses import json_field, json_list, json_strings
 from kvorum.ctl.v2.session import Session, admin_command, write
 
 
 def _call(session: Session, method: str, path: str, body: object = None) -> Any:
-    return session.client.send(Request(method, f"/v2/auth/{path}", json=body)).checked()
+    return session.client.send(Request(method, f"/v2/auth/{path}", json=body)).json_or_raise()
 
 
-def _name(session: Session, kind: str) -> str:
+def _name_argument(session: Session, kind: str) -> str:
     if len(session.arguments) != 1 or not session.arguments[0]:
         raise CommandFailed(f"Please provide a {kind}")
     return session.arguments[0]
@@ -21,45 +21,40 @@ def _name(session: Session, kind: str) -> str:
 
 def _set_password(session: Session, name: str, password: str | None) -> None:
     client = session.client  # prompts for the caller's own password first
-    password = ask("New password: ") if password is None else password
-    client.send(Request("PUT", f"/v2/auth/users/{name}", json={"user": name, "password": password})).checked()
+    password = prompt_password("New password: ") if password is None else password
+    client.send(Request("PUT", f"/v2/auth/users/{name}", json={"user": name, "password": password})).json_or_raise()
 
 
 @admin_command
 def user_add(session: Session) -> None:
-    """Runs `user add`."""
-    name, colon, password = _name(session, "username").partition(":")
+    name, colon, password = _name_argument(session, "username").partition(":")
     _set_password(session, name, password if colon else None)
     write(f"User {name} created\n")
 
 
 @admin_command
 def user_passwd(session: Session) -> None:
-    """Runs `user passwd`."""
-    _set_password(session, _name(session, "username"), None)
+    _set_password(session, _name_argument(session, "username"), None)
     write("Password updated\n")
 
 
 @admin_command
 def user_get(session: Session) -> None:
-    """Runs `user get`."""
-    user = _call(session, "GET", f"users/{_name(session, 'username')}")
-    roles = [role if isinstance(role, str) else field(role, "role", "") for role in items(user, "roles")]
+    user = _call(session, "GET", f"users/{_name_argument(session, 'username')}")
+    roles = [role if isinstance(role, str) else json_field(role, "role", "") for role in json_list(user, "roles")]
     padding = " " * len(roles)  # as etcdctl prints it
-    write(f"User: {field(user, 'user', '')}\nRoles: {padding}{' '.join(roles)}\n")
+    write(f"User: {json_field(user, 'user', '')}\nRoles: {padding}{' '.join(roles)}\n")
 
 
 @admin_command
 def user_list(session: Session) -> None:
-    """Runs `user list`."""
-    session.exactly(0)
-    write("".join(f"{field(user, 'user', '')}\n" for user in items(_call(session, "GET", "users"), "users")))
+    session.require_arguments(0)
+    write("".join(f"{json_field(user, 'user', '')}\n" for user in json_list(_call(session, "GET", "users"), "users")))
 
 
 @admin_command
 def user_remove(session: Session) -> None:
-    """Runs `user remove`."""
-    name = _name(session, "username")
+    name = _name_argument(session, "username")
     _call(session, "DELETE", f"users/{name}")
     write(f"User {name} removed\n")
 
@@ -67,45 +62,41 @@ def user_remove(session: Session) -> None:
 @admin_command
 def user_change(session: Session) -> None:
     """Runs `user grant` and `user revoke`."""
-    if not session.given["roles"]:
+    if not session.flags["roles"]:
         raise CommandFailed("No roles specified; please use `--roles`")
-    name = _name(session, "username")
-    _call(session, "PUT", f"users/{name}", {"user": name, session.name: session.given["roles"]})
+    name = _name_argument(session, "username")
+    _call(session, "PUT", f"users/{name}", {"user": name, session.name: session.flags["roles"]})
     write(f"User {name} updated\n")
 
 
 @admin_command
 def role_add(session: Session) -> None:
-    """Runs `role add`."""
-    name = _name(session, "role name")
+    name = _name_argument(session, "role name")
     response = session.client.send(Request("PUT", f"/v2/auth/roles/{name}", json={"role": name}))
     if response.status == 409 or (response.status == 403 and name == "root"):
         raise CommandFailed(f"Role {name} already exists")
-    response.checked()
+    response.json_or_raise()
     write(f"Role {name} created\n")
 
 
 @admin_command
 def role_get(session: Session) -> None:
-    """Runs `role get`."""
-    role = _call(session, "GET", f"roles/{_name(session, 'role name')}")
-    permissions = field(field(role, "permissions", dict[str, Any]()), "kv", dict[str, Any]())
-    write(f"Role: {field(role, 'role', '')}\n")
+    role = _call(session, "GET", f"roles/{_name_argument(session, 'role name')}")
+    permissions = json_field(json_field(role, "permissions", dict[str, Any]()), "kv", dict[str, Any]())
+    write(f"Role: {json_field(role, 'role', '')}\n")
     for access in ("read", "write"):
-        write(f"KV {access.title()}:\n" + "".join(f"\t{path}\n" for path in strings(permissions, access)))
+        write(f"KV {access.title()}:\n" + "".join(f"\t{path}\n" for path in json_strings(permissions, access)))
 
 
 @admin_command
 def role_list(session: Session) -> None:
-    """Runs `role list`."""
-    session.exactly(0)
-    write("".join(f"{field(role, 'role', '')}\n" for role in items(_call(session, "GET", "roles"), "roles")))
+    session.require_arguments(0)
+    write("".join(f"{json_field(role, 'role', '')}\n" for role in json_list(_call(session, "GET", "roles"), "roles")))
 
 
 @admin_command
 def role_remove(session: Session) -> None:
-    """Runs `role remove`."""
-    name = _name(session, "role name")
+    name = _name_argument(session, "role name")
     _call(session, "DELETE", f"roles/{name}")
     write(f"Role {name} removed\n")
 
@@ -113,15 +104,15 @@ def role_remove(session: Session) -> None:
 @admin_command
 def role_change(session: Session) -> None:
     """Runs `role grant` and `role revoke`."""
-    given, path = session.given, session.given["path"]
+    flags, path = session.flags, session.flags["path"]
     if not path:
         raise CommandFailed("No path specified; please use `--path`")
-    if clean(path) != path:
-        raise CommandFailed(f"Not canonical path; please use `--path={clean(path)}`")
-    if given["read"] + given["write"] + given["readwrite"] != 1:
+    if normalize_key(path) != path:
+        raise CommandFailed(f"Not canonical path; please use `--path={normalize_key(path)}`")
+    if flags["read"] + flags["write"] + flags["readwrite"] != 1:
         raise CommandFailed("Please specify exactly one of --read, --write or --readwrite")
-    name = _name(session, "role name")
-    permissions = {access: [path] for access in ("read", "write") if given[access] or given["readwrite"]}
+    name = _name_argument(session, "role name")
+    permissions = {access: [path] for access in ("read", "write") if flags[access] or flags["readwrite"]}
     _call(session, "PUT", f"roles/{name}", {"role": name, session.name: {"kv": permissions}})
     write(f"Role {name} updated\n")
 
@@ -129,6 +120,6 @@ def role_change(session: Session) -> None:
 @admin_command
 def switch(session: Session) -> None:
     """Runs `auth enable` and `auth disable`."""
-    session.exactly(0)
+    session.require_arguments(0)
     _call(session, "PUT" if session.name == "enable" else "DELETE", "enable")
     write(f"Authentication {session.name.title()}d\n")

@@ -15,10 +15,10 @@ from urllib.parse import quote, urlencode
 
 import orjson
 
-from kvorum.cli.commands import reason
+from kvorum.cli.commands import format_os_error
 from kvorum.cli.quoting import quoted
 from kvorum.client.transport.endpoints import parse_endpoint
-from kvorum.ctl.settings import TIME_OUT, Tls, User
+from kvorum.ctl.settings import TIMEOUT_TEXT, Tls, User
 from kvorum.ctl.v2.responses import Event, Response, V2Error
 from kvorum.limits import V2_ANY_STATE_HEADER
 from kvorum.net.tcp_keepalive import enable_keepalive
@@ -37,12 +37,12 @@ Fields = Mapping[str, str | bytes | int]
 class Unavailable(V2Error):
     """No endpoint served the request. `reasons` has one entry per attempt."""
 
-    def __init__(self, failures: Sequence[_Failed], *, timed_out: bool, maybe_applied: bool) -> None:
+    def __init__(self, failures: Sequence[_AttemptFailed], *, timed_out: bool, maybe_applied: bool) -> None:
         reasons = [str(failure) for failure in failures]
         numbered = [f"error #{number}: {text}\n" for number, text in enumerate(reasons)]
         text = "; ".join(["client: etcd cluster is unavailable or misconfigured", *numbered]) + "\n" + "".join(numbered)
-        super().__init__(TIME_OUT if timed_out else text)
-        self.reasons = reasons or [TIME_OUT]
+        super().__init__(TIMEOUT_TEXT if timed_out else text)
+        self.reasons = reasons or [TIMEOUT_TEXT]
         self.was_rejected = not timed_out and any(failure.was_rejected for failure in failures)
         self.hint = MAYBE_APPLIED if maybe_applied else ""
 
@@ -56,20 +56,20 @@ class Endpoint(NamedTuple):
     base: str = ""
 
 
-def endpoint(text: str, secure: bool = False) -> Endpoint:
+def parse_url_endpoint(text: str, secure: bool = False) -> Endpoint:
     """Parses a client URL. `secure` decides for one without a scheme. Raises ValueError."""
     if text.startswith(("unix:", "unixs:")):
         parsed = parse_endpoint(text)
         return Endpoint(text, parsed.address, secure if parsed.secure is None else parsed.secure)
-    scheme, mark, rest = text.rpartition("://")
+    scheme, separator, rest = text.rpartition("://")
     host, slash, base = rest.partition("/")
     if "@" in host:
         raise ValueError("an endpoint cannot contain a user or password: use the flags for them")
-    if mark and split_host_port(host) is None:
+    if separator and split_host_port(host) is None:
         host += ":443" if scheme == "https" else ":80"
-    parsed = parse_endpoint(scheme + mark + host)
+    parsed = parse_endpoint(scheme + separator + host)
     secure = secure if parsed.secure is None else parsed.secure
-    url = text.rstrip("/") if mark else f"{'https' if secure else 'http'}://{parsed.address}{slash}{base}"
+    url = text.rstrip("/") if separator else f"{'https' if secure else 'http'}://{parsed.address}{slash}{base}"
     return Endpoint(url, parsed.address, secure, quote((slash + base).rstrip("/"), safe="/%"))
 
 
@@ -80,7 +80,7 @@ def tls_context(tls: Tls | None) -> ssl.SSLContext:
     return client_context(ca=ca, certificate=certificate, key=key, verify=tls is None or tls.verify, alpn=["http/1.1"])
 
 
-def clean(key: str) -> str:
+def normalize_key(key: str) -> str:
     """The absolute form of a key, which cannot leave /v2/keys. A final slash stays, since permissions match it."""
     path = posixpath.normpath("/" + key.lstrip("/"))
     return path + "/" if key.endswith("/") and path != "/" else path
@@ -112,20 +112,20 @@ class Request(NamedTuple):
 
 def keys_request(method: str, key: str, query: Fields | None = None, form: Fields | None = None) -> Request:
     """A request to /v2/keys."""
-    return Request(method, "/v2/keys" + clean(key), query, form)
+    return Request(method, "/v2/keys" + normalize_key(key), query, form)
 
 
-class Access(NamedTuple):
+class ClientSettings(NamedTuple):
     """A client's settings. Timeouts are in seconds, and None is unlimited."""
 
     endpoints: tuple[Endpoint, ...]
     context: Callable[[], ssl.SSLContext]
     user: User | None = None
-    connect_s: float | None = None
-    headers_s: float | None = None
-    """Applies to one endpoint, and `total_s` to a request over all endpoints. A watch has no total timeout, and
+    connect_timeout_s: float | None = None
+    header_timeout_s: float | None = None
+    """Applies to one endpoint, and `total_timeout_s` to a request over all endpoints. A watch has no total timeout, and
     one for its headers only if there is another endpoint: etcd's proxy holds them back until the event."""
-    total_s: float | None = None
+    total_timeout_s: float | None = None
     server_name: str = ""
     response_bytes: int = RESPONSE_BYTES
     trace: Callable[[str], None] | None = None
@@ -133,7 +133,7 @@ class Access(NamedTuple):
     """Also reach the keys of a kvorum cluster that is frozen, retired or a replica."""
 
 
-class _Failed(Exception):
+class _AttemptFailed(Exception):
     """One attempt failed. `was_rejected` means a TLS or server error, as opposed to no connection or response."""
 
     def __init__(self, text: str, *, was_sent: bool, was_rejected: bool = False) -> None:
@@ -149,21 +149,21 @@ class Client:
     which leaves the write in doubt, so this is only for callers that do not pause.
     """
 
-    def __init__(self, access: Access, *, reuse: bool = False) -> None:
-        self.access = access
-        self.endpoints = list(access.endpoints)
+    def __init__(self, settings: ClientSettings, *, reuse: bool = False) -> None:
+        self.settings = settings
+        self.endpoints = list(settings.endpoints)
         self._reuse = reuse
-        self._open: tuple[http.client.HTTPConnection, socket.socket] | None = None
-        self._headers = {V2_ANY_STATE_HEADER: "true"} if access.any_state else {}
-        if access.user is not None:
-            credentials = ":".join(access.user).encode("utf-8", "surrogateescape")
+        self._connection: tuple[http.client.HTTPConnection, socket.socket] | None = None
+        self._headers = {V2_ANY_STATE_HEADER: "true"} if settings.any_state else {}
+        if settings.user is not None:
+            credentials = ":".join(settings.user).encode("utf-8", "surrogateescape")
             self._headers["Authorization"] = f"Basic {b64encode(credentials).decode()}"
 
     def close(self) -> None:
-        if self._open is not None:
-            for part in self._open:
+        if self._connection is not None:
+            for part in self._connection:
                 part.close()
-            self._open = None
+            self._connection = None
 
     def keys(self, method: str, key: str, query: Fields | None = None, form: Fields | None = None) -> Event:
         """Sends a request to /v2/keys. Raises V2Error."""
@@ -177,12 +177,12 @@ class Client:
         `on_waiting` makes it a watch, and gets X-Etcd-Index when the headers arrive. The body is empty if the watch
         ends or breaks after that.
         """
-        total_s = None if on_waiting else self.access.total_s
-        deadline = None if total_s is None else time.monotonic() + total_s
-        failures: list[_Failed] = []
-        in_doubt = False
+        total_timeout_s = None if on_waiting else self.settings.total_timeout_s
+        deadline = None if total_timeout_s is None else time.monotonic() + total_timeout_s
+        failures: list[_AttemptFailed] = []
+        maybe_applied = False
         for _ in range(len(self.endpoints)):
-            if in_doubt or _has_passed(deadline):
+            if maybe_applied or _has_passed(deadline):
                 break
             try:
                 response = self._attempt(self.endpoints[0], request, deadline, on_waiting)
@@ -190,89 +190,95 @@ class Client:
                     return response
                 text = _server_error(self.endpoints[0], response)  # 501 is from a read-only proxy
                 was_sent = response.status != 501 and b'"cause":"kvorum: request not applied' not in response.body
-                raise _Failed(text, was_sent=was_sent, was_rejected=True)
-            except _Failed as error:
+                raise _AttemptFailed(text, was_sent=was_sent, was_rejected=True)
+            except _AttemptFailed as error:
                 failures.append(error)
-                in_doubt = error.was_sent and request.method != "GET"
+                maybe_applied = error.was_sent and request.method != "GET"
                 self.close()
                 self.endpoints.append(self.endpoints.pop(0))
-        raise Unavailable(failures, timed_out=_has_passed(deadline), maybe_applied=in_doubt)
+        raise Unavailable(failures, timed_out=_has_passed(deadline), maybe_applied=maybe_applied)
 
     def _attempt(
-        self, at: Endpoint, request: Request, deadline: float | None, on_waiting: Callable[[int], None] | None
+        self, endpoint: Endpoint, request: Request, deadline: float | None, on_waiting: Callable[[int], None] | None
     ) -> Response:
-        body, headers, access = request.body, dict(self._headers), self.access
+        body, headers, settings = request.body, dict(self._headers), self.settings
         if body is not None:
             headers["Content-Type"] = "application/" + ("json" if request.form is None else "x-www-form-urlencoded")
-        if access.trace is not None:  # without JSON bodies, which hold passwords
+        if settings.trace is not None:  # without JSON bodies, which hold passwords
             data = f" -d {quoted(body)}" if body and request.form else ""
-            access.trace(f"cURL Command: curl -X {request.method} {at.url}{request.target}{data}")
+            settings.trace(f"cURL Command: curl -X {request.method} {endpoint.url}{request.target}{data}")
         try:
-            connection, sock = self._open = self._open or self._connect(at, _left_s(deadline, access.connect_s))
+            connection, sock = self._connection = self._connection or self._connect(
+                endpoint, _remaining_s(deadline, settings.connect_timeout_s)
+            )
         except ssl.SSLError as error:
-            raise _Failed(_tls_error(at, error), was_sent=False, was_rejected=True) from None
+            raise _AttemptFailed(_tls_error(endpoint, error), was_sent=False, was_rejected=True) from None
         except (OSError, UnicodeError) as error:
-            text = reason(error) if isinstance(error, OSError) else str(error)
+            text = format_os_error(error) if isinstance(error, OSError) else str(error)
             step = "connect: " * isinstance(error, ConnectionRefusedError)
-            network = "dial " if at.address.startswith("unix:") else "dial tcp "
-            raise _Failed(f"{network}{at.address}: {step}{text}", was_sent=False) from None
+            network = "dial " if endpoint.address.startswith("unix:") else "dial tcp "
+            raise _AttemptFailed(f"{network}{endpoint.address}: {step}{text}", was_sent=False) from None
         is_waiting = is_reusable = False
         try:
-            waits_for_ever = on_waiting and len(self.endpoints) == 1
-            sock.settimeout(None if waits_for_ever else _left_s(deadline, access.headers_s))
-            is_open = _send(connection, request.method, at.base + request.target, body, headers)
+            has_no_timeout = on_waiting and len(self.endpoints) == 1
+            sock.settimeout(None if has_no_timeout else _remaining_s(deadline, settings.header_timeout_s))
+            is_open = _send(connection, request.method, endpoint.base + request.target, body, headers)
             with connection.getresponse() as http_response:
                 status, index = http_response.status, int(http_response.getheader("X-Etcd-Index", "0"))
                 cluster_id = http_response.getheader("X-Etcd-Cluster-Id", "")
                 if on_waiting is not None and status == 200:
                     is_waiting = True
                     on_waiting(index)
-                content = self._read(http_response, sock, deadline, None if on_waiting else access.headers_s)
+                content = self._read_body(
+                    http_response, sock, deadline, None if on_waiting else settings.header_timeout_s
+                )
                 is_reusable = self._reuse and is_open and not http_response.will_close
             return Response(status, content, index, cluster_id)
         except (OSError, ValueError, http.client.HTTPException) as error:
             if is_waiting:
                 return Response(200, b"")
             if isinstance(error, ssl.SSLError):
-                raise _Failed(_tls_error(at, error), was_sent=True, was_rejected=True) from None
+                raise _AttemptFailed(_tls_error(endpoint, error), was_sent=True, was_rejected=True) from None
             if isinstance(error, TimeoutError):
-                raise _Failed(f"client: endpoint {at.url} exceeded header timeout", was_sent=True) from None
-            raise _Failed(
-                f"{at.url}: {reason(error) if isinstance(error, OSError) else error!s}", was_sent=True
+                raise _AttemptFailed(
+                    f"client: endpoint {endpoint.url} exceeded header timeout", was_sent=True
+                ) from None
+            raise _AttemptFailed(
+                f"{endpoint.url}: {format_os_error(error) if isinstance(error, OSError) else error!s}", was_sent=True
             ) from None
         finally:
             if not is_reusable:
                 self.close()
 
-    def _read(
+    def _read_body(
         self, response: http.client.HTTPResponse, sock: socket.socket, deadline: float | None, idle_s: float | None
     ) -> bytes:
         content = bytearray()
         while not response.isclosed():
-            sock.settimeout(_left_s(deadline, idle_s if deadline is None else None))
+            sock.settimeout(_remaining_s(deadline, idle_s if deadline is None else None))
             if not (piece := response.read1(1 << 20)):
                 break
             content += piece
-            if len(content) > self.access.response_bytes:
-                raise V2Error(f"client: the response is larger than {self.access.response_bytes} bytes")
+            if len(content) > self.settings.response_bytes:
+                raise V2Error(f"client: the response is larger than {self.settings.response_bytes} bytes")
         if response.length:
             raise ConnectionError("unexpected EOF")
         return bytes(content)
 
-    def _connect(self, at: Endpoint, timeout_s: float | None) -> tuple[http.client.HTTPConnection, socket.socket]:
+    def _connect(self, endpoint: Endpoint, timeout_s: float | None) -> tuple[http.client.HTTPConnection, socket.socket]:
         """Nothing of a request has been sent if this fails."""
-        is_unix = at.address.startswith("unix:")
-        host, port = (None if is_unix else split_host_port(at.address)) or ("localhost", "80")
+        is_unix = endpoint.address.startswith("unix:")
+        host, port = (None if is_unix else split_host_port(endpoint.address)) or ("localhost", "80")
         sock = socket.socket(unix_family()) if is_unix else socket.create_connection((host, int(port)), timeout_s)
         try:
             sock.settimeout(timeout_s)
             if is_unix:
-                sock.connect(at.address.removeprefix("unix:"))
+                sock.connect(endpoint.address.removeprefix("unix:"))
             else:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 enable_keepalive(sock)  # a watch has no other sign of life
-            if at.secure:
-                sock = self.access.context().wrap_socket(sock, server_hostname=self.access.server_name or host)
+            if endpoint.secure:
+                sock = self.settings.context().wrap_socket(sock, server_hostname=self.settings.server_name or host)
             connection = http.client.HTTPConnection(host, int(port))
         except BaseException:
             sock.close()
@@ -296,22 +302,22 @@ def _has_passed(deadline: float | None) -> bool:
     return deadline is not None and time.monotonic() >= deadline
 
 
-def _left_s(deadline: float | None, most_s: float | None) -> float | None:
+def _remaining_s(deadline: float | None, max_s: float | None) -> float | None:
     """Raises TimeoutError after the deadline."""
     if deadline is None:
-        return most_s
-    if (left_s := deadline - time.monotonic()) <= 0:
+        return max_s
+    if (remaining_s := deadline - time.monotonic()) <= 0:
         raise TimeoutError("timed out")
-    return left_s if most_s is None else min(left_s, most_s)
+    return remaining_s if max_s is None else min(remaining_s, max_s)
 
 
-def _tls_error(at: Endpoint, error: ssl.SSLError) -> str:
+def _tls_error(endpoint: Endpoint, error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"{at.url}: tls: certificate verify failed: {error.verify_message}"
-    return f"{at.url}: tls: {(getattr(error, 'reason', None) or str(error)).lower().replace('_', ' ')}"
+        return f"{endpoint.url}: tls: certificate verify failed: {error.verify_message}"
+    return f"{endpoint.url}: tls: {(getattr(error, 'reason', None) or str(error)).lower().replace('_', ' ')}"
 
 
-def _server_error(at: Endpoint, response: Response) -> str:
+def _server_error(endpoint: Endpoint, response: Response) -> str:
     """etcdctl reports every 500 as a missing leader, which hides such causes as a full database."""
     try:
         data = response.json()
@@ -319,4 +325,4 @@ def _server_error(at: Endpoint, response: Response) -> str:
     except V2Error:
         cause = None
     name = http.client.responses.get(response.status, response.status)
-    return f"client: etcd member {at.url} returns server error [{name}]" + (f": {cause}" if cause else "")
+    return f"client: etcd member {endpoint.url} returns server error [{name}]" + (f": {cause}" if cause else "")

@@ -10,7 +10,7 @@ DEFAULT_ENDPOINTS: Final = "http://127.0.0.1:2379,http://127.0.0.1:4001"
 
 ALIASES: Final = {"rw": "readwrite"}
 
-GLOBAL: Final = (
+GLOBAL_FLAGS: Final = (
     text("endpoints", "Comma-separated client URLs of the cluster.", DEFAULT_ENDPOINTS),
     text("endpoint", "Deprecated name of --endpoints."),
     text("peers", "Deprecated name of --endpoints.", short="C"),
@@ -29,40 +29,40 @@ GLOBAL: Final = (
 )
 
 _TTL: Final = Flag("ttl", UINT, 0, "TTL in seconds; 0 means no expiry.")
-_READ: Final = (
+_READ_FLAGS: Final = (
     switch("sort", "Sort the children by name."),
     switch("quorum", "Make the read linearizable.", short="q"),
 )
-_WATCH: Final = (
+_WATCH_FLAGS: Final = (
     switch("recursive", "Also watch all keys below KEY.", short="r"),
     Flag("after-index", UINT, 0, "Start with the first event after this index; 0 means new events only."),
 )
 _ROLES: Final = Flag("roles", REPEATED, (), "Name of a role; repeat the flag for several.")
-_PERMISSION: Final = (
+_PERMISSION_FLAGS: Final = (
     text("path", "Key of the permission, or a prefix followed by *."),
     switch("read", "Select the read permission."),
     switch("write", "Select the write permission."),
     switch("readwrite", "Select both permissions; also --rw."),
 )
-_VALUE: Final = "If VALUE is omitted, it is read from standard input."
+_VALUE_HELP: Final = "If VALUE is omitted, it is read from standard input."
 
 
-def _command(function: str, name: str, help: str, arguments: str = "", *flags: Flag, more: str = "") -> Command:
-    return Command(name, help, f"kvorum.ctl.v2.{function}", arguments, flags, more=more)
+def _command(function: str, name: str, help: str, arguments: str = "", *flags: Flag, long_help: str = "") -> Command:
+    return Command(name, help, f"kvorum.ctl.v2.{function}", arguments, flags, long_help=long_help)
 
 
 ROOT: Final = Command(
     "kvorumctl",
     "A command-line client for the v2 API (ETCDCTL_API=2). The members need --enable-v2.",
-    flags=GLOBAL,
+    flags=GLOBAL_FLAGS,
     commands=(
-        _command("keys:get", "get", "Read a key.", "KEY", *_READ),
+        _command("keys:get", "get", "Read a key.", "KEY", *_READ_FLAGS),
         _command(
             "keys:ls",
             "ls",
             "List a directory.",
             "[KEY]",
-            *_READ,
+            *_READ_FLAGS,
             switch("recursive", "Also list all subdirectories.", short="r"),
             switch("p", "Append a slash to directories.", short="p"),
         ),
@@ -74,7 +74,7 @@ ROOT: Final = Command(
             _TTL,
             text("swap-with-value", "Write only if the key has this value."),
             Flag("swap-with-index", UINT, 0, "Write only if the key has this modified index."),
-            more=_VALUE,
+            long_help=_VALUE_HELP,
         ),
         _command(
             "keys:mk",
@@ -83,9 +83,11 @@ ROOT: Final = Command(
             "KEY [VALUE]",
             _TTL,
             switch("in-order", "Create an in-order key in the directory KEY."),
-            more=_VALUE,
+            long_help=_VALUE_HELP,
         ),
-        _command("keys:update", "update", "Write a key that already exists.", "KEY [VALUE]", _TTL, more=_VALUE),
+        _command(
+            "keys:update", "update", "Write a key that already exists.", "KEY [VALUE]", _TTL, long_help=_VALUE_HELP
+        ),
         _command(
             "keys:rm",
             "rm",
@@ -105,7 +107,7 @@ ROOT: Final = Command(
             "watch",
             "Wait for a change of a key, and print it.",
             "KEY",
-            *_WATCH,
+            *_WATCH_FLAGS,
             switch("forever", "Print every change until interrupted.", short="f"),
         ),
         _command(
@@ -113,8 +115,8 @@ ROOT: Final = Command(
             "exec-watch",
             "Start a program for every change of a key.",
             "KEY -- PROGRAM [ARGUMENT…]",
-            *_WATCH,
-            more="The program gets ETCD_WATCH_ACTION, ETCD_WATCH_KEY, ETCD_WATCH_VALUE and ETCD_WATCH_MODIFIED_INDEX.",
+            *_WATCH_FLAGS,
+            long_help="The program gets ETCD_WATCH_ACTION, ETCD_WATCH_KEY, ETCD_WATCH_VALUE and ETCD_WATCH_MODIFIED_INDEX.",
         ),
         _command(
             "members:cluster_health",
@@ -154,8 +156,8 @@ ROOT: Final = Command(
                 _command("auth:role_get", "get", "Print a role's permissions.", "NAME"),
                 _command("auth:role_list", "list", "List the roles."),
                 _command("auth:role_remove", "remove", "Delete a role.", "NAME"),
-                _command("auth:role_change", "grant", "Grant a permission to a role.", "NAME", *_PERMISSION),
-                _command("auth:role_change", "revoke", "Revoke a permission from a role.", "NAME", *_PERMISSION),
+                _command("auth:role_change", "grant", "Grant a permission to a role.", "NAME", *_PERMISSION_FLAGS),
+                _command("auth:role_change", "revoke", "Revoke a permission from a role.", "NAME", *_PERMISSION_FLAGS),
             ),
         ),
         Command(

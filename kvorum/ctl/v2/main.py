@@ -13,7 +13,7 @@ from kvorum.cli.commands import (
     CommandFailed,
     Invocation,
     UnknownCommand,
-    handler,
+    load_handler,
 )
 from kvorum.cli.flags import BadFlag
 from kvorum.ctl.v2.commands import ALIASES
@@ -28,38 +28,37 @@ def run(root: Command, words: Sequence[str]) -> int:
 
         return complete(root, words[1:])
     try:
-        call, wants_help = go_flags.read(root, words, ALIASES)
-        if call.given["version"]:
+        invocation, wants_help = go_flags.parse_command_line(root, words, ALIASES)
+        if invocation.flags["version"]:
             print(f"{root.name} version: {__version__}\nAPI version: 2")
-        elif wants_help or not call.command.run:
-            print(_page(call.path), end="")
+        elif wants_help or not invocation.command.run:
+            print(_help_page(invocation.path), end="")
         else:
-            return handler(call.command)(call) or 0
+            return load_handler(invocation.command)(invocation) or 0
     except UnknownCommand as error:
-        return _say(f"No help topic for '{error}'\nThe v3 commands need ETCDCTL_API=3.", EXIT_UNKNOWN_COMMAND)
+        return _print_error(f"No help topic for '{error}'\nThe v3 commands need ETCDCTL_API=3.", EXIT_UNKNOWN_COMMAND)
     except BadFlag as error:
-        return _say(f"{error}\nRun '{root.name} --help' for usage.", EXIT_FAILED)
+        return _print_error(f"{error}\nRun '{root.name} --help' for usage.", EXIT_FAILED)
     except CommandFailed as error:
-        return _say(f"{error.text}\n{error.hint}" if error.hint else error.text, error.code)
+        return _print_error(f"{error.text}\n{error.hint}" if error.hint else error.text, error.code)
     return 0
 
 
-def _page(path: Sequence[Command]) -> str:
+def _help_page(path: Sequence[Command]) -> str:
     command = path[-1]
-    parts = [f"{text}\n" for text in (command.help, command.more) if text] + [help.usage(path)]
+    parts = [f"{text}\n" for text in (command.help, command.long_help) if text] + [help.usage(path)]
     if len(path) == 1:
-        parts.append(f"Global flags, which go before the command:\n{help.options(command.flags)}")
+        parts.append(f"Global flags, which go before the command:\n{help.format_flags(command.flags)}")
     return "\n".join(parts)
 
 
-def _say(text: str, code: int) -> int:
+def _print_error(text: str, code: int) -> int:
     sys.stdout.flush()
     print(text, file=sys.stderr, flush=True)
     return code
 
 
-def backup(_call: Invocation) -> NoReturn:
-    """Runs `backup`."""
+def backup(_invocation: Invocation) -> NoReturn:
     raise CommandFailed(
         "Error:  backup is not supported, because kvorum's snapshots include the v2 keys and users",
         hint="Use `ETCDCTL_API=3 kvorumctl snapshot save FILE`, and `kvorumutl snapshot restore FILE`.",

@@ -6,31 +6,35 @@ from kvorum.cli.go_json import dumps
 from kvorum.ctl.v2.responses import Event, Node
 
 
-def shown(event: Event, format: str) -> str:
+def format_event(event: Event, format: str) -> str:
     """An event in the format simple, extended or json."""
     action, node, previous, index = event
     if format == "json":
-        return dumps({"action": action, "node": _json(node), "prevNode": previous and _json(previous)}) + "\n"
-    before = "" if previous is None else f"PrevNode.Value: {previous.value}\n"
+        return dumps({"action": action, "node": _node_json(node), "prevNode": previous and _node_json(previous)}) + "\n"
+    previous_line = "" if previous is None else f"PrevNode.Value: {previous.value}\n"
     if format == "simple":
-        return before if action == "delete" else f"{node.value}\n"
+        return previous_line if action == "delete" else f"{node.value}\n"
     head = f"Key: {node.key}\nCreated-Index: {node.created_index}\nModified-Index: {node.modified_index}\n"
-    return f"{head}{before}TTL: {node.ttl}\nIndex: {index}\n" + ("" if action == "delete" else f"\n{node.value}\n")
+    return f"{head}{previous_line}TTL: {node.ttl}\nIndex: {index}\n" + (
+        "" if action == "delete" else f"\n{node.value}\n"
+    )
 
 
-def _json(node: Node) -> dict[str, Any]:
+def _node_json(node: Node) -> dict[str, Any]:
     optional = {"expiration": node.expiration, "ttl": node.ttl}
     return {
         "key": node.key,
         **({"dir": True} if node.is_dir else {}),
         "value": node.value,
-        "nodes": list(map(_json, node.nodes)) or None,
+        "nodes": list(map(_node_json, node.nodes)) or None,
         "createdIndex": node.created_index,
         "modifiedIndex": node.modified_index,
         **{name: value for name, value in optional.items() if value},
     }
 
 
-def listing(node: Node, *, slashes: bool) -> str:
+def format_listing(node: Node, *, slashes: bool) -> str:
     """The paths below a directory, or the path of a key."""
-    return "".join(f"{one.key}{'/' * (slashes and one.is_dir)}\n" for one in (node.below() if node.is_dir else [node]))
+    return "".join(
+        f"{child.key}{'/' * (slashes and child.is_dir)}\n" for child in (node.descendants() if node.is_dir else [node])
+    )

@@ -38,14 +38,14 @@ class KeysError(V2Error):
     """An error of /v2/keys."""
 
     def __init__(self, data: Any) -> None:
-        self.code, self.index = field(data, "errorCode", 0), field(data, "index", 0)
-        self.cause = field(data, "cause", "")
+        self.code, self.index = json_field(data, "errorCode", 0), json_field(data, "index", 0)
+        self.cause = json_field(data, "cause", "")
         if not self.code:  # an error of the other routes, or of a proxy
-            raise V2Error(field(data, "message", "") or InvalidResponse())
-        super().__init__(f"{self.code}: {field(data, 'message', '')} ({self.cause}) [{self.index}]")
+            raise V2Error(json_field(data, "message", "") or InvalidResponse())
+        super().__init__(f"{self.code}: {json_field(data, 'message', '')} ({self.cause}) [{self.index}]")
 
 
-def field(data: Any, name: str, default: T) -> T:
+def json_field(data: Any, name: str, default: T) -> T:
     """A member of a JSON object, which must have the type of its default. Raises InvalidResponse."""
     if not isinstance(data, dict):
         raise InvalidResponse
@@ -57,17 +57,15 @@ def field(data: Any, name: str, default: T) -> T:
     return value
 
 
-def items(data: Any, name: str) -> list[Any]:
-    """A member that is a list."""
-    return field(data, name, list[Any]())
+def json_list(data: Any, name: str) -> list[Any]:
+    return json_field(data, name, list[Any]())
 
 
-def strings(data: Any, name: str) -> list[str]:
-    """A member that is a list of strings."""
-    found = items(data, name)
-    if not all(isinstance(item, str) for item in found):
+def json_strings(data: Any, name: str) -> list[str]:
+    values = json_list(data, name)
+    if not all(isinstance(item, str) for item in values):
         raise InvalidResponse
-    return found
+    return values
 
 
 class Node(NamedTuple):
@@ -82,24 +80,24 @@ class Node(NamedTuple):
     ttl: int = 0
     nodes: tuple[Node, ...] = ()
 
-    def below(self) -> Iterator[Node]:
+    def descendants(self) -> Iterator[Node]:
         """The listed descendants, each before its children."""
-        waiting = list(reversed(self.nodes))
-        while waiting:
-            yield (node := waiting.pop())
-            waiting += reversed(node.nodes)
+        stack = list(reversed(self.nodes))
+        while stack:
+            yield (node := stack.pop())
+            stack += reversed(node.nodes)
 
 
-def _node(data: Any) -> Node:
+def _parse_node(data: Any) -> Node:
     return Node(
-        field(data, "key", ""),
-        field(data, "value", ""),
-        field(data, "dir", False),
-        field(data, "createdIndex", 0),
-        field(data, "modifiedIndex", 0),
-        field(data, "expiration", ""),
-        field(data, "ttl", 0),
-        tuple(map(_node, items(data, "nodes"))),
+        json_field(data, "key", ""),
+        json_field(data, "value", ""),
+        json_field(data, "dir", False),
+        json_field(data, "createdIndex", 0),
+        json_field(data, "modifiedIndex", 0),
+        json_field(data, "expiration", ""),
+        json_field(data, "ttl", 0),
+        tuple(map(_parse_node, json_list(data, "nodes"))),
     )
 
 
@@ -132,17 +130,20 @@ class Response(NamedTuple):
         data = self.json()
         if self.status not in (200, 201):
             raise KeysError(data)
-        action, previous = field(data, "action", ""), data.get("prevNode")
+        action, previous = json_field(data, "action", ""), data.get("prevNode")
         try:
             return Event(
-                action, _node(data.get("node")), None if previous is None else _node(previous), self.etcd_index
+                action,
+                _parse_node(data.get("node")),
+                None if previous is None else _parse_node(previous),
+                self.etcd_index,
             )
         except RecursionError:
             raise V2Error("client: the directories are nested too deeply") from None
 
-    def checked(self) -> Any:
+    def json_or_raise(self) -> Any:
         """Decodes a response of the other routes; None if it is empty. Raises V2Error."""
         data = self.json() if self.body else None
         if not 200 <= self.status < 300:
-            raise V2Error(field(data or {}, "message", "") or f"unexpected status code {self.status}")
+            raise V2Error(json_field(data or {}, "message", "") or f"unexpected status code {self.status}")
         return data

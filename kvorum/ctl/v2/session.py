@@ -8,27 +8,27 @@ from collections.abc import Callable, Mapping
 from functools import cache, cached_property, partial
 from typing import Final, NamedTuple
 
-from kvorum.cli.commands import EXIT_FAILED, CommandFailed, Invocation, reason
+from kvorum.cli.commands import EXIT_FAILED, CommandFailed, Invocation, format_os_error
 from kvorum.cli.flags import ParsedFlags
 from kvorum.ctl.settings import PREFIXES, Tls, User
-from kvorum.ctl.text.stdin import ask
-from kvorum.ctl.v2.client import Access, Client, Endpoint, Request, Unavailable, endpoint, tls_context
+from kvorum.ctl.text.stdin import prompt_password
+from kvorum.ctl.v2.client import Client, ClientSettings, Endpoint, Request, Unavailable, parse_url_endpoint, tls_context
 from kvorum.ctl.v2.commands import DEFAULT_ENDPOINTS, FORMATS
-from kvorum.ctl.v2.responses import V2Error, field, items, strings
+from kvorum.ctl.v2.responses import V2Error, json_field, json_list, json_strings
 
 EXIT_NO_CONNECTION: Final = 2
 EXIT_SERVER_ERROR: Final = 4
 
-PREFIX: Final = "Error:  "
+ERROR_PREFIX: Final = "Error:  "
 """The v2 etcdctl prints this before errors of keys and connections, but not before the others."""
 
 _ENDPOINT_FLAGS: Final = ("endpoints", "endpoint", "peers")
 
 
-def setting(given: ParsedFlags, environment: Mapping[str, str], *names: str) -> str:
+def flag_or_env(parsed: ParsedFlags, environment: Mapping[str, str], *names: str) -> str:
     """The first of these flags that is set, or else the first of their variables; empty if there is none."""
-    if flags := [given[name] for name in names if name in given.changed]:
-        return next(filter(None, flags), "")
+    if values := [parsed[name] for name in names if name in parsed.changed]:
+        return next(filter(None, values), "")
     variables = [prefix + name.upper().replace("-", "_") for prefix in PREFIXES for name in names]
     return next(filter(None, map(environment.get, variables)), "")
 
@@ -42,28 +42,33 @@ class Member(NamedTuple):
     client_urls: list[str]
 
 
-def members(client: Client) -> list[Member]:
+def list_members(client: Client) -> list[Member]:
     """Raises V2Error."""
     return [
-        Member(field(one, "id", ""), field(one, "name", ""), strings(one, "peerURLs"), strings(one, "clientURLs"))
-        for one in items(client.send(Request("GET", "/v2/members")).checked(), "members")
+        Member(
+            json_field(item, "id", ""),
+            json_field(item, "name", ""),
+            json_strings(item, "peerURLs"),
+            json_strings(item, "clientURLs"),
+        )
+        for item in json_list(client.send(Request("GET", "/v2/members")).json_or_raise(), "members")
     ]
 
 
 class Session:
     """The context of one running command. It sends no request before `client` is used."""
 
-    def __init__(self, call: Invocation) -> None:
-        self.name = call.command.name
-        self.given = call.given
-        self.arguments = call.given.arguments
-        self.format: str = self.given["output"]
+    def __init__(self, invocation: Invocation) -> None:
+        self.name = invocation.command.name
+        self.flags = invocation.flags
+        self.arguments = invocation.flags.arguments
+        self.format: str = self.flags["output"]
         if self.format not in FORMATS:
             raise CommandFailed(f"Unsupported output format: {self.format}")
-        self._setting = partial(setting, self.given, os.environ)
+        self._setting = partial(flag_or_env, self.flags, os.environ)
 
     @cached_property
-    def access(self) -> Access:
+    def client_settings(self) -> ClientSettings:
         """Prompts for a missing password. Raises CommandFailed."""
         tls = Tls(self._setting("ca-file"), self._setting("cert-file"), self._setting("key-file"), verify=True)
         if bool(tls.certificate) != bool(tls.key):
@@ -71,67 +76,69 @@ class Session:
         context, has_tls = cache(partial(tls_context, tls)), bool(tls.ca or tls.certificate)
         urls, server_name = self._urls()
         try:
-            endpoints = tuple(endpoint(url, has_tls) for url in urls)
+            endpoints = tuple(parse_url_endpoint(url, has_tls) for url in urls)
             if has_tls:
                 context()
         except ValueError as error:
             raise CommandFailed(str(error)) from None
         except OSError as error:
-            raise CommandFailed("open " * bool(error.filename) + reason(error)) from None
+            raise CommandFailed("open " * bool(error.filename) + format_os_error(error)) from None
         if not endpoints:
             raise CommandFailed("client: no endpoints available")
         name, colon, password = self._setting("username").partition(":")
-        user = User(name, password if colon else ask("Password: ")) if name else None
-        each_s, total_s = (max(0, self.given[flag]) / 1e9 or None for flag in ("timeout", "total-timeout"))
-        trace = self._trace if self.given["debug"] else None
-        return Access(endpoints, context, user, each_s, each_s, total_s, server_name, trace=trace)
+        user = User(name, password if colon else prompt_password("Password: ")) if name else None
+        endpoint_timeout_s, total_s = (max(0, self.flags[flag]) / 1e9 or None for flag in ("timeout", "total-timeout"))
+        trace = self._trace if self.flags["debug"] else None
+        return ClientSettings(
+            endpoints, context, user, endpoint_timeout_s, endpoint_timeout_s, total_s, server_name, trace=trace
+        )
 
     def _urls(self) -> tuple[tuple[str, ...], str]:
         """Also the name that certificates must have, if any: SRV records can be forged."""
-        has_flag = any(name in self.given.changed for name in _ENDPOINT_FLAGS)
-        if domain := setting(self.given, {} if has_flag else os.environ, "discovery-srv"):
-            from kvorum.ctl.session import discovered
+        has_flag = any(name in self.flags.changed for name in _ENDPOINT_FLAGS)
+        if domain := flag_or_env(self.flags, {} if has_flag else os.environ, "discovery-srv"):
+            from kvorum.ctl.session import discover_endpoints
 
             insecure = str(self._setting("insecure-discovery")).lower() not in ("", "0", "f", "false")
-            if found := discovered(domain, self._setting("discovery-srv-name"), insecure):
-                return found, "" if insecure else domain
+            if srv_urls := discover_endpoints(domain, self._setting("discovery-srv-name"), insecure):
+                return srv_urls, "" if insecure else domain
         urls = self._setting(*_ENDPOINT_FLAGS) or ("" if domain else DEFAULT_ENDPOINTS)
         return tuple(url.strip() for url in urls.split(",") if url.strip()), ""
 
     @cached_property
     def client(self) -> Client:
         """A client for the advertised client URLs, or with --no-sync for the given ones. Raises CommandFailed."""
-        client = Client(self.access)
-        if not self.given["no-sync"]:
-            self._trace(f"start to sync cluster using endpoints({_joined(client.endpoints)})")
+        client = Client(self.client_settings)
+        if not self.flags["no-sync"]:
+            self._trace(f"start to sync cluster using endpoints({_join_urls(client.endpoints)})")
             try:
-                advertised = [endpoint(url) for member in members(client) for url in member.client_urls]
+                advertised = [parse_url_endpoint(url) for member in list_members(client) for url in member.client_urls]
             except (V2Error, ValueError) as error:
                 if isinstance(error, Unavailable) and not error.was_rejected:
-                    raise CommandFailed(f"{PREFIX}{error}", EXIT_NO_CONNECTION) from None
+                    raise CommandFailed(f"{ERROR_PREFIX}{error}", EXIT_NO_CONNECTION) from None
                 # A discovery service has keys but no members. If the cause persists, the command's request reports it.
                 self._trace(f"keeping the given endpoints: {error}")
             else:
                 # A write is not repeated, so it should go to the member that has just responded.
                 responded = client.endpoints[0].address
-                client.endpoints = sorted(advertised, key=lambda one: one.address != responded) or client.endpoints
-                self._trace(f"got endpoints({_joined(client.endpoints)}) after sync")
-        self._trace(f"Cluster-Endpoints: {_joined(client.endpoints, ', ')}")
+                client.endpoints = sorted(advertised, key=lambda item: item.address != responded) or client.endpoints
+                self._trace(f"got endpoints({_join_urls(client.endpoints)}) after sync")
+        self._trace(f"Cluster-Endpoints: {_join_urls(client.endpoints, ', ')}")
         return client
 
     def _trace(self, text: str) -> None:
-        if self.given["debug"]:
+        if self.flags["debug"]:
             print(text, file=sys.stderr)
 
-    def exactly(self, count: int, complaint: str = "No arguments accepted") -> list[str]:
+    def require_arguments(self, count: int, usage_error: str = "No arguments accepted") -> list[str]:
         """The arguments. Raises CommandFailed unless there are that many."""
         if len(self.arguments) != count:
-            raise CommandFailed(complaint)
+            raise CommandFailed(usage_error)
         return self.arguments
 
 
-def _joined(endpoints: list[Endpoint], separator: str = ",") -> str:
-    return separator.join(one.url for one in endpoints)
+def _join_urls(endpoints: list[Endpoint], separator: str = ",") -> str:
+    return separator.join(item.url for item in endpoints)
 
 
 def write(text: str) -> None:
@@ -144,15 +151,15 @@ Body = Callable[[Session], int | None]
 
 
 def _command(prefix: str, code: int, body: Body) -> Callable[[Invocation], int | None]:
-    def run(call: Invocation) -> int | None:
+    def run(invocation: Invocation) -> int | None:
         try:
-            return body(Session(call))
+            return body(Session(invocation))
         except V2Error as error:
             raise CommandFailed(f"{prefix}{error}", code, error.hint) from None
 
     return run
 
 
-keys_command: Final = partial(_command, PREFIX, EXIT_SERVER_ERROR)
+keys_command: Final = partial(_command, ERROR_PREFIX, EXIT_SERVER_ERROR)
 admin_command: Final = partial(_command, "", EXIT_FAILED)
-"""Decorators that make a command of a function. They differ in how a failed request is reported."""
+"""Decorators that wrap a function as a command. They differ in how a failed request is reported."""

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, reason
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, format_os_error
 from kvorum.ctl.v2.client import Client, Unavailable, keys_request
-from kvorum.ctl.v2.keys import key_of
-from kvorum.ctl.v2.output import shown
+from kvorum.ctl.v2.keys import key_argument
+from kvorum.ctl.v2.output import format_event
 from kvorum.ctl.v2.responses import INDEX_CLEARED, Event, KeysError
-from kvorum.ctl.v2.session import PREFIX, Session, keys_command, write
+from kvorum.ctl.v2.session import ERROR_PREFIX, Session, keys_command, write
 
 RETRY_S: Final = 0.1
 
@@ -40,8 +40,10 @@ class Watcher:
                 failing_since = None
             except Unavailable:
                 failing_since = failing_since or time.monotonic()
-                patience_s = self._client.access.total_s
-                if not self._was_open or (patience_s is not None and time.monotonic() - failing_since >= patience_s):
+                resume_timeout_s = self._client.settings.total_timeout_s
+                if not self._was_open or (
+                    resume_timeout_s is not None and time.monotonic() - failing_since >= resume_timeout_s
+                ):
                     raise
                 event = None
             if event is None:
@@ -65,33 +67,31 @@ class Watcher:
     def _on_waiting(self, index: int) -> None:
         self._was_open = True
         self._next_index = self._next_index or index + 1
-        if self._client.access.trace is not None:
-            self._client.access.trace(f"watching from index {self._next_index}")
+        if self._client.settings.trace is not None:
+            self._client.settings.trace(f"watching from index {self._next_index}")
 
 
 def _watcher(session: Session, key: str) -> Watcher:
-    return Watcher(session.client, key, recursive=session.given["recursive"], after_index=session.given["after-index"])
+    return Watcher(session.client, key, recursive=session.flags["recursive"], after_index=session.flags["after-index"])
 
 
 @keys_command
 def watch(session: Session) -> None:
-    """Runs `watch`."""
-    key = key_of(session)
+    key = key_argument(session)
     with suppress(KeyboardInterrupt):
         for event in _watcher(session, key):
             if not event.node.is_dir:
-                heading = f"[{event.action}] {event.node.key}\n" if session.given["recursive"] else ""
-                write(heading + shown(event, session.format))
-                if not session.given["forever"]:
+                heading = f"[{event.action}] {event.node.key}\n" if session.flags["recursive"] else ""
+                write(heading + format_event(event, session.format))
+                if not session.flags["forever"]:
                     return
 
 
 @keys_command
 def exec_watch(session: Session) -> None:
-    """Runs `exec-watch`."""
-    if len(session.arguments) < 2 or (session.given.before_dashes or 0) > 1:
-        raise CommandFailed(f"{PREFIX}key and command to exec required", EXIT_BAD_ARGUMENTS)
-    if session.given.before_dashes:
+    if len(session.arguments) < 2 or (session.flags.args_before_dashes or 0) > 1:
+        raise CommandFailed(f"{ERROR_PREFIX}key and command to exec required", EXIT_BAD_ARGUMENTS)
+    if session.flags.args_before_dashes:
         key, *program = session.arguments
     else:  # as etcdctl reads it, against its help
         *program, key = session.arguments
@@ -101,12 +101,12 @@ def exec_watch(session: Session) -> None:
             if event.node.is_dir:
                 print(f"Ignored dir {event.node.key} change", file=sys.stderr, flush=True)
                 continue
-            while len(running := [one for one in running if one.poll() is None]) >= MAX_PROGRAMS:
+            while len(running := [process for process in running if process.poll() is None]) >= MAX_PROGRAMS:
                 time.sleep(RETRY_S)
-            running.append(_start(program, event))
+            running.append(_start_program(program, event))
 
 
-def _start(program: list[str], event: Event) -> subprocess.Popen[bytes]:
+def _start_program(program: list[str], event: Event) -> subprocess.Popen[bytes]:
     variables = {
         "ETCD_WATCH_ACTION": event.action,
         "ETCD_WATCH_KEY": event.node.key,
@@ -116,5 +116,5 @@ def _start(program: list[str], event: Event) -> subprocess.Popen[bytes]:
     try:
         return subprocess.Popen(program, stdin=subprocess.DEVNULL, env={**os.environ, **variables})
     except (OSError, ValueError) as error:  # the latter for a NUL byte, which a variable cannot hold
-        text = reason(error) if isinstance(error, OSError) else str(error)
+        text = format_os_error(error) if isinstance(error, OSError) else str(error)
         raise CommandFailed(f"cannot start the program for index {event.node.modified_index}: {text}") from None

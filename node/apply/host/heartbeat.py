@@ -44,4 +44,4 @@ class HeartbeatThread:
         while not self._closed.wait(INTERVAL_S):
             with self._lock:
                 if self._working:
-                    self._lifeline.beat(time.monotonic())
+                    self._lifeline.heartbeat(time.monotonic())

@@ -108,7 +108,7 @@ class ProcessHost:
         self.now: Callable[[], float] = time.monotonic
         self.wall_ns: Callable[[], int] = time.time_ns
         self.background_heartbeats: AbstractContextManager[None] = HeartbeatThread(lifeline)
-        self.heartbeat: Callable[[float], None] = lifeline.beat
+        self.heartbeat: Callable[[float], None] = lifeline.heartbeat
         self.long_operation: Callable[[str], AbstractContextManager[None]] = lifeline.long_operation
         self._heartbeat_thread = self.background_heartbeats
         self.read_checkpoint: Callable[[str], CheckpointInfo] = read_in_subprocess
@@ -211,7 +211,7 @@ class ProcessHost:
             path.unlink(missing_ok=True)
 
     def request_restart(self, reason: str) -> None:
-        self._lifeline.restart(reason)
+        self._lifeline.request_restart(reason)
 
     def run_in_thread(self, name: str, work: Callable[[], None]) -> Job:
         thread = threading.Thread(target=work, name=name, daemon=True)

@@ -237,7 +237,7 @@ class NamedKeyspaces:
     def create(self, body: bytes, is_staged: bool = False) -> bytes:
         """CreateRequest to Description. A copy that `is_staged` is imported beside the one that it will replace."""
         request = CreateRequest.FromString(body)
-        if not keyspaces.is_name(request.name):
+        if not keyspaces.is_valid_name(request.name):
             raise ApiError(Status(Code.INVALID_ARGUMENT, f"kvorum: {keyspaces.NAME_RULE}"))
         catalog.check_settings(request.settings)
         require(request.nonce < 1 << 31 and (request.lineage or request.importing), "invalid nonce or lineage")

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from kvorum.pb.mvcc_pb2 import KeyValue
-from kvorum.pb.varint import SHORT, VARINT, varint
+from kvorum.pb.varint import TABLE_SIZE, VARINT, varint
 
 
 def encode_key_value(
@@ -21,7 +21,7 @@ def encode_key_value(
     return b"".join(
         (
             b"\n",
-            VARINT[key_size] if key_size < SHORT else varint(key_size),
+            VARINT[key_size] if key_size < TABLE_SIZE else varint(key_size),
             key,
             b"\x10",
             varint(create_revision),
@@ -29,7 +29,7 @@ def encode_key_value(
             varint(mod_revision),
             b" ",
             varint(version),
-            b"*" + (VARINT[value_size] if value_size < SHORT else varint(value_size)) if value_size else b"",
+            b"*" + (VARINT[value_size] if value_size < TABLE_SIZE else varint(value_size)) if value_size else b"",
             value,
             b"0" + varint(lease) if lease else b"",
         )

@@ -20,7 +20,7 @@ from kvorum.node.apply.mvcc.state import MvccState, key_interval
 from kvorum.node.check import has_filters
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
-from kvorum.pb.varint import SHORT, VARINT, varint
+from kvorum.pb.varint import TABLE_SIZE, VARINT, varint
 
 _KEY: Final = RangeRequest.SortTarget.KEY
 _VALUE: Final = RangeRequest.SortTarget.VALUE
@@ -308,7 +308,7 @@ class RangeRead(SlicedRead):
         parts = self._parts
         for kv in kvs:
             size = len(kv)
-            parts.append(_KV_FIELD[size] if size < SHORT else b"\x12" + varint(size))
+            parts.append(_KV_FIELD[size] if size < TABLE_SIZE else b"\x12" + varint(size))
             parts.append(kv)
         self._unjoined_bytes += size_bytes
         if self._unjoined_bytes >= _PIECE_BYTES:

@@ -47,7 +47,7 @@ from kvorum.pb.rpc_pb2 import (
     RangeRequest,
     TxnRequest,
 )
-from kvorum.pb.varint import SHORT, VARINT, varint
+from kvorum.pb.varint import TABLE_SIZE, VARINT, varint
 
 __all__ = ["NamedStore", "SlicedRead", "Store"]
 
@@ -310,7 +310,7 @@ class Store:
             (
                 self._headers.full(mvcc.revision),
                 b"\x12",
-                VARINT[size] if size < SHORT else varint(size),
+                VARINT[size] if size < TABLE_SIZE else varint(size),
                 kv,
                 b" \x01",
             )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import orjson
 
-from kvorum.console.files import GUARDS, NO_STORE
+from kvorum.console.files import NO_STORE, SECURITY_HEADERS
 from kvorum.errors import Status
 from kvorum.json.call import respond_with_error
 from kvorum.node.front.auth.tokens import CallbackSink
@@ -33,7 +33,7 @@ def serve_keyspaces(member: Member, request: Request) -> None:
             "more": catalog.more,
             "keyspaces": list(map(_keyspace_json, catalog.keyspaces)),
         }
-        request.respond(200, (JSON, NO_STORE, *GUARDS), orjson.dumps(page))
+        request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), orjson.dumps(page))
 
     token = request.header(b"authorization")
     caller = Caller(token=token.removeprefix(BEARER)) if token else ANONYMOUS

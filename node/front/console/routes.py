@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvorum.console.files import GUARDS, NO_STORE, ROOT, ServerKind, send_file
+from kvorum.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, send_file
 from kvorum.json.call import respond_with_error
 from kvorum.node.front.console.cluster import ClusterView
 from kvorum.wire.exchange import JSON, Request
@@ -31,7 +31,7 @@ class Console:
         elif request.path == f"{ROOT}/api/keyspaces":
             self._serve_keyspaces(request)
         else:
-            send_file(request, ServerKind.BY_MEMBER)
+            send_file(request, ServerKind.MEMBER)
 
     def _serve_cluster(self, request: Request) -> None:
         try:
@@ -42,6 +42,8 @@ class Console:
         token = request.header(b"authorization") or ""
 
         def respond() -> None:
-            self._cluster.get_page(since, token, lambda page: request.respond(200, (JSON, NO_STORE, *GUARDS), page))
+            self._cluster.get_page(
+                since, token, lambda page: request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), page)
+            )
 
         self._authorize(token, respond, lambda code, text: respond_with_error(request, code, text))

@@ -21,7 +21,7 @@ from prometheus_client.utils import floatToGoString
 from kvorum.errors import CODE_NAMES
 from kvorum.node.front.http.metrics import process_name
 from kvorum.node.links.stats import SERIES, MetricValues, Series, SeriesType, add_metric_values
-from kvorum.telemetry.prometheus import page_of
+from kvorum.telemetry.prometheus import render_metrics
 
 BARE_COUNTERS: Final = tuple(
     [name for name, series in SERIES.items() if series.type is SeriesType.COUNTER and not name.endswith("_total")]
@@ -62,7 +62,7 @@ def render(by_process: Mapping[int, MetricValues], queried: Iterable[int], membe
     registry = CollectorRegistry()
     registry.register(MemberCollector(metrics))
     PlatformCollector(registry)
-    return _BARE_HEAD.sub(rb"\1 ", page_of(registry))
+    return _BARE_HEAD.sub(rb"\1 ", render_metrics(registry))
 
 
 def _family(series: Series, value: Any) -> Metric:

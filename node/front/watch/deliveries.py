@@ -24,7 +24,7 @@ from kvorum.node.links.watches import (
     encode_create,
 )
 from kvorum.timers import Timer
-from kvorum.watch_replies import Headers, Reply, split_events
+from kvorum.watch_replies import HeaderEncoder, Reply, split_events
 from kvorum.wire.routes import ReplyStream
 from kvorum.wire.server_calls import ServerStream
 
@@ -88,7 +88,7 @@ class Deliveries:
         self._call_later = call_later
         self._random = random
         self._progress_interval_s = progress_interval_s
-        self._headers = Headers(member.cluster_id, member.member_id)
+        self._headers = HeaderEncoder(member.cluster_id, member.member_id)
         self._fragment_bytes = member.limits.max_request_bytes + FRAGMENT_SLACK_BYTES
         self._next_handle = 1
         self._registrations: dict[int, Registration] = {}
@@ -105,7 +105,7 @@ class Deliveries:
 
     def header(self, revision: int) -> bytes:
         """Field 1 of a reply."""
-        return self._headers.at(revision, self.member.term)
+        return self._headers.encode(revision, self.member.term)
 
     # requests from the streams
 

@@ -26,8 +26,8 @@ from kvorum.watch_replies import (
     DUPLICATE_ID,
     EMPTY_RANGE,
     NO_WATCH,
-    canceled_compacted,
-    refused,
+    encode_compacted,
+    encode_rejected,
     watch_id_field,
 )
 from kvorum.wire.routes import CancelReason, ReplyStream
@@ -310,7 +310,7 @@ class WatchStream:
 
     def _on_rejected(self, subject: tuple[str, int], revision: int) -> None:
         if not self.closed:
-            self._wire.send(refused(self._deliveries.header(revision), subject[0]))
+            self._wire.send(encode_rejected(self._deliveries.header(revision), subject[0]))
             self._complete_pending(subject[1])
 
     def _on_canceled(self, subject: tuple[bytes, int], revision: int) -> None:
@@ -458,7 +458,7 @@ class WatchStream:
         if registration.pending_reply is not None:
             reply = registration.pending_reply[0]
             if self._deliveries.retain_reply(reply):
-                reply.forget_framed()
+                reply.clear_framed()
                 self._pending_replies[registration] = None
             else:
                 registration.pending_reply = None
@@ -506,7 +506,7 @@ class WatchStream:
             registration.discard(watch)
             watch.event_at_last_tick = NO_MARK
             self._compacted_watches += 1
-            self._wire.send(canceled_compacted(header, watch.id_field, compacted))
+            self._wire.send(encode_compacted(header, watch.id_field, compacted))
 
     # closing
 

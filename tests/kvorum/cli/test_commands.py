@@ -4,10 +4,10 @@ import sys
 
 import pytest
 
-from kvorum.cli.commands import Command, CommandFailed, UnknownCommand, find, reason, run
-from kvorum.cli.completion import candidates, command, completion
+from kvorum.cli.commands import Command, CommandFailed, UnknownCommand, find_command, format_os_error, run
+from kvorum.cli.completion import candidates, completion, completion_command
 from kvorum.cli.flags import switch, text
-from kvorum.cli.help import page
+from kvorum.cli.help import help_page
 
 HERE = __name__
 
@@ -32,7 +32,7 @@ ROOT = Command(
 
 
 def done(call):
-    sys.stdout.write(f"{call.name} {call.given.arguments} {call.given['write-out']}\n")
+    sys.stdout.write(f"{call.name} {call.flags.arguments} {call.flags['write-out']}\n")
 
 
 def refused(call):
@@ -59,14 +59,14 @@ def said(capsys, *arguments):
     ],
 )
 def test_a_command_is_found(arguments, names, left):
-    path, rest = find(ROOT, arguments)
+    path, rest = find_command(ROOT, arguments)
     assert ([command.name for command in path], rest) == (names, left)
 
 
 @pytest.mark.parametrize("word", ["nothing", "comp", "s"])
 def test_unknown_and_ambiguous_names(word):
     with pytest.raises(UnknownCommand):
-        find(ROOT, [word])
+        find_command(ROOT, [word])
 
 
 def test_a_command_runs(capsys):
@@ -104,7 +104,7 @@ def test_a_wrong_flag_is_told_with_the_usage(capsys):
 
 
 def test_help_has_all_but_what_is_hidden():
-    text = page((ROOT,))
+    text = help_page((ROOT,))
     assert "compaction" in text
     assert "secret" not in text
 
@@ -131,7 +131,7 @@ def test_completion(words, found):
 
 
 def test_completion_has_scripts_for_three_shells(capsys):
-    root = ROOT._replace(commands=(command("kvorum.cli.completion:completion"),))
+    root = ROOT._replace(commands=(completion_command("kvorum.cli.completion:completion"),))
     for shell in ("bash", "zsh", "fish"):
         assert run(root, ["completion", shell]) == 0
         assert "tool __complete" in capsys.readouterr().out
@@ -149,4 +149,4 @@ def test_completion_has_scripts_for_three_shells(capsys):
     ],
 )
 def test_errors_of_the_system(error, text):
-    assert reason(error) == text
+    assert format_os_error(error) == text

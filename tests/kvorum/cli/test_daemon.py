@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum.cli.commands import Command, Invocation
-from kvorum.cli.daemon import run, trimmed
+from kvorum.cli.daemon import run, strip_items
 from kvorum.cli.flags import STRINGS, UINT, UINT32, Flag, duration, number, switch, text
 
 FLAGS = (
@@ -19,8 +19,8 @@ ROOT = Command("daemon", "A daemon.", commands=(Command("start", "Print.", f"{__
 
 
 def start(call: Invocation) -> int:
-    given = call.given
-    print(*(given[flag.name] for flag in FLAGS[:-1]), ",".join(trimmed(given["list"])), *given.arguments)
+    given = call.flags
+    print(*(given[flag.name] for flag in FLAGS[:-1]), ",".join(strip_items(given["list"])), *given.arguments)
     return 7
 
 

@@ -49,7 +49,7 @@ def test_a_value(arguments, name, value):
 def test_flags_stand_anywhere_up_to_two_dashes():
     read = given("a", "--prefix", "-", "--", "--rev", "b")
     assert read.arguments == ["a", "-", "--rev", "b"]
-    assert read.before_dashes == 2
+    assert read.args_before_dashes == 2
     assert read.changed == {"prefix"}
 
 

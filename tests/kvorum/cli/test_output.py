@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.cli.go_json import dumps
 from kvorum.cli.quoting import quoted
-from kvorum.cli.tables import size, table
+from kvorum.cli.tables import format_size, format_table
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import PutResponse, RangeResponse, ResponseHeader, ResponseOp, StatusResponse, TxnResponse
 
@@ -40,11 +40,11 @@ def test_quoted(text, written):
     ],
 )
 def test_sizes(size_bytes, written):
-    assert size(size_bytes) == written
+    assert format_size(size_bytes) == written
 
 
 def test_a_table():
-    assert table(("endpoint", "took_ms"), [("127.0.0.1:2379", "5"), ("b", "12")]) == (
+    assert format_table(("endpoint", "took_ms"), [("127.0.0.1:2379", "5"), ("b", "12")]) == (
         "┌────────────────┬─────────┐\n"
         "│    ENDPOINT    │ TOOK MS │\n"
         "├────────────────┼─────────┤\n"

@@ -4,12 +4,12 @@ import re
 
 import pytest
 
-from kvorum.console.files import FILES, ServerKind, files, send_file
+from kvorum.console.files import STATIC_DIR, ServerKind, files, send_file
 from kvorum.wire.exchange import Request
 from tests.http_fake import FakeExchange
 
 
-def got(target, headers=None, served=ServerKind.BY_MEMBER):
+def got(target, headers=None, served=ServerKind.MEMBER):
     exchange = FakeExchange("GET", target, headers)
     send_file(Request(exchange), served)
     return exchange
@@ -24,7 +24,7 @@ def test_the_first_page_says_who_serves_it(served):
     assert re.findall(rb'data-served="(\w+)"', page.reply) == [served.value]
 
 
-@pytest.mark.parametrize("path", sorted(files(ServerKind.BY_MEMBER)))
+@pytest.mark.parametrize("path", sorted(files(ServerKind.MEMBER)))
 def test_every_file_has_a_type_and_the_guards(path):
     page = got(path)
     assert page.status == 200
@@ -48,7 +48,7 @@ def test_nothing_else_is_there(path):
 
 
 def test_the_files_load_nothing_from_elsewhere_and_write_no_html():
-    for path in FILES.iterdir():
+    for path in STATIC_DIR.iterdir():
         text = path.read_text().replace("http://www.w3.org/2000/svg", "")
         assert not re.search(r"https?://|innerHTML|outerHTML|insertAdjacent|document\.write|\beval\b|style=", text), (
             path
@@ -56,5 +56,5 @@ def test_the_files_load_nothing_from_elsewhere_and_write_no_html():
 
 
 def test_every_import_leads_to_a_file():
-    for path in FILES.glob("*.js"):
-        assert set(re.findall(r'from "([^"]+)"', path.read_text())) <= files(ServerKind.BY_MEMBER).keys(), path
+    for path in STATIC_DIR.glob("*.js"):
+        assert set(re.findall(r'from "([^"]+)"', path.read_text())) <= files(ServerKind.MEMBER).keys(), path

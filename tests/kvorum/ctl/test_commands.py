@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.cli.commands import flags_of, handler, run
+from kvorum.cli.commands import flags_of, load_handler, run
 from kvorum.ctl.commands import ALL_FORMATS, ROOT
 
 
@@ -18,7 +18,7 @@ def test_a_command_has_a_function_and_flags_that_do_not_collide(path):
     command = path[-1]
     assert bool(command.run) != bool(command.commands)
     if command.run:
-        assert callable(handler(command))
+        assert callable(load_handler(command))
     names = [flag.name for flag in flags_of(path)] + [flag.short for flag in flags_of(path) if flag.short]
     assert len(names) == len(set(names))
     assert set(command.formats) <= set(ALL_FORMATS)

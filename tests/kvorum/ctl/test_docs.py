@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import Client, Put
-from kvorum.cli.commands import call
+from kvorum.cli.commands import parse_command_line
 from kvorum.cli.flags import HelpRequested
 from kvorum.ctl.commands import ROOT as CTL
 from kvorum.utl.command import ROOT as UTL
@@ -83,10 +83,10 @@ def test_every_command_line_can_be_read(page):
     for line in command_lines(page):
         name, *arguments = shlex.split(BACKGROUND.sub("", line), comments=True)
         try:
-            made = call(CTL if name.endswith("ctl") else UTL, arguments)
+            made = parse_command_line(CTL if name.endswith("ctl") else UTL, arguments)
         except HelpRequested:
             continue
-        assert made.command.run or not made.given.arguments, line
+        assert made.command.run or not made.flags.arguments, line
 
 
 def test_every_flag_is_there():

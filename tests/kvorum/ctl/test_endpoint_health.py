@@ -12,6 +12,6 @@ from kvorum.pb.rpc_pb2 import AlarmResponse
 
 @pytest.mark.parametrize(("status", "healthy"), [(errors.PERMISSION_DENIED, True), (errors.TIMEOUT, False)])
 def test_only_a_denied_permission_is_ignored(monkeypatch, status, healthy):
-    monkeypatch.setattr(endpoints, "confirm", Mock())
+    monkeypatch.setattr(endpoints, "linearizable_read", Mock())
     session = Mock(ask=Mock(side_effect=[AlarmResponse(), CommandFailed(status.message)]))
-    assert endpoints._health(session, "127.0.0.1:2379").healthy == healthy
+    assert endpoints._check_health(session, "127.0.0.1:2379").healthy == healthy

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 
 from kvorum.cli import commands
-from kvorum.cli.commands import call
+from kvorum.cli.commands import parse_command_line
 from kvorum.ctl import session
 from kvorum.ctl.commands import ALL_FORMATS, ROOT
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -91,7 +91,7 @@ def ours(address, line, stdin, monkeypatch):
         clients.append(kind(**given))
         return clients[-1]
 
-    monkeypatch.setattr(session, "connect", connect)
+    monkeypatch.setattr(session, "create_client", connect)
     status = commands.run(ROOT, [f"--endpoints={address}", *shlex.split(line)])
     sys.stdout.flush()
     said = Said(status, out.getvalue().decode("utf-8", "surrogateescape"), errors.getvalue().strip())
@@ -160,7 +160,7 @@ def test_the_same_as_etcdctl(servers, monkeypatch, form):
     with ThreadPoolExecutor(1) as pool:
         for item in LINES:
             line, stdin = (filled(text, common) for text in ((item, "") if isinstance(item, str) else item))
-            formats = call(ROOT, shlex.split(line)).command.formats
+            formats = parse_command_line(ROOT, shlex.split(line)).command.formats
             if item in FIRST:
                 names = [own(server) for server in servers]
             if (formats and form not in formats) or (item, form) in OTHERWISE:
@@ -183,7 +183,7 @@ def test_another_format_is_refused_before_anybody_is_asked(monkeypatch, item):
     line = filled(
         item if isinstance(item, str) else item[0], {"LEASE": "1", "LEADER": "1", "MEMBER": "1", "NUMBER": "1"}
     )
-    formats = call(ROOT, shlex.split(line)).command.formats
+    formats = parse_command_line(ROOT, shlex.split(line)).command.formats
     for form in set(ALL_FORMATS) - set(formats) if formats else ():
         said = ours("unix:/does/not/exist", f"-w {form} {line}", "a\n", monkeypatch)
         assert (said.status, said.error) == (4, f"Error: {form} not supported as output format"), line

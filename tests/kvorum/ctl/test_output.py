@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.cli.commands import CommandFailed, call
+from kvorum.cli.commands import CommandFailed, parse_command_line
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.session import Session
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -46,8 +46,8 @@ def printed(monkeypatch, capfdbinary):
 
     def run(line, *replies):
         left = list(replies)
-        monkeypatch.setattr(Session, "ask", lambda self, *_, **__: (self.check_format(), left.pop(0))[1])
-        made = call(ROOT, line.split())
+        monkeypatch.setattr(Session, "call", lambda self, *_, **__: (self.check_format(), left.pop(0))[1])
+        made = parse_command_line(ROOT, line.split())
         module, _, name = made.command.run.partition(":")
         getattr(__import__(module, fromlist=[name]), name)(made)
         import sys

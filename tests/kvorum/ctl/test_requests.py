@@ -6,22 +6,22 @@ from kvorum.cli.commands import CommandFailed
 from kvorum.cli.flags import parse
 from kvorum.ctl.commands import DEL, GET, PUT
 from kvorum.ctl.subcommands.kv import delete_request, put_request, range_request
-from kvorum.ctl.subcommands.txn import comparison, operation, read
-from kvorum.ctl.text.tokenizer import words
-from kvorum.pb.plain import whole
+from kvorum.ctl.subcommands.txn import parse_comparison, parse_operation, parse_txn
+from kvorum.ctl.text.tokenizer import split_words
+from kvorum.pb.plain import to_protobuf
 from kvorum.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 
 def get(*arguments):
-    return whole(range_request(parse(GET.flags, arguments)))
+    return to_protobuf(range_request(parse(GET.flags, arguments)))
 
 
 def put(*arguments, value=b""):
-    return whole(put_request(parse(PUT.flags, arguments), lambda: value))
+    return to_protobuf(put_request(parse(PUT.flags, arguments), lambda: value))
 
 
 def delete(*arguments):
-    return whole(delete_request(parse(DEL.flags, arguments)))
+    return to_protobuf(delete_request(parse(DEL.flags, arguments)))
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_refused(make, arguments, code):
     ],
 )
 def test_comparisons(line, compare):
-    assert comparison(line) == compare
+    assert parse_comparison(line) == compare
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_comparisons(line, compare):
 )
 def test_comparisons_that_cannot_be_read(line):
     with pytest.raises(CommandFailed) as caught:
-        comparison(line)
+        parse_comparison(line)
     assert caught.value.code == 3
 
 
@@ -144,19 +144,19 @@ def test_comparisons_that_cannot_be_read(line):
     ],
 )
 def test_words(line, found):
-    assert words(line) == found
+    assert split_words(line) == found
 
 
 @pytest.mark.parametrize("line", [r'"\8"', r'"\x4"', r'"\ud800"', r'"\400"', r"""'ok' "\'" """])
 def test_escapes_that_there_are_not(line):
     with pytest.raises(ValueError, match="invalid syntax"):
-        words(line)
+        split_words(line)
 
 
 def test_a_transaction():
     said = []
     lines = ['ver("a") = "0"\r\n', "\n", "put a 1\n", "  get b --prefix \n", "\n", "del a\n", "\n", "never read"]
-    assert read(iter(lines), said.append) == TxnRequest(
+    assert parse_txn(iter(lines), said.append) == TxnRequest(
         compare=[Compare(key=b"a", version=0)],
         success=[
             RequestOp(request_put=PutRequest(key=b"a", value=b"1")),
@@ -170,12 +170,12 @@ def test_a_transaction():
 @pytest.mark.parametrize("lines", [[], ["\n", "\n"], ["\n", "put a 1\n", "\n", "del a"]])
 def test_a_transaction_that_ends_early(lines):
     with pytest.raises(CommandFailed) as caught:
-        read(iter(lines), lambda _: None)
+        parse_txn(iter(lines), lambda _: None)
     assert (caught.value.text, caught.value.code) == ("EOF", 3)
 
 
 @pytest.mark.parametrize(("line", "code"), [("put", 3), ("watch a", 3), ("get --nothing a", 3), ("put a", 128)])
 def test_requests_that_cannot_be_read(line, code):
     with pytest.raises(CommandFailed) as caught:
-        operation(line)
+        parse_operation(line)
     assert caught.value.code == code

@@ -2,16 +2,16 @@
 
 import pytest
 
-from kvorum.cli.commands import CommandFailed, Invocation, call
+from kvorum.cli.commands import CommandFailed, Invocation, parse_command_line
 from kvorum.cli.flags import parse
-from kvorum.ctl.commands import GET, GLOBAL, ROOT
+from kvorum.ctl.commands import GET, GLOBAL_FLAGS, ROOT
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import Tls, User, apply_environment, tls_of, user_of
 
 
 def settings(*arguments, **environment):
-    given = parse(GLOBAL, arguments)
-    return given, apply_environment(given, GLOBAL, environment)
+    given = parse(GLOBAL_FLAGS, arguments)
+    return given, apply_environment(given, GLOBAL_FLAGS, environment)
 
 
 @pytest.mark.parametrize(
@@ -52,13 +52,13 @@ def test_variables_that_say_nothing_are_told():
     ],
 )
 def test_tls(arguments, tls):
-    assert tls_of(parse(GLOBAL, arguments)) == tls
+    assert tls_of(parse(GLOBAL_FLAGS, arguments)) == tls
 
 
 @pytest.mark.parametrize("arguments", [["--cert=c"], ["--key=k"], ["--cacert="]])
 def test_half_of_a_certificate(arguments):
     with pytest.raises(CommandFailed) as caught:
-        tls_of(parse(GLOBAL, arguments))
+        tls_of(parse(GLOBAL_FLAGS, arguments))
     assert caught.value.code == 128
 
 
@@ -73,7 +73,7 @@ def test_half_of_a_certificate(arguments):
     ],
 )
 def test_user(arguments, user):
-    assert user_of(parse(GLOBAL, arguments)) == user
+    assert user_of(parse(GLOBAL_FLAGS, arguments)) == user
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_user(arguments, user):
     ],
 )
 def test_pings(arguments, pings):
-    limits = Session(Invocation((ROOT, GET), parse(GLOBAL, arguments))).limits
+    limits = Session(Invocation((ROOT, GET), parse(GLOBAL_FLAGS, arguments))).limits
     assert (limits.keepalive_interval_s, limits.keepalive_timeout_s) == pings
 
 
@@ -93,7 +93,7 @@ def test_pings(arguments, pings):
 def test_a_flag_of_a_group_has_a_variable(monkeypatch, capsys, name, cluster):
     monkeypatch.setenv(name, "true")
     for line, expected in (("endpoint health", cluster), ("defrag", False)):
-        made = call(ROOT, line.split())
+        made = parse_command_line(ROOT, line.split())
         Session(made)
-        assert made.given["cluster"] is expected
+        assert made.flags["cluster"] is expected
         assert bool(capsys.readouterr().err) == (cluster and not expected)

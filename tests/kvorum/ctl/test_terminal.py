@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from kvorum.ctl.subcommands.txn import BLOCKS
+from kvorum.ctl.subcommands.txn import BLOCK_PROMPTS
 from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import OURS, run
 from tests.kvorum.ctl.terminals import read
@@ -81,7 +81,7 @@ def test_who_types_is_told_what(server):
     assert "Type the value, then press Ctrl-D on an empty line." in lines
     assert run(OURS, server, "get t --print-value-only").out == "a value\n\n"
     lines = typed(server, "txn", lines=[b"\n", b"get t\n", b"\n", b"\n"])
-    assert [line for line in lines if line.endswith(":")] == list(BLOCKS)
+    assert [line for line in lines if line.endswith(":")] == list(BLOCK_PROMPTS)
     assert "SUCCESS" in lines
 
 

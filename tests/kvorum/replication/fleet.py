@@ -14,7 +14,7 @@ from kvorum.node.links.requests import ADDRESS, Op
 from kvorum.pb import operator_pb2 as operator
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
-from kvorum.replication.catalog import Keyspaces
+from kvorum.replication.catalog import CatalogClient
 from kvorum.replication.importing import Importer
 from kvorum.replication.interfaces import ReplicationError
 from kvorum.replication.move import Move
@@ -141,7 +141,7 @@ class Mover(Process):
 
     def __init__(self, world, source, target, faults=None):
         super().__init__(world, faults, target)
-        here, there = (Keyspaces(self.connect(one), self.host) for one in (source, target))
+        here, there = (CatalogClient(self.connect(one), self.host) for one in (source, target))
         meter = nullcontext(SimpleNamespace(advance=lambda _: None))
         self._move = Move(here, Importer(there, NAME, 1 << 20, lambda *_: meter, self.host), 2.0)
 

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from kvorum.pb.operator_pb2 import Changes
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
-from kvorum.replication.batches import Events
+from kvorum.replication.batches import RawWatchResponse
 
 value_sizes = st.lists(st.integers(0, 300), min_size=1, max_size=4)
 
@@ -17,7 +17,7 @@ def test_batches_hold_whole_revisions_within_the_limit(revisions, after, max_byt
         for size in sizes:
             response.events.add(kv={"mod_revision": revision, "value": b"Z" * size})
     copied = []
-    for batch in Events(response.SerializeToString()).batches(after, max_bytes):
+    for batch in RawWatchResponse(response.SerializeToString()).batches(after, max_bytes):
         events = list(Changes.FromString(batch.data).events)
         assert events == [one for one in response.events if batch.first <= one.kv.mod_revision <= batch.last]
         assert batch.events == len(events)

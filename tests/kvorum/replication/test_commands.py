@@ -6,7 +6,7 @@ import functools
 import pytest
 
 from kvorum.cli.commands import CommandFailed
-from kvorum.ctl.subcommands.replica import _can_decide
+from kvorum.ctl.subcommands.replica import _can_abort_normally
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest
 from kvorum.replication import etcd, recovery
@@ -213,7 +213,7 @@ async def test_a_sealed_replica_is_not_promoted_after_a_forced_thaw(kind):
 async def test_etcd_stops_just_after_a_change_was_detected(monkeypatch):
     world = quiet_world(Etcd)
     process = Process(world)
-    described, describe = asyncio.Event(), etcd.Etcd.describe
+    described, describe = asyncio.Event(), etcd.EtcdSource.describe
 
     async def observed(self):
         description = await describe(self)
@@ -222,7 +222,7 @@ async def test_etcd_stops_just_after_a_change_was_detected(monkeypatch):
 
     async def stop(_endpoints):
         world.source.alarms.clear()
-        monkeypatch.setattr(etcd.Etcd, "describe", observed)
+        monkeypatch.setattr(etcd.EtcdSource, "describe", observed)
         await described.wait()
         world.source.running = False
 
@@ -237,7 +237,7 @@ async def test_a_forced_thaw_is_rejected_after_a_forced_promotion():
     world = quiet_world(Kvorum)
     world.replica.entry.state = CatalogEntry.ACTIVE
     with pytest.raises(CommandFailed, match="was promoted"):
-        await _can_decide(asyncio.sleep(0, Process(world).target), [5])
+        await _can_abort_normally(asyncio.sleep(0, Process(world).target), [5])
 
 
 @both_sources
@@ -257,4 +257,4 @@ async def test_a_foreign_source_with_the_same_compact_revision(kind):
 async def test_a_forced_thaw_leaves_alarms_about_real_corruption():
     world = quiet_world(Etcd)
     world.source.alarms = {0, 1, 77}
-    assert await recovery.freezing_attempts(etcd.Etcd(Process(world).source)) == [Attempt(id=77)]
+    assert await recovery.freezing_attempts(etcd.EtcdSource(Process(world).source)) == [Attempt(id=77)]

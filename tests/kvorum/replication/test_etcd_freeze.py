@@ -7,7 +7,7 @@ import pytest
 from kvorum import errors
 from kvorum.pb.operator_pb2 import Attempt
 from kvorum.replication.cutover import Cutover
-from kvorum.replication.interfaces import Interrupted, ReplicationError
+from kvorum.replication.interfaces import ReplicationError, TransientError
 from tests.kvorum.replication.test_commands import quiet_world, simulated
 from tests.kvorum.replication.world import Etcd, Process, ended
 
@@ -99,7 +99,7 @@ async def test_unreachable_peer_port_is_logged_and_does_not_delay_a_kill(closed_
     await mover.dry_run()
     assert any("peer port" in line for line in process.log) == bool(closed_ports)
     await mover.run()
-    assert mover.pause_s < 0.5
+    assert mover.delay_s < 0.5
 
 
 @simulated
@@ -122,14 +122,14 @@ async def test_killed_member_is_not_waited_for(is_learner):
     watch = process.source.watch
 
     async def rejected():
-        raise Interrupted("rejected", errors.NOT_SUPPORTED_FOR_LEARNER)
+        raise TransientError("rejected", errors.NOT_SUPPORTED_FOR_LEARNER)
         yield
 
     if is_learner:
         process.source.watch = lambda *args, endpoint=None: rejected() if endpoint else watch(*args)
     mover = process.mover()
     await mover.run()
-    assert mover.pause_s < 0.5
+    assert mover.delay_s < 0.5
 
 
 @simulated
@@ -215,7 +215,7 @@ async def test_freeze_that_an_abort_could_not_end_is_named_by_the_dry_run_and_a_
 
     def unavailable(request):
         if request.action == request.DEACTIVATE:
-            raise Interrupted("timed out")
+            raise TransientError("timed out")
         return alarm(request)
 
     alarm, world.source.Alarm = world.source.Alarm, unavailable

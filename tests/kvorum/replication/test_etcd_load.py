@@ -48,5 +48,5 @@ async def test_hash_is_computed_by_a_voter_that_is_not_the_leader():
         return response
 
     wire.call = routed
-    await etcd.Etcd(wire).hash(0)
+    await etcd.EtcdSource(wire).hash(0)
     assert hashed == ["follower"]

@@ -3,10 +3,10 @@
 import pytest
 
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, Progress, Settings, V2Summary
-from kvorum.replication.catalog import Keyspaces
-from kvorum.replication.cutover import Cutover, Options
+from kvorum.replication.catalog import CatalogClient
+from kvorum.replication.cutover import Cutover, CutoverOptions
 from kvorum.replication.interfaces import ReplicationError
-from kvorum.replication.leftovers import Leftovers, stranded_keyspaces
+from kvorum.replication.leftovers import LeftoverChecker, stranded_keyspaces
 from tests.kvorum.replication.test_commands import before_freeze, quiet_world, simulated, writes
 from tests.kvorum.replication.test_etcd_freeze import sealed
 from tests.kvorum.replication.world import Etcd, Kvorum, Process
@@ -51,9 +51,11 @@ def mover(world, *, consent, summary=None, listing=None):
         description.MergeFrom(Description(v2=summary))
         return description
 
-    process.source.v2_nodes, world.source.Describe, world.source.List = v2_nodes, described, lambda _: Catalog()
-    sides = (Keyspaces(wire, process.host) for wire in (process.source, process.connect(world.replica)))
-    options = Options(2.0, process.stop_source, leftovers=Leftovers(*sides, process.log.append, consent=consent))
+    process.source.count_v2_nodes, world.source.Describe, world.source.List = v2_nodes, described, lambda _: Catalog()
+    sides = (CatalogClient(wire, process.host) for wire in (process.source, process.connect(world.replica)))
+    options = CutoverOptions(
+        2.0, process.stop_source, leftovers=LeftoverChecker(*sides, process.log.append, consent=consent)
+    )
     return process, Cutover(process.source, process.target, process.host, options)
 
 
@@ -122,5 +124,5 @@ async def test_rerun_of_a_sealed_cutover_needs_consent_for_v2_keys_written_since
 @simulated
 async def test_changed_settings_of_a_named_keyspace_are_named():
     origin, replica = (Description(entry=entry(settings=Settings(quota_bytes=quota))) for quota in (1, 2))
-    (found,) = await Leftovers(None, None, print, consent=False).find(None, origin, replica)
+    (found,) = await LeftoverChecker(None, None, print, consent=False).find(None, origin, replica)
     assert "quota" in found.text

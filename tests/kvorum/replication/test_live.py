@@ -13,7 +13,7 @@ import pytest
 
 from kvorum import Client, EtcdError, Put
 from kvorum.client import api
-from kvorum.ctl.metrics import read_metrics, total
+from kvorum.ctl.metrics import read_metrics, sum_series
 from kvorum.embed.ports import Port
 from kvorum.embed.process_group import wait_until
 from kvorum.methods import KEEP_ALIVE
@@ -136,7 +136,7 @@ def test_standby_cutover_and_forced_promotion():
             old.compact(revision + 2)
             wait_until(lambda: status(replica)["verified_compact_revision"] == revision + 2, "a verification")
             samples = read_metrics(f"127.0.0.1:{port.number}", None, 30)
-            assert total(samples, "kvorum_replicator_revision") == revision + 2
+            assert sum_series(samples, "kvorum_replicator_revision") == revision + 2
             environment = os.environ | {"KVORUMCTL_SOURCE": source.addresses[0]}
             assert "HashKV matches" in ctl(replica, "cutover", "--dry-run", env=environment)
             expected = old.hash_keys().hash

@@ -11,9 +11,9 @@ from kvorum.node.links.requests import ADDRESS, Op
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import ChangeRequest
 from kvorum.replication import importing, move
-from kvorum.replication.catalog import Keyspaces
-from kvorum.replication.cutover import Cutover, Options
-from kvorum.replication.keyspace import Keyspace
+from kvorum.replication.catalog import CatalogClient
+from kvorum.replication.cutover import Cutover, CutoverOptions
+from kvorum.replication.operator_client import OperatorClient
 from tests.kvorum.replication.fleet import NAME, READS, Cluster, Mover
 from tests.kvorum.replication.tenants import Tenants
 from tests.kvorum.replication.test_simulation import ROUNDS
@@ -178,7 +178,7 @@ def test_a_move_after_a_crash_and_an_update(clusters, target, action):
 
 
 async def thaws_instead_of_retiring(self, attempt):
-    await Keyspace(self._connection).thaw(attempt)
+    await OperatorClient(self._connection).thaw(attempt)
 
 
 def reads_in_any_state(self, user, op, find=NamedKeyspaces.find):
@@ -189,7 +189,7 @@ def reads_in_any_state(self, user, op, find=NamedKeyspaces.find):
     return found
 
 
-async def shortens_leases(self, attempt, freeze=Keyspace.freeze):
+async def shortens_leases(self, attempt, freeze=OperatorClient.freeze):
     final = await freeze(self, attempt)
     for lease in final.leases:
         lease.TTL = 1
@@ -216,7 +216,7 @@ async def deletes_nothing(*_arguments):
 
 
 def keeps_the_seeded_settings(*arguments, **_options):
-    return Options(*arguments)
+    return CutoverOptions(*arguments)
 
 
 @pytest.mark.parametrize(
@@ -224,10 +224,10 @@ def keeps_the_seeded_settings(*arguments, **_options):
     [
         (Cutover, "_retire", thaws_instead_of_retiring, "two copies are active"),
         (NamedKeyspaces, "find", reads_in_any_state, "not linearizable"),
-        (Keyspace, "freeze", shortens_leases, "the lock is held twice"),
+        (OperatorClient, "freeze", shortens_leases, "the lock is held twice"),
         (Replica, "change", promotes_without_history, "an event was lost"),
         (NamedKeyspaces, "execute", revokes_in_all_keyspaces, "a neighbour has changed"),
-        (Keyspaces, "delete", deletes_nothing, "an unfinished copy remains"),
+        (CatalogClient, "delete", deletes_nothing, "an unfinished copy remains"),
         (move, "Options", keeps_the_seeded_settings, "an update was lost"),
     ],
 )

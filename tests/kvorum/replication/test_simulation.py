@@ -7,7 +7,7 @@ import pytest
 
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest
 from kvorum.replication import cutover, etcd, recovery
-from kvorum.replication.keyspace import Keyspace
+from kvorum.replication.operator_client import OperatorClient
 from tests.kvorum.replication.world import Etcd, Kvorum, Process, World, ended, simulate
 
 ROUNDS = int(os.environ.get("KVORUM_REPLICATION_ROUNDS", "1"))
@@ -36,7 +36,7 @@ async def finish(world, abort_first):
     if isinstance(world.source, Etcd) and not any(replica.active for replica in world.replicas):
         # etcd cannot reject a delayed alarm, which blocks writes until `abort --force`.
         await abort_all(world)
-        source = etcd.Etcd(Process(world).source)
+        source = etcd.EtcdSource(Process(world).source)
         for attempt in await recovery.freezing_attempts(source):
             await source.thaw(attempt)
     winner = next((replica for replica in world.replicas if replica.active), world.replica)
@@ -121,7 +121,7 @@ async def sees_nobody(*_arguments):
     return []
 
 
-async def reads_before_freezing(self, attempt, freeze=Keyspace.freeze):
+async def reads_before_freezing(self, attempt, freeze=OperatorClient.freeze):
     leases = (await self.describe(leases=True)).leases
     self._connection._cluster.leases[99] = 10
     final = await freeze(self, attempt)
@@ -140,8 +140,8 @@ async def ignores_a_delayed_freeze(self, attempt):
     ("kind", "owner", "name", "bug", "symptom"),
     [
         (Kvorum, recovery, "abort_attempt", thaws_before_deciding, "two clusters are active"),
-        (Kvorum, Keyspace, "freeze", reads_before_freezing, "a write was lost"),
-        (Kvorum, Keyspace, "thaw", ignores_a_delayed_freeze, "the source stays frozen"),
+        (Kvorum, OperatorClient, "freeze", reads_before_freezing, "a write was lost"),
+        (Kvorum, OperatorClient, "thaw", ignores_a_delayed_freeze, "the source stays frozen"),
         (Etcd, cutover.Cutover, "_stop_etcd", sees_nobody, "two clusters are active"),
     ],
 )

@@ -13,10 +13,10 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Changes, Description, Users
 from kvorum.replication import recovery
-from kvorum.replication.cutover import Cutover, Options
+from kvorum.replication.cutover import Cutover, CutoverOptions
 from kvorum.replication.follow import Follower
-from kvorum.replication.interfaces import Host, Interrupted, ReplicationError
-from kvorum.replication.keyspace import Keyspace
+from kvorum.replication.interfaces import Host, ReplicationError, TransientError
+from kvorum.replication.operator_client import OperatorClient
 
 MAX_REQUEST_BYTES = 400
 """Small, so that some revisions need chunks."""
@@ -223,7 +223,7 @@ class World:
 
     def deliver(self, cluster, name, request):
         if not cluster.running:
-            raise Interrupted("connection refused")
+            raise TransientError("connection refused")
         if self.busy and self.random.random() < 0.3:
             self._client_writes()
         try:
@@ -275,7 +275,7 @@ class Process:
         self.task = None
         self.log = []
         self.source = self.connect(world.source)
-        self.target = Keyspace(self.connect(replica or world.replica))
+        self.target = OperatorClient(self.connect(replica or world.replica))
         now = asyncio.get_running_loop().time
         self.host = Host("host", lambda: int(now() * 1000) + 1, lambda: world.random.getrandbits(63), self.log.append)
 
@@ -287,7 +287,7 @@ class Process:
         self.world.source.running = False
 
     def mover(self):
-        return Cutover(self.source, self.target, self.host, Options(2.0, self.stop_source))
+        return Cutover(self.source, self.target, self.host, CutoverOptions(2.0, self.stop_source))
 
     def cutover(self):
         return self._start(self.mover().run())
@@ -344,24 +344,24 @@ class Wire:
         reply = None if fault == "crash in flight" else world.deliver(*call)
         await self._latency()
         if fault == "lost response":
-            raise Interrupted("timed out")
+            raise TransientError("timed out")
         return reply
 
     async def watch(self, _path, request, endpoint=None):
         cluster, start = self._cluster, request.start_revision
         if endpoint is not None:
             if not await self.listens(endpoint):
-                raise Interrupted("connection refused")
+                raise TransientError("connection refused")
             yield rpc.WatchResponse(created=True).SerializeToString()
             while cluster.revision < start and cluster.running and cluster.serves_streams:
                 await asyncio.sleep(0.05)
             if cluster.revision < start:
-                raise Interrupted("connection reset")
+                raise TransientError("connection reset")
             yield b"".join(cluster.history[start - 2 :])
         while True:
             await self._latency()
             if not cluster.running:
-                raise Interrupted("connection refused")
+                raise TransientError("connection refused")
             if start < cluster.compacted:
                 yield rpc.WatchResponse(canceled=True, compact_revision=cluster.compacted).SerializeToString()
             elif revisions := cluster.history[start - 2 : start + 998]:
@@ -381,7 +381,7 @@ class Wire:
     async def metric(self, name, _endpoint=None):
         assert name == "etcd_server_quota_backend_bytes"
         if self._cluster.quota_bytes is None:
-            raise Interrupted("cannot read /metrics")
+            raise TransientError("cannot read /metrics")
         return self._cluster.quota_bytes
 
     async def listens(self, endpoint):

@@ -12,11 +12,11 @@ V1 = "3:memory:/a\n2:cpu,cpuacct:/a\n0::/"
 def host(tmp_path, monkeypatch):
     """A host with 64 cores; returns a function that sets up the process's cgroups."""
     monkeypatch.setattr("os.sched_getaffinity", lambda _pid: set(range(64)))
-    monkeypatch.setattr(cpus, "MEMBERSHIP", tmp_path / "membership")
+    monkeypatch.setattr(cpus, "PROC_CGROUP", tmp_path / "membership")
     monkeypatch.setattr(cpus, "CGROUPS", tmp_path / "cgroups")
 
     def set_up(membership, files):
-        cpus.MEMBERSHIP.write_text(membership)
+        cpus.PROC_CGROUP.write_text(membership)
         for name, text in files.items():
             (cpus.CGROUPS / name).parent.mkdir(parents=True, exist_ok=True)
             (cpus.CGROUPS / name).write_text(text + "\n")

@@ -12,7 +12,7 @@ import orjson
 import pytest
 
 from kvorum.runtime import fd_limits
-from kvorum.runtime.fd_limits import WARN_AGAIN_S, FdMonitor, fds_in_use, raise_fd_limit
+from kvorum.runtime.fd_limits import WARN_INTERVAL_S, FdMonitor, fds_in_use, raise_fd_limit
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from loadtest.harness import processes
 from loadtest.harness.launcher import Kind, Server, wait_until
@@ -48,11 +48,11 @@ def test_the_warning_comes_once_a_minute() -> None:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     used = limit // 5 * 4 - 1
     watch = FdMonitor(log, lambda: used)
-    watch.look(100)
+    watch.check(100)
     assert not lines
     used += 1
-    for second in range(round(WARN_AGAIN_S) + 1):
-        watch.look(101 + second)
+    for second in range(round(WARN_INTERVAL_S) + 1):
+        watch.check(101 + second)
     assert [(line["msg"], line["used"], line["limit"]) for line in lines] == [(WARNING, used, limit)] * 2
 
 

@@ -36,16 +36,16 @@ def pair() -> Iterator[Pair]:
 
 def test_beats_go_out_once_per_interval(pair: Pair) -> None:
     for tenth in range(25):
-        pair.child.beat(100 + tenth / 10)
-    assert pair.heard() == [(ControlMessage.BEAT, "")] * 3
+        pair.child.heartbeat(100 + tenth / 10)
+    assert pair.heard() == [(ControlMessage.HEARTBEAT, "")] * 3
 
 
 def test_every_word_arrives_with_its_text(pair: Pair) -> None:
-    pair.child.ready()
+    pair.child.report_ready()
     with pair.child.long_operation("flush"):
-        pair.child.failed("é")
-    pair.child.finished("removed")
-    pair.child.restart("snapshot")
+        pair.child.report_failure("é")
+    pair.child.report_finished("removed")
+    pair.child.request_restart("snapshot")
     assert pair.heard() == [
         (ControlMessage.READY, ""),
         (ControlMessage.LONG_BEGIN, "flush"),
@@ -76,25 +76,25 @@ def test_stop_is_heard_once_and_for_all(pair: Pair) -> None:
 
 def test_a_supervisor_that_is_gone_means_stop(pair: Pair) -> None:
     pair.supervisor.close()
-    pair.child.beat(1.0)
-    pair.child.failed("x")
+    pair.child.heartbeat(1.0)
+    pair.child.report_failure("x")
     assert pair.child.stop_requested()
 
 
 def test_a_supervisor_that_does_not_read_blocks_nobody(pair: Pair) -> None:
     """Beats are dropped; other words wait, and go out before the next beat once there is room."""
     for second in range(10_000):
-        pair.child.beat(second)
-    pair.child.ready()
-    pair.child.failed("late")
-    assert all(word is ControlMessage.BEAT for word, _ in pair.heard())
-    pair.child.beat(20_000)
-    assert pair.heard() == [(ControlMessage.READY, ""), (ControlMessage.FAILED, "late"), (ControlMessage.BEAT, "")]
+        pair.child.heartbeat(second)
+    pair.child.report_ready()
+    pair.child.report_failure("late")
+    assert all(word is ControlMessage.HEARTBEAT for word, _ in pair.heard())
+    pair.child.heartbeat(20_000)
+    assert pair.heard() == [(ControlMessage.READY, ""), (ControlMessage.FAILED, "late"), (ControlMessage.HEARTBEAT, "")]
 
 
 def test_words_that_wait_are_bounded(pair: Pair) -> None:
     for second in range(10_000):
-        pair.child.beat(second)
+        pair.child.heartbeat(second)
     with pytest.raises(AssertionError):
         for _ in range(100):
-            pair.child.failed("again")
+            pair.child.report_failure("again")

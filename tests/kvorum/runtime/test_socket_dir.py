@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.runtime.socket_dir import SOCKET_NAME_MAX_BYTES, make_socket_dir, shared_places
+from kvorum.runtime.socket_dir import SOCKET_NAME_MAX_BYTES, make_socket_dir, safe_temp_dirs
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_no_place_at_all() -> None:
 
 def test_where_others_could_replace_it_is_no_shared_place(short: Path) -> None:
     def offered(place: Path) -> bool:
-        return place in shared_places({"TMPDIR": str(place)})
+        return place in safe_temp_dirs({"TMPDIR": str(place)})
 
     assert offered(short)
     short.chmod(0o1777)
@@ -65,10 +65,10 @@ def test_where_others_could_replace_it_is_no_shared_place(short: Path) -> None:
     short.chmod(0o777)
     assert not offered(short)
     assert not offered(short / "missing")
-    assert Path("/tmp") in shared_places({})
+    assert Path("/tmp") in safe_temp_dirs({})
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
 def test_another_user_s_directory_is_no_shared_place(short: Path) -> None:
     os.chown(short, 12345, 12345)
-    assert short not in shared_places({"TMPDIR": str(short)})
+    assert short not in safe_temp_dirs({"TMPDIR": str(short)})

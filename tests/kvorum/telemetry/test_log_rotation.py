@@ -13,7 +13,16 @@ import pytest
 
 from kvorum.telemetry import log_rotation
 from kvorum.telemetry.log import Logger, LogSettings
-from kvorum.telemetry.log_rotation import DAY_S, Backup, CleanupPlan, RotatingFile, Rotation, backup_name, backups, plan
+from kvorum.telemetry.log_rotation import (
+    DAY_S,
+    Backup,
+    CleanupPlan,
+    RotatingFile,
+    Rotation,
+    backup_name,
+    find_backups,
+    plan_cleanup,
+)
 
 NOW_S = 1_700_000_000.123
 """2023-11-14T22:13:20.123Z"""
@@ -57,8 +66,8 @@ class TestNames:
     def test_it_may_be_the_local_one(self, zone: None) -> None:
         name = backup_name("k.log", int(NOW_S * 1000), True)
         assert name == "k-2023-11-15T00-43-20.123.log"
-        assert [found.time_s for found in backups("k.log", [name], True)] == [pytest.approx(NOW_S)]
-        assert [found.time_s for found in backups("k.log", [name], False)] == [pytest.approx(NOW_S + 9000)]
+        assert [found.time_s for found in find_backups("k.log", [name], True)] == [pytest.approx(NOW_S)]
+        assert [found.time_s for found in find_backups("k.log", [name], False)] == [pytest.approx(NOW_S + 9000)]
 
     def test_other_files_are_none_of_ours(self) -> None:
         ours = ["k-2023-11-14T22-13-20.123.log", "k-2023-11-14T22-13-20.124.log.gz", "k-2022-01-01T00-00-00.000.log"]
@@ -72,7 +81,7 @@ class TestNames:
             "k-2023-11-14T22-13-20.log",
             "2023-11-14T22-13-20.123.log",
         ]
-        assert [found.name for found in backups("k.log", [*others, *ours], False)] == [ours[1], ours[0], ours[2]]
+        assert [found.name for found in find_backups("k.log", [*others, *ours], False)] == [ours[1], ours[0], ours[2]]
 
 
 class TestPlan:
@@ -81,20 +90,22 @@ class TestPlan:
     FOUND = (Backup(900.0, "d"), Backup(800.0, "c"), Backup(700.0, "b"), Backup(100.0, "a"))
 
     def test_nothing_is_asked_for(self) -> None:
-        assert plan(self.FOUND, Rotation(), 1000.0) == CleanupPlan([], [])
+        assert plan_cleanup(self.FOUND, Rotation(), 1000.0) == CleanupPlan([], [])
 
     def test_the_newest_are_kept(self) -> None:
-        assert plan(self.FOUND, Rotation(max_backups=2), 1000.0) == CleanupPlan(["b", "a"], [])
+        assert plan_cleanup(self.FOUND, Rotation(max_backups=2), 1000.0) == CleanupPlan(["b", "a"], [])
 
     def test_the_old_ones_are_deleted(self) -> None:
-        assert plan(self.FOUND, Rotation(max_age_s=250), 1000.0) == CleanupPlan(["b", "a"], [])
+        assert plan_cleanup(self.FOUND, Rotation(max_age_s=250), 1000.0) == CleanupPlan(["b", "a"], [])
 
     def test_the_rest_is_compressed(self) -> None:
-        assert plan(self.FOUND, Rotation(max_backups=3, compress=True), 1000.0) == CleanupPlan(["a"], ["d", "c", "b"])
+        assert plan_cleanup(self.FOUND, Rotation(max_backups=3, compress=True), 1000.0) == CleanupPlan(
+            ["a"], ["d", "c", "b"]
+        )
 
     def test_one_that_lies_there_in_both_forms_counts_once(self) -> None:
         found = (Backup(900.0, "c.gz"), Backup(900.0, "c"), Backup(800.0, "b.gz"), Backup(700.0, "a.gz"))
-        assert plan(found, Rotation(max_backups=2, compress=True), 1000.0) == CleanupPlan(["a.gz"], ["c"])
+        assert plan_cleanup(found, Rotation(max_backups=2, compress=True), 1000.0) == CleanupPlan(["a.gz"], ["c"])
 
 
 class TestFile:
@@ -190,7 +201,7 @@ class TestCompression:
         path = tmp_path / "k-2023-11-14T22-13-20.123.log"
         path.write_bytes(b"all\n")
         (tmp_path / (path.name + ".gz")).write_bytes(b"half" * 100)
-        log_rotation.clean(tmp_path / "k.log", Rotation(compress=True), NOW_S)
+        log_rotation.clean_backups(tmp_path / "k.log", Rotation(compress=True), NOW_S)
         assert [one.name for one in tmp_path.iterdir()] == [path.name + ".gz"]
         assert gzip.decompress((tmp_path / (path.name + ".gz")).read_bytes()) == b"all\n"
 
@@ -211,7 +222,7 @@ class TestCompression:
         path = tmp_path / "k-2023-11-14T22-13-20.123.log"
         path.write_bytes(b"all\n")
         monkeypatch.setattr(os, "fsync", full)
-        log_rotation.clean(tmp_path / "k.log", Rotation(compress=True), NOW_S)
+        log_rotation.clean_backups(tmp_path / "k.log", Rotation(compress=True), NOW_S)
         assert [one.name for one in tmp_path.iterdir()] == [path.name]
 
 

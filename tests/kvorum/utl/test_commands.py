@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.commands import Command, handler, run
+from kvorum.cli.commands import Command, load_handler, run
 from kvorum.node.apply.mvcc.database import Cursor, Database, Position
 from kvorum.node.apply.mvcc.message import encode_key_value
 from kvorum.node.apply.mvcc.rows import encode_revision_mark
@@ -27,7 +27,7 @@ def commands(group: Command = ROOT) -> list[Command]:
 
 @pytest.mark.parametrize("command", commands(), ids=lambda command: command.name)
 def test_each_command_has_its_function(command: Command) -> None:
-    assert handler(command).__doc__
+    assert load_handler(command).__doc__
 
 
 def test_version(capsys: pytest.CaptureFixture[str]) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.tables import size
+from kvorum.cli.tables import format_size
 from loadtest.harness.launcher import Kind, running
 from tests.kvorum.utl.commands import fill, hash_kv, save, tool
 
@@ -43,7 +43,7 @@ def test_formats(file: Path) -> None:
         return done.stdout
 
     told = json.loads(printed("-w=json"))
-    total = size(told["totalSize"])
+    total = format_size(told["totalSize"])
     assert printed() == f"{told['hash']:x}, {told['revision']}, 60, {total}, \n"
     assert printed("--write-out=fields").splitlines() == [
         f'"Hash" : {told["hash"]}',

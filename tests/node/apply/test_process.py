@@ -560,7 +560,7 @@ class FakeLifeline:
     def __init__(self) -> None:
         self.beats = 0
 
-    def beat(self, _now_s: float) -> None:
+    def heartbeat(self, _now_s: float) -> None:
         self.beats += 1
 
 

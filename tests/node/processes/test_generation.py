@@ -34,7 +34,7 @@ def test_it_is_ready_when_all_are() -> None:
 def test_silence_of_one_child_fails_it() -> None:
     generation = ready_generation()
     for name in NAMES[1:]:
-        generation.on_message(name, ControlMessage.BEAT, "", 5.0)
+        generation.on_message(name, ControlMessage.HEARTBEAT, "", 5.0)
     assert generation.next_check_s() == 10.0
     generation.check_heartbeats(9.9)
     assert generation.state is GenerationState.READY
@@ -58,10 +58,10 @@ def test_a_busy_child_is_not_hung(busy_until_s, fails_at_s) -> None:
 
 def test_a_first_word_may_take_longer() -> None:
     generation = Generation(("apply", "raft"), 0.0, 2.0)
-    generation.on_message("raft", ControlMessage.BEAT, "", 1.0)
+    generation.on_message("raft", ControlMessage.HEARTBEAT, "", 1.0)
     assert generation.next_check_s() == 3.0
     while (now_s := generation.next_check_s()) is not None and now_s < FIRST_MESSAGE_TIMEOUT_S:
-        generation.on_message("raft", ControlMessage.BEAT, "", now_s)
+        generation.on_message("raft", ControlMessage.HEARTBEAT, "", now_s)
     assert generation.state is GenerationState.STARTING
     generation.check_heartbeats(FIRST_MESSAGE_TIMEOUT_S)
     assert (generation.failed_child, generation.reason) == ("apply", f"no heartbeat for {FIRST_MESSAGE_TIMEOUT_S:g} s")
@@ -72,7 +72,7 @@ def test_a_long_operation_may_be_silent() -> None:
     generation.on_message("raft", ControlMessage.LONG_BEGIN, "open the log", 1.0)
     for name in NAMES:
         if name != "raft":
-            generation.on_message(name, ControlMessage.BEAT, "", 100.0)
+            generation.on_message(name, ControlMessage.HEARTBEAT, "", 100.0)
     generation.check_heartbeats(100.0)
     assert generation.state is GenerationState.READY
     assert generation.next_check_s() == 110.0

@@ -19,7 +19,7 @@ from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest, MemberListRequest, RangeRequest, TxnRequest
 from kvorum.proxy.keyspaces.service import CONFIRM_S
 from kvorum.replication.catalog import CREATE
-from kvorum.replication.keyspace import CHANGE
+from kvorum.replication.operator_client import CHANGE
 from loadtest.harness.fleet import running_fleet, tenant
 from loadtest.harness.launcher import reference_tool, wait_until
 from loadtest.harness.replicas import connection_flags, root_client, tool

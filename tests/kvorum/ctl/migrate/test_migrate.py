@@ -16,8 +16,8 @@ from kvorum.ctl.migrate.plan import Item, Reason
 from kvorum.ctl.migrate.source import Source
 from kvorum.ctl.migrate.v2_target import V2Target
 from kvorum.ctl.migrate.v3_target import V3Target
-from kvorum.ctl.v2.client import Access, endpoint
 from kvorum.ctl.v2.client import Client as V2Client
+from kvorum.ctl.v2.client import ClientSettings, parse_url_endpoint
 from kvorum.ctl.v2.responses import V2Error
 from kvorum.errors import IS_REPLICA
 from kvorum.limits import V2_LISTING_ADVICE
@@ -214,9 +214,9 @@ def test_expiry_and_a_change_during_the_copy(pair, monkeypatch, into):
 
 def test_a_late_write_does_not_revive_an_expired_directory(pair):
     times = iter([0, 0])  # the directory expires while the request is in flight
-    access = Access((endpoint(pair.target.address),), None)
+    access = ClientSettings((parse_url_endpoint(pair.target.address),), None)
     target = V2Target(access, lambda: next(times, 20), overwrite=False, dry_run=False)
-    outcomes = target.copy([Item("/gone/k", "v", until=10, expires_with="/gone")])
+    outcomes = target.copy([Item("/gone/k", "v", expires_at=10, expires_with="/gone")])
     target.close()
     assert (outcomes, tree(pair.target)) == ([(Reason.EXPIRED, "/gone/k", "")], {})
 
@@ -323,7 +323,7 @@ def test_a_listing_above_the_limit_is_read_in_parts():
     gone = reply(404, b'{"errorCode":100}')
     root = listing(7, {"key": "/a", "dir": True}, {"key": "/gone", "dir": True}, {"key": "/k"})
     with scripted(too_large, root, listing(8, {"key": "/a/k"}), gone) as (url, seen):
-        source = Source(V2Client(Access((endpoint(url),), None)), [])
+        source = Source(V2Client(ClientSettings((parse_url_endpoint(url),), None)), [])
     assert (source.index, [node.key for node in source.nodes]) == (7, ["/a", "/a/k", "/k"])
     assert [request.partition("keys")[2].replace("quorum=true&", "") for request in seen] == [
         *("/?recursive=true", "/?recursive=false", "/a?recursive=true", "/gone?recursive=true")

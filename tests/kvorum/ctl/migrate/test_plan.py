@@ -31,7 +31,7 @@ TREE = [
 
 def test_a_key_inherits_the_earliest_deadline():
     items, problems = plan.plan(TREE + TREE, directories=False, allow_replaced=False)
-    assert {item.path: (item.deadline, item.until, item.expires_with) for item in items} == {
+    assert {item.path: (item.deadline, item.expires_at, item.expires_with) for item in items} == {
         "/d/e/late": (900, 500, "/d"),
         "/d/e/early": (100, 100, "/d/e/early"),
         "/d/e/plain": (NEVER, 500, "/d"),
@@ -79,10 +79,10 @@ def test_a_copy_is_recognised_by_type_value_and_ttl():
 
 
 def test_leases_are_shared_within_a_second_and_an_origin():
-    first, same, later, none = (plan.lease_id(Item("/k", until=until), b"a") for until in (9.1, 10, 10.1, NEVER))
+    first, same, later, none = (plan.lease_id(Item("/k", expires_at=until), b"a") for until in (9.1, 10, 10.1, NEVER))
     assert first == same != later
     assert none == 0 < first < 2**63
-    assert plan.lease_id(Item("/k", until=10), b"b") != same
+    assert plan.lease_id(Item("/k", expires_at=10), b"b") != same
 
 
 def test_batches_respect_count_and_size():

@@ -6,9 +6,9 @@ from collections import Counter
 import pytest
 
 from kvorum import Client
-from kvorum.cli.commands import CommandFailed, call
+from kvorum.cli.commands import CommandFailed, parse_command_line
 from kvorum.ctl.commands import ROOT
-from kvorum.ctl.metrics import parse, total
+from kvorum.ctl.metrics import parse, sum_series
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands import check
 from kvorum.ctl.subcommands.check import Workload, WriteResults, load_of, verdict
@@ -59,9 +59,9 @@ def test_loads():
 
 def test_samples():
     page = '# HELP a b\na 1\nb{x="1",y="}\\""} 2.5e1\nb{x="2"} 5\nb nonsense\n'
-    assert total(parse(page), "a") == 1
-    assert total(parse(page), "b") == 30
-    assert total(parse(page), "b", x="1") == 25
+    assert sum_series(parse(page), "a") == 1
+    assert sum_series(parse(page), "b") == 30
+    assert sum_series(parse(page), "b", x="1") == 25
 
 
 def test_short_runs(capfdbinary):
@@ -72,7 +72,10 @@ def test_short_runs(capfdbinary):
             ("perf", check._perf, LOAD),
             ("datascale", check._datascale, LOAD),
         ):
-            session = Session(call(ROOT, ["check", name, endpoints, "--auto-compact", "--auto-defrag"]), patient=True)
+            session = Session(
+                parse_command_line(ROOT, ["check", name, endpoints, "--auto-compact", "--auto-defrag"]),
+                no_default_timeout=True,
+            )
             asyncio.run(run_it(session, load, 1) if name == "perf" else run_it(session, load))
             session.flush()
             out = capfdbinary.readouterr().out.decode()

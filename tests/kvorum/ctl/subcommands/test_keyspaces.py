@@ -16,7 +16,7 @@ from kvorum.keyspaces import path_prefix
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, CreateRequest
 from kvorum.replication.catalog import CREATE
-from kvorum.replication.keyspace import CHANGE, DESCRIBE
+from kvorum.replication.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import Kind, wait_until
 from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import save, tool

@@ -80,7 +80,7 @@ def test_a_terminal_is_shown_how_far_it_is(servers, sides):
 
     async def mirrored():
         how = MirrorOptions(
-            KeyMapping(b"", b""), revision=0, most_ops=128, resume=False, leases=False, once=False, check=True
+            KeyMapping(b"", b""), revision=0, max_ops=128, resume=False, leases=False, once=False, check=True
         )
         async with AsyncClient(servers[0].address) as here, AsyncClient(servers[1].address) as there:
             mirror = Mirror(here, there, how, bar)
@@ -218,14 +218,14 @@ def test_differences():
 
 def test_a_batch_has_a_key_once_and_is_bounded():
     batch = Batch(2)
-    assert batch.takes(b"a", 10**9)
+    assert batch.has_capacity_for(b"a", 10**9)
     batch.add(b"a", pair(b"a"), 0)
-    assert not batch.takes(b"a", 1)
-    assert not batch.takes(b"b", 10**9)
+    assert not batch.has_capacity_for(b"a", 1)
+    assert not batch.has_capacity_for(b"b", 10**9)
     batch.add(b"b", None, 0)
-    assert not batch.takes(b"c", 1)
+    assert not batch.has_capacity_for(b"c", 1)
     assert len(batch.take()) == 2
-    assert batch.takes(b"c", 1)
+    assert batch.has_capacity_for(b"c", 1)
 
 
 def test_once_resumes_with_the_changes_since_its_last_run(servers, sides):
@@ -278,7 +278,7 @@ def test_a_compaction_between_two_pages(servers, sides, monkeypatch, phase):
 
     async def mirrored():
         how = MirrorOptions(
-            KeyMapping(b"", b""), revision=0, most_ops=128, resume=False, leases=False, once=True, check=True
+            KeyMapping(b"", b""), revision=0, max_ops=128, resume=False, leases=False, once=True, check=True
         )
         async with AsyncClient(servers[0].address) as here, AsyncClient(servers[1].address) as there:
             copy = Mirror(here, there, how, Compacting)

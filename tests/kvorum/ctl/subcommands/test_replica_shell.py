@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from kvorum.cli.commands import call
+from kvorum.cli.commands import parse_command_line
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.replica_shell import command_line, stop_command_problem
@@ -41,7 +41,7 @@ def test_stop_command_is_checked_without_running_it(tmp_path, monkeypatch, comma
 
 def test_printed_abort_command_is_valid_beside_etcdctl_variables(monkeypatch):
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "new:2379")
-    session = Session(call(ROOT, ["replica", "cutover", "--source=old:2379"]))
+    session = Session(parse_command_line(ROOT, ["replica", "cutover", "--source=old:2379"]))
     _, *arguments = shlex.split(command_line(session, "replica", "abort"))
-    given = Session(call(ROOT, arguments)).given
+    given = Session(parse_command_line(ROOT, arguments)).flags
     assert (*given["endpoints"], *given["source"]) == ("new:2379", "old:2379")

@@ -5,7 +5,7 @@ from typing import ClassVar
 
 from kvorum.cli.commands import CommandFailed
 from kvorum.ctl.metrics import parse
-from kvorum.ctl.subcommands.top import HEADINGS, MemberSample, _Members, row
+from kvorum.ctl.subcommands.top import HEADINGS, MemberSample, _MemberSampler, member_row
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER
 from kvorum.pb.rpc_pb2 import ResponseHeader, StatusRequest, StatusResponse
 from tests.kvorum.ctl.side_by_side import OURS, run
@@ -27,7 +27,7 @@ def reading(at_s, reads, puts, leases, syncs):
 
 
 def told(before, now):
-    return dict(zip(HEADINGS, row("m1", "h:1", before, now), strict=True))
+    return dict(zip(HEADINGS, member_row("m1", "h:1", before, now), strict=True))
 
 
 def test_rates():
@@ -52,7 +52,7 @@ class Learner:
     access: ClassVar = {"tls": None}
     timeout_s = 0.001
 
-    def ask(self, request, endpoint):
+    def call(self, request, endpoint):
         if isinstance(request, StatusRequest):
             return StatusResponse(header=STATUS.header, leader=8, isLearner=True)
         raise CommandFailed(NOT_SUPPORTED_FOR_LEARNER.message)
@@ -61,7 +61,7 @@ class Learner:
 def test_a_learner():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        (now,) = _Members(Learner(), [("m1", address)]).read()
+        (now,) = _MemberSampler(Learner(), [("m1", address)]).read()
     found = told(now, now)
     assert (found["role"], found["read ms"]) == ("learner", "")
     assert found["errors"].startswith("no metrics: ")

@@ -1,6 +1,6 @@
 """`tree`: what it draws, from how few reads."""
 
-from kvorum.ctl.subcommands.tree import drawn
+from kvorum.ctl.subcommands.tree import tree_lines
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.ranges import covers
@@ -21,7 +21,7 @@ class Store:
 
 
 def lines(store, folder=b"", depth=3, most=5):
-    return list(drawn(store, folder, b"/", 0, depth, most))
+    return list(tree_lines(store, folder, b"/", 0, depth, most))
 
 
 def test_keys_in_folders():

@@ -8,7 +8,7 @@ import pytest
 from kvorum.cli.commands import CommandFailed
 from kvorum.cli.flags import parse
 from kvorum.ctl.commands import WATCH
-from kvorum.ctl.subcommands.watch import wanted
+from kvorum.ctl.subcommands.watch import parse_watch_spec
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 from tests.clients.etcdctl import Running
 from tests.kvorum.ctl.side_by_side import OURS, THEIRS, plain, run
@@ -102,7 +102,7 @@ def test_an_interrupt_kills_it(server):
 
 
 def request(*arguments, **environment):
-    return wanted(parse(WATCH.flags, arguments), environment)
+    return parse_watch_spec(parse(WATCH.flags, arguments), environment)
 
 
 def test_lines_of_ones_own(server):

@@ -5,11 +5,11 @@ import sys
 
 import pytest
 
-from kvorum.cli.commands import CommandFailed, call, run
+from kvorum.cli.commands import CommandFailed, parse_command_line, run
 from kvorum.ctl.commands import ROOT
-from kvorum.ctl.subcommands.auth import new_password
-from kvorum.ctl.subcommands.txn import read
-from kvorum.ctl.text.stdin import ask, line
+from kvorum.ctl.subcommands.auth import read_new_password
+from kvorum.ctl.subcommands.txn import parse_txn
+from kvorum.ctl.text.stdin import prompt_password, read_line
 
 TXN = b'ver("a") = "1"\n\nput a "2"\n\n\n'
 
@@ -23,18 +23,18 @@ def typed(monkeypatch):
 @pytest.mark.parametrize("given", [b"secret\n", b"secret", b"secret\r\n", b"\xef\xbb\xbfsecret\n", b"secret\n\n"])
 def test_a_password(typed, given):
     typed(given)
-    assert ask("") == "secret"
+    assert prompt_password("") == "secret"
     typed(given)
-    assert new_password(call(ROOT, ["user", "passwd", "u", "--interactive=false"]), "u") == "secret"
+    assert read_new_password(parse_command_line(ROOT, ["user", "passwd", "u", "--interactive=false"]), "u") == "secret"
 
 
 @pytest.mark.parametrize("given", [TXN, b"\xef\xbb\xbf" + TXN, TXN.replace(b"\n", b"\r\n")])
 def test_a_transaction_behind_a_password(typed, given):
     typed(given)
-    expected = read(iter(line, ""), str)
+    expected = parse_txn(iter(read_line, ""), str)
     typed(b"secret\n" + TXN)
-    assert ask("") == "secret"
-    assert read(iter(line, ""), str) == expected
+    assert prompt_password("") == "secret"
+    assert parse_txn(iter(read_line, ""), str) == expected
     assert len(expected.success) == 1
 
 
@@ -42,14 +42,14 @@ def test_a_transaction_behind_a_password(typed, given):
 def test_utf_16(typed, encoding):
     typed("\ufeffsecret\n".encode(encoding))
     with pytest.raises(CommandFailed, match="give it as UTF-8") as caught:
-        line()
+        read_line()
     assert caught.value.code == 3
 
 
 def test_a_block_without_its_end(typed):
     typed(TXN.removesuffix(b"\n"))
     with pytest.raises(CommandFailed, match="EOF") as caught:
-        read(iter(line, ""), str)
+        parse_txn(iter(read_line, ""), str)
     assert "must end with an empty line" in caught.value.hint
 
 

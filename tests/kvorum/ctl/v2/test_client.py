@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.cli.commands import Invocation, handler
-from kvorum.cli.go_flags import read
-from kvorum.ctl.v2.client import MAYBE_APPLIED, Access, Client, endpoint
+from kvorum.cli.commands import Invocation, load_handler
+from kvorum.cli.go_flags import parse_command_line
+from kvorum.ctl.v2.client import MAYBE_APPLIED, Client, ClientSettings, parse_url_endpoint
 from kvorum.ctl.v2.commands import ALIASES, ROOT
 from kvorum.ctl.v2.responses import V2Error
-from kvorum.ctl.v2.session import Session, setting
+from kvorum.ctl.v2.session import Session, flag_or_env
 from kvorum.net.srv import SrvRecord
 from tests.clients.etcdctl import TIMEOUT_S
 from tests.kvorum.ctl.side_by_side import NOWHERE, OURS
@@ -76,7 +76,7 @@ def test_a_malformed_response_is_an_error(body):
 
 def test_a_response_has_a_limit():
     with scripted(EVENT) as (url, _), pytest.raises(V2Error, match="larger than 10 bytes"):
-        Client(Access((endpoint(url),), None, response_bytes=10)).keys("GET", "k")
+        Client(ClientSettings((parse_url_endpoint(url),), None, response_bytes=10)).keys("GET", "k")
 
 
 def positions(requests):
@@ -163,7 +163,9 @@ def test_a_key_cannot_leave_the_tree_and_debug_hides_passwords():
 
 def test_flags_precede_variables():
     def chosen(line, **variables):
-        return setting(read(ROOT, line.split(), ALIASES)[0].given, variables, "endpoints", "endpoint", "peers")
+        return flag_or_env(
+            parse_command_line(ROOT, line.split(), ALIASES)[0].flags, variables, "endpoints", "endpoint", "peers"
+        )
 
     assert chosen("-C a --endpoint b") == "b"
     assert chosen("-C a", ETCDCTL_ENDPOINTS="b") == "a"
@@ -180,13 +182,15 @@ def test_flags_precede_the_variables_of_discovery(monkeypatch, line, urls):
     monkeypatch.setattr("kvorum.net.srv.srv_records", lambda _: [SrvRecord("m.test.", 2379, 0, 0)])
     monkeypatch.setenv("ETCDCTL_DISCOVERY_SRV", "test")
     monkeypatch.setenv("ETCDCTL_INSECURE_DISCOVERY", "true")
-    assert [one.url for one in Session(read(ROOT, f"{line} ls".split(), ALIASES)[0]).access.endpoints] == urls
+    assert [
+        one.url for one in Session(parse_command_line(ROOT, f"{line} ls".split(), ALIASES)[0]).client_settings.endpoints
+    ] == urls
 
 
 @pytest.mark.parametrize(("flag", "urls", "name"), [("", 1, "example.test"), ("--insecure-discovery", 2, "")])
 def test_srv_discovery(monkeypatch, flag, urls, name):
     monkeypatch.setattr("kvorum.net.srv.srv_records", lambda _: [SrvRecord("m.example.test.", 2379, 0, 0)])
-    access = Session(read(ROOT, f"-D example.test {flag} ls".split(), ALIASES)[0]).access
+    access = Session(parse_command_line(ROOT, f"-D example.test {flag} ls".split(), ALIASES)[0]).client_settings
     assert [one.url for one in access.endpoints] == ["https://m.example.test:2379", "http://m.example.test:2379"][:urls]
     assert access.server_name == name
 
@@ -194,7 +198,7 @@ def test_srv_discovery(monkeypatch, flag, urls, name):
 def test_every_command_has_a_function_and_help():
     for path in every((ROOT,)):
         name = Invocation(path, None).name
-        assert path[-1].commands or callable(handler(path[-1]))
+        assert path[-1].commands or callable(load_handler(path[-1]))
         words = name.removeprefix("kvorumctl")
         assert ours(CLOSED, f"help {words}") == ours(CLOSED, f"{words} -h")
         assert f"Usage: {name}" in ours(CLOSED, f"{words} --help").out

@@ -4,9 +4,21 @@ import pytest
 
 from kvorum.node.apply.mvcc.message import encode_key_value
 from kvorum.pb.mvcc_pb2 import KeyValue
-from kvorum.pb.varint import SHORT, varint
+from kvorum.pb.varint import TABLE_SIZE, varint
 
-BORDERS = [1, 127, 128, SHORT - 1, SHORT, 16383, 16384, (SHORT << 7) - 1, SHORT << 7, 2**28, 2**63 - 1]
+BORDERS = [
+    1,
+    127,
+    128,
+    TABLE_SIZE - 1,
+    TABLE_SIZE,
+    16383,
+    16384,
+    (TABLE_SIZE << 7) - 1,
+    TABLE_SIZE << 7,
+    2**28,
+    2**63 - 1,
+]
 
 
 @pytest.mark.parametrize("number", [*BORDERS, -1, -(2**63)])
@@ -14,7 +26,7 @@ def test_numbers(number: int) -> None:
     assert b"\x30" + varint(number) == KeyValue(lease=number).SerializeToString()
 
 
-@pytest.mark.parametrize("size", [0, 1, 127, 128, SHORT - 1, SHORT, 16383, 16384])
+@pytest.mark.parametrize("size", [0, 1, 127, 128, TABLE_SIZE - 1, TABLE_SIZE, 16383, 16384])
 def test_sizes(size: int) -> None:
     key, value = b"k" * (size or 1), b"v" * size
     wanted = KeyValue(key=key, create_revision=2, mod_revision=size + 2, version=size + 1, value=value, lease=7)

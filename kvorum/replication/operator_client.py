@@ -17,8 +17,8 @@ from kvorum.pb.operator_pb2 import (
     Users,
 )
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
-from kvorum.replication.batches import Events, watch_all
-from kvorum.replication.interfaces import Connection, Fenced, ReplicationError, retried
+from kvorum.replication.batches import RawWatchResponse, watch_all
+from kvorum.replication.interfaces import Connection, Fenced, ReplicationError, with_retries
 
 DESCRIBE: Final = Method(methods.OPERATOR_DESCRIBE, DescribeRequest, Description)
 CHANGE: Final = Method(methods.OPERATOR_CHANGE, ChangeRequest, Description)
@@ -31,13 +31,12 @@ def state_name(entry: CatalogEntry) -> str:
     return CatalogEntry.State.Name(entry.state).lower()
 
 
-def frozen_by(entry: CatalogEntry, attempt: Attempt) -> bool:
-    """Whether this attempt holds the source frozen."""
+def is_frozen_by(entry: CatalogEntry, attempt: Attempt) -> bool:
     return entry.state == CatalogEntry.FROZEN and entry.attempt.id == attempt.id
 
 
-class Keyspace:
-    """The operator service of one copy."""
+class OperatorClient:
+    """A client for the operator service of one copy."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -45,60 +44,62 @@ class Keyspace:
     async def describe(self, *, leases: bool = False, users: bool = False, v2: bool = False) -> Description:
         """A linearizable description."""
         request = DescribeRequest(leases=leases, users=users, v2=v2)
-        return await retried(lambda: self._connection.call(DESCRIBE, request))
+        return await with_retries(lambda: self._connection.call(DESCRIBE, request))
 
     async def change(
-        self, entry: CatalogEntry, action: ChangeRequest.Action, done: Callable[[CatalogEntry], bool], **fields: Any
+        self,
+        entry: CatalogEntry,
+        action: ChangeRequest.Action,
+        is_applied: Callable[[CatalogEntry], bool],
+        **fields: Any,
     ) -> Description:
         """Changes the entry, or raises Fenced if it is out of date.
 
-        A retry after a lost response also finds it out of date, so `done` must recognize the change's result.
+        A retry after a lost response also finds it out of date, so `is_applied` must recognize the change's result.
         """
         request = ChangeRequest(action=action, id=entry.id, version=entry.version, **fields)
         try:
-            return await retried(lambda: self._connection.call(CHANGE, request))
+            return await with_retries(lambda: self._connection.call(CHANGE, request))
         except ReplicationError as error:
             if error.status != errors.ENTRY_CHANGED:
                 raise
         current = await self.describe()
-        if not done(current.entry):
+        if not is_applied(current.entry):
             raise Fenced("another replica command has changed the cluster's state")
         return current
 
     async def replicate(self, request: ReplicateRequest) -> Description:
-        """Writes to a replica."""
         return await self._connection.call(REPLICATE, request)
 
     async def hash(self, revision: int) -> HashKVResponse:
         """HashKV, which scans the store."""
         return await self._connection.call(HASH_KV, HashKVRequest(revision=revision), timeout=None)
 
-    def watch(self, start: int) -> AsyncGenerator[Events]:
+    def watch(self, start: int) -> AsyncGenerator[RawWatchResponse]:
         """All events from a revision on."""
         return watch_all(self._connection, methods.OPERATOR_WATCH, start)
 
-    # As a source; `Etcd` has the same methods.
+    # As a source; `EtcdSource` has the same methods.
 
     async def position(self) -> Description:
         """At least the header, the entry and the compact revision."""
         return await self.describe()
 
     async def users(self) -> Users:
-        """All users and roles."""
         return (await self.describe(users=True)).users
 
     async def freeze(self, attempt: Attempt) -> Description:
         """Stops all changes, and returns the final description with the leases."""
         entry = CatalogEntry(id=attempt.source_id, version=attempt.source_version)
-        await self.change(entry, ChangeRequest.FREEZE, lambda now: frozen_by(now, attempt), attempt=attempt)
+        await self.change(entry, ChangeRequest.FREEZE, lambda latest: is_frozen_by(latest, attempt), attempt=attempt)
         return await self.describe(leases=True)
 
     def is_frozen(self, description: Description, attempt: Attempt) -> bool:
         """Whether this attempt, and no other, has stopped the source's writes."""
-        return frozen_by(description.entry, attempt)
+        return is_frozen_by(description.entry, attempt)
 
     async def thaw(self, attempt: Attempt) -> None:
         """Undoes the attempt's freeze, or makes it fail if it is still in flight."""
         entry = (await self.describe()).entry
-        while frozen_by(entry, attempt) or (entry.id, entry.version) == (attempt.source_id, attempt.source_version):
+        while is_frozen_by(entry, attempt) or (entry.id, entry.version) == (attempt.source_id, attempt.source_version):
             entry = (await self.change(entry, ChangeRequest.THAW, lambda _: True, attempt=attempt)).entry
