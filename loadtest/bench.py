@@ -27,14 +27,14 @@ from pathlib import Path
 from kvorum.runtime.fd_limits import raise_fd_limit
 from loadtest.generators import go_load
 from loadtest.harness import processes
-from loadtest.harness.launcher import Kind, Server, reference_tool, running, use_etcd
+from loadtest.harness.launcher import Kind, Server, etcd_tool, running, use_etcd
 from loadtest.harness.slow_sync import Unsupported
 from loadtest.suite import report
-from loadtest.suite.client_bench import ClientBench, of_clients
+from loadtest.suite.client_bench import ClientBench, client_bench
 from loadtest.suite.cluster_bench import ClusterBench, both_clusters
-from loadtest.suite.gateway_bench import GatewayBench, of_gateways
-from loadtest.suite.import_bench import ImportBench, of_imports
-from loadtest.suite.link_bench import LinkBench, of_links
+from loadtest.suite.gateway_bench import GatewayBench, gateway_bench
+from loadtest.suite.import_bench import ImportBench, import_bench
+from loadtest.suite.link_bench import LinkBench, link_bench
 from loadtest.suite.loads import (
     FULL,
     LIST_KEYS,
@@ -44,33 +44,33 @@ from loadtest.suite.loads import (
     Load,
     Measured,
     Sizes,
-    fan_out,
     fill,
     h2load,
-    own_load,
+    measure_fan_out,
+    run_builtin_load,
 )
 from loadtest.suite.production_bench import ProductionBench, Round
-from loadtest.suite.proxy_bench import WATCHERS, ProxyBench, of_proxies
-from loadtest.suite.targets import CASES, judge
-from loadtest.suite.tool_bench import ToolBench, of_tools
+from loadtest.suite.proxy_bench import WATCHERS, ProxyBench, proxy_bench
+from loadtest.suite.targets import CASES, median_results
+from loadtest.suite.tool_bench import ToolBench, tool_bench
 
 
-def idle(server: Server, seconds: float) -> Measured:
+def measure_idle(server: Server, seconds: float) -> Measured:
     """Memory and CPU of a member without clients."""
-    before, began = processes.cpu_s(server.pid), time.perf_counter()
+    before, started = processes.cpu_s(server.pid), time.perf_counter()
     time.sleep(seconds)  # the idle period being measured
-    cpu = (processes.cpu_s(server.pid) - before) / (time.perf_counter() - began)
+    cpu = (processes.cpu_s(server.pid) - before) / (time.perf_counter() - started)
     return {"memory (PSS)": processes.pss_bytes(server.pid) / MIB, "CPU": cpu * 100}
 
 
 def timed_start(server: Server) -> float:
     """Seconds from the launch to the ready line."""
-    began = time.perf_counter()
+    started = time.perf_counter()
     server.start()
-    return time.perf_counter() - began
+    return time.perf_counter() - started
 
 
-def start_empty(kind: Kind) -> Measured:
+def measure_empty_start(kind: Kind) -> Measured:
     with tempfile.TemporaryDirectory() as directory, contextlib.closing(Server(kind, Path(directory))) as server:
         seconds = timed_start(server)
         return {"start to ready": seconds, "CPU": processes.cpu_s(server.pid)}
@@ -88,16 +88,16 @@ def busy_machine() -> Iterator[None]:
             process.wait()
 
 
-def return_busy(kind: Kind) -> Measured:
+def measure_restart_under_load(kind: Kind) -> Measured:
     """Measures the downtime of a killed member under CPU contention."""
     with running(kind) as server:
-        own_load([server], LOADS["put"]._replace(requests=200))
+        run_builtin_load([server], LOADS["put"]._replace(requests=200))
         with busy_machine():
             server.kill()
             return {"start to ready": timed_start(server)}
 
 
-def million_keys(kind: Kind, keys: int) -> Measured:
+def measure_million_keys(kind: Kind, keys: int) -> Measured:
     with running(kind) as server:
         fill(server, keys)
         filled = processes.pss_bytes(server.pid) / MIB
@@ -110,23 +110,23 @@ def million_keys(kind: Kind, keys: int) -> Measured:
         }
 
 
-IDLE = ("idle", "cluster-idle", "gateway-idle", "proxy-idle")
+IDLE_CASES = ("idle", "cluster-idle", "gateway-idle", "proxy-idle")
 
 
-class Bench:
+class SingleMemberBench:
     """The single-member cases. All but the startup cases share one pair of servers."""
 
     def __init__(
-        self, sizes: Sizes, load_with: Callable[[Sequence[Server], Load], Measured], pair: dict[Kind, Server]
+        self, sizes: Sizes, run_load: Callable[[Sequence[Server], Load], Measured], pair: dict[Kind, Server]
     ) -> None:
         self._sizes = sizes
-        self._load = load_with
+        self._run_load = run_load
         self._pair = pair
 
     def prepare(self, cases: list[str]) -> None:
         """Writes the keys that the cases read."""
         for server in self._pair.values():
-            own_load([server], LOADS["put"]._replace(requests=200))
+            run_builtin_load([server], LOADS["put"]._replace(requests=200))
             if "list-10k" in cases:
                 fill(server, LIST_KEYS)
 
@@ -135,35 +135,39 @@ class Bench:
         sizes, server = self._sizes, self._pair[kind]
         match case:
             case "fan-out-one-stream":
-                return fan_out(server, 1, 1000, sizes.puts_fan_out)
+                return measure_fan_out(server, 1, 1000, sizes.puts_fan_out)
             case "fan-out-connections":
-                return fan_out(server, sizes.connections_fan_out, 1, sizes.puts_fan_out)
+                return measure_fan_out(server, sizes.connections_fan_out, 1, sizes.puts_fan_out)
             case "idle":
-                return idle(server, sizes.idle_s)
+                return measure_idle(server, sizes.idle_s)
             case "start-empty":
-                return start_empty(kind)
+                return measure_empty_start(kind)
             case "return-busy":
-                return return_busy(kind)
+                return measure_restart_under_load(kind)
             case "million-keys":
-                return million_keys(kind, sizes.fill_keys)
+                return measure_million_keys(kind, sizes.fill_keys)
             case _:
                 load = LOADS[case]
-                return self._load([server], load._replace(requests=max(20, int(load.requests * sizes.share))))
+                return self._run_load([server], load._replace(requests=max(20, int(load.requests * sizes.share))))
 
 
 @contextlib.contextmanager
-def of_single_members(sizes: Sizes, load_with: Callable[[Sequence[Server], Load], Measured]) -> Iterator[Bench]:
-    with running(Kind.KVORUM) as kvorum, running(Kind.REFERENCE) as reference:
-        yield Bench(sizes, load_with, {Kind.KVORUM: kvorum, Kind.REFERENCE: reference})
+def single_member_bench(
+    sizes: Sizes, run_load: Callable[[Sequence[Server], Load], Measured]
+) -> Iterator[SingleMemberBench]:
+    with running(Kind.KVORUM) as kvorum, running(Kind.ETCD) as etcd:
+        yield SingleMemberBench(sizes, run_load, {Kind.KVORUM: kvorum, Kind.ETCD: etcd})
 
 
 @contextlib.contextmanager
-def of_clusters(sizes: Sizes) -> Iterator[ClusterBench]:
+def cluster_bench(sizes: Sizes) -> Iterator[ClusterBench]:
     with both_clusters() as pair:
         yield ClusterBench(sizes, pair)
 
 
-AnyBench = Bench | LinkBench | ClusterBench | GatewayBench | ProxyBench | ClientBench | ImportBench | ToolBench
+AnyBench = (
+    SingleMemberBench | LinkBench | ClusterBench | GatewayBench | ProxyBench | ClientBench | ImportBench | ToolBench
+)
 
 GROUPS = ("production", "link", "single", "cluster", "gateway", "proxy", "client", "import", "tool")
 """The cases of a group share their setup. Groups are measured in this order."""
@@ -176,20 +180,20 @@ def group_of(case: str) -> str:
     return prefix if prefix in GROUPS else "single"
 
 
-def ordered(cases: list[str]) -> list[str]:
+def sort_cases(cases: list[str]) -> list[str]:
     """Sorts by group, with idle cases first, while the servers are fresh, and the longest case last."""
     return sorted(
         cases,
         key=lambda case: (
             GROUPS.index(group_of(case)),
             case == "million-keys",
-            case not in IDLE,
+            case not in IDLE_CASES,
             CASES.index(case),
         ),
     )
 
 
-def cases_named(text: str) -> list[str]:
+def cases_matching(text: str) -> list[str]:
     """The case of that name, or those whose names begin with it."""
     found = [text] if text in CASES else [case for case in CASES if case.startswith(text)]
     if not found:
@@ -197,12 +201,12 @@ def cases_named(text: str) -> list[str]:
     return found
 
 
-def arguments() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "--case",
         action="append",
-        type=cases_named,
+        type=cases_matching,
         metavar="CASE",
         help=f"run only the cases with this name or prefix (repeatable): {', '.join(CASES)}",
     )
@@ -228,7 +232,7 @@ def arguments() -> argparse.Namespace:
     if not 0 < args.scale < math.inf:
         parser.error("--scale must be positive")
     try:
-        args.etcd_version = use_etcd(args.etcd or str(reference_tool("etcd")))
+        args.etcd_version = use_etcd(args.etcd or str(etcd_tool("etcd")))
     except ValueError as error:
         parser.error(str(error))
     return args
@@ -236,11 +240,11 @@ def arguments() -> argparse.Namespace:
 
 def chosen_cases(args: argparse.Namespace) -> list[str]:
     if args.case:
-        return ordered(list(set(itertools.chain(*args.case))))
+        return sort_cases(list(set(itertools.chain(*args.case))))
     if go_load.has_go():
-        return ordered(list(CASES))
+        return sort_cases(list(CASES))
     print(f"skipping the production and link cases: {go_load.NEEDS_GO}", file=sys.stderr)
-    return ordered([case for case in CASES if group_of(case) not in ("production", "link")])
+    return sort_cases([case for case in CASES if group_of(case) not in ("production", "link")])
 
 
 def announced_rounds(case: str, args: argparse.Namespace) -> Iterator[None]:
@@ -267,43 +271,43 @@ def production_rounds(
 
 
 def all_rounds(args: argparse.Namespace, sizes: Sizes, failures: list[str]) -> Generator[tuple[str, Round], None, None]:
-    load_with = h2load if args.generator == "h2load" else own_load
+    run_load = h2load if args.generator == "h2load" else run_builtin_load
     benches: dict[str, Callable[[], AbstractContextManager[AnyBench]]] = {
-        "link": lambda: of_links(sizes),
-        "single": lambda: of_single_members(sizes, load_with),
-        "cluster": lambda: of_clusters(sizes),
-        "gateway": lambda: of_gateways(sizes),
-        "proxy": lambda: of_proxies(sizes),
-        "client": lambda: of_clients(sizes),
-        "import": lambda: of_imports(sizes),
-        "tool": lambda: of_tools(sizes),
+        "link": lambda: link_bench(sizes),
+        "single": lambda: single_member_bench(sizes, run_load),
+        "cluster": lambda: cluster_bench(sizes),
+        "gateway": lambda: gateway_bench(sizes),
+        "proxy": lambda: proxy_bench(sizes),
+        "client": lambda: client_bench(sizes),
+        "import": lambda: import_bench(sizes),
+        "tool": lambda: tool_bench(sizes),
     }
     for group, found in itertools.groupby(chosen_cases(args), group_of):
-        of_group = list(found)
+        group_cases = list(found)
         if group == "production":
-            yield from production_rounds(of_group, args, sizes, failures)
+            yield from production_rounds(group_cases, args, sizes, failures)
             continue
         with benches[group]() as bench:
             prepared = False
-            for case in of_group:
-                if not prepared and case not in IDLE:
-                    bench.prepare(of_group)
+            for case in group_cases:
+                if not prepared and case not in IDLE_CASES:
+                    bench.prepare(group_cases)
                     prepared = True
                 for _ in announced_rounds(case, args):
                     yield case, {kind: bench.measure(case, kind) for kind in Kind}
 
 
 def main() -> None:
-    args = arguments()
+    args = parse_arguments()
     sizes = QUICK if args.quick else FULL
     raise_fd_limit()  # a thousand connections, at both ends
     rounds: dict[Kind, dict[tuple[str, str], list[float]]] = {kind: {} for kind in Kind}
-    ours, reference = rounds[Kind.KVORUM], rounds[Kind.REFERENCE]
+    kvorum, etcd = rounds[Kind.KVORUM], rounds[Kind.ETCD]
     failures: list[str] = []
-    began = datetime.now(UTC)
-    name = f"bench-{began:%Y%m%d-%H%M%S}{'-quick' if args.quick else ''}"
-    facts: dict[str, object] = {
-        "began": began.isoformat(timespec="seconds"),
+    started = datetime.now(UTC)
+    name = f"bench-{started:%Y%m%d-%H%M%S}{'-quick' if args.quick else ''}"
+    metadata: dict[str, object] = {
+        "began": started.isoformat(timespec="seconds"),
         "quick": args.quick,
         "sizes": sizes._asdict(),
         "generator": args.generator,
@@ -315,23 +319,23 @@ def main() -> None:
     }
 
     def save() -> None:
-        facts["rounds"] = {": ".join(at): [values, reference.get(at, [])] for at, values in ours.items()}
-        report.write_json(judge(ours, reference), facts, args.output / f"{name}.json")
+        metadata["rounds"] = {": ".join(key): [values, etcd.get(key, [])] for key, values in kvorum.items()}
+        report.write_json(median_results(kvorum, etcd), metadata, args.output / f"{name}.json")
 
     print(f"reference: {args.etcd_version}", flush=True)
     try:
         with contextlib.closing(all_rounds(args, sizes, failures)) as measured:
-            for case, both in measured:
-                for kind, figures in both.items():
-                    for figure, value in figures.items():
-                        rounds[kind].setdefault((case, figure), []).append(value)
+            for case, by_kind in measured:
+                for kind, metrics in by_kind.items():
+                    for metric, value in metrics.items():
+                        rounds[kind].setdefault((case, metric), []).append(value)
                 save()
     except go_load.LoadFailed as error:
         sys.exit(str(error))
     except KeyboardInterrupt:
         failures.append("interrupted")
-    results = judge(ours, reference)
-    print(report.table(results))
+    results = median_results(kvorum, etcd)
+    print(report.format_table(results))
     save()
     if results and not args.no_plot:
         report.plot(results, args.output / f"{name}.png")

@@ -12,24 +12,24 @@ from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import WatchResponse
 
 
-class FaultKind(Enum):
+class ViolationKind(Enum):
     """A kind of violation; the value is its text in reports."""
 
     LOST = "an event was lost"
-    DISORDERED = "an event was duplicated or out of order"
+    OUT_OF_ORDER = "an event was duplicated or out of order"
     STALE = "a response was stale"
     WRONG = "a response did not match its request"
     FOREIGN = "a tenant saw another tenant's data"
     HELD_TWICE = "a lock had two holders"
     OVERTAKEN = "a lock was granted out of order"
-    ENDED = "a lease expired despite keep-alives"
-    UNANSWERED = "a request got no response"
+    EXPIRED = "a lease expired despite keep-alives"
+    NO_RESPONSE = "a request got no response"
 
 
-class Fault(NamedTuple):
+class Violation(NamedTuple):
     """One violation; `detail` locates it in the log."""
 
-    kind: FaultKind
+    kind: ViolationKind
     detail: str
 
 
@@ -37,28 +37,28 @@ class Expectation(Protocol):
     """A check that may still await events or responses when the load stops."""
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Nothing is outstanding."""
 
-    def finish(self) -> list[Fault]:
+    def finish(self) -> list[Violation]:
         """Reports everything still outstanding as a violation."""
 
 
 class AckedWrites:
     """The revisions of the acknowledged writes to a range, in acknowledgement order."""
 
-    __slots__ = ("greatest", "revisions")
+    __slots__ = ("max_revision", "revisions")
 
     def __init__(self) -> None:
         self.revisions: list[int] = []
-        self.greatest = 0
+        self.max_revision = 0
 
     def add(self, revision: int) -> None:
         self.revisions.append(revision)
-        self.greatest = max(self.greatest, revision)
+        self.max_revision = max(self.max_revision, revision)
 
 
-class _Known(NamedTuple):
+class _KeyState(NamedTuple):
     """The last state that a watcher saw of an existing key."""
 
     create_revision: int
@@ -69,122 +69,121 @@ class _Known(NamedTuple):
 class WatchCheck:
     """A check of a watcher's responses against revision order, each key's history, and the acknowledged writes.
 
-    The watcher starts after `revision`. `living` has every key of its range at that revision. `acked` has the
+    The watcher starts after `revision`. `live_keys` has every key of its range at that revision. `acked` has the
     acknowledged writes to its range; the watcher must receive each later one. A key's history (versions, create
     revision and, if present, the previous value) also reveals missing events that have no acknowledgement, such as a
     lease expiry. Fragments are not supported: a revision must arrive in one response.
     """
 
-    __slots__ = ("_acked", "_compared", "_due", "_living", "_seen", "_start", "name", "position")
+    __slots__ = ("_acked", "_compared", "_live_keys", "_pending", "_seen", "_start", "name", "position")
 
-    SETTLE_AT = 1000
+    COMPARE_THRESHOLD = 1000
     """The number of revisions buffered before they are compared with the acknowledgements and dropped."""
 
-    def __init__(self, name: str, revision: int, living: Iterable[KeyValue], acked: AckedWrites) -> None:
+    def __init__(self, name: str, revision: int, live_keys: Iterable[KeyValue], acked: AckedWrites) -> None:
         self.name = name
         self.position = revision
         """The revision up to which all events have arrived."""
         self._start = revision
-        self._living = {kv.key: _Known(kv.create_revision, kv.version, kv.mod_revision) for kv in living}
+        self._live_keys = {kv.key: _KeyState(kv.create_revision, kv.version, kv.mod_revision) for kv in live_keys}
         self._acked = acked
         self._compared = 0  # the number of acknowledgements compared
-        self._due: list[int] = []  # acknowledged, above the position
+        self._pending: list[int] = []  # acknowledged, above the position
         self._seen: set[int] = set()  # not yet compared
 
-    def take(self, reply: WatchResponse) -> list[Fault]:
-        """Checks the watcher's next response."""
-        faults: list[Fault] = []
+    def check_response(self, reply: WatchResponse) -> list[Violation]:
+        violations: list[Violation] = []
         floor = last = self.position
         for event in reply.events:
             revision = event.kv.mod_revision
             if revision <= floor or revision < last:
-                faults.append(self._fault(FaultKind.DISORDERED, event, f"after revision {last}"))
+                violations.append(self._violation(ViolationKind.OUT_OF_ORDER, event, f"after revision {last}"))
             else:
-                missing = self._follow(event)
+                missing = self._track_event(event)
                 if missing:
-                    faults.append(self._fault(FaultKind.LOST, event, missing))
+                    violations.append(self._violation(ViolationKind.LOST, event, missing))
                 last = revision
             self._seen.add(revision)
         if not reply.events and not reply.created and not reply.canceled:  # progress
             last = max(last, reply.header.revision)
         self.position = last
-        if len(self._seen) > self.SETTLE_AT:
-            faults += self.settle()
-        return faults
+        if len(self._seen) > self.COMPARE_THRESHOLD:
+            violations += self.compare_with_acks()
+        return violations
 
-    def settle(self) -> list[Fault]:
+    def compare_with_acks(self) -> list[Violation]:
         """Compares the received events with the writes acknowledged so far."""
         revisions = self._acked.revisions
-        due = self._due + revisions[self._compared :]
+        pending = self._pending + revisions[self._compared :]
         self._compared = len(revisions)
-        self._due = []
-        faults = []
-        for revision in due:
+        self._pending = []
+        violations = []
+        for revision in pending:
             if revision in self._seen:
                 self._seen.discard(revision)
             elif revision > self.position:
-                self._due.append(revision)
+                self._pending.append(revision)
             elif revision > self._start:
-                faults.append(self._never_came(revision))
-        return faults
+                violations.append(self._missing_event(revision))
+        return violations
 
     @property
-    def complete(self) -> bool:
-        return self._acked.greatest <= self.position
+    def is_complete(self) -> bool:
+        return self._acked.max_revision <= self.position
 
-    def finish(self) -> list[Fault]:
-        faults = self.settle()
-        faults += [self._never_came(revision) for revision in self._due]
-        self._due = []
-        return faults
+    def finish(self) -> list[Violation]:
+        violations = self.compare_with_acks()
+        violations += [self._missing_event(revision) for revision in self._pending]
+        self._pending = []
+        return violations
 
-    def _follow(self, event: Event) -> str:
+    def _track_event(self, event: Event) -> str:
         """Adds the event to its key's history. Returns a description of any gap before it."""
         kv = event.kv
         if event.type == Event.DELETE:
-            before = self._living.pop(kv.key, None)
-            if before is None:
+            previous = self._live_keys.pop(kv.key, None)
+            if previous is None:
                 return "it deletes a key that does not exist"
         else:
-            before = self._living.get(kv.key)
-            self._living[kv.key] = _Known(kv.create_revision, kv.version, kv.mod_revision)
+            previous = self._live_keys.get(kv.key)
+            self._live_keys[kv.key] = _KeyState(kv.create_revision, kv.version, kv.mod_revision)
             if kv.version == 1:
-                return "it creates a key that already exists" if before is not None else ""
-            if before is None:
+                return "it creates a key that already exists" if previous is not None else ""
+            if previous is None:
                 return f"version {kv.version} is the first to be seen"
-            if (kv.create_revision, kv.version) != (before.create_revision, before.version + 1):
-                return f"version {kv.version} comes after {before.version}"
-        if event.HasField("prev_kv") and event.prev_kv.mod_revision != before.mod_revision:
-            return f"it replaces revision {event.prev_kv.mod_revision}, {before.mod_revision} was the last to be seen"
+            if (kv.create_revision, kv.version) != (previous.create_revision, previous.version + 1):
+                return f"version {kv.version} comes after {previous.version}"
+        if event.HasField("prev_kv") and event.prev_kv.mod_revision != previous.mod_revision:
+            return f"it replaces revision {event.prev_kv.mod_revision}, {previous.mod_revision} was the last to be seen"
         return ""
 
-    def _fault(self, kind: FaultKind, event: Event, what: str) -> Fault:
+    def _violation(self, kind: ViolationKind, event: Event, detail: str) -> Violation:
         name = Event.EventType.Name(event.type)
-        return Fault(kind, f"{self.name}: {name} of {event.kv.key!r} at revision {event.kv.mod_revision}: {what}")
+        return Violation(kind, f"{self.name}: {name} of {event.kv.key!r} at revision {event.kv.mod_revision}: {detail}")
 
-    def _never_came(self, revision: int) -> Fault:
-        return Fault(
-            FaultKind.LOST, f"{self.name}: the write of revision {revision} is missing; watch is at {self.position}"
+    def _missing_event(self, revision: int) -> Violation:
+        return Violation(
+            ViolationKind.LOST, f"{self.name}: the write of revision {revision} is missing; watch is at {self.position}"
         )
 
 
 class RevisionFloor:
     """A linearizability check: no call may return a revision older than one returned before it began."""
 
-    __slots__ = ("_greatest",)
+    __slots__ = ("_max_revision",)
 
     def __init__(self) -> None:
-        self._greatest = 0
+        self._max_revision = 0
 
     def begin(self) -> int:
         """The current floor, to pass to `end` for the same call."""
-        return self._greatest
+        return self._max_revision
 
-    def end(self, name: str, floor: int, revision: int, *, wrote: bool) -> list[Fault]:
+    def end(self, name: str, floor: int, revision: int, *, wrote: bool) -> list[Violation]:
         """Checks a response's header revision; `wrote` means that the call created that revision."""
-        self._greatest = max(self._greatest, revision)
+        self._max_revision = max(self._max_revision, revision)
         if revision < floor or (wrote and revision == floor):
-            return [Fault(FaultKind.STALE, f"{name}: revision {revision}, started after {floor} was returned")]
+            return [Violation(ViolationKind.STALE, f"{name}: revision {revision}, started after {floor} was returned")]
         return []
 
 
@@ -197,20 +196,22 @@ class LockCheck:
         self._holders: dict[bytes, bytes] = {}
         self._last: dict[bytes, int] = {}
 
-    def acquired(self, lock: bytes, key: bytes, create_revision: int) -> list[Fault]:
+    def on_acquired(self, lock: bytes, key: bytes, create_revision: int) -> list[Violation]:
         """Records that the owner of `key` has acquired the lock."""
-        faults = []
+        violations = []
         holder = self._holders.get(lock)
         if holder is not None:
-            faults.append(Fault(FaultKind.HELD_TWICE, f"{lock!r}: {key!r} acquired it while {holder!r} holds it"))
+            violations.append(
+                Violation(ViolationKind.HELD_TWICE, f"{lock!r}: {key!r} acquired it while {holder!r} holds it")
+            )
         if create_revision <= self._last.get(lock, 0):
             detail = f"{lock!r}: {key!r} of revision {create_revision} comes after {self._last[lock]}"
-            faults.append(Fault(FaultKind.OVERTAKEN, detail))
+            violations.append(Violation(ViolationKind.OVERTAKEN, detail))
         self._holders[lock] = key
         self._last[lock] = max(create_revision, self._last.get(lock, 0))
-        return faults
+        return violations
 
-    def released(self, lock: bytes, key: bytes) -> None:
+    def on_released(self, lock: bytes, key: bytes) -> None:
         """Its holder is about to delete its key."""
         if self._holders.get(lock) == key:
             del self._holders[lock]
@@ -219,67 +220,67 @@ class LockCheck:
 class LeaseCheck:
     """A check that every keep-alive gets a response with a positive TTL, and that no attached key expires."""
 
-    __slots__ = ("_asks", "_keys", "_revoked", "name")
+    __slots__ = ("_keys", "_pending", "_revoked", "name")
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self._asks: dict[int, deque[float]] = {}
+        self._pending: dict[int, deque[float]] = {}
         self._keys: dict[bytes, int] = {}
         self._revoked: set[int] = set()
 
-    def granted(self, lease_id: int, key: bytes | None = None) -> None:
+    def on_granted(self, lease_id: int, key: bytes | None = None) -> None:
         """Records a lease and its watched key."""
-        self._asks[lease_id] = deque()
+        self._pending[lease_id] = deque()
         if key is not None:
             self._keys[key] = lease_id
 
-    def asked(self, lease_id: int, now: float) -> None:
-        """A keep-alive is sent."""
-        self._asks[lease_id].append(now)
+    def on_keep_alive_sent(self, lease_id: int, now: float) -> None:
+        self._pending[lease_id].append(now)
 
-    def answered(self, lease_id: int, ttl_s: int, granted_ttl_s: int) -> tuple[float | None, list[Fault]]:
+    def on_keep_alive_response(
+        self, lease_id: int, ttl_s: int, granted_ttl_s: int
+    ) -> tuple[float | None, list[Violation]]:
         """Checks a keep-alive response, in order per lease. Also returns the request's time, or None if unsolicited."""
-        asks = self._asks.get(lease_id)
-        if not asks:
-            return None, [Fault(FaultKind.WRONG, f"{self.name}: unsolicited response for lease {lease_id:x}")]
-        faults = []
+        sent_times = self._pending.get(lease_id)
+        if not sent_times:
+            return None, [Violation(ViolationKind.WRONG, f"{self.name}: unsolicited response for lease {lease_id:x}")]
+        violations = []
         if not 0 < ttl_s <= granted_ttl_s and lease_id not in self._revoked:
-            faults.append(Fault(FaultKind.ENDED, f"{self.name}: lease {lease_id:x} has TTL {ttl_s}"))
-        asked = asks.popleft()
-        if not asks and lease_id in self._revoked:
-            del self._asks[lease_id]
+            violations.append(Violation(ViolationKind.EXPIRED, f"{self.name}: lease {lease_id:x} has TTL {ttl_s}"))
+        sent_at = sent_times.popleft()
+        if not sent_times and lease_id in self._revoked:
+            del self._pending[lease_id]
             self._revoked.discard(lease_id)
-        return asked, faults
+        return sent_at, violations
 
-    def broken(self) -> None:
+    def on_stream_broken(self) -> None:
         """Drops the pending keep-alives of a stream whose failure was already reported."""
-        for asks in self._asks.values():
-            asks.clear()
+        for sent_times in self._pending.values():
+            sent_times.clear()
 
-    def revoking(self, lease_id: int, key: bytes) -> None:
+    def on_revoking(self, lease_id: int, key: bytes) -> None:
         """Records an upcoming revoke: the key will be deleted, and keep-alives in flight may find no lease."""
         del self._keys[key]
-        if self._asks[lease_id]:
+        if self._pending[lease_id]:
             self._revoked.add(lease_id)
         else:
-            del self._asks[lease_id]
+            del self._pending[lease_id]
 
-    def deleted(self, key: bytes) -> list[Fault]:
-        """A key was deleted."""
+    def on_key_deleted(self, key: bytes) -> list[Violation]:
         lease_id = self._keys.pop(key, None)
         if lease_id is None:
             return []
-        return [Fault(FaultKind.ENDED, f"{self.name}: {key!r} of lease {lease_id:x} is gone")]
+        return [Violation(ViolationKind.EXPIRED, f"{self.name}: {key!r} of lease {lease_id:x} is gone")]
 
     @property
-    def complete(self) -> bool:
-        return not any(self._asks.values())
+    def is_complete(self) -> bool:
+        return not any(self._pending.values())
 
-    def finish(self) -> list[Fault]:
-        faults = [
-            Fault(FaultKind.UNANSWERED, f"{self.name}: a keep-alive of lease {lease_id:x}")
-            for lease_id, asks in self._asks.items()
-            for _ in asks
+    def finish(self) -> list[Violation]:
+        violations = [
+            Violation(ViolationKind.NO_RESPONSE, f"{self.name}: a keep-alive of lease {lease_id:x}")
+            for lease_id, sent_times in self._pending.items()
+            for _ in sent_times
         ]
-        self.broken()
-        return faults
+        self.on_stream_broken()
+        return violations

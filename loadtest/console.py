@@ -21,7 +21,7 @@ from loadtest.harness.launcher import Kind, Server
 SETTLE_S: Final = 12.0
 """The time until the first samples exist and the tabs poll at their normal rate."""
 
-TABLE_SHOWN: Final = """
+WAIT_FOR_TABLE_JS: Final = """
     new Promise((resolve) => {
       const look = () => document.querySelector("tbody tr") ? resolve(performance.now()) : requestAnimationFrame(look);
       look();
@@ -32,9 +32,9 @@ TABLE_SHOWN: Final = """
 
 def cpu_percent(member: Server, seconds: float) -> float:
     """The member's CPU use over `seconds`, in percent of one core."""
-    cpu_s, began_s = processes.cpu_s(member.pid), time.monotonic()
+    cpu_s, started_s = processes.cpu_s(member.pid), time.monotonic()
     time.sleep(seconds)
-    return 100 * (processes.cpu_s(member.pid) - cpu_s) / (time.monotonic() - began_s)
+    return 100 * (processes.cpu_s(member.pid) - cpu_s) / (time.monotonic() - started_s)
 
 
 def main() -> None:
@@ -52,15 +52,17 @@ def main() -> None:
             page = browser.new_context().new_page()  # with nothing in its cache
             devtools = page.context.new_cdp_session(page)
             devtools.send("Performance.enable", {"timeDomain": "threadTicks"})
-            before_s = [processes.cpu_s(one.pid) for one in cluster.members]
+            before_s = [processes.cpu_s(item.pid) for item in cluster.members]
             page.goto(f"http://{member.address}/console/", wait_until="commit")
-            first_ms.append(page.evaluate(TABLE_SHOWN))
-            spent_s = [processes.cpu_s(one.pid) for one in cluster.members]
+            first_ms.append(page.evaluate(WAIT_FOR_TABLE_JS))
+            spent_s = [processes.cpu_s(item.pid) for item in cluster.members]
             member_ms.append(1000 * (sum(spent_s) - sum(before_s)))
-            metrics = {one["name"]: one["value"] for one in devtools.send("Performance.getMetrics")["metrics"]}
+            metrics = {item["name"]: item["value"] for item in devtools.send("Performance.getMetrics")["metrics"]}
             page_ms.append(1000 * metrics["TaskDuration"])
-        first, own, served = (statistics.median(times) for times in (first_ms, page_ms, member_ms))
-        print(f"first screen: {first:.0f} ms (median); CPU: {own:.0f} ms of the page, {served:.0f} ms of all members")
+        first, page_cpu_ms, member_cpu_ms = (statistics.median(times) for times in (first_ms, page_ms, member_ms))
+        print(
+            f"first screen: {first:.0f} ms (median); CPU: {page_cpu_ms:.0f} ms of the page, {member_cpu_ms:.0f} ms of all members"
+        )
         time.sleep(SETTLE_S)
         with_tabs = cpu_percent(member, arguments.seconds)
         browser.close()

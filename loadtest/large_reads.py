@@ -33,17 +33,17 @@ TENANTS = """tenants:
 def list_in_loops(address: str, tls: TLS, loops: int, seconds: float) -> int:
     """The number of lists completed."""
     credentials = grpc.ssl_channel_credentials(
-        *(Path(str(one)).read_bytes() for one in (tls.ca, tls.key, tls.certificate))
+        *(Path(str(path)).read_bytes() for path in (tls.ca, tls.key, tls.certificate))
     )
     with grpc.secure_channel(address, credentials, [("grpc.max_receive_message_length", -1)]) as channel:
         login = AuthenticateRequest(name="noisy", password=PASSWORD).SerializeToString()
         token = AuthenticateResponse.FromString(channel.unary_unary(methods.AUTHENTICATE)(login)).token
         request = RangeRequest(key=b"noisy/", range_end=b"noisy0").SerializeToString()
-        until = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
 
         def loop(_number: int) -> int:
             lists = 0
-            while time.monotonic() < until:
+            while time.monotonic() < deadline:
                 channel.unary_unary(methods.RANGE)(request, metadata=[("token", token)], timeout=300)
                 lists += 1
             return lists
@@ -54,17 +54,19 @@ def list_in_loops(address: str, tls: TLS, loops: int, seconds: float) -> int:
 
 def put_for(client: Client, seconds: float, label: str) -> int:
     """Prints the latencies; returns the number of failures."""
-    took_ms, failures = [], 0
-    until = time.monotonic() + seconds
-    while (began := time.monotonic()) < until:
+    latencies_ms, failures = [], 0
+    deadline = time.monotonic() + seconds
+    while (started := time.monotonic()) < deadline:
         try:
             client.put("quiet/key", "value")
         except EtcdError:
             failures += 1
-        took_ms.append((time.monotonic() - began) * 1000)
+        latencies_ms.append((time.monotonic() - started) * 1000)
         time.sleep(PUT_INTERVAL_S)
-    cuts = statistics.quantiles(took_ms, n=100, method="inclusive")
-    print(f"{label}: {len(took_ms)} puts, {failures} failed, p50 {cuts[49]:.1f} ms, p99 {cuts[98]:.1f} ms")
+    percentiles = statistics.quantiles(latencies_ms, n=100, method="inclusive")
+    print(
+        f"{label}: {len(latencies_ms)} puts, {failures} failed, p50 {percentiles[49]:.1f} ms, p99 {percentiles[98]:.1f} ms"
+    )
     return failures
 
 

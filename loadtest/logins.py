@@ -26,7 +26,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Kind, running
 
-ALONE_S = 3.0
+BASELINE_S = 3.0
 
 Call = Callable[[], Any]
 
@@ -36,10 +36,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--logins", type=int, default=300)
     parser.add_argument("--same-user", action="store_true", help="use the same user for all logins")
-    given = parser.parse_args()
-    for kind in (Kind.KVORUM, Kind.REFERENCE):
+    args = parser.parse_args()
+    for kind in (Kind.KVORUM, Kind.ETCD):
         with running(kind) as server, grpc.insecure_channel(server.address) as channel:
-            names = ["user0"] * given.logins if given.same_user else [f"user{n}" for n in range(given.logins)]
+            names = ["user0"] * args.logins if args.same_user else [f"user{n}" for n in range(args.logins)]
             print(f"{kind.value}: {measure(channel, names)}")
 
 
@@ -65,32 +65,32 @@ def measure(channel: grpc.Channel, names: list[str]) -> str:
             "put": lambda: call("KV/Put", PutRequest(key=b"a", value=b"1"), root),
             "get": lambda: call("KV/Range", RangeRequest(key=b"a"), root),
         }
-        until = time.perf_counter() + ALONE_S
-        alone = latencies(calls, lambda: time.perf_counter() < until)
-        began = time.perf_counter()
+        deadline = time.perf_counter() + BASELINE_S
+        baseline = measure_latencies(calls, lambda: time.perf_counter() < deadline)
+        started = time.perf_counter()
         logins = [pool.submit(log_in, name) for name in names]
-        beside = latencies(calls, lambda: not all(login.done() for login in logins))
-        took_s = time.perf_counter() - began
+        during_logins = measure_latencies(calls, lambda: not all(login.done() for login in logins))
+        elapsed_s = time.perf_counter() - started
         for login in logins:
             login.result()
-    return f"{len(names)} logins in {took_s:.1f} s; baseline {told(alone)}; during logins {told(beside)}"
+    return f"{len(names)} logins in {elapsed_s:.1f} s; baseline {format_latencies(baseline)}; during logins {format_latencies(during_logins)}"
 
 
-def latencies(calls: dict[str, Call], go_on: Callable[[], bool]) -> dict[str, list[float]]:
+def measure_latencies(calls: dict[str, Call], should_continue: Callable[[], bool]) -> dict[str, list[float]]:
     """Runs the calls sequentially and returns their latencies in ms."""
-    took: dict[str, list[float]] = {name: [] for name in calls}
-    while go_on():
+    latencies_ms: dict[str, list[float]] = {name: [] for name in calls}
+    while should_continue():
         for name, call in calls.items():
-            began = time.perf_counter()
+            started = time.perf_counter()
             call()
-            took[name].append((time.perf_counter() - began) * 1000)
-    return took
+            latencies_ms[name].append((time.perf_counter() - started) * 1000)
+    return latencies_ms
 
 
-def told(took: dict[str, list[float]]) -> str:
+def format_latencies(latencies_ms: dict[str, list[float]]) -> str:
     """Formats the median, p99 and maximum."""
     parts = []
-    for name, all_ms in took.items():
+    for name, all_ms in latencies_ms.items():
         p99 = statistics.quantiles(all_ms, n=100, method="inclusive")[98]
         parts.append(f"{name} {statistics.median(all_ms):.2f}/{p99:.1f}/{max(all_ms):.1f} ms")
     return ", ".join(parts)

@@ -32,7 +32,7 @@ def key_of(number: int) -> bytes:
     return b"/hang/%05d" % number
 
 
-class Watching:
+class WatchClient:
     """A client: one connection with one stream and a watch on each key."""
 
     def __init__(self, address: str, creates: bytes, watches: int) -> None:
@@ -78,15 +78,15 @@ class Watching:
         await self._channel.close()
 
 
-async def _until_done(clients: Sequence[Watching], what: str, wanted: int, deadline: float) -> None:
+async def _wait_until_done(clients: Sequence[WatchClient], counter: str, expected: int, deadline: float) -> None:
     """Waits until all clients are done. Raises HangError."""
     try:
         async with asyncio.timeout_at(deadline):
             for client in clients:
                 await client.done.wait()
     except TimeoutError:
-        got = sum(getattr(client, what) for client in clients)
-        raise HangError(f"{got} of {wanted} {what}") from None
+        got = sum(getattr(client, counter) for client in clients)
+        raise HangError(f"{got} of {expected} {counter}") from None
     failed = [client.failure for client in clients if client.failure]
     if failed:
         raise HangError(f"{len(failed)} clients failed; the first: {failed[0]}")
@@ -98,46 +98,54 @@ MetricValues = dict[str, float | int]
 
 
 async def watch_all(
-    proxy: Server, clients: int, watches: int, timeout_s: float, at_once: int = 200, figures: MetricValues | None = None
+    proxy: Server,
+    clients: int,
+    watches: int,
+    timeout_s: float,
+    concurrency: int = 200,
+    metrics: MetricValues | None = None,
 ) -> MetricValues:
-    """Runs the load, with `at_once` clients creating watches concurrently, and returns the results.
+    """Runs the load, with `concurrency` clients creating watches concurrently, and returns the results.
 
-    Raises HangError; `figures`, if given, then has the partial results.
+    Raises HangError; `metrics`, if given, then has the partial results.
     """
-    figures = {} if figures is None else figures
+    metrics = {} if metrics is None else metrics
     loop = asyncio.get_running_loop()
     creates = b"".join(
         grpc.frame(WatchRequest(create_request=WatchCreateRequest(key=key_of(number))).SerializeToString())
         for number in range(watches)
     )
-    count = figures["watches"] = clients * watches
+    count = metrics["watches"] = clients * watches
     idle_bytes = processes.pss_bytes(proxy.pid)
-    figures["proxy MiB idle"] = round(idle_bytes / MIB, 1)
-    watching: list[Watching] = []
+    metrics["proxy MiB idle"] = round(idle_bytes / MIB, 1)
+    watch_clients: list[WatchClient] = []
     writer = Channel(proxy.address)
     try:
-        began = time.perf_counter()
+        started = time.perf_counter()
         deadline = loop.time() + timeout_s
-        while len(watching) < clients:
-            wave = [Watching(proxy.address, creates, watches) for _ in range(min(at_once, clients - len(watching)))]
-            watching += wave
-            await _until_done(wave, "created", len(wave) * watches, deadline)
-        figures["seconds to create"] = round(time.perf_counter() - began, 2)
+        while len(watch_clients) < clients:
+            wave = [
+                WatchClient(proxy.address, creates, watches)
+                for _ in range(min(concurrency, clients - len(watch_clients)))
+            ]
+            watch_clients += wave
+            await _wait_until_done(wave, "created", len(wave) * watches, deadline)
+        metrics["seconds to create"] = round(time.perf_counter() - started, 2)
         created_bytes = processes.pss_bytes(proxy.pid)
-        figures["proxy MiB with all watches"] = round(created_bytes / MIB, 1)
-        figures["proxy bytes per watch"] = round((created_bytes - idle_bytes) / count)
+        metrics["proxy MiB with all watches"] = round(created_bytes / MIB, 1)
+        metrics["proxy bytes per watch"] = round((created_bytes - idle_bytes) / count)
         cpu_before = processes.cpu_s(proxy.pid)
-        began = time.perf_counter()
+        started = time.perf_counter()
         deadline = loop.time() + timeout_s
         for number in range(watches):
             await writer.unary("/etcdserverpb.KV/Put", put_request(key_of(number), b"v"), timeout_s=timeout_s)
-        await _until_done(watching, "events", count, deadline)
-        figures["seconds to the last event"] = round(time.perf_counter() - began, 2)
-        figures["proxy CPU us per event"] = round((processes.cpu_s(proxy.pid) - cpu_before) / count * 1e6, 2)
-        return figures
+        await _wait_until_done(watch_clients, "events", count, deadline)
+        metrics["seconds to the last event"] = round(time.perf_counter() - started, 2)
+        metrics["proxy CPU us per event"] = round((processes.cpu_s(proxy.pid) - cpu_before) / count * 1e6, 2)
+        return metrics
     finally:
-        figures["proxy MiB at the end"] = round(processes.pss_bytes(proxy.pid) / MIB, 1)
-        for client in watching:
+        metrics["proxy MiB at the end"] = round(processes.pss_bytes(proxy.pid) / MIB, 1)
+        for client in watch_clients:
             await client.close()
         await writer.close()
 
@@ -152,7 +160,7 @@ def main() -> None:
     args = parser.parse_args()
     raise_fd_limit()
     kind = Kind(args.kind)
-    figures: MetricValues = {}
+    metrics: MetricValues = {}
     failure = ""
     with (
         running(kind) as member,
@@ -160,10 +168,10 @@ def main() -> None:
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
         try:
-            runner.run(watch_all(proxy, args.clients, args.watches, args.timeout_s, args.at_once, figures))
+            runner.run(watch_all(proxy, args.clients, args.watches, args.timeout_s, args.at_once, metrics))
         except HangError as error:
             failure = str(error)
-    print(json.dumps({"kind": kind.value, **figures, "failure": failure}, indent=2))
+    print(json.dumps({"kind": kind.value, **metrics, "failure": failure}, indent=2))
     if failure:
         raise SystemExit(1)
 

@@ -20,24 +20,23 @@ from kvorum.durations import parse_duration_ns
 from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import running_gateway, running_proxy
-from loadtest.harness.replicas import tool
+from loadtest.harness.replicas import tool_path
 
 ROOT = Path(__file__).resolve().parent.parent
 SCENARIOS = Path(__file__).with_name("scenarios")
 TARGETS = ("member", "proxy", "gateway", "gateway+proxy")
 """The components that clients can connect to; the last is a gateway in front of a proxy."""
-INTERRUPTED_S = 30.0
+INTERRUPT_TIMEOUT_S = 30.0
 """The time that locust has to exit after Ctrl-C."""
 NOISY_NEIGHBOUR = "noisy_neighbour"
 TENANT_MOVE = "tenant_move"
 
 
-def names() -> list[str]:
-    """The available scenarios."""
+def scenario_names() -> list[str]:
     return sorted(path.stem for path in SCENARIOS.glob("*.py") if path.stem != "__init__")
 
 
-def _count(text: str) -> int:
+def _positive_int(text: str) -> int:
     number = int(text)
     if number < 1:
         raise argparse.ArgumentTypeError(f"{number} is less than 1")
@@ -56,15 +55,15 @@ def _seconds(text: str) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("python -m loadtest.run_scenario", description=__doc__.split("\n\n")[1])
-    parser.add_argument("scenario", choices=names())
-    parser.add_argument("--users", type=_count, default=20, help="concurrent users (default 20)")
+    parser.add_argument("scenario", choices=scenario_names())
+    parser.add_argument("--users", type=_positive_int, default=20, help="concurrent users (default 20)")
     parser.add_argument("--duration", type=_seconds, default="10s", help="run time, such as 30s or 5m (default 10s)")
     parser.add_argument("--target", choices=TARGETS, default="member", help="component that the users connect to")
-    parser.add_argument("--members", type=_count, default=1, help="cluster size (default 1)")
+    parser.add_argument("--members", type=_positive_int, default=1, help="cluster size (default 1)")
     parser.add_argument(
         "--kind", type=Kind, choices=list(Kind), default=Kind.KVORUM, help="kvorum, or reference for etcd"
     )
-    parser.add_argument("--tenants", type=_count, default=4, help=f"quiet tenants in {NOISY_NEIGHBOUR}")
+    parser.add_argument("--tenants", type=_positive_int, default=4, help=f"quiet tenants in {NOISY_NEIGHBOUR}")
     parser.add_argument("--noisy-limit", type=float, default=100.0, help="noisy tenant's rate limit, in calls/s")
     parser.add_argument("--web", action="store_true", help="serve locust's web UI until Ctrl-C instead of running")
     parser.add_argument("--results", type=Path, default=Path("loadtest-results"), help="folder for locust's reports")
@@ -101,8 +100,8 @@ def locust_command(host: str, options: argparse.Namespace, stem: Path) -> list[s
 def prepare_move(east: Sequence[str], west: Sequence[str], path: Path) -> list[str]:
     """Creates the keyspace and the namespaces file of `tenant_move`, and returns the scenario's options."""
 
-    def command(at: Sequence[str], *arguments: str) -> list[str]:
-        return [tool("kvorumctl"), f"--endpoints={','.join(at)}", "keyspace", *arguments]
+    def command(endpoints: Sequence[str], *arguments: str) -> list[str]:
+        return [tool_path("kvorumctl"), f"--endpoints={','.join(endpoints)}", "keyspace", *arguments]
 
     subprocess.run(command(east, "create", "load"), check=True)
     clusters = [{"name": "east", "endpoints": east}, {"name": "west", "endpoints": west}]
@@ -116,7 +115,7 @@ def prepare_move(east: Sequence[str], west: Sequence[str], path: Path) -> list[s
     ]
 
 
-def run(options: argparse.Namespace, others: Sequence[str]) -> int:
+def run(options: argparse.Namespace, locust_args: Sequence[str]) -> int:
     """Starts the servers, runs locust with the extra options, stops the servers, and returns locust's exit status."""
     if options.scenario == TENANT_MOVE and ("proxy" not in options.target or options.kind is not Kind.KVORUM):
         sys.exit(f"{TENANT_MOVE} needs kvorum's proxy: pass --target=proxy, or TARGET=proxy to make")
@@ -130,7 +129,7 @@ def run(options: argparse.Namespace, others: Sequence[str]) -> int:
             path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "namespaces.yaml")
             if options.scenario == TENANT_MOVE:
                 second = stack.enter_context(running_cluster(options.kind, options.members))
-                others = [*prepare_move(addresses, second.addresses, path), *others]
+                locust_args = [*prepare_move(addresses, second.addresses, path), *locust_args]
                 flags["namespaces-file"] = str(path)
             elif tenants_by_name(options):
                 path.write_text(namespaces_file(options.tenants, options.noisy_limit))
@@ -139,15 +138,15 @@ def run(options: argparse.Namespace, others: Sequence[str]) -> int:
         if "gateway" in options.target:
             addresses = [stack.enter_context(running_gateway(options.kind, addresses)).address]
         command = locust_command(",".join(addresses), options, stem)
-        with subprocess.Popen([*command, *others], cwd=ROOT) as locust:
+        with subprocess.Popen([*command, *locust_args], cwd=ROOT) as locust:
             try:
                 status = locust.wait()
             except KeyboardInterrupt:  # locust got the signal too
-                status = locust.wait(INTERRUPTED_S)
+                status = locust.wait(INTERRUPT_TIMEOUT_S)
     if not options.web:
         print(f"\n{options.scenario} through {options.target}: {'passed' if status == 0 else 'FAILED'}")
         files = {"report": stem.with_name(f"{stem.name}.html"), "figures": stem.with_name(f"{stem.name}.json")}
-        written = [f"{what}: {path}" for what, path in files.items() if path.exists()]
+        written = [f"{label}: {path}" for label, path in files.items() if path.exists()]
         print(", ".join(written) or "locust wrote no report")
     return status
 

@@ -15,28 +15,28 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from statistics import median, quantiles
 
-from loadtest.generators.generator import drive, fresh_puts
+from loadtest.generators.generator import drive, unique_puts
 from loadtest.generators.h2_client import Connection
 from loadtest.harness import processes
-from loadtest.harness.launcher import Kind, Server, reference_tool, running
+from loadtest.harness.launcher import Kind, Server, etcd_tool, running
 
 PUT = b"/etcdserverpb.KV/Put"
 MIB = 1 << 20
-TURN_S = 0.001
+POLL_INTERVAL_S = 0.001
 
 
-def begin_snapshot(server: Server, file: Path) -> subprocess.Popen[bytes]:
+def start_snapshot(server: Server, file: Path) -> subprocess.Popen[bytes]:
     """Starts `etcdctl snapshot save`."""
-    tool = [str(reference_tool("etcdctl")), f"--endpoints={server.address}", "snapshot", "save", str(file)]
+    tool = [str(etcd_tool("etcdctl")), f"--endpoints={server.address}", "snapshot", "save", str(file)]
     return subprocess.Popen(tool, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
-def memory_of(server: Server, work: Callable[[], None]) -> int:
+def peak_memory_growth(server: Server, work: Callable[[], None]) -> int:
     """The server's peak memory growth during `work`, in bytes."""
     before = peak = processes.pss_bytes(server.pid)
     done = threading.Event()
 
-    def look() -> None:
+    def sample() -> None:
         nonlocal peak
         while not done.wait(0.05):
             try:
@@ -44,7 +44,7 @@ def memory_of(server: Server, work: Callable[[], None]) -> int:
             except (FileNotFoundError, ProcessLookupError):
                 continue  # a process has just exited
 
-    thread = threading.Thread(target=look)
+    thread = threading.Thread(target=sample)
     thread.start()
     try:
         work()
@@ -54,63 +54,72 @@ def memory_of(server: Server, work: Callable[[], None]) -> int:
     return peak - before
 
 
-def pace(connection: Connection, messages: Iterator[bytes], rate: int, is_over: Callable[[], bool]) -> list[float]:
-    """Sends `rate` requests per second until `is_over`. Returns latencies in seconds, from the scheduled send times.
+def send_at_rate(
+    connection: Connection, messages: Iterator[bytes], rate: int, is_done: Callable[[], bool]
+) -> list[float]:
+    """Sends `rate` requests per second until `is_done`. Returns latencies in seconds, from the scheduled send times.
 
     Responses on one connection arrive in order.
     """
-    waits: list[float] = []
-    due: deque[float] = deque()
+    latencies_s: list[float] = []
+    scheduled_times: deque[float] = deque()
     unsent: list[bytes] = []
-    began = time.perf_counter()
+    started = time.perf_counter()
     count = 0
     with selectors.DefaultSelector() as selector:
         selector.register(connection.socket, selectors.EVENT_READ)
-        while due or not is_over():
-            wanted = 0 if is_over() else int((time.perf_counter() - began) * rate) - count
-            for _ in range(wanted):
+        while scheduled_times or not is_done():
+            due_count = 0 if is_done() else int((time.perf_counter() - started) * rate) - count
+            for _ in range(due_count):
                 unsent.append(next(messages))
-                due.append(began + count / rate)
+                scheduled_times.append(started + count / rate)
                 count += 1
             if unsent:
                 unsent = unsent[connection.send(unsent) :]
-            if selector.select(TURN_S):
-                before = connection.ended
+            if selector.select(POLL_INTERVAL_S):
+                before = connection.completed
                 connection.receive()
                 now = time.perf_counter()
-                waits += [now - due.popleft() for _ in range(connection.ended - before)]
-    return waits
+                latencies_s += [now - scheduled_times.popleft() for _ in range(connection.completed - before)]
+    return latencies_s
 
 
-def figures(waits: list[float]) -> str:
+def format_latencies(latencies_s: list[float]) -> str:
     """Formats the median, p99 and maximum."""
-    shown = {"p50": median(waits), "p99": quantiles(waits, n=100, method="inclusive")[98], "max": max(waits)}
-    return "  ".join(f"{name} {wait_s * 1e3:6.1f} ms" for name, wait_s in shown.items())
+    summary = {
+        "p50": median(latencies_s),
+        "p99": quantiles(latencies_s, n=100, method="inclusive")[98],
+        "max": max(latencies_s),
+    }
+    return "  ".join(f"{name} {latency_s * 1e3:6.1f} ms" for name, latency_s in summary.items())
 
 
 def measure(server: Server, keys: int, value_bytes: int, rate: int, rounds: int, folder: Path) -> None:
-    messages = fresh_puts(value_bytes)
+    messages = unique_puts(value_bytes)
     connections = [Connection(server.address, PUT) for _ in range(8)]
     drive(connections, messages, keys, 32)
     name, file = server.kind.value, folder / "snapshot.db"
-    began = time.perf_counter()
-    grown = memory_of(server, lambda: _check(begin_snapshot(server, file)))
-    took_s = time.perf_counter() - began
+    started = time.perf_counter()
+    growth_bytes = peak_memory_growth(server, lambda: _wait_for_success(start_snapshot(server, file)))
+    elapsed_s = time.perf_counter() - started
     size = file.stat().st_size
-    print(f"{name:9}  {keys} keys: {took_s:.1f} s, {size / MIB:.0f} MiB, memory +{grown / MIB:.0f} MiB", flush=True)
+    print(
+        f"{name:9}  {keys} keys: {elapsed_s:.1f} s, {size / MIB:.0f} MiB, memory +{growth_bytes / MIB:.0f} MiB",
+        flush=True,
+    )
     for _ in range(rounds):
         until = time.perf_counter() + 5
-        alone = pace(connections[0], messages, rate, lambda until=until: time.perf_counter() > until)  # type: ignore[misc]
-        saving = begin_snapshot(server, file)
-        meanwhile = pace(connections[0], messages, rate, lambda saving=saving: saving.poll() is not None)  # type: ignore[misc]
-        _check(saving)
-        print(f"{name:9}  {rate} puts/s baseline          {figures(alone)}")
-        print(f"{name:9}  {rate} puts/s during a snapshot {figures(meanwhile)}", flush=True)
+        baseline = send_at_rate(connections[0], messages, rate, lambda until=until: time.perf_counter() > until)  # type: ignore[misc]
+        saving = start_snapshot(server, file)
+        during_snapshot = send_at_rate(connections[0], messages, rate, lambda saving=saving: saving.poll() is not None)  # type: ignore[misc]
+        _wait_for_success(saving)
+        print(f"{name:9}  {rate} puts/s baseline          {format_latencies(baseline)}")
+        print(f"{name:9}  {rate} puts/s during a snapshot {format_latencies(during_snapshot)}", flush=True)
     for connection in connections:
         connection.close()
 
 
-def _check(saving: subprocess.Popen[bytes]) -> None:
+def _wait_for_success(saving: subprocess.Popen[bytes]) -> None:
     if saving.wait():
         raise RuntimeError(f"etcdctl snapshot save exited with {saving.returncode}")
 

@@ -15,24 +15,24 @@ from kvorum import methods
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
 from loadtest.harness.launcher import Kind, Server, running
-from loadtest.suite.loads import LOADS, own_load
+from loadtest.suite.loads import LOADS, run_builtin_load
 
 
-def grant(key: bytes, end: bytes) -> Message:
+def grant_request(key: bytes, end: bytes) -> Message:
     permission = Permission(permType=Permission.READWRITE, key=key, range_end=end)
     return rpc.AuthRoleGrantPermissionRequest(name="role", perm=permission)
 
 
-def turn_on(server: Server) -> str:
+def enable_auth(server: Server) -> str:
     """Enables authentication and returns a user's token."""
     steps = [
         ("UserAdd", rpc.AuthUserAddRequest(name="root", password="root")),
         ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root")),
         ("UserAdd", rpc.AuthUserAddRequest(name="ann", password="ann")),
         ("RoleAdd", rpc.AuthRoleAddRequest(name="role")),
-        ("RoleGrantPermission", grant(b"/a", b"/b")),
-        ("RoleGrantPermission", grant(b"/bench/", b"/bench0")),
-        ("RoleGrantPermission", grant(b"/fill/", b"/fill0")),
+        ("RoleGrantPermission", grant_request(b"/a", b"/b")),
+        ("RoleGrantPermission", grant_request(b"/bench/", b"/bench0")),
+        ("RoleGrantPermission", grant_request(b"/fill/", b"/fill0")),
         ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="ann", role="role")),
         ("AuthEnable", rpc.AuthEnableRequest()),
     ]
@@ -49,14 +49,14 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     args = parser.parse_args()
     with running(Kind.KVORUM) as without, running(Kind.KVORUM) as with_users:
-        tokens = {without: "", with_users: turn_on(with_users)}
+        tokens = {without: "", with_users: enable_auth(with_users)}
         for case in ("get", "put"):
-            spent: dict[Server, list[float]] = {without: [], with_users: []}
+            cpu_us: dict[Server, list[float]] = {without: [], with_users: []}
             for _ in range(args.rounds):
                 for server, token in sorted(tokens.items(), key=lambda _: random()):
-                    spent[server].append(own_load([server], LOADS[case], token=token)["server CPU"])
-            off, on = (median(figures) for figures in spent.values())
-            ratios = sorted(b / a for a, b in zip(*spent.values(), strict=True))
+                    cpu_us[server].append(run_builtin_load([server], LOADS[case], token=token)["server CPU"])
+            off, on = (median(samples) for samples in cpu_us.values())
+            ratios = sorted(b / a for a, b in zip(*cpu_us.values(), strict=True))
             quarter = len(ratios) // 4
             print(
                 f"{case}: {off:.1f} us without auth, {on:.1f} with. Ratio per round: {median(ratios):.3f}, "

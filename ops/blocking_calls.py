@@ -77,12 +77,12 @@ class BlockingCalls:
 def render() -> str:
     """The module's text."""
     parts = [HEAD]
-    for name, kind in SOURCES:
+    for name, class_name in SOURCES:
         tree = ast.parse(Path(f"kvorum/client/calls/{name}.py").read_text(encoding="utf-8"))
-        (found,) = [node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == kind]
+        (class_node,) = [node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == class_name]
         parts += [
-            _method(node)
-            for node in found.body
+            _render_method(node)
+            for node in class_node.body
             if isinstance(node, ast.AsyncFunctionDef) and not node.name.startswith("_")
         ]
     text = "\n".join(parts)
@@ -91,16 +91,18 @@ def render() -> str:
     return subprocess.run(command, input=text, capture_output=True, text=True, check=True).stdout
 
 
-def _method(node: ast.AsyncFunctionDef) -> str:
+def _render_method(node: ast.AsyncFunctionDef) -> str:
     arguments = node.args
-    given = [one.arg for one in arguments.args[1:]] + [f"{one.arg}={one.arg}" for one in arguments.kwonlyargs]
+    forwarded = [argument.arg for argument in arguments.args[1:]] + [
+        f"{argument.arg}={argument.arg}" for argument in arguments.kwonlyargs
+    ]
     doc = ast.get_docstring(node, clean=False) or ""
     assert node.returns is not None
     run = "_run_in_loop" if node.name in IN_LOOP else "_run"
     return (
         f"    def {node.name}({ast.unparse(arguments)}) -> {ast.unparse(node.returns)}:\n"
         f'        """{doc}"""\n'
-        f"        return self.{run}(self._calls.{node.name}({', '.join(given)}))\n"
+        f"        return self.{run}(self._calls.{node.name}({', '.join(forwarded)}))\n"
     )
 
 

@@ -70,12 +70,12 @@ def tls_flags(folder: Path, name: str) -> dict[str, str]:
     return {prefix + flag: value for prefix in ("", "peer-") for flag, value in flags.items()}
 
 
-def provide_certificates(folder: Path, names: Sequence[str]) -> None:
+def ensure_member_certificates(folder: Path, names: Sequence[str]) -> None:
     """Creates or renews the members' certificates and one client certificate. Raises ClusterError."""
-    wanted = [certificates.Wanted(name, ("127.0.0.1", "localhost")) for name in names]
+    specs = [certificates.CertificateSpec(name, ("127.0.0.1", "localhost")) for name in names]
     validity = certificates.Validity(datetime.datetime.now(datetime.UTC), days=365, renew_days=30)
     try:
-        certificates.provide(folder, [*wanted, certificates.Wanted(CLIENT, ())], validity)
+        certificates.ensure_certificates(folder, [*specs, certificates.CertificateSpec(CLIENT, ())], validity)
     except certificates.CertificateError as error:
         raise ClusterError(str(error)) from None
 
@@ -86,11 +86,11 @@ class LocalCluster(ServerGroup[Member]):
     def __init__(
         self, folder: Path, ports: Sequence[int], program: Sequence[str], flags: Sequence[str], tls: Path | None = None
     ) -> None:
-        super().__init__(Member(f"infra{at}", folder, port, program, flags, tls) for at, port in enumerate(ports))
-        self._client = ""
+        super().__init__(Member(f"infra{index}", folder, port, program, flags, tls) for index, port in enumerate(ports))
+        self._client_flags = ""
         if tls is not None:
-            provide_certificates(tls, [member.name for member in self.members])
-            self._client = f" --cacert={tls / 'ca.pem'} --cert={tls / CLIENT}.pem --key={tls / CLIENT}.key"
+            ensure_member_certificates(tls, [member.name for member in self.members])
+            self._client_flags = f" --cacert={tls / 'ca.pem'} --cert={tls / CLIENT}.pem --key={tls / CLIENT}.key"
         self._signal: signal.Signals | None = None
 
     def run(self, out: IO[str]) -> int:
@@ -99,7 +99,7 @@ class LocalCluster(ServerGroup[Member]):
             signal.signal(number, self._on_signal)
         try:
             self._start(out)
-            self._watch(out)
+            self._monitor(out)
         finally:
             clean = self._stop(out)
         return 0 if clean else 1
@@ -109,26 +109,26 @@ class LocalCluster(ServerGroup[Member]):
 
     def _start(self, out: IO[str]) -> None:
         """Waits until all members are ready or a stop is requested. Raises ClusterError if a member exits first."""
-        began = time.monotonic()
+        started = time.monotonic()
         for member in self.members:
             member.launch()
         while waiting := ", ".join(member.name for member in self.members if not member.is_ready()):
             if self._signal is not None:
                 return
             time.sleep(POLL_S)
-            if time.monotonic() - began > READY_TIMEOUT_S:
+            if time.monotonic() - started > READY_TIMEOUT_S:
                 raise ClusterError(f"not ready after {READY_TIMEOUT_S:.0f} s: {waiting}")
         for member in self.members:
             print(f"{member.name}  {member.endpoint}  pid {member.pid}  log {member.log_path}", file=out)
-        endpoints = ",".join(self.endpoints if self._client else self.addresses)
-        print(f"all members are ready after {time.monotonic() - began:.1f} s; Ctrl-C stops them\n", file=out)
+        endpoints = ",".join(self.endpoints if self._client_flags else self.addresses)
+        print(f"all members are ready after {time.monotonic() - started:.1f} s; Ctrl-C stops them\n", file=out)
         print(
-            f"    {client_tool()} --endpoints={endpoints}{self._client} endpoint status --write-out=table\n",
+            f"    {client_tool()} --endpoints={endpoints}{self._client_flags} endpoint status --write-out=table\n",
             file=out,
             flush=True,
         )
 
-    def _watch(self, out: IO[str]) -> None:
+    def _monitor(self, out: IO[str]) -> None:
         """Reports members that exit, until a stop is requested or none is left."""
         while self._signal is None:
             for member in self.running:
@@ -155,7 +155,7 @@ class LocalCluster(ServerGroup[Member]):
         return clean
 
 
-def prepare(
+def prepare_folder(
     folder: Path, size: int | None, ports: Sequence[int] | None, fresh: bool, tls: bool = False
 ) -> tuple[list[int], bool]:
     """The client ports and whether TLS is enabled: read from an existing folder, or recorded in a new one.
@@ -168,15 +168,15 @@ def prepare(
     if fresh and folder.exists():
         shutil.rmtree(folder)
     if description.exists():
-        described = json.loads(description.read_text())
-        known, has_tls = [int(port) for port in described["client-ports"]], bool(described.get("tls"))
-        if size is not None and size != len(known):
-            raise ClusterError(f"{folder} holds {len(known)} members, not {size}: --fresh removes them")
-        if ports is not None and list(ports) != known:
-            raise ClusterError(f"{folder} has the client ports {known}, not {list(ports)}: --fresh removes it")
+        saved = json.loads(description.read_text())
+        saved_ports, has_tls = [int(port) for port in saved["client-ports"]], bool(saved.get("tls"))
+        if size is not None and size != len(saved_ports):
+            raise ClusterError(f"{folder} holds {len(saved_ports)} members, not {size}: --fresh removes them")
+        if ports is not None and list(ports) != saved_ports:
+            raise ClusterError(f"{folder} has the client ports {saved_ports}, not {list(ports)}: --fresh removes it")
         if tls and not has_tls:
             raise ClusterError(f"{folder} holds members without TLS: --fresh removes them")
-        return known, has_tls
+        return saved_ports, has_tls
     chosen = list(DEFAULT_PORTS[: size or 3] if ports is None else ports)
     if size is not None and size != len(chosen):
         raise ClusterError(f"{size} members, but {len(chosen)} ports")
@@ -230,7 +230,7 @@ def arguments() -> argparse.Namespace:
 def main() -> None:
     args = arguments()
     try:
-        ports, has_tls = prepare(args.folder, args.size, args.ports, args.fresh, args.tls)
+        ports, has_tls = prepare_folder(args.folder, args.size, args.ports, args.fresh, args.tls)
         program = shlex.split(args.program or "")
         tls = args.folder / "certificates" if has_tls else None
         cluster = LocalCluster(args.folder, ports, program, args.flags, tls)

@@ -19,16 +19,16 @@ FOR_TOOLS: Final = {"protobuf": "7.35.1"}
 """Required by grpcio-tools."""
 
 
-def lowest(project: str) -> list[str]:
+def lowest_constraints(project: str) -> list[str]:
     """`name==version` lines from the text of a pyproject.toml. Raises ValueError for a requirement without one."""
     lines: list[str] = []
     for requirement in tomllib.loads(project)["project"]["dependencies"]:
-        found = _REQUIREMENT.match(requirement)
-        if found is None:
+        match = _REQUIREMENT.match(requirement)
+        if match is None:
             raise ValueError(f"{requirement} has no lower version bound")
-        lines.append(f"{found['name']}=={FOR_TOOLS.get(found['name'], found['version'])}")
+        lines.append(f"{match['name']}=={FOR_TOOLS.get(match['name'], match['version'])}")
     return lines
 
 
 if __name__ == "__main__":
-    print("\n".join(lowest(Path("pyproject.toml").read_text(encoding="utf-8"))))
+    print("\n".join(lowest_constraints(Path("pyproject.toml").read_text(encoding="utf-8"))))

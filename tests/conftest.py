@@ -10,7 +10,7 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from loadtest.harness.launcher import COMPILED
+from loadtest.harness.launcher import BUILD_CACHE_DIR
 from tests.live import is_live, is_long
 from tests.scheduling import Controller, Worker
 from tests.seeds import FRESH, FULL, seed
@@ -19,9 +19,9 @@ from tests.servers import attach_logs
 # Python may be told to keep nothing that it compiles. Then each worker would take half a minute for the tests alone.
 if sys.dont_write_bytecode:
     sys.dont_write_bytecode = False
-    sys.pycache_prefix = str(COMPILED)
+    sys.pycache_prefix = str(BUILD_CACHE_DIR)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    os.environ["PYTHONPYCACHEPREFIX"] = str(COMPILED)
+    os.environ["PYTHONPYCACHEPREFIX"] = str(BUILD_CACHE_DIR)
 
 # A shell starts background jobs with SIGINT ignored, and the programs that tests interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -46,7 +46,7 @@ def start_reference(
     flags: Mapping[str, str] | None = None, directory: Path | None = None
 ) -> AbstractContextManager[Server]:
     """The reference, ready to serve."""
-    return running(Kind.REFERENCE, {**ALWAYS, **(flags or {})}, directory=directory)
+    return running(Kind.ETCD, {**ALWAYS, **(flags or {})}, directory=directory)
 
 
 def start(kind: Kind, flags: Mapping[str, str] | None = None) -> AbstractContextManager[Server]:
@@ -73,7 +73,7 @@ def start_reference_cluster(
     directory: Path | None = None,
 ) -> AbstractContextManager[Cluster]:
     """A cluster of the reference whose members all serve."""
-    return running_cluster(Kind.REFERENCE, size, {**ALWAYS, **(flags or {})}, relayed=relayed, directory=directory)
+    return running_cluster(Kind.ETCD, size, {**ALWAYS, **(flags or {})}, relayed=relayed, directory=directory)
 
 
 def start_proxy(

@@ -15,11 +15,11 @@ from pathlib import Path
 
 from kvorum import Client
 from loadtest.cutover.pair import Replicator, cut_over, gateway_for, replicator
-from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, build, integer
-from loadtest.harness.launcher import Kind, reference_tool, use_etcd
+from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, bounded_int, build
+from loadtest.harness.launcher import Kind, etcd_tool, use_etcd
 from loadtest.harness.replicas import root_client, running_replica
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
-from loadtest.suite.report import number, save
+from loadtest.suite.report import format_number, save_json
 
 AS_ROOT = {"user": "root", "password": PASSWORD, "timeout": "1h"}
 SAMPLE_INTERVAL_S = 0.02
@@ -54,10 +54,10 @@ def measure(source: SecureCluster, replica: SecureCluster, args: argparse.Namesp
         started = time.monotonic()
         follower = stack.enter_context(replicator(source, replica, "follow"))
         follower.wait_for(lambda: new.status().revision > seeded, "the first revision")
-        flowing, first = time.monotonic(), new.status().revision
+        first_revision_at, first = time.monotonic(), new.status().revision
         follower.wait_for(lambda: new.status().revision >= last, "the last revision")
-        catch_up_rate = (last - first) / (time.monotonic() - flowing)
-        yield "follower start, s", flowing - started
+        catch_up_rate = (last - first) / (time.monotonic() - first_revision_at)
+        yield "follower start, s", first_revision_at - started
         yield "catch-up, revisions/s", catch_up_rate
         yield "catch-up / source", catch_up_rate / write_rate
 
@@ -84,20 +84,20 @@ def measure(source: SecureCluster, replica: SecureCluster, args: argparse.Namesp
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add_size_arguments(parser, 50_000)
-    parser.add_argument("--writes", type=integer(5000), default=30_000, help="puts in each load (default 30000)")
-    parser.add_argument("--members", type=integer(1, 7), default=1, help="members of each cluster (default 1)")
+    parser.add_argument("--writes", type=bounded_int(5000), default=30_000, help="puts in each load (default 30000)")
+    parser.add_argument("--members", type=bounded_int(1, 7), default=1, help="members of each cluster (default 1)")
     parser.add_argument("--etcd", metavar="BINARY", help="the first source (default: etcd of the test dependencies)")
     parser.add_argument("--output", type=Path, default=Path("bench-results"), help="folder for the JSON")
     args = parser.parse_args()
     try:
-        etcd = use_etcd(args.etcd or str(reference_tool("etcd")))
+        etcd = use_etcd(args.etcd or str(etcd_tool("etcd")))
     except ValueError as error:
         parser.error(str(error))
     build()
     path = args.output / time.strftime("cutover-%Y%m%d-%H%M%S.json", time.gmtime())
     results = {name: getattr(args, name) for name in ("keys", "value_size", "writes", "members")}
     with contextlib.ExitStack() as stack:
-        source = stack.enter_context(disposable_cluster(Kind.REFERENCE, MEMBER_FLAGS, size=args.members))
+        source = stack.enter_context(disposable_cluster(Kind.ETCD, MEMBER_FLAGS, size=args.members))
         source.enable_auth({})
         GoLoad(source.members, source.tls, args.keys, args.value_size).measure("fill", **AS_ROOT)
         for server in (etcd, "kvorum"):
@@ -105,9 +105,9 @@ def main() -> None:
             replica = stack.enter_context(running_replica(source, args.members, MEMBER_FLAGS))
             assert isinstance(replica, SecureCluster)
             for name, value in measure(source, replica, args):
-                print(f"  {name:30}{number(value):>8}", flush=True)
+                print(f"  {name:30}{format_number(value):>8}", flush=True)
                 results.setdefault(server, {})[name] = value
-                save(results, path)
+                save_json(results, path)
             source = replica
     print(f"written to {path}")
 

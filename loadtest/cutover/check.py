@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby, pairwise, zip_longest
 from typing import Any, NamedTuple
 
-from loadtest.checks import Fault, FaultKind, LockCheck, RevisionFloor
+from loadtest.checks import LockCheck, RevisionFloor, Violation, ViolationKind
 
 Record = Mapping[str, Any]
 """A line of the journal; `loadtest/generators/realload/journal` defines the kinds and their fields."""
@@ -28,19 +28,21 @@ class Row(NamedTuple):
     lease: int = 0
 
 
-def check(journal: Sequence[Record]) -> list[Fault]:
+def check(journal: Sequence[Record]) -> list[Violation]:
     """All violations in a complete journal."""
     (start,), (end,) = _select(journal, "start"), _select(journal, "end")
     watches: dict[int, list[Row]] = defaultdict(list)
     for record in _select(journal, "events"):
         watches[record["watch"]] += _rows(record)
-    faults = [*_check_real_time(journal), *_check_watches(watches, start["revision"], end["revision"])]
+    violations = [*_check_real_time(journal), *_check_watches(watches, start["revision"], end["revision"])]
     model = _Model(journal)
     for revision, events in groupby(watches[0], key=lambda row: row.revision):
-        faults += model.apply(revision, list(events))
+        violations += model.apply(revision, list(events))
     if differing := set(_rows(end)) ^ set(model.keys.values()):
-        faults.append(Fault(FaultKind.WRONG, f"the final list and the events differ in {min(differing).key}"))
-    return [*faults, *_check_outcomes(journal, model.applied), *_check_leases(journal, _rows(end))]
+        violations.append(
+            Violation(ViolationKind.WRONG, f"the final list and the events differ in {min(differing).key}")
+        )
+    return [*violations, *_check_outcomes(journal, model.applied), *_check_leases(journal, _rows(end))]
 
 
 def longest_pause_s(journal: Sequence[Record], after_revision: int) -> float:
@@ -57,7 +59,7 @@ def _rows(record: Record) -> list[Row]:
     return [Row(*row) for row in record["rows"]]
 
 
-def _check_real_time(journal: Sequence[Record]) -> Iterator[Fault]:
+def _check_real_time(journal: Sequence[Record]) -> Iterator[Violation]:
     floor, locks = RevisionFloor(), LockCheck()
     floors: dict[int, int] = {}
     for record in journal:
@@ -68,44 +70,51 @@ def _check_real_time(journal: Sequence[Record]) -> Iterator[Fault]:
                 call = record["call"]
                 yield from floor.end(f"call {call}", floors[call], record["revision"], wrote=kind == "acknowledged")
             case "locked":
-                yield from locks.acquired(record["lock"].encode(), record["key"].encode(), record["revision"])
+                yield from locks.on_acquired(record["lock"].encode(), record["key"].encode(), record["revision"])
             case "unlocking":
-                locks.released(record["lock"].encode(), record["key"].encode())
+                locks.on_released(record["lock"].encode(), record["key"].encode())
 
 
-def _check_watches(watches: Mapping[int, list[Row]], start: int, end: int) -> Iterator[Fault]:
+def _check_watches(watches: Mapping[int, list[Row]], start: int, end: int) -> Iterator[Violation]:
     log = watches[0]
     for earlier, later in pairwise([start, *(row.revision for row in log), end + 1]):
         if later - earlier not in (0, 1):
-            kind = FaultKind.LOST if later > earlier else FaultKind.DISORDERED
-            yield Fault(kind, f"watch 0: revision {later} follows {earlier}")
+            kind = ViolationKind.LOST if later > earlier else ViolationKind.OUT_OF_ORDER
+            yield Violation(kind, f"watch 0: revision {later} follows {earlier}")
     for watch, rows in watches.items():
         for row, expected in zip_longest(rows, log):
             if row != expected:
-                yield Fault(FaultKind.WRONG, f"watches 0 and {watch} differ at revision {(expected or row).revision}")
+                yield Violation(
+                    ViolationKind.WRONG, f"watches 0 and {watch} differ at revision {(expected or row).revision}"
+                )
                 break
 
 
-def _check_outcomes(journal: Sequence[Record], applied: Mapping[int, int]) -> Iterator[Fault]:
+def _check_outcomes(journal: Sequence[Record], applied: Mapping[int, int]) -> Iterator[Violation]:
     for record in _select(journal, "acknowledged"):
         if applied.get(record["call"]) != record["revision"]:
-            yield Fault(FaultKind.LOST, f"acknowledged call {record['call']} is not at revision {record['revision']}")
+            yield Violation(
+                ViolationKind.LOST, f"acknowledged call {record['call']} is not at revision {record['revision']}"
+            )
     for record in _select(journal, "failed"):
         if NOT_APPLIED in record["error"] and record["call"] in applied:
-            yield Fault(FaultKind.WRONG, f"call {record['call']} was rejected but applied")
+            yield Violation(ViolationKind.WRONG, f"call {record['call']} was rejected but applied")
 
 
-def _check_leases(journal: Sequence[Record], rows: Sequence[Row]) -> Iterator[Fault]:
-    found = {record["lease"]: record for record in _select(journal, "lease")}
+def _check_leases(journal: Sequence[Record], rows: Sequence[Row]) -> Iterator[Violation]:
+    final_leases = {record["lease"]: record for record in _select(journal, "lease")}
     keys = Counter(row.lease for row in rows)
     for grant in _select(journal, "granted"):
         lease = grant["lease"]
-        ttl_s, expected_s = found[lease]["ttl_s"], grant["ttl_s"] if grant["plan"] == "keep" else 0
+        ttl_s, expected_s = final_leases[lease]["ttl_s"], grant["ttl_s"] if grant["plan"] == "keep" else 0
         if ttl_s != expected_s:
-            kind = FaultKind.WRONG if ttl_s else FaultKind.ENDED
-            yield Fault(kind, f"lease {lease:x} has TTL {ttl_s} instead of {expected_s}")
-        if found[lease]["keys"] != keys[lease]:
-            yield Fault(FaultKind.WRONG, f"lease {lease:x} has {found[lease]['keys']} keys, but {keys[lease]} name it")
+            kind = ViolationKind.WRONG if ttl_s else ViolationKind.EXPIRED
+            yield Violation(kind, f"lease {lease:x} has TTL {ttl_s} instead of {expected_s}")
+        if final_leases[lease]["keys"] != keys[lease]:
+            yield Violation(
+                ViolationKind.WRONG,
+                f"lease {lease:x} has {final_leases[lease]['keys']} keys, but {keys[lease]} name it",
+            )
 
 
 class _Model:
@@ -126,18 +135,22 @@ class _Model:
             row.revision: record["at_s"] for record in reversed(_select(journal, "events")) for row in _rows(record)
         }
 
-    def apply(self, revision: int, events: Sequence[Row]) -> Iterator[Fault]:
+    def apply(self, revision: int, events: Sequence[Row]) -> Iterator[Violation]:
         if txn := self._txns.get((events[0].key, events[0].value)):
             if self.applied.setdefault(txn["call"], revision) != revision:
-                yield Fault(FaultKind.DISORDERED, f"call {txn['call']} was applied twice")
+                yield Violation(ViolationKind.OUT_OF_ORDER, f"call {txn['call']} was applied twice")
             if events != list(self._execute(txn, revision)):
-                yield Fault(FaultKind.WRONG, f"revision {revision} does not have the events of call {txn['call']}")
+                yield Violation(
+                    ViolationKind.WRONG, f"revision {revision} does not have the events of call {txn['call']}"
+                )
         else:
             for event in events:
                 yield from self._apply_lock_or_lease(event)
         for read in self._reads[revision]:
             if _rows(read) != ([self.keys[read["key"]]] if read["key"] in self.keys else []):
-                yield Fault(FaultKind.WRONG, f"call {read['call']} did not read the value at revision {revision}")
+                yield Violation(
+                    ViolationKind.WRONG, f"call {read['call']} did not read the value at revision {revision}"
+                )
 
     def _execute(self, txn: Record, revision: int) -> Iterator[Row]:
         for operation in txn["operations"][: 1 if txn["guard"] in self.keys else None]:
@@ -152,15 +165,15 @@ class _Model:
                 self.keys[key] = Row(key, revision, value, old.create_revision, old.version + 1, lease)
                 yield self.keys[key]
 
-    def _apply_lock_or_lease(self, event: Row) -> Iterator[Fault]:
+    def _apply_lock_or_lease(self, event: Row) -> Iterator[Violation]:
         old = self.keys.pop(event.key, None)
         if event.version:
             self.keys[event.key] = event
         if "/lock/" in event.key and (old is None) == bool(event.version):
             return
         if event.version or old is None or not old.lease:
-            yield Fault(FaultKind.WRONG, f"no client changed {event.key} at revision {event.revision}")
+            yield Violation(ViolationKind.WRONG, f"no client changed {event.key} at revision {event.revision}")
             return
         grant = self._grants[old.lease]
         if grant["plan"] != "revoke" and self._first_seen_s[event.revision] < grant["sent_s"] + grant["ttl_s"]:
-            yield Fault(FaultKind.ENDED, f"{event.key} was deleted before its lease's TTL had passed")
+            yield Violation(ViolationKind.EXPIRED, f"{event.key} was deleted before its lease's TTL had passed")

@@ -26,20 +26,20 @@ class Replicator:
         self.peak_rss_bytes = 0
         """As of the last wait."""
 
-    def wait_for(self, condition: Callable[[], bool], what: str) -> None:
+    def wait_for(self, condition: Callable[[], bool], description: str) -> None:
         """Raises LoadFailed with the output if the process exits first, or after a timeout."""
 
-        def holds() -> bool:
+        def is_satisfied() -> bool:
             status = self._group.root.poll()
             self.peak_rss_bytes = max(self.peak_rss_bytes, processes.peak_rss_bytes(self._group.root.pid))
             if condition():
                 return True
             if status is not None:
-                raise LoadFailed(f"the replicator exited with status {status} before {what}:\n{self.output()}")
+                raise LoadFailed(f"the replicator exited with status {status} before {description}:\n{self.output()}")
             return False
 
         try:
-            wait_until(holds, what, TIMEOUT_S)
+            wait_until(is_satisfied, description, TIMEOUT_S)
         except TimeoutError as error:
             raise LoadFailed(f"{error}:\n{self.output()}") from None
 
@@ -56,14 +56,14 @@ class Replicator:
 
 @contextlib.contextmanager
 def replicator(source: SecureCluster, replica: Cluster, command: str, *arguments: str) -> Iterator[Replicator]:
-    line = replica_command(replica, command, *arguments, source=source)
-    with contextlib.closing(Replicator(line, source.directory / f"{command}.log")) as process:
+    command_line = replica_command(replica, command, *arguments, source=source)
+    with contextlib.closing(Replicator(command_line, source.directory / f"{command}.log")) as process:
         yield process
 
 
 def cut_over(source: SecureCluster, replica: Cluster) -> Replicator:
     """Runs a cutover, which kills an etcd source, and returns the finished process. Raises LoadFailed."""
-    is_etcd = source.kind is Kind.REFERENCE
+    is_etcd = source.kind is Kind.ETCD
     arguments = (
         [f"--stop-source=kill -KILL {' '.join(str(member.pid) for member in source.members)}"] if is_etcd else []
     )
@@ -71,7 +71,7 @@ def cut_over(source: SecureCluster, replica: Cluster) -> Replicator:
         process.wait_for_success()
     if is_etcd:
         for member in source.members:
-            member.wait_ended()
+            member.wait_exited()
     return process
 
 

@@ -14,7 +14,7 @@ from kvorum import Client
 from loadtest.cutover.check import check, longest_pause_s
 from loadtest.cutover.clients import PREFIX, Clients, running_clients
 from loadtest.cutover.pair import Replicator, cut_over, gateway_for, replicator
-from loadtest.generators.go_load import LoadFailed, build, integer
+from loadtest.generators.go_load import LoadFailed, bounded_int, build
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, use_etcd
 from loadtest.harness.replicas import root_client, running_replica
@@ -31,7 +31,7 @@ def check_clients(clients: Clients, before_cutover: int) -> list[str]:
     for error, count in Counter(record["error"] for record in journal if "error" in record).most_common():
         print(f"  {count} transactions failed: {error}")
     print(f"  longest write pause in the cutover: {longest_pause_s(journal, before_cutover):.2f} s")
-    return [f"{fault.kind.value}: {fault.detail}" for fault in check(journal)]
+    return [f"{violation.kind.value}: {violation.detail}" for violation in check(journal)]
 
 
 def write_seed(client: Client) -> None:
@@ -106,25 +106,27 @@ def run(kind: Kind, seed: int, transactions: int, deleted_keys: int) -> list[str
             gateway_for(source, replica) as gateway,
             running_clients([gateway.address], seed, tls=source.tls, user="app", password=PASSWORD) as clients,
         ):
-            faults = check_clients(clients, migrate(source, replica, clients, transactions, deleted_keys))
-        return [*faults, *check_users(source, replica), *check_hashes(source, replica)]
+            violations = check_clients(clients, migrate(source, replica, clients, transactions, deleted_keys))
+        return [*violations, *check_users(source, replica), *check_hashes(source, replica)]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--etcd", metavar="BINARY", help="the source is this etcd instead of kvorum")
-    parser.add_argument("--seed", type=integer(0, 2**63 - 1), default=secrets.randbits(32), help="default: random")
-    parser.add_argument("--transactions", type=integer(1), default=200, help="between two steps (default 200)")
-    parser.add_argument("--delete", type=integer(1), default=100_000, help="keys in the large delete (default 100000)")
+    parser.add_argument("--seed", type=bounded_int(0, 2**63 - 1), default=secrets.randbits(32), help="default: random")
+    parser.add_argument("--transactions", type=bounded_int(1), default=200, help="between two steps (default 200)")
+    parser.add_argument(
+        "--delete", type=bounded_int(1), default=100_000, help="keys in the large delete (default 100000)"
+    )
     args = parser.parse_args()
     try:
-        kind, server = (Kind.REFERENCE, use_etcd(args.etcd)) if args.etcd else (Kind.KVORUM, "kvorum")
+        kind, server = (Kind.ETCD, use_etcd(args.etcd)) if args.etcd else (Kind.KVORUM, "kvorum")
     except ValueError as error:
         parser.error(str(error))
     build("journal")
     print(f"from {server}, --seed {args.seed}", flush=True)
-    if faults := run(kind, args.seed, args.transactions, args.delete):
-        sys.exit("\n".join([f"{len(faults)} violations:", *faults[:MAX_REPORTED]]))
+    if violations := run(kind, args.seed, args.transactions, args.delete):
+        sys.exit("\n".join([f"{len(violations)} violations:", *violations[:MAX_REPORTED]]))
     print("passed")
 
 

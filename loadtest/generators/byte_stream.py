@@ -1,7 +1,7 @@
 """Raw TCP throughput generator: python -m loadtest.generators.byte_stream ADDRESS|sink ... (see --help).
 
-With `sink`, it listens, prints its address, and acknowledges each connection after reading the announced size. With an
-address, it connects, prints `ready`, waits for a line on standard input, sends, waits for the acknowledgements, and
+With `run_sink`, it listens, prints its address, and acknowledges each connection after reading the announced size. With
+an address, it connects, prints `ready`, waits for a line on standard input, sends, waits for the acknowledgements, and
 prints one JSON line: bytes, seconds.
 """
 
@@ -22,13 +22,13 @@ def serve(connection: socket.socket) -> None:
     does not forward a half-close."""
     buffer = bytearray(1 << 20)
     with connection:
-        left = int.from_bytes(connection.recv(8, socket.MSG_WAITALL), "big")
-        while left and (count := connection.recv_into(buffer)):
-            left -= count
-        connection.sendall(b"all" if not left else b"too much or too little")
+        remaining = int.from_bytes(connection.recv(8, socket.MSG_WAITALL), "big")
+        while remaining and (count := connection.recv_into(buffer)):
+            remaining -= count
+        connection.sendall(b"all" if not remaining else b"too much or too little")
 
 
-def sink() -> None:
+def run_sink() -> None:
     """Serves until standard input closes."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         print(f"127.0.0.1:{listener.getsockname()[1]}", flush=True)
@@ -44,24 +44,24 @@ def sink() -> None:
 
 def send(connection: socket.socket, size: int) -> None:
     connection.sendall(size.to_bytes(8, "big"))
-    left = size
+    remaining = size
     view = memoryview(CHUNK)
-    while left:
-        left -= connection.send(view[: min(left, len(CHUNK))])
-    answer = connection.recv(100)
-    if answer != b"all":
-        raise SystemExit(f"sent {size} bytes, the sink reported {answer!r}")
+    while remaining:
+        remaining -= connection.send(view[: min(remaining, len(CHUNK))])
+    response = connection.recv(100)
+    if response != b"all":
+        raise SystemExit(f"sent {size} bytes, the sink reported {response!r}")
 
 
-def together(count: int, run: Callable[[int], None]) -> None:
+def run_in_threads(count: int, run: Callable[[int], None]) -> None:
     """`run(number)` for each number, in threads; raises SystemExit if one has not succeeded."""
     succeeded: list[int] = []
 
-    def one(number: int) -> None:
+    def run_one(number: int) -> None:
         run(number)
         succeeded.append(number)
 
-    threads = [threading.Thread(target=one, args=(number,)) for number in range(count)]
+    threads = [threading.Thread(target=run_one, args=(number,)) for number in range(count)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -70,15 +70,17 @@ def together(count: int, run: Callable[[int], None]) -> None:
         raise SystemExit("not all bytes arrived")
 
 
-def source(address: str, size: int, connections: int) -> None:
+def run_source(address: str, size: int, connections: int) -> None:
     host, _, port = address.rpartition(":")
     opened = [socket.create_connection((host, int(port)), TIMEOUT_S) for _ in range(connections)]
     print("ready", flush=True)
     sys.stdin.readline()
-    each = size // connections
-    began = time.perf_counter()
-    together(connections, lambda number: send(opened[number], each))
-    print(json.dumps({"bytes": each * connections, "seconds": time.perf_counter() - began}), flush=True)
+    bytes_per_connection = size // connections
+    started = time.perf_counter()
+    run_in_threads(connections, lambda number: send(opened[number], bytes_per_connection))
+    print(
+        json.dumps({"bytes": bytes_per_connection * connections, "seconds": time.perf_counter() - started}), flush=True
+    )
     for connection in opened:
         connection.close()
 
@@ -90,9 +92,9 @@ def main() -> None:
     parser.add_argument("--connections", type=int, default=1)
     args = parser.parse_args()
     if args.address == "sink":
-        sink()
+        run_sink()
     else:
-        source(args.address, args.bytes, args.connections)
+        run_source(args.address, args.bytes, args.connections)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 
-AT_ONCE = 64
+CONCURRENCY = 64
 VALUE = "x" * 256
 
 
@@ -27,12 +27,12 @@ def main(library: str, case: str, address: str, count: int) -> None:
     elif library == "pyetcd":
         import pyetcd
 
-        old = pyetcd.client(host=host, port=int(port))
-        measure(case, count, lambda: old.put("a", VALUE), lambda: old.get("a"), lambda: old.watch("a")[0])
+        client = pyetcd.client(host=host, port=int(port))
+        measure(case, count, lambda: client.put("a", VALUE), lambda: client.get("a"), lambda: client.watch("a")[0])
     elif library == "kvorum-asyncio":
-        asyncio.run(with_kvorum(case, address, count))
+        asyncio.run(measure_kvorum_asyncio(case, address, count))
     else:
-        asyncio.run(with_aetcd(case, host, int(port), count))
+        asyncio.run(measure_aetcd(case, host, int(port), count))
 
 
 def events_of(db: Any) -> Iterator[object]:
@@ -49,39 +49,39 @@ def measure(case: str, count: int, put: Callable[[], Any], get: Callable[[], Any
         events = watch()
         if next(events, None) is not None:
             count -= 1
-        told(count, lambda: [next(events) for _ in range(count)])
+        time_and_print(count, lambda: [next(events) for _ in range(count)])
         return
     call = put if case.startswith("put") else get
-    left = [AT_ONCE]
+    remaining = [CONCURRENCY]
 
     def work() -> None:
-        while left[0] > 0:
-            left[0] -= 1
+        while remaining[0] > 0:
+            remaining[0] -= 1
             call()
 
     def run() -> None:
-        threads = [threading.Thread(target=work) for _ in range(1 if case.endswith("-1") else AT_ONCE)]
+        threads = [threading.Thread(target=work) for _ in range(1 if case.endswith("-1") else CONCURRENCY)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
 
     run()  # warm-up, to exclude one-time costs
-    left[0] = count
-    told(count, run)
+    remaining[0] = count
+    time_and_print(count, run)
 
 
-def told(count: int, run: Callable[[], object]) -> None:
-    began, cpu = time.perf_counter(), time.process_time()
+def time_and_print(count: int, run: Callable[[], object]) -> None:
+    started, cpu = time.perf_counter(), time.process_time()
     run()
-    say(count, began, cpu)
+    print_rates(count, started, cpu)
 
 
-def say(count: int, began: float, cpu: float) -> None:
-    print(count / (time.perf_counter() - began), (time.process_time() - cpu) / count * 1e6, flush=True)
+def print_rates(count: int, started: float, cpu: float) -> None:
+    print(count / (time.perf_counter() - started), (time.process_time() - cpu) / count * 1e6, flush=True)
 
 
-async def with_kvorum(case: str, address: str, count: int) -> None:
+async def measure_kvorum_asyncio(case: str, address: str, count: int) -> None:
     from kvorum import AsyncClient
 
     async with AsyncClient(address, timeout=60) as db:
@@ -96,7 +96,7 @@ async def changes_of(db: Any) -> AsyncIterator[object]:
                 yield event
 
 
-async def with_aetcd(case: str, host: str, port: int, count: int) -> None:
+async def measure_aetcd(case: str, host: str, port: int, count: int) -> None:
     import aetcd
 
     async with aetcd.Client(host=host, port=port) as db:
@@ -122,28 +122,28 @@ async def measure_asyncio(
         events = watch()
         if await anext(events) is not None:
             count -= 1
-        began, cpu = time.perf_counter(), time.process_time()
+        started, cpu = time.perf_counter(), time.process_time()
         for _ in range(count):
             await anext(events)
-        say(count, began, cpu)
+        print_rates(count, started, cpu)
         return
     call = put if case.startswith("put") else get
-    left = AT_ONCE
+    remaining = CONCURRENCY
 
     async def work() -> None:
-        nonlocal left
-        while left > 0:
-            left -= 1
+        nonlocal remaining
+        while remaining > 0:
+            remaining -= 1
             await call()
 
     async def run() -> None:
-        await asyncio.gather(*(work() for _ in range(1 if case.endswith("-1") else AT_ONCE)))
+        await asyncio.gather(*(work() for _ in range(1 if case.endswith("-1") else CONCURRENCY)))
 
     await run()
-    left = count
-    began, cpu = time.perf_counter(), time.process_time()
+    remaining = count
+    started, cpu = time.perf_counter(), time.process_time()
     await run()
-    say(count, began, cpu)
+    print_rates(count, started, cpu)
 
 
 if __name__ == "__main__":

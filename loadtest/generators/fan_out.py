@@ -34,7 +34,7 @@ KEY = b"/fan-out/key"
 TIMEOUT_S = 60.0
 
 
-class Watching:
+class WatchConnection:
     """One connection with one Watch stream and some watchers on it."""
 
     def __init__(self, address: str, watchers: int) -> None:
@@ -64,35 +64,35 @@ class Watching:
             raise LoadError("the server closed a connection")
         buffer = self._unread
         buffer += data
-        at = 0
-        while len(buffer) - at >= 9:
-            end = at + 9 + int.from_bytes(buffer[at : at + 3], "big")
+        offset = 0
+        while len(buffer) - offset >= 9:
+            end = offset + 9 + int.from_bytes(buffer[offset : offset + 3], "big")
             if end > len(buffer):
                 break
-            kind, flags = buffer[at + 3], buffer[at + 4]
+            kind, flags = buffer[offset + 3], buffer[offset + 4]
             if kind == DATA:
-                self._messages(bytes(buffer[at + 9 : end]))
+                self._parse_messages(bytes(buffer[offset + 9 : end]))
             elif kind == SETTINGS and not flags & ACK:
                 self.connection.socket.sendall(frame(SETTINGS, ACK, 0, b""))
             elif kind == PING and not flags & ACK:
-                self.connection.socket.sendall(frame(PING, ACK, 0, bytes(buffer[at + 9 : end])))
+                self.connection.socket.sendall(frame(PING, ACK, 0, bytes(buffer[offset + 9 : end])))
             elif kind in (RST_STREAM, GOAWAY):
-                raise LoadError(f"the server closed the watch stream: {bytes(buffer[at:end])!r}")
-            at = end
-        del buffer[:at]
+                raise LoadError(f"the server closed the watch stream: {bytes(buffer[offset:end])!r}")
+            offset = end
+        del buffer[:offset]
 
-    def _messages(self, data: bytes) -> None:
+    def _parse_messages(self, data: bytes) -> None:
         data = self._partial + data
-        at = 0
-        while len(data) - at >= 5:
-            end = at + 5 + int.from_bytes(data[at + 1 : at + 5], "big")
+        offset = 0
+        while len(data) - offset >= 5:
+            end = offset + 5 + int.from_bytes(data[offset + 1 : offset + 5], "big")
             if end > len(data):
                 break
-            self._take(WatchResponse.FromString(data[at + 5 : end]))
-            at = end
-        self._partial = data[at:]
+            self._on_response(WatchResponse.FromString(data[offset + 5 : end]))
+            offset = end
+        self._partial = data[offset:]
 
-    def _take(self, reply: WatchResponse) -> None:
+    def _on_response(self, reply: WatchResponse) -> None:
         if reply.canceled:
             raise LoadError(f"a watcher was canceled: {reply}")
         if reply.created:
@@ -117,34 +117,36 @@ def main() -> None:
     args = parser.parse_args()
     malloc.tune_malloc()
     with selectors.DefaultSelector() as selector:
-        all_watching = [Watching(args.address, args.watchers) for _ in range(args.connections)]
-        for watching in all_watching:
-            selector.register(watching.connection.socket, selectors.EVENT_READ, watching)
+        watch_connections = [WatchConnection(args.address, args.watchers) for _ in range(args.connections)]
+        for watch_connection in watch_connections:
+            selector.register(watch_connection.connection.socket, selectors.EVENT_READ, watch_connection)
 
-        def until(what: str, target: int) -> None:
+        def wait_for_count(counter: str, target: int) -> None:
             deadline = time.monotonic() + TIMEOUT_S
-            while (got := sum(getattr(watching, what) for watching in all_watching)) < target:
+            while (
+                count_so_far := sum(getattr(watch_connection, counter) for watch_connection in watch_connections)
+            ) < target:
                 for key, _ in selector.select(1):
                     key.data.receive()
                 if time.monotonic() > deadline:
-                    raise LoadError(f"{got} of {target} {what} after {TIMEOUT_S} s")
+                    raise LoadError(f"{count_so_far} of {target} {counter} after {TIMEOUT_S} s")
 
         count = args.connections * args.watchers
-        until("created", count)
+        wait_for_count("created", count)
         writer = Connection(args.address, b"/etcdserverpb.KV/Put")
         put = grpc_message(put_request(KEY, b"v" * 256))
         print("ready", flush=True)
         sys.stdin.readline()
-        began = time.perf_counter()
+        started = time.perf_counter()
         for number in range(args.puts):
             writer.send([put])
-            while writer.ended <= number:
+            while writer.completed <= number:
                 writer.receive()
-            until("events", count * (number + 1))
-        seconds = time.perf_counter() - began
+            wait_for_count("events", count * (number + 1))
+        seconds = time.perf_counter() - started
         print(json.dumps({"deliveries": count * args.puts, "seconds": seconds}), flush=True)
-        for watching in all_watching:
-            watching.connection.close()
+        for watch_connection in watch_connections:
+            watch_connection.connection.close()
         writer.close()
 
 

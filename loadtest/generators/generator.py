@@ -18,13 +18,13 @@ from loadtest.generators.h2_client import Connection, LoadError, grpc_message
 from loadtest.messages import put_request
 
 
-def same(message: bytes) -> Iterator[bytes]:
+def repeat_message(message: bytes) -> Iterator[bytes]:
     """Repeats one message indefinitely."""
     while True:
         yield message
 
 
-def fresh_puts(size_bytes: int) -> Iterator[bytes]:
+def unique_puts(size_bytes: int) -> Iterator[bytes]:
     """Puts of unique keys with incompressible values."""
     number = 0
     while True:
@@ -35,42 +35,42 @@ def fresh_puts(size_bytes: int) -> Iterator[bytes]:
 def drive(connections: list[Connection], messages: Iterator[bytes], requests: int, streams: int) -> float:
     """Makes `requests` requests with `streams` open on each connection; returns the seconds until the last reply."""
     for connection in connections:
-        connection.ended = 0
-    left = requests
-    began = time.perf_counter()
+        connection.completed = 0
+    remaining = requests
+    started = time.perf_counter()
     if len(connections) == streams == 1:  # one at a time: nothing but the round trip
         (connection,) = connections
         for number in range(requests):
             connection.send([next(messages)])
-            while connection.ended <= number:
+            while connection.completed <= number:
                 connection.receive()
-        return time.perf_counter() - began
+        return time.perf_counter() - started
     by_descriptor = {connection.socket.fileno(): connection for connection in connections}
     with select.epoll() as poll:
-        waiting: dict[Connection, list[bytes]] = {}  # sent as far as the window allows
+        unsent: dict[Connection, list[bytes]] = {}  # sent as far as the window allows
         for descriptor, connection in by_descriptor.items():
             poll.register(descriptor, select.EPOLLIN)
-            count = min(streams, left)
-            left -= count
+            count = min(streams, remaining)
+            remaining -= count
             batch = [next(messages) for _ in range(count)]
-            waiting[connection] = batch[connection.send(batch) :]
-        missing = requests
-        while missing:
+            unsent[connection] = batch[connection.send(batch) :]
+        outstanding = requests
+        while outstanding:
             ready = poll.poll(30)
             if not ready:
                 raise LoadError("no reply for 30 s")
             for descriptor, _ in ready:
                 connection = by_descriptor[descriptor]
-                before = connection.ended
+                before = connection.completed
                 connection.receive()
-                ended = connection.ended - before
-                missing -= ended
-                count = min(ended, left)
-                left -= count
-                batch = waiting[connection] + [next(messages) for _ in range(count)]
+                completed = connection.completed - before
+                outstanding -= completed
+                count = min(completed, remaining)
+                remaining -= count
+                batch = unsent[connection] + [next(messages) for _ in range(count)]
                 if batch:
-                    waiting[connection] = batch[connection.send(batch) :]
-    return time.perf_counter() - began
+                    unsent[connection] = batch[connection.send(batch) :]
+    return time.perf_counter() - started
 
 
 def main() -> None:
@@ -88,7 +88,9 @@ def main() -> None:
     parser.add_argument("--warm-up", type=int, default=0, metavar="REQUESTS", help="unmeasured warm-up requests")
     args = parser.parse_args()
     malloc.tune_malloc()  # otherwise each buffer needs an mmap, which costs more than a request
-    messages = fresh_puts(args.fresh_puts) if args.fresh_puts else same(grpc_message(bytes.fromhex(args.message)))
+    messages = (
+        unique_puts(args.fresh_puts) if args.fresh_puts else repeat_message(grpc_message(bytes.fromhex(args.message)))
+    )
     addresses = itertools.cycle(args.address.split(","))
     connections = [
         Connection(next(addresses), args.path.encode(), args.token.encode()) for _ in range(args.connections)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from kvorum import TLS
 from loadtest.harness import processes
-from loadtest.harness.launcher import COMPILED, Server
+from loadtest.harness.launcher import BUILD_CACHE_DIR, Server
 
 SOURCE = Path(__file__).with_name("realload")
 NEEDS_GO = "the production load uses etcd's Go client: install Go 1.26 or later and put `go` on PATH"
@@ -48,7 +48,7 @@ def build(package: str = ".") -> Path:
     if not has_go():
         raise LoadFailed(NEEDS_GO)
     source = SOURCE / package
-    binary = COMPILED / source.name
+    binary = BUILD_CACHE_DIR / source.name
     if subprocess.run(["go", "build", "-buildvcs=false", "-o", binary], cwd=source, check=False).returncode:
         raise LoadFailed(f"`go build` failed in {source}")
     return binary
@@ -70,7 +70,10 @@ class GoLoad(NamedTuple):
     def prepared(self, shape: str, **flags: object) -> Iterator[Callable[[], Timing]]:
         """Connects and logs in. Yields a function that runs the load up to its next report. Raises LoadFailed."""
         flags |= {
-            "endpoints": ",".join(f"https://{one}" for one in self.relays or [one.address for one in self.servers]),
+            "endpoints": ",".join(
+                f"https://{relay_or_server}"
+                for relay_or_server in self.relays or [relay_or_server.address for relay_or_server in self.servers]
+            ),
             "cacert": self.tls.ca,
             "cert": self.tls.certificate,
             "key": self.tls.key,
@@ -125,8 +128,7 @@ class GoLoad(NamedTuple):
         return LoadFailed(f"{step} failed on {self.servers[0].kind.value}{logs}")
 
 
-def integer(lowest: int, highest: float = math.inf) -> Callable[[str], int]:
-    """An argparse type with bounds."""
+def bounded_int(lowest: int, highest: float = math.inf) -> Callable[[str], int]:
 
     def number(text: str) -> int:
         value = int(text)
@@ -139,8 +141,8 @@ def integer(lowest: int, highest: float = math.inf) -> Callable[[str], int]:
 
 def add_size_arguments(parser: argparse.ArgumentParser, keys: int) -> None:
     parser.add_argument(
-        "--keys", type=integer(MAX_IN_FLIGHT), default=keys, help=f"objects in the production load (default {keys})"
+        "--keys", type=bounded_int(MAX_IN_FLIGHT), default=keys, help=f"objects in the production load (default {keys})"
     )
     parser.add_argument(
-        "--value-size", type=integer(1, MAX_VALUE_BYTES), default=3000, help="bytes per object (default 3000)"
+        "--value-size", type=bounded_int(1, MAX_VALUE_BYTES), default=3000, help="bytes per object (default 3000)"
     )

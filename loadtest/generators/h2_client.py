@@ -14,7 +14,7 @@ END_STREAM, ACK, END_HEADERS = 1, 1, 4
 MAX_WINDOW = (1 << 31) - 1
 DEFAULT_WINDOW = 65_535
 MAX_FRAME_BYTES = 16_384  # accepted by every server (RFC 9113, section 6.5.2)
-TOP_UP_BYTES = 1 << 28
+WINDOW_UPDATE_BYTES = 1 << 28
 
 
 class LoadError(Exception):
@@ -54,7 +54,7 @@ def header_blocks(path: bytes, token: bytes = b"") -> tuple[bytes, bytes]:
 
 
 class Connection:
-    """One connection: `send` writes a batch, `receive` reads, and `ended` counts complete, checked responses."""
+    """One connection: `send` writes a batch, `receive` reads, and `completed` counts complete, checked responses."""
 
     def __init__(self, address: str, path: bytes, token: bytes = b"") -> None:
         host, port = address.rsplit(":", 1)
@@ -63,12 +63,12 @@ class Connection:
         settings = frame(SETTINGS, 0, 0, struct.pack(">HI", 4, MAX_WINDOW))
         window = frame(WINDOW_UPDATE, 0, 0, (MAX_WINDOW - DEFAULT_WINDOW).to_bytes(4, "big"))
         self.socket.sendall(PREFACE + settings + window)
-        self.ended = 0
+        self.completed = 0
         self.send_window = DEFAULT_WINDOW
         self._first_block, self._block = header_blocks(path, token)
         self._next_stream = 1
         self._unread = b""
-        self._missing: dict[int, int] = {}  # stream to the bytes its message still lacks
+        self._missing_bytes: dict[int, int] = {}  # stream to the bytes its message still lacks
         self._received = 0
 
     def close(self) -> None:
@@ -101,51 +101,51 @@ class Connection:
         """Waits for data and processes all complete frames. Raises LoadError for anything but a successful response."""
         data = self.socket.recv(1 << 20)
         if not data:
-            raise LoadError(f"the server closed the connection after {self.ended} replies")
+            raise LoadError(f"the server closed the connection after {self.completed} replies")
         data = self._unread + data if self._unread else data
-        at, size, missing = 0, len(data), self._missing
-        while size - at >= 9:
-            end = at + 9 + (data[at] << 16 | data[at + 1] << 8 | data[at + 2])
+        offset, size, missing = 0, len(data), self._missing_bytes
+        while size - offset >= 9:
+            end = offset + 9 + (data[offset] << 16 | data[offset + 1] << 8 | data[offset + 2])
             if end > size:
                 break
-            kind, flags = data[at + 3], data[at + 4]
+            kind, flags = data[offset + 3], data[offset + 4]
             if kind == DATA:
-                self._take_data(int.from_bytes(data[at + 5 : at + 9], "big"), data, at + 9, end)
+                self._on_data(int.from_bytes(data[offset + 5 : offset + 9], "big"), data, offset + 9, end)
                 if flags & END_STREAM:
                     raise LoadError("a reply without trailers")
             elif kind == HEADERS:
                 if flags & END_STREAM:
-                    stream = int.from_bytes(data[at + 5 : at + 9], "big")
+                    stream = int.from_bytes(data[offset + 5 : offset + 9], "big")
                     if missing.pop(stream, -1) != 0:
-                        raise LoadError(f"stream {stream} ended without a whole message: {data[at + 9 : end]!r}")
-                    self.ended += 1
+                        raise LoadError(f"stream {stream} ended without a whole message: {data[offset + 9 : end]!r}")
+                    self.completed += 1
             else:
-                self._control(kind, flags, data[at + 5 : at + 9], data[at + 9 : end])
-            at = end
-        self._unread = data[at:]
+                self._on_control_frame(kind, flags, data[offset + 5 : offset + 9], data[offset + 9 : end])
+            offset = end
+        self._unread = data[offset:]
 
-    def _take_data(self, stream: int, data: bytes, at: int, end: int) -> None:
-        missing = self._missing
+    def _on_data(self, stream: int, data: bytes, offset: int, end: int) -> None:
+        missing = self._missing_bytes
         if stream not in missing:
-            if end - at < 5:
+            if end - offset < 5:
                 raise LoadError("a message's length split over frames is not expected")
-            if data[at]:
+            if data[offset]:
                 raise LoadError("a compressed reply")
-            missing[stream] = int.from_bytes(data[at + 1 : at + 5], "big") + 5
-        missing[stream] -= end - at
-        self._received += end - at
-        if self._received >= TOP_UP_BYTES:
+            missing[stream] = int.from_bytes(data[offset + 1 : offset + 5], "big") + 5
+        missing[stream] -= end - offset
+        self._received += end - offset
+        if self._received >= WINDOW_UPDATE_BYTES:
             self.socket.sendall(frame(WINDOW_UPDATE, 0, 0, self._received.to_bytes(4, "big")))
             self._received = 0
 
-    def _control(self, kind: int, flags: int, stream: bytes, payload: bytes) -> None:
+    def _on_control_frame(self, kind: int, flags: int, stream: bytes, payload: bytes) -> None:
         if kind == SETTINGS and not flags & ACK:
             self.socket.sendall(frame(SETTINGS, ACK, 0, b""))
         elif kind == PING and not flags & ACK:
             self.socket.sendall(frame(PING, ACK, 0, payload))
         elif kind == WINDOW_UPDATE and stream == b"\0\0\0\0":  # a request is far smaller than its stream's window
             self.send_window += int.from_bytes(payload, "big")
-        elif kind == RST_STREAM and payload == b"\0\0\0\0" and int.from_bytes(stream, "big") not in self._missing:
+        elif kind == RST_STREAM and payload == b"\0\0\0\0" and int.from_bytes(stream, "big") not in self._missing_bytes:
             pass  # NO_ERROR behind a whole reply: a server that had not yet read the request's end (RFC 9113, 8.1)
         elif kind in (RST_STREAM, GOAWAY):
             raise LoadError(f"the server sent {'RST_STREAM' if kind == RST_STREAM else 'GOAWAY'}: {payload!r}")

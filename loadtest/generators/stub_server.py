@@ -27,74 +27,75 @@ from kvorum.wire.server_connection import ServerConnection
 KEY: Final = b"a"
 VALUE: Final = b"x" * 256
 
-FIRST: Final = 2**21
+FIRST_REVISION: Final = 2**21
 """The revision of the first event. From here to 2 ** 28 each takes four bytes, so that events are written by replacing
 three of them."""
 
-TOGETHER: Final = 128
+EVENTS_PER_BLOCK: Final = 128
 """The number of events that differ only in the lowest revision byte."""
 
-MARK: Final = b"\xf1\xf2\xf3"
+PLACEHOLDER: Final = b"\xf1\xf2\xf3"
 """A placeholder for the higher bytes of a revision."""
 
-AT_ONCE: Final = 16
+RESPONSES_PER_WRITE: Final = 16
 
-HEADER: Final = rpc.ResponseHeader(cluster_id=2**63 + 1, member_id=2**62 + 1, revision=FIRST - 1, raft_term=2)
-FOUND: Final = mvcc.KeyValue(key=KEY, value=VALUE, create_revision=2, mod_revision=FIRST - 1, version=FIRST - 2)
+HEADER: Final = rpc.ResponseHeader(cluster_id=2**63 + 1, member_id=2**62 + 1, revision=FIRST_REVISION - 1, raft_term=2)
+STORED_KV: Final = mvcc.KeyValue(
+    key=KEY, value=VALUE, create_revision=2, mod_revision=FIRST_REVISION - 1, version=FIRST_REVISION - 2
+)
 UNARY: Final = {
     PUT: rpc.PutResponse(header=HEADER).SerializeToString(),
-    RANGE: rpc.RangeResponse(header=HEADER, kvs=[FOUND], count=1).SerializeToString(),
+    RANGE: rpc.RangeResponse(header=HEADER, kvs=[STORED_KV], count=1).SerializeToString(),
 }
 
 
 class StubResponses:
-    """Responses to unary calls, `AT_ONCE` per write, so that a client with many calls in flight need not wait for all
-    of them."""
+    """Responses to unary calls, `RESPONSES_PER_WRITE` per write, so that a client with many calls in flight need not
+    wait for all of them."""
 
     def __init__(self, call_soon: CallSoon) -> None:
         self._call_soon = call_soon
-        self._due: list[tuple[ServerConnection, int, bytes]] = []
+        self._pending: list[tuple[ServerConnection, int, bytes]] = []
         self.flush: Callable[[], None] = lambda: None
 
-    def constant(self, answer: bytes) -> UnaryHandler:
-        """A handler with a fixed response."""
+    def constant_handler(self, response: bytes) -> UnaryHandler:
 
         def reply(connection: ServerConnection, stream_id: int, _head: Head, _message: bytes) -> None:
-            if not self._due:
-                self._call_soon(self._reply)
-            self._due.append((connection, stream_id, answer))
+            if not self._pending:
+                self._call_soon(self._send_pending)
+            self._pending.append((connection, stream_id, response))
 
         return reply
 
-    def _reply(self) -> None:
-        due, self._due = self._due, []
-        for place, (connection, stream_id, answer) in enumerate(due, 1):
-            connection.reply(stream_id, answer)
-            if place % AT_ONCE == 0:
+    def _send_pending(self) -> None:
+        pending, self._pending = self._pending, []
+        for count, (connection, stream_id, response) in enumerate(pending, 1):
+            connection.reply(stream_id, response)
+            if count % RESPONSES_PER_WRITE == 0:
                 self.flush()
         self.flush()
 
 
 def _event(low: int) -> bytes:
     """A reply with one event, all but the higher bytes of its revision."""
-    at = int.from_bytes(MARK, "little")
-    revision = low | (at & 0x7F) << 7 | (at >> 8 & 0x7F) << 14 | (at >> 16 & 0x7F) << 21
+    high_bytes = int.from_bytes(PLACEHOLDER, "little")
+    revision = low | (high_bytes & 0x7F) << 7 | (high_bytes >> 8 & 0x7F) << 14 | (high_bytes >> 16 & 0x7F) << 21
     item = mvcc.KeyValue(key=KEY, value=VALUE, create_revision=2, mod_revision=revision, version=5)
-    made = rpc.WatchResponse(header=HEADER, events=[mvcc.Event(kv=item)]).SerializeToString()
-    place = made.index(bytes((low | 0x80, MARK[0], MARK[1], MARK[2] & 0x7F))) + 1
-    return grpc.frame(made[:place] + MARK + made[place + len(MARK) :])
+    serialized = rpc.WatchResponse(header=HEADER, events=[mvcc.Event(kv=item)]).SerializeToString()
+    offset = serialized.index(bytes((low | 0x80, PLACEHOLDER[0], PLACEHOLDER[1], PLACEHOLDER[2] & 0x7F))) + 1
+    return grpc.frame(serialized[:offset] + PLACEHOLDER + serialized[offset + len(PLACEHOLDER) :])
 
 
-EVENTS: Final = b"".join(map(_event, range(TOGETHER)))
+EVENTS: Final = b"".join(map(_event, range(EVENTS_PER_BLOCK)))
 
 
 def events_from(revision: int) -> bytes:
-    """The replies of `TOGETHER` revisions, framed."""
-    high = revision // TOGETHER
-    return EVENTS.replace(MARK, bytes((high & 0x7F | 0x80, high >> 7 & 0x7F | 0x80, high >> 14)))
+    """The replies of `EVENTS_PER_BLOCK` revisions, framed."""
+    high = revision // EVENTS_PER_BLOCK
+    return EVENTS.replace(PLACEHOLDER, bytes((high & 0x7F | 0x80, high >> 7 & 0x7F | 0x80, high >> 14)))
 
 
-class Events:
+class EventStream:
     """A watch stream that sends put events for as long as the client reads them."""
 
     def __init__(self, stream: ServerStream) -> None:
@@ -104,15 +105,15 @@ class Events:
     def on_message(self, message: bytes) -> None:
         """The first message starts the events; later ones are ignored."""
         if not self._revision:
-            asked = rpc.WatchRequest.FromString(message).create_request.start_revision
-            self._revision = max(FIRST, asked - asked % TOGETHER)
+            start_revision = rpc.WatchRequest.FromString(message).create_request.start_revision
+            self._revision = max(FIRST_REVISION, start_revision - start_revision % EVENTS_PER_BLOCK)
             self._stream.send(rpc.WatchResponse(header=HEADER, created=True).SerializeToString())
             self.on_writable()
 
     def on_writable(self) -> None:
         while self._stream.writable:
-            self._stream.send_framed(events_from(self._revision), TOGETHER)
-            self._revision += TOGETHER
+            self._stream.send_framed(events_from(self._revision), EVENTS_PER_BLOCK)
+            self._revision += EVENTS_PER_BLOCK
 
     def on_half_close(self) -> None:
         self._stream.end()
@@ -124,12 +125,12 @@ class Events:
 async def serve() -> None:
     """Serves until standard input closes."""
     loop = asyncio.get_running_loop()
-    answers = StubResponses(loop.call_soon)
+    responses = StubResponses(loop.call_soon)
     server = Server(
-        unary={path: answers.constant(answer) for path, answer in UNARY.items()},
-        streams={WATCH: lambda stream, _head: Events(stream)},
+        unary={path: responses.constant_handler(response) for path, response in UNARY.items()},
+        streams={WATCH: lambda stream, _head: EventStream(stream)},
     )
-    answers.flush = server.flush
+    responses.flush = server.flush
     listener = await loop.create_server(server.protocol_factory, "127.0.0.1", 0)
     print(f"127.0.0.1:{listener.sockets[0].getsockname()[1]}", flush=True)
     await loop.run_in_executor(None, sys.stdin.read)
@@ -138,7 +139,7 @@ async def serve() -> None:
 
 
 @contextlib.contextmanager
-def ready_answers() -> Iterator[str]:
+def running_stub_server() -> Iterator[str]:
     """Runs the stub server in a subprocess and yields its address."""
     command = [sys.executable, "-m", "loadtest.generators.stub_server"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:

@@ -12,10 +12,10 @@ from kvorum.embed.cluster import ServerGroup
 from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Port, Server, wait_until
 from loadtest.harness.peer_links import PeerLinks
 
-ASK_TIMEOUT_S = 2.0
+REQUEST_TIMEOUT_S = 2.0
 
 
-class RefusedError(Exception):
+class RejectedError(Exception):
     """A member's error response, with its gRPC code and message."""
 
     def __init__(self, code: int, message: str) -> None:
@@ -23,7 +23,7 @@ class RefusedError(Exception):
         self.code = code
 
 
-def ask(address: str, path: str, request: Mapping[str, Any], timeout_s: float = ASK_TIMEOUT_S) -> Any:
+def call_json(address: str, path: str, request: Mapping[str, Any], timeout_s: float = REQUEST_TIMEOUT_S) -> Any:
     """Makes a call through the JSON gateway. Raises RefusedError for an API error, or OSError without a response."""
     connection = http.client.HTTPConnection(address, timeout=timeout_s)
     try:
@@ -35,7 +35,7 @@ def ask(address: str, path: str, request: Mapping[str, Any], timeout_s: float = 
     finally:
         connection.close()
     if response.status != 200:
-        raise RefusedError(int(reply.get("code", 2)), str(reply.get("message", reply)))
+        raise RejectedError(int(reply.get("code", 2)), str(reply.get("message", reply)))
     return reply
 
 
@@ -49,9 +49,9 @@ class MemberStatus(NamedTuple):
     revision: int
 
 
-def status(server: Server, timeout_s: float = ASK_TIMEOUT_S) -> MemberStatus:
-    """The member's status. Raises the same errors as `ask`."""
-    reply = ask(server.address, "/v3/maintenance/status", {}, timeout_s)
+def status(server: Server, timeout_s: float = REQUEST_TIMEOUT_S) -> MemberStatus:
+    """The member's status. Raises the same errors as `call_json`."""
+    reply = call_json(server.address, "/v3/maintenance/status", {}, timeout_s)
     header = reply["header"]
     return MemberStatus(
         int(header["member_id"]),
@@ -79,7 +79,7 @@ class Cluster(ServerGroup[Server]):
         for name in names:
             (directory / name).mkdir(parents=True, exist_ok=True)
         super().__init__(Server(kind, directory / name, flags, name) for name in names)
-        self.links = PeerLinks(self._root_of) if relayed else None
+        self.links = PeerLinks(self._root_pid) if relayed else None
         for member in self.members:
             url = f"http://{member.peer_address}"
             if self.links is not None:
@@ -89,52 +89,52 @@ class Cluster(ServerGroup[Server]):
             member.flags |= {"initial-cluster-state": "new", "initial-advertise-peer-urls": url}
         self._set_initial_cluster()
 
-    def _root_of(self, name: str) -> int | None:
+    def _root_pid(self, name: str) -> int | None:
         member = self.member(name)
         return member.pid if member.running else None
 
     def member(self, name: str) -> Server:
         return next(member for member in self.members if member.name == name)
 
-    def statuses(self, timeout_s: float = ASK_TIMEOUT_S) -> dict[str, MemberStatus]:
+    def statuses(self, timeout_s: float = REQUEST_TIMEOUT_S) -> dict[str, MemberStatus]:
         """The status of each running member that responds."""
-        found = {}
+        statuses = {}
         for member in self.running:
             if not member.suspended:
-                with contextlib.suppress(OSError, RefusedError):
-                    found[member.name] = status(member, timeout_s)
-        return found
+                with contextlib.suppress(OSError, RejectedError):
+                    statuses[member.name] = status(member, timeout_s)
+        return statuses
 
-    def leader(self, timeout_s: float = ASK_TIMEOUT_S) -> Server | None:
+    def leader(self, timeout_s: float = REQUEST_TIMEOUT_S) -> Server | None:
         """The member that claims leadership, or None. If several do during a partition, the highest term wins."""
         leaders = [
-            (said.raft_term, name)
-            for name, said in self.statuses(timeout_s).items()
-            if said.leader == said.member_id and said.leader
+            (member_status.raft_term, name)
+            for name, member_status in self.statuses(timeout_s).items()
+            if member_status.leader == member_status.member_id and member_status.leader
         ]
         return self.member(max(leaders)[1]) if leaders else None
 
     def wait_for_leader(self, accept: Callable[[Server], bool] = lambda _: True) -> Server:
         """Waits for a leader that a quorum agrees on and that satisfies `accept`."""
-        found: list[Server] = []
+        leaders: list[Server] = []
 
-        def agreed() -> bool:
+        def has_agreed_leader() -> bool:
             statuses = self.statuses()
-            for name, said in statuses.items():
-                votes = sum(other.leader == said.member_id for other in statuses.values())
+            for name, member_status in statuses.items():
+                votes = sum(other.leader == member_status.member_id for other in statuses.values())
                 if votes > len(self.members) // 2 and accept(self.member(name)):
-                    found.append(self.member(name))
-            return bool(found)
+                    leaders.append(self.member(name))
+            return bool(leaders)
 
-        wait_until(agreed, f"a leader of {self.kind.value}'s members", READY_TIMEOUT_S)
-        return found[0]
+        wait_until(has_agreed_leader, f"a leader of {self.kind.value}'s members", READY_TIMEOUT_S)
+        return leaders[0]
 
-    def move_leader(self, target: Server, timeout_s: float = ASK_TIMEOUT_S) -> None:
-        """Transfers leadership to `target`. Raises the same errors as `ask`."""
+    def move_leader(self, target: Server, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
+        """Transfers leadership to `target`. Raises the same errors as `call_json`."""
         leader = self.leader()
         if leader is None:
-            raise RefusedError(14, "the cluster has no leader")
-        ask(
+            raise RejectedError(14, "the cluster has no leader")
+        call_json(
             leader.address,
             "/v3/maintenance/transfer-leadership",
             {"targetID": str(status(target).member_id)},
@@ -155,17 +155,17 @@ class Cluster(ServerGroup[Server]):
         def accepted(path: str, request: Mapping[str, Any]) -> Callable[[], bool]:
             def try_once() -> bool:
                 try:
-                    ask(via.address, path, request, 10.0)
-                except (RefusedError, OSError):  # "unhealthy cluster" until all peers have been connected for 5 s
+                    call_json(via.address, path, request, 10.0)
+                except (RejectedError, OSError):  # "unhealthy cluster" until all peers have been connected for 5 s
                     return False
                 return True
 
             return try_once
 
-        listed = ask(via.address, "/v3/cluster/member/list", {})["members"]
-        for known in listed:
-            if url in known["peerURLs"]:
-                wait_until(accepted("/v3/cluster/member/remove", {"ID": known["ID"]}), "the remove", retry_s)
+        listed = call_json(via.address, "/v3/cluster/member/list", {})["members"]
+        for listed_member in listed:
+            if url in listed_member["peerURLs"]:
+                wait_until(accepted("/v3/cluster/member/remove", {"ID": listed_member["ID"]}), "the remove", retry_s)
         member.wipe()
         wait_until(accepted("/v3/cluster/member/add", {"peerURLs": [url]}), "the add", retry_s)
         member.flags["initial-cluster-state"] = "existing"
@@ -182,7 +182,7 @@ class Cluster(ServerGroup[Server]):
                 stack.callback(self.links.close)
             for member in self.members:
                 stack.callback(member.close)
-                if self.kind is Kind.REFERENCE and member.running:  # the last members of a quorum take 7 s to stop
+                if self.kind is Kind.ETCD and member.running:  # the last members of a quorum take 7 s to stop
                     stack.callback(member.kill)
             if self.links is not None:
                 self.links.heal()

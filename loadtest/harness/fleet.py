@@ -12,10 +12,10 @@ from typing import Any
 
 from kvorum import TLS, Client
 from loadtest.harness.launcher import Server, server_environment
-from loadtest.harness.replicas import connection_flags, tool
+from loadtest.harness.replicas import connection_flags, tool_path
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
 from loadtest.harness.slow_sync import slow_syncs
-from ops.certificates import Validity, Wanted, provide
+from ops.certificates import CertificateSpec, Validity, ensure_certificates
 
 
 def tenant(name: str, **fields: Any) -> dict[str, Any]:
@@ -33,7 +33,10 @@ class Fleet:
 
     def write_file(self, tenants: Sequence[Mapping[str, Any]], **fields: Any) -> None:
         """Lists all clusters, unless `fields` says otherwise."""
-        clusters = [{"name": f"c{at}", "endpoints": one.addresses} for at, one in enumerate(self.clusters)]
+        clusters = [
+            {"name": f"c{cluster_index}", "endpoints": cluster.addresses}
+            for cluster_index, cluster in enumerate(self.clusters)
+        ]
         operator = {"user": "root", "password": PASSWORD}
         self.file.write_text(json.dumps({"clusters": clusters, "operator": operator, "tenants": tenants, **fields}))
 
@@ -43,21 +46,28 @@ class Fleet:
     def tls(self, name: str) -> TLS:
         """A client certificate with this common name."""
         if not (self.directory / f"{name}.pem").exists():
-            provide(self.directory, [Wanted(name, ())], Validity(datetime.datetime.now(datetime.UTC), 2, 1))
+            ensure_certificates(
+                self.directory, [CertificateSpec(name, ())], Validity(datetime.datetime.now(datetime.UTC), 2, 1)
+            )
         return TLS(self.clusters[0].tls.ca, f"{self.directory}/{name}.pem", f"{self.directory}/{name}.key")
 
     def client(self, proxy: Server, name: str, **options: Any) -> Client:
         return Client([proxy.address], tls=self.tls(name), **{"timeout": 30, **options})
 
-    def command(self, at: int, *arguments: str, to: int | None = None) -> list[str]:
+    def command(self, cluster_index: int, *arguments: str, to: int | None = None) -> list[str]:
         """`kvorumctl keyspace ARGUMENTS` at a cluster."""
-        command = [tool("kvorumctl"), "keyspace", *arguments, *connection_flags(self.clusters[at], "endpoints", "")]
+        command = [
+            tool_path("kvorumctl"),
+            "keyspace",
+            *arguments,
+            *connection_flags(self.clusters[cluster_index], "endpoints", ""),
+        ]
         command += ["--dial-timeout=30s", "--command-timeout=30s"]
         return command if to is None else command + connection_flags(self.clusters[to], "to", "to-")
 
-    def run(self, at: int, *arguments: str, to: int | None = None) -> str:
+    def run(self, cluster_index: int, *arguments: str, to: int | None = None) -> str:
         """The output of that command. Raises RuntimeError."""
-        command = self.command(at, *arguments, to=to)
+        command = self.command(cluster_index, *arguments, to=to)
         result = subprocess.run(command, env=server_environment(), capture_output=True, text=True, check=False)
         if result.returncode:
             raise RuntimeError(f"keyspace {' '.join(arguments)}: {result.stderr}")

@@ -41,53 +41,53 @@ def holds_socket(pids: Iterable[int], inode: int) -> bool:
     return False
 
 
-class _End(asyncio.Protocol):
+class _RelayEnd(asyncio.Protocol):
     """One end of a relayed connection; it forwards its input to the other end."""
 
-    def __init__(self, alive: "set[_End]", made: "Callable[[_End], None] | None" = None) -> None:
+    def __init__(self, live_ends: "set[_RelayEnd]", on_connected: "Callable[[_RelayEnd], None] | None" = None) -> None:
         self.transport: asyncio.Transport | None = None
-        self.other: _End | None = None
+        self.peer: _RelayEnd | None = None
         self.blocked = False
-        self.full = False  # the write buffer is above its high-water mark
+        self.is_write_paused = False  # the write buffer is above its high-water mark
         self.lost = asyncio.Event()
-        self._alive = alive
-        self._made = made
+        self._live_ends = live_ends
+        self._on_connected = on_connected
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
-        self._alive.add(self)
-        if self._made is not None:
+        self._live_ends.add(self)
+        if self._on_connected is not None:
             # Deferred: before 3.11.4, asyncio starts reading after this callback even if paused.
             asyncio.get_running_loop().call_soon(transport.pause_reading)
-            self._made(self)
+            self._on_connected(self)
 
     def data_received(self, data: bytes) -> None:
-        assert self.other is not None and self.other.transport is not None
-        self.other.transport.write(data)
+        assert self.peer is not None and self.peer.transport is not None
+        self.peer.transport.write(data)
 
     def connection_lost(self, error: Exception | None) -> None:
         self.lost.set()
-        self._alive.discard(self)
-        if self.other is not None and self.other.transport is not None:
-            self.other.transport.close()
+        self._live_ends.discard(self)
+        if self.peer is not None and self.peer.transport is not None:
+            self.peer.transport.close()
 
     def pause_writing(self) -> None:
-        self.full = True
-        if self.other is not None:
-            self.other.update()
+        self.is_write_paused = True
+        if self.peer is not None:
+            self.peer.update_reading()
 
     def resume_writing(self) -> None:
-        self.full = False
-        if self.other is not None:
-            self.other.update()
+        self.is_write_paused = False
+        if self.peer is not None:
+            self.peer.update_reading()
 
-    def update(self) -> None:
+    def update_reading(self) -> None:
         """Reads only while the direction is unblocked and the other end is writable."""
-        assert self.transport is not None and self.other is not None
+        assert self.transport is not None and self.peer is not None
         if self.transport.is_closing():
             return
-        if self.blocked or self.other.full:
+        if self.blocked or self.peer.is_write_paused:
             self.transport.pause_reading()
         else:
             self.transport.resume_reading()
@@ -96,14 +96,14 @@ class _End(asyncio.Protocol):
 class PeerLinks:
     """All relays of one cluster, on an event loop in its own thread. Methods return once the change is in effect."""
 
-    def __init__(self, root_of: Callable[[str], int | None]) -> None:
-        """`root_of` returns the root pid of a running member."""
-        self._root_of = root_of
+    def __init__(self, root_pid: Callable[[str], int | None]) -> None:
+        """`root_pid` returns the root pid of a running member."""
+        self._root_pid = root_pid
         self._loop = asyncio.new_event_loop()
         self._servers: dict[str, asyncio.Server] = {}
         self._pids: dict[str, list[int]] = {}  # cached per member
-        self._alive: set[_End] = set()
-        self._open: dict[Link, set[_End]] = {}  # the dialling ends, by (source, target)
+        self._live_ends: set[_RelayEnd] = set()
+        self._open: dict[Link, set[_RelayEnd]] = {}  # the dialling ends, by (source, target)
         self._blocked: set[Link] = set()
         self._changed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -115,8 +115,8 @@ class PeerLinks:
         """Relays 127.0.0.1:`port` to the peer listener of the member `name` on `target_port`."""
 
         async def serve() -> None:
-            def accept() -> _End:
-                return _End(self._alive, lambda end: self._spawn(self._relay(end, name, port, target_port)))
+            def accept() -> _RelayEnd:
+                return _RelayEnd(self._live_ends, lambda end: self._spawn(self._relay(end, name, port, target_port)))
 
             self._servers[name] = await self._loop.create_server(accept, "127.0.0.1", port)
 
@@ -124,7 +124,7 @@ class PeerLinks:
 
     def block(self, *links: Link) -> None:
         """Blocks these directions until `heal`."""
-        self._run(self._set(self._blocked | set(links)))
+        self._run(self._set_blocked(self._blocked | set(links)))
 
     def isolate(self, name: str) -> None:
         """Blocks all directions from and to that member."""
@@ -133,7 +133,7 @@ class PeerLinks:
 
     def heal(self) -> None:
         """Unblocks all directions, which delivers the stalled data."""
-        self._run(self._set(set()))
+        self._run(self._set_blocked(set()))
 
     def drop_connections(self) -> None:
         """Closes all connections, blocked or not. Members can reconnect immediately."""
@@ -152,7 +152,7 @@ class PeerLinks:
         return {link: len(ends) for link, ends in self._open.items() if ends}
 
     def close(self) -> None:
-        async def end() -> None:
+        async def shut_down() -> None:
             self._closing = True
             await asyncio.sleep(0)  # a newly accepted connection cannot attach to a closed server, and would leak
             for server in self._servers.values():
@@ -161,60 +161,60 @@ class PeerLinks:
                 task.cancel()
             # Includes the loop's own tasks, which may hold accepted sockets that must be closed.
             await asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True)
-            for one in self._alive:
-                assert one.transport is not None
-                one.transport.abort()
-            while self._alive:
+            for live_end in self._live_ends:
+                assert live_end.transport is not None
+                live_end.transport.abort()
+            while self._live_ends:
                 await asyncio.sleep(0)
 
-        self._run(end())
+        self._run(shut_down())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(10)
+    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(10)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _set(self, blocked: set[Link]) -> None:
+    async def _set_blocked(self, blocked: set[Link]) -> None:
         self._blocked = blocked
         self._changed.set()
         self._changed = asyncio.Event()
         for (source, target), ends in self._open.items():
             for end in ends:
-                self._apply(end, source, target)
+                self._apply_blocks(end, source, target)
 
-    def _apply(self, end: _End, source: str, target: str) -> None:
-        if end.other is None:
+    def _apply_blocks(self, end: _RelayEnd, source: str, target: str) -> None:
+        if end.peer is None:
             return
         end.blocked = (source, target) in self._blocked
-        end.other.blocked = (target, source) in self._blocked
-        end.update()
-        end.other.update()
+        end.peer.blocked = (target, source) in self._blocked
+        end.update_reading()
+        end.peer.update_reading()
 
-    def _who_dialled(self, end: _End, port: int) -> str | None:
+    def _identify_dialer(self, end: _RelayEnd, port: int) -> str | None:
         assert end.transport is not None
         inode = socket_inode(end.transport.get_extra_info("peername")[1], port)
         if inode is None:
             return None
         # Try the cache first: on a busy machine, listing all processes can exceed a member's dial timeout.
-        for listed_anew in (False, True):
+        for refresh in (False, True):
             for name in self._servers:
-                if listed_anew:
-                    root = self._root_of(name)
+                if refresh:
+                    root = self._root_pid(name)
                     self._pids[name] = [] if root is None else processes.tree(root)
                 if holds_socket(self._pids.get(name, ()), inode):
                     return name
         return None
 
-    async def _relay(self, end: _End, target: str, port: int, target_port: int) -> None:
+    async def _relay(self, end: _RelayEnd, target: str, port: int, target_port: int) -> None:
         """Relays one connection until it closes."""
         assert end.transport is not None
-        source = None if self._closing or end.lost.is_set() else self._who_dialled(end, port)
+        source = None if self._closing or end.lost.is_set() else self._identify_dialer(end, port)
         if source is None:  # the dialer has disconnected, or is not a member
             end.transport.abort()
             return
@@ -223,19 +223,19 @@ class PeerLinks:
         try:
             while {(source, target), (target, source)} & self._blocked:  # a handshake takes both directions
                 await self._changed.wait()
-            other = _End(self._alive)
-            other.other = end
+            peer = _RelayEnd(self._live_ends)
+            peer.peer = end
             try:
-                await self._loop.create_connection(lambda: other, "127.0.0.1", target_port)
+                await self._loop.create_connection(lambda: peer, "127.0.0.1", target_port)
             except OSError:  # the member does not listen
                 end.transport.abort()
                 return
-            end.other = other
+            end.peer = peer
             if end.lost.is_set():
-                assert other.transport is not None
-                other.transport.abort()
+                assert peer.transport is not None
+                peer.transport.abort()
                 return
-            self._apply(end, source, target)
+            self._apply_blocks(end, source, target)
             await end.lost.wait()
         finally:
             ends.discard(end)

@@ -16,7 +16,7 @@ def _stat(pid: int) -> list[str] | None:
         return None
 
 
-def alive(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """Whether `pid` is running; False for a zombie."""
     fields = _stat(pid)
     return fields is not None and fields[0] not in "ZX"
@@ -29,21 +29,21 @@ def children(root: int) -> list[int]:
 
 def tree(root: int) -> list[int]:
     """`root`, if it is running, and all its running descendants."""
-    below: dict[int, list[int]] = {}
+    children_by_parent: dict[int, list[int]] = {}
     for entry in Path("/proc").iterdir():
         name = entry.name
         if name.isdigit() and (fields := _stat(int(name))) is not None and fields[0] not in "ZX":
-            below.setdefault(int(fields[1]), []).append(int(name))
-    found = [root] if alive(root) else []
+            children_by_parent.setdefault(int(fields[1]), []).append(int(name))
+    pids = [root] if is_alive(root) else []
     todo = [root]
     while todo:
-        of = sorted(below.get(todo.pop(), []))
-        found += of
-        todo += of
-    return found
+        child_pids = sorted(children_by_parent.get(todo.pop(), []))
+        pids += child_pids
+        todo += child_pids
+    return pids
 
 
-def send(pid: int, number: signal.Signals) -> None:
+def send_signal(pid: int, number: signal.Signals) -> None:
     """Signals a process that may have just exited."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, number)
@@ -106,7 +106,7 @@ def _sum_field(pids: list[int], file: str, field: str) -> int:
     return total
 
 
-def title(pid: int) -> str:
+def command_line(pid: int) -> str:
     """The command line of `pid`, for messages."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()

@@ -6,10 +6,10 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from loadtest.harness.launcher import Kind, Server, reference_tool
+from loadtest.harness.launcher import Kind, Server, etcd_tool
 
 
-class _InFront(Server):
+class _Intermediary(Server):
     """A proxy or gateway in front of `endpoints`: kvorum's `module`, or etcd's `command_name`."""
 
     module: str
@@ -29,29 +29,31 @@ class _InFront(Server):
 
     def command(self) -> list[str]:
         """The command line that starts it."""
-        flags = {"endpoints": ",".join(self.endpoints), "listen-addr": self.address} | self.own_flags() | self.flags
-        ours = [sys.executable, "-m", f"kvorum.{self.module}"]
-        program = ours if self.kind is Kind.KVORUM else [str(reference_tool("etcd")), self.command_name]
+        flags = (
+            {"endpoints": ",".join(self.endpoints), "listen-addr": self.address} | self.required_flags() | self.flags
+        )
+        kvorum_program = [sys.executable, "-m", f"kvorum.{self.module}"]
+        program = kvorum_program if self.kind is Kind.KVORUM else [str(etcd_tool("etcd")), self.command_name]
         return [*program, "start", *(f"--{name}={value}" for name, value in flags.items())]
 
-    def own_flags(self) -> dict[str, str]:
+    def required_flags(self) -> dict[str, str]:
         """The required flags other than the endpoints and the listen address."""
         return {}
 
 
-class Proxy(_InFront):
+class Proxy(_Intermediary):
     """A gRPC proxy; `peer_address` is free for --metrics-addr."""
 
     module = "proxy"
     command_name = "grpc-proxy"
     ready_message = "started gRPC proxy"
 
-    def own_flags(self) -> dict[str, str]:
+    def required_flags(self) -> dict[str, str]:
         """The advertised address, and the directory for generated certificates."""
         return {"advertise-client-url": self.address, "data-dir": str(self.data_dir)}
 
 
-class Gateway(_InFront):
+class Gateway(_Intermediary):
     """A TCP gateway."""
 
     module = "gateway"

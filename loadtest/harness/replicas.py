@@ -15,7 +15,7 @@ from loadtest.harness.launcher import Kind, Server, server_environment
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
 
 
-def tool(name: str) -> str:
+def tool_path(name: str) -> str:
     """The path of `kvorumctl` or `kvorumutl`."""
     return str(Path(sys.executable).with_name(name))
 
@@ -31,7 +31,7 @@ def restore(cluster: Cluster, snapshot: Path, *arguments: str) -> None:
     """Restores a snapshot into every member of a kvorum cluster that has never run. Raises RuntimeError."""
 
     def restore_member(member: Server) -> None:
-        command = [tool("kvorumutl"), "snapshot", "restore", str(snapshot), *arguments]
+        command = [tool_path("kvorumutl"), "snapshot", "restore", str(snapshot), *arguments]
         command += [f"--name={member.name}", f"--data-dir={member.data_dir}"]
         command += [f"--{name}={member.flags[name]}" for name in ("initial-cluster", "initial-advertise-peer-urls")]
         result = subprocess.run(command, env=server_environment(), capture_output=True, text=True, check=False)
@@ -72,7 +72,7 @@ def running_replica(source: Cluster, size: int = 1, flags: Mapping[str, str] | N
 
 def replica_command(replica: Cluster, *arguments: str, source: Cluster | None = None) -> list[str]:
     """The command line of `kvorumctl replica ARGUMENTS`, as root on both sides."""
-    command = [tool("kvorumctl"), "replica", *arguments, *connection_flags(replica, "endpoints", "")]
+    command = [tool_path("kvorumctl"), "replica", *arguments, *connection_flags(replica, "endpoints", "")]
     return command if source is None else command + connection_flags(source, "source", "source-")
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from kvorum import TLS, Client
 from loadtest.harness.cluster import Cluster
-from loadtest.harness.launcher import Kind, Server, reference_tool
+from loadtest.harness.launcher import Kind, Server, etcd_tool
 from loadtest.harness.proxies import running_proxy
 from loadtest.harness.slow_sync import slow_syncs
-from ops.certificates import AUTHORITY, Validity, Wanted, provide
+from ops.certificates import CA_NAME, CertificateSpec, Validity, ensure_certificates
 
 PASSWORD = "secret"
 
@@ -22,9 +22,9 @@ class SecureCluster(Cluster):
     def __init__(self, directory: Path, flags: Mapping[str, str], *, kind: Kind = Kind.KVORUM, size: int = 3) -> None:
         super().__init__(kind, directory, size, flags)
         self.directory = directory
-        wanted = [Wanted("server", ("127.0.0.1",)), Wanted("client", (), has_common_name=False)]
-        provide(directory, wanted, Validity(datetime.datetime.now(datetime.UTC), 2, 1))
-        ca = f"{directory}/{AUTHORITY}.pem"
+        specs = [CertificateSpec("server", ("127.0.0.1",)), CertificateSpec("client", (), has_common_name=False)]
+        ensure_certificates(directory, specs, Validity(datetime.datetime.now(datetime.UTC), 2, 1))
+        ca = f"{directory}/{CA_NAME}.pem"
         self.tls = TLS(ca, f"{directory}/client.pem", f"{directory}/client.key")
         self.client_flags = {"cacert": ca, "cert": str(self.tls.certificate), "key": str(self.tls.key)}
         self._server_flags = {
@@ -61,7 +61,7 @@ class SecureCluster(Cluster):
         """The command line of etcdctl as root."""
         endpoints = ",".join(f"https://{address}" for address in addresses)
         flags = self.client_flags | {"endpoints": endpoints, "user": f"root:{PASSWORD}", "dial-timeout": "20s"}
-        return [str(reference_tool("etcdctl")), *(f"--{name}={value}" for name, value in flags.items()), *arguments]
+        return [str(etcd_tool("etcdctl")), *(f"--{name}={value}" for name, value in flags.items()), *arguments]
 
     def proxy(self, flags: Mapping[str, str] | None = None) -> contextlib.AbstractContextManager[Server]:
         """A proxy for all members, with mTLS on both sides."""

@@ -19,65 +19,68 @@ from kvorum.pb.operator_pb2 import CreateRequest, Settings
 from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvorum.replication.catalog import CREATE
 from kvorum.wire.tls import client_context
-from loadtest.generators.go_load import integer
+from loadtest.generators.go_load import bounded_int
 from loadtest.harness.fleet import Fleet, running_fleet, tenant
 from loadtest.harness.launcher import Server
 from loadtest.harness.processes import cpu_s, pss_bytes
 from loadtest.harness.replicas import root_client
-from loadtest.keyspaces.load import fan_out, mixed
+from loadtest.keyspaces.load import measure_fan_out, measure_mixed
 
 ROUNDS = 3
 CALLS = 12_000
 IDLE_S = 8.0
 
 
-def create(fleet: Fleet, at: int, numbers: Iterable[int]) -> list[str]:
+def create_keyspaces(fleet: Fleet, cluster_index: int, numbers: Iterable[int]) -> list[str]:
     """Creates keyspaces with hourly auto-compaction, and returns their names."""
     settings = Settings(quota_bytes=4 << 30, retention_seconds=3600)
     requests = [CreateRequest(name=f"t{n}", nonce=n + 1, lineage=n + 1, settings=settings) for n in numbers]
-    with root_client(fleet.clusters[at]) as client, ThreadPoolExecutor(8) as pool:
+    with root_client(fleet.clusters[cluster_index]) as client, ThreadPoolExecutor(8) as pool:
         return [created.entry.name for created in pool.map(partial(client.call, CREATE), requests)]
 
 
-def context(fleet: Fleet, name: str) -> ssl.SSLContext:
+def tls_context(fleet: Fleet, name: str) -> ssl.SSLContext:
     tls = fleet.tls(name)
     return client_context(ca=Path(str(tls.ca)), certificate=Path(str(tls.certificate)), key=Path(str(tls.key)))
 
 
-def meter(fleet: Fleet, proxy: Server, clusters: int = 1) -> list[float]:
-    return [cpu_s(proxy.pid), sum(cpu_s(one.pid) for cluster in fleet.clusters[:clusters] for one in cluster.members)]
+def read_cpu_s(fleet: Fleet, proxy: Server, clusters: int = 1) -> list[float]:
+    return [
+        cpu_s(proxy.pid),
+        sum(cpu_s(member.pid) for cluster in fleet.clusters[:clusters] for member in cluster.members),
+    ]
 
 
 def compare(unit: str, runs: Mapping[str, Callable[[], list[float]]]) -> None:
     """Alternates between the runs, and prints their medians and their ratios to the first."""
     rounds = [[run() for run in runs.values()] for _ in range(ROUNDS)]
-    medians = [[statistics.median(one) for one in zip(*run, strict=True)] for run in zip(*rounds, strict=True)]
+    medians = [[statistics.median(samples) for samples in zip(*run, strict=True)] for run in zip(*rounds, strict=True)]
     for name, (proxy, members) in zip(runs, medians, strict=True):
         ratio = (proxy + members) / sum(medians[0])
         print(f"  {name}: proxy {proxy:.1f} us, members {members:.1f} us per {unit}; {ratio:.2f}x", flush=True)
 
 
 def run_mixed(fleet: Fleet, proxy: Server, contexts: Sequence[ssl.SSLContext], clusters: int = 1) -> list[float]:
-    return uvloop.run(mixed(proxy.address, contexts, CALLS, partial(meter, fleet, proxy, clusters)))
+    return uvloop.run(measure_mixed(proxy.address, contexts, CALLS, partial(read_cpu_s, fleet, proxy, clusters)))
 
 
-def active(members: int) -> None:
+def bench_active(members: int) -> None:
     """100 connections to one keyspace, or to one each."""
     with running_fleet(1, members) as fleet:
-        names = create(fleet, 0, range(100))
+        names = create_keyspaces(fleet, 0, range(100))
         fleet.write_file([tenant(name) for name in names])
-        contexts = [context(fleet, name) for name in names]
+        contexts = [tls_context(fleet, name) for name in names]
         with fleet.proxy() as proxy:
             loads = {"1 keyspace": contexts[:1] * 100, "100 keyspaces": contexts}
             compare("request", {name: partial(run_mixed, fleet, proxy, load) for name, load in loads.items()})
 
 
-def idle(members: int) -> None:
+def bench_idle(members: int) -> None:
     """Memory and CPU of the busiest member, with empty keyspaces."""
     with running_fleet(1, members) as fleet:
         pids = [member.pid for member in fleet.clusters[0].members]
         for start, count in itertools.pairwise((0, 0, 1000, 10_000)):
-            create(fleet, 0, range(start, count))
+            create_keyspaces(fleet, 0, range(start, count))
             time.sleep(2)
             before = {pid: cpu_s(pid) for pid in pids}
             time.sleep(IDLE_S)
@@ -85,10 +88,10 @@ def idle(members: int) -> None:
             print(f"  {count}: {max(map(pss_bytes, pids)) >> 20} MiB, {cpu:.1%} of a core", flush=True)
 
 
-def watches(members: int) -> None:
+def bench_watches(members: int) -> None:
     """1,000 watches on 100 connections. Neither tenant has users."""
     with running_fleet(1, members) as fleet:
-        (name,) = create(fleet, 0, range(1))
+        (name,) = create_keyspaces(fleet, 0, range(1))
         with root_client(fleet.clusters[0]) as client:
             client.disable_auth()
         fleet.write_file([tenant(name), {"name": "prefix", "namespace": "prefix/", "common_names": ["prefix"]}])
@@ -96,7 +99,9 @@ def watches(members: int) -> None:
 
             def run(name: str) -> list[float]:
                 return uvloop.run(
-                    fan_out(proxy.address, [context(fleet, name)] * 100, 150, partial(meter, fleet, proxy))
+                    measure_fan_out(
+                        proxy.address, [tls_context(fleet, name)] * 100, 150, partial(read_cpu_s, fleet, proxy)
+                    )
                 )
 
             compare("event", {"prefix": partial(run, "prefix"), "keyspace": partial(run, name)})
@@ -105,17 +110,17 @@ def watches(members: int) -> None:
 def clusters(_members: int) -> None:
     """32 connections per cluster. Clusters have one member each, to fit on one machine."""
     with running_fleet(8) as fleet:
-        names = [name for at in range(8) for name in create(fleet, at, [at])]
+        names = [name for cluster_index in range(8) for name in create_keyspaces(fleet, cluster_index, [cluster_index])]
         fleet.write_file([tenant(name) for name in names])
-        contexts = [context(fleet, name) for name in names]
+        contexts = [tls_context(fleet, name) for name in names]
         with fleet.proxy() as proxy:
             compare("request", {str(n): partial(run_mixed, fleet, proxy, contexts[:n] * 32, n) for n in (1, 2, 4, 8)})
 
 
-def move(megabytes: int, members: int, sync_delay_s: float = 0.0) -> None:
+def bench_move(megabytes: int, members: int, sync_delay_s: float = 0.0) -> None:
     """The slowest put of one client while a keyspace of incompressible 10 kB values moves."""
     with running_fleet(2, members, sync_delay_s=sync_delay_s) as fleet:
-        (name,) = create(fleet, 0, range(1))
+        (name,) = create_keyspaces(fleet, 0, range(1))
         fleet.write_file([tenant(name)])
         with fleet.proxy() as proxy, fleet.client(proxy, name) as client, ThreadPoolExecutor(1) as pool:
             for batch in range(megabytes):
@@ -126,34 +131,34 @@ def move(megabytes: int, members: int, sync_delay_s: float = 0.0) -> None:
             def write() -> float:
                 slowest_s = 0.0
                 while not stop.wait(0.005):
-                    began = time.monotonic()
+                    started = time.monotonic()
                     client.put("k", "v")
-                    slowest_s = max(slowest_s, time.monotonic() - began)
+                    slowest_s = max(slowest_s, time.monotonic() - started)
                 return slowest_s
 
-            began, writing = time.monotonic(), pool.submit(write)
+            started, writing = time.monotonic(), pool.submit(write)
             try:
                 print(" ", fleet.run(0, "move", name, to=1), end="")
             finally:
                 stop.set()
-            print(f"  {time.monotonic() - began:.1f} s; slowest put {writing.result() * 1000:.0f} ms", flush=True)
+            print(f"  {time.monotonic() - started:.1f} s; slowest put {writing.result() * 1000:.0f} ms", flush=True)
 
 
 CASES: dict[str, Callable[[int], None]] = {
-    "active": active,
-    "idle": idle,
-    "fan-out": watches,
+    "active": bench_active,
+    "idle": bench_idle,
+    "fan-out": bench_watches,
     "clusters": clusters,
-    "move-10MB": partial(move, 10),
-    "move-slow-disk": partial(move, 100, sync_delay_s=0.01),
-    "move-1GB": partial(move, 1000),
+    "move-10MB": partial(bench_move, 10),
+    "move-slow-disk": partial(bench_move, 100, sync_delay_s=0.01),
+    "move-1GB": partial(bench_move, 1000),
 }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--case", action="append", choices=CASES, help="may be repeated (default: all)")
-    parser.add_argument("--members", type=integer(1, 5), default=3, help="per cluster (default 3)")
+    parser.add_argument("--members", type=bounded_int(1, 5), default=3, help="per cluster (default 3)")
     args = parser.parse_args()
     for name in args.case or CASES:
         print(name, flush=True)

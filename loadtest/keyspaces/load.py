@@ -28,7 +28,7 @@ def _microseconds(before: list[float], after: list[float], count: int) -> list[f
     return [(end - start) * 1e6 / count for start, end in zip(before, after, strict=True)]
 
 
-async def mixed(address: str, contexts: Sequence[ssl.SSLContext], calls: int, meter: Meter) -> list[float]:
+async def measure_mixed(address: str, contexts: Sequence[ssl.SSLContext], calls: int, meter: Meter) -> list[float]:
     """CPU microseconds per request. Each connection alternates between a put of 256 bytes and a linearizable get."""
 
     async def run(number: int, channel: Channel, pairs: int) -> None:
@@ -45,19 +45,19 @@ async def mixed(address: str, contexts: Sequence[ssl.SSLContext], calls: int, me
         return _microseconds(before, meter(), 2 * pairs * len(channels))
 
 
-async def fan_out(address: str, contexts: Sequence[ssl.SSLContext], puts: int, meter: Meter) -> list[float]:
+async def measure_fan_out(address: str, contexts: Sequence[ssl.SSLContext], puts: int, meter: Meter) -> list[float]:
     """CPU microseconds per delivered event. Each connection has ten streams that watch one key."""
     async with _connected(address, contexts) as channels:
         streams = [channel.stream(methods.WATCH) for channel in channels for _ in range(10)]
         for stream in streams:
             await stream.send(WatchRequest(create_request=WatchCreateRequest(key=b"k")).SerializeToString())
         responses = [aiter(stream) for stream in streams]
-        for one in responses:
-            await anext(one)
+        for response_stream in responses:
+            await anext(response_stream)
         before = meter()
         for _ in range(puts):
             await channels[0].unary(methods.PUT, PutRequest(key=b"k", value=bytes(256)).SerializeToString())
-            for one in responses:
-                if len(WatchResponse.FromString(await anext(one)).events) != 1:
+            for response_stream in responses:
+                if len(WatchResponse.FromString(await anext(response_stream)).events) != 1:
                     raise RuntimeError("a watch missed its event")
         return _microseconds(before, meter(), puts * len(streams))

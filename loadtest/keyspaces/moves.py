@@ -14,7 +14,7 @@ import time
 
 from loadtest.cutover.clients import running_clients
 from loadtest.cutover.scenario import MAX_REPORTED, check_clients
-from loadtest.generators.go_load import LoadFailed, build, integer
+from loadtest.generators.go_load import LoadFailed, bounded_int, build
 from loadtest.harness.fleet import Fleet, running_fleet, tenant
 from loadtest.harness.launcher import Server, server_environment
 from loadtest.harness.secure_cluster import PASSWORD
@@ -64,16 +64,16 @@ def run(seed: int, rounds: int) -> list[str]:
             addresses = [proxy.address for proxy in proxies]
             clients = running_clients(addresses, seed, tls=fleet.tls(name), user="root", password=PASSWORD)
             loads.append(stack.enter_context(clients))
-        took_s = 0.0
+        elapsed_s = 0.0
         for number in range(rounds):
             fault = FAULTS[number % len(FAULTS)]
             with fleet.client(proxies[0], NAMES[0], user="root", password=PASSWORD) as client:
                 client.compact(loads[0].advance(50))
             print(f"move {number + 1}, fault: {fault}", flush=True)
-            began = time.monotonic()
-            move(fleet, number % 2, proxies[1], fault, rng.uniform(0.4, 1) * took_s, rng)
+            started = time.monotonic()
+            move(fleet, number % 2, proxies[1], fault, rng.uniform(0.4, 1) * elapsed_s, rng)
             if fault == "none":
-                took_s = time.monotonic() - began
+                elapsed_s = time.monotonic() - started
         for load in loads:
             load.advance(50)
         return [fault for load in loads for fault in check_clients(load, 0)]
@@ -81,13 +81,13 @@ def run(seed: int, rounds: int) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seed", type=integer(0, 2**63 - 1), default=secrets.randbits(32), help="default: random")
-    parser.add_argument("--rounds", type=integer(1), default=20, help="moves (default 20)")
+    parser.add_argument("--seed", type=bounded_int(0, 2**63 - 1), default=secrets.randbits(32), help="default: random")
+    parser.add_argument("--rounds", type=bounded_int(1), default=20, help="moves (default 20)")
     args = parser.parse_args()
     build("journal")
     print(f"--seed {args.seed}", flush=True)
-    if faults := run(args.seed, args.rounds):
-        sys.exit("\n".join([f"{len(faults)} violations:", *faults[:MAX_REPORTED]]))
+    if violations := run(args.seed, args.rounds):
+        sys.exit("\n".join([f"{len(violations)} violations:", *violations[:MAX_REPORTED]]))
     print("passed")
 
 

@@ -27,7 +27,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvorum.ranges import end_of_prefix
-from loadtest.checks import AckedWrites, Fault, FaultKind, WatchCheck
+from loadtest.checks import AckedWrites, Violation, ViolationKind, WatchCheck
 from loadtest.messages import stamped_value
 from loadtest.users.run import Run, define
 from loadtest.users.streams import WatchStream
@@ -218,7 +218,7 @@ class Node(EtcdUser):
         )
 
     def _wrong(self, name: str, detail: str) -> None:
-        self.load.report(name, [Fault(FaultKind.WRONG, detail)])
+        self.load.report(name, [Violation(ViolationKind.WRONG, detail)])
 
 
 define(ControlPlane)

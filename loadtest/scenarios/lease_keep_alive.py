@@ -72,7 +72,7 @@ class Holder(EtcdUser):
         if self._streams is None:
             self._streams = self._open(granted.TTL)
         key = self._prefix + b"%x" % granted.ID
-        self._check.granted(granted.ID, key)
+        self._check.on_granted(granted.ID, key)
         put = PutRequest(key=key, value=stamped_value(time.time_ns(), 0), lease=granted.ID)
         self.client.put(put, acked=self._acked)
         self._leases.append(granted.ID)
@@ -88,13 +88,13 @@ class Holder(EtcdUser):
     def _revoke(self, lease_id: int) -> None:
         """Revokes a lease, which deletes its key."""
         key = self._prefix + b"%x" % lease_id
-        self._check.revoking(lease_id, key)
+        self._check.on_revoking(lease_id, key)
         self._revoking[key] = time.perf_counter()
         self.client.revoke(lease_id, self._acked)
 
     def _on_event(self, event: Event) -> None:
         if event.type == Event.DELETE:
-            self.load.report("LeaseKeepAlive", self._check.deleted(event.kv.key))
+            self.load.report("LeaseKeepAlive", self._check.on_key_deleted(event.kv.key))
             began = self._revoking.pop(event.kv.key, None)
             if began is not None:
                 self.load.done("event", "Watch event (revoked)", time.perf_counter() - began)

@@ -18,7 +18,7 @@ from locust.exception import StopUser
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvorum.ranges import end_of_prefix
-from loadtest.checks import AckedWrites, Fault, FaultKind, LeaseCheck, LockCheck, WatchCheck
+from loadtest.checks import AckedWrites, LeaseCheck, LockCheck, Violation, ViolationKind, WatchCheck
 from loadtest.messages import stamped_value
 from loadtest.users.run import Run, define
 from loadtest.users.streams import KeepAliveStream, WatchStream
@@ -66,12 +66,12 @@ class Contender(EtcdUser):
         self._key = key = b"%s/%x" % (lock, self._lease_id)
         create_revision = self._queue(key)
         self._wait_turn(lock, create_revision)
-        load.report("Lock acquire", load.check.acquired(lock, key, create_revision))
+        load.report("Lock acquire", load.check.on_acquired(lock, key, create_revision))
         load.done("lock", "Lock acquire", time.perf_counter() - began)
         self._write(lock, key, create_revision)
         gevent.sleep(load.options.hold)
         began = time.perf_counter()
-        load.check.released(lock, key)
+        load.check.on_released(lock, key)
         self._leave(key)
         load.done("lock", "Lock release", time.perf_counter() - began)
 
@@ -79,7 +79,7 @@ class Contender(EtcdUser):
         granted = self.client.grant(_TTL_S)
         self._renewed = time.monotonic()
         check = LeaseCheck(f"lease {granted.ID:x}")
-        check.granted(granted.ID)
+        check.on_granted(granted.ID)
         self._keep_alives = KeepAliveStream(self.load, self.client.channel, check, granted.TTL)
         self._watches = WatchStream(self.load, self.client.channel)
         self._lease_id = granted.ID
@@ -101,7 +101,7 @@ class Contender(EtcdUser):
             self.load.acked.setdefault(key, AckedWrites()),
         )
         if not created.succeeded:
-            self.load.report("Txn (create)", [Fault(FaultKind.WRONG, f"{key!r} exists after it was deleted")])
+            self.load.report("Txn (create)", [Violation(ViolationKind.WRONG, f"{key!r} exists after it was deleted")])
             return created.responses[0].response_range.kvs[0].create_revision
         return created.header.revision
 
@@ -150,7 +150,7 @@ class Contender(EtcdUser):
         put = RequestOp(request_put=PutRequest(key=b"%s-guarded" % lock, value=self._value()))
         if not self.client.txn(TxnRequest(compare=[guard], success=[put]), "Txn (guarded write)").succeeded:
             self.load.report(
-                "Txn (guarded write)", [Fault(FaultKind.ENDED, f"{key!r} disappeared while holding the lock")]
+                "Txn (guarded write)", [Violation(ViolationKind.EXPIRED, f"{key!r} disappeared while holding the lock")]
             )
 
     def _leave(self, key: bytes) -> None:

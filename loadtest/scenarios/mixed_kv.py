@@ -10,7 +10,7 @@ from locust import task
 from locust.argument_parser import LocustArgumentParser
 
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, RequestOp, TxnRequest
-from loadtest.checks import Fault, FaultKind
+from loadtest.checks import Violation, ViolationKind
 from loadtest.messages import stamped_value
 from loadtest.users.run import Run, define
 from loadtest.users.user import Client, EtcdUser
@@ -59,7 +59,7 @@ class Caller(EtcdUser):
         name = "Range (serializable)" if serializable else "Range"
         reply = self.client.range(RangeRequest(key=key, serializable=serializable), name)
         if [kv.key for kv in reply.kvs] != [key]:
-            self.load.report(name, [Fault(FaultKind.WRONG, f"{key!r}: {[kv.key for kv in reply.kvs]}")])
+            self.load.report(name, [Violation(ViolationKind.WRONG, f"{key!r}: {[kv.key for kv in reply.kvs]}")])
 
 
 define(MixedKv)

@@ -21,7 +21,7 @@ from locust.env import Environment
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest
 from kvorum.ranges import end_of_prefix
-from loadtest.checks import AckedWrites, Fault, FaultKind, WatchCheck
+from loadtest.checks import AckedWrites, Violation, ViolationKind, WatchCheck
 from loadtest.messages import stamped_value
 from loadtest.users.run import Run, define
 from loadtest.users.streams import WatchStream
@@ -77,7 +77,7 @@ class Tenants(Run):
         """Checks that a tenant receives only its own data."""
         owner = kv.value[len(stamped_value(0, 0)) :].partition(b" ")[0]
         if owner != tenant.encode():
-            self.report(name, [Fault(FaultKind.FOREIGN, f"{tenant} got {kv.key!r} of {owner!r}")])
+            self.report(name, [Violation(ViolationKind.FOREIGN, f"{tenant} got {kv.key!r} of {owner!r}")])
 
     @property
     def noisy(self) -> bool:

@@ -38,23 +38,23 @@ async def for_each(numbers: Iterable[int], call: Callable[[int], Awaitable[objec
 @asynccontextmanager
 async def timed_puts(client: AsyncClient) -> AsyncIterator[None]:
     """Writes one key at a time during the block, and prints the latencies."""
-    took_ms: list[float] = []
+    latencies_ms: list[float] = []
     done = asyncio.Event()
 
     async def write() -> None:
-        while not (took_ms and done.is_set()):
-            began = time.monotonic()
+        while not (latencies_ms and done.is_set()):
+            started = time.monotonic()
             await client.put("probe", "")
-            took_ms.append(1000 * (time.monotonic() - began))
+            latencies_ms.append(1000 * (time.monotonic() - started))
             await asyncio.sleep(0.01)
 
     writer = asyncio.create_task(write())
     yield
     done.set()
     await writer
-    took_ms.sort()
-    p50, p99 = (took_ms[len(took_ms) * percent // 100] for percent in (50, 99))
-    print(f"{len(took_ms)} puts meanwhile: p50 {p50:.1f} ms, p99 {p99:.1f} ms, max {took_ms[-1]:.1f} ms")
+    latencies_ms.sort()
+    p50, p99 = (latencies_ms[len(latencies_ms) * percent // 100] for percent in (50, 99))
+    print(f"{len(latencies_ms)} puts meanwhile: p50 {p50:.1f} ms, p99 {p99:.1f} ms, max {latencies_ms[-1]:.1f} ms")
 
 
 async def expire_leases(client: AsyncClient, count: int) -> None:
@@ -69,12 +69,12 @@ async def expire_leases(client: AsyncClient, count: int) -> None:
     await for_each(range(count), grant, 128)
     while await client.count(prefix="burst/") == count:
         await asyncio.sleep(0.02)
-    began = time.monotonic()
+    started = time.monotonic()
     async with timed_puts(client):
         while await client.count(prefix="burst/"):
             await asyncio.sleep(0.1)
-    took_s = time.monotonic() - began
-    print(f"{count} leases revoked in {took_s:.1f} s: {count / took_s:.0f} a second")
+    elapsed_s = time.monotonic() - started
+    print(f"{count} leases revoked in {elapsed_s:.1f} s: {count / elapsed_s:.0f} a second")
 
 
 async def delete_range(client: AsyncClient, count: int) -> None:
@@ -91,11 +91,11 @@ async def delete_range(client: AsyncClient, count: int) -> None:
     streams = [client.watch_replies(WatchCreateRequest(key=key(n), range_end=key(count))) for n in range(WATCHES)]
     await asyncio.gather(*(stream.open() for stream in streams))
     watches = asyncio.gather(*map(receive, range(WATCHES)))
-    began = time.monotonic()
+    started = time.monotonic()
     (outcome,) = await asyncio.gather(client.delete(prefix="burst/"), return_exceptions=True)
-    print(f"after {time.monotonic() - began:.1f} s: {outcome!r}")  # it may outlast the member's request timeout
+    print(f"after {time.monotonic() - started:.1f} s: {outcome!r}")  # it may outlast the member's request timeout
     await watches
-    print(f"after {time.monotonic() - began:.1f} s: {WATCHES} watches have all events")
+    print(f"after {time.monotonic() - started:.1f} s: {WATCHES} watches have all events")
 
 
 CASES = {"leases": expire_leases, "delete": delete_range}

@@ -41,8 +41,8 @@ class Sizes(NamedTuple):
     has_no_space: bool
 
     def __str__(self) -> str:
-        figures = f"dbSize {self.total / MB:6.1f}  in use {self.in_use / MB:6.1f}  on disk {self.on_disk / MB:6.1f}"
-        return figures + ("  NOSPACE" if self.has_no_space else "")
+        text = f"dbSize {self.total / MB:6.1f}  in use {self.in_use / MB:6.1f}  on disk {self.on_disk / MB:6.1f}"
+        return text + ("  NOSPACE" if self.has_no_space else "")
 
 
 class Load:
@@ -68,7 +68,7 @@ class Load:
 
     def write(self, numbers: Iterable[int]) -> int:
         """Puts incompressible values, and returns the number of rejected keys."""
-        refused = 0
+        rejected = 0
         in_flight: deque[Any] = deque()
 
         def finish() -> int:
@@ -82,12 +82,12 @@ class Load:
 
         for number in numbers:
             if len(in_flight) == IN_FLIGHT:
-                refused += finish()
+                rejected += finish()
             request = PutRequest(key=b"/steady/%08d" % number, value=os.urandom(self._value_bytes))
             in_flight.append(self._put.future(request, timeout=TIMEOUT_S))
         while in_flight:
-            refused += finish()
-        return refused
+            rejected += finish()
+        return rejected
 
     def compact(self) -> None:
         """Compacts to the current revision and waits for completion."""
@@ -120,12 +120,12 @@ def rounds(load: Load, keys: int, changed: int, count: int) -> Iterator[tuple[st
     """Yields each step's name, its number of rejected writes, and the resulting sizes."""
     yield "empty", 0, load.sizes()
     yield "filled", load.write(range(keys)), load.sizes()
-    at = 0
+    offset = 0
     for number in range(count):
-        refused = load.write((at + i) % keys for i in range(changed))
-        at = (at + changed) % keys
+        rejected = load.write((offset + i) % keys for i in range(changed))
+        offset = (offset + changed) % keys
         load.compact()
-        yield f"round {number + 1}", refused, load.sizes()
+        yield f"round {number + 1}", rejected, load.sizes()
     load.defragment()
     yield "defragmented", 0, load.sizes()
 
@@ -147,8 +147,8 @@ def main() -> None:
             stack.callback(load.close)
             steps.append(rounds(load, keys, changed, args.rounds))
         for both in zip(*steps, strict=True):
-            for kind, (name, refused, sizes) in zip(Kind, both, strict=True):
-                print(f"{name:12}  {kind.value:9}  {sizes}" + (f"  {refused} refused" if refused else ""), flush=True)
+            for kind, (name, rejected, sizes) in zip(Kind, both, strict=True):
+                print(f"{name:12}  {kind.value:9}  {sizes}" + (f"  {rejected} refused" if rejected else ""), flush=True)
 
 
 if __name__ == "__main__":

@@ -10,12 +10,12 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, build, integer
+from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, bounded_int, build
 from loadtest.harness import processes
 from loadtest.harness.footprint import disk_bytes, footprint
 from loadtest.harness.launcher import Kind, Server, use_etcd
 from loadtest.harness.secure_cluster import disposable_cluster
-from loadtest.suite.report import number, save
+from loadtest.suite.report import format_number, save_json
 
 KEY_BYTES = len("/registry/pods/ns-000/pod-00000000")
 QUIET_BYTES_PER_S = 1 << 20
@@ -64,12 +64,12 @@ def mean_list_s(load: GoLoad, shape: str) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add_size_arguments(parser, 500_000)
-    parser.add_argument("--rounds", type=integer(1), default=1, help="rounds, each on a new member (default 1)")
+    parser.add_argument("--rounds", type=bounded_int(1), default=1, help="rounds, each on a new member (default 1)")
     parser.add_argument("--etcd", metavar="BINARY", help="measure this etcd instead of kvorum")
     parser.add_argument("--output", type=Path, default=Path("bench-results"), help="folder for the JSON")
     args = parser.parse_args()
     try:
-        kind, server = (Kind.REFERENCE, use_etcd(args.etcd)) if args.etcd else (Kind.KVORUM, "kvorum")
+        kind, server = (Kind.ETCD, use_etcd(args.etcd)) if args.etcd else (Kind.KVORUM, "kvorum")
     except ValueError as error:
         parser.error(str(error))
     build()
@@ -79,9 +79,9 @@ def main() -> None:
         print(f"{server}, {args.keys} objects of {args.value_size} bytes: round {index + 1} of {args.rounds}")
         for name, value in measure(kind, args.keys, args.value_size):
             rounds.setdefault(name, []).append(value)
-            median = f"  median {number(statistics.median(rounds[name]))}" if index else ""
-            print(f"  {name:36}{number(value):>8}{median}", flush=True)
-            save({"server": server, "keys": args.keys, "value_size": args.value_size, "rounds": rounds}, path)
+            median = f"  median {format_number(statistics.median(rounds[name]))}" if index else ""
+            print(f"  {name:36}{format_number(value):>8}{median}", flush=True)
+            save_json({"server": server, "keys": args.keys, "value_size": args.value_size, "rounds": rounds}, path)
     print(f"written to {path}")
 
 

@@ -36,18 +36,22 @@ class Outcome(NamedTuple):
 class Clients:
     """A writer of the key `name`, a watch of it, and a lease that is kept alive, all at the same endpoints."""
 
-    def __init__(self, stack: contextlib.ExitStack, cluster: SecureCluster, name: str, at: Sequence[str]) -> None:
+    def __init__(
+        self, stack: contextlib.ExitStack, cluster: SecureCluster, name: str, endpoints: Sequence[str]
+    ) -> None:
         self.name = name
-        self._client = stack.enter_context(cluster.client(at))
+        self._client = stack.enter_context(cluster.client(endpoints))
         self._failures: list[str] = []
         self._acknowledged: list[tuple[int, float]] = []
         self._seen: list[tuple[int, float]] = []
         self._slowest_put_s = 0.0
         self._stopping = threading.Event()
-        lease = subprocess.check_output(cluster.etcdctl(at, "lease", "grant", str(LEASE_TTL_S)), text=True).split()[1]
+        lease = subprocess.check_output(
+            cluster.etcdctl(endpoints, "lease", "grant", str(LEASE_TTL_S)), text=True
+        ).split()[1]
         self._client.put(f"{name}-leased", "alive", lease=int(lease, 16))
-        self._keep_alive = _spawn(stack, cluster.etcdctl(at, "lease", "keep-alive", lease), subprocess.DEVNULL)
-        self._watch = _spawn(stack, cluster.etcdctl(at, "watch", "--rev=1", name), subprocess.PIPE)
+        self._keep_alive = _spawn(stack, cluster.etcdctl(endpoints, "lease", "keep-alive", lease), subprocess.DEVNULL)
+        self._watch = _spawn(stack, cluster.etcdctl(endpoints, "watch", "--rev=1", name), subprocess.PIPE)
         threading.Thread(target=self._read_events).start()
         self._writer = threading.Thread(target=self._write)
         self._writer.start()
@@ -57,8 +61,8 @@ class Clients:
 
     def await_events(self) -> None:
         """Wait until some more puts have reached the watch, unless that is lost."""
-        wanted = len(self._acknowledged) + 20
-        wait_until(lambda: len(self._seen) >= wanted or self._watch.poll() is not None, f"events of {self.name}")
+        expected = len(self._acknowledged) + 20
+        wait_until(lambda: len(self._seen) >= expected or self._watch.poll() is not None, f"events of {self.name}")
 
     def outcome(self) -> Outcome:
         """Stop writing, and compare the events with the puts."""
@@ -70,21 +74,21 @@ class Clients:
         if self._keep_alive.poll() is not None or self._client.get(f"{self.name}-leased") is None:
             failures.append("the lease was lost")
         seen_at = dict(events)
-        delays = [seen_at[number] - at for number, at in puts[self._first_measured :] if number in seen_at]
+        delays = [seen_at[number] - acked_at for number, acked_at in puts[self._first_measured :] if number in seen_at]
         return Outcome(len(puts), self._slowest_put_s, max(delays, default=0.0), failures)
 
     def _write(self) -> None:
         number = 0
         while not self._stopping.wait(PUT_INTERVAL_S):
             number += 1
-            began = time.monotonic()
+            started = time.monotonic()
             try:
                 self._client.put(self.name, str(number))
             except EtcdError as error:
                 self._failures.append(f"put {number}: {error}")
             else:
                 self._acknowledged.append((number, time.monotonic()))
-            self._slowest_put_s = max(self._slowest_put_s, time.monotonic() - began)
+            self._slowest_put_s = max(self._slowest_put_s, time.monotonic() - started)
 
     def _stop_writing(self) -> None:
         self._stopping.set()
@@ -105,7 +109,7 @@ def _spawn(stack: contextlib.ExitStack, command: list[str], stdout: int) -> subp
     return process
 
 
-def restart_in_turn(cluster: SecureCluster, restarts: int) -> dict[str, Outcome]:
+def rolling_restart(cluster: SecureCluster, restarts: int) -> dict[str, Outcome]:
     """The outcome of each route after so many restarts of one member."""
     with contextlib.ExitStack() as stack:
         proxy = stack.enter_context(cluster.proxy())
@@ -113,9 +117,9 @@ def restart_in_turn(cluster: SecureCluster, restarts: int) -> dict[str, Outcome]
         clients = [Clients(stack, cluster, name, addresses) for name, addresses in routes.items()]
         for number in range(restarts):
             cluster.members[number % len(cluster.members)].restart()
-            for one in clients:
-                one.await_events()
-        return {one.name: one.outcome() for one in clients}
+            for route_clients in clients:
+                route_clients.await_events()
+        return {route_clients.name: route_clients.outcome() for route_clients in clients}
 
 
 def main() -> int:
@@ -123,7 +127,7 @@ def main() -> int:
     parser.add_argument("--restarts", type=int, default=30, help="number of member restarts")
     restarts = parser.parse_args().restarts
     with running_secure_cluster({}) as cluster:
-        outcomes = restart_in_turn(cluster, restarts)
+        outcomes = rolling_restart(cluster, restarts)
     passed = True
     for name, (puts, put_s, event_s, failures) in outcomes.items():
         print(f"{name}: {puts} puts, slowest put {put_s:.2f} s, slowest event {event_s:.2f} s", *failures, sep="\n  ")

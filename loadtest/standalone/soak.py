@@ -12,11 +12,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, build, integer
+from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, bounded_int, build
 from loadtest.harness.footprint import footprint
 from loadtest.harness.launcher import Kind
 from loadtest.harness.secure_cluster import disposable_cluster
-from loadtest.suite.report import number, save
+from loadtest.suite.report import format_number, save_json
 
 # Disk use is a sawtooth of WAL segments and RocksDB compactions, and p99 depends on the machine's other work.
 ALLOWED_GROWTH = {"memory MiB": 0.1, "disk MiB": 0.2, "p99 ms": 0.5}
@@ -31,7 +31,7 @@ class Trend(NamedTuple):
     later: float
 
     @property
-    def flat(self) -> bool:
+    def is_flat(self) -> bool:
         return self.later <= self.earlier * (1 + ALLOWED_GROWTH[self.name])
 
 
@@ -51,11 +51,11 @@ def measure(keys: int, value_size: int, rate: int, interval_s: int, intervals: i
         load.measure("create", timeout="1h")
         updates, timeout = rate * interval_s, f"{2 * intervals * interval_s + 60}s"
         with load.prepared("soak", rate=rate, total=updates, intervals=intervals, timeout=timeout) as run:
-            began = time.monotonic()
+            started = time.monotonic()
             for _ in range(intervals):
                 timing, used = run(), footprint(cluster.members)
                 yield {
-                    "elapsed s": time.monotonic() - began,
+                    "elapsed s": time.monotonic() - started,
                     "updates/s": updates / timing.seconds,
                     "p50 ms": timing.p50_ms,
                     "p99 ms": timing.p99_ms,
@@ -68,9 +68,9 @@ def measure(keys: int, value_size: int, rate: int, interval_s: int, intervals: i
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     add_size_arguments(parser, 50_000)
-    parser.add_argument("--seconds", type=integer(1), default=1800, help="duration after the fill (default 1800)")
-    parser.add_argument("--interval", type=integer(1), default=30, help="seconds per interval (default 30)")
-    parser.add_argument("--rate", type=integer(1), default=300, help="updates per second (default 300)")
+    parser.add_argument("--seconds", type=bounded_int(1), default=1800, help="duration after the fill (default 1800)")
+    parser.add_argument("--interval", type=bounded_int(1), default=30, help="seconds per interval (default 30)")
+    parser.add_argument("--rate", type=bounded_int(1), default=300, help="updates per second (default 300)")
     parser.add_argument("--output", type=Path, default=Path("bench-results"), help="folder for the JSON")
     args = parser.parse_args()
     intervals = args.seconds // args.interval
@@ -83,17 +83,17 @@ def main() -> int:
     for sample in measure(args.keys, args.value_size, args.rate, args.interval, intervals):
         if not samples:
             print("".join(f"{name:>12}" for name in sample))
-        print("".join(f"{number(value):>12}" for value in sample.values()), flush=True)
+        print("".join(f"{format_number(value):>12}" for value in sample.values()), flush=True)
         samples.append(sample)
-        save({"keys": args.keys, "value_size": args.value_size, "rate": args.rate, "samples": samples}, path)
-    found = trends(samples)
-    for trend in found:
+        save_json({"keys": args.keys, "value_size": args.value_size, "rate": args.rate, "samples": samples}, path)
+    all_trends = trends(samples)
+    for trend in all_trends:
         change = f"{trend.later / trend.earlier - 1:+.0%}, limit {ALLOWED_GROWTH[trend.name]:+.0%}"
-        verdict = "flat" if trend.flat else "GROWING"
-        print(f"{trend.name}: {number(trend.earlier)}, then {number(trend.later)} ({change}): {verdict}")
+        verdict = "flat" if trend.is_flat else "GROWING"
+        print(f"{trend.name}: {format_number(trend.earlier)}, then {format_number(trend.later)} ({change}): {verdict}")
     if statistics.median(sample["updates/s"] for sample in samples) < MIN_RATE_SHARE * args.rate:
         raise LoadFailed(f"the cluster did not sustain {args.rate} updates per second")
-    return 0 if all(trend.flat for trend in found) else 1
+    return 0 if all(trend.is_flat for trend in all_trends) else 1
 
 
 if __name__ == "__main__":

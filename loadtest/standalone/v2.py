@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from urllib.request import Request, urlopen
 
 from kvorum import Client
-from loadtest.generators.go_load import build, integer
+from loadtest.generators.go_load import bounded_int, build
 from loadtest.harness.cluster import Cluster, running_cluster
 from loadtest.harness.launcher import Kind
 from loadtest.harness.secure_cluster import SecureCluster, disposable_cluster
@@ -53,41 +53,41 @@ class Subject:
             response.read()
 
     def put_latencies_ms(self, seconds: float) -> list[float]:
-        """Those of v3 puts, one at a time."""
-        latencies, until = [], time.monotonic() + seconds
+        """Latencies of sequential v3 puts."""
+        latencies, deadline = [], time.monotonic() + seconds
         with Client(self.cluster.addresses[:1], tls=self.tls, timeout=60) as client:
             client.put("k", "v")
-            while (began := time.monotonic()) < until:
+            while (started := time.monotonic()) < deadline:
                 client.put("k", "v")
-                latencies.append((time.monotonic() - began) * 1000)
+                latencies.append((time.monotonic() - started) * 1000)
         return latencies
 
 
 @contextlib.contextmanager
-def subjects(*, is_secure: bool) -> Iterator[list[Subject]]:
+def running_subjects(*, is_secure: bool) -> Iterator[list[Subject]]:
     """kvorum and etcd."""
     with contextlib.ExitStack() as stack:
         clusters = (disposable_cluster(kind, FLAGS) if is_secure else running_cluster(kind, 1, FLAGS) for kind in Kind)
         yield [Subject(stack.enter_context(cluster)) for cluster in clusters]
 
 
-def compare(name: str, both: list[Subject], rounds: int, load: Mapping[str, object]) -> None:
-    rates = [[subject.rate(**load) for subject in both] for _ in range(rounds)]
-    ours, theirs = map(statistics.median, zip(*rates, strict=True))
-    print(f"  {name}: kvorum {ours:,.0f}/s, etcd {theirs:,.0f}/s, {ours / theirs:.2f}x", flush=True)
+def compare(name: str, targets: list[Subject], rounds: int, load: Mapping[str, object]) -> None:
+    rates = [[subject.rate(**load) for subject in targets] for _ in range(rounds)]
+    kvorum_rate, etcd_rate = map(statistics.median, zip(*rates, strict=True))
+    print(f"  {name}: kvorum {kvorum_rate:,.0f}/s, etcd {etcd_rate:,.0f}/s, {kvorum_rate / etcd_rate:.2f}x", flush=True)
 
 
-def delete(subject: Subject, nodes: int) -> None:
+def measure_delete(subject: Subject, nodes: int) -> None:
     subject.rate(shape="set", keys=nodes, count=nodes)
     before = subject.put_latencies_ms(DELETE_WINDOW_S)
     with ThreadPoolExecutor(1) as pool:
         during = pool.submit(subject.put_latencies_ms, DELETE_WINDOW_S)
         time.sleep(0.5)
-        began = time.monotonic()
+        started = time.monotonic()
         subject.call("DELETE", "/v2/keys/bench?recursive=true")
-        took_ms = (time.monotonic() - began) * 1000
+        elapsed_ms = (time.monotonic() - started) * 1000
     print(
-        f"  {subject.cluster.kind.value}, delete of {nodes:,} nodes: {took_ms:.0f} ms; "
+        f"  {subject.cluster.kind.value}, delete of {nodes:,} nodes: {elapsed_ms:.0f} ms; "
         f"slowest v3 put {max(during.result()):.0f} ms, and {max(before):.0f} ms before",
         flush=True,
     )
@@ -95,22 +95,24 @@ def delete(subject: Subject, nodes: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=integer(1), default=3, help="per load (default 3)")
-    parser.add_argument("--nodes", type=integer(1), default=100_000, help="in the deleted directory (default 100000)")
+    parser.add_argument("--rounds", type=bounded_int(1), default=3, help="per load (default 3)")
+    parser.add_argument(
+        "--nodes", type=bounded_int(1), default=100_000, help="in the deleted directory (default 100000)"
+    )
     args = parser.parse_args()
     for is_secure in (False, True):
         print("three members with mTLS" if is_secure else "one member", flush=True)
-        with subjects(is_secure=is_secure) as both:
+        with running_subjects(is_secure=is_secure) as targets:
             for name, load in LOADS.items():
-                compare(name, both, args.rounds, load)
-            for subject in both:
-                delete(subject, args.nodes)
+                compare(name, targets, args.rounds, load)
+            for subject in targets:
+                measure_delete(subject, args.nodes)
                 subject.rate(shape="set", count=1000)
                 subject.call("PUT", "/v2/auth/users/root", {"user": "root", "password": "secret"})
                 subject.call("PUT", "/v2/auth/enable")
             compare(
                 "get with a password, 8 in flight",
-                both,
+                targets,
                 1,
                 {"shape": "get", "clients": 8, "count": 200, "user": "root:secret"},
             )

@@ -77,11 +77,11 @@ class Pipeline:
     def __init__(self) -> None:
         self.feed = EventFeed(no_history)
         self.revision = 1
-        self.asks: list[bytes] = []
-        self.registry = Registry(self.asks.append)
+        self.feed_requests: list[bytes] = []
+        self.registry = Registry(self.feed_requests.append)
         self.delivered: list[bytes] = []
         self.registry.add_front(FRONT, lambda: True, self.delivered.append)
-        self.asked: list[bytes] = []
+        self.watch_requests: list[bytes] = []
         calls = PendingCalls(
             origin=FRONT,
             member=1,
@@ -93,15 +93,15 @@ class Pipeline:
             timeout_s=7,
         )
         member = Member(1 << 60, 1 << 61, Limits(1_572_864, 128, 2, 7), calls, term=2, leader=1)
-        self.soon: list[Callable[[], None]] = []
+        self.scheduled: list[Callable[[], None]] = []
 
         def send(_process: int, _kind: int, payload: bytes) -> None:
-            self.asked.append(payload)
+            self.watch_requests.append(payload)
 
         self.front = Deliveries(
             member,
             send=send,
-            call_soon=self.soon.append,
+            call_soon=self.scheduled.append,
             call_later=lambda _delay_s, _callback: NoTimer(),
             now=time.monotonic,
             random=lambda: 0.5,
@@ -110,28 +110,28 @@ class Pipeline:
         self.service = WatchService(self.front)
         self.spent_s = {"apply": 0.0, "watch": 0.0, "front": 0.0}
 
-    def turn(self, revisions: list[RevisionChanges]) -> None:
+    def run_once(self, revisions: list[RevisionChanges]) -> None:
         clock = time.process_time
         t0 = clock()
-        for ask in self.asks:
-            self.feed.on_request(ask, 0)
-        self.asks.clear()
+        for request in self.feed_requests:
+            self.feed.on_request(request, 0)
+        self.feed_requests.clear()
         self.feed.on_revisions(revisions, with_prev=True)
         events = self.feed.take_payload(True, self.revision, -1)
         t1 = clock()
         if events is not None:
             self.registry.on_events(events, 0)
-        for payload in self.asked:
+        for payload in self.watch_requests:
             self.registry.on_watches(FRONT, payload, 0)
-        self.asked.clear()
+        self.watch_requests.clear()
         self.registry.run_once(0.0)
         t2 = clock()
         for payload in self.delivered:
             self.front.on_deliveries(pack_frame(Process.WATCH, Kind.DELIVERIES, 0, payload), is_only_frame=True)
         self.delivered.clear()
-        for callback in self.soon:
+        for callback in self.scheduled:
             callback()
-        self.soon.clear()
+        self.scheduled.clear()
         t3 = clock()
         self.spent_s["apply"] += t1 - t0
         self.spent_s["watch"] += t2 - t1
@@ -144,7 +144,7 @@ class Pipeline:
             kv = KeyValue(key=b"/fanout/key", value=b"v" * VALUE_BYTES, create_revision=2, mod_revision=self.revision)
             change: Change = (False, b"/fanout/key", kv.SerializeToString(), None)
             revisions.append((self.revision, [change]))
-        self.turn(revisions)
+        self.run_once(revisions)
 
 
 def measure(streams: int, watchers: int, puts: int, batch: int) -> dict[str, Any]:
@@ -158,7 +158,7 @@ def measure(streams: int, watchers: int, puts: int, batch: int) -> dict[str, Any
         for _ in range(watchers):
             handler.on_message(message)
     for _ in range(10):
-        pipeline.turn([])
+        pipeline.run_once([])
     assert sum(sink.messages for sink in sinks) == streams * watchers
     pipeline.put(1)
     pipeline.spent_s = dict.fromkeys(pipeline.spent_s, 0.0)

@@ -42,7 +42,7 @@ from loadtest.suite.loads import MIB, PUT, RANGE
 KEY = b"/behind/key"
 LARGE, LARGE_END = b"/large/", b"/large0"
 RECEIVE_BYTES = 1 << 20
-PUT_EVERY_S = 0.05
+PUT_INTERVAL_S = 0.05
 
 
 def _literal(name: bytes, value: bytes) -> bytes:
@@ -51,7 +51,7 @@ def _literal(name: bytes, value: bytes) -> bytes:
 
 
 class SlowClient:
-    """One connection with a watch and large reads; `waits_ms` has the latency of each event."""
+    """One connection with a watch and large reads; `latencies_ms` has the latency of each event."""
 
     def __init__(self, server: Server, rate_mb_s: float, reads: int) -> None:
         host, port = server.address.split(":")
@@ -62,7 +62,7 @@ class SlowClient:
         window = struct.pack(">I", MAX_WINDOW - 65_535)
         settings = frame(SETTINGS, 0, 0, struct.pack(">HI", 4, MAX_WINDOW))
         self.socket.sendall(PREFACE + settings + frame(WINDOW_UPDATE, 0, 0, window))
-        self.waits_ms: list[float] = []
+        self.latencies_ms: list[float] = []
         self._rate = rate_mb_s * 1e6
         self._received = self._credited = 0
         self._unread = bytearray()
@@ -70,18 +70,18 @@ class SlowClient:
         self._next_stream = 1
         self._call("/etcdserverpb.Watch/Watch", watch_request(KEY), 0)
         for _ in range(reads):
-            self._read()
+            self._start_range()
 
     def run(self, seconds: float) -> float:
         """Receives for `seconds`; returns MB/s."""
-        began = time.monotonic()
+        started = time.monotonic()
         before = self._received
-        while (passed := time.monotonic() - began) < seconds:
-            ahead_s = (self._received - before) / self._rate - passed
-            if ahead_s > 0:
-                time.sleep(ahead_s)  # simulates a slow client
+        while (elapsed_s := time.monotonic() - started) < seconds:
+            sleep_s = (self._received - before) / self._rate - elapsed_s
+            if sleep_s > 0:
+                time.sleep(sleep_s)  # simulates a slow client
             self._receive()
-        return (self._received - before) / (time.monotonic() - began) / 1e6
+        return (self._received - before) / (time.monotonic() - started) / 1e6
 
     def _call(self, path: str, message: bytes, flags: int) -> None:
         fields = ((b":path", path.encode()), (b":authority", b"a"), (b"content-type", b"application/grpc"))
@@ -90,7 +90,7 @@ class SlowClient:
         request = frame(HEADERS, END_HEADERS, stream, block) + frame(DATA, flags, stream, grpc_message(message))
         self.socket.sendall(request)
 
-    def _read(self) -> None:
+    def _start_range(self) -> None:
         self._call(RANGE, range_request(LARGE, LARGE_END), END_STREAM)
 
     def _receive(self) -> None:
@@ -100,14 +100,19 @@ class SlowClient:
         self._received += len(data)
         buffer = self._unread
         buffer += data
-        at = 0
-        while len(buffer) - at >= 9:
-            end = at + 9 + int.from_bytes(buffer[at : at + 3], "big")
+        offset = 0
+        while len(buffer) - offset >= 9:
+            end = offset + 9 + int.from_bytes(buffer[offset : offset + 3], "big")
             if end > len(buffer):
                 break
-            self._on_frame(buffer[at + 3], buffer[at + 4], bytes(buffer[at + 5 : at + 9]), bytes(buffer[at + 9 : end]))
-            at = end
-        del buffer[:at]
+            self._on_frame(
+                buffer[offset + 3],
+                buffer[offset + 4],
+                bytes(buffer[offset + 5 : offset + 9]),
+                bytes(buffer[offset + 9 : end]),
+            )
+            offset = end
+        del buffer[:offset]
         if self._received - self._credited > 1 << 28:
             self.socket.sendall(frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", 1 << 28)))
             self._credited += 1 << 28
@@ -120,43 +125,43 @@ class SlowClient:
                 response = WatchResponse.FromString(bytes(self._events[5:end]))
                 del self._events[:end]
                 now_ns = time.monotonic_ns()
-                self.waits_ms += [(now_ns - stamp_ns(event.kv.value)) / 1e6 for event in response.events]
+                self.latencies_ms += [(now_ns - stamp_ns(event.kv.value)) / 1e6 for event in response.events]
         elif kind == HEADERS and flags & END_STREAM:
-            self._read()
+            self._start_range()
         elif kind in (SETTINGS, PING) and not flags & ACK:
             self.socket.sendall(frame(kind, ACK, 0, payload if kind == PING else b""))
         elif kind == GOAWAY or (kind == RST_STREAM and any(payload)):
             raise LoadError(f"the server ended a call: {payload!r}")
 
 
-def keep_putting(server: Server, ended: threading.Event) -> None:
+def keep_putting(server: Server, stop: threading.Event) -> None:
     """Puts the watched key repeatedly, on a separate connection."""
     with grpc.insecure_channel(server.address) as channel:
         put = channel.unary_unary(PUT)
-        while not ended.wait(PUT_EVERY_S):
+        while not stop.wait(PUT_INTERVAL_S):
             put(put_request(KEY, stamped_value(time.monotonic_ns(), 64)))
 
 
 def measure(server: Server, arguments: argparse.Namespace) -> None:
     """One round at one server."""
     client = SlowClient(server, arguments.rate, arguments.reads)
-    ended = threading.Event()
-    writer = threading.Thread(target=keep_putting, args=(server, ended))
+    stop = threading.Event()
+    writer = threading.Thread(target=keep_putting, args=(server, stop))
     with client.socket:
         client.run(1.0)  # until all buffers are full
         writer.start()
         try:
             rate = client.run(arguments.seconds)
         finally:
-            ended.set()
+            stop.set()
             writer.join()
-    waits = sorted(client.waits_ms)
-    if not waits:
+    latencies_ms = sorted(client.latencies_ms)
+    if not latencies_ms:
         raise SystemExit(f"{server.kind.value} delivered no event")
-    late = waits[len(waits) * 9 // 10]
-    middle = statistics.median(waits)
-    figures = f"median {middle:.0f} ms, p90 {late:.0f}, max {waits[-1]:.0f}; {rate:.0f} MB/s"
-    print(f"{server.kind.value:9} {len(waits)} events: {figures}", flush=True)
+    p90 = latencies_ms[len(latencies_ms) * 9 // 10]
+    p50 = statistics.median(latencies_ms)
+    summary = f"median {p50:.0f} ms, p90 {p90:.0f}, max {latencies_ms[-1]:.0f}; {rate:.0f} MB/s"
+    print(f"{server.kind.value:9} {len(latencies_ms)} events: {summary}", flush=True)
 
 
 def main() -> None:

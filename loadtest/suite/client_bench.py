@@ -23,14 +23,14 @@ from statistics import median
 from typing import NamedTuple
 
 from kvorum import AsyncClient
-from loadtest.generators.stub_server import ready_answers
+from loadtest.generators.stub_server import running_stub_server
 from loadtest.harness.launcher import Kind, running
 from loadtest.suite.loads import Measured, Sizes
 
 PROGRAM = Path(__file__).parents[1] / "generators" / "client_load.py"
 ROOT = PROGRAM.parents[1]
-OURS = ("kvorum", "kvorum-asyncio")
-THEIRS = ("pyetcd", "aetcd")
+KVORUM_LIBRARIES = ("kvorum", "kvorum-asyncio")
+OTHER_LIBRARIES = ("pyetcd", "aetcd")
 PACKAGES = ("etcd-sdk-python", "aetcd")
 NAMES = {"pyetcd": "python-etcd3", "aetcd": "aetcd"}
 CASES = {"put-64": 4000, "get-64": 8000, "put-1": 1000, "get-1": 2000, "events": 10000}
@@ -41,37 +41,36 @@ class Comparison(NamedTuple):
     """A case's workload for kvorum's client, and the libraries to compare it with."""
 
     case: str
-    ours: str
-    theirs: tuple[str, ...]
-    alone: bool = False
-    """Whether to use the stub server."""
+    kvorum_library: str
+    other_libraries: tuple[str, ...]
+    uses_stub: bool = False
 
 
 COMPARISONS = {
-    "client-put": Comparison("put-64", "kvorum-asyncio", THEIRS),
-    "client-get": Comparison("get-64", "kvorum-asyncio", THEIRS),
+    "client-put": Comparison("put-64", "kvorum-asyncio", OTHER_LIBRARIES),
+    "client-get": Comparison("get-64", "kvorum-asyncio", OTHER_LIBRARIES),
     "client-put-threads": Comparison("put-64", "kvorum", ("pyetcd",)),
     "client-get-threads": Comparison("get-64", "kvorum", ("pyetcd",)),
-    "client-put-serial": Comparison("put-1", "kvorum", THEIRS),
-    "client-get-serial": Comparison("get-1", "kvorum", THEIRS),
+    "client-put-serial": Comparison("put-1", "kvorum", OTHER_LIBRARIES),
+    "client-get-serial": Comparison("get-1", "kvorum", OTHER_LIBRARIES),
     "client-events": Comparison("events", "kvorum", ("pyetcd",)),
-    "client-alone-put": Comparison("put-64", "kvorum-asyncio", THEIRS, alone=True),
-    "client-alone-get": Comparison("get-64", "kvorum-asyncio", THEIRS, alone=True),
-    "client-alone-get-threads": Comparison("get-64", "kvorum", ("pyetcd",), alone=True),
-    "client-alone-get-serial": Comparison("get-1", "kvorum", THEIRS, alone=True),
-    "client-alone-events": Comparison("events", "kvorum", ("pyetcd",), alone=True),
-    "client-alone-events-asyncio": Comparison("events", "kvorum-asyncio", ("pyetcd",), alone=True),
+    "client-alone-put": Comparison("put-64", "kvorum-asyncio", OTHER_LIBRARIES, uses_stub=True),
+    "client-alone-get": Comparison("get-64", "kvorum-asyncio", OTHER_LIBRARIES, uses_stub=True),
+    "client-alone-get-threads": Comparison("get-64", "kvorum", ("pyetcd",), uses_stub=True),
+    "client-alone-get-serial": Comparison("get-1", "kvorum", OTHER_LIBRARIES, uses_stub=True),
+    "client-alone-events": Comparison("events", "kvorum", ("pyetcd",), uses_stub=True),
+    "client-alone-events-asyncio": Comparison("events", "kvorum-asyncio", ("pyetcd",), uses_stub=True),
 }
 
 
 class ClientBench:
     """The client cases, against a real server and a stub. Other libraries appear in the `reference` column."""
 
-    def __init__(self, sizes: Sizes, address: str, ready: str, others: str | None) -> None:
+    def __init__(self, sizes: Sizes, address: str, stub_address: str, others_python: str | None) -> None:
         self._sizes = sizes
         self._address = address
-        self._ready = ready
-        self._others = others
+        self._stub_address = stub_address
+        self._others_python = others_python
 
     def prepare(self, cases: Sequence[str]) -> None:
         """No setup: each workload writes its own keys."""
@@ -80,35 +79,39 @@ class ClientBench:
         """One round of kvorum's client, or of each other library."""
         comparison = COMPARISONS[case]
         count = max(64, int(CASES[comparison.case] * self._sizes.share))
-        address, writes = (self._ready, False) if comparison.alone else (self._address, comparison.case == "events")
+        address, needs_writer = (
+            (self._stub_address, False) if comparison.uses_stub else (self._address, comparison.case == "events")
+        )
         measured: Measured = {}
         rate, cpu_us = math.nan, math.nan
         if kind is Kind.KVORUM:
-            rate, cpu_us = load(sys.executable, comparison.ours, comparison.case, address, count, writes)
-        for library in comparison.theirs:
-            if kind is Kind.REFERENCE and self._others is not None:
-                rate, cpu_us = load(self._others, library, comparison.case, address, count, writes)
+            rate, cpu_us = run_workload(
+                sys.executable, comparison.kvorum_library, comparison.case, address, count, needs_writer
+            )
+        for library in comparison.other_libraries:
+            if kind is Kind.ETCD and self._others_python is not None:
+                rate, cpu_us = run_workload(self._others_python, library, comparison.case, address, count, needs_writer)
             measured |= {f"throughput, {NAMES[library]}": rate, f"client CPU, {NAMES[library]}": cpu_us}
         return measured
 
 
 @contextlib.contextmanager
-def of_clients(sizes: Sizes) -> Iterator[ClientBench]:
-    with running(Kind.KVORUM) as server, ready_answers() as ready:
-        yield ClientBench(sizes, server.address, ready, other_clients())
+def client_bench(sizes: Sizes) -> Iterator[ClientBench]:
+    with running(Kind.KVORUM) as server, running_stub_server() as stub_address:
+        yield ClientBench(sizes, server.address, stub_address, other_clients_python())
 
 
-def other_clients() -> str | None:
+def other_clients_python() -> str | None:
     """The interpreter that has the other libraries. If there is none, prints the reason and returns None."""
-    given = os.environ.get("KVORUM_OTHER_CLIENTS")
+    configured = os.environ.get("KVORUM_OTHER_CLIENTS")
     home = Path(sys.prefix) / "other-clients"
-    python = given or str(home / "bin" / "python")
+    python = configured or str(home / "bin" / "python")
     try:
-        if not given and not _has_them(python):
+        if not configured and not _has_other_libraries(python):
             print(f"installing {' and '.join(PACKAGES)} into {home}", file=sys.stderr)
             subprocess.run([sys.executable, "-m", "venv", "--clear", str(home)], check=True)
             subprocess.run([python, "-m", "pip", "install", "--quiet", *PACKAGES], check=True)
-        if not _has_them(python):
+        if not _has_other_libraries(python):
             raise FileNotFoundError(f"{python} lacks the other client libraries")
     except (OSError, subprocess.CalledProcessError) as error:
         print(f"other clients unavailable, measuring only kvorum: {error}", file=sys.stderr)
@@ -116,21 +119,24 @@ def other_clients() -> str | None:
     return python
 
 
-def _has_them(python: str) -> bool:
-    find = f"from importlib.util import find_spec; assert all(map(find_spec, {THEIRS}))"  # they cannot share a process
+def _has_other_libraries(python: str) -> bool:
+    find = f"from importlib.util import find_spec; assert all(map(find_spec, {OTHER_LIBRARIES}))"  # they cannot share a process
     try:
         return not subprocess.run([python, "-c", find], capture_output=True, check=False).returncode
     except FileNotFoundError:
         return False
 
 
-def load(python: str, library: str, case: str, address: str, count: int, writes: bool) -> tuple[float, float]:
-    """(operations per second, CPU microseconds per operation). `writes`: the case needs a writer to produce events."""
+def run_workload(
+    python: str, library: str, case: str, address: str, count: int, needs_writer: bool
+) -> tuple[float, float]:
+    """(operations per second, CPU microseconds per operation). `needs_writer`: the case needs a writer to produce
+    events."""
     command = [python, str(PROGRAM), library, case, address, str(count)]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, text=True) as process:
-        if writes:
-            write(address, process)
+        if needs_writer:
+            write_until_exit(address, process)
         out, _ = process.communicate()
     if process.returncode:
         raise RuntimeError(f"{library} failed in case {case}")
@@ -138,7 +144,7 @@ def load(python: str, library: str, case: str, address: str, count: int, writes:
     return float(rate), float(cpu_us)
 
 
-def write(address: str, watcher: subprocess.Popen[str]) -> None:
+def write_until_exit(address: str, watcher: subprocess.Popen[str]) -> None:
     """Put single keys until the watcher has seen enough."""
     import asyncio
 
@@ -151,7 +157,7 @@ def write(address: str, watcher: subprocess.Popen[str]) -> None:
 
 
 @contextlib.contextmanager
-def address_of(kind: Kind) -> Iterator[str]:
+def running_address(kind: Kind) -> Iterator[str]:
     """Runs a server and yields its address."""
     with running(kind) as server:
         yield server.address
@@ -164,22 +170,24 @@ def main() -> None:
     parser.add_argument("--kind", type=Kind, default=Kind.KVORUM, help="the server: kvorum (default) or reference")
     parser.add_argument("--alone", action="store_true", help="use a stub server with canned responses")
     parser.add_argument("--case", action="append", choices=CASES, help="run only this case (repeatable)")
-    given = parser.parse_args()
-    libraries = [(sys.executable, name) for name in OURS]
-    others = given.others or other_clients()
+    args = parser.parse_args()
+    libraries = [(sys.executable, name) for name in KVORUM_LIBRARIES]
+    others = args.others or other_clients_python()
     if others:
-        libraries += [(others, name) for name in THEIRS]
-    found: dict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
+        libraries += [(others, name) for name in OTHER_LIBRARIES]
+    results: dict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
     with contextlib.ExitStack() as stack:
-        alone = given.alone
-        address = stack.enter_context(ready_answers() if alone else address_of(given.kind))
-        for _ in range(given.rounds):
-            for case in given.case or CASES:
+        uses_stub = args.alone
+        address = stack.enter_context(running_stub_server() if uses_stub else running_address(args.kind))
+        for _ in range(args.rounds):
+            for case in args.case or CASES:
                 for python, library in libraries:
-                    writes = case == "events" and not alone
-                    found[case, library].append(load(python, library, case, address, CASES[case], writes))
-    for (case, library), rounds in found.items():
-        rate, cpu_us = (median(figures) for figures in zip(*rounds, strict=True))
+                    needs_writer = case == "events" and not uses_stub
+                    results[case, library].append(
+                        run_workload(python, library, case, address, CASES[case], needs_writer)
+                    )
+    for (case, library), rounds in results.items():
+        rate, cpu_us = (median(samples) for samples in zip(*rounds, strict=True))
         print(f"{case:8} {library:16} {rate:9,.0f}/s {cpu_us:8.1f} us CPU")
 
 

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, Self
 
 from loadtest.harness import processes
-from loadtest.harness.cluster import Cluster, RefusedError, ask, running_cluster
+from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster
 from loadtest.harness.launcher import Kind, Server, wait_until
-from loadtest.suite.loads import LOADS, MIB, Load, Measured, Sizes, cpu_s, own_load
+from loadtest.suite.loads import LOADS, MIB, Load, Measured, Sizes, cpu_s, run_builtin_load
 
 WRITERS = 2  # per targeted member
 WRITE_TIMEOUT_S = 0.25
@@ -19,10 +19,8 @@ WRITES_AROUND = 20
 PUT = {"key": "aw==", "value": "dg=="}
 
 
-class Written(NamedTuple):
-    """An acknowledged write."""
-
-    began_s: float
+class AckedWrite(NamedTuple):
+    started_s: float
     ended_s: float
 
 
@@ -30,7 +28,7 @@ class Writers:
     """One sequential writer per given member. The cluster counts as available while any write succeeds."""
 
     def __init__(self, members: Sequence[Server]) -> None:
-        self._written: list[Written] = []
+        self._acked: list[AckedWrite] = []
         self._stop = threading.Event()
         self._threads = [
             threading.Thread(target=self._write, args=(member.address,)) for member in members for _ in range(WRITERS)
@@ -48,40 +46,40 @@ class Writers:
 
     def _write(self, address: str) -> None:
         while not self._stop.is_set():
-            began_s = time.perf_counter()
+            started_s = time.perf_counter()
             try:
-                ask(address, "/v3/kv/put", PUT, WRITE_TIMEOUT_S)
-            except (OSError, RefusedError):  # no leader, or a timeout
+                call_json(address, "/v3/kv/put", PUT, WRITE_TIMEOUT_S)
+            except (OSError, RejectedError):  # no leader, or a timeout
                 self._stop.wait(0.002)
             else:
-                self._written.append(Written(began_s, time.perf_counter()))
+                self._acked.append(AckedWrite(started_s, time.perf_counter()))
 
     def longest_pause(self, event: Callable[[], object]) -> float:
         """Runs `event` and returns the longest gap between acknowledged writes, in seconds. The measurement lasts from
         its start until writes that began after its end are acknowledged."""
-        written = self._written
-        wait_until(lambda: len(written) >= WRITES_AROUND, "writes before the event")
-        began_s = time.perf_counter()
+        acked = self._acked
+        wait_until(lambda: len(acked) >= WRITES_AROUND, "writes before the event")
+        started_s = time.perf_counter()
         event()
-        over_s = time.perf_counter()
+        event_done_s = time.perf_counter()
         wait_until(
-            lambda: sum(one.began_s > over_s for one in written[-2 * WRITES_AROUND :]) >= WRITES_AROUND,
+            lambda: sum(write.started_s > event_done_s for write in acked[-2 * WRITES_AROUND :]) >= WRITES_AROUND,
             "writes after the event",
         )
-        ends_s = sorted(one.ended_s for one in list(written))
-        return longest_gap(began_s, ends_s)
+        ends_s = sorted(write.ended_s for write in list(acked))
+        return longest_gap(started_s, ends_s)
 
 
-def longest_gap(began_s: float, ends_s: Sequence[float]) -> float:
-    """The longest gap between consecutive times, starting at `began_s`."""
-    times_s = [began_s, *(moment for moment in ends_s if moment > began_s)]
+def longest_gap(started_s: float, ends_s: Sequence[float]) -> float:
+    """The longest gap between consecutive times, starting at `started_s`."""
+    times_s = [started_s, *(moment for moment in ends_s if moment > started_s)]
     return max(later - earlier for earlier, later in itertools.pairwise(times_s))
 
 
-def kill_at_once(member: Server) -> None:
+def kill_without_waiting(member: Server) -> None:
     """Sends SIGKILL to all of a member's processes. Unlike `Server.kill`, it does not wait for them."""
     for pid in processes.tree(member.pid):
-        processes.send(pid, signal.SIGKILL)
+        processes.send_signal(pid, signal.SIGKILL)
 
 
 class ClusterBench:
@@ -94,7 +92,7 @@ class ClusterBench:
     def prepare(self, _: Sequence[str]) -> None:
         """Writes the keys that the cases read."""
         for cluster in self._pair.values():
-            own_load([cluster.wait_for_leader()], LOADS["put"]._replace(requests=200))
+            run_builtin_load([cluster.wait_for_leader()], LOADS["put"]._replace(requests=200))
 
     def measure(self, case: str, kind: Kind) -> Measured:
         """One round of one case at one cluster."""
@@ -103,52 +101,54 @@ class ClusterBench:
         followers = [member for member in cluster.members if member is not leader]
         match case:
             case "cluster-idle":
-                return self._idle(cluster)
+                return self._measure_idle(cluster)
             case "cluster-put-leader":
-                return self._load(cluster, "put", [leader])
+                return self._measure_load(cluster, "put", [leader])
             case "cluster-put-serial":
-                return self._load(cluster, "put-serial", [leader])
+                return self._measure_load(cluster, "put-serial", [leader])
             case "cluster-get-serial":
-                return self._load(cluster, "get-serial", [leader])
+                return self._measure_load(cluster, "get-serial", [leader])
             case "cluster-put-spread":
-                return self._load(cluster, "put", cluster.members)
+                return self._measure_load(cluster, "put", cluster.members)
             case "cluster-get-leader":
-                return self._load(cluster, "get", [leader])
+                return self._measure_load(cluster, "get", [leader])
             case "cluster-get-follower":
-                return self._load(cluster, "get", followers[:1])
+                return self._measure_load(cluster, "get", followers[:1])
             case "cluster-leader-killed":
-                return self._pause(cluster, followers, lambda: kill_at_once(leader))
+                return self._measure_pause(cluster, followers, lambda: kill_without_waiting(leader))
             case "cluster-leader-stopped":
-                return self._pause(cluster, followers, leader.stop)
+                return self._measure_pause(cluster, followers, leader.stop)
             case "cluster-leader-moved":
-                return self._pause(cluster, followers, lambda: cluster.move_leader(followers[0], timeout_s=10.0))
+                return self._measure_pause(
+                    cluster, followers, lambda: cluster.move_leader(followers[0], timeout_s=10.0)
+                )
             case _:
                 raise ValueError(case)
 
-    def _load(self, cluster: Cluster, name: str, asked: Sequence[Server]) -> Measured:
+    def _measure_load(self, cluster: Cluster, name: str, targets: Sequence[Server]) -> Measured:
         load: Load = LOADS[name]
         requests = max(20, int(load.requests * self._sizes.share))
-        connections = load.connections + -load.connections % len(asked)
-        return own_load(asked, load._replace(requests=requests, connections=connections), cluster.members)
+        connections = load.connections + -load.connections % len(targets)
+        return run_builtin_load(targets, load._replace(requests=requests, connections=connections), cluster.members)
 
-    def _pause(self, cluster: Cluster, asked: Sequence[Server], event: Callable[[], object]) -> Measured:
-        with Writers(asked) as writers:
+    def _measure_pause(self, cluster: Cluster, targets: Sequence[Server], event: Callable[[], object]) -> Measured:
+        with Writers(targets) as writers:
             pause_s = writers.longest_pause(event)
         for member in cluster.running:
-            if not processes.alive(member.pid):
+            if not processes.is_alive(member.pid):
                 member.kill()  # reaps the processes
         cluster.start()
         return {"pause of writes": pause_s}
 
-    def _idle(self, cluster: Cluster) -> Measured:
-        before, began = cpu_s(cluster.members), time.perf_counter()
+    def _measure_idle(self, cluster: Cluster) -> Measured:
+        before, started = cpu_s(cluster.members), time.perf_counter()
         time.sleep(self._sizes.idle_s)  # the idle period being measured
-        cpu = (cpu_s(cluster.members) - before) / (time.perf_counter() - began)
+        cpu = (cpu_s(cluster.members) - before) / (time.perf_counter() - started)
         memory = sum(processes.pss_bytes(member.pid) for member in cluster.members)
         return {"memory (PSS)": memory / MIB, "CPU": cpu * 100}
 
 
 @contextlib.contextmanager
 def both_clusters() -> Iterator[dict[Kind, Cluster]]:
-    with running_cluster(Kind.KVORUM) as kvorum, running_cluster(Kind.REFERENCE) as reference:
-        yield {Kind.KVORUM: kvorum, Kind.REFERENCE: reference}
+    with running_cluster(Kind.KVORUM) as kvorum, running_cluster(Kind.ETCD) as etcd:
+        yield {Kind.KVORUM: kvorum, Kind.ETCD: etcd}

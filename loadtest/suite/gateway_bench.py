@@ -9,12 +9,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from loadtest.harness import processes
 from loadtest.harness.launcher import Kind, Server, running
 from loadtest.harness.proxies import running_gateway
-from loadtest.suite.loads import LOADS, MIB, Load, Measured, Sizes, own_load, run_client
+from loadtest.suite.loads import LOADS, MIB, Load, Measured, Sizes, run_builtin_load, run_client
 
 BYTES = 4_000_000_000
 BYTES_CONNECTIONS = {"gateway-bytes": 8, "gateway-bytes-one": 1}
 
-LOADS_THROUGH: Mapping[str, Load] = {
+CASE_LOADS: Mapping[str, Load] = {
     "gateway-get": LOADS["get"],
     "gateway-get-serial": LOADS["get-serial"],
     "gateway-get-connections": LOADS["get"]._replace(connections=500, streams=1),
@@ -31,25 +31,25 @@ class GatewayBench:
 
     def prepare(self, cases: Sequence[str]) -> None:
         """Writes the keys that the cases read."""
-        own_load([self._to_member[Kind.KVORUM]], LOADS["put"]._replace(requests=200))
+        run_builtin_load([self._to_member[Kind.KVORUM]], LOADS["put"]._replace(requests=200))
 
     def measure(self, case: str, kind: Kind) -> Measured:
         """One round of one case through one gateway; the CPU is the gateway's."""
         if case in BYTES_CONNECTIONS:
-            return byte_stream(self._to_sink[kind], int(BYTES * self._sizes.share), BYTES_CONNECTIONS[case])
+            return measure_byte_stream(self._to_sink[kind], int(BYTES * self._sizes.share), BYTES_CONNECTIONS[case])
         if case == "gateway-idle":
             return {"memory (PSS)": processes.pss_bytes(self._to_member[kind].pid) / MIB}
-        load = LOADS_THROUGH[case]
+        load = CASE_LOADS[case]
         requests = max(2 * load.connections, int(load.requests * self._sizes.share))
-        return own_load([self._to_member[kind]], load._replace(requests=requests))
+        return run_builtin_load([self._to_member[kind]], load._replace(requests=requests))
 
 
-def byte_stream(gateway: Server, size: int, connections: int) -> Measured:
+def measure_byte_stream(gateway: Server, size: int, connections: int) -> Measured:
     """Measures one-way throughput through a gateway to a sink."""
     arguments = ["--bytes", str(size), "--connections", str(connections)]
     measured, cpu = run_client([gateway], "loadtest.generators.byte_stream", *arguments)
-    giga = measured["bytes"] / 1e9
-    return {"throughput": giga / measured["seconds"], "server CPU": cpu / giga}
+    gigabytes = measured["bytes"] / 1e9
+    return {"throughput": gigabytes / measured["seconds"], "server CPU": cpu / gigabytes}
 
 
 @contextlib.contextmanager
@@ -63,7 +63,7 @@ def running_sink() -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def of_gateways(sizes: Sizes) -> Iterator[GatewayBench]:
+def gateway_bench(sizes: Sizes) -> Iterator[GatewayBench]:
     with contextlib.ExitStack() as stack:
         member = stack.enter_context(running(Kind.KVORUM))
         sink = stack.enter_context(running_sink())

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from statistics import median
 
 from loadtest.harness.launcher import Kind, server_environment
-from loadtest.suite.client_bench import other_clients
+from loadtest.suite.client_bench import other_clients_python
 from loadtest.suite.loads import Measured, Sizes
 
 STARTS = 20
@@ -20,7 +20,7 @@ CASES = {
 }
 """The import of kvorum's client, and the one to compare it with."""
 
-TELL = """
+PRINT_USAGE_CODE = """
 import os, time
 cpu_s = time.process_time()
 pages = int(open("/proc/self/statm").read().split()[1])
@@ -31,9 +31,9 @@ print(cpu_s * 1e3, pages * os.sysconf("SC_PAGE_SIZE") / 2**20)
 class ImportBench:
     """The import cases. Other libraries appear in the `reference` column."""
 
-    def __init__(self, sizes: Sizes, others: str | None) -> None:
+    def __init__(self, sizes: Sizes, others_python: str | None) -> None:
         self._starts = max(2, int(STARTS * sizes.share))
-        self._others = others
+        self._others_python = others_python
 
     def prepare(self, cases: Sequence[str]) -> None:
         """Imports each library once, so that its bytecode is cached as in an installation."""
@@ -43,25 +43,25 @@ class ImportBench:
 
     def measure(self, case: str, kind: Kind) -> Measured:
         """One round of one library: its median startup costs minus those of an empty program."""
-        ours, theirs = CASES[case]
-        python, code = (sys.executable, ours) if kind is Kind.KVORUM else (self._others, theirs)
+        kvorum_code, other_code = CASES[case]
+        python, code = (sys.executable, kvorum_code) if kind is Kind.KVORUM else (self._others_python, other_code)
         if python is None:
             return {"CPU": math.nan, "memory": math.nan}
-        starts = [(_started(python, code), _started(python, "pass")) for _ in range(self._starts)]
+        starts = [(_measure_startup(python, code), _measure_startup(python, "pass")) for _ in range(self._starts)]
         (cpu_ms, memory), (empty_cpu_ms, empty_memory) = (
-            [median(figures) for figures in zip(*of_one, strict=True)] for of_one in zip(*starts, strict=True)
+            [median(samples) for samples in zip(*runs, strict=True)] for runs in zip(*starts, strict=True)
         )
         return {"CPU": cpu_ms - empty_cpu_ms, "memory": memory - empty_memory}
 
 
-def _started(python: str, code: str) -> tuple[float, float]:
+def _measure_startup(python: str, code: str) -> tuple[float, float]:
     """(CPU ms, MiB) of a new process after running `code`."""
-    told = subprocess.run(
-        [python, "-c", code + TELL], capture_output=True, text=True, env=server_environment(), check=True
+    output = subprocess.run(
+        [python, "-c", code + PRINT_USAGE_CODE], capture_output=True, text=True, env=server_environment(), check=True
     ).stdout.split()
-    return float(told[0]), float(told[1])
+    return float(output[0]), float(output[1])
 
 
 @contextlib.contextmanager
-def of_imports(sizes: Sizes) -> Iterator[ImportBench]:
-    yield ImportBench(sizes, other_clients())
+def import_bench(sizes: Sizes) -> Iterator[ImportBench]:
+    yield ImportBench(sizes, other_clients_python())

@@ -11,7 +11,7 @@ from loadtest.harness.launcher import Kind, Server, server_environment
 from loadtest.harness.long_link import long_link
 from loadtest.harness.secure_cluster import SecureCluster, disposable_cluster
 from loadtest.suite.loads import Measured, Sizes
-from loadtest.suite.tool_bench import tool
+from loadtest.suite.tool_bench import ctl_path
 
 KEYS = 1000
 VALUE_BYTES = 20_000
@@ -41,15 +41,21 @@ class LinkBench:
         """One round of one case, in milliseconds."""
         round_trip_s = int(case.removeprefix("link-").removesuffix("ms")) / 1000
         store, scratch = self._stores[kind], self._scratch[kind]
-        with long_link(scratch.addresses[0], round_trip_s) as far:
-            puts = GoLoad(scratch.members, scratch.tls, 1, PUT_BYTES, 0, [far])
+        with long_link(scratch.addresses[0], round_trip_s) as relay_address:
+            puts = GoLoad(scratch.members, scratch.tls, 1, PUT_BYTES, 0, [relay_address])
             put_s = puts.measure("put", total=PUTS, clients=1, rate=0)[0].seconds / PUTS
-        with long_link(store.addresses[0], round_trip_s) as far, store.proxy({"endpoints": far}) as proxy:
+        with (
+            long_link(store.addresses[0], round_trip_s) as relay_address,
+            store.proxy({"endpoints": relay_address}) as proxy,
+        ):
             return {
                 "put 1 MB": put_s * 1e3,
-                "list 20 MB": self._list_ms(store, store.members, [far]),
+                "list 20 MB": self._list_ms(store, store.members, [relay_address]),
                 "list 20 MB, far proxy": self._list_ms(store, [proxy], []),
-                "snapshot save": (_run_tool(store, far, "snapshot", "save", "db") - _run_tool(store, far, "version"))
+                "snapshot save": (
+                    _run_tool(store, relay_address, "snapshot", "save", "db")
+                    - _run_tool(store, relay_address, "version")
+                )
                 * 1e3,
             }
 
@@ -61,14 +67,14 @@ class LinkBench:
 def _run_tool(cluster: SecureCluster, address: str, *arguments: str) -> float:
     """The seconds that kvorumctl or etcdctl takes."""
     flags = [f"--{name}={value}" for name, value in cluster.client_flags.items()]
-    command = [str(tool(cluster.kind)), f"--endpoints=https://{address}", *flags, *arguments]
-    began = time.perf_counter()
+    command = [str(ctl_path(cluster.kind)), f"--endpoints=https://{address}", *flags, *arguments]
+    started = time.perf_counter()
     subprocess.run(command, capture_output=True, env=server_environment(), cwd=cluster.directory, check=True)
-    return time.perf_counter() - began
+    return time.perf_counter() - started
 
 
 @contextlib.contextmanager
-def of_links(sizes: Sizes) -> Iterator[LinkBench]:
+def link_bench(sizes: Sizes) -> Iterator[LinkBench]:
     with contextlib.ExitStack() as stack:
         stores, scratch = (
             {kind: stack.enter_context(disposable_cluster(kind, MEMBER_FLAGS, size=1)) for kind in Kind}

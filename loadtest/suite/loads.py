@@ -67,39 +67,41 @@ def pids(members: Sequence[Server]) -> set[int]:
 
 
 def run_client(
-    asked: Sequence[Server], module: str, *arguments: str, members: Sequence[Server] = ()
+    targets: Sequence[Server], module: str, *arguments: str, members: Sequence[Server] = ()
 ) -> tuple[dict[str, float], float]:
-    """Runs a load generator against the servers `asked`. Returns its results, and the CPU seconds that `members`
-    (default: `asked`) used meanwhile."""
-    members = members or asked
-    server = asked[0]
-    command = [sys.executable, "-m", module, ",".join(one.address for one in asked), *arguments]
+    """Runs a load generator against the servers `targets`. Returns its results, and the CPU seconds that `members`
+    (default: `targets`) used meanwhile."""
+    members = members or targets
+    server = targets[0]
+    command = [sys.executable, "-m", module, ",".join(target.address for target in targets), *arguments]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
         assert client.stdin is not None and client.stdout is not None
         if client.stdout.readline() != "ready\n":
             raise SystemExit(f"{module} failed against {server.kind.value}")
-        before, running = cpu_s(members), pids(members)
+        before, pids_before = cpu_s(members), pids(members)
         client.stdin.write("\n")
         client.stdin.flush()
-        answer = client.stdout.readline()
+        output = client.stdout.readline()
         cpu = cpu_s(members) - before
-    if client.returncode or not answer:
+    if client.returncode or not output:
         raise SystemExit(f"{module} failed against {server.kind.value}:\n{server.log_tail(5)}")
-    if pids(members) != running:
+    if pids(members) != pids_before:
         raise SystemExit(f"{server.kind.value} restarted processes under load:\n{server.log_tail(5)}")
-    return json.loads(answer), cpu
+    return json.loads(output), cpu
 
 
-def own_load(asked: Sequence[Server], load: Load, members: Sequence[Server] = (), token: str = "") -> Measured:
-    """One round with the built-in generator, spread evenly over the servers `asked`."""
+def run_builtin_load(
+    targets: Sequence[Server], load: Load, members: Sequence[Server] = (), token: str = ""
+) -> Measured:
+    """One round with the built-in generator, spread evenly over the servers `targets`."""
     arguments = [load.path, "--message", load.message.hex(), "--requests", str(load.requests)]
     arguments += ["--connections", str(load.connections), "--streams", str(load.streams)]
     arguments += ["--warm-up", str(max(10, load.requests // 20)), "--token", token]
-    measured, cpu = run_client(asked, "loadtest.generators.generator", *arguments, members=members)
-    return figures(load, measured["seconds"], cpu)
+    measured, cpu = run_client(targets, "loadtest.generators.generator", *arguments, members=members)
+    return load_metrics(load, measured["seconds"], cpu)
 
 
-def figures(load: Load, seconds: float, cpu_s: float) -> Measured:
+def load_metrics(load: Load, seconds: float, cpu_s: float) -> Measured:
     """The results of one round, assuming that every stream always has a request in flight."""
     requests = load.requests
     return {
@@ -109,9 +111,9 @@ def figures(load: Load, seconds: float, cpu_s: float) -> Measured:
     }
 
 
-def h2load(asked: Sequence[Server], load: Load) -> Measured:
+def h2load(targets: Sequence[Server], load: Load) -> Measured:
     """One round with h2load against one server. Responses are checked by count and payload size."""
-    (server,) = asked
+    (server,) = targets
     with tempfile.NamedTemporaryFile() as body:
         body.write(grpc_message(load.message))
         body.flush()
@@ -133,7 +135,7 @@ def h2load(asked: Sequence[Server], load: Load) -> Measured:
     if not (succeeded and data and elapsed) or int(succeeded[1]) != load.requests or int(data[1]) < 10 * load.requests:
         raise SystemExit(f"h2load against {server.kind.value}: some requests did not succeed\n{out}")
     seconds = float(elapsed[1]) * {"us": 1e-6, "ms": 1e-3, "s": 1.0}[elapsed[2]]
-    return figures(load, seconds, cpu)
+    return load_metrics(load, seconds, cpu)
 
 
 def fill(server: Server, keys: int) -> None:
@@ -142,7 +144,7 @@ def fill(server: Server, keys: int) -> None:
     run_client([server], "loadtest.generators.generator", *arguments)
 
 
-def fan_out(server: Server, connections: int, watchers: int, puts: int) -> Measured:
+def measure_fan_out(server: Server, connections: int, watchers: int, puts: int) -> Measured:
     arguments = ["--connections", str(connections), "--watchers", str(watchers), "--puts", str(puts)]
     measured, cpu = run_client([server], "loadtest.generators.fan_out", *arguments)
     return {"server CPU": cpu / measured["deliveries"] * 1e6}

@@ -10,7 +10,7 @@ from loadtest.harness.footprint import footprint
 from loadtest.harness.launcher import Kind
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
 from loadtest.suite.loads import Measured
-from loadtest.suite.report import number
+from loadtest.suite.report import format_number
 
 USER = "apiserver"
 SYNC_DELAY_S = 0.002
@@ -59,17 +59,17 @@ class ProductionBench(NamedTuple):
                 stack.enter_context(disposable_cluster(kind, MEMBER_FLAGS, sync_delay_s=delay_s)) for kind in Kind
             ]
             if case == "production-fan-out":
-                both = {cluster.kind: self._fan_out(cluster) for cluster in clusters}
-                _show("fan-out", both)
-                return both
+                by_kind = {cluster.kind: self._fan_out(cluster) for cluster in clusters}
+                _print_comparison("fan-out", by_kind)
+                return by_kind
             return self._steps(clusters, auth=case == "production-auth")
 
     def _steps(self, clusters: list[SecureCluster], *, auth: bool) -> Round:
         results: Round = {kind: {} for kind in Kind}
 
-        def record(step: str, both: Round) -> None:
-            _show(step, both)
-            for kind, measured in both.items():
+        def record(step: str, by_kind: Round) -> None:
+            _print_comparison(step, by_kind)
+            for kind, measured in by_kind.items():
                 results[kind] |= {f"{step} {name}": value for name, value in measured.items()}
 
         if auth:
@@ -101,15 +101,16 @@ class ProductionBench(NamedTuple):
         return max(1, round(calls * self.scale))
 
 
-def _show(step: str, both: Mapping[Kind, Measured]) -> None:
+def _print_comparison(step: str, by_kind: Mapping[Kind, Measured]) -> None:
     """Prints kvorum/etcd=ratio for each figure, and kvorum's CPU by process role."""
-    ours, etcd = both[Kind.KVORUM], both[Kind.REFERENCE]
+    kvorum, etcd = by_kind[Kind.KVORUM], by_kind[Kind.ETCD]
     cells = [
-        f"{name} {number(ours[name])}/{number(value)}" + (f"={ours[name] / value:.2f}" if value else "")
+        f"{name} {format_number(kvorum[name])}/{format_number(value)}"
+        + (f"={kvorum[name] / value:.2f}" if value else "")
         for name, value in etcd.items()
     ]
     print(f"  {step:10}", "  ".join(cells), file=sys.stderr)
-    shares = {name.removeprefix("CPU of "): ours[name] / ours["CPU"] for name in ours if name not in etcd}
+    shares = {name.removeprefix("CPU of "): kvorum[name] / kvorum["CPU"] for name in kvorum if name not in etcd}
     if shares:
         print(
             " " * 12, ", ".join(f"{role} {part:.0%}" for role, part in shares.items() if part >= 0.01), file=sys.stderr

@@ -9,9 +9,9 @@ from typing import Final
 from loadtest.harness import processes
 from loadtest.harness.launcher import Kind, Server, running
 from loadtest.harness.proxies import running_proxy
-from loadtest.suite.loads import LOADS, MIB, Load, Measured, Sizes, fan_out, own_load
+from loadtest.suite.loads import LOADS, MIB, Load, Measured, Sizes, measure_fan_out, run_builtin_load
 
-LOADS_THROUGH: Mapping[str, Load] = {
+CASE_LOADS: Mapping[str, Load] = {
     "proxy-put": LOADS["put"],
     "proxy-get": LOADS["get"],
     "proxy-cached-get": LOADS["serializable-get"],
@@ -44,7 +44,7 @@ class ProxyBench:
     def prepare(self, cases: Sequence[str]) -> None:
         """Writes the keys that the cases read."""
         for proxy in self._proxies.values():
-            own_load([proxy], LOADS["put"]._replace(requests=200))
+            run_builtin_load([proxy], LOADS["put"]._replace(requests=200))
 
     def measure(self, case: str, kind: Kind) -> Measured:
         """One round of one case through one proxy; only the proxy's CPU is counted."""
@@ -53,21 +53,21 @@ class ProxyBench:
             return {"memory (PSS)": processes.pss_bytes(proxy.pid) / MIB}
         if case in FAN_OUTS:
             connections, watchers = FAN_OUTS[case]
-            return fan_out(proxy, min(connections, sizes.connections_fan_out), watchers, sizes.puts_fan_out)
+            return measure_fan_out(proxy, min(connections, sizes.connections_fan_out), watchers, sizes.puts_fan_out)
         if case in WATCHERS:
-            connections, watchers, puts = shape(WATCHERS[case], sizes.share)
+            connections, watchers, puts = split_watchers(WATCHERS[case], sizes.share)
             return {
-                f"{place} CPU": _cost(server, connections, watchers, puts)
-                for place, server in (("member", self._members[kind]), ("proxy", proxy))
+                f"{component} CPU": _cpu_per_delivery(server, connections, watchers, puts)
+                for component, server in (("member", self._members[kind]), ("proxy", proxy))
             }
-        load = LOADS_THROUGH[case]
-        return own_load([proxy], load._replace(requests=max(20, int(load.requests * sizes.share))))
+        load = CASE_LOADS[case]
+        return run_builtin_load([proxy], load._replace(requests=max(20, int(load.requests * sizes.share))))
 
 
-def _cost(server: Server, connections: int, watchers: int, puts: int) -> float:
+def _cpu_per_delivery(server: Server, connections: int, watchers: int, puts: int) -> float:
     """NaN if etcd's proxy closes a stream, as it does when a response is not consumed within 50 ms (PX15)."""
     try:
-        return fan_out(server, connections, watchers, puts)["server CPU"]
+        return measure_fan_out(server, connections, watchers, puts)["server CPU"]
     except SystemExit as error:
         if server.kind is Kind.KVORUM:
             raise
@@ -75,14 +75,14 @@ def _cost(server: Server, connections: int, watchers: int, puts: int) -> float:
         return math.nan
 
 
-def shape(watchers: int, share: float) -> tuple[int, int, int]:
+def split_watchers(watchers: int, share: float) -> tuple[int, int, int]:
     """Splits `watchers` into (connections, watchers on each, puts), with at most 100 streams and similar total work."""
     connections = max(1, min(STREAMS, watchers // 10))
     return connections, watchers // connections, max(2, min(200, int(DELIVERIES * share) // watchers))
 
 
 @contextlib.contextmanager
-def of_proxies(sizes: Sizes) -> Iterator[ProxyBench]:
+def proxy_bench(sizes: Sizes) -> Iterator[ProxyBench]:
     with contextlib.ExitStack() as stack:
         members = {kind: stack.enter_context(running(kind)) for kind in Kind}
         proxies = {kind: stack.enter_context(running_proxy(kind, [members[kind].address])) for kind in Kind}

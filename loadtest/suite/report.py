@@ -9,44 +9,44 @@ from typing import Any
 from loadtest.suite.targets import Against, Result
 
 
-def number(value: float) -> str:
+def format_number(value: float) -> str:
     """Three significant digits or whole."""
     if math.isnan(value):
         return "-"
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
-def bound(result: Result, value: float | None) -> str:
+def format_bound(result: Result, value: float | None) -> str:
     """A target or goal as text, such as `>= 1.3x`."""
     if value is None:
         return "-"
-    sign = ">=" if result.figure.higher else "<="
-    return f"{sign} {number(value)}{'x' if result.figure.against is Against.RATIO else ''}"
+    sign = ">=" if result.metric.higher else "<="
+    return f"{sign} {format_number(value)}{'x' if result.metric.against is Against.RATIO else ''}"
 
 
-def table(results: Sequence[Result]) -> str:
+def format_table(results: Sequence[Result]) -> str:
     """One line per figure."""
     rows = [("case", "figure", "unit", "kvorum", "reference", "ratio", "target", "goal", "met")]
     for result in results:
-        figure = result.figure
+        metric = result.metric
         rows.append(
             (
-                figure.case,
-                figure.name,
-                figure.unit,
-                number(result.ours),
-                number(result.reference),
+                metric.case,
+                metric.name,
+                metric.unit,
+                format_number(result.kvorum),
+                format_number(result.etcd),
                 "-" if math.isnan(result.ratio) else f"{result.ratio:.2f}x",
-                bound(result, figure.target),
-                bound(result, figure.goal),
+                format_bound(result, metric.target),
+                format_bound(result, metric.goal),
                 result.verdict,
             )
         )
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-    right = {3, 4, 5}
+    right_aligned = {3, 4, 5}
     lines = [
         "  ".join(
-            cell.rjust(width) if column in right else cell.ljust(width)
+            cell.rjust(width) if column in right_aligned else cell.ljust(width)
             for column, (cell, width) in enumerate(zip(row, widths, strict=True))
         ).rstrip()
         for row in rows
@@ -54,23 +54,23 @@ def table(results: Sequence[Result]) -> str:
     return "\n".join([lines[0], "-" * len(lines[0]), *lines[1:]])
 
 
-def write_json(results: Sequence[Result], facts: dict[str, object], path: Path) -> None:
-    """All figures, and `facts` about the run."""
-    figures = [
+def write_json(results: Sequence[Result], metadata: dict[str, object], path: Path) -> None:
+    """All figures, and `metadata` about the run."""
+    metrics = [
         {
-            **result.figure._asdict(),
-            "against": result.figure.against.value,
-            "kvorum": result.ours,
-            "reference": None if math.isnan(result.reference) else result.reference,
+            **result.metric._asdict(),
+            "against": result.metric.against.value,
+            "kvorum": result.kvorum,
+            "reference": None if math.isnan(result.etcd) else result.etcd,
             "ratio": None if math.isnan(result.ratio) else result.ratio,
             "verdict": result.verdict,
         }
         for result in results
     ]
-    save({"run": facts, "figures": figures}, path)
+    save_json({"run": metadata, "figures": metrics}, path)
 
 
-def save(document: object, path: Path) -> None:
+def save_json(document: object, path: Path) -> None:
     """Replaces a JSON file atomically, so that an interrupted run keeps its earlier results."""
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_suffix(".tmp")
@@ -90,18 +90,20 @@ def _pyplot() -> Any:
 def plot(results: Sequence[Result], path: Path) -> None:
     """A bar per figure: kvorum / reference on a logarithmic axis, coloured by the verdict, with target and goal."""
     pyplot = _pyplot()
-    shown = [result for result in results if not math.isnan(result.ratio) and result.ratio > 0]
+    plotted = [result for result in results if not math.isnan(result.ratio) and result.ratio > 0]
     colours = {"goal": "#2a9d4a", "target": "#8bc34a", "MISSED": "#d1495b", "-": "#9e9e9e"}
-    figure, axes = pyplot.subplots(figsize=(11, 1.2 + 0.42 * max(1, len(shown))))
-    for line, result in enumerate(shown):
+    figure, axes = pyplot.subplots(figsize=(11, 1.2 + 0.42 * max(1, len(plotted))))
+    for line, result in enumerate(plotted):
         axes.barh(line, result.ratio - 1, left=1, color=colours[result.verdict], height=0.62)
-        if result.figure.against is Against.RATIO:
-            for value, mark in ((result.figure.target, "|"), (result.figure.goal, "D")):
+        if result.metric.against is Against.RATIO:
+            for value, mark in ((result.metric.target, "|"), (result.metric.goal, "D")):
                 if value is not None:
                     axes.plot(value, line, mark, color="black", markersize=5)
-        text = f"{number(result.ours)} / {number(result.reference)} {result.figure.unit}"
+        text = f"{format_number(result.kvorum)} / {format_number(result.etcd)} {result.metric.unit}"
         axes.annotate(text, (1.01, line), xycoords=("axes fraction", "data"), va="center", fontsize=8)
-    axes.set_yticks(range(len(shown)), [f"{result.figure.case}: {result.figure.name}" for result in shown], fontsize=9)
+    axes.set_yticks(
+        range(len(plotted)), [f"{result.metric.case}: {result.metric.name}" for result in plotted], fontsize=9
+    )
     axes.invert_yaxis()
     axes.set_xscale("log")
     axes.margins(x=0.05, y=0.02)
@@ -119,11 +121,11 @@ def plot_watchers(results: Sequence[Result], path: Path) -> None:
     """
     lines: dict[str, list[tuple[int, float]]] = {}
     for result in results:
-        group, _, number = result.figure.case.partition("-")
+        group, _, count = result.metric.case.partition("-")
         if group == "watchers":
-            place = result.figure.name.removesuffix(" CPU")
-            lines.setdefault(f"kvorum {place}", []).append((int(number), result.ours))
-            lines.setdefault(f"reference {place}", []).append((int(number), result.reference))
+            component = result.metric.name.removesuffix(" CPU")
+            lines.setdefault(f"kvorum {component}", []).append((int(count), result.kvorum))
+            lines.setdefault(f"reference {component}", []).append((int(count), result.etcd))
     if max(map(len, lines.values()), default=0) < 2:
         return
     pyplot = _pyplot()

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
 
-from loadtest.harness.launcher import Kind, Server, reference_tool, running, server_environment
+from loadtest.harness.launcher import Kind, Server, etcd_tool, running, server_environment
 from loadtest.suite.loads import Measured, Sizes
 
 CALLS = 40
@@ -20,9 +20,9 @@ CASES = {"tool-put": (["put", "key", VALUE], "OK\n"), "tool-get": (["get", "key"
 """Each case's arguments and expected output."""
 
 
-def tool(kind: Kind) -> Path:
+def ctl_path(kind: Kind) -> Path:
     """The installed executable."""
-    return Path(sys.executable).with_name("kvorumctl") if kind is Kind.KVORUM else reference_tool("etcdctl")
+    return Path(sys.executable).with_name("kvorumctl") if kind is Kind.KVORUM else etcd_tool("etcdctl")
 
 
 class ToolBench:
@@ -38,18 +38,18 @@ class ToolBench:
 
     def measure(self, case: str, kind: Kind) -> Measured:
         """One round of one tool: the medians of its calls, in milliseconds."""
-        arguments, answer = CASES[case]
-        command = [str(tool(kind)), f"--endpoints={self._server.address}", *arguments]
-        settings = ("KVORUMCTL_", "ETCDCTL_")
-        environment = {name: value for name, value in server_environment().items() if not name.startswith(settings)}
+        arguments, expected_output = CASES[case]
+        command = [str(ctl_path(kind)), f"--endpoints={self._server.address}", *arguments]
+        prefixes = ("KVORUMCTL_", "ETCDCTL_")
+        environment = {name: value for name, value in server_environment().items() if not name.startswith(prefixes)}
         calls = []
         for _ in range(self._calls):
-            before, began = _children_cpu_s(), time.perf_counter()
-            done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
-            calls.append((_children_cpu_s() - before, time.perf_counter() - began))
-            if done.stdout != answer:
-                raise SystemExit(f"{' '.join(command)} printed {done.stdout!r} {done.stderr!r}")
-        cpu_s, time_s = (median(figures) for figures in zip(*calls, strict=True))
+            before, started = _children_cpu_s(), time.perf_counter()
+            result = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
+            calls.append((_children_cpu_s() - before, time.perf_counter() - started))
+            if result.stdout != expected_output:
+                raise SystemExit(f"{' '.join(command)} printed {result.stdout!r} {result.stderr!r}")
+        cpu_s, time_s = (median(samples) for samples in zip(*calls, strict=True))
         return {"CPU": cpu_s * 1e3, "time": time_s * 1e3}
 
 
@@ -60,6 +60,6 @@ def _children_cpu_s() -> float:
 
 
 @contextlib.contextmanager
-def of_tools(sizes: Sizes) -> Iterator[ToolBench]:
+def tool_bench(sizes: Sizes) -> Iterator[ToolBench]:
     with running(Kind.KVORUM) as server:
         yield ToolBench(sizes, server)

@@ -25,7 +25,7 @@ from locust.stats import RequestStats
 
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, DeleteRangeResponse
 from kvorum.ranges import end_of_prefix
-from loadtest.checks import Expectation, Fault, FaultKind, RevisionFloor
+from loadtest.checks import Expectation, RevisionFloor, Violation, ViolationKind
 
 SETTLE_S = 30.0
 """After the load stops: how long to wait without progress for outstanding events and responses."""
@@ -130,7 +130,7 @@ class Run:
             context={},
         )
 
-    def report(self, name: str, faults: Iterable[Fault]) -> None:
+    def report(self, name: str, faults: Iterable[Violation]) -> None:
         """Reports a check's violations as failures."""
         for fault in faults:
             self._faults += 1
@@ -156,8 +156,8 @@ class Run:
         self.stopped.set()
         self._wait(lambda: self.in_flight == 0, SETTLE_S)
         if self.in_flight:
-            self.report("calls", [Fault(FaultKind.UNANSWERED, "")] * self.in_flight)
-        self._wait(lambda: all(one.complete for one in self._expectations), SETTLE_S)
+            self.report("calls", [Violation(ViolationKind.NO_RESPONSE, "")] * self.in_flight)
+        self._wait(lambda: all(one.is_complete for one in self._expectations), SETTLE_S)
         for expectation, name in self._expectations.items():
             self.report(name, expectation.finish())
         self._close()

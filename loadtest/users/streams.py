@@ -163,7 +163,7 @@ class WatchStream(_Stream[WatchRequest, WatchResponse]):
                 self.run.done("grpc", "Watch progress", time.perf_counter() - self._progress_asked)
                 self._progress_asked = None
             for each in self._watches.values():
-                self.run.report(each.name, each.check.take(reply))
+                self.run.report(each.name, each.check.check_response(reply))
         elif (watch := self._watches.get(reply.watch_id)) is None:
             self.run.failed("stream", self.name, 0.0, FaultError("a response for an unknown watch"))
         elif reply.canceled:
@@ -194,7 +194,7 @@ class WatchStream(_Stream[WatchRequest, WatchResponse]):
 
     def _events(self, watch: Watch, reply: WatchResponse) -> None:
         now_ns = time.time_ns()
-        self.run.report(watch.name, watch.check.take(reply))
+        self.run.report(watch.name, watch.check.check_response(reply))
         for event in reply.events:
             if event.type == Event.PUT:
                 self.run.done("event", watch.name, (now_ns - stamp_ns(event.kv.value)) / 1e9, len(event.kv.value))
@@ -212,14 +212,14 @@ class KeepAliveStream(_Stream[LeaseKeepAliveRequest, LeaseKeepAliveResponse]):
         run.expect(self.name, check)
 
     def ask(self, lease_id: int) -> None:
-        self._check.asked(lease_id, time.perf_counter())
+        self._check.on_keep_alive_sent(lease_id, time.perf_counter())
         self.send(LeaseKeepAliveRequest(ID=lease_id))
 
     def on_open(self) -> None:
-        self._check.broken()
+        self._check.on_stream_broken()
 
     def on_reply(self, reply: LeaseKeepAliveResponse) -> None:
-        asked, faults = self._check.answered(reply.ID, reply.TTL, self._granted_ttl_s)
+        asked, faults = self._check.on_keep_alive_response(reply.ID, reply.TTL, self._granted_ttl_s)
         self.run.report(self.name, faults)
         if asked is not None:
             self.run.done("grpc", self.name, time.perf_counter() - asked)

@@ -24,88 +24,87 @@ from typing import Final, NamedTuple
 from kvorum import TLS, Client, EtcdError
 from kvorum.client.values import Member
 
-PATIENCE_S: Final = 3.0
+MEMBER_LIST_TIMEOUT_S: Final = 3.0
 """The timeout for fetching the member list from the other pods."""
 
-ANSWERED: Final = "etcdserver: "
+SERVER_ERROR_PREFIX: Final = "etcdserver: "
 """The prefix of a member's errors. Even a rejection or "no leader" proves that a cluster exists."""
 
-AGAIN_S: Final = 2.0
-CHANGE_S: Final = 60.0
+RETRY_INTERVAL_S: Final = 2.0
+CHANGE_TIMEOUT_S: Final = 60.0
 """How long a membership change is retried: the cluster must first be healthy for several seconds."""
 
 
 class Pods(NamedTuple):
     """All pods of the StatefulSet, and this pod's name. URLs are keyed by pod."""
 
-    own: str
+    own_name: str
     peer_urls: Mapping[str, str]
     client_urls: Mapping[str, str]
 
 
-class Start(NamedTuple):
+class InitialCluster(NamedTuple):
     """The member's initial cluster configuration."""
 
     state: str
     cluster: str
 
 
-def founding(pods: Pods) -> Start:
-    """The configuration that bootstraps a cluster of all pods."""
-    return Start("new", ",".join(f"{pod}={url}" for pod, url in pods.peer_urls.items()))
+def bootstrap_config(pods: Pods) -> InitialCluster:
+    return InitialCluster("new", ",".join(f"{pod}={url}" for pod, url in pods.peer_urls.items()))
 
 
-def joining(pods: Pods, members: Sequence[Member]) -> Start:
+def join_config(pods: Pods, members: Sequence[Member]) -> InitialCluster:
     """The configuration for joining `members`. Their names (pod names or ids) matter only for this start."""
     names = {url: pod for pod, url in pods.peer_urls.items()}
     listed = [(names.get(url, f"{member.id:x}"), url) for member in members for url in member.peer_urls]
-    return Start("existing", ",".join(f"{name}={url}" for name, url in listed))
+    return InitialCluster("existing", ",".join(f"{name}={url}" for name, url in listed))
 
 
-def take_place(pods: Pods, client: Client) -> Start:
+def register_member(pods: Pods, client: Client) -> InitialCluster:
     """Registers this pod as a member of the running cluster. Raises EtcdError."""
-    url = pods.peer_urls[pods.own]
+    url = pods.peer_urls[pods.own_name]
     members = client.members()
-    own = next((member for member in members if url in member.peer_urls), None)
-    if own is not None and own.client_urls:  # the member has run before, and has lost its data
-        print(f"{pods.own} has lost its data: replacing member {own.id:x}", file=sys.stderr, flush=True)
-        client.remove_member(own.id)
-        own = None
-    if own is None:
+    own_member = next((member for member in members if url in member.peer_urls), None)
+    if own_member is not None and own_member.client_urls:  # the member has run before, and has lost its data
+        print(f"{pods.own_name} has lost its data: replacing member {own_member.id:x}", file=sys.stderr, flush=True)
+        client.remove_member(own_member.id)
+        own_member = None
+    if own_member is None:
         client.add_member(url)
-    return joining(pods, client.members())
+    return join_config(pods, client.members())
 
 
-def decide(
-    pods: Pods, may_found: bool, connect: Callable[[Sequence[str]], Client], pause: Callable[[float], None]
-) -> Start:
+def choose_initial_cluster(
+    pods: Pods, may_bootstrap: bool, connect: Callable[[Sequence[str]], Client], sleep: Callable[[float], None]
+) -> InitialCluster:
     """Chooses how a pod without data starts, waiting for peers if necessary. Raises EtcdError if they reject it."""
-    others = [url for pod, url in pods.client_urls.items() if pod != pods.own]
-    if not others:
-        return founding(pods)
-    refusals = 0
+    peer_endpoints = [url for pod, url in pods.client_urls.items() if pod != pods.own_name]
+    if not peer_endpoints:
+        return bootstrap_config(pods)
+    rejections = 0
     while True:
-        with connect(others) as client:
+        with connect(peer_endpoints) as client:
             try:
-                client.members(timeout=PATIENCE_S)
+                client.members(timeout=MEMBER_LIST_TIMEOUT_S)
             except EtcdError as error:
-                may_found = may_found and not error.message.startswith(ANSWERED)
-                if may_found:
-                    return founding(pods)
+                may_bootstrap = may_bootstrap and not error.message.startswith(SERVER_ERROR_PREFIX)
+                if may_bootstrap:
+                    return bootstrap_config(pods)
                 print(
-                    f"{pods.own} is waiting for peers, since bootstrap is disabled: {error}",
+                    f"{pods.own_name} is waiting for peers, since bootstrap is disabled: {error}",
                     file=sys.stderr,
                     flush=True,
                 )
             else:
                 try:
-                    return take_place(pods, client)
+                    return register_member(pods, client)
                 except EtcdError as error:
-                    refusals += 1
-                    if refusals > CHANGE_S / AGAIN_S:
+                    rejections += 1
+                    if rejections > CHANGE_TIMEOUT_S / RETRY_INTERVAL_S:
                         raise
-                    print(f"{pods.own} cannot join yet: {error}", file=sys.stderr, flush=True)
-        pause(AGAIN_S)
+                    print(f"{pods.own_name} cannot join yet: {error}", file=sys.stderr, flush=True)
+        sleep(RETRY_INTERVAL_S)
 
 
 def _connect(tls: TLS | None, urls: Sequence[str]) -> Client:
@@ -135,7 +134,7 @@ def main() -> None:
 
     stem, _, number = args.pod.rpartition("-")
     size = max(args.size, int(number) + 1)
-    hosts = {f"{stem}-{at}": args.host.format(pod=f"{stem}-{at}", number=at) for at in range(size)}
+    hosts = {f"{stem}-{ordinal}": args.host.format(pod=f"{stem}-{ordinal}", number=ordinal) for ordinal in range(size)}
     scheme = "https" if args.tls else "http"
     pods = Pods(
         args.pod,
@@ -159,7 +158,7 @@ def main() -> None:
             ]
     if not (args.data_dir / "member" / "identity").exists():
         try:
-            start = decide(pods, args.founds, partial(_connect, tls), time.sleep)
+            start = choose_initial_cluster(pods, args.founds, partial(_connect, tls), time.sleep)
         except EtcdError as error:
             sys.exit(f"{args.pod} failed to join the cluster: {error}")
         flags += [f"--initial-cluster-state={start.state}", f"--initial-cluster={start.cluster}"]

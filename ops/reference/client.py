@@ -67,10 +67,10 @@ def blocks() -> Iterator[str]:
         yield f"## {title}"
         for path in paths:
             yield f"### {path}"
-            yield from _export(path, exported[path])
+            yield from _render_export(path, exported[path])
     yield "## Type aliases"
     yield "These names appear in signatures but are not exported. The alias `Timeout` is unrelated to the exception."
-    yield "\n".join(_item(_definitions(_source(module), module)[name]) for name, module in _ALIASES.items())
+    yield "\n".join(_render_item(_definitions(_source(module), module)[name]) for name, module in _ALIASES.items())
 
 
 def _section(path: str, value: object) -> str:
@@ -83,17 +83,17 @@ def _section(path: str, value: object) -> str:
     return "Blocking API" if ".blocking." in getattr(value, "__module__", "") else "Operations and values"
 
 
-def _export(path: str, value: object) -> Iterator[str]:
+def _render_export(path: str, value: object) -> Iterator[str]:
     if isinstance(value, type):
-        yield from _class(value)
+        yield from _render_class(value)
     else:
         package, _, name = path.rpartition(".")
         module = getattr(value, "__module__", package)
         definition = _definitions(_source(module), module)[name]
-        yield from _described(definition) if definition.is_function else [_item(definition)]
+        yield from _render_definition(definition) if definition.is_function else [_render_item(definition)]
 
 
-def _class(cls: type) -> Iterator[str]:
+def _render_class(cls: type) -> Iterator[str]:
     """A class with its inherited members. An exception only names its bases, whose members it would repeat."""
     is_exception = issubclass(cls, Exception)
     members: dict[str, Definition] = {}
@@ -110,23 +110,23 @@ def _class(cls: type) -> Iterator[str]:
     # A class that takes the client's internals is created by a client method, never by the user.
     if (init := members.get("__init__")) and not re.search(r"\b(core|runner|inner):", init.signature):
         signature = init.signature.replace("def __init__", cls.__name__).removesuffix(" -> None")
-        yield from _described(init._replace(signature=signature))
+        yield from _render_definition(init._replace(signature=signature))
     if is_dataclass(cls):
         arguments = (f"{field.name}=..." if field.kw_only else field.name for field in fields(cls))
         yield f"`{cls.__name__}({', '.join(arguments)})` takes these fields:"
     public = {name: member for name, member in members.items() if not name.startswith("_")}
-    yield "\n".join(_item(member) for member in public.values() if not member.is_function)
+    yield "\n".join(_render_item(member) for member in public.values() if not member.is_function)
     for name, member in sorted(public.items()):
         if member.is_function:
             yield f"#### {cls.__name__}.{name}"
-            yield from _described(member)
+            yield from _render_definition(member)
 
 
-def _described(definition: Definition) -> tuple[str, str]:
+def _render_definition(definition: Definition) -> tuple[str, str]:
     return f"```python\n{definition.signature}\n```", paragraphs(definition.doc)
 
 
-def _item(definition: Definition) -> str:
+def _render_item(definition: Definition) -> str:
     return f"- `{definition.signature}`" + (f": {prose(definition.doc)}" if definition.doc else "")
 
 
@@ -143,19 +143,19 @@ def _class_source(cls: type) -> ast.ClassDef:
 
 def _definitions(body: Sequence[ast.stmt], module: str) -> dict[str, Definition]:
     """The definitions in a module or class body, including the attributes that `__init__` sets."""
-    found = dict(_assignments(body, module, ""))
+    definitions = dict(_assignments(body, module, ""))
     for node in body:
         if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             continue
         doc = ast.get_docstring(node) or ""
         if node.returns and any(ast.unparse(decorator).endswith("property") for decorator in node.decorator_list):
-            found[node.name] = Definition(f"{node.name}: {ast.unparse(node.returns)}", doc)
+            definitions[node.name] = Definition(f"{node.name}: {ast.unparse(node.returns)}", doc)
         else:
-            found.setdefault(node.name, Definition(_signature(node, module), doc, is_function=True))
+            definitions.setdefault(node.name, Definition(_signature(node, module), doc, is_function=True))
         if node.name == "__init__":
             for name, attribute in _assignments(node.body, module, "self."):
-                found.setdefault(name, attribute)
-    return found
+                definitions.setdefault(name, attribute)
+    return definitions
 
 
 def _assignments(body: Sequence[ast.stmt], module: str, prefix: str) -> Iterator[tuple[str, Definition]]:

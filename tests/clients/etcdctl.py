@@ -10,7 +10,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple, Self
 
-from loadtest.harness.launcher import Server, reference_tool, server_environment, wait_until
+from loadtest.harness.launcher import Server, etcd_tool, server_environment, wait_until
 
 TIMEOUT_S = 30.0
 
@@ -30,7 +30,7 @@ def environment() -> dict[str, str]:
 
 
 def command(server: Server, arguments: Sequence[str], program: Sequence[str] = ()) -> list[str]:
-    return [*(program or [str(reference_tool("etcdctl"))]), f"--endpoints={server.address}", *arguments]
+    return [*(program or [str(etcd_tool("etcdctl"))]), f"--endpoints={server.address}", *arguments]
 
 
 def run(

@@ -94,7 +94,7 @@ class Patroni:
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # PostgreSQL is not running
                 postmaster = int((self._data / "postmaster.pid").read_text().split()[0])  # in a session of its own
                 os.kill(abs(postmaster), signal.SIGQUIT)
-                wait_until(lambda: not processes.alive(abs(postmaster)), "PostgreSQL to exit")
+                wait_until(lambda: not processes.is_alive(abs(postmaster)), "PostgreSQL to exit")
 
     def close(self):
         self.kill()

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from kvorum.pb.rpc_pb2 import LeaseTimeToLiveRequest, PutResponse, RangeRequest, RangeResponse
-from loadtest.harness.launcher import Server, reference_tool, wait_until
+from loadtest.harness.launcher import Server, etcd_tool, wait_until
 from tests.calls import Api
 from tests.clients.etcdctl import Running, comparable, run
 from tests.servers import start_kvorum, start_reference
@@ -326,13 +326,13 @@ def test_snapshot_save_and_what_etcdutl_reads_in_it(two: Two, tmp_path: Path) ->
         assert run(server, "snapshot", "save", str(file)).status == 0
         status = json.loads(
             subprocess.run(
-                [reference_tool("etcdutl"), "snapshot", "status", file, "-w", "json"], capture_output=True, check=True
+                [etcd_tool("etcdutl"), "snapshot", "status", file, "-w", "json"], capture_output=True, check=True
             ).stdout
         )
         assert status["revision"] == now(server)
         assert status["totalKey"] >= keys
         restored = tmp_path / f"{side}.restored"
-        restore = [str(reference_tool("etcdutl")), "snapshot", "restore", str(file), "--data-dir", str(restored)]
+        restore = [str(etcd_tool("etcdutl")), "snapshot", "restore", str(file), "--data-dir", str(restored)]
         assert subprocess.run(restore, capture_output=True, check=False).returncode == 0
         assert (restored / "member" / "snap" / "db").stat().st_size > 0
 

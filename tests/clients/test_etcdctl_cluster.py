@@ -73,7 +73,7 @@ class Side:
 
         def answered() -> bool:
             said.append(run(self.server, *line.split()))
-            dropped = self.cluster.kind is Kind.REFERENCE and "deadline exceeded" in said[-1].error
+            dropped = self.cluster.kind is Kind.ETCD and "deadline exceeded" in said[-1].error
             return not dropped and errors.UNHEALTHY.message not in said[-1].error
 
         wait_until(answered, f"the cluster to be healthy for {line}", HEALTHY_S)

@@ -33,7 +33,7 @@ def test_grpcio_server_stream(api: Api) -> None:
 
 
 def test_grpcio_server_stream_of_a_range(server: Server, api: Api) -> None:
-    if Kind.REFERENCE in (server.kind, SUBJECT):
+    if Kind.ETCD in (server.kind, SUBJECT):
         pytest.skip("RangeStream is newer than the reference")
     for number in range(100):
         api(PutRequest(key=b"stream/%03d" % number))

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from typing import Final
 
 from loadtest.harness import processes
-from loadtest.harness.cluster import Cluster, RefusedError
+from loadtest.harness.cluster import Cluster, RejectedError
 from loadtest.harness.launcher import Server, wait_until
 from loadtest.harness.peer_links import PeerLinks
 from tests.crash.clients import Lives
@@ -85,7 +85,7 @@ def kill_child(scene: Scene) -> Iterator[str]:
     victim, name = scene.victim()
     with scene.life_ends(victim):
         child = scene.choose.choice(processes.children(victim.pid))
-        role = processes.title(child).split()[-1]
+        role = processes.command_line(child).split()[-1]
         generations = victim.ready_count()
         os.kill(child, signal.SIGKILL)
         yield f"killed the process {role} of {name}"
@@ -103,7 +103,7 @@ def suspend_child(scene: Scene) -> Iterator[str]:
     """For less than the time after which a silent process is ended."""
     victim, name = scene.victim()
     child = scene.choose.choice(processes.children(victim.pid))
-    role = processes.title(child).split()[-1]
+    role = processes.command_line(child).split()[-1]
     os.kill(child, signal.SIGSTOP)
     yield f"suspended the process {role} of {name}"
     os.kill(child, signal.SIGCONT)
@@ -162,7 +162,7 @@ def move_leader(scene: Scene) -> Iterator[str]:
     target = scene.choose.choice([member for member in scene.cluster.members if member is not leader])
     try:
         scene.cluster.move_leader(target, timeout_s=10.0)
-    except (RefusedError, OSError) as error:  # leadership has moved by itself meanwhile
+    except (RejectedError, OSError) as error:  # leadership has moved by itself meanwhile
         yield f"did not move leadership to {target.name}: {error}"
         return
     yield f"moved leadership from {leader.name} to {target.name}"

@@ -80,7 +80,7 @@ class ServerOnDisk(Server):
     def command(self) -> list[str]:
         return self._disk.inside(*super().command())
 
-    def logged(self, text: str) -> int:
+    def log_records(self, text: str) -> int:
         """How many lines of the log have this text."""
         return self.log_path.read_text(errors="replace").count(text)
 

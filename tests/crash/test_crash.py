@@ -55,9 +55,9 @@ def serves(server: Server) -> bool:
 
 def kill_child(server: Server, choose: random.Random) -> str:
     victim = choose.choice(processes.children(server.pid))
-    name = processes.title(victim).split()[-1]  # the last word names the role
+    name = processes.command_line(victim).split()[-1]  # the last word names the role
     os.kill(victim, signal.SIGKILL)
-    wait_until(lambda: not processes.alive(victim), f"{name} to die", RECOVERY_S)
+    wait_until(lambda: not processes.is_alive(victim), f"{name} to die", RECOVERY_S)
     return f"killed {name}"
 
 
@@ -149,7 +149,7 @@ def test_a_stopped_child_is_noticed_and_replaced() -> None:
             if children:  # the reference, in kvorum's place, has none
                 victim = random.Random(SEED).choice(children)
                 os.kill(victim, signal.SIGSTOP)
-                wait_until(lambda: not processes.alive(victim), "the stopped process to be ended", RECOVERY_S)
+                wait_until(lambda: not processes.is_alive(victim), "the stopped process to be ended", RECOVERY_S)
                 wait_until(lambda: serves(server), "service again", RECOVERY_S)
             under_load(clients, random.Random(SEED))
         finally:

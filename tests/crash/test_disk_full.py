@@ -157,7 +157,7 @@ def test_documented_steps_recover_a_disk_that_the_data_filled(tmp_path: Path, si
 def without_spare_segment(tmp_path: Path) -> Iterator[tuple[SmallDisk, ServerOnDisk]]:
     """The WAL has nothing to give up, so a full disk stays full."""
     with on_small_disk(tmp_path, 120 * MIB) as (disk, server):
-        wait_until(lambda: server.logged("WAL housekeeping failed") > 0, "the preallocation to fail")
+        wait_until(lambda: server.log_records("WAL housekeeping failed") > 0, "the preallocation to fail")
         yield disk, server
 
 
@@ -172,7 +172,7 @@ def test_a_database_that_could_not_flush_goes_on_when_there_is_room(without_spar
         with pytest.raises(ApiError, match="No space left on device"):
             api(DefragmentRequest())
         deleted = pool.submit(api, DeleteRangeRequest(key=b"a00"))
-        wait_until(lambda: server.logged("cannot write to the database, trying again") > 0, "a refused write")
+        wait_until(lambda: server.log_records("cannot write to the database, trying again") > 0, "a refused write")
         # Reads go on. If the alarm's entry came first, the deletion is executed after it has found room.
         was_told = deleted.done()
         assert len(keys(api, b"a")) in ((19,) if was_told else (19, 20))
@@ -200,13 +200,13 @@ def test_a_log_without_room_for_a_segment_refuses(tmp_path: Path) -> None:
                 assert status == errors.NO_SPACE
             assert 60 * MIB < logged_bytes < 64 * MIB
             disk.fill()
-            wait_until(lambda: server.logged("raising the NOSPACE alarm") > 1, "the alarm to be proposed twice")
+            wait_until(lambda: server.log_records("raising the NOSPACE alarm") > 1, "the alarm to be proposed twice")
             assert api(RangeRequest(key=b"a")).kvs[0].value == b"1"
             unharmed.check()
             server.kill()
             disk.release()
             server.launch()
-            wait_until(lambda: server.logged("no disk space for the WAL") > 1, "two attempts to serve")
+            wait_until(lambda: server.log_records("no disk space for the WAL") > 1, "two attempts to serve")
             disk.resize(300 * MIB)
             wait_until(server.is_ready, "the member to serve")
         with Api(server.address) as api:
@@ -251,14 +251,14 @@ def test_a_start_on_a_full_disk_waits_for_room(roomy: tuple[SmallDisk, ServerOnD
         server.kill()
         disk.fill()
         server.launch()
-        before = server.logged("cannot open the database, trying again")
+        before = server.log_records("cannot open the database, trying again")
         wait_until(
-            lambda: server.logged("cannot open the database, trying again") >= before + 2, "two attempts to open"
+            lambda: server.log_records("cannot open the database, trying again") >= before + 2, "two attempts to open"
         )
         assert not server.is_ready()
         disk.release()
         wait_until(server.is_ready, "the member to serve")
-        assert server.logged("a member process failed") == 0
+        assert server.log_records("a member process failed") == 0
     with Api(server.address) as api:
         assert len(keys(api, b"a")) == 20
         wait_until(lambda: disarm(api) and not is_refused(api), "writes to be accepted")
@@ -269,7 +269,7 @@ def test_a_member_that_waits_for_room_can_be_stopped(roomy: tuple[SmallDisk, Ser
     server.stop()
     disk.fill()
     server.launch()
-    wait_until(lambda: server.logged("cannot open the database, trying again") > 0, "an attempt to open")
+    wait_until(lambda: server.log_records("cannot open the database, trying again") > 0, "an attempt to open")
     assert server.stop() == -15
 
 

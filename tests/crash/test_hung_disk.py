@@ -8,15 +8,15 @@ from contextlib import closing
 import pytest
 
 from loadtest.harness import processes
-from loadtest.harness.cluster import Cluster, RefusedError, ask
+from loadtest.harness.cluster import Cluster, RejectedError, call_json
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.crash.sync_delay import SyncDelay
 
 
 def accepts_a_put(member: Server) -> bool:
     try:
-        ask(member.address, "/v3/kv/put", {"key": "aw=="}, 0.5)
-    except (OSError, RefusedError):
+        call_json(member.address, "/v3/kv/put", {"key": "aw=="}, 0.5)
+    except (OSError, RejectedError):
         return False
     return True
 
@@ -46,7 +46,7 @@ def test_the_cluster_survives_a_hung_leader_disk(tmp_path, sync_s):
             assert not accepts_a_put(leader)
             wait_until(lambda: accepts_a_put(follower), "a put under another leader")
             print(f"writes resumed after {time.monotonic() - began:.1f} s")
-            wait_until(lambda: bool(leader.logged("WAL disk is stalled")), "the warning")
+            wait_until(lambda: bool(leader.log_records("WAL disk is stalled")), "the warning")
             assert (readyz(leader), readyz(follower)) == (503, 200)
         finally:
             delays[leader].set(0.0)
@@ -63,7 +63,7 @@ def test_a_single_member_is_not_restarted_for_a_hung_disk(tmp_path):
             assert not accepts_a_put(member)
             assert readyz(member) == 503
             wait_until(
-                lambda: len(member.logged("WAL disk is stalled")) >= 3, "a stall beyond the supervisor's timeout"
+                lambda: len(member.log_records("WAL disk is stalled")) >= 3, "a stall beyond the supervisor's timeout"
             )
         finally:
             delay.set(0.0)

@@ -53,7 +53,7 @@ def wal(server: Server) -> list[Path]:
 def refusal(server: Server, *, is_damage: bool = True) -> str:
     """The last error of a member that does not start, with exit status 1. Damage is not retried."""
     server.launch()
-    assert server.wait_ended(30) == 1
+    assert server.wait_exited(30) == 1
     lines = server.log_path.read_text().splitlines()
     retries = 0 if is_damage else 2
     assert sum('"a member process failed; restarting all processes"' in line for line in lines) == retries

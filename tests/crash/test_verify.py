@@ -28,7 +28,7 @@ def test_a_run_without_faults_has_no_problems() -> None:
 
 
 def test_what_is_lost_repeated_or_different_is_found() -> None:
-    with start(Kind.REFERENCE) as server, start(Kind.REFERENCE) as other:
+    with start(Kind.ETCD) as server, start(Kind.ETCD) as other:
         clients, last = seen_by_clients(server.address)
         assert problems(clients, [server], last) == []
 
@@ -59,7 +59,7 @@ def test_what_is_lost_repeated_or_different_is_found() -> None:
 
 
 def test_the_first_write_that_began_after_a_moment() -> None:
-    with start(Kind.REFERENCE) as server:
+    with start(Kind.ETCD) as server:
         clients, _ = seen_by_clients(server.address)
     writes = [one for one in clients.operations if isinstance(one.outcome, PutResponse)]
     middle = writes[len(writes) // 2].began_s

@@ -63,8 +63,8 @@ def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path,
             assert run(CTL, ["endpoint", "health", f"--endpoints={follower.address}"]) == 1
             assert file.name in api.status(rpc.DefragmentRequest()).message
             if suffix == "sst":
-                assert follower.wait_ended() == 1, "RocksDB rejects writes from then on"
-                assert file.name in follower.logged("the member cannot continue")[0]["error"]
+                assert follower.wait_exited() == 1, "RocksDB rejects writes from then on"
+                assert file.name in follower.log_records("the member cannot continue")[0]["error"]
             else:
                 api(rpc.PutRequest(key=b"key"))
             healthy(rpc.PutRequest(key=b"key"))
@@ -82,7 +82,7 @@ def test_a_sticky_write_error_shows_in_health_and_clears(server, io_errors, numb
     io_errors.inject("w", number, ".sst")
     with Api(server.address) as api:
         assert ".sst" in api.status(rpc.DefragmentRequest()).message
-        wait_until(lambda: server.logged("the disk still rejects writes"), "a probe of the disk")
+        wait_until(lambda: server.log_records("the disk still rejects writes"), "a probe of the disk")
         assert [get(server, path)[0] for path in ("/health", "/readyz", "/livez")] == [503, 503, 200]
         assert (hash_kv(server.address), server.ready_count()) == (before, 1)
         io_errors.clear()

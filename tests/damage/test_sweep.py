@@ -25,7 +25,7 @@ from kvorum.utl.files import file_errors
 from kvorum.utl.new_member import NewMember
 from kvorum.utl.restore_store import Source, restore_store
 from kvorum.utl.stopped_member import read_store
-from loadtest.harness.cluster import RefusedError, ask
+from loadtest.harness.cluster import RejectedError, call_json
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.damage.faults import fingerprint, flip
@@ -73,7 +73,7 @@ def v2_routes(address):
             response = v2.call(method, path, params)
         if response.status == 500:
             assert b"timed out" not in response.body, f"{path} hangs"
-            raise RefusedError(500, response.body.decode())
+            raise RejectedError(500, response.body.decode())
         return response.status, response.headers["X-Etcd-Index"], re.sub(rb',"ttl":\d+', b"", response.body)
 
     def watch():
@@ -81,7 +81,7 @@ def v2_routes(address):
         with V2(address) as v2, v2.open("keys", {"waitIndex": 4, "recursive": "true", "stream": "true"}) as stream:
             while not events or events[-1].get("node", {}).get("modifiedIndex", last) < last:
                 if (event := stream.next()) is None or stream.status == 500:
-                    raise RefusedError(500, "the watch has ended")
+                    raise RejectedError(500, "the watch has ended")
                 events.append(event)
         return events
 
@@ -132,7 +132,7 @@ def routes(api, revision):
         "get": lambda: [call(rpc.RangeRequest(key=b"k%04d" % n, revision=n % 2 * 9)) for n in range(0, 2000, 67)],
         "stream": lambda: [kv for part in api.stream(rpc.RangeRequest(**ALL)) for kv in part.range_response.kvs],
         "txn": lambda: call(rpc.TxnRequest(compare=[compare], failure=[{"request_range": ALL}])),
-        "JSON": lambda: ask(api.address, "/v3/kv/range", {"key": "AA==", "range_end": "AA=="}, 30).get("kvs"),
+        "JSON": lambda: call_json(api.address, "/v3/kv/range", {"key": "AA==", "range_end": "AA=="}, 30).get("kvs"),
         "hash": lambda: call(rpc.HashKVRequest()),
         "lease": lambda: sorted(api(rpc.LeaseTimeToLiveRequest(ID=LEASE, keys=True)).keys),
         "roles": lambda: call(rpc.AuthRoleListRequest()),
@@ -235,7 +235,7 @@ def failed_routes(server, original):
             except ApiError as error:
                 assert error.status.code != Code.DEADLINE_EXCEEDED, f"{name} hangs"
                 failed.append(name)
-            except (RefusedError, ConnectionError, IncompleteRead):
+            except (RejectedError, ConnectionError, IncompleteRead):
                 failed.append(name)
             else:
                 assert is_right, f"{name} returned wrong data"
@@ -278,11 +278,11 @@ def test_the_right_data_or_an_explicit_error(number, originals, server, io_error
         try:
             server.start()
         except RuntimeError:
-            assert server.logged('"level":"fatal"')
+            assert server.log_records('"level":"fatal"')
             assert not is_verified
             assert fingerprint(server.data_dir) == before
             return
     if failed := failed_routes(server, original):
         print(f"explicit errors: {failed}")
         assert not is_verified
-        assert server.logged(path.name), "the log names the file"
+        assert server.log_records(path.name), "the log names the file"

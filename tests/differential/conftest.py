@@ -21,10 +21,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         return
     differs = hasattr(metafunc.function, "differs")
     routes: list[tuple[Kind, str]] = []
-    if not (differs and SUBJECT is Kind.REFERENCE):
+    if not (differs and SUBJECT is Kind.ETCD):
         routes.append((Kind.KVORUM, "kvorum_server"))
     if not differs:
-        routes.append((Kind.REFERENCE, "reference_server"))
+        routes.append((Kind.ETCD, "reference_server"))
     if "route" not in metafunc.fixturenames:
         metafunc.parametrize("kind", [pytest.param(kind, id=kind.value, marks=_marks(kind)) for kind, _ in routes])
         return
@@ -38,7 +38,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def _marks(kind: Kind) -> list[pytest.MarkDecorator]:
     """A row's run against etcd checks the row's expectations, and none of kvorum's code."""
-    return [pytest.mark.full] if kind is Kind.REFERENCE else []
+    return [pytest.mark.full] if kind is Kind.ETCD else []
 
 
 @pytest.fixture(scope="package")

@@ -108,7 +108,7 @@ class Members:
     def join(self, via: Server, name: str, directory: Path, *, learner: bool = False) -> tuple[Server, Any]:
         """Adds a member that does not run yet, and what the cluster answered."""
         (directory / name).mkdir()
-        server = Server(SUBJECT if self.kind is Kind.KVORUM else Kind.REFERENCE, directory / name, {}, name)
+        server = Server(SUBJECT if self.kind is Kind.KVORUM else Kind.ETCD, directory / name, {}, name)
         self._stack.callback(server.close)
         url = f"http://{server.peer_address}"
         reply = self.ask_until_healthy(via, MemberAddRequest(peerURLs=[url], isLearner=learner))
@@ -203,7 +203,7 @@ def test_M18_M19_a_removed_leader_answers_and_ends(founded: Callable[[int], Memb
     outcome = members.outcome_when_healthy(leader, MemberRemoveRequest(ID=leader_id))
     if members.kind is Kind.KVORUM or outcome != errors.STOPPED:  # now and then 3.5.1 ends before it answers
         assert list(outcome.members) == left
-    assert leader.wait_ended() == 0
+    assert leader.wait_exited() == 0
     log = leader.log_path.read_text()
     assert "the member has been permanently removed from the cluster" in log
     assert "data-dir used by this member must be removed" in log
@@ -217,11 +217,11 @@ def test_M17_M18_a_removed_follower_ends_and_cannot_come_back(founded: Callable[
     members = founded(3)
     leader, (follower, _) = members.leader_and_followers()
     members.ask_until_healthy(leader, MemberRemoveRequest(ID=members.id_of(follower)))
-    assert follower.wait_ended() == 0
+    assert follower.wait_exited() == 0
     members.api(leader)(PutRequest(key=b"a"))
     left = members.listed(leader)
     follower.launch()
-    assert follower.wait_ended(GROWING_S) == 0
+    assert follower.wait_exited(GROWING_S) == 0
     assert members.listed(leader) == left
 
 

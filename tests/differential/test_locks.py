@@ -142,7 +142,7 @@ def test_LE7_LE15_who_leaves_loses_its_place(api: Side, ask: Ask, way: str) -> N
         leaving.cancel()
     else:
         codes = {Code.DEADLINE_EXCEEDED}
-        if api.kind is Kind.REFERENCE:  # whose own recipe may see the deadline first
+        if api.kind is Kind.ETCD:  # whose own recipe may see the deadline first
             codes.add(Code.UNKNOWN)
         assert leaving.outcome().code in codes
     wait_until(lambda: not is_there(api, name, two), "the end of its key", 15)

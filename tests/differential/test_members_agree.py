@@ -10,7 +10,7 @@ from tests.differential.side import put_op, range_op
 from tests.servers import SUBJECT, start_kvorum_cluster
 
 
-@pytest.mark.skipif(SUBJECT is Kind.REFERENCE, reason="Z5")
+@pytest.mark.skipif(SUBJECT is Kind.ETCD, reason="Z5")
 def test_a_transaction_that_fails_changes_no_member() -> None:
     with start_kvorum_cluster() as cluster, Api(cluster.addresses[0]) as first:
         for _ in range(3):

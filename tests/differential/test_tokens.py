@@ -25,7 +25,7 @@ from kvorum.pb.rpc_pb2 import (
     PutRequest,
     RangeRequest,
 )
-from loadtest.harness.launcher import Kind, Port, Server, reference_tool, wait_until
+from loadtest.harness.launcher import Kind, Port, Server, etcd_tool, wait_until
 from tests.calls import OK
 from tests.clients.etcdctl import environment
 from tests.differential.realm import Realm, read
@@ -139,7 +139,7 @@ class Secure:
     def get(self, files: Files, *options: str) -> str:
         """What etcdctl says when it reads a key: its value or the error."""
         shown = (f"--cert={files.certificate}", f"--key={files.key}", f"--cacert={self.authority.file}")
-        command = [str(reference_tool("etcdctl")), f"--endpoints=https://{self.server.address}", *shown, *options]
+        command = [str(etcd_tool("etcdctl")), f"--endpoints=https://{self.server.address}", *shown, *options]
         done = subprocess.run(
             [*command, "get", "a", "--print-value-only"],
             capture_output=True,

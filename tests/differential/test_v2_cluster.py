@@ -24,7 +24,7 @@ HEADERS = ("Content-Type", "Allow", "X-Content-Type-Options")
 def clusters():
     flags = LENIENT | STABLE_LEADER
     with start_kvorum_cluster(3, flags | {"front-workers": "2"}) as ours, start_reference_cluster(3, flags) as etcd:
-        yield {Kind.KVORUM: ours, Kind.REFERENCE: etcd}
+        yield {Kind.KVORUM: ours, Kind.ETCD: etcd}
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ def test_bad_requests_get_the_same_response(clusters, peer_urls):
         return response.status, headers, "X-Etcd-Cluster-Id" in response.headers, response.body
 
     for row in rows:
-        assert seen(clusters[Kind.KVORUM], *row) == seen(clusters[Kind.REFERENCE], *row), row
+        assert seen(clusters[Kind.KVORUM], *row) == seen(clusters[Kind.ETCD], *row), row
 
 
 @pytest.mark.parametrize("body", ["", "{", "[]", '{"peerURLs": "a"}', '{"peerURLs": [1]}', b"\xff"])
@@ -178,7 +178,7 @@ def test_store_counters_and_metrics(clusters, cluster):
         def store():
             return v2.call("GET", "stats/store").json
 
-        assert store().keys() == call(clusters[Kind.REFERENCE].members[0], "GET", "stats/store").json.keys()
+        assert store().keys() == call(clusters[Kind.ETCD].members[0], "GET", "stats/store").json.keys()
         v2.get("/", quorum="true")
         before, metrics_before = store(), metrics(server)
         v2.set("/counted", "a")

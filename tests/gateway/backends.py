@@ -15,7 +15,7 @@ from typing import Any, Self
 import orjson
 import pytest
 
-from loadtest.harness.launcher import Kind, Port, reference_tool, wait_until
+from loadtest.harness.launcher import Kind, Port, etcd_tool, wait_until
 from tests.servers import SUBJECT
 
 ROOT = Path(__file__).parents[2]
@@ -103,11 +103,11 @@ class Backend:
             self._open.discard(connection)
 
 
-ours_alone = pytest.mark.skipif(SUBJECT is Kind.REFERENCE, reason="the reference does otherwise (decision 0014)")
+ours_alone = pytest.mark.skipif(SUBJECT is Kind.ETCD, reason="the reference does otherwise (decision 0014)")
 
 PROGRAMS = {
     Kind.KVORUM: [sys.executable, "-m", "kvorum.gateway"],
-    Kind.REFERENCE: [str(reference_tool("etcd")), "gateway"],
+    Kind.ETCD: [str(etcd_tool("etcd")), "gateway"],
 }
 
 PATIENT = [

@@ -9,7 +9,7 @@ import pytest
 from kvorum.gateway import command, process
 from kvorum.gateway.config import GatewayConfig
 from kvorum.runtime.exit import StartFailed
-from loadtest.harness.launcher import reference_tool
+from loadtest.harness.launcher import etcd_tool
 
 OWN = (
     "SRV or endpoint (127.0.0.1:23790->127.0.0.1:23790) should not resolve to the gateway listen addr (127.0.0.1:23790)"
@@ -159,7 +159,7 @@ def test_an_unknown_command_is_an_error(capfd: pytest.CaptureFixture[str]) -> No
 )
 def test_the_reference_says_the_same(capfd: pytest.CaptureFixture[str], flags: list[str]) -> None:
     """Its first line that is no line of the log, on either stream, and its exit code."""
-    program = [str(reference_tool("etcd")), "gateway", "start", *flags]
+    program = [str(etcd_tool("etcd")), "gateway", "start", *flags]
     reference = subprocess.run(
         program,
         stdin=subprocess.DEVNULL,

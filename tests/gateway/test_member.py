@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from loadtest.harness.launcher import Kind, Server, reference_tool
+from loadtest.harness.launcher import Kind, Server, etcd_tool
 from tests.gateway.backends import TIMEOUT_S, GatewayProcess
 
 
@@ -16,7 +16,7 @@ def test_etcdctl_works_through_the_gateway(tmp_path: Path) -> None:
 
             def etcdctl(*arguments: str) -> str:
                 return subprocess.run(
-                    [reference_tool("etcdctl"), f"--endpoints={host}:{port}", *arguments],
+                    [etcd_tool("etcdctl"), f"--endpoints={host}:{port}", *arguments],
                     stdin=subprocess.DEVNULL,
                     capture_output=True,
                     text=True,
@@ -28,7 +28,7 @@ def test_etcdctl_works_through_the_gateway(tmp_path: Path) -> None:
             assert etcdctl("get", "greeting") == "greeting\nhello\n"
             assert etcdctl("lease", "grant", "60").startswith("lease ")
             watch = subprocess.Popen(
-                [reference_tool("etcdctl"), f"--endpoints={host}:{port}", "watch", "greeting", "--rev=2"],
+                [etcd_tool("etcdctl"), f"--endpoints={host}:{port}", "watch", "greeting", "--rev=2"],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 text=True,

@@ -14,7 +14,7 @@ import pytest
 from kvorum import TLS
 from kvorum.embed import Cluster, Server, StartError
 from loadtest.harness import processes
-from loadtest.harness.launcher import reference_tool, wait_until
+from loadtest.harness.launcher import etcd_tool, wait_until
 
 ROOT = Path(__file__).parents[2]
 
@@ -57,7 +57,7 @@ def test_nothing_outlives_a_killed_parent_even_if_its_forked_child_does(tmp_path
         assert len(pids) >= 6
         os.kill(supervisor, signal.SIGSTOP)
         parent.kill()
-        wait_until(lambda: not any(map(processes.alive, pids)), "the member to exit")
+        wait_until(lambda: not any(map(processes.is_alive, pids)), "the member to exit")
     with Server(tmp_path) as server:
         assert server.client().get("alive")
 
@@ -74,7 +74,7 @@ def test_a_failed_start_names_the_cause_and_leaves_nothing(kind, tmp_path, monke
     assert set(processes.children(os.getpid())) <= before
 
 
-@pytest.mark.parametrize("program", [[], [str(reference_tool("etcd"))]], ids=["kvorum", "etcd"])
+@pytest.mark.parametrize("program", [[], [str(etcd_tool("etcd"))]], ids=["kvorum", "etcd"])
 def test_tls_and_a_quiet_log(program):
     with Server(
         flags={"auto-tls": True, "--log-level": "error", "cors": ["http://a:1", "http://b:1"]}, program=program

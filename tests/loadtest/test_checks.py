@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
-from loadtest.checks import AckedWrites, Fault, FaultKind, LeaseCheck, LockCheck, RevisionFloor, WatchCheck
+from loadtest.checks import AckedWrites, LeaseCheck, LockCheck, RevisionFloor, Violation, ViolationKind, WatchCheck
 
-DISORDERED, ENDED, LOST = FaultKind.DISORDERED, FaultKind.ENDED, FaultKind.LOST
+DISORDERED, ENDED, LOST = ViolationKind.OUT_OF_ORDER, ViolationKind.EXPIRED, ViolationKind.LOST
 
 
 class History:
@@ -47,13 +47,13 @@ class History:
         return WatchCheck("w", self.revision, self.living.values(), self.acked)
 
 
-def kinds(faults: Iterable[Fault]) -> set[FaultKind]:
+def kinds(faults: Iterable[Violation]) -> set[ViolationKind]:
     return {fault.kind for fault in faults}
 
 
-def deliver(check: WatchCheck, replies: Iterable[WatchResponse]) -> set[FaultKind]:
+def deliver(check: WatchCheck, replies: Iterable[WatchResponse]) -> set[ViolationKind]:
     """The kinds of faults that these replies and the end of the run show."""
-    faults = [fault for reply in replies for fault in check.take(reply)]
+    faults = [fault for reply in replies for fault in check.check_response(reply)]
     return kinds(faults + check.finish())
 
 
@@ -79,7 +79,7 @@ def test_everything_once_and_in_order_has_no_fault(history: History) -> None:
     check = history.watch()
     replies = [history.write((b"a", True)), history.write((b"b", True)), history.write((b"a", False), (b"b", False))]
     assert deliver(check, replies) == set()
-    assert check.complete
+    assert check.is_complete
     assert check.position == history.revision == 6
 
 
@@ -101,7 +101,7 @@ def test_a_dropped_event_is_found(history: History, dropped: int) -> None:
 def test_a_dropped_event_is_found_at_once_by_the_next_of_its_key(history: History) -> None:
     check = history.watch()
     history.write((b"a", True))
-    assert kinds(check.take(history.write((b"a", True)))) == {LOST}
+    assert kinds(check.check_response(history.write((b"a", True)))) == {LOST}
 
 
 def test_an_event_dropped_from_a_revision_of_several_is_found(history: History) -> None:
@@ -147,15 +147,15 @@ def test_an_event_from_before_the_start_is_found(history: History) -> None:
 def test_an_event_that_never_comes_is_found_at_the_end_alone(history: History) -> None:
     check = history.watch()
     history.write((b"a", True))
-    assert check.settle() == []
-    assert not check.complete
+    assert check.compare_with_acks() == []
+    assert not check.is_complete
     assert kinds(check.finish()) == {LOST}
 
 
 def test_an_acknowledgement_may_come_after_its_event(history: History) -> None:
     check = history.watch()
     reply = history.write((b"a", True), acked=False)
-    assert check.take(reply) == check.settle() == []
+    assert check.check_response(reply) == check.compare_with_acks() == []
     history.acked.add(reply.header.revision)
     assert check.finish() == []
 
@@ -171,7 +171,7 @@ def test_a_write_that_was_never_acknowledged_may_come_or_not(history: History) -
 def test_writes_from_before_the_start_are_not_expected(history: History) -> None:
     history.write((b"a", True))
     check = history.watch()
-    assert check.complete
+    assert check.is_complete
     assert check.finish() == []
 
 
@@ -218,9 +218,9 @@ def test_no_event_may_come_after_progress_past_it(history: History) -> None:
     check = history.watch()
     late = history.write((b"a", True))
     progress = WatchResponse(header=late.header)
-    assert kinds(check.take(progress)) == set()
-    assert kinds(check.settle()) == {LOST}
-    assert kinds(check.take(late)) == {DISORDERED}
+    assert kinds(check.check_response(progress)) == set()
+    assert kinds(check.compare_with_acks()) == {LOST}
+    assert kinds(check.check_response(late)) == {DISORDERED}
 
 
 def test_progress_for_another_watch_of_the_stream_changes_nothing(history: History) -> None:
@@ -232,9 +232,9 @@ def test_progress_for_another_watch_of_the_stream_changes_nothing(history: Histo
 
 def test_what_is_settled_is_forgotten(history: History) -> None:
     check = history.watch()
-    for _ in range(3 * WatchCheck.SETTLE_AT):
-        assert check.take(history.write((b"a", True))) == []
-    assert len(check._seen) <= WatchCheck.SETTLE_AT
+    for _ in range(3 * WatchCheck.COMPARE_THRESHOLD):
+        assert check.check_response(history.write((b"a", True))) == []
+    assert len(check._seen) <= WatchCheck.COMPARE_THRESHOLD
 
 
 @given(
@@ -252,9 +252,9 @@ def test_whatever_is_written_one_fault_is_found_and_none_without(
     replies = [reply for write in writes if (reply := history.write(*dict(write).items())).events]
     faults = []
     for number, reply in enumerate(replies):
-        faults += right.take(reply)
+        faults += right.check_response(reply)
         if number < len(settled) and settled[number]:
-            faults += right.settle()
+            faults += right.compare_with_acks()
     assert faults + right.finish() == []
     if len(replies) < 2:
         return
@@ -277,13 +277,13 @@ def test_a_reply_may_not_be_older_than_one_given_before_the_call_began() -> None
     assert floor.end("Put", floor.begin(), 7, wrote=True) == []
     began = floor.begin()
     assert floor.end("Range", began, 7, wrote=False) == []
-    assert kinds(floor.end("Range", began, 6, wrote=False)) == {FaultKind.STALE}
+    assert kinds(floor.end("Range", began, 6, wrote=False)) == {ViolationKind.STALE}
 
 
 def test_a_write_makes_a_revision_of_its_own() -> None:
     floor = RevisionFloor()
     floor.end("Put", floor.begin(), 7, wrote=True)
-    assert kinds(floor.end("Put", floor.begin(), 7, wrote=True)) == {FaultKind.STALE}
+    assert kinds(floor.end("Put", floor.begin(), 7, wrote=True)) == {ViolationKind.STALE}
 
 
 def test_calls_at_one_time_may_answer_in_any_order() -> None:
@@ -291,7 +291,7 @@ def test_calls_at_one_time_may_answer_in_any_order() -> None:
     first, second = floor.begin(), floor.begin()
     assert floor.end("Put", second, 9, wrote=True) == []
     assert floor.end("Put", first, 8, wrote=True) == []
-    assert kinds(floor.end("Range", floor.begin(), 8, wrote=False)) == {FaultKind.STALE}
+    assert kinds(floor.end("Range", floor.begin(), 8, wrote=False)) == {ViolationKind.STALE}
 
 
 # Locks.
@@ -300,22 +300,22 @@ def test_calls_at_one_time_may_answer_in_any_order() -> None:
 def test_a_lock_goes_from_hand_to_hand_in_order() -> None:
     check = LockCheck()
     for create_revision, key in enumerate((b"x", b"y", b"x"), 5):
-        assert check.acquired(b"l", key, create_revision) == []
-        check.released(b"l", key)
-    assert check.acquired(b"other", b"x", 2) == []
+        assert check.on_acquired(b"l", key, create_revision) == []
+        check.on_released(b"l", key)
+    assert check.on_acquired(b"other", b"x", 2) == []
 
 
 def test_a_lock_held_twice_is_found() -> None:
     check = LockCheck()
-    check.acquired(b"l", b"x", 5)
-    assert kinds(check.acquired(b"l", b"y", 6)) == {FaultKind.HELD_TWICE}
+    check.on_acquired(b"l", b"x", 5)
+    assert kinds(check.on_acquired(b"l", b"y", 6)) == {ViolationKind.HELD_TWICE}
 
 
 def test_overtaking_is_found() -> None:
     check = LockCheck()
-    check.acquired(b"l", b"y", 6)
-    check.released(b"l", b"y")
-    assert kinds(check.acquired(b"l", b"x", 5)) == {FaultKind.OVERTAKEN}
+    check.on_acquired(b"l", b"y", 6)
+    check.on_released(b"l", b"y")
+    assert kinds(check.on_acquired(b"l", b"x", 5)) == {ViolationKind.OVERTAKEN}
 
 
 # Leases.
@@ -323,59 +323,59 @@ def test_overtaking_is_found() -> None:
 
 def test_each_ask_has_its_reply() -> None:
     check = LeaseCheck("u")
-    check.granted(1)
-    check.asked(1, 10.0)
-    check.asked(1, 11.0)
-    assert not check.complete
-    assert check.answered(1, 60, 60) == (10.0, [])
-    assert check.answered(1, 59, 60) == (11.0, [])
-    assert check.complete
+    check.on_granted(1)
+    check.on_keep_alive_sent(1, 10.0)
+    check.on_keep_alive_sent(1, 11.0)
+    assert not check.is_complete
+    assert check.on_keep_alive_response(1, 60, 60) == (10.0, [])
+    assert check.on_keep_alive_response(1, 59, 60) == (11.0, [])
+    assert check.is_complete
     assert check.finish() == []
 
 
 def test_an_ask_without_a_reply_is_found() -> None:
     check = LeaseCheck("u")
-    check.granted(1)
-    check.asked(1, 10.0)
-    assert kinds(check.finish()) == {FaultKind.UNANSWERED}
+    check.on_granted(1)
+    check.on_keep_alive_sent(1, 10.0)
+    assert kinds(check.finish()) == {ViolationKind.NO_RESPONSE}
 
 
 def test_asks_of_a_stream_that_ended_are_not_waited_for() -> None:
     check = LeaseCheck("u")
-    check.granted(1)
-    check.asked(1, 10.0)
-    check.broken()
-    assert check.complete
+    check.on_granted(1)
+    check.on_keep_alive_sent(1, 10.0)
+    check.on_stream_broken()
+    assert check.is_complete
 
 
 @pytest.mark.parametrize("ttl_s", [0, -1, 61])
 def test_a_lease_that_ended_is_found_by_its_ttl(ttl_s: int) -> None:
     check = LeaseCheck("u")
-    check.granted(1)
-    check.asked(1, 10.0)
-    assert kinds(check.answered(1, ttl_s, 60)[1]) == {ENDED}
+    check.on_granted(1)
+    check.on_keep_alive_sent(1, 10.0)
+    assert kinds(check.on_keep_alive_response(1, ttl_s, 60)[1]) == {ENDED}
 
 
 def test_a_reply_that_nobody_asked_for_is_found() -> None:
     check = LeaseCheck("u")
-    check.granted(1)
+    check.on_granted(1)
     for lease_id in (1, 2):
-        asked, faults = check.answered(lease_id, 60, 60)
+        asked, faults = check.on_keep_alive_response(lease_id, 60, 60)
         assert asked is None
-        assert kinds(faults) == {FaultKind.WRONG}
+        assert kinds(faults) == {ViolationKind.WRONG}
 
 
 def test_a_key_that_goes_although_its_lease_lives_is_found() -> None:
     check = LeaseCheck("u")
-    check.granted(1, b"k")
-    assert kinds(check.deleted(b"k")) == {ENDED}
+    check.on_granted(1, b"k")
+    assert kinds(check.on_key_deleted(b"k")) == {ENDED}
 
 
 def test_a_revoked_lease_may_go_also_while_it_is_asked_for() -> None:
     check = LeaseCheck("u")
-    check.granted(1, b"k")
-    check.asked(1, 10.0)
-    check.revoking(1, b"k")
-    assert check.deleted(b"k") == []
-    assert check.answered(1, 0, 60) == (10.0, [])
-    assert check.complete
+    check.on_granted(1, b"k")
+    check.on_keep_alive_sent(1, 10.0)
+    check.on_revoking(1, b"k")
+    assert check.on_key_deleted(b"k") == []
+    assert check.on_keep_alive_response(1, 0, 60) == (10.0, [])
+    assert check.is_complete

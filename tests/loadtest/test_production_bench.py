@@ -12,11 +12,11 @@ from loadtest import bench
 from loadtest.generators import go_load
 from loadtest.harness import launcher, processes
 from loadtest.harness.footprint import disk_bytes
-from loadtest.harness.launcher import Kind, reference_tool, use_etcd
+from loadtest.harness.launcher import Kind, etcd_tool, use_etcd
 from loadtest.harness.slow_sync import Unsupported, slow_syncs
 from loadtest.standalone.soak import ALLOWED_GROWTH, trends
 from loadtest.suite.production_bench import STEPS, ProductionBench
-from loadtest.suite.targets import FIGURES
+from loadtest.suite.targets import METRICS
 
 
 @pytest.fixture(autouse=True)
@@ -25,13 +25,13 @@ def default_etcd(monkeypatch):
 
 
 def test_every_target_names_a_step():
-    assert {figure.name.split()[0] for figure in FIGURES if figure.case == "production-mtls"} == {*STEPS, "total"}
+    assert {figure.name.split()[0] for figure in METRICS if figure.case == "production-mtls"} == {*STEPS, "total"}
 
 
 def test_without_go_the_cases_are_skipped_unless_requested(monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "argv", ["bench"])
-    assert bench.chosen_cases(bench.arguments())[0] == "idle"
+    assert bench.chosen_cases(bench.parse_arguments())[0] == "idle"
     assert "install Go" in capsys.readouterr().err
     monkeypatch.setattr(sys, "argv", ["bench", "--case=production"])
     with pytest.raises(SystemExit, match="install Go"):
@@ -50,7 +50,7 @@ def test_rounds_are_saved_as_they_finish_and_survive_a_failed_one(monkeypatch, t
         if cpu_s is None:
             assert saved() == [0.25]
             raise go_load.LoadFailed("create failed")
-        return {Kind.KVORUM: {"create CPU": cpu_s, "create CPU of raft": 0.5}, Kind.REFERENCE: {"create CPU": 4.0}}
+        return {Kind.KVORUM: {"create CPU": cpu_s, "create CPU of raft": 0.5}, Kind.ETCD: {"create CPU": 4.0}}
 
     monkeypatch.setattr(go_load, "build", lambda: None)
     monkeypatch.setattr(ProductionBench, "measure_both", measure_both)
@@ -66,9 +66,9 @@ def test_any_etcd_binary(tmp_path):
         use_etcd(str(binary))
     with pytest.raises(ValueError, match="not an etcd server"):
         use_etcd(sys.executable)
-    binary.symlink_to(reference_tool("etcd"))
+    binary.symlink_to(etcd_tool("etcd"))
     assert use_etcd(str(binary)).startswith("etcd 3.")
-    assert reference_tool("etcd") == binary
+    assert etcd_tool("etcd") == binary
 
 
 @pytest.mark.parametrize("flags", [[], ["--data"]], ids=["fsync", "fdatasync"])
@@ -103,4 +103,4 @@ def test_hard_links_count_once(tmp_path):
 )
 def test_soak_verdict(name, values, flat):
     samples = [dict.fromkeys(ALLOWED_GROWTH, 1) | {name: value} for value in values]
-    assert [trend.name for trend in trends(samples) if not trend.flat] == ([] if flat else [name])
+    assert [trend.name for trend in trends(samples) if not trend.is_flat] == ([] if flat else [name])

@@ -115,7 +115,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Ended]:
 
 
 def test_all_scenarios_are_tried() -> None:
-    assert run_scenario.names() == sorted([*EXPECTED, run_scenario.TENANT_MOVE])  # that one needs two clusters
+    assert run_scenario.scenario_names() == sorted([*EXPECTED, run_scenario.TENANT_MOVE])  # that one needs two clusters
 
 
 @pytest.mark.parametrize("name", EXPECTED)

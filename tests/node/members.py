@@ -14,7 +14,7 @@ from typing import Any
 import orjson
 
 from loadtest.harness.launcher import server_environment, wait_until
-from loadtest.harness.processes import alive, children, tree
+from loadtest.harness.processes import children, is_alive, tree
 
 ROOT = Path(__file__).parents[2]
 ROLES = ("apply", "raft", "watch", "front")
@@ -109,7 +109,7 @@ class Member:
         self._pids.update(tree(self.pid))
 
     def all_gone(self) -> bool:
-        return not any(alive(pid) for pid in self._pids)
+        return not any(is_alive(pid) for pid in self._pids)
 
     def signal(self, number: int) -> None:
         os.kill(self.pid, number)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvorum.net.self_signed import write_certificate
-from loadtest.harness.cluster import Cluster, RefusedError, ask, running_cluster, status
+from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
 
 PATIENCE_S = 15.0
@@ -18,18 +18,18 @@ REMOVED = "the member has been permanently removed from the cluster"
 
 
 def put(server: Server, value: str) -> None:
-    ask(server.address, "/v3/kv/put", {"key": "aw==", "value": value}, PATIENCE_S)
+    call_json(server.address, "/v3/kv/put", {"key": "aw==", "value": value}, PATIENCE_S)
 
 
 def got(server: Server) -> list[str]:
     """The value of the key that `put` writes, by a linearizable read."""
-    reply = ask(server.address, "/v3/kv/range", {"key": "aw=="}, PATIENCE_S)
+    reply = call_json(server.address, "/v3/kv/range", {"key": "aw=="}, PATIENCE_S)
     return [kv["value"] for kv in reply.get("kvs", ())]
 
 
 def members(server: Server) -> dict[str, int]:
     """The names and ids of the members as that one lists them."""
-    listed = ask(server.address, "/v3/cluster/member/list", {}, PATIENCE_S)["members"]
+    listed = call_json(server.address, "/v3/cluster/member/list", {}, PATIENCE_S)["members"]
     return {member.get("name", ""): int(member["ID"]) for member in listed}
 
 
@@ -38,8 +38,8 @@ def change(server: Server, path: str, request: Mapping[str, Any]) -> None:
 
     def done() -> bool:
         try:
-            ask(server.address, f"/v3/cluster/member/{path}", request, PATIENCE_S)
-        except RefusedError as error:
+            call_json(server.address, f"/v3/cluster/member/{path}", request, PATIENCE_S)
+        except RejectedError as error:
             assert str(error) == "etcdserver: unhealthy cluster"
             return False
         return True
@@ -48,13 +48,13 @@ def change(server: Server, path: str, request: Mapping[str, Any]) -> None:
 
 
 def last_lines(server: Server, count: int) -> list[dict[str, Any]]:
-    return server.logged()[-count:]
+    return server.log_records()[-count:]
 
 
 def refused(server: Server) -> str:
     """Start a member that cannot: why, by the last line of its log."""
     server.launch()
-    assert server.wait_ended(PATIENCE_S) == 1
+    assert server.wait_exited(PATIENCE_S) == 1
     (line,) = last_lines(server, 1)
     assert line["msg"] == "discovery failed"
     return str(line["error"])
@@ -62,7 +62,7 @@ def refused(server: Server) -> str:
 
 def leaves(server: Server) -> None:
     """Wait until a member that was removed has ended by itself (M18, S53)."""
-    assert server.wait_ended(PATIENCE_S) == 0
+    assert server.wait_exited(PATIENCE_S) == 0
     told = {line["msg"]: line for line in last_lines(server, 20)}
     assert told["server error"]["error"] == REMOVED
     assert "data-dir used by this member must be removed" in told
@@ -119,7 +119,7 @@ class TestThreeMembers:
         member.data_dir.rename(tmp_path / "own")
         (tmp_path / "earlier").rename(member.data_dir)
         member.launch()
-        assert member.wait_ended(PATIENCE_S) == 1
+        assert member.wait_exited(PATIENCE_S) == 1
         (line,) = last_lines(member, 1)
         assert "is committed, but the log ends at" in line["error"]
         assert "was it damaged, cut or lost?" in line["error"]

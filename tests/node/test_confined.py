@@ -74,7 +74,7 @@ def test_a_member_needs_its_data_directory_alone(start: Start, directory: Path) 
     with Api(member.address) as api:
         api(PutRequest(key=b"confined", value=b"1"))
         before = link.readlink()
-        processes.send(processes.children(member.pid)[0], signal.SIGKILL)
+        processes.send_signal(processes.children(member.pid)[0], signal.SIGKILL)
         wait_until(lambda: member.ready_count() == 2, "the next generation")
         assert api(RangeRequest(key=b"confined"), wait_for_ready=True).kvs[0].value == b"1"
         assert link.readlink() != before
@@ -96,7 +96,7 @@ def test_a_proxy_starts_its_workers_again(start: Start, member: Server, director
 
     before = workers()
     wait_until(told, "both workers to tell their figures")
-    processes.send(min(before), signal.SIGKILL)
+    processes.send_signal(min(before), signal.SIGKILL)
     wait_until(lambda: len(workers()) == 2 and workers() != before and told(), "a new worker that tells its figures")
 
 

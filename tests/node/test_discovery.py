@@ -10,8 +10,8 @@ import orjson
 import pytest
 
 from kvorum.net.self_signed import write_certificate
-from loadtest.harness.cluster import ask
-from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Server, reference_tool, running, wait_until
+from loadtest.harness.cluster import call_json
+from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Server, etcd_tool, running, wait_until
 
 TOKEN = "6c007a14"
 SIZE = f"/_etcd/registry/{TOKEN}/_config/size"
@@ -23,7 +23,7 @@ def b64(text: str) -> str:
 
 
 def announce(service: Server, size: str) -> None:
-    ask(service.address, "/v3/kv/put", {"key": b64(SIZE), "value": b64(size)}, PATIENCE_S)
+    call_json(service.address, "/v3/kv/put", {"key": b64(SIZE), "value": b64(size)}, PATIENCE_S)
 
 
 @contextlib.contextmanager
@@ -45,7 +45,7 @@ def last_error(member: Server) -> str:
     return str(line["error"])
 
 
-@pytest.mark.parametrize("kind", [Kind.KVORUM, pytest.param(Kind.REFERENCE, marks=pytest.mark.full)])
+@pytest.mark.parametrize("kind", [Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)])
 def test_three_members_meet(kind: Kind, tmp_path: Path) -> None:
     with running(kind) as service:
         announce(service, "3")
@@ -55,16 +55,16 @@ def test_three_members_meet(kind: Kind, tmp_path: Path) -> None:
                 member.launch()
             for member in (a, b, c):
                 wait_until(member.is_ready, "a member that was discovered", 2 * READY_TIMEOUT_S)
-            ask(a.address, "/v3/kv/put", {"key": "aw==", "value": "dg=="}, PATIENCE_S)
-            assert ask(c.address, "/v3/kv/range", {"key": "aw=="}, PATIENCE_S)["kvs"][0]["value"] == "dg=="
-            listed = ask(b.address, "/v3/cluster/member/list", {}, PATIENCE_S)["members"]
+            call_json(a.address, "/v3/kv/put", {"key": "aw==", "value": "dg=="}, PATIENCE_S)
+            assert call_json(c.address, "/v3/kv/range", {"key": "aw=="}, PATIENCE_S)["kvs"][0]["value"] == "dg=="
+            listed = call_json(b.address, "/v3/cluster/member/list", {}, PATIENCE_S)["members"]
             assert sorted(member["name"] for member in listed) == ["a", "b", "c"]
             late.launch()
-            assert late.wait_ended(PATIENCE_S) == 1
+            assert late.wait_exited(PATIENCE_S) == 1
             assert last_error(late) == "discovery: cluster is full"
 
 
-@pytest.mark.parametrize("kind", [pytest.param(Kind.KVORUM, marks=pytest.mark.full), Kind.REFERENCE])
+@pytest.mark.parametrize("kind", [pytest.param(Kind.KVORUM, marks=pytest.mark.full), Kind.ETCD])
 def test_the_other_cluster_may_ask_for_a_user_and_tls(kind: Kind, tmp_path: Path) -> None:
     cert = tmp_path / "cert.pem"
     write_certificate(str(cert), str(tmp_path / "key.pem"), ["127.0.0.1"], 1)
@@ -80,7 +80,7 @@ def test_the_other_cluster_may_ask_for_a_user_and_tls(kind: Kind, tmp_path: Path
         etcdctl(url, cert, "auth", "enable")
         with members(tmp_path, "a", {**flags, "discovery-user": "root", "discovery-password": "wrong"}) as (a,):
             a.launch()
-            assert a.wait_ended(PATIENCE_S) == 1
+            assert a.wait_exited(PATIENCE_S) == 1
             text = "discovery: etcdserver: authentication failed, invalid user ID or password"
             assert last_error(a) == text
         with members(tmp_path, "b", {**flags, "discovery-user": "root:secret"}) as (b,):
@@ -91,5 +91,5 @@ def test_the_other_cluster_may_ask_for_a_user_and_tls(kind: Kind, tmp_path: Path
 
 
 def etcdctl(url: str, ca: Path, *command: str) -> None:
-    arguments = [str(reference_tool("etcdctl")), f"--endpoints={url}", f"--cacert={ca}", *command]
+    arguments = [str(etcd_tool("etcdctl")), f"--endpoints={url}", f"--cacert={ca}", *command]
     subprocess.run(arguments, check=True, timeout=PATIENCE_S, capture_output=True)

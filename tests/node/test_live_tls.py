@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from loadtest.harness.launcher import Port, Server, reference_tool, wait_until
+from loadtest.harness.launcher import Port, Server, etcd_tool, wait_until
 from tests.clients.etcdctl import environment
 from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import SUBJECT
@@ -77,7 +77,7 @@ def etcdctl(
 ) -> subprocess.CompletedProcess[str]:
     shown = [f"--cert={files.certificate}", f"--key={files.key}"] if files is not None else []
     limits = ("--dial-timeout=2s", f"--command-timeout={patience}")
-    command = [str(reference_tool("etcdctl")), f"--endpoints=https://{member.address}", f"--cacert={ours.file}"]
+    command = [str(etcd_tool("etcdctl")), f"--endpoints=https://{member.address}", f"--cacert={ours.file}"]
     return subprocess.run(
         [*command, *shown, *limits, *arguments],
         capture_output=True,
@@ -94,7 +94,7 @@ def is_turned_away(member: Server, ours: Authority, files: Files | None) -> bool
 
 
 def refused(member: Server) -> list[dict[str, Any]]:
-    return [line for line in member.logged() if line["msg"] == REJECTED]
+    return [line for line in member.log_records() if line["msg"] == REJECTED]
 
 
 def page(port: int, ours: Authority, files: Files | None) -> int:
@@ -157,6 +157,6 @@ def test_renewed_certificates_are_shown_without_a_restart(
 
 def test_plain_connections_on_the_same_port(member: Server) -> None:
     """As the http URL says."""
-    command = [str(reference_tool("etcdctl")), f"--endpoints=http://{member.address}", "get", "a"]
+    command = [str(etcd_tool("etcdctl")), f"--endpoints=http://{member.address}", "get", "a"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment(), check=False)
     assert done.returncode == 0, done.stderr

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.harness.cluster import Cluster, ask, running_cluster, status
+from loadtest.harness.cluster import Cluster, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
 
 PATIENCE_S = 30.0
@@ -30,12 +30,12 @@ def write(server: Server, count: int) -> None:
     for _ in range(count):
         value = base64.b64encode(random.randbytes(VALUE_BYTES)).decode()
         key = base64.b64encode(random.randbytes(2)).decode()
-        ask(server.address, "/v3/kv/put", {"key": key, "value": value}, PATIENCE_S)
+        call_json(server.address, "/v3/kv/put", {"key": key, "value": value}, PATIENCE_S)
 
 
 def hash_of(server: Server) -> tuple[int, int]:
     """(hash, revision) of the whole store."""
-    reply = ask(server.address, "/v3/maintenance/hashkv", {}, PATIENCE_S)
+    reply = call_json(server.address, "/v3/maintenance/hashkv", {}, PATIENCE_S)
     return int(reply["hash"]), int(reply["hash_revision"])
 
 
@@ -96,7 +96,7 @@ def cluster() -> Iterator[Cluster]:
 
 def compacted(server: Server) -> int:
     """Up to which index its log was cut last."""
-    lines = server.logged('"msg":"compacted Raft logs"')
+    lines = server.log_records('"msg":"compacted Raft logs"')
     return max((int(line["compact-index"]) for line in lines), default=0)
 
 

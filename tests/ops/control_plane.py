@@ -45,9 +45,9 @@ class ControlPlane:
         self._write_files()
 
     def _write_files(self) -> None:
-        wanted = [certificates.Wanted(SERVER, ("127.0.0.1",)), certificates.Wanted(ACCOUNTS, ())]
+        wanted = [certificates.CertificateSpec(SERVER, ("127.0.0.1",)), certificates.CertificateSpec(ACCOUNTS, ())]
         validity = certificates.Validity(datetime.datetime.now(datetime.UTC), days=2, renew_days=1)
-        certificates.provide(self.folder, wanted, validity)
+        certificates.ensure_certificates(self.folder, wanted, validity)
         (self.folder / "tokens.csv").write_text(f'{self._token},admin,admin,"system:masters"\n')
         address = {"server": self.url, "certificate-authority": str(self.folder / "ca.pem")}
         config = {

@@ -64,7 +64,7 @@ class Writer:
 def test_resource_versions_and_a_watch_survive_the_migration(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
         enter = stack.enter_context
-        etcd = enter(disposable_cluster(Kind.REFERENCE, {}))
+        etcd = enter(disposable_cluster(Kind.ETCD, {}))
         replica = enter(running_replica(etcd, 3))
         tls = etcd.tls
         flags = {"cacert": tls.ca, "cert": tls.certificate, "key": tls.key}
@@ -91,7 +91,7 @@ def test_resource_versions_and_a_watch_survive_the_migration(tmp_path: Path) -> 
                 writing.result()
 
         for member in etcd.members:
-            member.wait_ended()
+            member.wait_exited()
         for name, version in writer.versions.items():
             event = json.loads(watch.readline())
             assert event["type"] == "ADDED", event

@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from ops.certificates import CertificateError, Validity, Wanted, hosts_of, provide
+from ops.certificates import CertificateError, CertificateSpec, Validity, ensure_certificates, hosts_of
 
 NOW = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
-MEMBER = Wanted("infra0", ("10.0.0.10", "infra0.example.com"))
+MEMBER = CertificateSpec("infra0", ("10.0.0.10", "infra0.example.com"))
 
 
-def run(folder: Path, *wanted: Wanted, days_later: int = 0) -> dict[str, str]:
+def run(folder: Path, *wanted: CertificateSpec, days_later: int = 0) -> dict[str, str]:
     """What was done with each certificate."""
     validity = Validity(NOW + datetime.timedelta(days_later), days=365, renew_days=30)
-    return {name: outcome for name, outcome, _ in provide(folder, wanted, validity)}
+    return {name: outcome for name, outcome, _ in ensure_certificates(folder, wanted, validity)}
 
 
 def certificate(path: Path) -> x509.Certificate:
@@ -42,8 +42,10 @@ def verified(folder: Path, name: str, purpose: str, days_later: int = 1) -> bool
 
 def test_what_each_is_good_for(tmp_path: Path) -> None:
     folder = tmp_path / "c"
-    proxy = Wanted("proxy", ("10.0.0.9",), has_common_name=False)
-    assert run(folder, MEMBER, Wanted("alice", ()), proxy) == dict.fromkeys(("ca", "infra0", "alice", "proxy"), "made")
+    proxy = CertificateSpec("proxy", ("10.0.0.9",), has_common_name=False)
+    assert run(folder, MEMBER, CertificateSpec("alice", ()), proxy) == dict.fromkeys(
+        ("ca", "infra0", "alice", "proxy"), "made"
+    )
     assert [verified(folder, "infra0", purpose) for purpose in ("sslserver", "sslclient")] == [True, True]
     assert [verified(folder, "alice", purpose) for purpose in ("sslserver", "sslclient")] == [False, True]
     assert not verified(folder, "infra0", "sslserver", days_later=366)
@@ -55,7 +57,7 @@ def test_what_each_is_good_for(tmp_path: Path) -> None:
 
 
 def test_all_that_ends_soon_is_renewed_by_the_folder_alone(tmp_path: Path) -> None:
-    run(tmp_path, MEMBER, Wanted("proxy", ("10.0.0.9",), has_common_name=False))
+    run(tmp_path, MEMBER, CertificateSpec("proxy", ("10.0.0.9",), has_common_name=False))
     key = (tmp_path / "infra0.key").read_bytes()
     assert run(tmp_path, days_later=300) == dict.fromkeys(("ca", "infra0", "proxy"), "valid")
     assert run(tmp_path, days_later=340) == {"ca": "valid", "infra0": "renewed", "proxy": "renewed"}
@@ -69,7 +71,7 @@ def test_all_that_ends_soon_is_renewed_by_the_folder_alone(tmp_path: Path) -> No
 
 def test_a_member_gets_a_further_host(tmp_path: Path) -> None:
     run(tmp_path, MEMBER)
-    assert run(tmp_path, Wanted("infra0", ("10.0.0.11",)))["infra0"] == "renewed"
+    assert run(tmp_path, CertificateSpec("infra0", ("10.0.0.11",)))["infra0"] == "renewed"
     assert hosts_of(certificate(tmp_path / "infra0.pem")) == (*MEMBER.hosts, "10.0.0.11")
 
 
@@ -93,7 +95,7 @@ def test_files_of_others_are_left_alone(tmp_path: Path) -> None:
 def test_what_others_put_beside_them_is_neither_read_nor_renewed(tmp_path: Path) -> None:
     folder, elsewhere = tmp_path / "c", tmp_path / "d"
     run(folder, MEMBER)
-    run(elsewhere, Wanted("web", ("example.com",)))
+    run(elsewhere, CertificateSpec("web", ("example.com",)))
     (folder / "crl.pem").write_text("-----BEGIN X509 CRL-----\n-----END X509 CRL-----\n")
     for name in ("web.pem", "web.key"):
         shutil.copy(elsewhere / name, folder / name)

@@ -36,8 +36,8 @@ def store(folder: Path) -> Iterator[Cluster]:
     """Three members that ask API servers for certificates."""
     tls = folder / "tls"
     validity = certificates.Validity(datetime.datetime.now(datetime.UTC), days=2, renew_days=1)
-    wanted = [certificates.Wanted("member", ("127.0.0.1",)), certificates.Wanted("client", ())]
-    certificates.provide(tls, wanted, validity)
+    wanted = [certificates.CertificateSpec("member", ("127.0.0.1",)), certificates.CertificateSpec("client", ())]
+    certificates.ensure_certificates(tls, wanted, validity)
     files = {"cert-file": "member.pem", "key-file": "member.key", "trusted-ca-file": "ca.pem"}
     flags = {name: str(tls / file) for name, file in files.items()} | {"client-cert-auth": "true"}
     cluster = Cluster(SUBJECT, folder, SIZE, flags)

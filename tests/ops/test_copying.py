@@ -10,7 +10,7 @@ from kvorum import Client
 from kvorum.client import api
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind, Server, running, wait_until
-from loadtest.harness.replicas import tool
+from loadtest.harness.replicas import tool_path
 from tests.kvorum.utl import commands as utl
 from tests.v2 import FLAGS, V2
 
@@ -21,7 +21,7 @@ QUOTA = 50_000_000
 
 
 def ctl(server, line, code=0):
-    command = [tool("kvorumctl"), f"--endpoints={server.address}", "--command-timeout=30s", *line.split()]
+    command = [tool_path("kvorumctl"), f"--endpoints={server.address}", "--command-timeout=30s", *line.split()]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
     assert done.returncode == code and "Traceback" not in done.stderr, done.stderr
     return done.stderr + done.stdout
@@ -117,7 +117,7 @@ def test_restore_force_new_cluster_and_salvage_carry_everything(source, tmp_path
 def test_restore_into_etcd_carries_the_default_keyspace_and_save_names_the_rest(source, tmp_path):
     _, file, output = source
     assert "keyspaces (alpha) and v2 data, which etcd does not restore" in output
-    with restored(file, tmp_path, kind=Kind.REFERENCE) as (etcd, _):
+    with restored(file, tmp_path, kind=Kind.ETCD) as (etcd, _):
         assert contents(etcd) == DEFAULT
 
 
@@ -159,7 +159,10 @@ def test_failover_names_what_it_loses(source, tmp_path):
     with restored(file, tmp_path, "--replica") as (server, _):
         follow = f"--endpoints={server.address} --keyspace=beta replica follow --source={origin.address}"
         log = tmp_path / "follow.log"
-        with log.open("wb") as file, subprocess.Popen([tool("kvorumctl"), *follow.split()], stderr=file) as follower:
+        with (
+            log.open("wb") as file,
+            subprocess.Popen([tool_path("kvorumctl"), *follow.split()], stderr=file) as follower,
+        ):
             try:
                 wait_until(lambda: "without a replica at the target: alpha" in log.read_text(), "the report")
             finally:
@@ -191,7 +194,7 @@ def test_mirror_carries_keys_and_names_the_rest(source):
 
 
 def test_migrations_from_etcd_carry_v3_data_and_name_v2_data(tmp_path):
-    with running(Kind.REFERENCE, FLAGS) as etcd:
+    with running(Kind.ETCD, FLAGS) as etcd:
         with Client([etcd.address], timeout=30) as db:
             fill(db)
         fill_v2(etcd)
@@ -212,7 +215,7 @@ def test_cutover_of_a_named_keyspace_carries_its_data_and_names_changed_settings
     with restored(source[1], tmp_path) as (old, _), running(Kind.KVORUM, FLAGS) as new:
         activate(old)
         flags = f"--keyspace=alpha --source={old.address} --source-keyspace=alpha"
-        follow = [tool("kvorumctl"), f"--endpoints={new.address}", "replica", "follow", *flags.split()]
+        follow = [tool_path("kvorumctl"), f"--endpoints={new.address}", "replica", "follow", *flags.split()]
         log = tmp_path / "follow.log"
         with log.open("wb") as file, subprocess.Popen(follow, stderr=file) as follower:
             try:

@@ -15,7 +15,7 @@ from kvorum import Client, EtcdError
 from kvorum.wire.tls import client_context
 from loadtest.harness import processes
 from loadtest.harness.launcher import Port, wait_until
-from ops.kubernetes.start_member import Pods, decide
+from ops.kubernetes.start_member import Pods, choose_initial_cluster
 from tests.node.raft.peers.certificates import Authority
 
 ROOT = Path(__file__).parents[2]
@@ -65,7 +65,7 @@ class Pod:
         if self._process is not None:
             for pid in processes.tree(self._process.pid):
                 with contextlib.suppress(ProcessLookupError):
-                    processes.send(pid, 9)
+                    processes.send_signal(pid, 9)
             self._process.wait()
             self._process = None
 
@@ -171,6 +171,6 @@ def test_where_members_answer_no_pod_founds_another_cluster() -> None:
             raise InterruptedError
 
     with pytest.raises(InterruptedError):
-        decide(pods, True, connect, pause)
+        choose_initial_cluster(pods, True, connect, pause)
     texts.append("connection refused")
-    assert decide(pods, True, connect, pause).state == "new"
+    assert choose_initial_cluster(pods, True, connect, pause).state == "new"

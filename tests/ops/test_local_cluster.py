@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 
 from loadtest.harness import processes
-from loadtest.harness.cluster import ask
-from loadtest.harness.launcher import Kind, Port, reference_tool, wait_until
-from ops.local_cluster import ClusterError, prepare
+from loadtest.harness.cluster import call_json
+from loadtest.harness.launcher import Kind, Port, etcd_tool, wait_until
+from ops.local_cluster import ClusterError, prepare_folder
 from tests.servers import SUBJECT
 
 PUT = {"key": "aw==", "value": "dg=="}
 GET = {"key": "aw=="}
-PROGRAMS = {Kind.KVORUM: [], Kind.REFERENCE: ["--program", str(reference_tool("etcd"))]}
+PROGRAMS = {Kind.KVORUM: [], Kind.ETCD: ["--program", str(etcd_tool("etcd"))]}
 
 
 def address(port: int) -> str:
@@ -90,7 +90,7 @@ def run(kind: Kind, folder: Path, *options: str) -> Iterator[Run]:
                 stream.close()
 
 
-@pytest.fixture(params=[Kind.KVORUM, pytest.param(Kind.REFERENCE, marks=pytest.mark.full)], ids=lambda kind: kind.value)
+@pytest.fixture(params=[Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)], ids=lambda kind: kind.value)
 def kind(request: pytest.FixtureRequest) -> Kind:
     kind: Kind = request.param
     return SUBJECT if kind is Kind.KVORUM else kind
@@ -105,18 +105,18 @@ def test_three_members_serve_stop_and_go_on(kind: Kind, tmp_path: Path, ports: l
     with run(kind, folder, option(ports), "--", "--heartbeat-interval=50") as cluster:
         line = cluster.until("endpoint status")
         assert all(f"127.0.0.1:{port}" in line for port in ports)
-        members = ask(address(ports[0]), "/v3/cluster/member/list", {})["members"]
+        members = call_json(address(ports[0]), "/v3/cluster/member/list", {})["members"]
         assert sorted(member["name"] for member in members) == ["infra0", "infra1", "infra2"]
-        ask(address(ports[1]), "/v3/kv/put", PUT, 10.0)
+        call_json(address(ports[1]), "/v3/kv/put", PUT, 10.0)
         pids = [pid for root in cluster.pids() for pid in processes.tree(root)]
-        assert "--heartbeat-interval=50" in processes.title(cluster.pids()[0])
+        assert "--heartbeat-interval=50" in processes.command_line(cluster.pids()[0])
         assert cluster.interrupt() == 0
         assert [line for line in cluster.lines if "stopped" in line] == [f"infra{at} stopped" for at in (2, 1, 0)]
-        assert not any(map(processes.alive, pids))
+        assert not any(map(processes.is_alive, pids))
     with run(kind, folder) as cluster:
         cluster.until("endpoint status")
         assert len(cluster.pids()) == 3
-        assert ask(address(ports[2]), "/v3/kv/range", GET, 10.0)["count"] == "1"
+        assert call_json(address(ports[2]), "/v3/kv/range", GET, 10.0)["count"] == "1"
         assert cluster.interrupt() == 0
 
 
@@ -138,7 +138,7 @@ def test_a_member_that_dies_is_reported_and_the_others_go_on(kind: Kind, tmp_pat
 
 def serves(port: int) -> bool:
     try:
-        ask(address(port), "/v3/kv/put", PUT)
+        call_json(address(port), "/v3/kv/put", PUT)
     except OSError:
         return False
     return True
@@ -167,7 +167,7 @@ def test_a_cluster_with_tls(kind: Kind, tmp_path: Path, ports: list[int]) -> Non
         shown = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
         assert shown.returncode == 0, shown.stderr
         assert all(str(port) in shown.stdout for port in ports)
-        etcdctl = [str(reference_tool("etcdctl")), *command[1 : command.index("endpoint")]]
+        etcdctl = [str(etcd_tool("etcdctl")), *command[1 : command.index("endpoint")]]
         put = subprocess.run([*etcdctl, "put", "k", "v"], capture_output=True, text=True, timeout=30, check=False)
         assert (put.returncode, put.stdout) == (0, "OK\n"), put.stderr
         bare = [argument for argument in etcdctl if not argument.startswith(("--cert=", "--key="))]
@@ -182,40 +182,40 @@ def test_fresh_removes_all_data(tmp_path: Path, ports: list[int]) -> None:
     folder = tmp_path / "c.kvorum"
     with run(SUBJECT, folder, f"--ports={ports[0]}") as cluster:
         cluster.until("endpoint status")
-        ask(address(ports[0]), "/v3/kv/put", PUT)
+        call_json(address(ports[0]), "/v3/kv/put", PUT)
         assert cluster.interrupt() == 0
     with run(SUBJECT, folder, "--fresh", f"--ports={ports[1]}") as cluster:
         cluster.until("endpoint status")
-        assert "count" not in ask(address(ports[1]), "/v3/kv/range", GET)
+        assert "count" not in call_json(address(ports[1]), "/v3/kv/range", GET)
 
 
 def test_what_the_folder_was_made_with_stays(tmp_path: Path) -> None:
     folder = tmp_path / "c.kvorum"
-    assert prepare(folder, None, None, False) == ([2379, 22379, 32379], False)
-    assert prepare(folder, 3, None, False) == ([2379, 22379, 32379], False)
+    assert prepare_folder(folder, None, None, False) == ([2379, 22379, 32379], False)
+    assert prepare_folder(folder, 3, None, False) == ([2379, 22379, 32379], False)
     with pytest.raises(ClusterError, match="holds 3 members, not 5"):
-        prepare(folder, 5, None, False)
+        prepare_folder(folder, 5, None, False)
     with pytest.raises(ClusterError, match="has the client ports"):
-        prepare(folder, None, [1, 3, 5], False)
+        prepare_folder(folder, None, [1, 3, 5], False)
     with pytest.raises(ClusterError, match="without TLS"):
-        prepare(folder, None, None, False, tls=True)
-    assert prepare(folder, 5, None, True, tls=True) == ([2379, 22379, 32379, 42379, 52379], True)
-    assert prepare(folder, None, None, False) == ([2379, 22379, 32379, 42379, 52379], True)
+        prepare_folder(folder, None, None, False, tls=True)
+    assert prepare_folder(folder, 5, None, True, tls=True) == ([2379, 22379, 32379, 42379, 52379], True)
+    assert prepare_folder(folder, None, None, False) == ([2379, 22379, 32379, 42379, 52379], True)
     shutil.rmtree(folder)
-    assert prepare(folder, 1, [7000], False) == ([7000], False)
+    assert prepare_folder(folder, 1, [7000], False) == ([7000], False)
 
 
 def test_a_folder_that_is_no_cluster_is_never_removed(tmp_path: Path) -> None:
     (tmp_path / "precious").touch()
     for fresh in (False, True):
         with pytest.raises(ClusterError, match="is not empty and was not created by this command"):
-            prepare(tmp_path, None, None, fresh)
+            prepare_folder(tmp_path, None, None, fresh)
     assert (tmp_path / "precious").exists()
 
 
 def test_size_and_ports_must_fit(tmp_path: Path) -> None:
     with pytest.raises(ClusterError, match="3 members, but 2 ports"):
-        prepare(tmp_path / "c", 3, [1, 3], False)
+        prepare_folder(tmp_path / "c", 3, [1, 3], False)
 
 
 @pytest.mark.parametrize("bad", ["--size=0", "--size=6", "--size=x", "--ports=1,2", "--ports=0", "--ports=65535"])

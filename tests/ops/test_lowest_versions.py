@@ -4,24 +4,25 @@ from pathlib import Path
 
 import pytest
 
-from ops.lowest_versions import lowest
+from ops.lowest_versions import lowest_constraints
 
 
 def test_each_requirement_is_pinned_to_the_low_end_of_its_range() -> None:
     project = '[project]\ndependencies = ["h11>=0.14,<0.17", "rocksdict==0.3.29", "google-crc32c>=1.6"]\n'
-    assert lowest(project) == ["h11==0.14", "rocksdict==0.3.29", "google-crc32c==1.6"]
+    assert lowest_constraints(project) == ["h11==0.14", "rocksdict==0.3.29", "google-crc32c==1.6"]
 
 
 def test_a_requirement_without_a_low_end_is_refused() -> None:
     with pytest.raises(ValueError, match="h11<1 has no lower version bound"):
-        lowest('[project]\ndependencies = ["h11<1"]\n')
+        lowest_constraints('[project]\ndependencies = ["h11<1"]\n')
 
 
 def test_every_requirement_of_the_package_has_one_and_its_lock_has_it_too() -> None:
     """A package that is missing in the lock would be installed in whichever version is new that day."""
     root = Path(__file__).parents[2]
     needed = {
-        line.partition("==")[0].lower().replace("_", "-") for line in lowest((root / "pyproject.toml").read_text())
+        line.partition("==")[0].lower().replace("_", "-")
+        for line in lowest_constraints((root / "pyproject.toml").read_text())
     }
     lines = (root / "constraints.txt").read_text().splitlines()
     locked = {line.partition("==")[0].lower().replace("_", "-") for line in lines if not line.startswith("#")}

@@ -62,7 +62,7 @@ def sides(kvorum_server: Server, namespace: str) -> Iterator[tuple[Side, Side]]:
     with ExitStack() as stack:
         found: list[Side] = []
         flags = FLAGS | ({"namespace": namespace} if namespace else {})
-        for kind in (Kind.KVORUM, Kind.REFERENCE):
+        for kind in (Kind.KVORUM, Kind.ETCD):
             proxy = stack.enter_context(start_proxy([kvorum_server.address], flags, kind))
             found.append(Side(proxy, stack.enter_context(Api(proxy.address))))
         ours, theirs = found

@@ -110,9 +110,9 @@ def test_several_workers(kvorum_server: Server) -> None:
                 api(PutRequest(key=b"workers/a"))
         assert puts() == (2, 20), "whichever worker is asked tells of all"
         first, second = processes.children(proxy.pid)
-        processes.send(first, signal.SIGHUP)
-        processes.send(proxy.pid, signal.SIGHUP)
-        processes.send(second, signal.SIGKILL)
+        processes.send_signal(first, signal.SIGHUP)
+        processes.send_signal(proxy.pid, signal.SIGHUP)
+        processes.send_signal(second, signal.SIGKILL)
 
         def restarted() -> bool:
             now = processes.children(proxy.pid)

@@ -72,7 +72,7 @@ def test_writes_watches_and_locks_continue_at_the_new_cluster():
 
 
 def test_etcd_rejects_a_replicas_token_without_waiting_for_its_index():
-    with disposable_cluster(Kind.REFERENCE, FLAGS, size=1) as etcd:
+    with disposable_cluster(Kind.ETCD, FLAGS, size=1) as etcd:
         etcd.enable_auth({})
         with running_replica(etcd, flags=FLAGS) as replica, Client(replica.addresses, tls=etcd.tls) as client:
             for _ in range(50):  # each login raises the replica's index, until it is beyond etcd's

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.harness.launcher import Server, reference_tool, wait_until
+from loadtest.harness.launcher import Server, etcd_tool, wait_until
 from loadtest.harness.proxies import Proxy
 from tests.clients.etcdctl import environment
 from tests.node.raft.peers.certificates import Authority, Files
@@ -64,7 +64,7 @@ def proxy_of(folder: Path, name: str, endpoint: str, flags: dict[str, str]) -> I
 def ask(proxy: Server, *arguments: str) -> subprocess.CompletedProcess[str]:
     """etcdctl over TLS to the proxy."""
     return subprocess.run(
-        [str(reference_tool("etcdctl")), f"--endpoints=https://{proxy.address}", *arguments],
+        [str(etcd_tool("etcdctl")), f"--endpoints=https://{proxy.address}", *arguments],
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,

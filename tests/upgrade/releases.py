@@ -40,4 +40,4 @@ def install(member: Server, tree: Path | None) -> None:
 
 def release_of(member: Server) -> str:
     """The release that the member logged at its last start."""
-    return str(member.logged("kvorum-version")[-1]["kvorum-version"])
+    return str(member.log_records("kvorum-version")[-1]["kvorum-version"])

@@ -15,7 +15,7 @@ from kvorum.pb.rpc_pb2 import AlarmRequest
 from kvorum.replication.catalog import CREATE
 from kvorum.replication.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import wait_until
-from loadtest.harness.replicas import tool
+from loadtest.harness.replicas import tool_path
 from tests.upgrade.releases import WITH_V2, export, install, release_of
 from tests.upgrade.test_rolling_upgrade import REPEATS, TIMEOUT_S, secure_cluster, writing
 from tests.v2 import FLAGS, V2
@@ -47,7 +47,7 @@ def test_nothing_is_lost_and_new_operations_wait_for_the_last_member(cluster, tl
     def ctl(member, line):
         flags = f"--endpoints={member.address} --cacert={tls.ca} --cert={tls.certificate} --key={tls.key}"
         flags += f" --user=root:secret --dial-timeout={TIMEOUT_S}s --command-timeout={TIMEOUT_S}s"
-        command = [tool("kvorumctl"), *flags.split(), *line.split()]
+        command = [tool_path("kvorumctl"), *flags.split(), *line.split()]
         done = subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT_S)
         return done.stderr if done.returncode else None
 
@@ -126,7 +126,7 @@ def test_nothing_is_lost_and_new_operations_wait_for_the_last_member(cluster, tl
         assert describe().v2.all_members_stop
         states = set()
         for member in cluster.members:
-            assert not member.logged("process failed")
+            assert not member.log_records("process failed")
             with connect(member.address, **TENANT) as direct, v2(member) as tree:
                 stored = {(item.key, item.value) for item in direct.scan(prefix="k/")}
                 assert stored == {(key, key * REPEATS) for key, _ in [*watched, (b"k/end", end)]}
@@ -147,4 +147,4 @@ def test_nothing_is_lost_and_new_operations_wait_for_the_last_member(cluster, tl
         db.call(replace, ChangeRequest(action="REPLACE", id=staged.id, version=1, revision=1, replaces=old.id))
     install(last, tmp_path / WITH_V2)
     last.launch()
-    wait_until(lambda: last.logged("(op 49, "), "the earlier release to stop", TIMEOUT_S)
+    wait_until(lambda: last.log_records("(op 49, "), "the earlier release to stop", TIMEOUT_S)

@@ -44,7 +44,7 @@ def test_kills_at_random_moments(tmp_path):
         before = hash_kv(member.address)
         member.kill()
         member.start()
-        wait_until(lambda: member.logged("migrated the store"), "the migration", 60)
+        wait_until(lambda: member.log_records("migrated the store"), "the migration", 60)
         assert hash_kv(member.address) == before
         with Api(member.address) as api:
             for batch, values in expected.items():

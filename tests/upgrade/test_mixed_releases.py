@@ -12,7 +12,7 @@ from kvorum.keyspaces import path_prefix
 from kvorum.node.start.remote_http import fetch_hash
 from kvorum.pb.operator_pb2 import ChangeRequest
 from kvorum.pb.rpc_pb2 import PutRequest
-from loadtest.harness.cluster import Cluster, RefusedError, ask
+from loadtest.harness.cluster import Cluster, RejectedError, call_json
 from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import Api
 from tests.keyspaces import create_keyspace
@@ -27,7 +27,7 @@ def test_users_are_rejected_until_every_member_supports_them(tmp_path):
         current, second, third = cluster.members
 
         def call(path, request):
-            return ask(current.address, f"/v3/{path}", request, 30)
+            return call_json(current.address, f"/v3/{path}", request, 30)
 
         def restart(member, tree):
             install(member, tree)
@@ -35,7 +35,7 @@ def test_users_are_rejected_until_every_member_supports_them(tmp_path):
             call("kv/put", {"key": "aw=="})
 
         def assert_rejected(*lacking):
-            with pytest.raises(RefusedError, match='capability "auth"') as raised:
+            with pytest.raises(RejectedError, match='capability "auth"') as raised:
                 call("auth/user/add", {"name": "root", "password": "secret"})
             assert {member for member in cluster.members if f"({member.name}," in str(raised.value)} == set(lacking)
             call("kv/put", {"key": "aw=="})
@@ -52,10 +52,10 @@ def test_users_are_rejected_until_every_member_supports_them(tmp_path):
         restart(second, previous)
         call("auth/user/add", {"name": "root", "password": "secret"})
         for address in cluster.addresses:
-            assert ask(address, "/v3/auth/user/list", {}, 30)["users"] == ["root"]
+            assert call_json(address, "/v3/auth/user/list", {}, 30)["users"] == ["root"]
         with Api(current.address) as api:
             assert 'capability "replication"' in api.status(ChangeRequest(action="LINK", new_id=1, lineage=1)).message
-        assert not any(member.logged("process failed") for member in cluster.members)
+        assert not any(member.log_records("process failed") for member in cluster.members)
         with urlopen(f"http://{current.peer_address}/members", timeout=30) as response:
             assert response.headers["X-Kvorum-Requires"] == "auth"
 

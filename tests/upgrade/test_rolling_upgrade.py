@@ -100,7 +100,8 @@ def test_nothing_is_lost(cluster, tls):
                 progress()
                 add_a_user_at_each_member()
                 assert not any(
-                    list(one.data_dir.glob("member/db/*.blob")) or one.logged("migrating") for one in cluster.members
+                    list(one.data_dir.glob("member/db/*.blob")) or one.log_records("migrating")
+                    for one in cluster.members
                 )
                 install(member, None)
                 member.start()
@@ -114,9 +115,9 @@ def test_nothing_is_lost(cluster, tls):
         hashes = set()
         for member in cluster.members:
             assert release_of(member) == __version__
-            wait_until(partial(member.logged, "migrated the store"), "the migration", TIMEOUT_S)
+            wait_until(partial(member.log_records, "migrated the store"), "the migration", TIMEOUT_S)
             assert list(member.data_dir.glob("member/db/*.blob"))
-            assert not member.logged("process failed")
+            assert not member.log_records("process failed")
             with connect(member.address) as direct:
                 stored = {(item.key, item.value) for item in direct.scan(prefix="k/")}
                 assert stored == {(key, key * REPEATS) for key, _ in [*watched, (b"k/end", last)]}

@@ -6,12 +6,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from loadtest.harness.launcher import Port, Server, reference_tool
+from loadtest.harness.launcher import Port, Server, etcd_tool
 from tests.clients import etcdctl
 from tests.clients.etcdctl import TIMEOUT_S, Said, environment
 
 OURS = [sys.executable, "-m", "kvorum.ctl.command"]
-THEIRS = [str(reference_tool("etcdctl"))]
+THEIRS = [str(etcd_tool("etcdctl"))]
 
 _HELD = (Port(), Port())
 NOWHERE, NOWHERE_ELSE = (f"127.0.0.1:{port.number}" for port in _HELD)

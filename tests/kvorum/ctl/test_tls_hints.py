@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from loadtest.harness.fleet import running_fleet
-from loadtest.harness.replicas import tool
+from loadtest.harness.replicas import tool_path
 from tests.keyspaces import create_keyspace
 from tests.servers import start_kvorum
 
@@ -33,6 +33,6 @@ def names():
 )
 def test_error_names_the_missing_flag(names, line, flag):
     done = subprocess.run(
-        [tool("kvorumctl"), *line.format(**names).split()], capture_output=True, text=True, timeout=60
+        [tool_path("kvorumctl"), *line.format(**names).split()], capture_output=True, text=True, timeout=60
     )
     assert done.returncode and flag in done.stderr

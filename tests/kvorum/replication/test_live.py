@@ -19,7 +19,7 @@ from kvorum.embed.process_group import wait_until
 from kvorum.methods import KEEP_ALIVE
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind
-from loadtest.harness.replicas import replica_command, root_client, running_replica, tool
+from loadtest.harness.replicas import replica_command, root_client, running_replica, tool_path
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
 from tests.servers import start_kvorum_cluster
 
@@ -60,7 +60,7 @@ def granted_ttls(db):
 
 
 def test_migration_from_etcd_with_mtls_and_users(tmp_path):
-    with closing(SecureCluster(tmp_path, {"bcrypt-cost": "4"}, kind=Kind.REFERENCE, size=1)) as etcd:
+    with closing(SecureCluster(tmp_path, {"bcrypt-cost": "4"}, kind=Kind.ETCD, size=1)) as etcd:
         etcd.start()
         etcd.enable_auth({"app": "app/"})
         with root_client(etcd) as old:
@@ -82,7 +82,7 @@ def test_migration_from_etcd_with_mtls_and_users(tmp_path):
                     old.put("rejected", "1")
                 (abort,) = (shlex.split(line) for line in failed.splitlines() if line.startswith("  kvorumctl "))
                 passwords = [f"--password={PASSWORD}", f"--source-password={PASSWORD}"]
-                subprocess.run([tool(abort[0]), *abort[1:], *passwords], check=True, timeout=60)
+                subprocess.run([tool_path(abort[0]), *abort[1:], *passwords], check=True, timeout=60)
                 old.put("app/last", "1")
                 expected = old.hash_keys().hash
 
@@ -98,7 +98,7 @@ def test_migration_from_etcd_with_mtls_and_users(tmp_path):
 @pytest.mark.full
 def test_etcd_renews_no_lease_after_the_promotion_when_stopped_gracefully(tmp_path):
     """etcd 3.7 (KVORUM_REFERENCE) drains for 7 s. 3.5.1 does not, and has its quota only in its metrics."""
-    with closing(SecureCluster(tmp_path, {"quota-backend-bytes": str(20 << 20)}, kind=Kind.REFERENCE, size=1)) as etcd:
+    with closing(SecureCluster(tmp_path, {"quota-backend-bytes": str(20 << 20)}, kind=Kind.ETCD, size=1)) as etcd:
         etcd.start()
         etcd.enable_auth({})
         files = (Path(file).read_bytes() for file in (etcd.tls.ca, etcd.tls.key, etcd.tls.certificate))
@@ -125,7 +125,7 @@ def test_etcd_renews_no_lease_after_the_promotion_when_stopped_gracefully(tmp_pa
                     next(responses)
             finally:
                 requests.put(None)
-            etcd.members[0].wait_ended()
+            etcd.members[0].wait_exited()
 
 
 def test_standby_cutover_and_forced_promotion():

@@ -48,7 +48,7 @@ def test_ready_and_stopping_are_told_once(name: str, daemon: socket.socket) -> N
             assert daemon.recv(100) == b"READY=1"
             os.kill(server.pid, signal.SIGTERM)
             assert daemon.recv(100) == b"STOPPING=1"
-            server.wait_ended()
+            server.wait_exited()
         finally:
             server.close()
     daemon.setblocking(False)

@@ -23,12 +23,12 @@ from kvorum.pb.rpc_pb2 import (
     PutRequest,
     SnapshotRequest,
 )
-from loadtest.harness.launcher import Kind, Server, reference_tool
+from loadtest.harness.launcher import Kind, Server, etcd_tool
 from tests.calls import Api, Metadata
 
 TOOLS = {
     Kind.KVORUM: [sys.executable, "-m", "kvorum.utl.command"],
-    Kind.REFERENCE: [str(reference_tool("etcdutl"))],
+    Kind.ETCD: [str(etcd_tool("etcdutl"))],
 }
 LEASE = 0x1234
 

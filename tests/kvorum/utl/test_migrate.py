@@ -35,7 +35,7 @@ from tests.calls import Api
 from tests.kvorum.utl.commands import LEASE, fill, hash_kv, new_member, save, token, tool, write_with_users
 from tests.node.backup.log_files import LogFiles, entry, snapshot, state
 
-KVORUM, REFERENCE = Kind.KVORUM, Kind.REFERENCE
+KVORUM, REFERENCE = Kind.KVORUM, Kind.ETCD
 LOG_ALONE = {"backend-batch-interval": "1h", "backend-batch-limit": "1000000"}
 """The database is written at a clean end alone, or where a request asks for it."""
 

@@ -24,7 +24,7 @@ from loadtest.harness.launcher import Kind, Server, running, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import LEASE, fill, hash_kv, restore, save, token, tool, write_with_users
 
-KVORUM, REFERENCE = Kind.KVORUM, Kind.REFERENCE
+KVORUM, REFERENCE = Kind.KVORUM, Kind.ETCD
 
 
 @pytest.fixture(scope="module", params=[KVORUM, REFERENCE], ids=lambda kind: kind.value)

@@ -10,7 +10,7 @@ from kvorum.cli.tables import format_size
 from loadtest.harness.launcher import Kind, running
 from tests.kvorum.utl.commands import fill, hash_kv, save, tool
 
-KVORUM, REFERENCE = Kind.KVORUM, Kind.REFERENCE
+KVORUM, REFERENCE = Kind.KVORUM, Kind.ETCD
 
 
 @pytest.fixture(scope="module", params=[KVORUM, REFERENCE], ids=lambda kind: kind.value)

@@ -25,7 +25,7 @@ from kvorum.wire.limits import ServerLimits
 from kvorum.wire.server_connection import ServerConnection
 from kvorum.wire.sockets import TCP_NOTSENT_LOWAT
 from kvorum.wire.tls import client_context, server_context
-from ops.certificates import Validity, Wanted, provide
+from ops.certificates import CertificateSpec, Validity, ensure_certificates
 from tests.kvorum.wire.peer import ServerPeer, request_fields
 from tests.kvorum.wire.serving import DEADLINE_S, LOOPS, Echo, Serving, echo
 from tests.kvorum.wire.test_client import run
@@ -47,7 +47,9 @@ class Files:
 def files(tmp_path_factory: pytest.TempPathFactory) -> Files:
     folder = tmp_path_factory.mktemp("tls")
     validity = Validity(datetime.datetime.now(datetime.UTC), days=2, renew_days=1)
-    provide(folder, [Wanted("server", ("localhost", "127.0.0.1")), Wanted("root", ())], validity)
+    ensure_certificates(
+        folder, [CertificateSpec("server", ("localhost", "127.0.0.1")), CertificateSpec("root", ())], validity
+    )
     return Files(
         folder / "ca.pem", folder / "server.pem", folder / "server.key", folder / "root.pem", folder / "root.key"
     )

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 import pytest
 
 from kvorum.pb.rpc_pb2 import RangeRequest
-from loadtest.generators.generator import drive, same
+from loadtest.generators.generator import drive, repeat_message
 from loadtest.generators.h2_client import Connection, LoadError, grpc_message
 from loadtest.harness import processes
 from loadtest.harness.launcher import Kind, Server, running, wait_until
 from loadtest.messages import put_request, range_request
-from loadtest.suite.loads import LOADS, fan_out, fill, own_load
+from loadtest.suite.loads import LOADS, fill, measure_fan_out, run_builtin_load
 from tests.calls import Api
 
 PUT, RANGE = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range"
@@ -22,7 +22,7 @@ PUT, RANGE = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range"
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:
-    with running(Kind.REFERENCE) as server:
+    with running(Kind.ETCD) as server:
         yield server
 
 
@@ -31,7 +31,7 @@ def test_each_request_is_made_once(server: Server, connections: int, streams: in
     with Api(server.address) as api:
         before = api(RangeRequest(key=b"any")).header.revision
         opened = [Connection(server.address, PUT) for _ in range(connections)]
-        messages = same(grpc_message(put_request(b"k", b"v")))
+        messages = repeat_message(grpc_message(put_request(b"k", b"v")))
         assert drive(opened, messages, 500, streams) > 0
         assert drive(opened, messages, 123, streams) > 0
         for connection in opened:
@@ -43,14 +43,14 @@ def test_more_than_a_window_of_requests_is_held_back_until_it_opens(server: Serv
     connection = Connection(server.address, PUT)
     large = grpc_message(put_request(b"large", bytes(16_000)))
     drive([connection], itertools.repeat(large), 50, 10)
-    assert connection.ended == 50
+    assert connection.completed == 50
     connection.close()
 
 
 def test_replies_larger_than_any_frame(server: Server) -> None:
     fill(server, 2000)
     connection = Connection(server.address, RANGE)
-    drive([connection], same(grpc_message(range_request(b"/fill/", b"/fill0"))), 20, 1)
+    drive([connection], repeat_message(grpc_message(range_request(b"/fill/", b"/fill0"))), 20, 1)
     connection.close()
 
 
@@ -61,24 +61,24 @@ def test_replies_larger_than_any_frame(server: Server) -> None:
 def test_an_error_is_not_an_answer(server: Server, path: bytes, message: bytes) -> None:
     connection = Connection(server.address, path)
     with pytest.raises(LoadError, match="without a whole message"):
-        drive([connection], same(grpc_message(message)), 5, 2)
+        drive([connection], repeat_message(grpc_message(message)), 5, 2)
     connection.close()
 
 
 def test_a_server_that_goes_away_is_an_error() -> None:
-    with running(Kind.REFERENCE) as server:
+    with running(Kind.ETCD) as server:
         connection = Connection(server.address, PUT)
-        drive([connection], same(grpc_message(put_request(b"k", b"v"))), 5, 1)
+        drive([connection], repeat_message(grpc_message(put_request(b"k", b"v"))), 5, 1)
         server.kill()
         with pytest.raises((LoadError, OSError)):
-            drive([connection], same(grpc_message(put_request(b"k", b"v"))), 5, 1)
+            drive([connection], repeat_message(grpc_message(put_request(b"k", b"v"))), 5, 1)
         connection.close()
 
 
 def test_a_round_of_load_and_of_fan_out_measures_something(server: Server) -> None:
-    measured = own_load([server], LOADS["put"]._replace(requests=300))
+    measured = run_builtin_load([server], LOADS["put"]._replace(requests=300))
     assert min(measured["throughput"], measured["server CPU"], measured["mean latency"]) > 0
-    assert fan_out(server, 2, 300, 2)["server CPU"] > 0
+    assert measure_fan_out(server, 2, 300, 2)["server CPU"] > 0
 
 
 def test_a_tree_of_processes_is_found_and_its_cpu_counted() -> None:
@@ -97,4 +97,4 @@ def test_a_tree_of_processes_is_found_and_its_cpu_counted() -> None:
         finally:
             os.kill(child, 9)
         parent.communicate(b"\n")
-    wait_until(lambda: not processes.alive(child), "the killed child to be gone")
+    wait_until(lambda: not processes.is_alive(child), "the killed child to be gone")

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from loadtest.harness import processes
-from loadtest.harness.cluster import Cluster, RefusedError, ask, running_cluster, status
+from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
 
 PUT = {"key": "aw==", "value": "dg=="}
@@ -13,7 +13,7 @@ PUT = {"key": "aw==", "value": "dg=="}
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Cluster]:
-    with running_cluster(Kind.REFERENCE, relayed=True) as cluster:
+    with running_cluster(Kind.ETCD, relayed=True) as cluster:
         yield cluster
 
 
@@ -27,7 +27,7 @@ def cluster(shared: Cluster) -> Cluster:
 
 
 def put(server: Server) -> int:
-    return int(ask(server.address, "/v3/kv/put", PUT, 10.0)["header"]["revision"])
+    return int(call_json(server.address, "/v3/kv/put", PUT, 10.0)["header"]["revision"])
 
 
 def followers(cluster: Cluster) -> list[Server]:
@@ -64,7 +64,7 @@ def test_a_follower_that_hears_but_is_not_heard(cluster: Cluster) -> None:
     revision = put(leader)
     wait_until(lambda: status(silent).revision >= revision, "the entry to come")
     with pytest.raises(TimeoutError):
-        ask(silent.address, "/v3/kv/put", PUT, 0.5)
+        call_json(silent.address, "/v3/kv/put", PUT, 0.5)
 
 
 def test_a_suspended_leader_loses_its_place_and_comes_back(cluster: Cluster) -> None:
@@ -102,18 +102,18 @@ def test_a_wiped_member_is_replaced_by_a_new_one(cluster: Cluster) -> None:
     cluster.replace(member)
     assert status(member).member_id != before
     wait_until(lambda: status(member).revision >= revision, "the new member to have all data")
-    assert len(ask(member.address, "/v3/cluster/member/list", {})["members"]) == 3
+    assert len(call_json(member.address, "/v3/cluster/member/list", {})["members"]) == 3
 
 
 def test_a_refusal_has_its_code_and_message(cluster: Cluster) -> None:
-    with pytest.raises(RefusedError, match="member not found") as refusal:
-        ask(cluster.members[0].address, "/v3/cluster/member/remove", {"ID": "1"}, 10.0)
+    with pytest.raises(RejectedError, match="member not found") as refusal:
+        call_json(cluster.members[0].address, "/v3/cluster/member/remove", {"ID": "1"}, 10.0)
     assert refusal.value.code == 5
 
 
 def test_nothing_of_a_cluster_is_left() -> None:
-    with running_cluster(Kind.REFERENCE, 2) as cluster:
+    with running_cluster(Kind.ETCD, 2) as cluster:
         pids = [pid for member in cluster.members for pid in processes.tree(member.pid)]
         assert len(cluster.addresses) == len(set(cluster.addresses)) == 2
         cluster.members[0].suspend()
-    assert not any(map(processes.alive, pids))
+    assert not any(map(processes.is_alive, pids))

@@ -12,7 +12,7 @@ from tests.kvorum.wire.serving import Echo, Serving
 
 
 def test_it_reads_large_replies_and_times_every_event_beside_them(monkeypatch, capsys) -> None:
-    monkeypatch.setattr(watch_latency, "PUT_EVERY_S", 0.01)
+    monkeypatch.setattr(watch_latency, "PUT_INTERVAL_S", 0.01)
     streams = []
 
     class Watch(Echo):

@@ -5,16 +5,16 @@ import math
 import pytest
 
 from kvorum import Client
-from loadtest.generators.stub_server import VALUE, ready_answers
+from loadtest.generators.stub_server import VALUE, running_stub_server
 from loadtest.harness.launcher import Kind
-from loadtest.suite.client_bench import COMPARISONS, ClientBench, other_clients
+from loadtest.suite.client_bench import COMPARISONS, ClientBench, other_clients_python
 from loadtest.suite.loads import QUICK
-from loadtest.suite.targets import FIGURES, Result
+from loadtest.suite.targets import METRICS, Result
 
 
 @pytest.fixture(scope="module")
 def ready():
-    with ready_answers() as address:
+    with running_stub_server() as address:
         yield address
 
 
@@ -30,7 +30,7 @@ def test_answers_that_are_ready(ready):
 
 def test_an_interpreter_without_the_others(monkeypatch, capsys):
     monkeypatch.setenv("KVORUM_OTHER_CLIENTS", "/nowhere/python")
-    assert other_clients() is None
+    assert other_clients_python() is None
     assert "measuring only kvorum: /nowhere/python lacks the other client libraries" in capsys.readouterr().err
 
 
@@ -40,8 +40,8 @@ CASES = ["client-put", "client-get-threads", "client-events", "client-alone-get-
 @pytest.mark.parametrize("case", CASES)
 def test_ours_alone(kvorum_server, ready, case):
     bench = ClientBench(QUICK._replace(share=0.001), kvorum_server.address, ready, None)
-    ours, theirs = bench.measure(case, Kind.KVORUM), bench.measure(case, Kind.REFERENCE)
-    figures = [figure for figure in FIGURES if figure.case == case]
+    ours, theirs = bench.measure(case, Kind.KVORUM), bench.measure(case, Kind.ETCD)
+    figures = [figure for figure in METRICS if figure.case == case]
     assert list(ours) == list(theirs) == [figure.name for figure in figures]
     assert all(value > 0 for value in ours.values())
     assert all(math.isnan(value) for value in theirs.values())
@@ -49,4 +49,4 @@ def test_ours_alone(kvorum_server, ready, case):
 
 
 def test_every_comparison_has_its_targets():
-    assert set(COMPARISONS) == {figure.case for figure in FIGURES if figure.case.startswith("client-")}
+    assert set(COMPARISONS) == {figure.case for figure in METRICS if figure.case.startswith("client-")}

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 import pytest
 
 from kvorum.pb.rpc_pb2 import RangeRequest
-from loadtest.bench import cases_named, ordered
+from loadtest.bench import cases_matching, sort_cases
 from loadtest.harness import processes
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind
 from loadtest.suite.cluster_bench import ClusterBench, Writers, longest_gap
-from loadtest.suite.loads import LOADS, QUICK, cpu_s, own_load
-from loadtest.suite.targets import CASES, FIGURES
+from loadtest.suite.loads import LOADS, QUICK, cpu_s, run_builtin_load
+from loadtest.suite.targets import CASES, METRICS
 from tests.calls import Api
 from tests.servers import start_reference_cluster
 
@@ -27,19 +27,19 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.mark.parametrize("case", [case for case in CASES if case.startswith("cluster-")])
 def test_every_case_measures_its_figures(cluster: Cluster, case: str) -> None:
-    bench = ClusterBench(SIZES, {Kind.REFERENCE: cluster})
+    bench = ClusterBench(SIZES, {Kind.ETCD: cluster})
     bench.prepare([case])
-    measured = bench.measure(case, Kind.REFERENCE)
-    assert {figure.name for figure in FIGURES if figure.case == case} <= set(measured)
+    measured = bench.measure(case, Kind.ETCD)
+    assert {figure.name for figure in METRICS if figure.case == case} <= set(measured)
     assert min(measured.values()) > 0
-    assert [processes.alive(member.pid) for member in cluster.members] == [True] * 3
+    assert [processes.is_alive(member.pid) for member in cluster.members] == [True] * 3
 
 
 def test_requests_are_spread_evenly_and_each_is_made_once(cluster: Cluster) -> None:
     with Api(cluster.addresses[0]) as api:
         before = api(RangeRequest(key=b"any")).header.revision
         load = LOADS["put"]._replace(requests=300, connections=3, streams=4)
-        assert own_load(cluster.members, load)["throughput"] > 0
+        assert run_builtin_load(cluster.members, load)["throughput"] > 0
         assert api(RangeRequest(key=b"any")).header.revision == before + 300 + max(10, 300 // 20)
 
 
@@ -64,14 +64,14 @@ def test_a_pause_is_seen(cluster: Cluster) -> None:
 
 
 def test_cases_are_chosen_by_name_or_beginning() -> None:
-    assert cases_named("put") == ["put"]
-    assert cases_named("cluster-get") == ["cluster-get-serial", "cluster-get-leader", "cluster-get-follower"]
+    assert cases_matching("put") == ["put"]
+    assert cases_matching("cluster-get") == ["cluster-get-serial", "cluster-get-leader", "cluster-get-follower"]
     with pytest.raises(argparse.ArgumentTypeError, match="unknown case nothing"):
-        cases_named("nothing")
+        cases_matching("nothing")
 
 
 def test_idle_comes_first_and_clusters_last() -> None:
-    assert ordered(["cluster-put-leader", "cluster-idle", "million-keys", "put", "idle"]) == [
+    assert sort_cases(["cluster-put-leader", "cluster-idle", "million-keys", "put", "idle"]) == [
         *("idle", "put", "million-keys"),
         *("cluster-idle", "cluster-put-leader"),
     ]

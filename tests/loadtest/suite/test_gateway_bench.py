@@ -4,13 +4,13 @@ import pytest
 
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import running_gateway
-from loadtest.suite.gateway_bench import byte_stream, running_sink
+from loadtest.suite.gateway_bench import measure_byte_stream, running_sink
 
 
 @pytest.mark.parametrize("kind", Kind)
 def test_a_stream_of_bytes_is_measured(kind: Kind) -> None:
     with running_sink() as sink, running_gateway(kind, [sink]) as gateway:
-        measured = byte_stream(gateway, 20_000_000, 2)
+        measured = measure_byte_stream(gateway, 20_000_000, 2)
     assert set(measured) == {"throughput", "server CPU"}
     assert measured["throughput"] > 0
     assert measured["server CPU"] > 0
@@ -23,4 +23,4 @@ def test_bytes_that_do_not_arrive_fail_the_round() -> None:
         running_gateway(Kind.KVORUM, [f"{host}:{port}"]) as gateway,
         pytest.raises(SystemExit, match="byte_stream failed"),
     ):
-        byte_stream(gateway, 1_000_000, 1)
+        measure_byte_stream(gateway, 1_000_000, 1)

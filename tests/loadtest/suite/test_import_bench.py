@@ -5,16 +5,16 @@ import math
 from loadtest.harness.launcher import Kind
 from loadtest.suite.import_bench import CASES, ImportBench
 from loadtest.suite.loads import QUICK
-from loadtest.suite.targets import FIGURES
+from loadtest.suite.targets import METRICS
 
 
 def test_ours_is_measured_alone_where_there_are_no_others():
     bench = ImportBench(QUICK, None)
     for case in CASES:
-        figures = [figure.name for figure in FIGURES if figure.case == case]
+        figures = [figure.name for figure in METRICS if figure.case == case]
         ours = bench.measure(case, Kind.KVORUM)
         assert list(ours) == figures
         assert min(ours.values()) > 0
-        theirs = bench.measure(case, Kind.REFERENCE)
+        theirs = bench.measure(case, Kind.ETCD)
         assert list(theirs) == figures
         assert all(map(math.isnan, theirs.values()))

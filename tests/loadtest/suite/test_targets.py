@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.suite.report import plot, table, write_json
-from loadtest.suite.targets import FIGURES, Against, Figure, Result, judge
+from loadtest.suite.report import format_table, plot, write_json
+from loadtest.suite.targets import METRICS, Against, Metric, Result, median_results
 
-FASTER = Figure("put", "throughput", "req/s", True, Against.RATIO, 1.3, 2.0)
-CHEAPER = Figure("put", "server CPU", "us/req", False, Against.RATIO, 0.8, 0.4)
-SMALL = Figure("idle", "memory (PSS)", "MiB", False, Against.OURS, 180, 130)
+FASTER = Metric("put", "throughput", "req/s", True, Against.RATIO, 1.3, 2.0)
+CHEAPER = Metric("put", "server CPU", "us/req", False, Against.RATIO, 0.8, 0.4)
+SMALL = Metric("idle", "memory (PSS)", "MiB", False, Against.ABSOLUTE, 180, 130)
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ SMALL = Figure("idle", "memory (PSS)", "MiB", False, Against.OURS, 180, 130)
         (SMALL._replace(target=None, goal=None), 1.0, 1.0, "-"),
     ],
 )
-def test_verdicts(figure: Figure, ours: float, reference: float, verdict: str) -> None:
+def test_verdicts(figure: Metric, ours: float, reference: float, verdict: str) -> None:
     assert Result(figure, ours, reference).verdict == verdict
 
 
@@ -40,19 +40,19 @@ def test_a_ratio_without_reference_is_none() -> None:
 
 def test_medians_of_what_was_measured_at_both() -> None:
     ours = {("put", "throughput"): [10.0, 30.0, 1000.0], ("get", "throughput"): [1.0]}
-    (result,) = judge(ours, {("put", "throughput"): [10.0, 20.0, 30.0]})
-    assert (result.ours, result.reference, result.verdict) == (30.0, 20.0, "target")
+    (result,) = median_results(ours, {("put", "throughput"): [10.0, 20.0, 30.0]})
+    assert (result.kvorum, result.etcd, result.verdict) == (30.0, 20.0, "target")
 
 
 def test_goals_ask_for_more_than_targets() -> None:
-    for figure in FIGURES:
+    for figure in METRICS:
         if figure.target is not None and figure.goal is not None:
             assert figure.goal > figure.target if figure.higher else figure.goal < figure.target
 
 
 def test_the_report_has_every_result(tmp_path: Path) -> None:
     results = [Result(FASTER, 200.0, 100.0), Result(SMALL, 181.5, 20.0), Result(CHEAPER, 1.0, 0.0)]
-    lines = table(results).splitlines()
+    lines = format_table(results).splitlines()
     assert [line.split()[-1] for line in lines[2:]] == ["goal", "MISSED", "MISSED"]
     write_json(results, {"quick": True}, tmp_path / "r.json")
     written = json.loads((tmp_path / "r.json").read_text())

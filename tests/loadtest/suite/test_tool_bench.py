@@ -5,7 +5,7 @@ import pytest
 from loadtest.harness.launcher import Kind
 from loadtest.suite import tool_bench
 from loadtest.suite.loads import QUICK
-from loadtest.suite.targets import FIGURES
+from loadtest.suite.targets import METRICS
 from loadtest.suite.tool_bench import CASES, ToolBench
 
 
@@ -13,7 +13,7 @@ def test_both_tools_are_measured(kvorum_server):
     bench = ToolBench(QUICK, kvorum_server)
     bench.prepare(list(CASES))
     for case in CASES:
-        figures = [figure.name for figure in FIGURES if figure.case == case]
+        figures = [figure.name for figure in METRICS if figure.case == case]
         for kind in Kind:
             measured = bench.measure(case, kind)
             assert list(measured) == figures

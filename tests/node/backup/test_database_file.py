@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kvorum.node.backup.page import PAGE_BYTES, CorruptFile
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.writer import write_database
-from loadtest.harness.launcher import reference_tool
+from loadtest.harness.launcher import etcd_tool
 from tests.seeds import rounds
 
 
@@ -31,7 +31,7 @@ def contents(path):
 
 def checked(path):
     """What the reference's tool says, which looks at the whole tree first."""
-    command = [reference_tool("etcdutl"), "snapshot", "status", path, "-w", "json"]
+    command = [etcd_tool("etcdutl"), "snapshot", "status", path, "-w", "json"]
     run = subprocess.run(command, capture_output=True, check=False, text=True)
     assert run.returncode == 0, run.stderr
     return json.loads(run.stdout)

@@ -9,7 +9,7 @@ import orjson
 import pytest
 
 from kvorum.node.flags import Exit, parse
-from loadtest.harness.launcher import reference_tool
+from loadtest.harness.launcher import etcd_tool
 
 WORDS = {"failed to verify flags", "discovery failed"}
 
@@ -18,7 +18,7 @@ def asked(arguments: tuple[str, ...], environ: Mapping[str, str], directory: Pat
     """The reference's exit code, and its error: the first line of a usage error, else the field of the last line."""
     clean = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
     done = subprocess.run(
-        [str(reference_tool("etcd")), *arguments],
+        [str(etcd_tool("etcd")), *arguments],
         env={**clean, **environ},
         cwd=directory,
         stdin=subprocess.DEVNULL,

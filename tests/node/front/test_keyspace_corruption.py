@@ -57,8 +57,10 @@ def test_only_a_diverged_member_raises_corrupt(flags, tmp_path):
         assert fetch_hash(url, header.cluster_id, 0, config().peer_tls, 30, importing.id) == FUTURE_REVISION
         assert fetch_hash(url, header.cluster_id, 0, config().peer_tls, 30, 99) == errors.NO_KEYSPACE.message
         finished = "finished keyspace corruption check"
-        earlier = len(leader.logged(finished)) if flags is PERIODIC else 0
-        wait_until(lambda: any(line["level"] == "info" for line in leader.logged(finished)[earlier:]), "a full check")
+        earlier = len(leader.log_records(finished)) if flags is PERIODIC else 0
+        wait_until(
+            lambda: any(line["level"] == "info" for line in leader.log_records(finished)[earlier:]), "a full check"
+        )
         follower.stop()
         assert alarms(leader) == []
 
@@ -74,7 +76,7 @@ def test_only_a_diverged_member_raises_corrupt(flags, tmp_path):
         wait_until(lambda: alarms(leader), "the alarm")
         assert alarms(leader) == [{"memberID": str(header.member_id), "alarm": "CORRUPT"}]
         mismatch = "hashes must match" if flags is PERIODIC else "compaction hash mismatch"
-        assert {line["keyspace"] for line in leader.logged(mismatch)} == {"alpha"}
+        assert {line["keyspace"] for line in leader.log_records(mismatch)} == {"alpha"}
 
 
 def test_a_pass_is_bounded_and_the_next_one_resumes():

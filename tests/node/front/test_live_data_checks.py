@@ -2,7 +2,7 @@
 
 import contextlib
 
-from loadtest.harness.cluster import Cluster, RefusedError, ask, running_cluster, status
+from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.node.start.test_other_data import alarms, change_a_value, said
 
@@ -12,14 +12,14 @@ PUT = {"key": "aw==", "value": "dmFsdWU="}
 
 def compact(cluster: Cluster, revision: int) -> None:
     leader = cluster.wait_for_leader()
-    ask(leader.address, "/v3/kv/compaction", {"revision": str(revision), "physical": True}, timeout_s=15.0)
+    call_json(leader.address, "/v3/kv/compaction", {"revision": str(revision), "physical": True}, timeout_s=15.0)
 
 
 def outcome(server: Server, path: str, request: dict[str, str]) -> object:
     """The reply, or code and message of the refusal."""
     try:
-        return ask(server.address, path, request, timeout_s=15.0)
-    except RefusedError as refusal:
+        return call_json(server.address, path, request, timeout_s=15.0)
+    except RejectedError as refusal:
         return refusal.code, str(refusal)
 
 
@@ -34,7 +34,7 @@ def test_members_compare_what_a_compaction_left() -> None:
     with running_cluster(Kind.KVORUM, 3, flags) as cluster:
         leader = cluster.wait_for_leader()
         for key in ("aw==", "bA==", "bQ==", "bA=="):
-            ask(leader.address, "/v3/kv/put", PUT | {"key": key}, timeout_s=15.0)
+            call_json(leader.address, "/v3/kv/put", PUT | {"key": key}, timeout_s=15.0)
         compact(cluster, 3)
         agreed = "successfully checked hash on whole cluster"
         wait_until(lambda: any(said(member, agreed) for member in cluster.members), "them to agree")
@@ -55,9 +55,9 @@ def test_members_compare_what_a_compaction_left() -> None:
             ("/v3/kv/compaction", {"revision": "5"}),
         ):
             assert [outcome(member, path, request) for member in cluster.members] == [CORRUPT] * 3
-        assert ask(changed.address, "/v3/kv/range", {"key": "bA=="}, timeout_s=15.0)["count"] == "1"
+        assert call_json(changed.address, "/v3/kv/range", {"key": "bA=="}, timeout_s=15.0)["count"] == "1"
         # An operator gives the member its data anew, and only then lets writes go on.
         cluster.replace(changed)
         disarm = {"action": "DEACTIVATE", "memberID": member_id, "alarm": "CORRUPT"}
-        ask(leader.address, "/v3/maintenance/alarm", disarm, timeout_s=15.0)
+        call_json(leader.address, "/v3/maintenance/alarm", disarm, timeout_s=15.0)
         wait_until(lambda: writes(leader), "writes to go on")

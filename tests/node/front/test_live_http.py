@@ -306,7 +306,7 @@ class Socket:
         self._connection.close()
 
 
-@pytest.mark.parametrize("kind", [Kind.KVORUM, Kind.REFERENCE])
+@pytest.mark.parametrize("kind", [Kind.KVORUM, Kind.ETCD])
 def test_j27_watch_by_websocket(kind: Kind, request: pytest.FixtureRequest) -> None:
     """The same conversation with either server."""
     server: Server = request.getfixturevalue("server" if kind is Kind.KVORUM else "reference")

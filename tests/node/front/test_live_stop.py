@@ -14,7 +14,7 @@ from kvorum.pb.rpc_pb2 import RangeRequest, WatchRequest
 from kvorum.wire import frames
 from loadtest.harness import processes
 from loadtest.harness.secure_cluster import running_secure_cluster
-from loadtest.standalone.rolling_restart import restart_in_turn
+from loadtest.standalone.rolling_restart import rolling_restart
 from tests.calls import Api
 from tests.kvorum.wire.peer import Frame, Peer, data, message, request_fields, split
 from tests.servers import ALWAYS, start_kvorum, start_kvorum_cluster, start_proxy
@@ -39,12 +39,12 @@ def test_a_watch_is_closed_only_when_it_cannot_be_reopened_at_the_same_server(st
             sock.sendall(peer.headers(3, request_fields(methods.WATCH)))
             sock.sendall(data(3, message(WatchRequest(create_request={"key": b"k"}).SerializeToString())))
             assert any(frame.kind == frames.DATA for frame in received(file))
-            processes.send(server.pid, signal.SIGTERM)
+            processes.send_signal(server.pid, signal.SIGTERM)
             kinds = (frame.kind for frame in received(file) if frame.kind != frames.PING)
             assert [next(kinds) for _ in range(3)] == [frames.GOAWAY, frames.GOAWAY, frames.HEADERS]
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(address).close()
-        server.wait_ended()
+        server.wait_exited()
 
 
 def test_a_leadership_transfer_is_not_reported_as_no_leader() -> None:
@@ -64,5 +64,5 @@ def test_a_leadership_transfer_is_not_reported_as_no_leader() -> None:
 
 def test_rolling_restarts_lose_no_put_watch_or_lease() -> None:
     with running_secure_cluster(ALWAYS) as cluster:
-        outcomes = restart_in_turn(cluster, 3)
+        outcomes = rolling_restart(cluster, 3)
     assert {route: outcome.failures for route, outcome in outcomes.items()} == {"direct": [], "proxy": []}

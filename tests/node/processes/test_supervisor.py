@@ -23,7 +23,7 @@ from kvorum.node.start.first_start import bootstrap_identity
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from loadtest.harness.launcher import wait_until
-from loadtest.harness.processes import alive
+from loadtest.harness.processes import is_alive
 from tests.node.members import READY, ROLES, TIMEOUT_S, Member
 
 MakeMember = Callable[..., Member]
@@ -127,7 +127,7 @@ class TestOneFaultDomain:
         assert after["incarnation"] != before["incarnation"]
         assert after["run_dir"] != before["run_dir"]
         assert not Path(before["run_dir"]).exists()
-        assert not any(alive(pid) for pid in pids)
+        assert not any(is_alive(pid) for pid in pids)
         assert len(member.children()) == len(ROLES)
         assert member.incarnation_served() == after["incarnation"]
         failure = next(line for line in member.lines() if line["level"] == "error")
@@ -153,7 +153,7 @@ class TestOneFaultDomain:
         pid = member.report(f"{role}0")["pid"]
         os.kill(pid, signal.SIGSTOP)
         member.wait_for(READY, 2)
-        assert not alive(pid)
+        assert not is_alive(pid)
         failure = next(line for line in member.lines() if line["level"] == "error")
         assert failure["reason"] == "no heartbeat for 2 s"
 
@@ -197,7 +197,7 @@ class TestOneFaultDomain:
         member.tell("restart-once-raft")
         member.wait_for(READY, 2)
         assert member.report("raft0")["incarnation"] != first["incarnation"]
-        assert not alive(first["pid"])
+        assert not is_alive(first["pid"])
         again = next(line for line in member.lines() if line["msg"] == "restarting all member processes")
         assert (again["level"], again["reason"]) == ("info", "told to ask for another generation")
         assert not [line for line in member.lines() if line["level"] in ("warn", "error")]

@@ -57,7 +57,7 @@ def test_formats_with_large_values(tmp_path: Path, number: int) -> None:
                 assert list(api(LeaseTimeToLiveRequest(ID=0x1234, keys=True)).keys) == [b"k7"]
                 assert list(api(AuthRoleListRequest()).roles) == ["reader"]
             if number < 3:
-                wait_until(lambda: member.logged("migrated the store"), "the migration", 30)
+                wait_until(lambda: member.log_records("migrated the store"), "the migration", 30)
             member.stop()
         assert list(member.data_dir.glob("member/db/*.blob"))
 

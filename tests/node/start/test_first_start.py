@@ -200,7 +200,7 @@ class TestJoiner:
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Server, str]]:
     """A cluster of the reference, of one member and one that was added and has not come yet; its peer URL."""
     port = Port()
-    server = Server(Kind.REFERENCE, tmp_path_factory.mktemp("reference"))
+    server = Server(Kind.ETCD, tmp_path_factory.mktemp("reference"))
     try:
         server.start()
         url = f"http://127.0.0.1:{port.number}"

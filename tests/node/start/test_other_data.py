@@ -4,7 +4,7 @@ import orjson
 
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END
-from loadtest.harness.cluster import ask, running_cluster, status
+from loadtest.harness.cluster import call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
 
 PASSED = "initial corruption checking passed; no corruption"
@@ -12,7 +12,7 @@ GATE = {"feature-gates": "InitialCorruptCheck=true", "corrupt-check-time": "500m
 
 
 def said(server: Server, msg: str) -> int:
-    return sum(line["msg"] == msg for line in server.logged())
+    return sum(line["msg"] == msg for line in server.log_records())
 
 
 def change_a_value(server: Server) -> None:
@@ -25,14 +25,14 @@ def change_a_value(server: Server) -> None:
 
 
 def alarms(server: Server) -> list[dict[str, str]]:
-    return list(ask(server.address, "/v3/maintenance/alarm", {"action": "GET"}, timeout_s=15.0).get("alarms", ()))
+    return list(call_json(server.address, "/v3/maintenance/alarm", {"action": "GET"}, timeout_s=15.0).get("alarms", ()))
 
 
 def test_a_member_compares_its_data_before_it_serves() -> None:
     with running_cluster(Kind.KVORUM, 2, GATE) as cluster:
         first, second = cluster.members
         assert said(first, PASSED) == said(second, PASSED) == 0  # there was nothing to compare
-        ask(first.address, "/v3/kv/put", {"key": "aw==", "value": "dmFsdWU="}, timeout_s=15.0)
+        call_json(first.address, "/v3/kv/put", {"key": "aw==", "value": "dmFsdWU="}, timeout_s=15.0)
         wait_until(lambda: status(second).revision == 2, "the other member to have it")
         first.stop()
         second.stop()
@@ -43,7 +43,7 @@ def test_a_member_compares_its_data_before_it_serves() -> None:
         second.stop()
         change_a_value(second)
         second.launch()
-        assert second.wait_ended() == 1
+        assert second.wait_exited() == 1
         *_, found, failed, last = [orjson.loads(line) for line in second.log_tail(5).splitlines()]
         assert found["msg"] == "found different hash values from remote peer"
         assert (failed["level"], failed["msg"]) == ("error", "checkInitialHashKV failed")

@@ -1,22 +1,24 @@
 """A cluster is re-created on the same URLs, one member at a time."""
 
-from loadtest.harness.cluster import ask
+from loadtest.harness.cluster import call_json
 from loadtest.harness.launcher import wait_until
 from tests.servers import start_kvorum_cluster
 
 
 def test_new_members_wait_for_each_other():
     with start_kvorum_cluster() as cluster:
-        old = ask(cluster.addresses[0], "/v3/kv/put", {"key": "aw=="}, 30)["header"]["cluster_id"]
+        old = call_json(cluster.addresses[0], "/v3/kv/put", {"key": "aw=="}, 30)["header"]["cluster_id"]
         for member in cluster.members:
             member.kill()
             member.wipe()
             member.log_path.unlink()
             member.flags["initial-cluster-token"] = "second"
             member.launch()
-            wait_until(lambda member=member: member.is_ready() or member.logged("serving peer traffic"), "its start")
+            wait_until(
+                lambda member=member: member.is_ready() or member.log_records("serving peer traffic"), "its start"
+            )
         cluster.start()
-        replies = [ask(address, "/v3/kv/range", {"key": "aw=="}, 30) for address in cluster.addresses]
+        replies = [call_json(address, "/v3/kv/range", {"key": "aw=="}, 30) for address in cluster.addresses]
         (new,) = {reply["header"]["cluster_id"] for reply in replies}
         assert new != old
         assert not any("kvs" in reply for reply in replies)

@@ -52,16 +52,16 @@ def announce(service, token, size, tls=None):
 
 
 def failure(member):
-    assert member.wait_ended(PATIENCE_S) == 1
-    return member.logged("discovery failed")[-1]["error"]
+    assert member.wait_exited(PATIENCE_S) == 1
+    return member.log_records("discovery failed")[-1]["error"]
 
 
 @pytest.mark.parametrize(
     ("service", "kind"),
     [
         (Kind.KVORUM, Kind.KVORUM),
-        pytest.param(Kind.KVORUM, Kind.REFERENCE, marks=pytest.mark.full),
-        pytest.param(Kind.REFERENCE, Kind.KVORUM, marks=pytest.mark.full),
+        pytest.param(Kind.KVORUM, Kind.ETCD, marks=pytest.mark.full),
+        pytest.param(Kind.ETCD, Kind.KVORUM, marks=pytest.mark.full),
     ],
 )
 def test_three_members_bootstrap_with_the_ids_of_etcd(services, launch, service, kind):
@@ -80,7 +80,7 @@ def test_three_members_bootstrap_with_the_ids_of_etcd(services, launch, service,
     }
 
 
-@pytest.mark.parametrize("service", [Kind.REFERENCE, pytest.param(Kind.KVORUM, marks=pytest.mark.full)])
+@pytest.mark.parametrize("service", [Kind.ETCD, pytest.param(Kind.KVORUM, marks=pytest.mark.full)])
 def test_a_used_url(services, launch, service):
     url = announce(services[service], "s3cr3t", 1)
     first = launch("a", url)
@@ -111,9 +111,9 @@ def test_a_signal_stops_a_waiting_member(services, launch):
         retrying = launch("a", f"http://user:s3cr3t@127.0.0.1:{closed.number}/s3cr3t")
         watching = launch("b", announce(services[Kind.KVORUM], "alone", 2))
         for member, text in ((retrying, "retry connecting"), (watching, "waiting for peers")):
-            wait_until(lambda member=member, text=text: member.logged(text), text, PATIENCE_S)
+            wait_until(lambda member=member, text=text: member.log_records(text), text, PATIENCE_S)
             assert member.stop() == -signal.SIGTERM
-            assert member.logged("received signal")
+            assert member.log_records("received signal")
         assert "s3cr3t" not in retrying.log_path.read_text()
 
 
@@ -151,7 +151,7 @@ def basic(pair):
 
 
 def test_through_an_http_proxy_with_credentials(services, launch):
-    service = services[Kind.REFERENCE]
+    service = services[Kind.ETCD]
     url = announce(service, "relayed", 1)
     with http_proxy(service) as (address, heads):
         flags = {"discovery-proxy": f"p:s3cr3t@{address}"}
@@ -171,7 +171,7 @@ def test_through_a_tunnel_with_mtls(launch, tmp_path):
     context = ssl.create_default_context(cafile=ca)
     context.load_cert_chain(cert, key)
     service = Server(
-        Kind.REFERENCE, tmp_path / "service", {**FLAGS, "cert-file": cert, "key-file": key, "trusted-ca-file": ca}
+        Kind.ETCD, tmp_path / "service", {**FLAGS, "cert-file": cert, "key-file": key, "trusted-ca-file": ca}
     )
     service.flags |= dict.fromkeys(("listen-client-urls", "advertise-client-urls"), f"https://{service.address}")
     with service, http_proxy(service) as (address, heads):
@@ -179,7 +179,7 @@ def test_through_a_tunnel_with_mtls(launch, tmp_path):
         flags = {"discovery-proxy": f"http://p:q@{address}", "discovery-cert": cert, "discovery-key": key}
         untrusting = launch("b", url, flags)
         launch("a", url, {**flags, "discovery-cacert": ca}).wait_ready(PATIENCE_S)
-        wait_until(lambda: untrusting.logged("certificate"), "a rejected certificate", PATIENCE_S)
+        wait_until(lambda: untrusting.log_records("certificate"), "a rejected certificate", PATIENCE_S)
         untrusting.stop()
     assert all(head.startswith(f"CONNECT {service.address} ") and basic(b"p:q") in head for head in heads)
     assert heads

@@ -10,7 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from loadtest.harness.cluster import ask, running_cluster
+from loadtest.harness.cluster import call_json, running_cluster
 from loadtest.harness.launcher import Kind, Port, Server, running, wait_until
 from tests.node.raft.peers.certificates import Authority
 from tests.node.test_discovery import TOKEN, announce
@@ -46,7 +46,7 @@ def test_requests_watches_and_a_restart(kind, tmp_path):
                 assert (proxied.status, proxied.index, proxied.body) == (200, direct.index, direct.body)
                 assert call(proxy, "HEAD", "keys/k").index == direct.index
                 assert call(proxy, "GET", "keys/none").json["errorCode"] == 100
-                assert "header" in ask(proxy.address, "/v3/kv/put", {"key": "aw=="}, PATIENCE_S)
+                assert "header" in call_json(proxy.address, "/v3/kv/put", {"key": "aw=="}, PATIENCE_S)
                 with urlopen(f"{monitor}/metrics", timeout=PATIENCE_S) as page:
                     assert b'etcd_proxy_requests_total{method="PUT"} 2\n' in page.read()
                 with urlopen(f"{monitor}/health", timeout=PATIENCE_S) as page:
@@ -59,7 +59,7 @@ def test_requests_watches_and_a_restart(kind, tmp_path):
             proxy.flags = {}  # the data directory makes it a proxy, and names the cluster
             proxy.start()
             assert call(proxy, "GET", "keys/k").body == direct.body
-            assert proxy.logged('"level":"error"') == []
+            assert proxy.log_records('"level":"error"') == []
 
 
 @pytest.mark.full
@@ -107,7 +107,7 @@ def secure(server, authority, files):
     return server
 
 
-@pytest.mark.parametrize("kind", [Kind.KVORUM, pytest.param(Kind.REFERENCE, marks=pytest.mark.full)])
+@pytest.mark.parametrize("kind", [Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)])
 def test_mtls_on_both_sides_and_the_user_of_anonymous_requests(kind, tmp_path):
     authority = Authority(tmp_path, "ca")
     own, named, unnamed = (authority.certificate(name) for name in ("client", "root", ""))
@@ -126,13 +126,13 @@ def test_mtls_on_both_sides_and_the_user_of_anonymous_requests(kind, tmp_path):
         ):
             session.recv(1)
         assert call(proxy, "GET", "auth/users", tls).status == 200  # as the user that the proxy's certificate names
-        assert [line["common-name"] for line in proxy.logged("without credentials")] == ["root"]
+        assert [line["common-name"] for line in proxy.log_records("without credentials")] == ["root"]
         proxy.flags |= {"client-cert-file": str(unnamed.certificate), "client-key-file": str(unnamed.key)}
         proxy.restart()
-        assert len(proxy.logged("without credentials")) == 1
+        assert len(proxy.log_records("without credentials")) == 1
         users = (None, ("root", "wrong"), ("root", "p"))
         anonymous = 401 if kind is Kind.KVORUM else 502
-        if kind is Kind.REFERENCE:  # also without a proxy, it drops the connection if the certificate names no user
+        if kind is Kind.ETCD:  # also without a proxy, it drops the connection if the certificate names no user
             with pytest.raises(ConnectionError):
                 call(member, "GET", "auth/users", tls)
         assert [call(proxy, "GET", "auth/users", tls, user).status for user in users] == [anonymous, 401, 200]

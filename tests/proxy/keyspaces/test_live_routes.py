@@ -21,8 +21,8 @@ from kvorum.proxy.keyspaces.service import CONFIRM_S
 from kvorum.replication.catalog import CREATE
 from kvorum.replication.operator_client import CHANGE
 from loadtest.harness.fleet import running_fleet, tenant
-from loadtest.harness.launcher import reference_tool, wait_until
-from loadtest.harness.replicas import connection_flags, root_client, tool
+from loadtest.harness.launcher import etcd_tool, wait_until
+from loadtest.harness.replicas import connection_flags, root_client, tool_path
 from loadtest.harness.secure_cluster import PASSWORD
 from tests.servers import start_proxy
 
@@ -57,9 +57,9 @@ def fails(call, text):
 
 
 def reload(proxy):
-    count = len(proxy.logged("reloaded"))
+    count = len(proxy.log_records("reloaded"))
     os.kill(proxy.pid, signal.SIGHUP)
-    wait_until(lambda: len(proxy.logged("reloaded")) > count, "the reload")
+    wait_until(lambda: len(proxy.log_records("reloaded")) > count, "the reload")
 
 
 def test_writes_a_watch_and_a_queued_lock_survive_two_moves(fleet, proxy):
@@ -154,7 +154,7 @@ def test_quota_and_snapshot_are_the_tenants_own(fleet, proxy, tmp_path):
         f"--cert={tls.certificate}",
         f"--key={tls.key}",
     ]
-    subprocess.run([reference_tool("etcdctl"), *flags, "snapshot", "save", file], check=True, timeout=60)
+    subprocess.run([etcd_tool("etcdctl"), *flags, "snapshot", "save", file], check=True, timeout=60)
     assert b"own-key" in file.read_bytes() and b"foreign-key" not in file.read_bytes()
 
 
@@ -236,7 +236,7 @@ def test_a_forced_promotion_outranks_the_epochs_that_the_copy_has_missed(fleet, 
     def replica(at, *arguments):
         flags = connection_flags(fleet.clusters[at], "endpoints", "")
         subprocess.run(
-            [tool("kvorumctl"), "--keyspace=old", "replica", *arguments, "--yes", *flags], check=True, timeout=60
+            [tool_path("kvorumctl"), "--keyspace=old", "replica", *arguments, "--yes", *flags], check=True, timeout=60
         )
 
     fleet.run(0, "create", "old")
@@ -336,7 +336,7 @@ def test_client_finds_its_keyspace_among_the_endpoints_of_two_clusters(fleet, mo
 
 def test_reload_warns_of_a_keyspace_that_does_not_exist(fleet, proxy):
     def warnings():
-        return str(proxy.logged("a tenant's keyspace does not exist"))
+        return str(proxy.log_records("a tenant's keyspace does not exist"))
 
     fleet.write_file([*TENANTS, tenant("typo")])
     try:
@@ -354,7 +354,7 @@ def test_tenant_fails_over_while_the_default_keyspace_is_retired_and_without_a_q
         fleet.run(0, "create", "alpha")
         fleet.write_file([tenant("alpha")])
         flags = connection_flags(cluster, "endpoints", "")
-        subprocess.run([tool("kvorumctl"), "replica", "retire", "--yes", *flags], check=True, timeout=60)
+        subprocess.run([tool_path("kvorumctl"), "replica", "retire", "--yes", *flags], check=True, timeout=60)
         db = stack.enter_context(fleet.client(stack.enter_context(fleet.proxy()), "alpha", timeout=2))
         by_id = {}
         for member, address in zip(cluster.members, cluster.addresses, strict=True):
@@ -375,4 +375,4 @@ def test_catalog_is_read_from_kvorum_when_the_endpoints_include_etcd(kvorum_serv
         Client([proxy.address], timeout=30) as db,
     ):
         wait_until(lambda: fails(lambda: db.get("k"), '"absent" does not exist'), "the error of kvorum's catalog")
-        assert any(line["cluster"].startswith("default/") for line in proxy.logged("read the catalog"))
+        assert any(line["cluster"].startswith("default/") for line in proxy.log_records("read the catalog"))

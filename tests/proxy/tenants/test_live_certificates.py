@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.harness.launcher import Server, reference_tool
+from loadtest.harness.launcher import Server, etcd_tool
 from loadtest.harness.proxies import Proxy
 from tests.clients.etcdctl import environment
 from tests.node.raft.peers.certificates import Authority
@@ -48,7 +48,7 @@ def secured(kvorum_server: Server, authority: Authority, tmp_path_factory: pytes
 def test_each_certificate_has_the_keys_of_its_tenant(secured: Proxy, authority: Authority) -> None:
     def ask(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         files = authority.certificate(name)
-        command = [str(reference_tool("etcdctl")), f"--endpoints=https://{secured.address}"]
+        command = [str(etcd_tool("etcdctl")), f"--endpoints=https://{secured.address}"]
         known = [f"--cacert={authority.file}", f"--cert={files.certificate}", f"--key={files.key}"]
         return subprocess.run(
             [*command, *known, *arguments],

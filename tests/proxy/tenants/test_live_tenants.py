@@ -341,7 +341,7 @@ def test_a_worker_starts_again_while_the_file_is_broken(kvorum_server: Server, t
         log = proxy.log_path
         wait_for(lambda: log.read_text().count("cannot reload the namespaces file") == 2)
         died = processes.children(proxy.pid)[0]
-        processes.send(died, signal.SIGKILL)
+        processes.send_signal(died, signal.SIGKILL)
         wait_for(lambda: died not in (now := processes.children(proxy.pid)) and len(now) == 2)
         for _ in range(10):  # some at the new worker
             with Api(proxy.address, authority="alpha.test") as api:

@@ -32,7 +32,7 @@ class ClientLinks(PeerLinks):
         for port in self._ports:
             port.release()
 
-    def _who_dialled(self, end, port):
+    def _identify_dialer(self, end, port):
         return CLIENTS
 
     def cut(self, name):

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from kvorum import Client, EtcdError
-from loadtest.harness.launcher import reference_tool, wait_until
+from loadtest.harness.launcher import etcd_tool, wait_until
 from tests.clients.etcdctl import environment
 from tests.kvorum.client.faults.program import TURNS
 
@@ -126,7 +126,7 @@ class GoTurns:
 
     def __init__(self, addresses):
         self._addresses = addresses
-        self._command = [str(reference_tool("etcdctl")), f"--endpoints={','.join(addresses)}"]
+        self._command = [str(etcd_tool("etcdctl")), f"--endpoints={','.join(addresses)}"]
         self.said = []
         self._end = threading.Event()
         self._processes = {}

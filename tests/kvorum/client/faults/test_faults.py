@@ -29,7 +29,7 @@ PROGRAMS = 3
 LASTS_S = (0.2, 1.0, 1.8)
 
 
-@pytest.fixture(params=[Kind.KVORUM, pytest.param(Kind.REFERENCE, marks=pytest.mark.full)], ids=lambda kind: kind.value)
+@pytest.fixture(params=[Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)], ids=lambda kind: kind.value)
 def cluster(request):
     start = start_kvorum_cluster if request.param is Kind.KVORUM else start_reference_cluster
     with start(relayed=True) as cluster:

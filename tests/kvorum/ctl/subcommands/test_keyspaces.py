@@ -223,7 +223,7 @@ def test_etcd_is_imported_and_followed(clusters, tmp_path):
 
 
 def logged_requests(server, name):
-    lines = server.logged("operator request for a keyspace")
+    lines = server.log_records("operator request for a keyspace")
     return [(line["request"], line["operator"]) for line in lines if line["keyspace"] == name]
 
 

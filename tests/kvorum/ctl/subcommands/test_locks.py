@@ -6,7 +6,7 @@ import pytest
 
 from kvorum import Client
 from loadtest.harness.launcher import wait_until
-from loadtest.harness.processes import alive
+from loadtest.harness.processes import is_alive
 from tests.clients.etcdctl import Running
 from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run
 from tests.servers import start_reference
@@ -140,7 +140,7 @@ def test_terminate_on_loss_ends_the_program_s_children(server):
     with Running(server, "lock", "--terminate-on-loss", "group", "--", "sh", "-c", script, program=OURS) as holder:
         key, pid = holder.wait_lines(1).split()
         run(THEIRS, server, f"del {key}")
-        wait_until(lambda: not alive(int(pid)), "the program's child to exit")
+        wait_until(lambda: not is_alive(int(pid)), "the program's child to exit")
         assert holder.ended() == 1
 
 

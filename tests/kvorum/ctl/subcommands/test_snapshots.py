@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from loadtest.harness.launcher import reference_tool
+from loadtest.harness.launcher import etcd_tool
 from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run
 from tests.servers import start_kvorum, start_reference
 
@@ -20,7 +20,7 @@ def test_the_reference_reads_it(start, tmp_path):
         said = run(OURS, server, f"snapshot save {path}")
     assert (said.status, said.out.split("\n")[0]) == (0, f"Snapshot saved at {path}")
     assert path.stat().st_mode & 0o777 == 0o600
-    tool = [reference_tool("etcdutl"), "snapshot", "status", path, "-w", "json"]
+    tool = [etcd_tool("etcdutl"), "snapshot", "status", path, "-w", "json"]
     assert json.loads(subprocess.check_output(tool))["revision"] == 4
 
 

@@ -12,7 +12,7 @@ from tests.kvorum.ctl.v2.tools import Running, ours, secure_cluster, theirs
 from tests.servers import STABLE_LEADER, start
 from tests.v2 import FLAGS, V2
 
-KINDS = [Kind.KVORUM, pytest.param(Kind.REFERENCE, marks=pytest.mark.full)]
+KINDS = [Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)]
 
 KEYS = """
 set /a 1
@@ -229,7 +229,7 @@ def test_the_tools_agree_on_members(kind):
 @pytest.mark.full
 def test_etcdctl_prints_the_same_at_kvorum_and_at_etcd():
     script = KEYS.strip() + ACCOUNTS + MEMBERS.strip()
-    with start(Kind.KVORUM, FLAGS) as one, start(Kind.REFERENCE, FLAGS) as other:
+    with start(Kind.KVORUM, FLAGS) as one, start(Kind.ETCD, FLAGS) as other:
         for server in (one, other):  # the two start at different indexes, and `--with-index 1` must match neither
             assert theirs(f"http://{server.address}", "set /first 1").status == 0
         assert differences(play(theirs, one, script), play(theirs, other, script)) == []

@@ -284,7 +284,7 @@ def test_p20_a_member_tells_of_every_call_above_the_limit() -> None:
         assert 'etcd_server_request_duration_seconds_count{success="true",type="Put"} 1\n' in page
 
         def told() -> dict[str, dict[str, Any]]:
-            return {line["response type"].rpartition("/")[2]: line for line in server.logged("request stats")}
+            return {line["response type"].rpartition("/")[2]: line for line in server.log_records("request stats")}
 
         expected = {"Put", "Status", "MemberList", "LeaseLeases", "Lock", "Authenticate"}
         wait_until(lambda: told().keys() >= expected, "the calls to be told")

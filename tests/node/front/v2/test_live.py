@@ -10,8 +10,8 @@ import pytest
 
 from kvorum.node.links.v2 import MAX_DEPTH, MAX_PATH_BYTES
 from loadtest.harness.fleet import running_fleet
-from loadtest.harness.launcher import Kind, Server, reference_tool, wait_until
-from loadtest.harness.replicas import tool
+from loadtest.harness.launcher import Kind, Server, etcd_tool, wait_until
+from loadtest.harness.replicas import tool_path
 from tests.kvorum.utl.commands import save
 from tests.servers import start_kvorum
 from tests.v2 import FLAGS, V2
@@ -141,7 +141,7 @@ def test_three_members_with_mtls_and_both_kinds_of_authentication():
         def client(at, name=None, auth=None):
             return stack.enter_context(V2(cluster.addresses[at], fleet.tls(name) if name else cluster.tls, auth))
 
-        wait_until(lambda: cluster.members[0].logged("the v2 API is open"), "the warning")
+        wait_until(lambda: cluster.members[0].log_records("the v2 API is open"), "the warning")
         root = client(0, auth=("root", "r"))
         role = {"role": "app", "permissions": {"kv": {"read": ["/app/*"], "write": ["/app/*"]}}}
         for path, body in (
@@ -169,7 +169,7 @@ def test_three_members_with_mtls_and_both_kinds_of_authentication():
         by_certificate.close()
         event = by_certificate.get("/app/lock", wait="true", waitIndex=start + 1).json
         assert (event["action"], event["node"]["modifiedIndex"]) == ("expire", start + 1)
-        assert len(cluster.members[0].logged("the v2 API is open")) == 1
+        assert len(cluster.members[0].log_records("the v2 API is open")) == 1
 
 
 def test_kvorum_restores_the_tree_and_etcd_the_rest(tmp_path):
@@ -179,7 +179,7 @@ def test_kvorum_restores_the_tree_and_etcd_the_rest(tmp_path):
         db.call("PUT", "auth/users/u", json={"user": "u", "password": "p"})
         node = db.get("/a/_b").json["node"]
         file = save(source.address, tmp_path / "snapshot.db")
-    for kind, program in ((Kind.KVORUM, tool("kvorumutl")), (Kind.REFERENCE, reference_tool("etcdutl"))):
+    for kind, program in ((Kind.KVORUM, tool_path("kvorumutl")), (Kind.ETCD, etcd_tool("etcdutl"))):
         (tmp_path / kind.value).mkdir()
         with closing(Server(kind, tmp_path / kind.value, FLAGS)) as member:
             peers = f"http://{member.peer_address}"

@@ -7,7 +7,7 @@ import pytest
 from kvorum import errors
 from kvorum.pb.operator_pb2 import Attempt, DescribeRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest
-from loadtest.harness.replicas import tool
+from loadtest.harness.replicas import tool_path
 from tests.calls import Api
 from tests.kvorum.utl.commands import save
 from tests.node.test_keyspace_states import change
@@ -42,12 +42,12 @@ def test_frozen_or_retired_cluster_serves_keys_only_to_migrate(server, tmp_path)
         assert causes(db) == {(500, errors.IS_RETIRED.message)}
         summary = api(DescribeRequest(v2=True)).v2
         assert (summary.nodes, summary.more, summary.all_members_stop) == (1, False, True)
-        status = [tool("kvorumutl"), "snapshot", "status", save(server.address, tmp_path / "retired.db")]
+        status = [tool_path("kvorumutl"), "snapshot", "status", save(server.address, tmp_path / "retired.db")]
         assert subprocess.check_output(status, text=True, timeout=60).endswith("\nv2 nodes: 1\n")
         with start_kvorum(FLAGS) as target, V2(target.address) as copy, Api(target.address) as target_api:
             change(target_api, "RETIRE")
             line = f"migrate --into=v2 --source={server.address} --endpoints={target.address}"
-            subprocess.run([tool("kvorumctl"), *line.split()], check=True, timeout=60)
+            subprocess.run([tool_path("kvorumctl"), *line.split()], check=True, timeout=60)
             change(target_api, "FORCE", epoch=1, bump_revision=1)
             assert copy.set("/lock", "other", prevExist="false").status == 412
         change(api, "FORCE", epoch=1, bump_revision=1)

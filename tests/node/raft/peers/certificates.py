@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from kvorum.node.config import PeerTls, TlsVersion
-from ops.certificates import usage_of
+from ops.certificates import key_usage
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class Authority:
             signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
             builder = builder.add_extension(own, critical=False).add_extension(signer, critical=False)
             if is_authority:
-                builder = builder.add_extension(usage_of(is_authority=True), critical=True)
+                builder = builder.add_extension(key_usage(is_ca=True), critical=True)
         if hosts:
             builder = builder.add_extension(
                 x509.SubjectAlternativeName([_host(host) for host in hosts]), critical=False

@@ -10,7 +10,7 @@ import pytest
 from kvorum import API_VERSION
 from kvorum.node.raft.peers.http_routes import member_to_json, version_body
 from kvorum.pb.rpc_pb2 import Member
-from loadtest.harness.launcher import Port, reference_tool
+from loadtest.harness.launcher import Port, etcd_tool
 from tests.node.raft.peers.members import Place, TestMember, close, run
 
 MEMBERS = [
@@ -143,7 +143,7 @@ def test_a_member_of_the_reference_that_joins_reads_the_pages() -> None:
         await member.start()
         with tempfile.TemporaryDirectory() as data_dir:
             process = await asyncio.create_subprocess_exec(
-                str(reference_tool("etcd")),
+                str(etcd_tool("etcd")),
                 f"--data-dir={data_dir}/etcd",
                 "--name=two",
                 f"--listen-peer-urls={url}",
