@@ -30,7 +30,7 @@ from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.damage.faults import fingerprint, flip
 from tests.kvorum.utl.commands import LEASE, TOOLS, restore, save
-from tests.node.apply.shell import Lines
+from tests.node.apply.fakes import LogCapture
 from tests.seeds import rounds, seed
 from tests.v2 import V2
 
@@ -150,7 +150,7 @@ def restored_rows(data_dir):
     target = data_dir.with_name("restored")
     with file_errors("open"):
         member = NewMember("m", str(target), "", {"m": urls}, "token", urls)
-        restore_store(Source(data_dir, "", 5), member, 0, None, Lines().logger)
+        restore_store(Source(data_dir, "", 5), member, 0, None, LogCapture().logger)
     with read_store(target / "member" / "db") as store:
         rows = {name: list(rows) for name, rows in cluster_buckets(store)}
     shutil.rmtree(target)

@@ -1,6 +1,6 @@
-"""Child processes that only play their part: what the supervisor does with them is what is tested.
+"""Stub child processes for testing the supervisor.
 
-How one behaves is told by files in the data directory, so that a test can change it between generations.
+Files in the data directory control their behaviour, so that a test can change it between generations.
 """
 
 import os
@@ -16,13 +16,13 @@ from kvorum.node.processes.child import ChildContext
 from kvorum.telemetry.log import Logger
 
 
-def told(child: ChildContext, order: str) -> bool:
+def has_order(child: ChildContext, order: str) -> bool:
     """Whether the test left the order `order` for this role, for all its generations."""
     return Path(child.config.data_dir, f"{order}-{child.role}").exists()
 
 
-def told_once(child: ChildContext, order: str) -> bool:
-    """The same, for one generation."""
+def take_one_time_order(child: ChildContext, order: str) -> bool:
+    """Like `has_order`, but consumes the order, so it affects one generation."""
     path = Path(child.config.data_dir, f"{order}-once-{child.role}")
     if path.exists():
         path.unlink()
@@ -31,7 +31,7 @@ def told_once(child: ChildContext, order: str) -> bool:
 
 
 def report(child: ChildContext) -> None:
-    """Leave what this child was given where the test finds it, whole or not at all."""
+    """Atomically writes this child's context to a file that the test reads."""
     directory = Path(child.config.data_dir)
     facts = {
         "pid": os.getpid(),
@@ -53,15 +53,15 @@ def report(child: ChildContext) -> None:
 
 def main(child: ChildContext) -> None:
     lifeline = child.lifeline
-    if told_once(child, "die") or told(child, "die"):
+    if take_one_time_order(child, "die") or has_order(child, "die"):
         lifeline.report_failure("told to die")
         os._exit(3)
-    if told(child, "raise"):
+    if has_order(child, "raise"):
         raise RuntimeError("told to raise")
     report(child)
-    if told(child, "long"):
+    if has_order(child, "long"):
         with lifeline.long_operation("being told to"):
-            while told(child, "long"):
+            while has_order(child, "long"):
                 if lifeline.stop_requested():
                     return
                 select.select([lifeline], [], [], 0.02)
@@ -78,29 +78,29 @@ def main(child: ChildContext) -> None:
         for fd, _ in poller.poll(20):
             if fd in servers:
                 serve(servers[fd], child)
-        if told_once(child, "spin"):
+        if take_one_time_order(child, "spin"):
             until_s = time.monotonic() + 3
             while time.monotonic() < until_s:
                 pass
             lifeline.report_finished("done with long work")
-        if told_once(child, "finish"):
+        if take_one_time_order(child, "finish"):
             lifeline.report_finished("told to finish")
-        if told_once(child, "restart"):
+        if take_one_time_order(child, "restart"):
             lifeline.request_restart("told to ask for another generation")
-        if told_once(child, "close-line"):
+        if take_one_time_order(child, "close-line"):
             os.dup2(os.open("/dev/null", os.O_RDONLY), lifeline.fileno())
-    if told(child, "linger"):
+    if has_order(child, "linger"):
         signal.pause()
     log.info("child stops", role=str(child.role))
 
 
 def check(child: ChildContext) -> None:
-    """In the place of `kvorum.node.start.initial_check:main`."""
-    if told(child, "differ"):
+    """Stands in for `kvorum.node.start.initial_check:main`."""
+    if has_order(child, "differ"):
         child.lifeline.report_finished("1 found data inconsistency with peers")
-    elif told(child, "raise"):
+    elif has_order(child, "raise"):
         raise RuntimeError("told to raise")
-    elif told(child, "linger"):
+    elif has_order(child, "linger"):
         os.kill(child.parent_pid, signal.SIGTERM)
         signal.pause()
     else:
@@ -108,7 +108,7 @@ def check(child: ChildContext) -> None:
 
 
 def serve(listener: socket.socket, child: ChildContext) -> None:
-    """Answer a connection with the incarnation."""
+    """Responds to a connection with the incarnation."""
     try:
         connection, _ = listener.accept()
     except BlockingIOError:

@@ -1,4 +1,5 @@
-"""A member as the command starts it, whose processes are `tests.node.children`; its limits come first, in seconds."""
+"""Starts a member as the command does, with `tests.node.children` as its processes. The first two arguments are the
+heartbeat and stop timeouts in seconds."""
 
 import os
 import sys
@@ -9,7 +10,9 @@ from kvorum.node.processes.child import Role
 from kvorum.node.processes.supervisor import Supervisor
 
 if __name__ == "__main__":
-    silence_limit_s, stop_limit_s = float(sys.argv.pop(1)), float(sys.argv.pop(1))
+    heartbeat_timeout_s, stop_timeout_s = float(sys.argv.pop(1)), float(sys.argv.pop(1))
     entries = dict.fromkeys((Role.APPLY, Role.RAFT, Role.WATCH, Role.FRONT), "tests.node.children:main")
-    supervisor = partial(Supervisor, entries=entries, heartbeat_timeout_s=silence_limit_s, stop_timeout_s=stop_limit_s)
+    supervisor = partial(
+        Supervisor, entries=entries, heartbeat_timeout_s=heartbeat_timeout_s, stop_timeout_s=stop_timeout_s
+    )
     exit_with(run(sys.argv, os.environ, supervisor))

@@ -1,4 +1,4 @@
-"""The members that tests of this folder start: their processes, their logs, and what they tell their children."""
+"""Members for the tests of this folder: their processes, their logs, and orders for their stub children."""
 
 import contextlib
 import os
@@ -23,13 +23,13 @@ READY = "all member processes are ready"
 
 
 class Member:
-    """A member in `directory`, which serves a unix socket there. `silence_s` and `stop_s` shorten its limits."""
+    """A member in `directory` that serves a unix socket there. The two timeouts shorten the supervisor's limits."""
 
-    def __init__(self, directory: Path, silence_s: float = 10.0, stop_s: float = 10.0) -> None:
+    def __init__(self, directory: Path, heartbeat_timeout_s: float = 10.0, stop_timeout_s: float = 10.0) -> None:
         self.directory = directory
         self.data_dir = directory / "d"
         self.log_path = directory / "log"
-        self._limits = [str(silence_s), str(stop_s)]
+        self._limits = [str(heartbeat_timeout_s), str(stop_timeout_s)]
         self._process: subprocess.Popen[bytes] | None = None
         self._pids: set[int] = set()
         self._run_base = tempfile.TemporaryDirectory()  # its path is short, as sockets need
@@ -40,7 +40,7 @@ class Member:
         return self._process.pid
 
     def launch(self, *arguments: str, environ: Mapping[str, str] | None = None) -> None:
-        """Start it and wait for nothing."""
+        """Starts the member without waiting."""
         url = "unix://k.sock"
         flags = ["--name=m", "--data-dir=d", f"--listen-client-urls={url}", "--advertise-client-urls=http://m:1"]
         flags += ["--listen-peer-urls=unix://p.sock"]
@@ -66,20 +66,20 @@ class Member:
         self.launch(*arguments, environ=environ)
         self.wait_for(READY, before + 1)
 
-    def tell(self, order: str) -> None:
+    def order_children(self, order: str) -> None:
         """Leave an order for the children (`tests.node.children`)."""
         self.data_dir.mkdir(mode=0o700, exist_ok=True)
         (self.data_dir / order).touch()
 
     def report(self, child: str) -> dict[str, Any]:
-        """What a child of the newest generation was given; its place is `front0`, `raft0`, …"""
+        """The context that a child of the newest generation reported. `child` is `front0`, `raft0`, …"""
         facts = orjson.loads((self.data_dir / f"report-{child}").read_bytes())
         assert isinstance(facts, dict)
         return facts
 
     def lines(self) -> list[dict[str, Any]]:
         """The log, of all runs."""
-        whole = self.log_path.read_bytes().rpartition(b"\n")[0]  # the last line may be on its way
+        whole = self.log_path.read_bytes().rpartition(b"\n")[0]  # the last line may be incomplete
         return [orjson.loads(line) for line in whole.splitlines() if line.startswith(b"{")]
 
     def messages(self) -> list[str]:
@@ -90,11 +90,11 @@ class Member:
 
     def wait_for(self, msg: str, times: int = 1) -> None:
         """Wait until the log has the message that often."""
-        wait_until(lambda: self.count(msg) >= times or self._ended(), f"{times} x {msg!r}", TIMEOUT_S)
+        wait_until(lambda: self.count(msg) >= times or self._has_exited(), f"{times} x {msg!r}", TIMEOUT_S)
         assert self.count(msg) >= times, self.log_path.read_text()
 
     def incarnation_served(self) -> int:
-        """Connect as a client, wait for the answer: the incarnation of the front that took the connection."""
+        """Connects as a client; returns the incarnation of the front that accepted the connection."""
         address = f"/proc/{self.pid}/cwd/k.sock"
         with socket.socket(socket.AF_UNIX) as client:
             client.settimeout(TIMEOUT_S)
@@ -104,23 +104,23 @@ class Member:
     def children(self) -> list[int]:
         return children(self.pid)
 
-    def remember(self) -> None:
-        """Note the processes that live now, for `all_gone`."""
+    def record_pids(self) -> None:
+        """Records the running processes, for `all_exited`."""
         self._pids.update(tree(self.pid))
 
-    def all_gone(self) -> bool:
+    def all_exited(self) -> bool:
         return not any(is_alive(pid) for pid in self._pids)
 
     def signal(self, number: int) -> None:
         os.kill(self.pid, number)
 
-    def status(self) -> int:
+    def wait_exit_status(self) -> int:
         """Wait for the end; the exit code, or minus the signal's number."""
         assert self._process is not None
         return self._process.wait(TIMEOUT_S)
 
     def close(self) -> None:
-        """End it the hard way if it still lives."""
+        """Kills the member if it is still running."""
         if self._process is not None:
             for pid in reversed(tree(self._process.pid)):
                 with contextlib.suppress(ProcessLookupError):
@@ -128,5 +128,5 @@ class Member:
             self._process.wait(TIMEOUT_S)
         self._run_base.cleanup()
 
-    def _ended(self) -> bool:
+    def _has_exited(self) -> bool:
         return self._process is not None and self._process.poll() is not None

@@ -24,42 +24,42 @@ def outcome(call: Callable[[], None]) -> Status | None:
     return None
 
 
-def ranging(**fields: Any) -> RangeRequest:
+def range_request(**fields: Any) -> RangeRequest:
     """A RangeRequest whose enums may be any number, as a peer can send."""
     return RangeRequest(**fields)
 
 
 RANGES = {
-    "R1 P7 empty key first": (ranging(sort_order=9, sort_target=9), errors.EMPTY_KEY),
-    "P7 empty key with an end": (ranging(range_end=b"z"), errors.EMPTY_KEY),
-    "R2 unknown order": (ranging(key=b"k", sort_order=3), errors.INVALID_SORT_OPTION),
-    "R2 negative order": (ranging(key=b"k", sort_order=-1), errors.INVALID_SORT_OPTION),
-    "R2 Z1 unknown target": (ranging(key=b"k", sort_target=5), errors.INVALID_SORT_OPTION),
-    "R2 negative target": (ranging(key=b"k", sort_target=-1), errors.INVALID_SORT_OPTION),
+    "R1 P7 empty key first": (range_request(sort_order=9, sort_target=9), errors.EMPTY_KEY),
+    "P7 empty key with an end": (range_request(range_end=b"z"), errors.EMPTY_KEY),
+    "R2 unknown order": (range_request(key=b"k", sort_order=3), errors.INVALID_SORT_OPTION),
+    "R2 negative order": (range_request(key=b"k", sort_order=-1), errors.INVALID_SORT_OPTION),
+    "R2 Z1 unknown target": (range_request(key=b"k", sort_target=5), errors.INVALID_SORT_OPTION),
+    "R2 negative target": (range_request(key=b"k", sort_target=-1), errors.INVALID_SORT_OPTION),
     "R18 everything at once": (
-        ranging(key=b"k", limit=-1, revision=-1, sort_order="DESCEND", sort_target="VALUE", count_only=True),
+        range_request(key=b"k", limit=-1, revision=-1, sort_order="DESCEND", sort_target="VALUE", count_only=True),
         None,
     ),
 }
 
 
 @pytest.mark.parametrize(("request_", "expected"), RANGES.values(), ids=RANGES.keys())
-def test_range(request_: RangeRequest, expected: Status | None) -> None:
+def test_range_request_validation_returns_expected_error(request_: RangeRequest, expected: Status | None) -> None:
     assert outcome(lambda: check.check_range(request_)) == expected
 
 
 STREAMS = {
-    "RS2 range rules first": (ranging(key=b"k", sort_order=7, min_mod_revision=1), errors.INVALID_SORT_OPTION),
-    "RS2 order before filter": (ranging(key=b"k", sort_order="DESCEND", min_mod_revision=1), check.STREAM_SORT),
-    "RS2 another target": (ranging(key=b"k", sort_order="ASCEND", sort_target="MOD"), check.STREAM_SORT),
-    "RS2 filter": (ranging(key=b"k", max_create_revision=-1), check.STREAM_FILTER),
-    "RS2 key ascending is the default": (ranging(key=b"k", sort_order="ASCEND"), None),
-    "RS2 a target without an order": (ranging(key=b"k", sort_target="MOD"), None),
+    "RS2 range rules first": (range_request(key=b"k", sort_order=7, min_mod_revision=1), errors.INVALID_SORT_OPTION),
+    "RS2 order before filter": (range_request(key=b"k", sort_order="DESCEND", min_mod_revision=1), check.STREAM_SORT),
+    "RS2 another target": (range_request(key=b"k", sort_order="ASCEND", sort_target="MOD"), check.STREAM_SORT),
+    "RS2 filter": (range_request(key=b"k", max_create_revision=-1), check.STREAM_FILTER),
+    "RS2 key ascending is the default": (range_request(key=b"k", sort_order="ASCEND"), None),
+    "RS2 a target without an order": (range_request(key=b"k", sort_target="MOD"), None),
 }
 
 
 @pytest.mark.parametrize(("request_", "expected"), STREAMS.values(), ids=STREAMS.keys())
-def test_range_stream(request_: RangeRequest, expected: Status | None) -> None:
+def test_range_stream_rejects_custom_sort_and_revision_filters(request_: RangeRequest, expected: Status | None) -> None:
     assert outcome(lambda: check.check_range_stream(request_)) == expected
 
 
@@ -77,11 +77,11 @@ PUTS = {
 
 
 @pytest.mark.parametrize(("request_", "expected"), PUTS.values(), ids=PUTS.keys())
-def test_put(request_: PutRequest, expected: Status | None) -> None:
+def test_put_request_validation_returns_expected_error(request_: PutRequest, expected: Status | None) -> None:
     assert outcome(lambda: check.check_put(request_)) == expected
 
 
-def test_delete_range_empty_key() -> None:
+def test_delete_range_with_empty_key_is_rejected() -> None:
     """P7"""
     assert outcome(lambda: check.check_delete_range(DeleteRangeRequest(range_end=b"z"))) == errors.EMPTY_KEY
     assert outcome(lambda: check.check_delete_range(DeleteRangeRequest(key=b"k"))) is None
@@ -161,11 +161,13 @@ TXNS = {
 
 
 @pytest.mark.parametrize(("request_", "expected"), TXNS.values(), ids=TXNS.keys())
-def test_txn(request_: TxnRequest, expected: Status | None) -> None:
+def test_txn_validation_checks_op_limits_fields_and_duplicate_keys(
+    request_: TxnRequest, expected: Status | None
+) -> None:
     assert outcome(lambda: check.check_txn(request_, MAX_OPS)) == expected
 
 
-def test_deletes_cover_what_any_of_them_covers() -> None:
+def test_put_inside_any_delete_range_of_txn_is_duplicate_key() -> None:
     """T6: against the plain definition, over random intervals."""
     randomness = random.Random(6)
     for _ in range(300):
@@ -201,13 +203,15 @@ KINDS = {
 
 
 @pytest.mark.parametrize(("request_", "read_only", "serializable"), KINDS.values(), ids=KINDS.keys())
-def test_kind_of_txn(request_: TxnRequest, read_only: bool, serializable: bool | None) -> None:
+def test_txn_is_classified_as_read_only_and_serializable(
+    request_: TxnRequest, read_only: bool, serializable: bool | None
+) -> None:
     assert check.is_read_only(request_) == read_only
     if read_only:
         assert check.is_serializable(request_) == serializable
 
 
-def test_puts_in_a_txn() -> None:
+def test_has_put_finds_puts_in_both_branches_and_nested_txns() -> None:
     """MA13: nested ones too, in either branch."""
     assert not check.has_put(then(range_op(b"k"), delete_op(b"k"), txn_op([delete_op(b"k")])))
     assert check.has_put(otherwise(put_op(b"k")))

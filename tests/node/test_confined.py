@@ -65,9 +65,8 @@ def member(start: Start, directory: Path) -> Server:
     return start(Server(Kind.KVORUM, directory))
 
 
-def test_a_member_needs_its_data_directory_alone(start: Start, directory: Path) -> None:
-    """Its directories for temporary files and the one it was started in are closed to it, and then removed, as when its
-    user logs out."""
+def test_confined_member_needs_only_its_data_directory(start: Start, directory: Path) -> None:
+    """Its temporary and working directories are inaccessible, and then removed, as when its user logs out."""
     member = start(ConfinedMember(Kind.KVORUM, directory))
     (directory / "closed").rmdir()
     link = member.data_dir / "member" / "run"
@@ -84,23 +83,26 @@ def test_a_member_needs_its_data_directory_alone(start: Start, directory: Path) 
     assert stat.S_IMODE(link.stat().st_mode) == 0o700
 
 
-def test_a_proxy_starts_its_workers_again(start: Start, member: Server, directory: Path) -> None:
+def test_confined_proxy_restarts_killed_worker(start: Start, member: Server, directory: Path) -> None:
     proxy = start(ConfinedProxy(Kind.KVORUM, directory, [member.address], {"workers": "2"}))
 
     def workers() -> set[int]:
         return set(processes.children(proxy.pid))
 
-    def told() -> bool:
+    def both_workers_report() -> bool:
         with urllib.request.urlopen(f"http://{proxy.address}/proxy/metrics") as page:
             return b"\nkvorum_grpc_proxy_workers 2" in page.read()
 
     before = workers()
-    wait_until(told, "both workers to tell their figures")
+    wait_until(both_workers_report, "both workers to report metrics")
     processes.send_signal(min(before), signal.SIGKILL)
-    wait_until(lambda: len(workers()) == 2 and workers() != before and told(), "a new worker that tells its figures")
+    wait_until(
+        lambda: len(workers()) == 2 and workers() != before and both_workers_report(),
+        "a new worker that reports metrics",
+    )
 
 
-def test_a_gateway_needs_nothing(start: Start, member: Server, directory: Path) -> None:
+def test_confined_gateway_forwards_requests(start: Start, member: Server, directory: Path) -> None:
     gateway = start(ConfinedGateway(Kind.KVORUM, directory, [member.address]))
     with Api(gateway.address) as api:
         assert api(PutRequest(key=b"gateway")).header.revision > 1

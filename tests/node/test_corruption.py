@@ -36,7 +36,7 @@ JSON = st.recursive(
 
 
 @pytest.mark.parametrize(
-    ("told", "finding"),
+    ("peer_response", "finding"),
     [
         (PeerHash(OWN, 12), Finding.SAME),
         (PeerHash(OWN._replace(hash=8), 12), Finding.DIFFERENT),
@@ -48,11 +48,11 @@ JSON = st.recursive(
         ("connection refused", Finding.UNKNOWN),
     ],
 )
-def test_findings(told: PeerHash | str, finding: Finding) -> None:
-    assert compare_hashes(OWN, told) is finding
+def test_peer_hash_or_error_maps_to_expected_finding(peer_response: PeerHash | str, finding: Finding) -> None:
+    assert compare_hashes(OWN, peer_response) is finding
 
 
-def test_the_page_is_the_reference_s() -> None:
+def test_hashkv_request_and_response_json_match_etcd() -> None:
     assert pack_hash_request(10) == b'{"revision":10}'
     body = b'{"header":{"revision":12},"hash":7,"compact_revision":3,"hash_revision":10}'
     assert pack_hash_response(PeerHash(OWN, 12)) == body
@@ -61,24 +61,24 @@ def test_the_page_is_the_reference_s() -> None:
     assert pack_hash_error(errors.COMPACTED) == "mvcc: required revision has been compacted"
 
 
-def test_refusals_are_read_back() -> None:
+def test_hashkv_error_responses_are_parsed() -> None:
     for status, finding in ((errors.COMPACTED, Finding.BEHIND), (errors.FUTURE_REV, Finding.PEER_BEHIND)):
         assert compare_hashes(OWN, read_hash_response(400, f"{pack_hash_error(status)}\n".encode())) is finding
     assert read_hash_response(404, b"404 page not found\n") == "404 page not found"
     assert read_hash_response(503, b"") == "status 503"
 
 
-NO_REVISIONS = ('"1"', "1.0", "9223372036854775808", "true")
+INVALID_REVISIONS = ('"1"', "1.0", "9223372036854775808", "true")
 
 
-@pytest.mark.parametrize("body", ["", "[]", "1", "null", *[f'{{"revision":{text}}}' for text in NO_REVISIONS]])
-def test_what_is_no_question(body: str) -> None:
+@pytest.mark.parametrize("body", ["", "[]", "1", "null", *[f'{{"revision":{text}}}' for text in INVALID_REVISIONS]])
+def test_malformed_hashkv_request_is_rejected(body: str) -> None:
     with pytest.raises(ValueError):
         read_hash_request(body.encode())
 
 
 @given(JSON)
-def test_whatever_comes_is_read_or_refused(document: Any) -> None:
+def test_arbitrary_json_is_parsed_or_raises_value_error(document: Any) -> None:
     body = orjson.dumps(document)
     with contextlib.suppress(ValueError):
         assert isinstance(read_hash_request(body), int)
@@ -86,9 +86,9 @@ def test_whatever_comes_is_read_or_refused(document: Any) -> None:
         assert isinstance(read_hash_response(200, body), PeerHash)
 
 
-def test_both_sides_are_in_the_log() -> None:
-    told = PeerHash(OWN._replace(hash=8), 12)
-    fields = comparison_log_fields(0xA, OWN, 0xB, ("http://b:1",), told)
+def test_mismatch_log_fields_include_local_and_remote_hashes() -> None:
+    peer_response = PeerHash(OWN._replace(hash=8), 12)
+    fields = comparison_log_fields(0xA, OWN, 0xB, ("http://b:1",), peer_response)
     assert fields["local_member_id"] == "a"
     assert (fields["local_member_hash"], fields["remote_peer_hash"]) == (7, 8)
     assert (fields["remote_peer_id"], fields["remote_peer_endpoints"]) == ("b", ["http://b:1"])
@@ -102,7 +102,7 @@ FOUND = "revision from follower must be less than or equal to leader's"
 
 
 @pytest.mark.parametrize(
-    ("told", "accused", "messages"),
+    ("peer_response", "accused", "messages"),
     [
         ({}, (), []),
         ({B: PeerHash(OWN, 14), C: "connection refused"}, (), []),
@@ -114,48 +114,52 @@ FOUND = "revision from follower must be less than or equal to leader's"
         ({B: PeerHash(OTHER, 12), C: PeerHash(OTHER, 12)}, (B,), ["same compact revision then hashes must match"] * 2),
     ],
 )
-def test_MA35_the_first_that_differs_is_accused(
-    told: dict[int, PeerHash | str], accused: tuple[int, ...], messages: list[str]
+def test_MA35_periodic_check_blames_first_mismatching_peer(
+    peer_response: dict[int, PeerHash | str], accused: tuple[int, ...], messages: list[str]
 ) -> None:
-    verdict = compare_current_hashes(LEADER, BEFORE, told, AFTER)
+    verdict = compare_current_hashes(LEADER, BEFORE, peer_response, AFTER)
     assert verdict.corrupt_members == accused
     *lines, last = verdict.log_records
     assert [line.msg for line in lines] == messages
     assert (last.level, last.msg) == (Level.INFO, "finished peer corruption check")
-    assert last.fields == {"number_of_peers_checked": sum(isinstance(answer, PeerHash) for answer in told.values())}
+    assert last.fields == {
+        "number_of_peers_checked": sum(isinstance(response, PeerHash) for response in peer_response.values())
+    }
 
 
 @pytest.mark.parametrize(
     ("after", "accused"),
     [(OTHER, (LEADER,)), (OWN, ()), (OTHER._replace(revision=11), ()), (OTHER._replace(compact_revision=4), ())],
 )
-def test_MA35_a_leader_whose_hash_changes_by_itself_is_accused(after: StoreHash, accused: tuple[int, ...]) -> None:
+def test_MA35_leader_is_blamed_if_its_own_hash_changes_at_same_revision(
+    after: StoreHash, accused: tuple[int, ...]
+) -> None:
     assert compare_current_hashes(LEADER, BEFORE, {}, PeerHash(after, 12)).corrupt_members == accused
 
 
-def at(hash_: int, compacted: int = 3) -> PeerHash:
+def peer_hash(hash_: int, compacted: int = 3) -> PeerHash:
     return PeerHash(StoreHash(hash_, compacted, 10), 12)
 
 
 @pytest.mark.parametrize(
-    ("told", "accused", "agreed"),
+    ("peer_response", "accused", "agreed"),
     [
-        ({B: at(7), C: at(7)}, (), True),
-        ({B: at(7), C: at(8)}, (C,), False),
-        ({B: at(8), C: at(8)}, (LEADER,), False),
-        ({B: at(8), C: at(9)}, (0,), False),
-        ({B: at(7), C: "no route"}, (), False),
-        ({B: at(8), C: "no route"}, (0,), False),
-        ({B: at(7), C: at(8, compacted=10)}, (), False),
-        ({B: at(7), C: at(7), 0xD: at(8), 0xE: at(9)}, (0xD, 0xE), False),
-        ({B: at(7), C: at(8), 0xD: at(8)}, (0,), False),
-        ({B: at(8)}, (0,), False),
+        ({B: peer_hash(7), C: peer_hash(7)}, (), True),
+        ({B: peer_hash(7), C: peer_hash(8)}, (C,), False),
+        ({B: peer_hash(8), C: peer_hash(8)}, (LEADER,), False),
+        ({B: peer_hash(8), C: peer_hash(9)}, (0,), False),
+        ({B: peer_hash(7), C: "no route"}, (), False),
+        ({B: peer_hash(8), C: "no route"}, (0,), False),
+        ({B: peer_hash(7), C: peer_hash(8, compacted=10)}, (), False),
+        ({B: peer_hash(7), C: peer_hash(7), 0xD: peer_hash(8), 0xE: peer_hash(9)}, (0xD, 0xE), False),
+        ({B: peer_hash(7), C: peer_hash(8), 0xD: peer_hash(8)}, (0,), False),
+        ({B: peer_hash(8)}, (0,), False),
         ({}, (), True),
     ],
 )
-def test_MA36_what_most_members_hold_is_right(
-    told: dict[int, PeerHash | str], accused: tuple[int, ...], agreed: bool
+def test_MA36_compaction_check_blames_members_outside_majority_hash(
+    peer_response: dict[int, PeerHash | str], accused: tuple[int, ...], agreed: bool
 ) -> None:
-    verdict = compare_compaction(LEADER, OWN, told)
+    verdict = compare_compaction(LEADER, OWN, peer_response)
     assert (verdict.corrupt_members, verdict.all_equal) == (accused, agreed)
     assert any(line.level is Level.ERROR for line in verdict.log_records) == bool(accused)

@@ -13,12 +13,12 @@ from kvorum.node.datadir import DataDirError
 from kvorum.telemetry.log import Level, LogFormat, Logger
 
 
-class Book:
+class LogCapture:
     def __init__(self) -> None:
         self.lines: list[dict[str, object]] = []
-        self.log = Logger((self._keep,), Level.INFO, LogFormat.JSON)
+        self.log = Logger((self._record,), Level.INFO, LogFormat.JSON)
 
-    def _keep(self, _level: Level, line: bytes) -> None:
+    def _record(self, _level: Level, line: bytes) -> None:
         self.lines.append(orjson.loads(line))
 
     @property
@@ -27,87 +27,89 @@ class Book:
 
 
 @pytest.fixture
-def book() -> Book:
-    return Book()
+def capture() -> LogCapture:
+    return LogCapture()
 
 
 def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_a_missing_directory_is_made_for_the_owner_alone(tmp_path: Path, book: Book) -> None:
+def test_missing_data_dir_is_created_with_mode_0700(tmp_path: Path, capture: LogCapture) -> None:
     data_dir = tmp_path / "above" / "d"
-    datadir.prepare(str(data_dir), "", book.log)
+    datadir.prepare(str(data_dir), "", capture.log)
     for path in (data_dir, data_dir / "member", data_dir / "member" / "snap", data_dir / "member" / "wal"):
         assert mode(path) == 0o700
     assert list(data_dir.iterdir()) == [data_dir / "member"]
-    assert book.lines == []
+    assert capture.lines == []
 
 
-def test_the_log_may_lie_elsewhere(tmp_path: Path, book: Book) -> None:
-    datadir.prepare(str(tmp_path / "d"), str(tmp_path / "w"), book.log)
+def test_separate_wal_dir_is_created_instead_of_member_wal(tmp_path: Path, capture: LogCapture) -> None:
+    datadir.prepare(str(tmp_path / "d"), str(tmp_path / "w"), capture.log)
     assert mode(tmp_path / "w") == 0o700
     assert not (tmp_path / "d" / "member" / "wal").exists()
 
 
-def test_a_directory_open_to_others_is_warned_of(tmp_path: Path, book: Book) -> None:
+def test_world_readable_data_dir_logs_warning(tmp_path: Path, capture: LogCapture) -> None:
     data_dir = tmp_path / "d"
     data_dir.mkdir()
     data_dir.chmod(0o755)
-    datadir.prepare(str(data_dir), "", book.log)
-    assert book.messages == ["check file permission"]
-    assert book.lines[0]["mode"] == "0755"
+    datadir.prepare(str(data_dir), "", capture.log)
+    assert capture.messages == ["check file permission"]
+    assert capture.lines[0]["mode"] == "0755"
     assert mode(data_dir) == 0o755
 
 
-def test_a_foreign_file_is_warned_of(tmp_path: Path, book: Book) -> None:
+def test_unknown_file_in_data_dir_logs_warning(tmp_path: Path, capture: LogCapture) -> None:
     data_dir = tmp_path / "d"
-    datadir.prepare(str(data_dir), "", book.log)
+    datadir.prepare(str(data_dir), "", capture.log)
     (data_dir / "fixtures").mkdir()
     (data_dir / "notes.txt").touch()
-    datadir.prepare(str(data_dir), "", book.log)
-    assert [(line["msg"], line["filename"]) for line in book.lines] == [
+    datadir.prepare(str(data_dir), "", capture.log)
+    assert [(line["msg"], line["filename"]) for line in capture.lines] == [
         ("found invalid file under data directory", "notes.txt")
     ]
 
 
-def test_a_directory_that_cannot_be_made(book: Book) -> None:
+def test_uncreatable_data_dir_fails_with_mkdir_error(capture: LogCapture) -> None:
     with pytest.raises(DataDirError) as raised:
-        datadir.prepare("/proc/none/d", "", book.log)
+        datadir.prepare("/proc/none/d", "", capture.log)
     assert str(raised.value) == "cannot access data directory: mkdir /proc/none: no such file or directory"
 
 
-def test_a_directory_that_cannot_be_written_to(book: Book) -> None:
+def test_unwritable_data_dir_fails_with_open_error(capture: LogCapture) -> None:
     with pytest.raises(DataDirError) as raised:
-        datadir.prepare("/proc/self", "", book.log)
+        datadir.prepare("/proc/self", "", capture.log)
     text = str(raised.value)
     assert text.startswith("cannot access data directory: open /proc/self/.touch: ")
 
 
-def test_a_directory_out_of_reach(tmp_path: Path, book: Book, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Root is refused nothing, so the refusal is played."""
+def test_inaccessible_data_dir_fails_with_permission_denied(
+    tmp_path: Path, capture: LogCapture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Simulated, since root is never denied."""
 
-    def refuse(path: Path) -> bool:
+    def deny_access(path: Path) -> bool:
         raise PermissionError(errno.EACCES, "Permission denied", str(path))
 
-    monkeypatch.setattr(Path, "is_dir", refuse)
+    monkeypatch.setattr(Path, "is_dir", deny_access)
     with pytest.raises(DataDirError, match=r"^cannot access data directory: stat .*/d: permission denied$"):
-        datadir.prepare(str(tmp_path / "d"), "", book.log)
+        datadir.prepare(str(tmp_path / "d"), "", capture.log)
 
 
-def test_a_file_in_its_place(tmp_path: Path, book: Book) -> None:
+def test_regular_file_as_data_dir_fails_with_not_a_directory(tmp_path: Path, capture: LogCapture) -> None:
     (tmp_path / "f").touch()
     with pytest.raises(DataDirError, match=r"^cannot access data directory: mkdir .*: not a directory$"):
-        datadir.prepare(str(tmp_path / "f"), "", book.log)
+        datadir.prepare(str(tmp_path / "f"), "", capture.log)
 
 
-def test_the_lock_is_held_until_its_last_copy_is_closed(tmp_path: Path, book: Book) -> None:
-    datadir.prepare(str(tmp_path), "", book.log)
+def test_data_dir_lock_is_held_until_last_descriptor_is_closed(tmp_path: Path, capture: LogCapture) -> None:
+    datadir.prepare(str(tmp_path), "", capture.log)
     first = datadir.lock(str(tmp_path))
     copy = os.dup(first)
     os.close(first)
     with pytest.raises(DataDirError, match="is in use by another process"):
         datadir.lock(str(tmp_path), timeout_s=0.0)
     os.close(copy)
-    again = datadir.lock(str(tmp_path), timeout_s=0.0)
-    os.close(again)
+    second_lock = datadir.lock(str(tmp_path), timeout_s=0.0)
+    os.close(second_lock)

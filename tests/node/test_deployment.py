@@ -21,7 +21,7 @@ def wildcard(address):
     return address.replace("127.0.0.1", "0.0.0.0")
 
 
-def test_intermediate_ca_and_both_address_families(tmp_path):
+def test_member_proxy_and_gateway_work_with_intermediate_ca_over_ipv4_and_ipv6(tmp_path):
     root = Authority(tmp_path, "root")
     ca, sibling = Authority(tmp_path, "intermediate", root), Authority(tmp_path, "sibling", root)
     own = ca.certificate("", ["localhost", "127.0.0.1", "::1"])

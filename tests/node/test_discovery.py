@@ -1,4 +1,4 @@
-"""A new cluster whose members meet at another one, of kvorum or of the reference (behaviour CL-8 to CL-10)."""
+"""A new cluster that bootstraps through v3 discovery, with kvorum or etcd as the service (behaviour CL-8 to CL-10)."""
 
 import base64
 import contextlib
@@ -15,7 +15,7 @@ from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Server, etcd_tool, 
 
 TOKEN = "6c007a14"
 SIZE = f"/_etcd/registry/{TOKEN}/_config/size"
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 
 
 def b64(text: str) -> str:
@@ -23,19 +23,19 @@ def b64(text: str) -> str:
 
 
 def announce(service: Server, size: str) -> None:
-    call_json(service.address, "/v3/kv/put", {"key": b64(SIZE), "value": b64(size)}, PATIENCE_S)
+    call_json(service.address, "/v3/kv/put", {"key": b64(SIZE), "value": b64(size)}, TIMEOUT_S)
 
 
 @contextlib.contextmanager
 def members(directory: Path, names: str, flags: Mapping[str, str]) -> Iterator[list[Server]]:
-    made = []
+    servers = []
     try:
         for name in names:
             (directory / name).mkdir()
-            made.append(Server(Kind.KVORUM, directory / name, {"initial-cluster": "", **flags}, name))
-        yield made
+            servers.append(Server(Kind.KVORUM, directory / name, {"initial-cluster": "", **flags}, name))
+        yield servers
     finally:
-        for member in made:
+        for member in servers:
             member.close()
 
 
@@ -46,7 +46,7 @@ def last_error(member: Server) -> str:
 
 
 @pytest.mark.parametrize("kind", [Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)])
-def test_three_members_meet(kind: Kind, tmp_path: Path) -> None:
+def test_three_members_bootstrap_via_v3_discovery_and_fourth_is_rejected(kind: Kind, tmp_path: Path) -> None:
     with running(kind) as service:
         announce(service, "3")
         flags = {"discovery-endpoints": f"http://{service.address}", "discovery-token": TOKEN}
@@ -55,17 +55,17 @@ def test_three_members_meet(kind: Kind, tmp_path: Path) -> None:
                 member.launch()
             for member in (a, b, c):
                 wait_until(member.is_ready, "a member that was discovered", 2 * READY_TIMEOUT_S)
-            call_json(a.address, "/v3/kv/put", {"key": "aw==", "value": "dg=="}, PATIENCE_S)
-            assert call_json(c.address, "/v3/kv/range", {"key": "aw=="}, PATIENCE_S)["kvs"][0]["value"] == "dg=="
-            listed = call_json(b.address, "/v3/cluster/member/list", {}, PATIENCE_S)["members"]
+            call_json(a.address, "/v3/kv/put", {"key": "aw==", "value": "dg=="}, TIMEOUT_S)
+            assert call_json(c.address, "/v3/kv/range", {"key": "aw=="}, TIMEOUT_S)["kvs"][0]["value"] == "dg=="
+            listed = call_json(b.address, "/v3/cluster/member/list", {}, TIMEOUT_S)["members"]
             assert sorted(member["name"] for member in listed) == ["a", "b", "c"]
             late.launch()
-            assert late.wait_exited(PATIENCE_S) == 1
+            assert late.wait_exited(TIMEOUT_S) == 1
             assert last_error(late) == "discovery: cluster is full"
 
 
 @pytest.mark.parametrize("kind", [pytest.param(Kind.KVORUM, marks=pytest.mark.full), Kind.ETCD])
-def test_the_other_cluster_may_ask_for_a_user_and_tls(kind: Kind, tmp_path: Path) -> None:
+def test_v3_discovery_works_with_auth_and_tls(kind: Kind, tmp_path: Path) -> None:
     cert = tmp_path / "cert.pem"
     write_certificate(str(cert), str(tmp_path / "key.pem"), ["127.0.0.1"], 1)
     service = Server(kind, tmp_path)
@@ -80,7 +80,7 @@ def test_the_other_cluster_may_ask_for_a_user_and_tls(kind: Kind, tmp_path: Path
         etcdctl(url, cert, "auth", "enable")
         with members(tmp_path, "a", {**flags, "discovery-user": "root", "discovery-password": "wrong"}) as (a,):
             a.launch()
-            assert a.wait_exited(PATIENCE_S) == 1
+            assert a.wait_exited(TIMEOUT_S) == 1
             text = "discovery: etcdserver: authentication failed, invalid user ID or password"
             assert last_error(a) == text
         with members(tmp_path, "b", {**flags, "discovery-user": "root:secret"}) as (b,):
@@ -92,4 +92,4 @@ def test_the_other_cluster_may_ask_for_a_user_and_tls(kind: Kind, tmp_path: Path
 
 def etcdctl(url: str, ca: Path, *command: str) -> None:
     arguments = [str(etcd_tool("etcdctl")), f"--endpoints={url}", f"--cacert={ca}", *command]
-    subprocess.run(arguments, check=True, timeout=PATIENCE_S, capture_output=True)
+    subprocess.run(arguments, check=True, timeout=TIMEOUT_S, capture_output=True)

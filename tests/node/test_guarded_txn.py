@@ -27,7 +27,7 @@ def fields(random, key_bytes, value_bytes):
     return random.randbytes(key_bytes), revision, random.randbytes(value_bytes), lease
 
 
-def test_creates_and_updates_are_recognised():
+def test_fast_parser_recognises_compare_and_put_txns():
     random = Random(1)
     for key_bytes in range(1, 114):
         for value_bytes in (1, 127, 128, 3000, 20_000):
@@ -36,7 +36,7 @@ def test_creates_and_updates_are_recognised():
                 assert parse_guarded_put(guarded(*expected, else_get=else_get).SerializeToString()) == expected
 
 
-def test_whatever_is_recognised_is_that_valid_request():
+def test_fast_parser_accepts_only_valid_txns_and_agrees_with_protobuf():
     random = Random(2)
     recognised = 0
     for _ in range(30_000):
@@ -52,16 +52,16 @@ def test_whatever_is_recognised_is_that_valid_request():
     assert recognised > 1000
 
 
-def test_negative_numbers_need_the_parser():
+def test_fast_parser_declines_negative_revision_or_lease():
     assert parse_guarded_put(guarded(b"k", -1, b"v").SerializeToString()) is None
     assert parse_guarded_put(guarded(b"k", 1, b"v", -7).SerializeToString()) is None
 
 
-def test_it_needs_read_and_write_permission_and_access_to_the_keys_of_its_lease():
+def test_guarded_put_requires_read_write_permission_and_lease_key_access():
     def check(permission, key=b"k", lease=0):
-        rights = Permissions(False, [Permission(permType=permission, key=b"k")])
-        guard = Authorizer(Mock(rights=lambda _user: rights), Mock(has_keys_within=lambda *_: False))
-        guard.check(Op.TXN, b"user", guarded(key, 1, b"v", lease).SerializeToString())
+        permissions = Permissions(False, [Permission(permType=permission, key=b"k")])
+        authorizer = Authorizer(Mock(rights=lambda _user: permissions), Mock(has_keys_within=lambda *_: False))
+        authorizer.check(Op.TXN, b"user", guarded(key, 1, b"v", lease).SerializeToString())
 
     check("READWRITE")
     for denied in (("READ",), ("WRITE",), ("READWRITE", b"other"), ("READWRITE", b"k", 7)):

@@ -1,4 +1,4 @@
-"""Who a member is, on disk and as the first entry of its log (behaviour CL-3, CL-6, S40)."""
+"""A member's identity, on disk and as the first entry of its log (behaviour CL-3, CL-6, S40)."""
 
 import stat
 from pathlib import Path
@@ -28,11 +28,11 @@ def data_dir(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.parametrize("is_founder", [True, False])
-def test_it_is_written_once_and_read_back(data_dir: Path, is_founder: bool) -> None:
+@pytest.mark.parametrize("is_initial_member", [True, False])
+def test_identity_file_round_trips_with_mode_0600(data_dir: Path, is_initial_member: bool) -> None:
     assert read_identity(str(data_dir)) is None
     members = (InitialMember(1, "", ("http://a:1", "http://b:2")), InitialMember(2**64 - 1, "ü", ("http://c:3",)))
-    identity = MemberIdentity(2**64 - 1, 1, is_founder, members)
+    identity = MemberIdentity(2**64 - 1, 1, is_initial_member, members)
     write_identity(str(data_dir), identity)
     assert read_identity(str(data_dir)) == identity
     path = data_dir / "member" / "identity"
@@ -53,13 +53,13 @@ def test_it_is_written_once_and_read_back(data_dir: Path, is_founder: bool) -> N
         b'{"member-id": "1", "cluster-id": "1", "start": "joined", "members": [{"id": "1", "name": "a"}]}',
     ],
 )
-def test_a_damaged_file_is_an_error(data_dir: Path, text: bytes) -> None:
+def test_damaged_identity_file_is_rejected(data_dir: Path, text: bytes) -> None:
     (data_dir / "member" / "identity").write_bytes(text)
     with pytest.raises(DataDirError, match="is damaged"):
         read_identity(str(data_dir))
 
 
-def test_every_founder_writes_the_same_first_entry() -> None:
+def test_all_initial_members_write_same_bootstrap_entry() -> None:
     cluster = {
         "c": parse_urls("http://c:1"),
         "a": parse_urls("https://a:2,http://a:1"),
@@ -79,7 +79,7 @@ def test_every_founder_writes_the_same_first_entry() -> None:
 
 
 @given(MEMBERS)
-def test_the_first_entry_is_the_message_that_the_library_writes(members: list[InitialMember]) -> None:
+def test_bootstrap_entry_encoding_matches_protobuf(members: list[InitialMember]) -> None:
     message = Founding(
         members=[Member(ID=member.id, name=member.name, peerURLs=member.peer_urls) for member in members]
     )
@@ -88,5 +88,5 @@ def test_the_first_entry_is_the_message_that_the_library_writes(members: list[In
     )
 
 
-def test_one_that_joined_founds_nothing() -> None:
+def test_joining_member_has_no_bootstrap_entry() -> None:
     assert encode_bootstrap_entry(MemberIdentity(1, 2, False, (InitialMember(1, "a", ("http://a:1",)),))) == b""

@@ -27,7 +27,7 @@ def change(api, action, **fields):
     api(ChangeRequest(action=action, id=entry.id, version=entry.version, **fields))
 
 
-def test_states():
+def test_frozen_or_retired_cluster_rejects_clients_until_promoted():
     with running_cluster(Kind.KVORUM) as cluster:
         leader = cluster.wait_for_leader()
         follower = next(member for member in cluster.members if member is not leader)

@@ -1,4 +1,4 @@
-"""TLS of a member that runs: who is let in, files that are renewed, both schemes on one port."""
+"""TLS of a live member: accepted clients, rotated files, and both schemes on one port."""
 
 import socket
 import ssl
@@ -19,25 +19,25 @@ REJECTED = "rejected connection on client endpoint"
 
 
 @pytest.fixture(scope="module")
-def ours(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("ours"), "ours")
 
 
 @pytest.fixture(scope="module")
-def shown(ours: Authority) -> Files:
-    return ours.certificate("member")
+def server_files(ca: Authority) -> Files:
+    return ca.certificate("member")
 
 
 @pytest.fixture(scope="module")
-def known(ours: Authority) -> Files:
+def client_files(ca: Authority) -> Files:
     """A client's certificate."""
-    return ours.certificate("client", ["client.example"])
+    return ca.certificate("client", ["client.example"])
 
 
 @pytest.fixture(scope="module")
-def revoked(ours: Authority, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def revoked(ca: Authority, tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("revoked") / "revoked.pem"
-    path.write_bytes(ours.revoked())
+    path.write_bytes(ca.revoked())
     return path
 
 
@@ -50,36 +50,36 @@ def metrics() -> Iterator[Port]:
 
 @pytest.fixture(scope="module")
 def member(
-    ours: Authority, shown: Files, revoked: Path, metrics: Port, tmp_path_factory: pytest.TempPathFactory
+    ca: Authority, server_files: Files, revoked: Path, metrics: Port, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Server]:
-    """It asks for certificates without a file of authorities, and serves http and https on one port."""
+    """A member that requires client certificates, uses the system's CAs, and serves http and https on one port."""
     server = Server(SUBJECT, tmp_path_factory.mktemp("member"))
     server.flags |= {
         "listen-client-urls": f"http://{server.address},https://{server.address}",
         "advertise-client-urls": f"https://{server.address}",
         "listen-metrics-urls": f"https://127.0.0.1:{metrics.number}",
-        "cert-file": str(shown.certificate),
-        "key-file": str(shown.key),
+        "cert-file": str(server_files.certificate),
+        "key-file": str(server_files.key),
         "client-cert-auth": "true",
         "client-crl-file": str(revoked),
         "client-cert-allowed-hostname": "client.example",
         "front-workers": "2",
     }
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("SSL_CERT_FILE", str(ours.file))  # the system's authorities
+        patch.setenv("SSL_CERT_FILE", str(ca.file))  # the system's CAs
         server.start()
     yield server
     server.close()
 
 
 def etcdctl(
-    member: Server, ours: Authority, files: Files | None, *arguments: str, patience: str = "10s"
+    member: Server, ca: Authority, files: Files | None, *arguments: str, timeout: str = "10s"
 ) -> subprocess.CompletedProcess[str]:
-    shown = [f"--cert={files.certificate}", f"--key={files.key}"] if files is not None else []
-    limits = ("--dial-timeout=2s", f"--command-timeout={patience}")
-    command = [str(etcd_tool("etcdctl")), f"--endpoints=https://{member.address}", f"--cacert={ours.file}"]
+    cert_flags = [f"--cert={files.certificate}", f"--key={files.key}"] if files is not None else []
+    limits = ("--dial-timeout=2s", f"--command-timeout={timeout}")
+    command = [str(etcd_tool("etcdctl")), f"--endpoints=https://{member.address}", f"--cacert={ca.file}"]
     return subprocess.run(
-        [*command, *shown, *limits, *arguments],
+        [*command, *cert_flags, *limits, *arguments],
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,
@@ -88,54 +88,58 @@ def etcdctl(
     )
 
 
-def is_turned_away(member: Server, ours: Authority, files: Files | None) -> bool:
-    """etcdctl tries again until its time is over."""
-    return etcdctl(member, ours, files, "put", "a", "1", patience="1s").returncode != 0
+def is_rejected(member: Server, ca: Authority, files: Files | None) -> bool:
+    """etcdctl retries until its timeout."""
+    return etcdctl(member, ca, files, "put", "a", "1", timeout="1s").returncode != 0
 
 
-def refused(member: Server) -> list[dict[str, Any]]:
+def rejection_lines(member: Server) -> list[dict[str, Any]]:
     return [line for line in member.log_records() if line["msg"] == REJECTED]
 
 
-def page(port: int, ours: Authority, files: Files | None) -> int:
+def page(port: int, ca: Authority, files: Files | None) -> int:
     """curl's exit status for a metrics page."""
-    shown = ["--cert", str(files.certificate), "--key", str(files.key)] if files is not None else []
-    command = ["curl", "-sf", "--cacert", str(ours.file), *shown, f"https://127.0.0.1:{port}/metrics"]
+    cert_flags = ["--cert", str(files.certificate), "--key", str(files.key)] if files is not None else []
+    command = ["curl", "-sf", "--cacert", str(ca.file), *cert_flags, f"https://127.0.0.1:{port}/metrics"]
     return subprocess.run(command, capture_output=True, timeout=TIMEOUT_S, check=False).returncode
 
 
-def test_nobody_is_let_in_without_a_certificate(member: Server, metrics: Port, ours: Authority, known: Files) -> None:
-    assert is_turned_away(member, ours, None)
-    wait_until(lambda: bool(refused(member)), "a line about it")
-    line = refused(member)[0]
+def test_client_and_metrics_ports_require_client_certificate(
+    member: Server, metrics: Port, ca: Authority, client_files: Files
+) -> None:
+    assert is_rejected(member, ca, None)
+    wait_until(lambda: bool(rejection_lines(member)), "a line about it")
+    line = rejection_lines(member)[0]
     assert (line["level"], line["error"]) == ("warn", "peer did not return a certificate")
     host, _, port = line["remote-addr"].partition(":")
     assert host == "127.0.0.1" and port.isdecimal()
-    done = etcdctl(member, ours, known, "put", "a", "1")
-    assert done.stdout == "OK\n", done.stderr
-    assert page(metrics.number, ours, None) != 0
-    assert page(metrics.number, ours, known) == 0
+    result = etcdctl(member, ca, client_files, "put", "a", "1")
+    assert result.stdout == "OK\n", result.stderr
+    assert page(metrics.number, ca, None) != 0
+    assert page(metrics.number, ca, client_files) == 0
 
 
-def test_only_the_hosts_that_are_allowed(member: Server, ours: Authority) -> None:
-    assert is_turned_away(member, ours, ours.certificate("other", ["other.example"]))
-    wait_until(lambda: any("other.example" in line["error"] for line in refused(member)), "a line about it")
+def test_client_certificate_outside_allowed_hostname_is_rejected(member: Server, ca: Authority) -> None:
+    assert is_rejected(member, ca, ca.certificate("other", ["other.example"]))
+    wait_until(lambda: any("other.example" in line["error"] for line in rejection_lines(member)), "a line about it")
 
 
-def test_a_list_of_revoked_certificates_that_is_renewed(member: Server, ours: Authority, revoked: Path) -> None:
-    files = ours.certificate("gone", ["client.example"])
-    assert etcdctl(member, ours, files, "get", "a").returncode == 0
-    revoked.write_bytes(ours.revoked(files.certificate))
-    assert is_turned_away(member, ours, files)
-    wait_until(lambda: any(line["error"].endswith(" is revoked") for line in refused(member)), "a line about it")
+def test_updated_crl_takes_effect_without_restart(member: Server, ca: Authority, revoked: Path) -> None:
+    files = ca.certificate("gone", ["client.example"])
+    assert etcdctl(member, ca, files, "get", "a").returncode == 0
+    revoked.write_bytes(ca.revoked(files.certificate))
+    assert is_rejected(member, ca, files)
+    wait_until(
+        lambda: any(line["error"].endswith(" is revoked") for line in rejection_lines(member)), "a line about it"
+    )
 
 
-def test_renewed_certificates_are_shown_without_a_restart(
-    member: Server, ours: Authority, shown: Files, known: Files
+def test_rotated_server_certificate_is_used_without_restart(
+    member: Server, ca: Authority, server_files: Files, client_files: Files
 ) -> None:
     host, port = member.address.split(":")
-    context = ssl.create_default_context(cafile=str(ours.file))
-    context.load_cert_chain(known.certificate, known.key)
+    context = ssl.create_default_context(cafile=str(ca.file))
+    context.load_cert_chain(client_files.certificate, client_files.key)
 
     def connect() -> ssl.SSLSocket:
         return context.wrap_socket(socket.create_connection((host, int(port)), TIMEOUT_S), server_hostname="localhost")
@@ -146,17 +150,17 @@ def test_renewed_certificates_are_shown_without_a_restart(
 
     with connect() as before:
         assert b" 200 " in get(before)
-        renewed = ours.certificate("renewed")
-        shown.certificate.write_bytes(renewed.certificate.read_bytes())
-        shown.key.write_bytes(renewed.key.read_bytes())
+        renewed = ca.certificate("renewed")
+        server_files.certificate.write_bytes(renewed.certificate.read_bytes())
+        server_files.key.write_bytes(renewed.key.read_bytes())
         for _ in "1234":  # whichever process takes it
             with connect() as after:
                 assert ("commonName", "renewed") in [name[0] for name in (after.getpeercert() or {})["subject"]]
         assert b" 200 " in get(before)
 
 
-def test_plain_connections_on_the_same_port(member: Server) -> None:
+def test_plaintext_client_works_on_port_shared_with_tls(member: Server) -> None:
     """As the http URL says."""
     command = [str(etcd_tool("etcdctl")), f"--endpoints=http://{member.address}", "get", "a"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment(), check=False)
-    assert done.returncode == 0, done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment(), check=False)
+    assert result.returncode == 0, result.stderr

@@ -1,4 +1,4 @@
-"""The members as the log makes them: founded, published, changed, and found again after a start."""
+"""Membership as the log defines it: bootstrapped, published, changed, and restored after a restart."""
 
 import copy
 from collections.abc import Callable, Iterator
@@ -17,7 +17,7 @@ from kvorum.node.raft.changes import conf_change
 from kvorum.node.raft.core.change import ChangeType
 from kvorum.pb.internal_pb2 import ClusterVersion, Founding, MemberChange, Publish
 from kvorum.pb.rpc_pb2 import Member
-from tests.node.apply.entries import MEMBER, MachineUnderTest, batch, founding, normal
+from tests.node.apply.entries import MEMBER, MachineUnderTest, batch, bootstrap_entry, normal_entry
 from tests.seeds import rounds
 
 
@@ -28,30 +28,32 @@ def machine(tmp_path: Path) -> Iterator[MachineUnderTest]:
     opened.close()
 
 
-def test_a_founded_member_has_no_client_urls_until_it_publishes_them(machine: MachineUnderTest) -> None:
-    machine.execute(founding(), normal())
+def test_bootstrapped_member_has_no_client_urls_until_it_publishes(machine: MachineUnderTest) -> None:
+    machine.execute(bootstrap_entry(), normal_entry())
     (member,) = machine.membership.members()
     assert (member.ID, list(member.clientURLs)) == (MEMBER, [])
-    machine.execute(normal(batch(Publish(member_id=MEMBER, name="other", client_urls=["http://a:1", "http://b:2"]))))
+    machine.execute(
+        normal_entry(batch(Publish(member_id=MEMBER, name="other", client_urls=["http://a:1", "http://b:2"])))
+    )
     (member,) = machine.membership.members()
     assert (member.name, list(member.clientURLs)) == ("other", ["http://a:1", "http://b:2"])
     assert list(member.peerURLs) == ["http://127.0.0.1:2380"]
 
 
-def test_members_and_the_cluster_version_are_found_after_a_start(machine: MachineUnderTest) -> None:
-    machine.execute(founding(), normal(batch(ClusterVersion(version="3.7.0"))))
+def test_members_and_cluster_version_survive_restart(machine: MachineUnderTest) -> None:
+    machine.execute(bootstrap_entry(), normal_entry(batch(ClusterVersion(version="3.7.0"))))
     before = machine.membership.members()
     machine.reopen()
     assert machine.membership.members() == before
     assert machine.membership.cluster_version == "3.7.0"
 
 
-def test_one_that_is_no_member_publishes_nothing(machine: MachineUnderTest) -> None:
-    machine.execute(founding(), normal(batch(Publish(member_id=MEMBER + 1, name="x"))))
+def test_publish_from_unknown_member_is_ignored(machine: MachineUnderTest) -> None:
+    machine.execute(bootstrap_entry(), normal_entry(batch(Publish(member_id=MEMBER + 1, name="x"))))
     assert [member.name for member in machine.membership.members()] == ["m1"]
 
 
-def test_M6_members_are_listed_by_id() -> None:
+def test_M6_members_are_sorted_by_id() -> None:
     membership = Membership()
     membership.bootstrap(Founding(members=[Member(ID=1 << 63), Member(ID=2), Member(ID=9)]).SerializeToString())
     assert [member.ID for member in membership.members()] == [2, 9, 1 << 63]
@@ -61,7 +63,7 @@ A, B, C = 10, 20, 30
 ADD, REMOVE, UPDATE, PROMOTE = Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE
 
 
-def founded(*members: Member) -> Membership:
+def bootstrapped(*members: Member) -> Membership:
     membership = Membership()
     membership.bootstrap(Founding(members=members).SerializeToString())
     return membership
@@ -79,9 +81,9 @@ def change(member_id: int, *urls: str, learner: bool = False, max_learners: int 
     return MemberChange(ID=member_id, peerURLs=urls, isLearner=learner, max_learners=max_learners)
 
 
-def test_M4_an_addition_is_refused_for_a_removed_id_then_a_known_id_then_a_known_url_then_learners() -> None:
-    """Each of these is wrong in every way that the ones before it are not."""
-    membership = founded(voter(A), voter(B), Member(ID=C, isLearner=True, peerURLs=["http://h:30"]))
+def test_M4_member_add_checks_removed_id_then_existing_id_then_url_then_learner_limit() -> None:
+    """Each case also has all the errors of the cases after it."""
+    membership = bootstrapped(voter(A), voter(B), Member(ID=C, isLearner=True, peerURLs=["http://h:30"]))
     membership.apply_change(REMOVE, change(B))
     taken = "http://h:10"
     cases: list[tuple[MemberChange, Status | None]] = [
@@ -94,21 +96,21 @@ def test_M4_an_addition_is_refused_for_a_removed_id_then_a_known_id_then_a_known
         (change(40, "http://x:1", max_learners=0), None),
         (change(40, "http://h:20"), None),  # a removed member's URL is free
     ]
-    for asked, status in cases:
-        assert membership.check_change(ADD, asked) == status, asked
+    for request, status in cases:
+        assert membership.check_change(ADD, request) == status, request
 
 
-def test_M7_an_added_member_has_neither_name_nor_client_urls() -> None:
-    membership = founded(voter(A))
-    asked = change(B, "http://x:1", "http://x:2", learner=True)
-    asked.name, asked.clientURLs[:] = "b", ["http://c:1"]
-    membership.apply_change(ADD, asked)
+def test_M7_added_member_has_neither_name_nor_client_urls() -> None:
+    membership = bootstrapped(voter(A))
+    request = change(B, "http://x:1", "http://x:2", learner=True)
+    request.name, request.clientURLs[:] = "b", ["http://c:1"]
+    membership.apply_change(ADD, request)
     assert membership.get(B) == Member(ID=B, peerURLs=["http://x:1", "http://x:2"], isLearner=True)
 
 
 @pytest.mark.parametrize("op", [REMOVE, UPDATE, PROMOTE])
-def test_M16_M17_no_change_names_an_unknown_or_a_removed_member(op: Op) -> None:
-    membership = founded(voter(A), voter(B), voter(C))
+def test_M16_M17_change_of_unknown_or_removed_member_fails_not_found(op: Op) -> None:
+    membership = bootstrapped(voter(A), voter(B), voter(C))
     assert membership.check_change(op, change(40, "http://x:1")) == errors.MEMBER_NOT_FOUND
     membership.apply_change(REMOVE, change(B))
     assert membership.check_change(op, change(B, "http://x:1")) == errors.MEMBER_NOT_FOUND
@@ -116,8 +118,8 @@ def test_M16_M17_no_change_names_an_unknown_or_a_removed_member(op: Op) -> None:
     assert not membership.is_removed(A)
 
 
-def test_the_last_voter_stays() -> None:
-    membership = founded(voter(A), voter(B))
+def test_last_voter_cannot_be_removed() -> None:
+    membership = bootstrapped(voter(A), voter(B))
     assert membership.check_change(REMOVE, change(A)) is None
     membership.apply_change(REMOVE, change(A))
     membership.apply_change(ADD, change(C, "http://x:1", learner=True))
@@ -125,9 +127,9 @@ def test_the_last_voter_stays() -> None:
     assert membership.check_change(REMOVE, change(C)) is None
 
 
-def test_M20_M22_an_update_changes_the_peer_urls_and_nothing_else() -> None:
+def test_M20_M22_member_update_changes_only_peer_urls() -> None:
     learner = Member(ID=B, name="b", peerURLs=["http://h:20"], clientURLs=["http://c:2"], isLearner=True)
-    membership = founded(voter(A), learner)
+    membership = bootstrapped(voter(A), learner)
     assert membership.check_change(UPDATE, change(B, "http://h:20", "http://h:10")) == errors.PEER_URL_EXIST
     same_and_new = change(B, "http://h:20", "http://x:1")
     assert membership.check_change(UPDATE, same_and_new) is None
@@ -136,9 +138,9 @@ def test_M20_M22_an_update_changes_the_peer_urls_and_nothing_else() -> None:
     assert membership.get(B) == learner
 
 
-def test_M24_only_a_learner_is_promoted_and_it_keeps_the_rest() -> None:
+def test_M24_only_learner_can_be_promoted_and_keeps_its_attributes() -> None:
     learner = Member(ID=B, name="b", peerURLs=["http://h:20"], clientURLs=["http://c:2"], isLearner=True)
-    membership = founded(voter(A), learner)
+    membership = bootstrapped(voter(A), learner)
     assert membership.check_change(PROMOTE, change(A)) == errors.MEMBER_NOT_LEARNER
     assert membership.check_change(PROMOTE, change(B)) is None
     membership.apply_change(PROMOTE, change(B))
@@ -146,31 +148,31 @@ def test_M24_only_a_learner_is_promoted_and_it_keeps_the_rest() -> None:
     assert membership.get(B) == learner
 
 
-def test_one_that_does_not_execute_it_learns_what_was_published() -> None:
-    knows, learns = founded(voter(A)), founded(voter(A))
+def test_membership_mirror_learns_published_attributes_from_state() -> None:
+    source, mirror = bootstrapped(voter(A)), bootstrapped(voter(A))
     publish = Publish(member_id=A, name="a", client_urls=["http://c:1"], version="3.7.0")
-    knows.publish(publish.SerializeToString())
-    learns.copy_published(knows.state())
-    assert learns.state() == knows.state()
-    assert learns.cluster_version == "3.7.0"
+    source.publish(publish.SerializeToString())
+    mirror.copy_published(source.state())
+    assert mirror.state() == source.state()
+    assert mirror.cluster_version == "3.7.0"
 
 
-def test_a_learner_that_publishes_stays_a_learner() -> None:
-    membership = founded(voter(A), Member(ID=B, peerURLs=["http://h:20"], isLearner=True))
+def test_learner_that_publishes_stays_a_learner() -> None:
+    membership = bootstrapped(voter(A), Member(ID=B, peerURLs=["http://h:20"], isLearner=True))
     membership.publish(Publish(member_id=B, name="b", client_urls=["http://c:2"]).SerializeToString())
     assert membership.get(B) == Member(
         ID=B, name="b", peerURLs=["http://h:20"], clientURLs=["http://c:2"], isLearner=True
     )
 
 
-def test_every_change_is_counted_and_a_member_once_handed_out_stays_as_it_is() -> None:
-    membership = founded(voter(A), Member(ID=B, isLearner=True))
+def test_each_change_is_counted_and_does_not_mutate_returned_members() -> None:
+    membership = bootstrapped(voter(A), Member(ID=B, isLearner=True))
     seen = [membership.changes]
     before = membership.members()
     copies = [member.SerializeToString() for member in before]
-    says = Publish(member_id=B, name="b", client_urls=["http://c:2"]).SerializeToString()
+    published = Publish(member_id=B, name="b", client_urls=["http://c:2"]).SerializeToString()
     steps: list[Callable[[], list[Row]]] = [
-        lambda: membership.publish(says),
+        lambda: membership.publish(published),
         lambda: membership.apply_change(UPDATE, change(B, "http://x:1")),
         lambda: membership.apply_change(PROMOTE, change(B)),
         lambda: membership.apply_change(ADD, change(C, "http://x:2")),
@@ -182,31 +184,31 @@ def test_every_change_is_counted_and_a_member_once_handed_out_stays_as_it_is() -
         seen.append(membership.changes)
     assert seen == sorted(set(seen))
     assert [member.SerializeToString() for member in before] == copies
-    membership.publish(says)  # no member any more
+    membership.publish(published)  # no member any more
     assert membership.changes == seen[-1]
 
 
-def test_M29_the_cluster_speaks_the_lowest_level_of_its_members_once_they_published() -> None:
-    membership = founded(voter(A), voter(B), voter(C))
+def test_M29_cluster_version_is_lowest_published_version_and_never_drops() -> None:
+    membership = bootstrapped(voter(A), voter(B), voter(C))
     assert membership.cluster_version == ""
     levels = []
-    for says in [
+    for published in [
         publish(A, "3.7.2"),
         publish(B, "3.8.0"),
         publish(A, "3.8.1"),
         publish(C, "3.7.0"),
         publish(C, "3.10.0"),
     ]:
-        membership.publish(says)
+        membership.publish(published)
         levels.append(membership.cluster_version)
-    assert levels == ["3.7.0", "3.7.0", "3.8.0", "3.8.0", "3.8.0"]  # what it spoke once it speaks for ever
+    assert levels == ["3.7.0", "3.7.0", "3.8.0", "3.8.0", "3.8.0"]  # the cluster version never drops
     membership.publish(publish(B, "3.9.4"))
     membership.publish(publish(A, "4.0.0"))
     assert membership.cluster_version == "3.9.0"
 
 
-def test_M29_the_level_rises_when_the_last_old_member_goes() -> None:
-    membership = founded(voter(A), voter(B))
+def test_M29_cluster_version_rises_when_last_old_member_is_removed() -> None:
+    membership = bootstrapped(voter(A), voter(B))
     membership.publish(publish(A, "3.7.0"))
     membership.publish(publish(B, "3.8.0"))
     rows = membership.apply_change(REMOVE, change(A))
@@ -219,8 +221,8 @@ def test_M29_the_level_rises_when_the_last_old_member_goes() -> None:
     ]
 
 
-def test_MA27_MA29_only_one_minor_version_down_and_one_downgrade_at_a_time() -> None:
-    membership = founded(voter(A))
+def test_MA27_MA29_downgrade_allows_only_previous_minor_version_and_one_at_a_time() -> None:
+    membership = bootstrapped(voter(A))
     assert membership.check_downgrade("3.6.0") == errors.CLUSTER_VERSION_UNAVAILABLE
     membership.publish(publish(A, "3.7.2"))
     for target in ("3.8.0", "3.7.0", "3.5.0", "2.6.0", "4.6.0"):
@@ -231,14 +233,14 @@ def test_MA27_MA29_only_one_minor_version_down_and_one_downgrade_at_a_time() -> 
     assert membership.check_downgrade("3.5.0") == errors.INVALID_DOWNGRADE_TARGET_VERSION
 
 
-def test_MA32_a_downgrade_is_over_when_all_members_have_come_down() -> None:
-    membership = founded(voter(A), voter(B), voter(C))
+def test_MA32_downgrade_completes_when_all_members_run_target_version() -> None:
+    membership = bootstrapped(voter(A), voter(B), voter(C))
     for member_id in (A, B, C):
         membership.publish(publish(member_id))
     rows = dict(membership.downgrade("3.6.0"))
     seen = []
-    for says in (publish(A, "3.7.0"), publish(A, "3.6.2"), publish(B, "3.6.2")):
-        rows.update(membership.publish(says))
+    for published in (publish(A, "3.7.0"), publish(A, "3.6.2"), publish(B, "3.6.2")):
+        rows.update(membership.publish(published))
         seen.append((membership.cluster_version, membership.downgrade_target))
     assert seen == [("3.6.0", "3.6.0")] * 3, "a member that starts again before it is replaced changes nothing"
     found = Membership((key, value) for key, value in rows.items() if value is not None)
@@ -251,8 +253,8 @@ def test_MA32_a_downgrade_is_over_when_all_members_have_come_down() -> None:
     assert membership.cluster_version == "3.7.0"
 
 
-def test_MA30_a_downgrade_that_is_called_off_leaves_the_cluster_at_what_all_members_speak() -> None:
-    membership = founded(voter(A), voter(B))
+def test_MA30_cancelled_downgrade_restores_lowest_member_version() -> None:
+    membership = bootstrapped(voter(A), voter(B))
     membership.publish(publish(A))
     membership.publish(publish(B))
     assert membership.downgrade("") == []
@@ -267,7 +269,7 @@ def test_MA30_a_downgrade_that_is_called_off_leaves_the_cluster_at_what_all_memb
 
 
 class Restored(RuleBasedStateMachine):
-    """Any valid changes: apply's rows and raft's view of the same log always say the same."""
+    """Under any valid changes, apply's rows and raft's view of the same log agree."""
 
     urls = st.lists(st.integers(1, 6).map("http://h:{}".format), min_size=1, max_size=2, unique=True)
     ids = st.integers(1, 9)
@@ -277,7 +279,7 @@ class Restored(RuleBasedStateMachine):
         self.apply = Membership()
         self.raft = Membership()
         self.rows: dict[bytes, bytes] = {}
-        self.ever: set[int] = set()
+        self.all_ids: set[int] = set()
         self.core: set[tuple[int, bool]] = set()  # (id, learns)
 
     def store(self, rows: list[Row]) -> None:
@@ -294,7 +296,7 @@ class Restored(RuleBasedStateMachine):
         ).SerializeToString()
         self.store(self.apply.bootstrap(data))
         self.raft.bootstrap(data)
-        self.ever = set(members)
+        self.all_ids = set(members)
         self.core = {(member, False) for member in members}
 
     @rule(member=ids, version=st.sampled_from(["", "3.7.0", "3.7.5", "3.8.1"]))
@@ -311,19 +313,19 @@ class Restored(RuleBasedStateMachine):
         limit=st.none() | st.integers(0, 2),
     )
     def change(self, op: Op, member: int, peer_urls: list[str], learner: bool, limit: int | None) -> None:
-        asked = change(member, *peer_urls, learner=learner, max_learners=limit)
+        request = change(member, *peer_urls, learner=learner, max_learners=limit)
         before = self.apply.state()
-        refused = self.apply.check_change(op, asked)
-        assert refused == self.raft.check_change(op, asked)
+        status = self.apply.check_change(op, request)
+        assert status == self.raft.check_change(op, request)
         assert self.apply.state() == before
-        if refused is not None:
+        if status is not None:
             return
         if op == ADD:
-            assert member not in self.ever
-            self.ever.add(member)
-        self.store(self.apply.apply_change(op, asked))
-        self.raft.apply_change(op, asked)
-        ((type_, named),) = conf_change(op, asked, b"").changes
+            assert member not in self.all_ids
+            self.all_ids.add(member)
+        self.store(self.apply.apply_change(op, request))
+        self.raft.apply_change(op, request)
+        ((type_, named),) = conf_change(op, request, b"").changes
         if type_ is not ChangeType.UPDATE:
             self.core -= {(named, False), (named, True)}
             if type_ is not ChangeType.REMOVE:
@@ -340,14 +342,14 @@ class Restored(RuleBasedStateMachine):
         assert learners | {(member, False) for member in conf_state.voters} == self.core
         ids = [member.ID for member in state.members]
         assert ids == sorted(ids)
-        assert {*ids, *state.removed} == self.ever
+        assert {*ids, *state.removed} == self.all_ids
         assert not {*ids} & {*state.removed}
         urls = [url for member in state.members for url in member.peerURLs]
         assert len(set(urls)) == len(urls)
-        assert conf_state.voters or not self.ever
+        assert conf_state.voters or not self.all_ids
 
     @invariant()
-    def a_restart_goes_on_alike(self) -> None:
+    def restart_preserves_behaviour(self) -> None:
         restarted = Membership(self.rows.items())
         assert restarted.publish(publish(1, "3.9.0")) == copy.deepcopy(self.apply).publish(publish(1, "3.9.0"))
 

@@ -1,4 +1,4 @@
-"""When two lists of peer URLs are the same places, and how names get addresses (behaviour S32, S38)."""
+"""When two lists of peer URLs are equivalent, and how host names are resolved (behaviour S32, S38)."""
 
 from collections.abc import Sequence
 
@@ -20,7 +20,7 @@ def resolve(host: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs", "why"),
+    ("ours", "theirs", "expected"),
     [
         ("http://x:1", "http://x:1", ""),
         ("http://x:1,http://y:1", "http://y:1,http://x:1", ""),
@@ -50,25 +50,25 @@ def resolve(host: str) -> str:
         ("http://a:1", "http://x:1", 'failed to resolve "http://x:1" (lookup x: no such host)'),
     ],
 )
-def test_difference(ours: str, theirs: str, why: str) -> None:
-    assert describe_url_mismatch(parse_urls(ours), parse_urls(theirs), resolve) == why
+def test_peer_url_lists_are_compared_by_text_then_resolved_address(ours: str, theirs: str, expected: str) -> None:
+    assert describe_url_mismatch(parse_urls(ours), parse_urls(theirs), resolve) == expected
 
 
-class Names:
-    """The system's names, the time, and what the log was told."""
+class FakeDns:
+    """A fake system resolver and clock, and the captured log."""
 
     def __init__(self, addresses: Sequence[str], failures: int = 0) -> None:
         self.addresses = list(addresses)
         self.failures = failures
         self.now_s = 1000.0
-        self.asked: list[str] = []
+        self.queries: list[str] = []
         self.lines: list[dict[str, object]] = []
         log = Logger((lambda _level, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
         self.resolver = Resolver(log, TIMEOUT_S, self._lookup, lambda: self.now_s, self._sleep)
 
     def _lookup(self, host: str) -> list[str]:
-        self.asked.append(host)
-        if len(self.asked) <= self.failures:
+        self.queries.append(host)
+        if len(self.queries) <= self.failures:
             raise OSError(-2, "Name or service not known")
         return self.addresses
 
@@ -78,34 +78,34 @@ class Names:
 
 
 class TestResolver:
-    def test_ipv4_comes_first_and_each_name_is_asked_for_once(self) -> None:
-        names = Names(["fd00::1", "10.0.0.1"])
-        assert [names.resolver("a"), names.resolver("a")] == ["10.0.0.1", "10.0.0.1"]
-        assert names.asked == ["a"]
-        assert Names(["fd00::1"]).resolver("a") == "fd00::1"
+    def test_resolver_prefers_ipv4_and_caches_results(self) -> None:
+        dns = FakeDns(["fd00::1", "10.0.0.1"])
+        assert [dns.resolver("a"), dns.resolver("a")] == ["10.0.0.1", "10.0.0.1"]
+        assert dns.queries == ["a"]
+        assert FakeDns(["fd00::1"]).resolver("a") == "fd00::1"
 
-    def test_it_asks_again_while_there_is_patience(self) -> None:
-        names = Names(["10.0.0.1"], failures=2)
-        assert names.resolver("a") == "10.0.0.1"
-        assert [line["error"] for line in names.lines] == ["lookup a: name or service not known"] * 2
+    def test_resolver_retries_until_timeout(self) -> None:
+        dns = FakeDns(["10.0.0.1"], failures=2)
+        assert dns.resolver("a") == "10.0.0.1"
+        assert [line["error"] for line in dns.lines] == ["lookup a: name or service not known"] * 2
 
-    def test_patience_is_for_all_names_together(self) -> None:
-        names = Names([], failures=1000)
+    def test_resolver_timeout_is_shared_by_all_names(self) -> None:
+        dns = FakeDns([], failures=1000)
         with pytest.raises(ResolveFailed, match=r"^lookup a: name or service not known$"):
-            names.resolver("a")
-        assert names.now_s == 1000.0 + TIMEOUT_S
+            dns.resolver("a")
+        assert dns.now_s == 1000.0 + TIMEOUT_S
         with pytest.raises(ResolveFailed):
-            names.resolver("b")
-        assert names.asked.count("b") == 1
+            dns.resolver("b")
+        assert dns.queries.count("b") == 1
 
-    def test_without_patience_it_asks_once(self) -> None:
-        names = Names(["10.0.0.1"], failures=1)
-        names.resolver = Resolver(Logger((), Level.INFO, LogFormat.JSON), 0.0, names._lookup)
+    def test_resolver_with_zero_timeout_tries_once(self) -> None:
+        dns = FakeDns(["10.0.0.1"], failures=1)
+        dns.resolver = Resolver(Logger((), Level.INFO, LogFormat.JSON), 0.0, dns._lookup)
         with pytest.raises(ResolveFailed):
-            names.resolver("a")
-        assert names.resolver("a") == "10.0.0.1"
+            dns.resolver("a")
+        assert dns.resolver("a") == "10.0.0.1"
 
-    def test_the_systems_names(self) -> None:
+    def test_system_resolver_finds_localhost_and_fails_on_invalid_name(self) -> None:
         quiet = Logger((), Level.INFO, LogFormat.JSON)
         assert Resolver(quiet)("localhost") == "127.0.0.1"
         with pytest.raises(ResolveFailed, match="no such host"):

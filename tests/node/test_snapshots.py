@@ -1,6 +1,5 @@
-"""Members that lag behind the log of the others are sent the store: real clusters, also when one ends meanwhile
-(SN-8, RF-19, CL-18).
-"""
+"""Members that lag behind the others' logs are sent a snapshot: real clusters, also with a member killed meanwhile
+(SN-8, RF-19, CL-18)."""
 
 import base64
 import http.client
@@ -15,7 +14,7 @@ import pytest
 from loadtest.harness.cluster import Cluster, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 VALUE_BYTES = 1_000_000
 FLAGS = {"snapshot-count": "5", "snapshot-catchup-entries": "5", "max-wals": "1"}
 
@@ -26,16 +25,16 @@ INSTALLED = "installed a snapshot from the leader"
 
 
 def write(server: Server, count: int) -> None:
-    """So many puts of large values: a log is cut after the store was flushed, which is every 16 MiB."""
+    """Puts `count` large values. The log is compacted after a store flush, which happens every 16 MiB."""
     for _ in range(count):
         value = base64.b64encode(random.randbytes(VALUE_BYTES)).decode()
         key = base64.b64encode(random.randbytes(2)).decode()
-        call_json(server.address, "/v3/kv/put", {"key": key, "value": value}, PATIENCE_S)
+        call_json(server.address, "/v3/kv/put", {"key": key, "value": value}, TIMEOUT_S)
 
 
 def hash_of(server: Server) -> tuple[int, int]:
     """(hash, revision) of the whole store."""
-    reply = call_json(server.address, "/v3/maintenance/hashkv", {}, PATIENCE_S)
+    reply = call_json(server.address, "/v3/maintenance/hashkv", {}, TIMEOUT_S)
     return int(reply["hash"]), int(reply["hash_revision"])
 
 
@@ -44,23 +43,23 @@ def count(server: Server, message: str) -> int:
 
 
 def wait_for(server: Server, message: str, before: int) -> None:
-    wait_until(lambda: count(server, message) > before, f"{server.name}: {message}", PATIENCE_S)
+    wait_until(lambda: count(server, message) > before, f"{server.name}: {message}", TIMEOUT_S)
 
 
-def is_level_with(server: Server, other: Server) -> bool:
+def has_same_revision(server: Server, other: Server) -> bool:
     try:
         return status(server).revision == status(other).revision
     except OSError:
         return False
 
 
-def has_come_to(server: Server, message: str, before: int, other: Server) -> bool:
-    return count(server, message) > before or is_level_with(server, other)
+def has_logged_or_caught_up(server: Server, message: str, before: int, other: Server) -> bool:
+    return count(server, message) > before or has_same_revision(server, other)
 
 
-def figure(server: Server, series: str) -> float:
+def metric_sum(server: Server, series: str) -> float:
     """The sum of a series over its labels."""
-    connection = http.client.HTTPConnection(server.address, timeout=PATIENCE_S)
+    connection = http.client.HTTPConnection(server.address, timeout=TIMEOUT_S)
     connection.request("GET", "/metrics")
     page = connection.getresponse().read().decode()
     connection.close()
@@ -69,18 +68,18 @@ def figure(server: Server, series: str) -> float:
     return sum(map(float, values))
 
 
-def snaps(server: Server) -> list[str]:
-    """What lies where its snapshots pass through."""
+def snap_files(server: Server) -> list[str]:
+    """The names in the member's snap directory."""
     return [path.name for path in Path(server.data_dir, "member", "snap").iterdir()]
 
 
-def catches_up(server: Server, others: list[Server]) -> None:
+def wait_caught_up(server: Server, others: list[Server]) -> None:
     """Wait until it serves, and has what the others have."""
-    wait_until(server.is_ready, f"{server.name} to be ready", PATIENCE_S)
-    level = f"{server.name} to catch up"
-    wait_until(lambda: all(is_level_with(server, other) for other in others), level, PATIENCE_S)
+    wait_until(server.is_ready, f"{server.name} to be ready", TIMEOUT_S)
+    description = f"{server.name} to catch up"
+    wait_until(lambda: all(has_same_revision(server, other) for other in others), description, TIMEOUT_S)
     assert len({hash_of(member) for member in (server, *others)}) == 1
-    wait_until(lambda: not snaps(server), f"{server.name} to leave nothing over", PATIENCE_S)
+    wait_until(lambda: not snap_files(server), f"{server.name} to leave nothing over", TIMEOUT_S)
 
 
 def follower_of(cluster: Cluster) -> Server:
@@ -94,72 +93,72 @@ def cluster() -> Iterator[Cluster]:
         yield running
 
 
-def compacted(server: Server) -> int:
-    """Up to which index its log was cut last."""
+def compacted_index(server: Server) -> int:
+    """The index of the member's last log compaction."""
     lines = server.log_records('"msg":"compacted Raft logs"')
     return max((int(line["compact-index"]) for line in lines), default=0)
 
 
-def leave_behind(cluster: Cluster, follower: Server) -> list[Server]:
-    """Stop it, and write so much that the others' logs begin behind where it stopped; the others."""
-    stood_at = status(follower).raft_applied_index
+def make_lag_behind_log(cluster: Cluster, follower: Server) -> list[Server]:
+    """Kills the follower, and writes until the leader's log is compacted past it. Returns the other members."""
+    stopped_at = status(follower).raft_applied_index
     follower.kill()
     others = [member for member in cluster.members if member is not follower]
     leader = cluster.wait_for_leader(lambda member: member is not follower)
-    while compacted(leader) <= stood_at:
+    while compacted_index(leader) <= stopped_at:
         write(leader, 5)
     return others
 
 
-def test_a_member_that_was_away_is_sent_the_store(cluster: Cluster) -> None:
+def test_lagging_follower_catches_up_from_snapshot(cluster: Cluster) -> None:
     follower = follower_of(cluster)
-    others = leave_behind(cluster, follower)
+    others = make_lag_behind_log(cluster, follower)
     before = {message: count(follower, message) for message in (RECEIVED, RESTARTED, INSTALLED)}
     follower.start()
-    catches_up(follower, others)
+    wait_caught_up(follower, others)
     assert {message: count(follower, message) - before[message] for message in before} == dict.fromkeys(before, 1)
     write(follower, 3)
-    catches_up(others[1], [follower, others[0]])
+    wait_caught_up(others[1], [follower, others[0]])
     leader = cluster.wait_for_leader()
-    assert figure(leader, "etcd_network_snapshot_send_success") == 1
-    assert figure(leader, "etcd_snap_fsync_duration_seconds_count") >= 1
-    assert figure(follower, "etcd_network_snapshot_receive_success") == 1
-    assert figure(follower, "etcd_network_snapshot_receive_total_duration_seconds_count") == 1
-    assert figure(follower, "etcd_snap_db_save_total_duration_seconds_count") == 1
-    assert figure(leader, "etcd_disk_backend_snapshot_duration_seconds_count") == 1
+    assert metric_sum(leader, "etcd_network_snapshot_send_success") == 1
+    assert metric_sum(leader, "etcd_snap_fsync_duration_seconds_count") >= 1
+    assert metric_sum(follower, "etcd_network_snapshot_receive_success") == 1
+    assert metric_sum(follower, "etcd_network_snapshot_receive_total_duration_seconds_count") == 1
+    assert metric_sum(follower, "etcd_snap_db_save_total_duration_seconds_count") == 1
+    assert metric_sum(leader, "etcd_disk_backend_snapshot_duration_seconds_count") == 1
 
 
-def test_one_that_joins_has_everything(cluster: Cluster) -> None:
+def test_new_member_gets_all_data_from_snapshot(cluster: Cluster) -> None:
     leader = cluster.wait_for_leader()
-    while not compacted(leader):
+    while not compacted_index(leader):
         write(leader, 5)
     member = follower_of(cluster)
     cluster.replace(member)
-    catches_up(member, [other for other in cluster.members if other is not member])
+    wait_caught_up(member, [other for other in cluster.members if other is not member])
     assert count(member, INSTALLED) == 1
 
 
-def test_a_receiver_may_be_killed_at_any_time(cluster: Cluster) -> None:
+def test_follower_killed_at_any_snapshot_stage_still_catches_up(cluster: Cluster) -> None:
     follower = follower_of(cluster)
-    others = leave_behind(cluster, follower)
+    others = make_lag_behind_log(cluster, follower)
     for message in (RECEIVING, RECEIVED, RESTARTED, INSTALLED):
         before = count(follower, message)
         follower.launch()
         # What was decided before the kill is installed without being sent again.
-        wait_until(partial(has_come_to, follower, message, before, others[0]), message, PATIENCE_S)
+        wait_until(partial(has_logged_or_caught_up, follower, message, before, others[0]), message, TIMEOUT_S)
         follower.kill()
     follower.start()
-    catches_up(follower, others)
+    wait_caught_up(follower, others)
 
 
-def test_the_leader_is_killed_while_it_sends(cluster: Cluster) -> None:
+def test_follower_catches_up_after_leader_is_killed_during_snapshot(cluster: Cluster) -> None:
     follower = follower_of(cluster)
-    leave_behind(cluster, follower)
+    make_lag_behind_log(cluster, follower)
     leader = cluster.wait_for_leader(lambda member: member is not follower)
     before = count(follower, RECEIVING)
     follower.launch()
     wait_for(follower, RECEIVING, before)
     leader.kill()
     leader.start()
-    catches_up(follower, [member for member in cluster.members if member is not follower])
-    assert snaps(leader) == []
+    wait_caught_up(follower, [member for member in cluster.members if member is not follower])
+    assert snap_files(leader) == []

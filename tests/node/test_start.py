@@ -36,43 +36,43 @@ def kvorum(*arguments: str, directory: Path, **environ: str) -> subprocess.Compl
 
 @pytest.fixture
 def member(tmp_path: Path) -> Iterator[Member]:
-    made = Member(tmp_path)
-    yield made
-    made.close()
+    created = Member(tmp_path)
+    yield created
+    created.close()
 
 
-def last_line(done: subprocess.CompletedProcess[str]) -> tuple[str, str, str]:
-    line = orjson.loads(done.stderr.splitlines()[-1])
+def last_line(result: subprocess.CompletedProcess[str]) -> tuple[str, str, str]:
+    line = orjson.loads(result.stderr.splitlines()[-1])
     return line["level"], line["msg"], line["error"]
 
 
 def test_help_and_version_go_to_standard_output(tmp_path: Path) -> None:
     for arguments, start in ((["--help"], "Usage:"), (["--version"], "etcd Version: 3.7.0\n")):
-        done = kvorum(*arguments, directory=tmp_path)
-        assert (done.returncode, done.stderr) == (0, "")
-        assert done.stdout.startswith(start)
+        result = kvorum(*arguments, directory=tmp_path)
+        assert (result.returncode, result.stderr) == (0, "")
+        assert result.stdout.startswith(start)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_usage_error_goes_to_standard_error(tmp_path: Path) -> None:
-    done = kvorum("--nope", directory=tmp_path)
-    assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr.startswith("flag provided but not defined: -nope\nUsage:\n")
+def test_usage_error_goes_to_standard_error(tmp_path: Path) -> None:
+    result = kvorum("--nope", directory=tmp_path)
+    assert (result.returncode, result.stdout) == (2, "")
+    assert result.stderr.startswith("flag provided but not defined: -nope\nUsage:\n")
 
 
-def test_a_failed_check_is_a_line_of_the_log(tmp_path: Path) -> None:
-    done = kvorum("foo", directory=tmp_path)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert last_line(done) == ("warn", "failed to verify flags", '"foo" is not a valid flag')
+def test_failed_flag_verification_is_logged_and_exits_1(tmp_path: Path) -> None:
+    result = kvorum("foo", directory=tmp_path)
+    assert (result.returncode, result.stdout) == (1, "")
+    assert last_line(result) == ("warn", "failed to verify flags", '"foo" is not a valid flag')
 
 
-def test_the_log_of_a_failure_has_the_form_that_was_asked_for(tmp_path: Path) -> None:
-    done = kvorum("--log-format=console", "--heartbeat-interval=0", directory=tmp_path)
-    assert done.returncode == 1
-    assert done.stderr.split("\t")[1] == "warn"
+def test_startup_failure_is_logged_in_requested_log_format(tmp_path: Path) -> None:
+    result = kvorum("--log-format=console", "--heartbeat-interval=0", directory=tmp_path)
+    assert result.returncode == 1
+    assert result.stderr.split("\t")[1] == "warn"
 
 
-def test_a_port_in_use(tmp_path: Path) -> None:
+def test_port_in_use_exits_1_without_writing_identity(tmp_path: Path) -> None:
     """S37."""
     port = Port()
     try:
@@ -82,74 +82,74 @@ def test_a_port_in_use(tmp_path: Path) -> None:
             other.listen()
             url = f"http://127.0.0.1:{port.number}"
             urls = [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", PEERS]
-            done = kvorum(*urls, directory=tmp_path)
+            result = kvorum(*urls, directory=tmp_path)
     finally:
         port.release()
-    assert done.returncode == 1
+    assert result.returncode == 1
     text = f"listen tcp 127.0.0.1:{port.number}: bind: address already in use"
-    assert last_line(done) == ("fatal", "discovery failed", text)
+    assert last_line(result) == ("fatal", "discovery failed", text)
     assert not (tmp_path / "default.kvorum" / "member" / "identity").exists()
 
 
-def test_a_directory_that_cannot_be_made(tmp_path: Path) -> None:
-    done = kvorum("--data-dir=/proc/x", directory=tmp_path)
-    assert done.returncode == 1
+def test_uncreatable_data_dir_exits_1(tmp_path: Path) -> None:
+    result = kvorum("--data-dir=/proc/x", directory=tmp_path)
+    assert result.returncode == 1
     text = "cannot access data directory: mkdir /proc/x: no such file or directory"
-    assert last_line(done) == ("fatal", "discovery failed", text)
+    assert last_line(result) == ("fatal", "discovery failed", text)
 
 
-def test_a_cluster_that_does_not_fit(tmp_path: Path) -> None:
+def test_name_missing_from_initial_cluster_exits_1(tmp_path: Path) -> None:
     """S31."""
     url = "unix://k.sock"
     flags = [f"--listen-client-urls={url}", "--advertise-client-urls=http://a:1", PEERS]
-    done = kvorum("--name=a", "--initial-cluster=b=http://localhost:2380", *flags, directory=tmp_path)
-    assert done.returncode == 1
+    result = kvorum("--name=a", "--initial-cluster=b=http://localhost:2380", *flags, directory=tmp_path)
+    assert result.returncode == 1
     text = 'couldn\'t find local name "a" in the initial cluster configuration'
-    assert last_line(done) == ("fatal", "discovery failed", text)
+    assert last_line(result) == ("fatal", "discovery failed", text)
 
 
-def test_a_cluster_that_nobody_speaks_of(tmp_path: Path) -> None:
-    """S38: the port of the other member is refused, and nothing is decided."""
+def test_join_of_unreachable_cluster_exits_1_without_writing_identity(tmp_path: Path) -> None:
+    """S38."""
     with socket.socket() as unbound:
         unbound.bind(("127.0.0.1", 0))
         other = "http://{}:{}".format(*unbound.getsockname())
         flags = [PEERS, "--listen-client-urls=unix://k.sock", "--advertise-client-urls=http://a:1"]
         cluster = [f"--initial-cluster=default=http://a:1,b={other}", "--initial-cluster-state=existing"]
-        done = kvorum(*flags, *cluster, directory=tmp_path)
-    assert done.returncode == 1
+        result = kvorum(*flags, *cluster, directory=tmp_path)
+    assert result.returncode == 1
     text = "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
-    assert last_line(done) == ("fatal", "discovery failed", text)
-    assert f"{other}/members" in done.stderr
+    assert last_line(result) == ("fatal", "discovery failed", text)
+    assert f"{other}/members" in result.stderr
     assert not (tmp_path / "default.kvorum" / "member" / "identity").exists()
 
 
-def test_a_data_directory_of_another_program(tmp_path: Path) -> None:
+def test_data_dir_of_another_program_exits_1(tmp_path: Path) -> None:
     wal = tmp_path / "default.kvorum" / "member" / "wal"
     wal.mkdir(parents=True, mode=0o700)
     (wal / "0000000000000000-0000000000000000.wal").touch()
     flags = [PEERS, "--listen-client-urls=unix://k.sock", "--advertise-client-urls=http://a:1"]
-    done = kvorum(*flags, directory=tmp_path)
-    assert done.returncode == 1
-    assert "has no identity file but contains data" in last_line(done)[2]
+    result = kvorum(*flags, directory=tmp_path)
+    assert result.returncode == 1
+    assert "has no identity file but contains data" in last_line(result)[2]
 
 
-def test_a_log_that_cannot_be_opened(tmp_path: Path) -> None:
-    done = kvorum("--log-outputs=none/k.log", directory=tmp_path)
-    assert done.returncode == 1
-    assert last_line(done)[1] == "failed to verify flags"
+def test_unopenable_log_output_exits_1(tmp_path: Path) -> None:
+    result = kvorum("--log-outputs=none/k.log", directory=tmp_path)
+    assert result.returncode == 1
+    assert last_line(result)[1] == "failed to verify flags"
 
 
 @pytest.mark.parametrize(
-    ("lacks", "text"),
+    ("missing", "text"),
     [
         ("rocksdict", "the required package rocksdict is not installed; "),
         ("opentelemetry.sdk", "--enable-distributed-tracing needs OpenTelemetry: pip install 'kvorum[tracing]'"),
     ],
 )
-def test_a_missing_package_is_named(
-    lacks: str, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+def test_missing_python_package_is_named_in_startup_error(
+    missing: str, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(command, "find_spec", lambda name: None if name == lacks else object())
+    monkeypatch.setattr(command, "find_spec", lambda name: None if name == missing else object())
     arguments = ["kvorum", f"--data-dir={tmp_path / 'd'}", "--enable-distributed-tracing"]
     assert command.run(arguments, {}) == ExitStatus(None, 1)
     line = orjson.loads(capfd.readouterr().err.splitlines()[-1])
@@ -158,12 +158,12 @@ def test_a_missing_package_is_named(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_log_goes_where_it_is_told(member: Member) -> None:
-    """SL4: every process writes to each output."""
+def test_every_process_writes_to_every_log_output(member: Member) -> None:
+    """SL4."""
     member.launch("--log-outputs=stderr,k.log")
     member.wait_for(READY)
     member.signal(signal.SIGTERM)
-    member.status()
+    member.wait_exit_status()
     assert (member.directory / "k.log").read_bytes() == member.log_path.read_bytes()
     assert member.count("child stops") == 4
 
@@ -172,14 +172,14 @@ class TestTls:
     URL = "unixs://tls.sock"
     PEER_FILES = ("cert-file", "key-file", "client-cert-file", "client-key-file")
 
-    def test_a_file_that_cannot_be_read(self, tmp_path: Path) -> None:
+    def test_missing_client_tls_file_exits_1(self, tmp_path: Path) -> None:
         """S34."""
         flags = [f"--listen-client-urls={self.URL}", "--advertise-client-urls=http://a:1", PEERS]
-        done = kvorum(*flags, "--cert-file=none", "--key-file=none", directory=tmp_path)
-        assert done.returncode == 1
-        assert last_line(done) == ("fatal", "discovery failed", "open none: no such file or directory")
+        result = kvorum(*flags, "--cert-file=none", "--key-file=none", directory=tmp_path)
+        assert result.returncode == 1
+        assert last_line(result) == ("fatal", "discovery failed", "open none: no such file or directory")
 
-    def test_a_member_makes_its_own_certificate_once(self, member: Member) -> None:
+    def test_auto_tls_generates_certificate_once_and_reuses_it(self, member: Member) -> None:
         flags = [f"--listen-client-urls={self.URL}", "--auto-tls"]
         member.start(*flags)
         assert "serving client traffic securely" in member.messages()
@@ -187,11 +187,11 @@ class TestTls:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(cert, key)
         assert key.stat().st_mode & 0o777 == 0o600
-        made = cert.read_bytes()
+        created = cert.read_bytes()
         member.signal(signal.SIGTERM)
-        member.status()
+        member.wait_exit_status()
         member.start(*flags)
-        assert cert.read_bytes() == made
+        assert cert.read_bytes() == created
         assert "found invalid file under data directory" not in [
             line["msg"] for line in member.lines() if line.get("filename") == "fixtures"
         ]
@@ -199,30 +199,30 @@ class TestTls:
     @pytest.mark.parametrize(
         "flag", ["cert-file", "key-file", "client-cert-file", "client-key-file", "trusted-ca-file"]
     )
-    def test_a_file_for_members_that_cannot_be_read(self, tmp_path: Path, flag: str) -> None:
+    def test_missing_peer_tls_file_exits_1(self, tmp_path: Path, flag: str) -> None:
         (tmp_path / "there").touch()
         flags = dict.fromkeys(("cert-file", "key-file", "client-cert-file", "client-key-file"), "there") | {
             flag: "none"
         }
-        given = [f"--peer-{name}={path}" for name, path in flags.items()]
+        peer_flags = [f"--peer-{name}={path}" for name, path in flags.items()]
         clients = ["--listen-client-urls=unix://k.sock", "--advertise-client-urls=http://a:1"]
-        done = kvorum(PEERS, *clients, *given, directory=tmp_path)
-        assert done.returncode == 1
-        assert last_line(done) == ("fatal", "discovery failed", "open none: no such file or directory")
+        result = kvorum(PEERS, *clients, *peer_flags, directory=tmp_path)
+        assert result.returncode == 1
+        assert last_line(result) == ("fatal", "discovery failed", "open none: no such file or directory")
 
-    def test_a_member_makes_its_own_certificate_for_other_members(self, member: Member) -> None:
+    def test_peer_auto_tls_generates_peer_certificate(self, member: Member) -> None:
         member.start("--listen-peer-urls=unixs://p.sock", "--peer-auto-tls")
         assert member.report("raft0")["listeners"] == [["unixs://p.sock", "peers"]]
         cert, key = (member.data_dir / "fixtures" / "peer" / name for name in ("cert.pem", "key.pem"))
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert, key)
 
-    def test_validity_in_years(self, member: Member) -> None:
+    def test_zero_self_signed_cert_validity_exits_1(self, member: Member) -> None:
         member.launch(f"--listen-client-urls={self.URL}", "--auto-tls", "--self-signed-cert-validity=0")
-        assert member.status() == 1
+        assert member.wait_exit_status() == 1
         assert member.lines()[-1]["error"] == "--self-signed-cert-validity must be >0 (set to 0)"
 
 
-class TestEnd:
+class TestExit:
     def test_pid_1_exits_with_0_after_a_signal(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """S49: the kernel does not kill it by a signal that it does not handle."""
         monkeypatch.setattr(os, "getpid", lambda: 1)
@@ -230,7 +230,7 @@ class TestEnd:
             command.exit_with(ExitStatus(signal.SIGTERM))
         assert raised.value.code == 0
 
-    def test_an_exit_code(self) -> None:
+    def test_failure_status_becomes_process_exit_code(self) -> None:
         with pytest.raises(SystemExit) as raised:
             command.exit_with(ExitStatus(None, 1, "why"))
         assert raised.value.code == 1

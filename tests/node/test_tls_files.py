@@ -1,5 +1,5 @@
-"""TLS files that cannot be used end a start at once, by name, and nobody is asked for a pass phrase. So does a port
-that two listeners want."""
+"""An unusable TLS file fails startup at once with its name, and without a pass phrase prompt. So does a port that two
+listeners share."""
 
 import os
 import subprocess
@@ -16,13 +16,13 @@ from tests.node.raft.peers.certificates import Authority, Files
 
 
 @pytest.fixture(scope="module")
-def ours(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("ours"), "ours")
 
 
 @pytest.fixture(scope="module")
-def files(ours: Authority) -> Files:
-    return ours.certificate("")
+def files(ca: Authority) -> Files:
+    return ca.certificate("")
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +35,7 @@ def encrypted(files: Files, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def start(module: str, *arguments: str, directory: Path) -> subprocess.CompletedProcess[str]:
-    """With no terminal of its own, a pass phrase that is asked for is an end of the file, or a wait."""
+    """Runs without a terminal, so a pass phrase prompt would hit end of file or hang."""
     clean = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
     return subprocess.run(
         [sys.executable, "-m", module, *arguments],
@@ -54,8 +54,10 @@ MEMBER = ("--listen-client-urls=unixs://k.sock", "--advertise-client-urls=https:
 
 
 @pytest.mark.parametrize("prefix", ["", "peer-", "peer-client-"])
-def test_a_member(prefix: str, ours: Authority, files: Files, encrypted: Path, tmp_path: Path) -> None:
-    other = ours.certificate("other")
+def test_member_exits_on_encrypted_mismatched_or_swapped_key_without_prompt(
+    prefix: str, ca: Authority, files: Files, encrypted: Path, tmp_path: Path
+) -> None:
+    other = ca.certificate("other")
     good = [f"--{name}cert-file={files.certificate}" for name in ("", "peer-") if name != prefix]
     good += [f"--{name}key-file={files.key}" for name in ("", "peer-") if name != prefix]
     for certificate, key, text in (
@@ -64,29 +66,31 @@ def test_a_member(prefix: str, ours: Authority, files: Files, encrypted: Path, t
         (files.key, files.certificate, f"cannot use {files.key}: there is no certificate in it (PEM), but a private"),
     ):
         pair = (f"--{prefix}cert-file={certificate}", f"--{prefix}key-file={key}")
-        done = start("node", *MEMBER, "--listen-peer-urls=unixs://p.sock", *good, *pair, directory=tmp_path)
-        line = orjson.loads(done.stderr.splitlines()[-1])
-        assert (done.returncode, line["level"], line["msg"]) == (1, "fatal", "discovery failed")
+        result = start("node", *MEMBER, "--listen-peer-urls=unixs://p.sock", *good, *pair, directory=tmp_path)
+        line = orjson.loads(result.stderr.splitlines()[-1])
+        assert (result.returncode, line["level"], line["msg"]) == (1, "fatal", "discovery failed")
         assert line["error"].startswith(text)
-        assert "pass phrase" not in done.stderr.lower()
+        assert "pass phrase" not in result.stderr.lower()
 
 
 @pytest.mark.parametrize(("certificate", "key"), [("cert", "key"), ("cert-file", "key-file")])
-def test_a_proxy(certificate: str, key: str, files: Files, encrypted: Path, tmp_path: Path) -> None:
+def test_proxy_exits_on_encrypted_key_without_prompt(
+    certificate: str, key: str, files: Files, encrypted: Path, tmp_path: Path
+) -> None:
     pair = (f"--{certificate}={files.certificate}", f"--{key}={encrypted}")
-    done = start("proxy", "start", "--listen-addr=127.0.0.1:0", *pair, directory=tmp_path)
-    assert (done.returncode, done.stderr) == (1, f"cannot use {encrypted}: the private key is encrypted\n")
+    result = start("proxy", "start", "--listen-addr=127.0.0.1:0", *pair, directory=tmp_path)
+    assert (result.returncode, result.stderr) == (1, f"cannot use {encrypted}: the private key is encrypted\n")
 
 
-def test_one_port_for_clients_and_members(tmp_path: Path) -> None:
+def test_same_port_for_clients_and_peers_exits_1(tmp_path: Path) -> None:
     port = Port()
     port.release()
     url = f"http://127.0.0.1:{port.number}"
-    done = start(
+    result = start(
         "node", f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={url}",
         f"--initial-advertise-peer-urls={url}", f"--initial-cluster=default={url}", directory=tmp_path,
     )  # fmt: skip
-    assert done.returncode == 1
-    assert orjson.loads(done.stderr.splitlines()[-1])["error"] == (
+    assert result.returncode == 1
+    assert orjson.loads(result.stderr.splitlines()[-1])["error"] == (
         f"listen tcp 127.0.0.1:{port.number}: bind: address already in use"
     )

@@ -24,7 +24,7 @@ TRACEPARENT = ("traceparent", f"00-{TRACE}-b7ad6b7169203331-01")
 
 
 class Collector(trace_service_pb2_grpc.TraceServiceServicer):
-    """Keeps what it is sent: (service, span's name) and the trace's id."""
+    """Records (service, span name, trace id) of every exported span."""
 
     def __init__(self) -> None:
         self._server = grpc.server(ThreadPoolExecutor(2))
@@ -37,7 +37,7 @@ class Collector(trace_service_pb2_grpc.TraceServiceServicer):
     def Export(self, request: Any, _context: object) -> Any:
         with self._lock:
             for resource in request.resource_spans:
-                about = {one.key: one.value.string_value for one in resource.resource.attributes}
+                about = {attribute.key: attribute.value.string_value for attribute in resource.resource.attributes}
                 for scope in resource.scope_spans:
                     self._spans += [(about["service.name"], span.name, span.trace_id.hex()) for span in scope.spans]
         return trace_service_pb2.ExportTraceServiceResponse()
@@ -52,9 +52,9 @@ class Collector(trace_service_pb2_grpc.TraceServiceServicer):
 
 @pytest.fixture
 def collector() -> Iterator[Collector]:
-    made = Collector()
-    yield made
-    made.close()
+    started = Collector()
+    yield started
+    started.close()
 
 
 def test_calls_of_traced_callers_reach_the_collector(collector: Collector, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from loadtest.harness.cluster import Cluster, RejectedError, call_json
 from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import Api
 from tests.keyspaces import create_keyspace
-from tests.node.flags.parsed import config
+from tests.node.flags.parsing import config
 from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export, install
 from tests.v2 import FLAGS, V2
 

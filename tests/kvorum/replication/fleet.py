@@ -20,7 +20,7 @@ from kvorum.replication.interfaces import ReplicationError
 from kvorum.replication.move import Move
 from kvorum.replication.snapshot_file import SnapshotFile
 from tests.kvorum.replication.world import Process, Wire
-from tests.node.apply.entries import normal
+from tests.node.apply.entries import normal_entry
 from tests.node.apply.test_keyspaces import Member
 
 NAME = "tenant"
@@ -64,9 +64,9 @@ class Cluster(Member):
     def wait(self, _seconds=0):
         """Only the event loop advances the clock, so that each call takes effect at one instant."""
         self.time = self._began + now()
-        self.shell.turn()
+        self.shell.run_once()
         for data in self.shell.links.take(frames.Process.RAFT, frames.Kind.PROPOSALS):
-            self.shell.turn(self.shell.entries(normal(data[frames.HEADER_BYTES :], term=self.term)))
+            self.shell.run_once(self.shell.entries(normal_entry(data[frames.HEADER_BYTES :], term=self.term)))
 
     def call(self, address, request):
         self.time = self._began + now()

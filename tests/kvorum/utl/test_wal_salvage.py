@@ -12,7 +12,7 @@ from kvorum.node.raft.wal.errors import LogError
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.utl.wal_salvage import entries_after
 from tests.damage.faults import flip
-from tests.node.apply.shell import Lines
+from tests.node.apply.fakes import LogCapture
 
 
 @pytest.mark.parametrize("seed", range(60))
@@ -27,7 +27,7 @@ def test_all_entries_or_an_error(tmp_path, seed):
                 wal.append(entries[-1:])
                 wal.sync()
     term, index, _, _ = random.choice(entries[25:])
-    cursor, log = Cursor(index, 0, term), Lines().logger
+    cursor, log = Cursor(index, 0, term), LogCapture().logger
     assert entries_after(tmp_path, cursor, b"owner", log) == entries[index:]
     with pytest.raises(LogError, match="another member"):
         entries_after(tmp_path, cursor, b"other", log)

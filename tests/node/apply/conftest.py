@@ -1,12 +1,12 @@
-"""An apply process that leads alone, and whose time is the test's. A file may have one of its own by the same name."""
+"""Fixtures: a single-voter apply process on a fake clock. A test file may override them."""
 
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.node.apply.shell import MonotonicClock
-from tests.node.apply.turns import ApplyUnderTest
+from tests.node.apply.fakes import MonotonicClock
+from tests.node.apply.harness import ApplyUnderTest
 
 
 @pytest.fixture
@@ -17,7 +17,7 @@ def clock() -> MonotonicClock:
 @pytest.fixture
 def apply(tmp_path: Path, clock: MonotonicClock) -> Iterator[ApplyUnderTest]:
     opened = ApplyUnderTest(tmp_path, now=clock)
-    opened.lead()
-    opened.answered()
+    opened.become_leader()
+    opened.take_replies()
     yield opened
     opened.close()

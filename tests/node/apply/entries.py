@@ -1,4 +1,4 @@
-"""Frames of log entries for a machine, as raft sends them; and the replies that come of them."""
+"""Builds log entry frames as raft sends them to the state machine, and parses the replies."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -59,7 +59,9 @@ OPS: dict[type[Message], Op] = {
     ReplicateRequest: Op.REPLICATE,
 }
 
-FOUNDING = Founding(members=[Member(ID=MEMBER, name="m1", peerURLs=["http://127.0.0.1:2380"])]).SerializeToString()
+BOOTSTRAP_DATA = Founding(
+    members=[Member(ID=MEMBER, name="m1", peerURLs=["http://127.0.0.1:2380"])]
+).SerializeToString()
 
 Entry = tuple[int, int, bytes]
 """Term, type, data."""
@@ -81,21 +83,21 @@ def batch(
     return pack_batch(origin, member, incarnation, first, [record(request, user) for request in requests])
 
 
-def normal(*batches: bytes, term: int = TERM) -> Entry:
+def normal_entry(*batches: bytes, term: int = TERM) -> Entry:
     return term, EntryType.NORMAL, b"".join(batches)
 
 
-def changed(
+def conf_change_entry(
     op: Op, change: MemberChange, *, incarnation: int = INCARNATION, sequence: int = 1, term: int = TERM
 ) -> Entry:
-    """A change of members as raft logs it; which type of change stands in it is the core's business alone."""
+    """A membership change as raft logs it. Only the raft core reads the change type."""
     context = pack_batch(FRONT, MEMBER, incarnation, sequence, [pack_record(op, change.SerializeToString())])
     data = encode_change(ConfChange(((ChangeType.UPDATE, change.ID),), context=context))
     return term, EntryType.CONF_CHANGE, data
 
 
-def founding() -> Entry:
-    return 1, EntryType.BOOTSTRAP, FOUNDING
+def bootstrap_entry() -> Entry:
+    return 1, EntryType.BOOTSTRAP, BOOTSTRAP_DATA
 
 
 def frame(first_index: int, *entries: Entry) -> bytes:
@@ -115,7 +117,7 @@ def replies(packed: list[bytes]) -> Iterator[tuple[int, int, bytes]]:
 
 
 class PhysicalReplies:
-    """Holds what waits for a compaction's end."""
+    """Records the replies that wait for a physical compaction to finish."""
 
     def __init__(self) -> None:
         self.waiting: list[tuple[int, int]] = []
@@ -186,7 +188,7 @@ class MachineUnderTest:
 
     def request(self, request: Message, user: bytes = b"") -> tuple[int, bytes]:
         """Execute one request in an entry of its own: (code, body or text)."""
-        ((_, code, body),) = self.execute(normal(batch(request, user=user)))
+        ((_, code, body),) = self.execute(normal_entry(batch(request, user=user)))
         return code, body
 
     def rows(self) -> dict[bytes, bytes]:

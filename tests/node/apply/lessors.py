@@ -1,13 +1,13 @@
-"""A lessor that leads, and its time."""
+"""Helpers: a primary lessor, and advancing its time."""
 
 from kvorum.node.apply.machine.lessor import Lessor
 
 ELECTION_S = 1.0
-LATEST_S = 0.25  # leases fall due in slots of this length
+EXPIRY_SLOT_S = 0.25  # leases fall due in slots of this length
 
 
-def leader(*leases: tuple[int, int], now: float = 100.0) -> Lessor:
-    """A lessor that leads, with leases (id, TTL) granted at `now`."""
+def primary_lessor(*leases: tuple[int, int], now: float = 100.0) -> Lessor:
+    """A primary lessor with leases (id, TTL) granted at `now`."""
     lessor = Lessor()
     lessor.promote(now - 0.5, ELECTION_S)
     for lease_id, ttl_s in leases:
@@ -16,8 +16,8 @@ def leader(*leases: tuple[int, int], now: float = 100.0) -> Lessor:
     return lessor
 
 
-def run(lessor: Lessor, begin: float, end: float, step_s: float = 0.125) -> list[tuple[float, int]]:
-    """Turns from `begin` to `end`; (when, lease) of every revoke asked for."""
+def collect_expiries(lessor: Lessor, begin: float, end: float, step_s: float = 0.125) -> list[tuple[float, int]]:
+    """Advances time from `begin` to `end`; returns (time, lease id) of every proposed revoke."""
     count = round((end - begin) / step_s)
     return [
         (now, lease_id)

@@ -33,9 +33,9 @@ from kvorum.pb.operator_pb2 import (
     ReplicateRequest,
     Row,
 )
-from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, OPS, MachineUnderTest, normal
+from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, OPS, MachineUnderTest, normal_entry
+from tests.node.apply.harness import ApplyUnderTest
 from tests.node.apply.machine.test_replica import random_request
-from tests.node.apply.turns import ApplyUnderTest
 
 ALL = rpc.RangeRequest(key=b"\0", range_end=b"\0")
 
@@ -46,7 +46,7 @@ class Member:
     def __init__(self, path):
         self.path, self.time, self.nonce, self.term = path, 100.0, 0, 2
         self.shell = ApplyUnderTest(path, now=lambda: self.time)
-        self.shell.lead()
+        self.shell.become_leader()
 
     @property
     def machine(self):
@@ -61,31 +61,33 @@ class Member:
 
     def elect(self, leader=MEMBER):
         self.term += 1
-        entry = self.shell.entries(normal(term=self.term))
-        self.shell.tell(Kind.LEADERSHIP, LEADERSHIP.pack(self.term, leader, 0, leader == MEMBER), entry)
+        entry = self.shell.entries(normal_entry(term=self.term))
+        self.shell.send_control(Kind.LEADERSHIP, LEADERSHIP.pack(self.term, leader, 0, leader == MEMBER), entry)
 
-    def wait(self, seconds):
+    def advance(self, seconds):
         """Commits apply's own proposals."""
         for _ in range(round(seconds / 0.05)):
             self.time += 0.05
             proposed = self.shell.links.take(Process.RAFT, Kind.PROPOSALS)
-            self.shell.turn(*(self.shell.entries(normal(data[HEADER_BYTES:], term=self.term)) for data in proposed))
+            self.shell.run_once(
+                *(self.shell.entries(normal_entry(data[HEADER_BYTES:], term=self.term)) for data in proposed)
+            )
 
     def _response(self, frame):
-        self.shell.turn(frame)
+        self.shell.run_once(frame)
         for _ in range(1000):
-            for _, code, body in self.shell.answered():
+            for _, code, body in self.shell.take_replies():
                 if not code:
                     return body
                 if not code & MORE:
                     return errors.Status(code, body.decode())
-            self.wait(0.05)
+            self.advance(0.05)
         raise AssertionError("no response")
 
     def outcome(self, address, request, user=INTERNAL_USER):
         record = pack_record(OPS[type(request)], request.SerializeToString(), user, address)
         return self._response(
-            self.shell.entries(normal(pack_batch(FRONT, MEMBER, INCARNATION, 1, [record]), term=self.term))
+            self.shell.entries(normal_entry(pack_batch(FRONT, MEMBER, INCARNATION, 1, [record]), term=self.term))
         )
 
     def write(self, address, request):
@@ -134,75 +136,77 @@ def member(tmp_path):
     member.shell.close()
 
 
-def test_a_keyspace_responds_like_the_default_one_beside_neighbours_with_the_same_keys(member):
+def test_named_keyspace_responds_like_default_and_is_isolated_from_others(member):
     member.machine.named.caches = CachePool(30_000)
-    before, ours, after = (member.create(name) for name in "abc")
+    before, keyspace, after = (member.create(name) for name in "abc")
     member.fill(before, after, seed=2)
-    member.fill(b"", ours)
+    member.fill(b"", keyspace)
     for _ in range(2):
         for revision in range(15, member.machine.store.revision + 2, 3):
             for order in ("ASCEND", "DESCEND"):
                 request = rpc.RangeRequest(key=b"0", range_end=b"\0", revision=revision, sort_order=order, limit=4)
-                assert member.read(ours, Op.RANGE, request) == member.read(b"", Op.RANGE, request)
-        assert member.contents(ours) == member.contents(b"") != member.contents(before)
+                assert member.read(keyspace, Op.RANGE, request) == member.read(b"", Op.RANGE, request)
+        assert member.contents(keyspace) == member.contents(b"") != member.contents(before)
         member.restart()
 
 
-def test_a_failed_commit_loses_nothing(member, monkeypatch):
-    ours = member.create("a")
-    member.write(ours, rpc.PutRequest(key=b"k", value=b"v" * 2000))
-    before = member.read(ours, Op.RANGE, ALL)
+def test_failed_commit_loses_no_keyspace_writes(member, monkeypatch):
+    keyspace = member.create("a")
+    member.write(keyspace, rpc.PutRequest(key=b"k", value=b"v" * 2000))
+    before = member.read(keyspace, Op.RANGE, ALL)
     with monkeypatch.context() as patch:
         patch.setattr(Database, "_write", lambda *_: (_ for _ in ()).throw(Exception("No space left on device")))
         with pytest.raises(Exception, match="No space"):
             member.machine.commit()
-    assert member.read(ours, Op.RANGE, ALL) == before
+    assert member.read(keyspace, Op.RANGE, ALL) == before
     member.restart()
-    assert member.describe(ours).keys == 1
+    assert member.describe(keyspace).keys == 1
 
 
-def test_a_wrong_epoch_or_state_is_not_applied(member):
-    ours = member.create("a")
-    for address in (ours[:8] + (2).to_bytes(8, "little"), ADDRESS.pack(5, 1), ADDRESS.pack(0, 0)):
+def test_request_with_wrong_epoch_or_to_frozen_keyspace_is_rejected(member):
+    keyspace = member.create("a")
+    for address in (keyspace[:8] + (2).to_bytes(8, "little"), ADDRESS.pack(5, 1), ADDRESS.pack(0, 0)):
         assert (
             member.outcome(address, rpc.PutRequest(key=b"k"))
             == member.read(address, Op.RANGE, ALL)
             == errors.NO_KEYSPACE
         )
     assert (
-        member.outcome(ours, CreateRequest(name="b", lineage=1)) == member.read(ours, Op.HASH) == errors.NOT_IN_KEYSPACE
+        member.outcome(keyspace, CreateRequest(name="b", lineage=1))
+        == member.read(keyspace, Op.HASH)
+        == errors.NOT_IN_KEYSPACE
     )
-    member.change(ours, "FREEZE", attempt=Attempt(id=1))
-    assert member.outcome(ours, rpc.PutRequest(key=b"k")) == member.read(ours, Op.HASH_KV) == errors.IS_FROZEN
-    assert member.describe(ours).header.revision == member.machine.store.revision == 1
+    member.change(keyspace, "FREEZE", attempt=Attempt(id=1))
+    assert member.outcome(keyspace, rpc.PutRequest(key=b"k")) == member.read(keyspace, Op.HASH_KV) == errors.IS_FROZEN
+    assert member.describe(keyspace).header.revision == member.machine.store.revision == 1
 
 
 def test_tokens_are_bound_to_keyspace_and_epoch(member):
-    ours, other = member.create("a"), member.create("b")
-    for address in (b"", ours, other):
+    keyspace, other = member.create("a"), member.create("b")
+    for address in (b"", keyspace, other):
         member.write(address, rpc.AuthUserAddRequest(name="root", hashedPassword="aA=="))
         member.write(address, rpc.AuthUserGrantRoleRequest(user="root", role="root"))
         member.write(address, rpc.AuthEnableRequest())
     token = rpc.AuthenticateResponse.FromString(
-        member.write(ours, Login(name="root", hash=b"h", prefix="p"))
+        member.write(keyspace, Login(name="root", hash=b"h", prefix="p"))
     ).token.encode()
-    assert member.read(ours, Op.TOKEN, token).endswith(b"root")
+    assert member.read(keyspace, Op.TOKEN, token).endswith(b"root")
     assert (
-        member.read(ours, Op.RANGE, ALL, b"")
-        == member.outcome(ours, rpc.PutRequest(key=b"k"), b"")
+        member.read(keyspace, Op.RANGE, ALL, b"")
+        == member.outcome(keyspace, rpc.PutRequest(key=b"k"), b"")
         == errors.USER_EMPTY
     )
-    member.change(ours, "RETIRE")
-    member.change(ours, "FORCE", epoch=2, bump_revision=1)
-    for address in (b"", other, ours[:8] + (2).to_bytes(8, "little")):
+    member.change(keyspace, "RETIRE")
+    member.change(keyspace, "FORCE", epoch=2, bump_revision=1)
+    for address in (b"", other, keyspace[:8] + (2).to_bytes(8, "little")):
         assert member.read(address, Op.TOKEN, token) == errors.INVALID_AUTH_TOKEN
 
 
-def test_a_quota_stops_one_keyspace_and_a_full_disk_all(member):
+def test_quota_blocks_one_keyspace_but_full_disk_blocks_all(member):
     small, other = member.create("a", settings={"quota_bytes": 50_000}), member.create("b")
     put = rpc.PutRequest(key=b"k", value=bytes(50_000))
     member.write(small, put)
-    member.wait(0.1)
+    member.advance(0.1)
     assert member.outcome(small, put) == errors.NO_SPACE
     member.write(b"", put)
     member.write(b"", rpc.AlarmRequest(action="ACTIVATE", alarm="NOSPACE", memberID=MEMBER))
@@ -211,10 +215,10 @@ def test_a_quota_stops_one_keyspace_and_a_full_disk_all(member):
         member.write(small, rpc.DeleteRangeRequest(key=b"k"))
     member.write(small, rpc.CompactionRequest(revision=3, physical=True))
     member.write(small, rpc.AlarmRequest(action="DEACTIVATE", alarm="NOSPACE", memberID=MEMBER))
-    member.wait(0.1)
+    member.advance(0.1)
     member.write(small, rpc.PutRequest(key=b"k"))
     member.shell.apply._host.free_bytes = lambda: 0
-    member.wait(1)
+    member.advance(1)
     assert member.outcome(other, put) == member.outcome(b"", CreateRequest(name="c", lineage=1)) == errors.NO_SPACE
 
 
@@ -224,7 +228,7 @@ def test_leases_expire_per_keyspace_and_restart_with_a_new_leader(member):
         member.write(address, rpc.LeaseGrantRequest(ID=1, TTL=5))
 
     def alive_after(seconds):
-        member.wait(seconds)
+        member.advance(seconds)
         return [member.describe(address).lease_count for address in spaces]
 
     member.change(frozen, "FREEZE", attempt=Attempt(id=1))
@@ -239,59 +243,59 @@ def test_leases_expire_per_keyspace_and_restart_with_a_new_leader(member):
     assert alive_after(2) == [0, 0, 0]
 
 
-def test_auto_compaction_follows_each_keyspace_s_retention(member):
+def test_auto_compaction_follows_per_keyspace_retention(member):
     spaces = [member.create("a", settings={"retention_seconds": 5}), member.create("b")]
     for address in spaces * 3:
         member.write(address, rpc.PutRequest(key=b"k"))
-    member.wait(15)
+    member.advance(15)
     assert [member.describe(address).compact_revision for address in spaces] == [4, -1]
 
 
-def test_deletion_frees_rows_and_memory_and_the_name(member):
-    ours, other = member.create("a"), member.create("b")
-    member.fill(ours, other, b"")
+def test_keyspace_deletion_frees_rows_memory_and_name(member):
+    keyspace, other = member.create("a"), member.create("b")
+    member.fill(keyspace, other, b"")
     assert member.outcome(b"", CreateRequest(name="a", lineage=1)) == errors.KEYSPACE_EXISTS
-    store = weakref.ref(member.machine.named.find(ours, 0).store)
+    store = weakref.ref(member.machine.named.find(keyspace, 0).store)
     gc.disable()
     try:
-        member.change(ours, "DELETE")
+        member.change(keyspace, "DELETE")
         assert store() is None
     finally:
         gc.enable()
     member.restart()
-    member.wait(1)
-    assert not [row for row in member.machine.store.database.keys(b"", b"\xff") if row[1:9] == ours[7::-1]]
+    member.advance(1)
+    assert not [row for row in member.machine.store.database.keys(b"", b"\xff") if row[1:9] == keyspace[7::-1]]
     assert member.contents(other) == member.contents(b"")
-    assert member.create("a") != ours and member.read(ours, Op.RANGE, ALL) == errors.NO_KEYSPACE
+    assert member.create("a") != keyspace and member.read(keyspace, Op.RANGE, ALL) == errors.NO_KEYSPACE
 
 
-def test_an_import_gives_the_same_hash(member):
+def test_imported_keyspace_has_same_contents_and_hash_as_source(member):
     member.fill(b"")
     expected = member.contents(b"")
     rows = [Row(key=key, value=value) for key, value in dict(cluster_buckets(member.machine.store.database))[b"key"]]
-    ours = member.create("a", importing=True)
-    member.send(ours, rows=rows[:30])
+    keyspace = member.create("a", importing=True)
+    member.send(keyspace, rows=rows[:30])
     leases = [rpc.LeaseGrantRequest(ID=lease, TTL=ttl) for lease, ttl in member.machine.lessor.ttls().items()]
     finish = {"revision": member.machine.store.revision, "compact_revision": 20, "lease_count": len(leases)}
     for bad, text in (([rows[0]], "not in order"), ([Row(key=rows[30].key, value=b"\n\1k\x10\0")], "damaged")):
         with pytest.raises(ApiError, match=text):
-            member.send(ours, rows=bad, after_row=rows[29].key)
+            member.send(keyspace, rows=bad, after_row=rows[29].key)
     with pytest.raises(ApiError, match="do not continue"):
-        member.send(ours, rows=rows[40:], after_row=rows[39].key)
+        member.send(keyspace, rows=rows[40:], after_row=rows[39].key)
     with pytest.raises(ApiError, match="incomplete"):
-        member.change(ours, "FINISH_IMPORT", **finish)
-    member.send(ours, rows=rows[30:], after_row=rows[29].key, leases=leases)
-    member.change(ours, "FINISH_IMPORT", **finish)
-    assert member.contents(ours) == expected
-    member.fill(ours, b"", seed=3)
+        member.change(keyspace, "FINISH_IMPORT", **finish)
+    member.send(keyspace, rows=rows[30:], after_row=rows[29].key, leases=leases)
+    member.change(keyspace, "FINISH_IMPORT", **finish)
+    assert member.contents(keyspace) == expected
+    member.fill(keyspace, b"", seed=3)
 
 
-def test_a_cluster_s_snapshot_restores_every_keyspace_as_retired(member, tmp_path):
-    ours = member.create("a", settings={"quota_bytes": 10**9})
+def test_cluster_snapshot_restores_named_keyspaces_as_retired(member, tmp_path):
+    keyspace = member.create("a", settings={"quota_bytes": 10**9})
     member.create("unfinished", importing=True)
-    member.fill(ours)
-    member.contents(ours)
-    original = member.machine.named.find(ours, 0)
+    member.fill(keyspace)
+    member.contents(keyspace)
+    original = member.machine.named.find(keyspace, 0)
 
     def data(database):
         return [row for table in b"kcvla" for row in database.scan_table(bytes((table,)))]
@@ -309,13 +313,13 @@ def test_a_cluster_s_snapshot_restores_every_keyspace_as_retired(member, tmp_pat
             assert restored.database.format == (3 if keyspace_id else 5)
 
 
-def test_the_catalog_is_listed_in_pages_until_it_changes(member, monkeypatch):
+def test_keyspace_list_is_paginated_and_empty_if_digest_is_unchanged(member, monkeypatch):
     monkeypatch.setattr(named, "PAGE_ENTRIES", 2)
     first, _, _ = (member.create(name) for name in "abc")
 
     def listed(**fields):
         page = Catalog.FromString(member.read(b"", Op.KEYSPACE_LIST, ListRequest(**fields)))
-        return page, "".join(one.entry.name for one in page.keyspaces)
+        return page, "".join(keyspace.entry.name for keyspace in page.keyspaces)
 
     page, names = listed()
     assert (names, page.more, listed(after_id=page.keyspaces[1].entry.id)[1]) == ("ab", True, "c")
@@ -324,7 +328,7 @@ def test_the_catalog_is_listed_in_pages_until_it_changes(member, monkeypatch):
     assert listed(known_digest=page.digest, names=["c", "x"], usage=True)[1] == "c"
 
 
-def test_metrics_show_only_the_fullest_and_the_busiest(member, monkeypatch):
+def test_keyspace_metrics_cover_only_fullest_and_busiest(member, monkeypatch):
     monkeypatch.setattr(metrics, "MAX_SELECTED", 1)
     _, full, busy = (member.create(name) for name in ("idle", "full", "busy"))
     member.write(full, rpc.PutRequest(key=b"k"))
@@ -335,41 +339,41 @@ def test_metrics_show_only_the_fullest_and_the_busiest(member, monkeypatch):
 
 
 def test_empty_keyspace_uses_none_of_its_quota(member):
-    ours = member.create("a", settings={"quota_bytes": 16 << 10})
-    member.wait(0.1)
-    assert (member.describe(ours).used_bytes, list(member.describe(ours).alarms)) == (0, [])
-    member.write(ours, rpc.PutRequest(key=b"k"))
+    keyspace = member.create("a", settings={"quota_bytes": 16 << 10})
+    member.advance(0.1)
+    assert (member.describe(keyspace).used_bytes, list(member.describe(keyspace).alarms)) == (0, [])
+    member.write(keyspace, rpc.PutRequest(key=b"k"))
 
 
-def logged(member, op, address, request):
+def apply_raw(member, op, address, request):
     """The address is part of the body."""
     batch = pack_batch(
         FRONT, MEMBER, INCARNATION, 1, [pack_record(op, address + request.SerializeToString(), INTERNAL_USER)]
     )
-    return member._response(member.shell.entries(normal(batch, term=member.term)))
+    return member._response(member.shell.entries(normal_entry(batch, term=member.term)))
 
 
 def test_unknown_operation_in_a_keyspace_stops_the_member(member):
     batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(63, b"", INTERNAL_USER, member.create("a"))])
-    member.machine.load_frame(member.shell.entries(normal(batch, term=member.term)).data)
+    member.machine.load_frame(member.shell.entries(normal_entry(batch, term=member.term)).data)
     with pytest.raises(BrokenInvariant, match="does not know the operation"):
         member.machine.step()
 
 
-def test_replacement_is_one_step_that_needs_its_own_operations_and_an_active_keyspace(member):
+def test_keyspace_replacement_is_atomic_and_requires_complete_import_and_active_target(member):
     old, other = member.create("a"), member.create("b")
     member.fill(old)
     before = member.describe(old)
     create = CreateRequest(name="a", nonce=9, importing=True, replaces=before.entry.id)
     assert member.outcome(b"", create) == errors.KEYSPACE_EXISTS, "as in earlier releases"
-    staged = Description.FromString(logged(member, Op.KEYSPACE_STAGE, b"", create)).entry
-    assert logged(member, Op.KEYSPACE_STAGE, b"", create) == errors.KEYSPACE_EXISTS
+    staged = Description.FromString(apply_raw(member, Op.KEYSPACE_STAGE, b"", create)).entry
+    assert apply_raw(member, Op.KEYSPACE_STAGE, b"", create) == errors.KEYSPACE_EXISTS
     new = ADDRESS.pack(staged.id, 0)
     member.send(new, rows=[Row(key=(2).to_bytes(8) + b"_" + bytes(8), value=b"\n\1k\x10\2\x18\2\x20\1")])
 
     def replace(address=new, **changed):
         fields = {"id": staged.id, "version": 1, "revision": 2, "compact_revision": -1, "replaces": before.entry.id}
-        return logged(member, Op.KEYSPACE_REPLACE, address, ChangeRequest(action="REPLACE", **fields | changed))
+        return apply_raw(member, Op.KEYSPACE_REPLACE, address, ChangeRequest(action="REPLACE", **fields | changed))
 
     with pytest.raises(ApiError, match="unknown action"):
         member.change(new, "REPLACE", replaces=before.entry.id)
@@ -387,7 +391,7 @@ def test_replacement_is_one_step_that_needs_its_own_operations_and_an_active_key
     assert Description.FromString(replace()).compact_revision > last + 1
     assert replace() == errors.ENTRY_CHANGED
     for _ in range(2):
-        member.wait(1)
+        member.advance(1)
         assert member.read(old, Op.RANGE, ALL) == errors.NO_KEYSPACE
         found = rpc.RangeResponse.FromString(member.read(ADDRESS.pack(staged.id, 2), Op.RANGE, ALL))
         assert ([kv.key for kv in found.kvs], found.header.revision) == ([b"k"], last + 2)

@@ -1,4 +1,5 @@
-"""What is left of long leases is logged, and the next leader goes on from there (behaviour L27)."""
+"""Lease checkpoints: the remaining TTL of long leases is logged, and the next leader resumes from it (behaviour
+L27)."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,14 +23,14 @@ from kvorum.pb.rpc_pb2 import (
     LeaseKeepAliveResponse,
     LeaseTimeToLiveResponse,
 )
-from tests.node.apply.entries import MEMBER, batch, normal
-from tests.node.apply.test_cluster import OTHER, MemberUnderTest, grant, keep_alive, own, time_to_live
+from tests.node.apply.entries import MEMBER, batch, normal_entry
+from tests.node.apply.test_cluster import OTHER, MemberUnderTest, grant, keep_alive, local_reads, time_to_live
 
 ELECTION_S = 1.0
 
 
-def leader(*leases: tuple[int, int], now: float = 0.0) -> Lessor:
-    """One that checkpoints, with leases (id, TTL) granted at `now`."""
+def primary_lessor(*leases: tuple[int, int], now: float = 0.0) -> Lessor:
+    """A primary lessor with checkpoints enabled, and leases (id, TTL) granted at `now`."""
     lessor = Lessor(checkpoints=True)
     lessor.promote(now - 0.5, ELECTION_S)
     for lease_id, ttl_s in leases:
@@ -38,7 +39,9 @@ def leader(*leases: tuple[int, int], now: float = 0.0) -> Lessor:
     return lessor
 
 
-def pass_time(lessor: Lessor, begin: float, end: float, *, logged: bool = True) -> list[tuple[float, int, int]]:
+def collect_checkpoints(
+    lessor: Lessor, begin: float, end: float, *, logged: bool = True
+) -> list[tuple[float, int, int]]:
     """(when, lease, seconds left) of every checkpoint between two times; `logged`: each is applied at once."""
     found = []
     for half in range(round(2 * begin) + 1, round(2 * end) + 1):
@@ -52,28 +55,28 @@ def pass_time(lessor: Lessor, begin: float, end: float, *, logged: bool = True) 
 
 
 def test_long_leases_are_checkpointed_every_five_minutes() -> None:
-    lessor = leader((1, 1000), (2, 300), (3, 301))
-    assert pass_time(lessor, 0, 1000) == [(300.0, 1, 700), (300.0, 3, 1), (600.0, 1, 400), (900.0, 1, 100)]
+    lessor = primary_lessor((1, 1000), (2, 300), (3, 301))
+    assert collect_checkpoints(lessor, 0, 1000) == [(300.0, 1, 700), (300.0, 3, 1), (600.0, 1, 400), (900.0, 1, 100)]
 
 
-def test_only_a_confirmed_leader_that_is_told_to_does_it() -> None:
-    silent = Lessor()
-    silent.promote(0.0, ELECTION_S)
-    silent.grant(1, 1000)
-    assert pass_time(silent, 0, 400) == []
+def test_only_confirmed_leader_with_feature_enabled_checkpoints_leases() -> None:
+    disabled = Lessor()
+    disabled.promote(0.0, ELECTION_S)
+    disabled.grant(1, 1000)
+    assert collect_checkpoints(disabled, 0, 400) == []
     follower = Lessor(checkpoints=True)
     follower.grant(1, 1000)
-    assert pass_time(follower, 0, 400) == []
-    lessor = leader((1, 1000))
+    assert collect_checkpoints(follower, 0, 400) == []
+    lessor = primary_lessor((1, 1000))
     lessor.limit_leadership(1.0, 2.0)
-    assert pass_time(lessor, 1, 400) == []
+    assert collect_checkpoints(lessor, 1, 400) == []
 
 
-def test_the_next_leader_goes_on_from_the_checkpoint() -> None:
-    old, new = leader((1, 1000), (2, 1000)), Lessor()
+def test_new_leader_resumes_ttl_from_checkpoint() -> None:
+    old, new = primary_lessor((1, 1000), (2, 1000)), Lessor()
     for lease_id in (1, 2):
         new.grant(lease_id, 1000)
-    for _, lease_id, left_s in pass_time(old, 0, 450):
+    for _, lease_id, left_s in collect_checkpoints(old, 0, 450):
         if lease_id == 1:
             new.checkpoint(lease_id, left_s)
     new.promote(5000.0, ELECTION_S)
@@ -81,22 +84,22 @@ def test_the_next_leader_goes_on_from_the_checkpoint() -> None:
     assert new.time_to_live(1, 5000.0).granted_ttl_s == 1000
 
 
-def test_a_renewal_is_answered_once_the_checkpoint_is_gone() -> None:
-    """Else a leader that comes just then would end the lease too early."""
-    lessor = leader((1, 1000))
-    pass_time(lessor, 0, 310)
+def test_keep_alive_waits_until_checkpoint_is_cleared() -> None:
+    """Otherwise a leader elected at that moment would expire the lease too early."""
+    lessor = primary_lessor((1, 1000))
+    collect_checkpoints(lessor, 0, 310)
     assert lessor.keep_alive(1, 310.0) == WAIT
     assert lessor.checkpoints(310.0) == [(1, 0)]
     assert lessor.keep_alive(1, 310.5) == WAIT
-    assert pass_time(lessor, 310.5, 314, logged=False) == [(310.0 + RETRY_S, 1, 0)], "the first was lost"
+    assert collect_checkpoints(lessor, 310.5, 314, logged=False) == [(310.0 + RETRY_S, 1, 0)], "the first was lost"
     lessor.checkpoint(1, 0)
     assert lessor.keep_alive(1, 314.0) == 1000
     assert lessor.checkpoints(314.0) == []
-    assert pass_time(lessor, 314, 700) == [(600.0, 1, 714)], "one plan a lease"
+    assert collect_checkpoints(lessor, 314, 700) == [(600.0, 1, 714)], "one scheduled checkpoint per lease"
 
 
-def test_a_lease_that_is_renewed_all_the_time_needs_no_checkpoint() -> None:
-    lessor = leader((1, 600))
+def test_regularly_renewed_lease_is_never_checkpointed() -> None:
+    lessor = primary_lessor((1, 600))
     found = []
     for second in range(1, 2000):
         assert lessor.keep_alive(1, float(second)) == 600
@@ -104,14 +107,14 @@ def test_a_lease_that_is_renewed_all_the_time_needs_no_checkpoint() -> None:
     assert found == []
 
 
-def test_one_request_has_a_thousand_at_most() -> None:
-    lessor = leader(*((number, 1000) for number in range(1, MAX_CHECKPOINTS + 11)))
+def test_checkpoint_request_holds_at_most_1000_leases() -> None:
+    lessor = primary_lessor(*((number, 1000) for number in range(1, MAX_CHECKPOINTS + 11)))
     for half in range(600):
         lessor.advance_clock(half / 2)
     assert [len(lessor.checkpoints(300.0)) for _ in range(3)] == [MAX_CHECKPOINTS, 10, 0]
 
 
-def test_the_rows_say_it_too_and_go_with_the_lease() -> None:
+def test_lease_checkpoint_is_persisted_and_deleted_on_revoke() -> None:
     lessor = Lessor()
     lessor.grant(1, 1000)
     lessor.checkpoint(1, 700)
@@ -138,44 +141,44 @@ def member(tmp_path: Path) -> Iterator[MemberUnderTest]:
 
 
 def ttl(member: MemberUnderTest) -> int:
-    member.turn(own(time_to_live(0, 5)))
-    for ask in member.asks():
-        member.answer_ask(ask, 0)
-    ((_, code, body),) = member.answered()
+    member.run_once(local_reads(time_to_live(0, 5)))
+    for request in member.read_index_requests():
+        member.send_read_index(request, 0)
+    ((_, code, body),) = member.take_replies()
     assert code == 0
     return LeaseTimeToLiveResponse.FromString(body).TTL
 
 
-def test_a_leader_logs_it_and_answers_a_renewal_after_that(member: MemberUnderTest) -> None:
-    member.lead_by(MEMBER, solo=True)
+def test_leader_proposes_checkpoint_and_clears_it_before_keep_alive_reply(member: MemberUnderTest) -> None:
+    member.set_leader(MEMBER, single_voter=True)
     grant(member, 5, ttl_s=1000)
     for _ in range(int(CHECKPOINT_INTERVAL_S * 2) + 2):
         member.clock.now_s += 0.5
-        member.turn()
+        member.run_once()
     ((op, body),) = member.proposals()
     assert op == Op.LEASE_CHECKPOINT
     logged = LeaseCheckpointRequest.FromString(body)
     assert logged == LeaseCheckpointRequest(checkpoints=[LeaseCheckpoint(ID=5, remaining_TTL=700)])
-    member.turn(member.entries(normal(batch(logged, member=OTHER))))
-    member.turn(own(keep_alive(1, 5)))
-    assert member.answered() == []
+    member.run_once(member.entries(normal_entry(batch(logged, member=OTHER))))
+    member.run_once(local_reads(keep_alive(1, 5)))
+    assert member.take_replies() == []
     ((op, body),) = member.proposals()
     cleared = LeaseCheckpointRequest.FromString(body)
     assert cleared == LeaseCheckpointRequest(checkpoints=[LeaseCheckpoint(ID=5)])
-    member.turn(member.entries(normal(batch(cleared, member=OTHER))))
-    ((_, code, body),) = member.answered()
+    member.run_once(member.entries(normal_entry(batch(cleared, member=OTHER))))
+    ((_, code, body),) = member.take_replies()
     assert (code, LeaseKeepAliveResponse.FromString(body).TTL) == (0, 1000)
 
 
-def test_a_follower_that_comes_to_lead_goes_on_with_what_was_logged_also_after_a_start(tmp_path: Path) -> None:
+def test_restarted_follower_resumes_ttl_from_checkpoint_when_elected(tmp_path: Path) -> None:
     member = MemberUnderTest(tmp_path)
-    member.lead_by(OTHER)
+    member.set_leader(OTHER)
     logged = LeaseCheckpointRequest(checkpoints=[LeaseCheckpoint(ID=5, remaining_TTL=700)])
-    member.turn(member.entries(normal(batch(LeaseGrantRequest(ID=5, TTL=1000), logged, member=OTHER))))
+    member.run_once(member.entries(normal_entry(batch(LeaseGrantRequest(ID=5, TTL=1000), logged, member=OTHER))))
     member.close()
-    again = MemberUnderTest(tmp_path)
-    again.sent_entries = member.sent_entries
-    again.leadership(MEMBER, 3, again.entries(normal(term=3)), solo=True)
-    again.forget()
-    assert ttl(again) == 700
-    again.close()
+    restarted = MemberUnderTest(tmp_path)
+    restarted.sent_entries = member.sent_entries
+    restarted.notify_leadership(MEMBER, 3, restarted.entries(normal_entry(term=3)), single_voter=True)
+    restarted.clear_sent()
+    assert ttl(restarted) == 700
+    restarted.close()

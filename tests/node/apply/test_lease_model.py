@@ -1,4 +1,4 @@
-"""Leases against a naive model: every lease looked at in every step; the clock jumps, leadership comes and goes."""
+"""The lessor against a naive model that checks every lease at every step, under clock jumps and leadership changes."""
 
 from dataclasses import dataclass, field
 
@@ -20,11 +20,11 @@ STEPS_S = st.sampled_from([0.125, 0.25, 0.5, 0.875, 1.0, 1.125, 3.0, 60.0])
 
 
 @dataclass
-class Held:
+class ModelLease:
     ttl_s: int
     left_s: float
     keys: set[bytes] = field(default_factory=set)
-    asked_at: float | None = None
+    revoke_proposed_at: float | None = None
     fresh: bool = True
 
 
@@ -32,7 +32,7 @@ class Leases(RuleBasedStateMachine):
     @initialize()
     def begin(self) -> None:
         self.lessor = Lessor()
-        self.model: dict[int, Held] = {}
+        self.model: dict[int, ModelLease] = {}
         self.rows: dict[bytes, bytes] = {}
         self.now = 1000.0
         self.primary = False
@@ -47,17 +47,17 @@ class Leases(RuleBasedStateMachine):
                 self.lessor.grant(lease_id, ttl_s)
         else:
             self.lessor.grant(lease_id, ttl_s)
-            self.model[lease_id] = Held(ttl_s, ttl_s)
+            self.model[lease_id] = ModelLease(ttl_s, ttl_s)
 
     @rule(lease_id=IDS)
     def revoke(self, lease_id: int) -> None:
-        held = self.model.pop(lease_id, None)
-        if held is None:
+        lease = self.model.pop(lease_id, None)
+        if lease is None:
             with pytest.raises(ApiError):
                 self.lessor.revoke(lease_id)
             return
         keys = self.lessor.revoke(lease_id)
-        assert keys == sorted(held.keys)
+        assert keys == sorted(lease.keys)
         for key in keys:
             self.lessor.detach(key, lease_id)
 
@@ -72,10 +72,10 @@ class Leases(RuleBasedStateMachine):
 
     @rule(key=KEYS)
     def delete(self, key: bytes) -> None:
-        for lease_id, held in self.model.items():
-            if key in held.keys:
+        for lease_id, lease in self.model.items():
+            if key in lease.keys:
                 self.lessor.detach(key, lease_id)
-                held.keys.remove(key)
+                lease.keys.remove(key)
 
     @rule()
     def write(self) -> None:
@@ -94,7 +94,7 @@ class Leases(RuleBasedStateMachine):
         )
         self.lessor = Lessor()
         self.lessor.restore(*tables)
-        assert len(self.rows) == len(self.model) + sum(len(held.keys) for held in self.model.values())
+        assert len(self.rows) == len(self.model) + sum(len(lease.keys) for lease in self.model.values())
         self.primary = False
 
     # Time and leadership.
@@ -105,8 +105,8 @@ class Leases(RuleBasedStateMachine):
         self.lessor.promote(self.now, ELECTION_S, self.valid_until)
         self.primary = True
         self.extend()
-        for held in self.model.values():
-            held.asked_at = None
+        for lease in self.model.values():
+            lease.revoke_proposed_at = None
 
     @rule(confirmed_s=STEPS_S)
     def renew_leadership(self, confirmed_s: float) -> None:
@@ -120,18 +120,18 @@ class Leases(RuleBasedStateMachine):
         self.primary = False
 
     def extend(self) -> None:
-        for held in self.model.values():
-            held.left_s = held.ttl_s + ELECTION_S
-            held.fresh = False
+        for lease in self.model.values():
+            lease.left_s = lease.ttl_s + ELECTION_S
+            lease.fresh = False
 
     @rule(step_s=STEPS_S)
-    def turn(self, step_s: float) -> None:
+    def advance_time(self, step_s: float) -> None:
         begin, self.now = self.now, self.now + step_s
         if self.primary:
-            kept_s = max(0.0, min(self.now, self.valid_until) - begin) if step_s <= MAX_CLOCK_GAP_S else 0.0
-            for held in self.model.values():
-                held.left_s -= 0.0 if held.fresh else kept_s
-                held.fresh = False
+            elapsed_s = max(0.0, min(self.now, self.valid_until) - begin) if step_s <= MAX_CLOCK_GAP_S else 0.0
+            for lease in self.model.values():
+                lease.left_s -= 0.0 if lease.fresh else elapsed_s
+                lease.fresh = False
         self.lessor.advance_clock(self.now)
 
     @rule(lease_id=IDS)
@@ -140,48 +140,48 @@ class Leases(RuleBasedStateMachine):
             with pytest.raises(ApiError):
                 self.lessor.keep_alive(lease_id, self.now)
             return
-        held = self.model.get(lease_id)
-        if held is None:
+        lease = self.model.get(lease_id)
+        if lease is None:
             assert self.lessor.keep_alive(lease_id, self.now) == 0
-        elif held.asked_at is not None:
+        elif lease.revoke_proposed_at is not None:
             assert self.lessor.keep_alive(lease_id, self.now) == WAIT
         else:
-            assert self.lessor.keep_alive(lease_id, self.now) == held.ttl_s
-            held.left_s = held.ttl_s
-            held.fresh = False
+            assert self.lessor.keep_alive(lease_id, self.now) == lease.ttl_s
+            lease.left_s = lease.ttl_s
+            lease.fresh = False
 
     @rule()
     def expired(self) -> None:
-        asked = set(self.lessor.take_expired(self.now))
+        revoking = set(self.lessor.take_expired(self.now))
         if not self.primary or self.now >= self.valid_until:
-            assert asked == set()
+            assert revoking == set()
             return
-        for lease_id, held in self.model.items():
-            if held.asked_at is not None:
-                assert (lease_id in asked) == (self.now - held.asked_at >= RETRY_S)
-            elif lease_id in asked:
-                assert held.left_s <= 0, "early"
+        for lease_id, lease in self.model.items():
+            if lease.revoke_proposed_at is not None:
+                assert (lease_id in revoking) == (self.now - lease.revoke_proposed_at >= RETRY_S)
+            elif lease_id in revoking:
+                assert lease.left_s <= 0, "early"
             else:
-                assert held.left_s > -SLOT_S, "late"
-            if lease_id in asked:
-                held.asked_at = self.now
-        assert asked <= self.model.keys()
+                assert lease.left_s > -SLOT_S, "late"
+            if lease_id in revoking:
+                lease.revoke_proposed_at = self.now
+        assert revoking <= self.model.keys()
 
     # What can be seen at any time.
 
     @invariant()
-    def agrees(self) -> None:
+    def matches_model(self) -> None:
         assert set(self.lessor.leases()) == self.model.keys()
-        for lease_id, held in self.model.items():
-            assert set(self.lessor.keys_of(lease_id)) == held.keys
+        for lease_id, lease in self.model.items():
+            assert set(self.lessor.keys_of(lease_id)) == lease.keys
         if self.primary:
             self.lessor.advance_clock(self.now)
             order = [self.model[lease_id].left_s for lease_id in self.lessor.leases()]
             assert order == sorted(order)
-            for lease_id, held in self.model.items():
+            for lease_id, lease in self.model.items():
                 ttl = self.lessor.time_to_live(lease_id, self.now)
-                assert ttl.granted_ttl_s == held.ttl_s
-                assert ttl.ttl_s < held.left_s <= ttl.ttl_s + 1 or held.left_s <= ttl.ttl_s <= 0
+                assert ttl.granted_ttl_s == lease.ttl_s
+                assert ttl.ttl_s < lease.left_s <= ttl.ttl_s + 1 or lease.left_s <= ttl.ttl_s <= 0
 
 
 LeasesTest = Leases.TestCase

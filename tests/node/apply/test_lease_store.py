@@ -72,7 +72,7 @@ def test_l26_leases_and_their_keys_survive_a_restart(tmp_path: Path) -> None:
     member.store.close()
 
 
-def test_l20_a_revoke_deletes_in_one_revision_and_leaves_no_row(tmp_path: Path) -> None:
+def test_l20_revoke_deletes_keys_in_one_revision_and_leaves_no_rows(tmp_path: Path) -> None:
     member = Member(tmp_path)
     member.lessor.grant(1, 60)
     for key in (b"b", b"a", b"c"):
@@ -94,7 +94,7 @@ def test_l20_a_revoke_deletes_in_one_revision_and_leaves_no_row(tmp_path: Path) 
     member.store.close()
 
 
-def test_l20_without_keys_no_revision(tmp_path: Path) -> None:
+def test_l20_revoke_of_lease_without_keys_does_not_bump_revision(tmp_path: Path) -> None:
     member = Member(tmp_path)
     member.lessor.grant(1, 60)
     revision = member.store.revision
@@ -103,8 +103,8 @@ def test_l20_without_keys_no_revision(tmp_path: Path) -> None:
     member.store.close()
 
 
-def test_a_failed_write_loses_no_row(tmp_path: Path) -> None:
-    """The rows are the database's from the moment they are drained; it writes them again with whatever came since."""
+def test_failed_commit_loses_no_lease_rows(tmp_path: Path) -> None:
+    """Once drained, the rows belong to the database, which writes them again with the next commit."""
     member = Member(tmp_path)
     member.lessor.grant(1, 60)
     member.put(b"a", 1)

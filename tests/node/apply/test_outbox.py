@@ -1,12 +1,12 @@
-"""Replies on their way to the fronts: one frame per flush, as far as there is credit."""
+"""The outbox of replies to the fronts: one frame per flush, as far as credit allows."""
 
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.links.frames import Kind
 from kvorum.node.links.requests import MORE, REPLY
-from tests.node.apply.shell import FRONT, FakeLinks, answers
+from tests.node.apply.fakes import FRONT, FakeLinks, parse_replies
 
 
-def test_what_one_turn_brought_leaves_in_one_frame_per_front() -> None:
+def test_flush_sends_one_reply_frame_per_front() -> None:
     links = FakeLinks(2)
     outbox = Outbox(links.outlet, links.send)
     outbox.add(FRONT, [REPLY.pack(1, 1, 0) + b"a"])
@@ -18,11 +18,16 @@ def test_what_one_turn_brought_leaves_in_one_frame_per_front() -> None:
     outbox.flush()
     outbox.flush()
     assert [len(frames) for frames in links.sent.values()] == [1, 1]
-    assert answers(links.take(FRONT, Kind.REPLIES)) == [(1, 0, b"a"), (2, 0, b"bb"), (3, MORE, b"c"), (4, 5, b"no")]
-    assert answers(links.take(FRONT + 1, Kind.REPLIES)) == [(9, 0, b"")]
+    assert parse_replies(links.take(FRONT, Kind.REPLIES)) == [
+        (1, 0, b"a"),
+        (2, 0, b"bb"),
+        (3, MORE, b"c"),
+        (4, 5, b"no"),
+    ]
+    assert parse_replies(links.take(FRONT + 1, Kind.REPLIES)) == [(9, 0, b"")]
 
 
-def test_without_credit_replies_wait_and_one_front_does_not_hold_up_another() -> None:
+def test_front_without_credit_delays_only_its_own_replies() -> None:
     links = FakeLinks(2, credit_bytes=10)
     outbox = Outbox(links.outlet, links.send)
     outbox.reply(FRONT, 1, bytes(100))
@@ -33,7 +38,7 @@ def test_without_credit_replies_wait_and_one_front_does_not_hold_up_another() ->
     outbox.reply(FRONT + 1, 3, b"y")
     outbox.flush()
     assert len(links.take(FRONT, Kind.REPLIES)) == 1
-    assert answers(links.take(FRONT + 1, Kind.REPLIES)) == [(3, 0, b"y")]
+    assert parse_replies(links.take(FRONT + 1, Kind.REPLIES)) == [(3, 0, b"y")]
     links.grant(FRONT, Kind.REPLIES, 200)
     outbox.flush()
-    assert answers(links.take(FRONT, Kind.REPLIES)) == [(2, 0, b"x")]
+    assert parse_replies(links.take(FRONT, Kind.REPLIES)) == [(2, 0, b"x")]

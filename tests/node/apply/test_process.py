@@ -1,4 +1,4 @@
-"""The shell of apply, turn by turn: order of effects, failing writes, alarms, its own proposals, compaction's pace."""
+"""The apply loop: order of effects, write errors, alarms, internal proposals, and compaction pacing."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -43,10 +43,10 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.runtime.lifeline import Lifeline
 from loadtest.harness.launcher import wait_until
-from tests.node.apply.entries import MEMBER, batch, founding, normal
+from tests.node.apply.entries import MEMBER, batch, bootstrap_entry, normal_entry
+from tests.node.apply.fakes import FRONT, FakeLinks, LogCapture, MonotonicClock, get, parse_replies, reads_frame
+from tests.node.apply.harness import ApplyUnderTest
 from tests.node.apply.mvcc.store import StoreUnderTest
-from tests.node.apply.shell import FRONT, FakeLinks, Lines, MonotonicClock, answers, get, reads
-from tests.node.apply.turns import ApplyUnderTest
 
 FULL = "IO error: No space left on device: While appending to file: 000009.sst"
 
@@ -78,15 +78,15 @@ def writes(monkeypatch: pytest.MonkeyPatch) -> FailingWrites:
     return FailingWrites(monkeypatch)
 
 
-def test_raft_gets_the_checkpoint_it_asks_for(apply: ApplyUnderTest) -> None:
-    apply.lead()
+def test_checkpoint_request_from_raft_returns_path_index_and_members(apply: ApplyUnderTest) -> None:
+    apply.become_leader()
     Path(apply.child.config.snap_path).mkdir()
-    ask = unpack_frame(pack_frame(Process.RAFT, Kind.CHECKPOINT_REQUEST, 0, CHECKPOINT_REQUEST.pack(3)))
-    apply.turn(control=(ask,))
+    request = unpack_frame(pack_frame(Process.RAFT, Kind.CHECKPOINT_REQUEST, 0, CHECKPOINT_REQUEST.pack(3)))
+    apply.run_once(control=(request,))
     assert apply.apply.poll_timeout_s() <= 2 * loop.TASK_TIMEOUT_S
 
     def answered() -> bool:
-        apply.turn()
+        apply.run_once()
         return (Process.RAFT, Kind.CHECKPOINT) in apply.links.sent
 
     wait_until(answered, "the checkpoint", 20.0)
@@ -99,187 +99,189 @@ def test_raft_gets_the_checkpoint_it_asks_for(apply: ApplyUnderTest) -> None:
 
 
 def test_nothing_is_served_before_the_first_entry_of_the_term_is_applied(apply: ApplyUnderTest) -> None:
-    apply.turn(apply.entries(founding(), normal(batch(PutRequest(key=b"a")), term=1)))
+    apply.run_once(apply.entries(bootstrap_entry(), normal_entry(batch(PutRequest(key=b"a")), term=1)))
     assert not apply.links.take(FRONT, Kind.SERVING)
     control = (unpack_frame(pack_frame(Process.RAFT, Kind.LEADERSHIP, 0, LEADERSHIP.pack(2, MEMBER, 2, True))),)
-    apply.turn(control=control)
+    apply.run_once(control=control)
     assert not apply.links.take(FRONT, Kind.SERVING)
-    apply.turn(apply.entries(normal(term=2)))
+    apply.run_once(apply.entries(normal_entry(term=2)))
     assert apply.links.take(FRONT, Kind.SERVING)
 
 
 @pytest.fixture
-def undeferred(monkeypatch: pytest.MonkeyPatch) -> None:
+def immediate_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipeline, "DEFER_S", 0.0)
 
 
-@pytest.mark.usefixtures("undeferred")
-def test_the_commit_returns_credit(apply: ApplyUnderTest) -> None:
-    apply.lead()
+@pytest.mark.usefixtures("immediate_commit")
+def test_store_commit_returns_flow_control_credit_to_raft(apply: ApplyUnderTest) -> None:
+    apply.become_leader()
     apply.links.consumed.clear()
-    entry = apply.entries(normal(batch(PutRequest(key=b"a", value=b"1"))))
-    apply.turn(entry, reads(get(b"a")))
-    assert [(number, code) for number, code, _ in apply.answered()] == [(1, 0), (0, 0)]
+    entry = apply.entries(normal_entry(batch(PutRequest(key=b"a", value=b"1"))))
+    apply.run_once(entry, reads_frame(get(b"a")))
+    assert [(number, code) for number, code, _ in apply.take_replies()] == [(1, 0), (0, 0)]
     assert apply.apply._store.database.position.cursor.index == apply.sent_entries
     assert apply.links.consumed == {(Process.RAFT, Kind.ENTRIES): entry.end - entry.start}
 
 
-@pytest.mark.usefixtures("undeferred")
-def test_invariant_11_a_full_disk_holds_writes_back_and_reads_go_on(
+@pytest.mark.usefixtures("immediate_commit")
+def test_invariant_11_full_disk_blocks_writes_but_not_reads(
     apply: ApplyUnderTest, writes: FailingWrites, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    apply.lead()
+    apply.become_leader()
     monkeypatch.setattr(pipeline, "RETRY_S", 0.0)
     writes.error = Exception(FULL)
     apply.links.consumed.clear()
-    apply.turn(apply.entries(normal(batch(PutRequest(key=b"a")))), reads(get(b"z")))
-    apply.turn(apply.entries(normal(batch(PutRequest(key=b"b"), first=2))))
-    assert [number for number, _, _ in apply.answered()] == [1, 0], "the write that met the full disk, and the read"
+    apply.run_once(apply.entries(normal_entry(batch(PutRequest(key=b"a")))), reads_frame(get(b"z")))
+    apply.run_once(apply.entries(normal_entry(batch(PutRequest(key=b"b"), first=2))))
+    assert [number for number, _, _ in apply.take_replies()] == [1, 0], "the write that met the full disk, and the read"
     assert not apply.links.consumed, "without credit raft keeps what follows in its log"
-    assert apply.proposals() == [(Op.ALARM, alarm_of_this_member())], "once"
+    assert apply.proposals() == [(Op.ALARM, nospace_alarm())], "once"
     assert apply.log.has("cannot write to the database, trying again")
     writes.error = None
-    apply.turn()
-    apply.turn()
-    assert [(number, code) for number, code, _ in apply.answered()] == [(2, 0)]
+    apply.run_once()
+    apply.run_once()
+    assert [(number, code) for number, code, _ in apply.take_replies()] == [(2, 0)]
     assert apply.apply._store.revision == 3
 
 
-def alarm_of_this_member() -> bytes:
+def nospace_alarm() -> bytes:
     request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=MEMBER, alarm=AlarmType.NOSPACE)
     return request.SerializeToString()
 
 
-@pytest.mark.usefixtures("undeferred")
-def test_a_failed_write_is_repeated_after_a_while_only(apply: ApplyUnderTest, writes: FailingWrites) -> None:
-    apply.lead()
+@pytest.mark.usefixtures("immediate_commit")
+def test_commit_on_full_disk_is_retried_only_after_delay(apply: ApplyUnderTest, writes: FailingWrites) -> None:
+    apply.become_leader()
     writes.error = Exception(FULL)
-    apply.turn(apply.entries(normal(batch(PutRequest(key=b"a")))), reads(get(b"z")))
-    apply.answered()
+    apply.run_once(apply.entries(normal_entry(batch(PutRequest(key=b"a")))), reads_frame(get(b"z")))
+    apply.take_replies()
     writes.error = None
-    apply.turn(apply.entries(normal(batch(PutRequest(key=b"b"), first=2))))
-    assert apply.answered() == []
+    apply.run_once(apply.entries(normal_entry(batch(PutRequest(key=b"b"), first=2))))
+    assert apply.take_replies() == []
     assert apply.apply._writes.state is pipeline.DISK_FULL
     assert 0 < apply.apply.poll_timeout_s() <= loop.TICK_S
 
 
 @pytest.mark.parametrize("error", [Exception("Corruption: block checksum mismatch"), OSError("other")])
-@pytest.mark.usefixtures("undeferred")
-def test_another_failure_of_the_database_ends_the_process(
+@pytest.mark.usefixtures("immediate_commit")
+def test_database_error_other_than_disk_full_is_fatal(
     apply: ApplyUnderTest, writes: FailingWrites, error: Exception
 ) -> None:
-    apply.lead()
+    apply.become_leader()
     writes.error = error
     with pytest.raises(type(error), match=str(error)):
-        apply.turn(apply.entries(normal(batch(PutRequest(key=b"a")))), reads(get(b"z")))
+        apply.run_once(apply.entries(normal_entry(batch(PutRequest(key=b"a")))), reads_frame(get(b"z")))
     writes.error = None
 
 
-def refusal(sequence: int) -> Frame:
+def no_space_reply(sequence: int) -> Frame:
     text = b"etcdserver: mvcc: database space exceeded"
     return unpack_frame(pack_frame(Process.RAFT, Kind.REPLIES, 0, REPLY.pack(sequence, len(text), 8) + text))
 
 
-def test_an_alarm_that_the_log_had_no_room_for_is_proposed_again(
+def test_nospace_alarm_rejected_by_full_wal_is_proposed_again(
     apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loop, "TICK_S", 0.0)
-    apply.lead()
+    apply.become_leader()
     assert apply.proposals() == []
     monkeypatch.setattr(quota, "RESERVE_BYTES", 1 << 62)
-    apply.turn()
-    apply.turn()
-    assert apply.proposals() == [(Op.ALARM, alarm_of_this_member())]
-    apply.turn(refusal(1))
+    apply.run_once()
+    apply.run_once()
+    assert apply.proposals() == [(Op.ALARM, nospace_alarm())]
+    apply.run_once(no_space_reply(1))
     assert apply.links.consumed[Process.RAFT, Kind.REPLIES] > 0
-    assert apply.proposals() == [(Op.ALARM, alarm_of_this_member())]
+    assert apply.proposals() == [(Op.ALARM, nospace_alarm())]
     request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=MEMBER, alarm=AlarmType.NOSPACE)
-    apply.turn(apply.entries(normal(batch(request, origin=Process.APPLY, first=2))))
-    apply.turn()
-    assert apply.proposals() == [], "it is on"
+    apply.run_once(apply.entries(normal_entry(batch(request, origin=Process.APPLY, first=2))))
+    apply.run_once()
+    assert apply.proposals() == [], "the alarm is active"
 
 
-def test_MA15_the_quota_is_looked_at_after_each_mebibyte(tmp_path: Path) -> None:
+def test_MA15_quota_is_checked_after_each_mebibyte_written(tmp_path: Path) -> None:
     apply = ApplyUnderTest(tmp_path, "--quota-backend-bytes=1000000")
-    apply.lead()
+    apply.become_leader()
     apply.apply._next_tick_at += 1000
     for number in range(5):
         puts = [PutRequest(key=b"%d" % key, value=bytes(60_000)) for key in range(5)]
-        apply.turn(apply.entries(normal(batch(*puts, first=1 + 5 * number))))
+        apply.run_once(apply.entries(normal_entry(batch(*puts, first=1 + 5 * number))))
         while apply.apply._machine.has_frame:
-            apply.turn()
-    assert apply.proposals() == [(Op.ALARM, alarm_of_this_member())]
+            apply.run_once()
+    assert apply.proposals() == [(Op.ALARM, nospace_alarm())]
     apply.close()
 
 
-def test_a_lease_expires_only_after_the_keep_alives_that_came(
-    apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lease_expiry_waits_for_queued_keep_alives(apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop, "EXPIRY_INTERVAL_S", 0.0)
-    apply.lead()
-    apply.turn(apply.entries(normal(batch(LeaseGrantRequest(ID=5, TTL=2)))))
+    apply.become_leader()
+    apply.run_once(apply.entries(normal_entry(batch(LeaseGrantRequest(ID=5, TTL=2)))))
     monkeypatch.setattr(apply.apply._lessor, "take_expired", lambda _now: [5])
     monkeypatch.setattr(apply.apply._reads, "serve", lambda: True)
-    apply.turn()
+    apply.run_once()
     assert apply.proposals() == []
     monkeypatch.setattr(apply.apply._reads, "serve", lambda: False)
-    apply.turn()
+    apply.run_once()
     assert apply.proposals() == [(Op.LEASE_REVOKE, LeaseRevokeRequest(ID=5).SerializeToString())]
 
 
-def test_L22_the_next_revokes_follow_without_a_timer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_L22_next_revoke_batch_is_proposed_without_timer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvorum.node.apply.machine.lessor.MAX_IN_FLIGHT", 10)
     clock = MonotonicClock()
     apply = ApplyUnderTest(tmp_path, now=clock)
-    apply.lead()
-    apply.turn(apply.entries(normal(batch(*(LeaseGrantRequest(ID=n, TTL=2) for n in range(1, 51))))))
+    apply.become_leader()
+    apply.run_once(apply.entries(normal_entry(batch(*(LeaseGrantRequest(ID=n, TTL=2) for n in range(1, 51))))))
     for _ in range(6):
         clock.now_s += 0.5
-        apply.turn()
+        apply.run_once()
     for _ in range(5):
         (proposed,) = apply.links.take(Process.RAFT, Kind.PROPOSALS)
-        apply.turn(apply.entries(normal(proposed[HEADER_BYTES:])))
+        apply.run_once(apply.entries(normal_entry(proposed[HEADER_BYTES:])))
     assert len(apply.apply._lessor) == 0
     apply.close()
 
 
-def test_a_long_backlog_is_worked_off_turn_by_turn(apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Invariant 9: reads are answered between two turns, and the process says that it lives."""
-    apply.lead()
+def test_long_write_backlog_is_sliced_and_does_not_block_reads(
+    apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Invariant 9: between iterations, reads are served and heartbeats are sent."""
+    apply.become_leader()
     monkeypatch.setattr(pipeline, "TIME_BUDGET_S", 0.0005)
     puts = [PutRequest(key=b"%d" % number) for number in range(5000)]
-    apply.turn(apply.entries(normal(batch(*puts))), reads(get(b"0")))
+    apply.run_once(apply.entries(normal_entry(batch(*puts))), reads_frame(get(b"0")))
     assert apply.apply._machine.has_frame
     assert apply.apply.poll_timeout_s() == 0
-    first = apply.answered()
+    first = apply.take_replies()
     assert first[-1][:2] == (0, 0)
     assert 0 < len(first) < 5000
     answered = len(first) - 1
     while apply.apply._machine.has_frame:
-        apply.turn()
-    apply.turn()
-    assert answered + len(apply.answered()) == 5000
+        apply.run_once()
+    apply.run_once()
+    assert answered + len(apply.take_replies()) == 5000
 
 
-@pytest.mark.parametrize(("flag", "told"), [("-1", -1), ("0", 2 << 30), ("4096", 4096)])
-def test_MA4_MA15_the_quota_is_told_as_it_is_set(tmp_path: Path, flag: str, told: int) -> None:
+@pytest.mark.parametrize(("flag", "expected"), [("-1", -1), ("0", 2 << 30), ("4096", 4096)])
+def test_MA4_MA15_status_and_metric_report_configured_quota(tmp_path: Path, flag: str, expected: int) -> None:
     apply = ApplyUnderTest(tmp_path, f"--quota-backend-bytes={flag}")
     state = apply.state()
-    assert (state["quota"], state["metrics"]["etcd_server_quota_backend_bytes"]) == (told, told)
+    assert (state["quota"], state["metrics"]["etcd_server_quota_backend_bytes"]) == (expected, expected)
     apply.close()
 
 
-def test_P20_a_slow_execution_is_told(tmp_path: Path) -> None:
+def test_P20_slow_apply_is_logged_and_counted(tmp_path: Path) -> None:
     apply = ApplyUnderTest(tmp_path, "--warning-apply-duration=1us")
-    apply.lead()
-    apply.turn(apply.entries(normal(batch(PutRequest(key=b"a")))))
+    apply.become_leader()
+    apply.run_once(apply.entries(normal_entry(batch(PutRequest(key=b"a")))))
     assert apply.log.has('"apply request took too long"')
     assert apply.log.has('"expected-duration":"1µs"')
     assert apply.apply._metrics.slow_applies > 0
     apply.close()
 
 
-def test_the_database_waits_for_room_when_it_is_opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_database_open_retries_on_full_disk_but_fails_on_corruption(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(host, "RETRY_S", 0.0)
     failures = [Exception(FULL), Exception(FULL)]
     load = Database._load_position
@@ -299,8 +301,8 @@ def test_the_database_waits_for_room_when_it_is_opened(tmp_path: Path, monkeypat
         ApplyUnderTest(tmp_path)
 
 
-def test_where_it_stands_is_the_first_word_to_raft(apply: ApplyUnderTest) -> None:
-    apply.lead()
+def test_startup_sends_applied_index_to_raft_and_opens_streams(apply: ApplyUnderTest) -> None:
+    apply.become_leader()
     apply.apply.start()
     (data,) = apply.links.take(Process.RAFT, Kind.APPLIED)
     assert APPLIED.unpack_from(data, HEADER_BYTES) == (2, 2)
@@ -309,7 +311,7 @@ def test_where_it_stands_is_the_first_word_to_raft(apply: ApplyUnderTest) -> Non
     }
 
 
-def test_packed_replies_are_split() -> None:
+def test_split_replies_restores_individual_replies() -> None:
     packed = [REPLY.pack(1, 2, 0) + b"ab", REPLY.pack(2, 0, 5), REPLY.pack(3, 1, 0) + b"c"]
     assert list(split_replies(pack_frame(1, Kind.REPLIES, 0, b"".join(packed)))) == packed
 
@@ -328,8 +330,8 @@ class FakeDatabase:
         return Cursor(self.index)
 
 
-class Ended:
-    """A job that was done when it was begun."""
+class FinishedJob:
+    """A job that has already finished."""
 
     def is_alive(self) -> bool:
         return False
@@ -340,50 +342,50 @@ class Ended:
 
 def run_at_once(_name: str, work: Callable[[], None]) -> Job:
     work()
-    return Ended()
+    return FinishedJob()
 
 
-def flushed(flusher: Flusher, now: float, *, has_room: bool = True) -> int | None:
-    """What a tick says; a flush that it begins is over when it returns."""
-    return flusher.tick(now, has_disk_space=has_room)
+def tick(flusher: Flusher, now: float, *, has_space: bool = True) -> int | None:
+    """The result of a tick. A flush that it starts finishes before it returns."""
+    return flusher.tick(now, has_disk_space=has_space)
 
 
-def test_a_flush_begins_after_enough_requests_and_its_index_is_told_when_it_is_over() -> None:
+def test_flush_starts_at_request_threshold_and_reports_index_when_done() -> None:
     database = FakeDatabase()
-    flusher = Flusher(database, Lines().logger, run_at_once)
+    flusher = Flusher(database, LogCapture().logger, run_at_once)
     database.index = 7
     flusher.on_commit(FLUSH_REQUESTS - 1, 0)
-    assert [flushed(flusher, 0), flushed(flusher, 0)] == [None, None]
+    assert [tick(flusher, 0), tick(flusher, 0)] == [None, None]
     flusher.on_commit(1, 0)
-    assert [flushed(flusher, 0), flushed(flusher, 0), flushed(flusher, 0)] == [None, 7, None]
+    assert [tick(flusher, 0), tick(flusher, 0), tick(flusher, 0)] == [None, 7, None]
 
 
 @pytest.mark.parametrize("error", [FULL, "IO error: Input/output error"])
-def test_no_flush_begins_without_room_and_a_failed_one_is_tried_again(error: str) -> None:
-    database, log = FakeDatabase(), Lines()
+def test_flush_needs_disk_space_and_is_retried_after_io_error(error: str) -> None:
+    database, log = FakeDatabase(), LogCapture()
     flusher = Flusher(database, log.logger, run_at_once)
     database.index = 7
     flusher.on_commit(FLUSH_REQUESTS, 0)
-    assert [flushed(flusher, 0, has_room=False), flushed(flusher, 0, has_room=False)] == [None, None]
+    assert [tick(flusher, 0, has_space=False), tick(flusher, 0, has_space=False)] == [None, None]
     database.error = Exception(error)
-    assert [flushed(flusher, 0), flushed(flusher, 1)] == [None, None]
+    assert [tick(flusher, 0), tick(flusher, 1)] == [None, None]
     assert log.has("cannot flush the database")
     database.error = None
-    assert [flushed(flusher, 2), flushed(flusher, 3)] == [None, None], "not before its time"
-    assert [flushed(flusher, 7), flushed(flusher, 7)] == [None, 7]
+    assert [tick(flusher, 2), tick(flusher, 3)] == [None, None], "not before its time"
+    assert [tick(flusher, 7), tick(flusher, 7)] == [None, 7]
 
 
-def test_a_bug_in_a_flush_ends_the_process() -> None:
+def test_unexpected_exception_in_flush_is_fatal() -> None:
     database = FakeDatabase()
-    flusher = Flusher(database, Lines().logger, run_at_once)
+    flusher = Flusher(database, LogCapture().logger, run_at_once)
     database.error = ValueError("a bug")
     flusher.on_commit(FLUSH_REQUESTS, 0)
-    assert flushed(flusher, 0) is None
+    assert tick(flusher, 0) is None
     with pytest.raises(ValueError, match="a bug"):
-        flushed(flusher, 0)
+        tick(flusher, 0)
 
 
-def test_MA15_shortage() -> None:
+def test_MA15_shortage_reports_exceeded_quota_or_low_disk_space() -> None:
     gib = 1 << 30
     assert quota.no_space_reason(99, 100, gib, 0) is None
     assert quota.no_space_reason(100, 100, gib, 0) == "the database size is 100 bytes, and its quota is 100"
@@ -407,7 +409,7 @@ class CompactorUnderTest:
         self.links = FakeLinks(Process.APPLY)
         self.outbox = Outbox(self.links.outlet, self.links.send)
         self.clock = MonotonicClock()
-        self.log = Lines()
+        self.log = LogCapture()
         self.compactor = Compactor(
             self.store.store.compaction,
             self.outbox,
@@ -421,20 +423,20 @@ class CompactorUnderTest:
     def run_to_end(self) -> tuple[int, float]:
         """(slices, seconds waited) until nothing is due."""
         slices = 0
-        began = self.clock.now_s
+        started_s = self.clock.now_s
         while (due_at := self.compactor.due_at) is not None:
             self.clock.now_s = max(self.clock.now_s, due_at)
             self.compactor.run_slice()
             slices += 1
         self.outbox.flush()
-        return slices, self.clock.now_s - began
+        return slices, self.clock.now_s - started_s
 
     def close(self) -> None:
         self.store.store.close()
 
 
 @pytest.mark.parametrize("batch_limit", [1000, 50, 1])
-def test_C6_so_many_rows_are_followed_by_a_pause_in_all(tmp_path: Path, batch_limit: int) -> None:
+def test_C6_compaction_sleeps_one_interval_per_batch_limit_rows(tmp_path: Path, batch_limit: int) -> None:
     under_test = CompactorUnderTest(tmp_path / "db", 300, batch_limit=batch_limit)
     under_test.store.compact(601)
     under_test.store.commit()
@@ -446,7 +448,7 @@ def test_C6_so_many_rows_are_followed_by_a_pause_in_all(tmp_path: Path, batch_li
     under_test.close()
 
 
-def test_slices_get_smaller_where_rows_take_long(tmp_path: Path) -> None:
+def test_compaction_slice_size_adapts_to_row_latency(tmp_path: Path) -> None:
     under_test = CompactorUnderTest(tmp_path / "db", 300)
     under_test.store.compact(601)
     under_test.store.commit()
@@ -463,7 +465,7 @@ def test_slices_get_smaller_where_rows_take_long(tmp_path: Path) -> None:
     under_test.close()
 
 
-def test_C7_a_physical_compaction_is_answered_when_its_rows_are_gone(tmp_path: Path) -> None:
+def test_C7_physical_compaction_replies_after_rows_are_deleted(tmp_path: Path) -> None:
     under_test = CompactorUnderTest(tmp_path / "db", 100)
     compactor, store = under_test.compactor, under_test.store
     store.compact(50)
@@ -474,21 +476,21 @@ def test_C7_a_physical_compaction_is_answered_when_its_rows_are_gone(tmp_path: P
     assert store.store.compaction.finished_revision == -1, "not before it is committed"
     store.commit()
     under_test.outbox.flush()
-    executed = answers(under_test.links.take(FRONT, Kind.REPLIES))
+    executed = parse_replies(under_test.links.take(FRONT, Kind.REPLIES))
     assert executed == [(1, MORE, b""), (2, MORE, b"")], "the front knows that they are not lost"
     answered: list[tuple[int, int]] = []
     while (due_at := compactor.due_at) is not None:
         under_test.clock.now_s = max(under_test.clock.now_s, due_at)
         compactor.run_slice()
         under_test.outbox.flush()
-        for sequence, code, _ in answers(under_test.links.take(FRONT, Kind.REPLIES)):
+        for sequence, code, _ in parse_replies(under_test.links.take(FRONT, Kind.REPLIES)):
             assert code == 0
             answered.append((sequence, store.store.compaction.finished_revision))
     assert answered == [(1, 50), (2, 60)]
     under_test.close()
 
 
-def test_a_slice_that_finds_the_disk_full_is_repeated(tmp_path: Path, writes: FailingWrites) -> None:
+def test_compaction_slice_is_retried_on_full_disk(tmp_path: Path, writes: FailingWrites) -> None:
     under_test = CompactorUnderTest(tmp_path / "db", 100)
     under_test.store.compact(150)
     under_test.store.commit()
@@ -510,45 +512,47 @@ def test_a_slice_that_finds_the_disk_full_is_repeated(tmp_path: Path, writes: Fa
     under_test.close()
 
 
-def test_C8_a_compaction_goes_on_after_a_start(apply: ApplyUnderTest, tmp_path: Path) -> None:
-    apply.lead()
+def test_C8_compaction_resumes_after_restart(apply: ApplyUnderTest, tmp_path: Path) -> None:
+    apply.become_leader()
     puts = [PutRequest(key=b"%d" % (number % 10)) for number in range(300)]
-    apply.turn(apply.entries(normal(batch(*puts))))
-    apply.turn(apply.entries(normal(batch(CompactionRequest(revision=301, physical=True), first=301))))
+    apply.run_once(apply.entries(normal_entry(batch(*puts))))
+    apply.run_once(apply.entries(normal_entry(batch(CompactionRequest(revision=301, physical=True), first=301))))
     while apply.apply._writes.has_entries:  # on a slow machine the puts take more than a turn
-        apply.turn()
+        apply.run_once()
     assert apply.apply._compactor.due_at is not None
-    apply.answered()
+    apply.take_replies()
     apply.close()
-    again = ApplyUnderTest(tmp_path)
-    assert again.apply._compactor.due_at is not None
-    while again.apply._compactor.due_at is not None:
-        again.turn()
-    assert again.log.has("finished scheduled compaction")
-    assert again.apply._store.compaction.finished_revision == 301
-    again.close()
+    restarted = ApplyUnderTest(tmp_path)
+    assert restarted.apply._compactor.due_at is not None
+    while restarted.apply._compactor.due_at is not None:
+        restarted.run_once()
+    assert restarted.log.has("finished scheduled compaction")
+    assert restarted.apply._store.compaction.finished_revision == 301
+    restarted.close()
     apply.apply = ApplyUnderTest(tmp_path).apply  # for the fixture to close
 
 
-def test_C7_over_the_shell(apply: ApplyUnderTest) -> None:
-    apply.lead()
-    apply.turn(apply.entries(normal(batch(PutRequest(key=b"a"), CompactionRequest(revision=2, physical=True)))))
-    found = apply.answered()
+def test_C7_physical_compaction_completes_through_apply_loop(apply: ApplyUnderTest) -> None:
+    apply.become_leader()
+    apply.run_once(
+        apply.entries(normal_entry(batch(PutRequest(key=b"a"), CompactionRequest(revision=2, physical=True))))
+    )
+    found = apply.take_replies()
     while not any(number == 2 and code == 0 for number, code, _ in found):
-        apply.turn()
-        found += apply.answered()
+        apply.run_once()
+        found += apply.take_replies()
     assert CompactionResponse.FromString(found[-1][2]).header.revision == 2
 
 
-@pytest.mark.usefixtures("undeferred")
-def test_the_index_that_is_durable_is_told_to_raft(apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("immediate_commit")
+def test_flushed_index_is_reported_to_raft(apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop, "TICK_S", 0.0)
     monkeypatch.setattr("kvorum.node.apply.writes.flusher.FLUSH_REQUESTS", 2)
-    apply.lead()
-    apply.turn(apply.entries(normal(batch(PutRequest(key=b"a"), PutRequest(key=b"b")))))
+    apply.become_leader()
+    apply.run_once(apply.entries(normal_entry(batch(PutRequest(key=b"a"), PutRequest(key=b"b")))))
     frames: list[bytes] = []
     while not frames:
-        apply.turn()
+        apply.run_once()
         frames = apply.links.take(Process.RAFT, Kind.FLUSHED)
     assert FLUSHED.unpack_from(frames[0], HEADER_BYTES) == (3,)
 
@@ -564,7 +568,7 @@ class FakeLifeline:
         self.beats += 1
 
 
-def test_work_that_takes_long_is_no_silence_and_idleness_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeat_thread_beats_only_during_long_work(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvorum.node.apply.host.heartbeat.INTERVAL_S", 0.001)
     lifeline = FakeLifeline()
     progress = HeartbeatThread(cast(Lifeline, lifeline))
@@ -572,4 +576,4 @@ def test_work_that_takes_long_is_no_silence_and_idleness_is(monkeypatch: pytest.
         wait_until(lambda: lifeline.beats > 2, "beats")
     before = lifeline.beats
     progress.close()
-    assert lifeline.beats == before, "the loop beats for itself between two works"
+    assert lifeline.beats == before, "the loop sends its own heartbeats between long tasks"

@@ -4,11 +4,11 @@ import errno
 from unittest.mock import Mock
 
 from kvorum.node.apply.maintenance.store_health import StoreHealth
-from tests.node.apply.shell import Lines
+from tests.node.apply.fakes import LogCapture
 from tests.node.apply.test_process import run_at_once
 
 
-def test_it_is_not_reopened_until_the_failed_compaction_fits():
+def test_unwritable_store_is_not_reopened_until_disk_fits_failed_compaction():
     def probe_disk(size_bytes):
         if size_bytes > quota_left:
             raise OSError(errno.EDQUOT, "Disk quota exceeded")
@@ -16,7 +16,7 @@ def test_it_is_not_reopened_until_the_failed_compaction_fits():
     database = Mock(unflushed_bytes=1 << 20, compaction_bytes=200 << 20)
     database.check_writable.side_effect = Exception("IO error: 000009.sst: Disk quota exceeded")
     host = Mock(probe_disk=probe_disk, run_in_thread=run_at_once, free_bytes=lambda: 1 << 40)
-    health = StoreHealth(database, host, Lines().logger)
+    health = StoreHealth(database, host, LogCapture().logger)
     for now in range(70):
         quota_left = (100 if now < 60 else 300) << 20
         health.tick(now)

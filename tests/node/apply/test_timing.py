@@ -1,4 +1,4 @@
-"""P20 and the histograms of apply: what is timed by itself, what by the batch, and what is told of slow requests."""
+"""P20 and apply's histograms: which requests are timed individually or per batch, and the slow-request log."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.links.requests import Op
 from kvorum.node.slow_log import SlowLog
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
-from tests.node.apply.entries import batch, normal
+from tests.node.apply.entries import batch, normal_entry
+from tests.node.apply.fakes import get, reads_frame
+from tests.node.apply.harness import ApplyUnderTest
 from tests.node.apply.reads.test_dispatch import ReadsUnderTest
-from tests.node.apply.shell import get, reads
-from tests.node.apply.turns import ApplyUnderTest
 
 APPLY = "etcd_server_apply_duration_seconds"
 RANGE = "etcd_server_range_duration_seconds"
@@ -26,22 +26,22 @@ REQUEST = "etcd_server_request_duration_seconds"
 
 
 class Harness:
-    """Times with a limit of 100 ms, and a clock in the test's hands."""
+    """An `ApplyTimer` with a threshold of 100 ms and a fake clock."""
 
     def __init__(self) -> None:
         self.now = 1000.0
         self.lines: list[dict[str, str]] = []
-        self.figures = ApplyMetrics()
+        self.metrics = ApplyMetrics()
         lines = SlowLog(self._warn, 0.1, unix_s=lambda: self.now)
-        self.times = ApplyTimer(lines, self.figures, lambda: self.now)
+        self.times = ApplyTimer(lines, self.metrics, lambda: self.now)
 
     def _warn(self, message: str, **fields: Any) -> None:
         assert message == "apply request took too long"
         self.lines.append(fields)
 
-    def counted(self, name: str) -> dict[tuple[str, ...], tuple[int, float]]:
+    def observations(self, name: str) -> dict[tuple[str, ...], tuple[int, float]]:
         """Observations and their sum by the values of the series' labels."""
-        return counted(self.times, name)
+        return observations(self.times, name)
 
     def execute(self, op: int, request: Message, took_s: float) -> None:
         def handler(_body: bytes) -> bytes:
@@ -51,18 +51,18 @@ class Harness:
         assert self.times.timed(op, handler)(request.SerializeToString()) == b"reply"
 
 
-def counted(times: ApplyTimer, name: str) -> dict[tuple[str, ...], tuple[int, float]]:
-    figures = times.snapshot()[name]
-    return {tuple(values): (figure["count"], round(figure["sum"], 6)) for values, figure in figures}
+def observations(times: ApplyTimer, name: str) -> dict[tuple[str, ...], tuple[int, float]]:
+    metrics = times.snapshot()[name]
+    return {tuple(values): (histogram["count"], round(histogram["sum"], 6)) for values, histogram in metrics}
 
 
-def test_puts_share_what_the_others_leave_of_a_slice() -> None:
+def test_puts_share_slice_time_left_by_individually_timed_requests() -> None:
     h = Harness()
     h.execute(Op.DELETE_RANGE, DeleteRangeRequest(key=b"a"), 0.002)
     h.execute(Op.TXN, TxnRequest(), 0.001)
     h.times.observe_slice(0.005, 6, {Op.PUT: 1, Op.LEASE_REVOKE: 1})
     h.times.observe_slice(0.0, 0, {})
-    assert h.counted(APPLY) == {
+    assert h.observations(APPLY) == {
         ("v3", "DeleteRange", "true"): (1, 0.002),
         ("v3", "Txn", "true"): (1, 0.001),
         ("v3", "Put", "false"): (1, 0.0005),
@@ -72,7 +72,7 @@ def test_puts_share_what_the_others_leave_of_a_slice() -> None:
     assert h.lines == []
 
 
-def test_a_slow_request_is_told_with_its_name() -> None:
+def test_slow_request_is_logged_with_its_description() -> None:
     h = Harness()
     h.execute(Op.DELETE_RANGE, DeleteRangeRequest(key=b"a", range_end=b"b"), 0.1001)
     h.execute(Op.MEMBER_REMOVE, PutRequest(), 0.2)
@@ -97,10 +97,10 @@ def test_a_slow_request_is_told_with_its_name() -> None:
     h.times.observe_slice(0.4, 5, {})
     h.times.observe_slice(0.5, 5, {})
     assert [(line["took"], line["request"]) for line in h.lines] == [("500ms", "put: 5 together")]
-    assert h.figures.slow_applies == 3
+    assert h.metrics.slow_applies == 3
 
 
-def test_a_handler_that_fails_is_left_to_the_slice() -> None:
+def test_failed_handler_is_not_timed_individually() -> None:
     h = Harness()
 
     def handler(_body: bytes) -> bytes:
@@ -108,24 +108,24 @@ def test_a_handler_that_fails_is_left_to_the_slice() -> None:
 
     with pytest.raises(ApiError):
         h.times.timed(Op.LEASE_REVOKE, handler)(b"")
-    assert h.counted(APPLY) == {}
+    assert h.observations(APPLY) == {}
 
 
-def test_short_reads_share_their_time_and_each_waited_for_itself() -> None:
+def test_batched_reads_share_execution_time_but_each_counts_full_wait() -> None:
     h = Harness()
-    came_s, began_s = h.now - 0.05, h.now - 0.01
-    assert not h.times.observe_read_batch(came_s, began_s, 10, 2, {Op.RANGE: 3, Op.TXN_READ: 2})
-    assert h.counted(RANGE) == {("false",): (3, 0.003), ("true",): (5, 0.005)}
-    assert h.counted(REQUEST) == {
+    arrived_s, started_s = h.now - 0.05, h.now - 0.01
+    assert not h.times.observe_read_batch(arrived_s, started_s, 10, 2, {Op.RANGE: 3, Op.TXN_READ: 2})
+    assert h.observations(RANGE) == {("false",): (3, 0.003), ("true",): (5, 0.005)}
+    assert h.observations(REQUEST) == {
         ("Range", "false"): (3, 0.15),
         ("Range", "true"): (5, 0.25),
         ("ReadonlyTxn", "false"): (2, 0.1),
     }
-    assert h.times.observe_read_batch(h.now - 0.2, began_s, 3, 0, {})
-    assert h.figures.slow_applies == 3
+    assert h.times.observe_read_batch(h.now - 0.2, started_s, 3, 0, {})
+    assert h.metrics.slow_applies == 3
 
 
-def test_slow_reads_are_told_as_the_reference_does() -> None:
+def test_slow_reads_are_logged_in_etcd_format() -> None:
     h = Harness()
     header = b"\n\x02\x18\x07"
     reply = header + b"\x12\x03\n\x01a" + b" \x01"
@@ -141,23 +141,23 @@ def test_slow_reads_are_told_as_the_reference_does() -> None:
         common | {"prefix": "read-only range ", "request": 'key:"a"', "response": "", "error": "compacted"},
         common | {"prefix": "read-only hash_kv ", "request": "", "response": "size:4"},
     ]
-    assert h.counted(RANGE) == {("true",): (1, 0.1), ("false",): (1, 0.1)}
+    assert h.observations(RANGE) == {("true",): (1, 0.1), ("false",): (1, 0.1)}
 
 
-def test_reads_that_waited_for_their_read_index_are_slow(tmp_path: Path) -> None:
+def test_read_index_wait_counts_toward_slow_read_threshold(tmp_path: Path) -> None:
     under_test = ReadsUnderTest(tmp_path / "db")
     under_test.leadership.on_leadership(2, 99, 0, False, under_test.clock.now_s)  # another member leads
-    under_test.reads.on_frame(reads(get(b"a"), get(b"b", serializable=True), get(b"", serializable=True)))
-    under_test.turn()
+    under_test.reads.on_frame(reads_frame(get(b"a"), get(b"b", serializable=True), get(b"", serializable=True)))
+    under_test.run_once()
     assert under_test.slow == []
     number = under_test.reads.read_index.next_request(under_test.clock.now_s)
     assert number is not None
     under_test.clock.now_s += 2
     under_test.reads.read_index.on_index(number, 0)
     under_test.reads.enqueue_ready(under_test.reads.read_index.take_ready(0))
-    under_test.turn()
+    under_test.run_once()
     assert [(line["took"], line["request"]) for line in under_test.slow] == [("2s", 'key:"a"')]
-    assert counted(under_test.times, REQUEST) == {
+    assert observations(under_test.times, REQUEST) == {
         ("Range", "true"): (2, 2.0),
         ("Range", "false"): (1, 0.0),
     }
@@ -165,14 +165,14 @@ def test_reads_that_waited_for_their_read_index_are_slow(tmp_path: Path) -> None
     under_test.machine.close()
 
 
-def test_apply_gives_the_series(tmp_path: Path) -> None:
+def test_apply_process_exports_duration_histograms(tmp_path: Path) -> None:
     apply = ApplyUnderTest(tmp_path)
-    apply.lead()
-    before = counted(apply.apply._timer, APPLY).get(("v3", "Put", "true"), (0, 0.0))[0]
+    apply.become_leader()
+    before = observations(apply.apply._timer, APPLY).get(("v3", "Put", "true"), (0, 0.0))[0]
     requests = [PutRequest(key=b"a"), DeleteRangeRequest(key=b"a"), PutRequest(key=b"b", lease=7), PutRequest(key=b"c")]
-    apply.turn(apply.entries(normal(batch(*requests))))
-    apply.turn(reads(get(b"a")))
-    found = counted(apply.apply._timer, APPLY)
+    apply.run_once(apply.entries(normal_entry(batch(*requests))))
+    apply.run_once(reads_frame(get(b"a")))
+    found = observations(apply.apply._timer, APPLY)
     assert found["v3", "Put", "true"][0] == before + 2
     assert (found["v3", "DeleteRange", "true"][0], found["v3", "Put", "false"][0]) == (1, 1)
     metrics = apply.state()["metrics"]

@@ -1,4 +1,4 @@
-"""Database files: what was written is read, by us and by the reference's tools, and damage is named."""
+"""bbolt database files: round trips, compatibility with etcd's tools, and damage reports."""
 
 import io
 import json
@@ -15,7 +15,7 @@ from loadtest.harness.launcher import etcd_tool
 from tests.seeds import rounds
 
 
-def stored(tmp_path_factory, buckets):
+def write_file(tmp_path_factory, buckets):
     path = tmp_path_factory.mktemp("database") / "db"
     with path.open("w+b") as file:
         size = write_database(file, [(name, sorted(rows.items())) for name, rows in sorted(buckets.items())])
@@ -29,8 +29,8 @@ def contents(path):
         return {name: list(database.rows(name)) for name in database.buckets}
 
 
-def checked(path):
-    """What the reference's tool says, which looks at the whole tree first."""
+def etcdutl_status(path):
+    """The output of `etcdutl snapshot status`, which first checks the whole tree."""
     command = [etcd_tool("etcdutl"), "snapshot", "status", path, "-w", "json"]
     run = subprocess.run(command, capture_output=True, check=False, text=True)
     assert run.returncode == 0, run.stderr
@@ -43,24 +43,24 @@ VALUES = st.binary(max_size=60) | st.integers(3900, 9000).map(bytes)
 
 @settings(max_examples=rounds(150), deadline=None)
 @given(st.dictionaries(st.binary(min_size=1, max_size=12), st.dictionaries(KEYS, VALUES, max_size=60), max_size=5))
-def test_what_was_written_is_read(tmp_path_factory, buckets):
-    path = stored(tmp_path_factory, buckets)
+def test_written_buckets_read_back_unchanged(tmp_path_factory, buckets):
+    path = write_file(tmp_path_factory, buckets)
     assert contents(path) == {name: sorted(rows.items()) for name, rows in sorted(buckets.items())}
 
 
 @pytest.mark.parametrize("rows", [0, 1, 2, 120, 121, 20_000, 60_000])
-def test_the_references_tool_finds_no_fault_in_it(tmp_path_factory, rows):
+def test_etcdutl_snapshot_status_accepts_written_file(tmp_path_factory, rows):
     """20,000 rows take a tree of three levels."""
     keys = {b"%016d_%08d" % (number, 0): b"v" * (number % 200) for number in range(rows)}
-    path = stored(tmp_path_factory, {b"meta": {}, b"other": keys})
-    assert checked(path)["totalKey"] == rows
+    path = write_file(tmp_path_factory, {b"meta": {}, b"other": keys})
+    assert etcdutl_status(path)["totalKey"] == rows
     assert contents(path)[b"other"] == list(keys.items())
 
 
-def test_long_keys_fill_branches_of_two_children(tmp_path_factory):
+def test_file_with_page_sized_keys_is_valid(tmp_path_factory):
     keys = {b"%04d" % number + bytes(3500): b"" for number in range(50)}
-    path = stored(tmp_path_factory, {b"meta": {}, b"other": keys})
-    assert checked(path)["totalKey"] == 50
+    path = write_file(tmp_path_factory, {b"meta": {}, b"other": keys})
+    assert etcdutl_status(path)["totalKey"] == 50
     assert contents(path)[b"other"] == list(keys.items())
 
 
@@ -73,24 +73,24 @@ def test_long_keys_fill_branches_of_two_children(tmp_path_factory):
         ([(b"a", [(bytes(32769), b"")])], "a row of 32769 and 0 bytes is too large"),
     ],
 )
-def test_rows_that_no_file_can_hold(buckets, reason):
+def test_writer_rejects_unsorted_empty_or_oversized_keys(buckets, reason):
     with pytest.raises(ValueError, match=reason):
         write_database(io.BytesIO(), buckets)
 
 
 @pytest.fixture
 def large(tmp_path_factory):
-    return stored(tmp_path_factory, {b"key": {b"%08d" % number: bytes(50) for number in range(5000)}, b"meta": {}})
+    return write_file(tmp_path_factory, {b"key": {b"%08d" % number: bytes(50) for number in range(5000)}, b"meta": {}})
 
 
 @pytest.mark.parametrize("content", [b"", b"no database at all", bytes(20_000)])
-def test_a_file_of_something_else(tmp_path, content):
+def test_non_bbolt_file_is_rejected(tmp_path, content):
     (tmp_path / "db").write_bytes(content)
     with pytest.raises(CorruptFile, match="invalid database"):
         contents(tmp_path / "db")
 
 
-def test_a_file_that_was_cut_short(large):
+def test_truncated_file_is_rejected(large):
     size = large.stat().st_size
     with large.open("r+b") as file:
         file.truncate(size - 1)
@@ -98,7 +98,7 @@ def test_a_file_that_was_cut_short(large):
         contents(large)
 
 
-def test_one_valid_beginning_is_enough(large):
+def test_one_valid_meta_page_is_enough(large):
     whole = contents(large)
     with large.open("r+b") as file:
         file.write(bytes(PAGE_BYTES))
@@ -107,10 +107,10 @@ def test_one_valid_beginning_is_enough(large):
 
 @settings(max_examples=rounds(300), deadline=None)
 @given(data=st.data())
-def test_a_changed_byte_is_read_or_refused_and_never_followed_out_of_the_file(tmp_path_factory, data):
-    """No cycle, no crash: rows come out, or Damaged says why."""
+def test_corrupted_file_is_read_or_rejected_without_looping(tmp_path_factory, data):
+    """No cycle and no crash: the read returns rows or raises `Damaged`."""
     rows = {b"%08d" % number: bytes(50) for number in range(300)}
-    path = stored(tmp_path_factory, {b"key": rows, b"meta": {}})
+    path = write_file(tmp_path_factory, {b"key": rows, b"meta": {}})
     content = bytearray(path.read_bytes())
     for _ in range(data.draw(st.integers(1, 4))):
         page = data.draw(st.integers(0, len(content) // PAGE_BYTES - 1))

@@ -1,4 +1,4 @@
-"""The hash of a file is that of the store that it was written of."""
+"""The HashKV of a snapshot file equals that of the store it was written from."""
 
 import os
 from pathlib import Path
@@ -15,7 +15,7 @@ from tests.node.apply.entries import MachineUnderTest
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_any_history(seed: int, tmp_path: Path) -> None:
+def test_snapshot_file_hash_matches_store_hash_at_every_revision(seed: int, tmp_path: Path) -> None:
     random = Random(seed)
     machine = MachineUnderTest(tmp_path / "db")
     for _ in range(60):

@@ -21,7 +21,7 @@ def numbers(first: int, last: int) -> list[tuple[int, bytes]]:
     return [(index, b"%d" % index) for index in range(first, last + 1)]
 
 
-def test_entries_of_several_segments(tmp_path: Path) -> None:
+def test_entries_are_read_across_segments(tmp_path: Path) -> None:
     files = LogFiles(tmp_path)
     files.segment(*entries(1, 5), state(4))
     files.segment(*entries(6, 9), state(8), first_index=6, zeros=0)
@@ -33,7 +33,7 @@ def test_entries_of_several_segments(tmp_path: Path) -> None:
     assert (log.last_index, log.last_term, log.commit, log.snapshot, log.torn) == (9, 1, 8, 0, None)
 
 
-def test_a_new_leader_replaces_what_was_not_committed(tmp_path: Path) -> None:
+def test_higher_term_entries_overwrite_uncommitted_suffix(tmp_path: Path) -> None:
     files = LogFiles(tmp_path)
     files.segment(*entries(1, 6), entry(4, b"other", term=2), entry(5, b"last", term=2))
     log = EtcdWal(tmp_path)
@@ -41,17 +41,17 @@ def test_a_new_leader_replaces_what_was_not_committed(tmp_path: Path) -> None:
     assert (log.last_index, log.last_term) == (5, 2)
 
 
-def test_the_first_segments_may_be_gone(tmp_path: Path) -> None:
+def test_wal_with_purged_first_segments_is_readable(tmp_path: Path) -> None:
     files = LogFiles(tmp_path)
-    gone = files.segment(*entries(1, 5))
+    purged = files.segment(*entries(1, 5))
     files.segment(*entries(6, 9), first_index=6)
-    gone.unlink()
+    purged.unlink()
     log = EtcdWal(tmp_path)
     assert data(log) == numbers(6, 9)
     assert [log.has_gap_after(index) for index in (3, 4, 5, 9, 10)] == [True, True, False, False, False]
 
 
-def test_only_committed_snapshots_count(tmp_path: Path) -> None:
+def test_uncommitted_snapshot_record_is_ignored(tmp_path: Path) -> None:
     LogFiles(tmp_path).segment(snapshot(0), *entries(1, 3), snapshot(10), state(10), *entries(11, 12), snapshot(20))
     log = EtcdWal(tmp_path)
     assert (log.snapshot, log.first_index, log.last_index) == (10, 11, 12)
@@ -60,7 +60,7 @@ def test_only_committed_snapshots_count(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("zeroed", [True, False], ids=["a sector was not written", "the file ends"])
-def test_a_torn_write_at_the_end_counts_for_nothing(tmp_path: Path, zeroed: bool) -> None:
+def test_torn_final_write_is_ignored(tmp_path: Path, zeroed: bool) -> None:
     path = LogFiles(tmp_path).segment(*entries(1, 3), entry(4, b"x" * 2000), zeros=0)
     content = path.read_bytes()
     at = len(content) - 1000
@@ -72,7 +72,7 @@ def test_a_torn_write_at_the_end_counts_for_nothing(tmp_path: Path, zeroed: bool
 
 
 @pytest.mark.parametrize("last", [False, True])
-def test_damage_is_no_torn_write(tmp_path: Path, last: bool) -> None:
+def test_corrupt_record_is_reported_and_not_treated_as_torn_write(tmp_path: Path, last: bool) -> None:
     files = LogFiles(tmp_path)
     paths = [files.segment(*entries(1, 5), entry(6, b"x" * 100)), files.segment(*entries(7, 9), first_index=7)]
     content = bytearray(paths[last].read_bytes())
@@ -82,7 +82,7 @@ def test_damage_is_no_torn_write(tmp_path: Path, last: bool) -> None:
         EtcdWal(tmp_path)
 
 
-def test_a_missing_segment(tmp_path: Path) -> None:
+def test_missing_middle_segment_is_reported(tmp_path: Path) -> None:
     files = LogFiles(tmp_path)
     paths = [files.segment(*entries(index, index), first_index=index) for index in (1, 2, 3)]
     paths[1].unlink()
@@ -90,12 +90,12 @@ def test_a_missing_segment(tmp_path: Path) -> None:
         EtcdWal(tmp_path)
 
 
-def test_no_log(tmp_path: Path) -> None:
+def test_empty_directory_is_empty_wal(tmp_path: Path) -> None:
     assert EtcdWal(tmp_path).is_empty
 
 
 def types(content: bytes) -> set[int]:
-    """Where the types of the records stand, which no checksum covers."""
+    """The offsets of the record types, which no checksum covers."""
     found = set()
     at = 0
     while head := int.from_bytes(content[at : at + 8], "little"):
@@ -106,8 +106,8 @@ def types(content: bytes) -> set[int]:
 
 @settings(max_examples=rounds(200), deadline=None)
 @given(changes=st.lists(st.tuples(st.integers(0, 1200), st.integers(0, 255)), min_size=1, max_size=3))
-def test_any_change_is_noticed(changes: list[tuple[int, int]]) -> None:
-    """It is refused, or it looks like a torn end: then what is left was there before."""
+def test_corrupted_wal_is_rejected_or_read_as_valid_prefix(changes: list[tuple[int, int]]) -> None:
+    """Damage is either rejected or looks like a torn write, in which case the remaining entries are unchanged."""
     with tempfile.TemporaryDirectory() as directory:
         path = LogFiles(Path(directory)).segment(
             *entries(1, 12), state(9), snapshot(3), entry(13, b"x" * 600), zeros=600

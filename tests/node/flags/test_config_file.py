@@ -13,7 +13,7 @@ from kvorum.node.flags.file_keys import KEYS, Keys
 from kvorum.node.flags.table import FLAGS
 from kvorum.telemetry.log import Level
 from kvorum.urls import Url
-from tests.node.flags.parsed import config, error, run
+from tests.node.flags.parsing import config, error, run
 
 TLS13 = TlsVersion.TLS13
 CIPHERS = ("ECDHE-RSA-AES128-GCM-SHA256", "ECDHE-RSA-AES256-GCM-SHA384")
@@ -27,7 +27,7 @@ NOT_IN_THE_FILE = {
     "peer-crl-file",
     "enable-console",
 }
-"""Flags that have no key in the reference's file, or are none of its flags."""
+"""Flags that have no key in etcd's configuration file, or that etcd does not have."""
 
 
 def from_file(text: str) -> dict[str, bytes]:
@@ -38,15 +38,15 @@ def read(text: str) -> Config:
     return config("--config-file=f.yml", files=from_file(text))
 
 
-def refused(text: str) -> str:
-    """Why a member does not start with the file."""
-    msg, given = error("--config-file=f.yml", files=from_file(text))
+def startup_error(text: str) -> str:
+    """The error with which the member rejects the file."""
+    msg, actual = error("--config-file=f.yml", files=from_file(text))
     assert msg == "failed to verify flags"
-    return given
+    return actual
 
 
 def warnings(text: str) -> list[str]:
-    """What the log warns of, without what it says of a name and a data directory that are not set."""
+    """The logged warnings, except those about the default name and data directory."""
     result = run("--config-file=f.yml", files=from_file(f"name: m\ndata-dir: d\n{text}\n"))
     assert isinstance(result, Start), result
     return [note.msg for note in result.log_records if note.level is Level.WARN]
@@ -67,7 +67,7 @@ def names(document: Mapping[str, object], keys: Keys) -> set[str]:
 class TestFile:
     """S8, S9."""
 
-    def test_the_files_settings_are_the_only_ones(self) -> None:
+    def test_config_file_makes_flags_and_environment_ignored(self) -> None:
         read = config(
             "--config-file",
             "f.yml",
@@ -77,10 +77,10 @@ class TestFile:
         )
         assert (read.name, read.max_txn_ops, read.max_wals) == ("default", 7, 5)
 
-    def test_the_variable_names_the_file_too(self) -> None:
+    def test_config_file_can_be_set_by_environment_variable(self) -> None:
         assert config(environ={"ETCD_CONFIG_FILE": "f.yml"}, files=from_file("name: f\n")).name == "f"
 
-    def test_every_type_of_value(self) -> None:
+    def test_config_file_values_of_every_type_are_parsed(self) -> None:
         text = """
             name: f
             pre-vote: false
@@ -106,7 +106,7 @@ class TestFile:
         assert read.listen_client_urls == (Url("unix", "f.sock"),)
         assert read.auto_compaction.retention_s == 5 * 3600
 
-    def test_tls_has_its_own_section(self) -> None:
+    def test_client_tls_is_read_from_client_transport_security(self) -> None:
         text = """
             listen-client-urls: https://127.0.0.1:1
             advertise-client-urls: https://127.0.0.1:1
@@ -129,7 +129,7 @@ class TestFile:
             "discovery-url: ''",
         ],
     )
-    def test_an_unknown_key_is_ignored_with_a_warning(self, line: str) -> None:
+    def test_unknown_key_is_ignored_with_a_warning(self, line: str) -> None:
         assert warnings(line)[0] == "unknown key in the configuration file is ignored"
 
     @pytest.mark.parametrize(
@@ -147,24 +147,24 @@ class TestFile:
             ("- a\n", "f.yml is not a map of settings"),
         ],
     )
-    def test_a_value_of_another_type(self, text: str, reason: str) -> None:
-        msg, given = error("--config-file=f.yml", files=from_file(text))
-        assert (msg, given) == ("failed to verify flags", f"error unmarshaling JSON: {reason}")
+    def test_value_of_wrong_type_is_rejected(self, text: str, reason: str) -> None:
+        msg, actual = error("--config-file=f.yml", files=from_file(text))
+        assert (msg, actual) == ("failed to verify flags", f"error unmarshaling JSON: {reason}")
 
-    def test_a_gate_that_does_not_exist(self) -> None:
-        given = error("--config-file=f.yml", files=from_file("feature-gates: {Foo: true}\n"))
-        assert given == ("failed to verify flags", "unrecognized feature gate: Foo")
+    def test_unknown_feature_gate_is_rejected(self) -> None:
+        actual = error("--config-file=f.yml", files=from_file("feature-gates: {Foo: true}\n"))
+        assert actual == ("failed to verify flags", "unrecognized feature gate: Foo")
 
     @pytest.mark.parametrize("text", ["name: [a\n", "a: b: c", "\x00", "? [" * 2000])
-    def test_a_file_that_is_not_yaml(self, text: str) -> None:
-        msg, given = error("--config-file=f.yml", files=from_file(text))
+    def test_invalid_yaml_is_rejected(self, text: str) -> None:
+        msg, actual = error("--config-file=f.yml", files=from_file(text))
         assert msg == "failed to verify flags"
-        assert given.startswith("error converting YAML to JSON: yaml: ")
+        assert actual.startswith("error converting YAML to JSON: yaml: ")
 
-    def test_a_file_that_is_not_there(self) -> None:
+    def test_missing_config_file_is_rejected(self) -> None:
         assert error("--config-file=g.yml") == ("failed to verify flags", "open g.yml: no such file or directory")
 
-    def test_an_empty_file(self) -> None:
+    def test_empty_config_file_gives_defaults(self) -> None:
         assert config("--config-file=f.yml", files=from_file("")).name == "default"
 
     @pytest.mark.parametrize("text", ["", "# a comment\n", "{}", "name:\n", "client-transport-security:\n", "name: a"])
@@ -173,7 +173,7 @@ class TestFile:
         warned = [note for note in result.log_records if note.level is Level.WARN and "has no settings" in note.msg]
         assert len(warned) == (text != "name: a")
 
-    def test_a_bad_url_is_told_without_the_log(self) -> None:
+    def test_invalid_url_is_reported_on_stderr(self) -> None:
         result = run("--config-file=f.yml", files=from_file("listen-client-urls: foo://x\n"))
         assert isinstance(result, Exit)
         assert (result.code, result.stderr) == (
@@ -181,16 +181,16 @@ class TestFile:
             "unexpected error setting up listen-client-urls: URL scheme must be http, https, unix, or unixs: foo://x\n",
         )
 
-    def test_a_bad_cluster_state(self) -> None:
+    def test_invalid_initial_cluster_state_is_rejected(self) -> None:
         """S24."""
-        given = error("--config-file=f.yml", files=from_file("initial-cluster-state: x\n"))
-        assert given == ("failed to verify flags", 'unexpected clusterState "x"')
+        actual = error("--config-file=f.yml", files=from_file("initial-cluster-state: x\n"))
+        assert actual == ("failed to verify flags", 'unexpected clusterState "x"')
 
 
-class TestReferencesFile:
-    """The file as the reference documents it: names, layout, and what its values mean."""
+class TestEtcdConfigFormat:
+    """The file as etcd documents it: names, layout, and the meaning of values."""
 
-    def test_every_key_with_its_default_changes_nothing(self) -> None:
+    def test_file_listing_every_key_with_its_default_gives_default_config(self) -> None:
         text = Path(__file__).with_name("every_key.yml").read_text()
         bare = config()
         assert read(text) == dataclasses.replace(
@@ -198,7 +198,7 @@ class TestReferencesFile:
         )
         assert set(FLAGS) - names(yaml.safe_load(text), KEYS) == NOT_IN_THE_FILE
 
-    def test_its_names_of_who_may_connect(self) -> None:
+    def test_allowed_cn_and_allowed_hostname_keys_are_parsed_and_exclusive(self) -> None:
         text = """
             peer-transport-security:
               client-cert-auth: true
@@ -218,41 +218,41 @@ class TestReferencesFile:
     @pytest.mark.parametrize(
         "text", ["12:34:56", "1.10", "2026-01-02", "on", "0x10", "1_000", "010", "1e3", "y", "“a”"]
     )
-    def test_text_stays_text(self, text: str) -> None:
+    def test_string_settings_are_not_coerced_to_yaml_types(self, text: str) -> None:
         assert read(f"name: {text}").name == text
         assert read(f"initial-cluster-token: {text}").initial_cluster_token == text
 
     @pytest.mark.parametrize("text", ["", "~", "null", "''"])
-    def test_nothing_is_the_default(self, text: str) -> None:
+    def test_empty_or_null_value_gives_default(self, text: str) -> None:
         keys = ("name", "heartbeat-interval", "listen-client-urls", "cors", "log-level", "initial-cluster-state")
         assert read("".join(f"{key}: {text}\n" for key in keys)) == config()
         assert read("self-signed-cert-validity: 0") == config()
 
     @pytest.mark.parametrize(("text", "number"), [("8_000", 8000), ("8e9", 8_000_000_000), ("0x10", 16), ("1.0", 1)])
-    def test_numbers(self, text: str, number: int) -> None:
+    def test_integers_accept_underscore_exponent_and_hex_forms(self, text: str, number: int) -> None:
         assert read(f"quota-backend-bytes: {text}").quota_backend_bytes == number
 
     @pytest.mark.parametrize(("text", "duration_s"), [("1_500_000_000", 1.5), ("5e9", 5), ("'5s'", 5), ("1m", 60)])
-    def test_a_bare_duration_counts_nanoseconds(self, text: str, duration_s: float) -> None:
+    def test_duration_without_unit_is_nanoseconds(self, text: str, duration_s: float) -> None:
         assert read(f"warning-apply-duration: {text}").warning_apply_duration_s == duration_s
 
     @pytest.mark.parametrize(("text", "on"), [("yes", True), ("On", True), ("y", True), ("no", False), ("OFF", False)])
-    def test_switches(self, text: str, on: bool) -> None:
+    def test_booleans_accept_yes_no_on_off(self, text: str, on: bool) -> None:
         assert read(f"pre-vote: {text}").pre_vote == on
 
-    def test_keys_in_other_letters(self) -> None:
+    def test_keys_are_case_insensitive(self) -> None:
         text = "Name: a\nMax-Txn-Ops: 7\nPeer-Transport-Security: {Allowed-CN: [x]}\nSOCKET-OPTIONS: {Reuse-Port: true}"
         settings = read(text)
         assert (settings.name, settings.max_txn_ops, settings.peer_tls.allowed_cns) == ("a", 7, ("x",))
         assert settings.socket_reuse_port
 
-    def test_who_listens_elsewhere_need_not_advertise(self) -> None:
+    def test_listen_client_urls_in_file_needs_no_advertise_client_urls(self) -> None:
         """S20 is a rule of the command line."""
         settings = read("listen-client-urls: http://127.0.0.1:9")
         assert settings.listen_client_urls == (Url("http", "127.0.0.1:9"),)
         assert settings.advertise_client_urls == (Url("http", "localhost:2379"),)
 
-    def test_a_map_may_take_from_another(self) -> None:
+    def test_yaml_merge_keys_are_supported(self) -> None:
         text = """
             peer-transport-security: &tls {cert-file: c, key-file: k, client-cert-auth: true}
             client-transport-security: {<<: *tls, key-file: own}
@@ -263,11 +263,11 @@ class TestReferencesFile:
         assert (tls.cert_file, tls.key_file, tls.client_cert_auth) == ("c", "own", True)
 
 
-class TestDecidingKeys:
-    """What would decide who may connect, or which cluster is formed, is never ignored (S9)."""
+class TestSecurityAndBootstrapKeys:
+    """Keys that could affect access control or cluster bootstrap are never ignored (S9)."""
 
     @pytest.mark.parametrize(
-        ("line", "key", "meant"),
+        ("line", "key", "suggestion"),
         [
             ("client-transport-security: {client-cert-aut: true}", "client-transport-security.client-cert-aut", None),
             ("peer-transport-security: {trustedCaFile: x}", "peer-transport-security.trustedCaFile", None),
@@ -288,26 +288,28 @@ class TestDecidingKeys:
             ("discovery-config: {client: {auth: {token: x}}}", "discovery-config.client.auth.token", None),
         ],
     )
-    def test_an_unknown_one_is_refused_by_name(self, line: str, key: str, meant: str | None) -> None:
-        text = refused(line)
+    def test_unknown_security_or_bootstrap_key_is_rejected_with_suggestion(
+        self, line: str, key: str, suggestion: str | None
+    ) -> None:
+        text = startup_error(line)
         head, _, hint = text.partition("; did you mean ")
         assert head == (
             f"unknown key {key} in the configuration file, which may affect access control or cluster bootstrap"
         )
-        assert meant is None or hint.rstrip("?") == meant
+        assert suggestion is None or hint.rstrip("?") == suggestion
 
-    def test_one_that_is_set_twice(self) -> None:
+    def test_duplicate_security_key_is_rejected_but_others_only_warn(self) -> None:
         line = "client-transport-security: {client-cert-auth: true, client-cert-auth: false}"
         key = "client-transport-security.client-cert-auth"
-        assert refused(line) == f"{key} is set more than once in the configuration file"
+        assert startup_error(line) == f"{key} is set more than once in the configuration file"
         twice = "name: a\nNAME: b"
         assert read(twice).name == "b"
         assert "duplicate key in the configuration file; using the last value" in warnings(twice)
 
 
-class TestHowPeopleSaveFiles:
+class TestFileEncodings:
     @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-    def test_encodings(self, encoding: str) -> None:
+    def test_utf8_bom_utf16_and_utf32_files_are_read(self, encoding: str) -> None:
         assert config("--config-file=f.yml", files={"f.yml": "name: é\n".encode(encoding)}).name == "é"
 
     @pytest.mark.parametrize(
@@ -320,7 +322,7 @@ class TestHowPeopleSaveFiles:
             '{\n\t"name": "a",\n\t"max-txn-ops": 7\n}\n',
         ],
     )
-    def test_line_ends_tabs_and_json(self, text: str) -> None:
+    def test_crlf_tabs_and_json_are_accepted(self, text: str) -> None:
         settings = read(text)
         assert (settings.name, settings.max_txn_ops) == ("a", 7)
 
@@ -340,6 +342,6 @@ class TestHowPeopleSaveFiles:
             (b"name: a\n---\nname: b\n", "there is more than one document"),
         ],
     )
-    def test_what_cannot_be_read_names_line_and_cause(self, data: bytes, cause: str) -> None:
-        given = error("--config-file=f.yml", files={"f.yml": data})
-        assert given == ("failed to verify flags", f"error converting YAML to JSON: yaml: {cause}")
+    def test_yaml_error_names_line_and_cause(self, data: bytes, cause: str) -> None:
+        actual = error("--config-file=f.yml", files={"f.yml": data})
+        assert actual == ("failed to verify flags", f"error converting YAML to JSON: yaml: {cause}")

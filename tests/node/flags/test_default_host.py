@@ -1,4 +1,4 @@
-"""The machine's default address, from what the kernel says of its routes and addresses."""
+"""The machine's default address, derived from the kernel's netlink route and address dumps."""
 
 import socket
 import struct
@@ -40,39 +40,42 @@ OTHERS = (
 )
 
 
-def found(*routes: bytes) -> str:
-    told = {
+def detect_host(*routes: bytes) -> str:
+    dumps = {
         ROUTES: b"".join((*OTHERS, *routes, DONE)),
         ADDRESSES: address(LO, "127.0.0.1") + address(ETH0, "10.0.0.2") + address(ETH0, "10.0.0.3") + DONE,
     }
-    return default_host(told.__getitem__)
+    return default_host(dumps.__getitem__)
 
 
-def test_the_interface_of_the_default_route_has_it() -> None:
-    assert found(route(gateway=socket.inet_aton("10.0.0.1"), interface=number(ETH0))) == "10.0.0.2"
+def test_default_host_is_first_address_of_default_route_interface() -> None:
+    assert detect_host(route(gateway=socket.inet_aton("10.0.0.1"), interface=number(ETH0))) == "10.0.0.2"
 
 
-def test_the_route_s_own_source_comes_first() -> None:
-    assert found(route(interface=number(ETH0), source=socket.inet_aton("10.0.0.9"))) == "10.0.0.9"
+def test_route_source_address_takes_precedence() -> None:
+    assert detect_host(route(interface=number(ETH0), source=socket.inet_aton("10.0.0.9"))) == "10.0.0.9"
 
 
-def test_of_several_routes_the_one_in_use() -> None:
+def test_default_route_with_lowest_metric_wins() -> None:
     far = route(priority=number(600), interface=number(ETH0), source=socket.inet_aton("10.0.0.8"))
     near = route(priority=number(100), interface=number(ETH0), source=socket.inet_aton("10.0.0.7"))
-    assert found(far, near) == "10.0.0.7"
+    assert detect_host(far, near) == "10.0.0.7"
 
 
 @pytest.mark.parametrize(
     ("routes", "text"),
     [((), "could not find default route"), ((route(interface=number(9)),), "could not find default host")],
 )
-def test_none(routes: tuple[bytes, ...], text: str) -> None:
+def test_missing_default_route_or_address_raises(routes: tuple[bytes, ...], text: str) -> None:
     with pytest.raises(OSError, match=text):
-        found(*routes)
+        detect_host(*routes)
 
 
-def test_this_machine_s_kernel_is_understood() -> None:
-    """It may have no route, but it has a loopback interface."""
+def test_real_netlink_dump_is_parsed() -> None:
+    """The machine may have no route, but it has a loopback interface."""
     through_loopback = route(interface=number(socket.if_nametoindex("lo")))
-    assert default_host(lambda what: through_loopback if what == ROUTES else netlink_dump(what)) == "127.0.0.1"
+    assert (
+        default_host(lambda dump_type: through_loopback if dump_type == ROUTES else netlink_dump(dump_type))
+        == "127.0.0.1"
+    )
     assert netlink_dump(ROUTES)

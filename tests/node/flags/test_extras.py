@@ -6,17 +6,17 @@ from kvorum.node.config import Discovery, Tracing
 from kvorum.node.flags import Start
 from kvorum.telemetry.log import Level
 from kvorum.telemetry.log_rotation import DAY_S, MEGABYTE, Rotation
-from tests.node.flags.parsed import config, error, run
+from tests.node.flags.parsing import config, error, run
 
 FILE = "--log-outputs=k.log"
-ROTATES = (FILE, "--enable-log-rotation")
-MEET = ("--discovery-endpoints=http://a:1,b:2", "--discovery-token=t")
+ROTATION_FLAGS = (FILE, "--enable-log-rotation")
+DISCOVERY_FLAGS = ("--discovery-endpoints=http://a:1,b:2", "--discovery-token=t")
 
 
 class TestLogRotation:
-    def test_off_and_on(self) -> None:
+    def test_tracing_is_off_by_default_and_enabled_by_flag(self) -> None:
         assert config(FILE).log.rotation is None
-        assert config(*ROTATES).log.rotation == Rotation(100 * MEGABYTE, 0, 0, False, False)
+        assert config(*ROTATION_FLAGS).log.rotation == Rotation(100 * MEGABYTE, 0, 0, False, False)
 
     @pytest.mark.parametrize(
         ("text", "rotation"),
@@ -30,8 +30,8 @@ class TestLogRotation:
             ),
         ],
     )
-    def test_settings(self, text: str, rotation: Rotation) -> None:
-        assert config(*ROTATES, f"--log-rotation-config-json={text}").log.rotation == rotation
+    def test_log_rotation_json_is_parsed_from_flag_and_file(self, text: str, rotation: Rotation) -> None:
+        assert config(*ROTATION_FLAGS, f"--log-rotation-config-json={text}").log.rotation == rotation
         file = f"log-outputs: [k.log]\nenable-log-rotation: true\nlog-rotation-config-json: '{text}'"
         assert config("--config-file=f", files={"f": file.encode()}).log.rotation == rotation
 
@@ -48,28 +48,28 @@ class TestLogRotation:
             ('{"compress": 1}', "invalid log rotation config: compress "),
         ],
     )
-    def test_what_cannot_be(self, text: str, reason: str) -> None:
-        msg, given = error(*ROTATES, f"--log-rotation-config-json={text}")
+    def test_invalid_log_rotation_json_is_rejected(self, text: str, reason: str) -> None:
+        msg, actual = error(*ROTATION_FLAGS, f"--log-rotation-config-json={text}")
         assert msg == "failed to verify flags"
-        assert given.startswith(reason)
+        assert actual.startswith(reason)
 
     @pytest.mark.parametrize("outputs", ["default", "stderr,stdout", "systemd/journal"])
-    def test_without_a_file(self, outputs: str) -> None:
+    def test_log_rotation_requires_single_file_output(self, outputs: str) -> None:
         text = "--log-outputs requires a single file path when --log-rotate-config-json is defined"
         assert error("--enable-log-rotation", f"--log-outputs={outputs}") == ("failed to verify flags", text)
 
-    def test_an_unknown_setting_is_warned_of(self) -> None:
-        result = run(*ROTATES, '--log-rotation-config-json={"maxbackup": 5, "filename": "x"}')
+    def test_unknown_log_rotation_setting_logs_warning(self) -> None:
+        result = run(*ROTATION_FLAGS, '--log-rotation-config-json={"maxbackup": 5, "filename": "x"}')
         assert isinstance(result, Start)
         settings = [note.fields["setting"] for note in result.log_records if "setting" in note.fields]
         assert settings == ["maxbackup"]
 
 
 class TestDiscovery:
-    def test_defaults(self) -> None:
-        given = config(*MEET)
-        assert given.initial_cluster == ()
-        assert given.discovery == Discovery(
+    def test_discovery_settings_have_expected_defaults(self) -> None:
+        actual = config(*DISCOVERY_FLAGS)
+        assert actual.initial_cluster == ()
+        assert actual.discovery == Discovery(
             token="t",
             endpoints=("b:2", "http://a:1"),
             dial_timeout_s=2.0,
@@ -86,7 +86,7 @@ class TestDiscovery:
         )
         assert config().discovery is None
 
-    def test_the_file_has_a_section_for_it(self) -> None:
+    def test_discovery_is_read_from_discovery_config_section(self) -> None:
         text = """
             discovery-config:
               token: t
@@ -100,8 +100,8 @@ class TestDiscovery:
         assert (discovery.token, discovery.endpoints, discovery.request_timeout_s) == ("t", ("http://a:1",), 1.0)
         assert (discovery.user, discovery.password) == ("u", "p")
 
-    def test_the_password_may_stand_behind_the_user(self) -> None:
-        discovery = config(*MEET, "--discovery-user=u:p:q").discovery
+    def test_discovery_user_accepts_user_colon_password(self) -> None:
+        discovery = config(*DISCOVERY_FLAGS, "--discovery-user=u:p:q").discovery
         assert discovery is not None
         assert (discovery.user, discovery.password) == ("u", "p:q")
         assert "p:q" not in repr(discovery)
@@ -115,17 +115,17 @@ class TestDiscovery:
             ("--discovery-key=k", "--discovery-cert and --discovery-key must be set together"),
         ],
     )
-    def test_what_goes_together(self, flag: str, reason: str) -> None:
-        assert error(*MEET, flag) == ("failed to verify flags", reason)
+    def test_discovery_user_password_and_cert_key_must_be_set_in_pairs(self, flag: str, reason: str) -> None:
+        assert error(*DISCOVERY_FLAGS, flag) == ("failed to verify flags", reason)
 
-    def test_an_endpoint_that_is_none(self) -> None:
+    def test_discovery_endpoint_with_unknown_scheme_is_rejected(self) -> None:
         msg, reason = error("--discovery-endpoints=ftp://a:1", "--discovery-token=t")
         assert (msg, reason) == (
             "failed to verify flags",
             '--discovery-endpoints: endpoint "ftp://a:1": unknown scheme "ftp"',
         )
 
-    def test_no_log_shows_the_password(self) -> None:
+    def test_discovery_password_is_redacted_in_log(self) -> None:
         environ = {
             "ETCD_DISCOVERY_ENDPOINTS": "http://a:1",
             "ETCD_DISCOVERY_TOKEN": "t",
@@ -135,12 +135,12 @@ class TestDiscovery:
         assert isinstance(result, Start)
         assert result.config.discovery is not None
         assert result.config.discovery.password == "secret"
-        shown = [note.fields for note in result.log_records if note.level is Level.INFO]
-        assert {"variable_name": "ETCD_DISCOVERY_USER", "variable_value": "***"} in shown
+        logged = [note.fields for note in result.log_records if note.level is Level.INFO]
+        assert {"variable_name": "ETCD_DISCOVERY_USER", "variable_value": "***"} in logged
 
 
 class TestTracing:
-    def test_off_and_on(self) -> None:
+    def test_tracing_is_off_by_default_and_enabled_by_flag(self) -> None:
         assert config().tracing is None
         assert config("--enable-distributed-tracing").tracing == Tracing("localhost:4317", "etcd", "", 0)
 
@@ -151,7 +151,7 @@ class TestTracing:
             ("1000001", "tracing sampling rate must be less than 1000000"),
         ],
     )
-    def test_rates(self, rate: str, reason: str) -> None:
+    def test_out_of_range_sampling_rate_is_rejected_if_tracing_is_enabled(self, rate: str, reason: str) -> None:
         flag = f"--distributed-tracing-sampling-rate={rate}"
         text = f"distributed tracing configuration is not valid: ({reason})"
         assert error("--enable-distributed-tracing", flag) == ("failed to verify flags", text)

@@ -1,4 +1,4 @@
-"""What etcd 3.5 and 3.6 called settings that have another name today still sets them (behaviour S47)."""
+"""Flag names of etcd 3.5 and 3.6 still set the settings that have since been renamed (behaviour S47)."""
 
 import pytest
 
@@ -6,16 +6,16 @@ from kvorum.node.flags import Exit, Start
 from kvorum.node.flags.gates import GATES
 from kvorum.node.flags.legacy import BECAME_GATES, LEGACY_FLAGS, RENAMED
 from kvorum.node.flags.table import FLAGS
-from tests.node.flags.parsed import config, error, run
+from tests.node.flags.parsing import config, error, run
 
 
-def test_every_name_leads_to_something_of_today() -> None:
+def test_every_legacy_flag_maps_to_current_flag_or_feature_gate() -> None:
     assert set(RENAMED) <= set(FLAGS)
     assert set(BECAME_GATES.values()) <= set(GATES)
     assert not LEGACY_FLAGS.keys() & FLAGS.keys()
 
 
-def test_a_flag_that_was_renamed() -> None:
+def test_legacy_flag_name_sets_renamed_flag() -> None:
     assert config("--experimental-corrupt-check-time=3m").corrupt_check_time_s == 180
     assert config(environ={"ETCD_EXPERIMENTAL_CORRUPT_CHECK_TIME": "3m"}).corrupt_check_time_s == 180
     file = {"f.yml": b"experimental-corrupt-check-time: 3000000000"}
@@ -24,7 +24,7 @@ def test_a_flag_that_was_renamed() -> None:
     assert both.corrupt_check_time_s == 240
 
 
-def test_a_switch_that_is_a_gate_today() -> None:
+def test_legacy_boolean_flag_sets_feature_gate() -> None:
     """As Kubernetes' installers start etcd 3.5."""
     on = config("--experimental-initial-corrupt-check=true", "--experimental-watch-progress-notify-interval=5s")
     assert "InitialCorruptCheck" in on.feature_gates and on.watch_progress_notify_interval_s == 5
@@ -36,7 +36,7 @@ def test_a_switch_that_is_a_gate_today() -> None:
     assert "LeaseCheckpoint" in config("--config-file=f.yml", files=file).feature_gates
 
 
-def test_the_log_says_what_to_write_instead() -> None:
+def test_legacy_flag_logs_its_replacement() -> None:
     result = run("--name=a", "--data-dir=a", "--experimental-max-learners=2", "--experimental-enable-lease-checkpoint")
     assert isinstance(result, Start)
     assert [dict(note.fields) for note in result.log_records] == [
@@ -56,12 +56,12 @@ def test_the_log_says_what_to_write_instead() -> None:
         ("--experimental-peer-mesh", "flag provided but not defined: -experimental-peer-mesh"),
     ],
 )
-def test_bad_values_and_names_that_never_were(argument: str, text: str) -> None:
+def test_invalid_legacy_value_or_unknown_experimental_flag_exits_2(argument: str, text: str) -> None:
     result = run(argument)
     assert isinstance(result, Exit)
     assert result.code == 2 and result.stderr.startswith(text)
 
 
-def test_what_needs_another_gate_is_refused_by_its_older_name_too() -> None:
+def test_feature_gate_dependency_is_enforced_for_legacy_flag() -> None:
     _, text = error("--experimental-enable-lease-checkpoint-persist")
     assert text == "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint"

@@ -1,4 +1,4 @@
-"""From command line, environment and file to settings, or to the reference's words and exit code (behaviour 22)."""
+"""From command line, environment and file to settings, or to etcd's error text and exit code (behaviour 22)."""
 
 import pytest
 
@@ -9,11 +9,11 @@ from kvorum.node.flags.table import FLAGS, IGNORED, Support
 from kvorum.node.flags.values import ValueKind
 from kvorum.telemetry.log import Level, LogFormat
 from kvorum.urls import Url
-from tests.node.flags.parsed import config, error, run
+from tests.node.flags.parsing import config, error, run
 
 
 class TestDefaults:
-    def test_the_settings_of_a_bare_command(self) -> None:
+    def test_no_arguments_give_default_settings(self) -> None:
         bare = config()
         assert bare.name == "default"
         assert bare.data_dir == "default.kvorum"
@@ -31,17 +31,17 @@ class TestDefaults:
         assert bare.feature_gates == {"TxnModeWriteWithSharedBuffer", "FastLeaseKeepAlive"}
         assert bare.wal_path == "default.kvorum/member/wal"
 
-    def test_every_flag_may_be_given_its_default(self) -> None:
+    def test_every_flag_accepts_its_default_value(self) -> None:
         for flag in FLAGS.values():
             if flag.name not in ("config-file", "version", "listen-client-urls"):
                 assert isinstance(run(f"--{flag.name}={flag.default}"), Start), flag.name
 
-    def test_a_name_makes_the_data_directory_and_the_cluster(self) -> None:
+    def test_name_determines_default_data_dir_and_initial_cluster(self) -> None:
         named = config("--name", "a")
         assert named.data_dir == "a.kvorum"
         assert named.initial_cluster[0][0] == "a"
 
-    def test_the_default_name_is_warned_of(self) -> None:
+    def test_default_name_logs_warning(self) -> None:
         """S42."""
         result = run()
         assert isinstance(result, Start)
@@ -56,23 +56,23 @@ class TestForms:
     @pytest.mark.parametrize(
         "arguments", [("-name", "x"), ("--name", "x"), ("-name=x",), ("--name=x",), ("--name", "y", "--name", "x")]
     )
-    def test_a_value(self, arguments: tuple[str, ...]) -> None:
+    def test_flag_accepts_one_or_two_hyphens_and_space_or_equals(self, arguments: tuple[str, ...]) -> None:
         assert config(*arguments).name == "x"
 
-    def test_a_value_may_look_like_a_flag_and_hold_an_equals_sign(self) -> None:
+    def test_value_may_start_with_hyphen_and_contain_equals_sign(self) -> None:
         assert config("--initial-cluster-token", "-a=b").initial_cluster_token == "-a=b"
 
-    def test_a_boolean_stands_alone_or_takes_a_value_after_the_equals_sign(self) -> None:
+    def test_boolean_flag_takes_value_only_after_equals_sign(self) -> None:
         assert config("--unsafe-no-fsync").unsafe_no_fsync
         assert not config("--pre-vote=false").pre_vote
         assert error("--pre-vote", "false") == ("failed to verify flags", '"false" is not a valid flag')
 
-    def test_what_follows_two_hyphens_is_no_flag(self) -> None:
+    def test_double_hyphen_ends_flag_parsing(self) -> None:
         assert error("--", "--name") == ("failed to verify flags", '"--name" is not a valid flag')
         assert isinstance(run("--"), Start)
 
     @pytest.mark.parametrize("argument", ["foo", "-", "help", ""])
-    def test_an_argument_that_is_no_flag(self, argument: str) -> None:
+    def test_positional_argument_is_rejected(self, argument: str) -> None:
         """S12, S13."""
         assert error(argument, "--nope") == ("failed to verify flags", f'"{argument}" is not a valid flag')
 
@@ -114,7 +114,7 @@ class TestForms:
             ),
         ],
     )
-    def test_a_flag_that_cannot_be_read_ends_with_2_and_the_usage(self, arguments: tuple[str, ...], text: str) -> None:
+    def test_unparsable_flag_exits_2_with_usage(self, arguments: tuple[str, ...], text: str) -> None:
         """S10, S11, S22, S24, S28, S45-S48."""
         result = run(*arguments)
         assert isinstance(result, Exit)
@@ -123,7 +123,7 @@ class TestForms:
         assert (result.stdout, result.log_records) == ("", ())
 
     @pytest.mark.parametrize("flag", ["--help", "-h", "-help"])
-    def test_help_names_every_flag(self, flag: str) -> None:
+    def test_help_lists_every_flag_and_feature_gate(self, flag: str) -> None:
         result = run("--name", "x", flag)
         assert isinstance(result, Exit)
         assert (result.code, result.stderr) == (0, "")
@@ -133,7 +133,7 @@ class TestForms:
             assert f"  {name}=" in result.stdout
         assert max(map(len, result.stdout.splitlines())) <= 120
 
-    def test_version_is_four_lines_that_tools_read_and_kvorums_own(self) -> None:
+    def test_version_prints_four_etcd_lines_then_kvorum_version(self) -> None:
         """S14."""
         result = run("--version")
         assert isinstance(result, Exit)
@@ -144,7 +144,7 @@ class TestForms:
         assert heads == ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch", "kvorum Version"]
 
     @pytest.mark.parametrize("name", sorted(IGNORED))
-    def test_flags_of_old_are_ignored(self, name: str) -> None:
+    def test_obsolete_flags_are_accepted_and_ignored(self, name: str) -> None:
         """S44."""
         result = run(f"--{name}", f"-{name}=5", "--name", "x")
         assert isinstance(result, Start)
@@ -153,7 +153,7 @@ class TestForms:
 
 
 class TestEnvironment:
-    def test_a_variable_sets_a_flag_and_the_log_says_so(self) -> None:
+    def test_environment_variable_sets_flag_and_is_logged(self) -> None:
         """S3."""
         result = run(environ={"ETCD_HEARTBEAT_INTERVAL": "50"})
         assert isinstance(result, Start)
@@ -163,7 +163,7 @@ class TestEnvironment:
         assert note.fields == {"variable_name": "ETCD_HEARTBEAT_INTERVAL", "variable_value": "50"}
 
     @pytest.mark.parametrize("value", ["x", ""])
-    def test_variable_and_flag_together_are_fatal(self, value: str) -> None:
+    def test_setting_both_environment_variable_and_flag_is_fatal(self, value: str) -> None:
         """S1."""
         result = run("--name", "y", environ={"ETCD_NAME": value})
         assert isinstance(result, Exit)
@@ -175,11 +175,11 @@ class TestEnvironment:
             "(either unset environment variable or disable flag))"
         )
 
-    def test_an_empty_variable_is_not_set(self) -> None:
+    def test_empty_environment_variable_is_treated_as_unset(self) -> None:
         """S4."""
         assert config(environ={"ETCD_NAME": ""}).name == "default"
 
-    def test_unknown_variables_are_warned_of(self) -> None:
+    def test_unknown_etcd_environment_variable_logs_warning(self) -> None:
         """S2, S6, S7."""
         environ = {"ETCD_FOO": "1", "ETCD_VERSION": "1", "ETCD_UNSUPPORTED_ARCH": "arm64", "PATH": "x"}
         result = run("--name=a", "--data-dir=a", environ=environ)
@@ -197,7 +197,7 @@ class TestEnvironment:
             ("ETCD_INITIAL_CLUSTER_STATE", "x", 'invalid value "x" for ETCD_INITIAL_CLUSTER_STATE: invalid value'),
         ],
     )
-    def test_a_bad_variable(self, variable: str, value: str, text: str) -> None:
+    def test_invalid_environment_variable_value_is_rejected(self, variable: str, value: str, text: str) -> None:
         """S5."""
         assert error(environ={variable: value}) == ("failed to verify flags", text)
 
@@ -206,7 +206,7 @@ CLIENTS = ("--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=
 
 
 DISCOVERY, TRACING = "discovery-endpoints", "enable-distributed-tracing"
-WITHOUT_EFFECT = {
+DEPENDENT_FLAGS = {
     "discovery-dial-timeout": ("1s", DISCOVERY),
     "discovery-request-timeout": ("1s", DISCOVERY),
     "discovery-keepalive-time": ("1s", DISCOVERY),
@@ -234,7 +234,7 @@ WITHOUT_EFFECT = {
     "distributed-tracing-sampling-rate": ("7", TRACING),
     "log-rotation-config-json": ("{}", "enable-log-rotation"),
 }
-"""Flags that another one must turn on: a value, and the other."""
+"""Flags that only take effect with another flag: (a value, the other flag)."""
 
 
 ONE_VALUE = {
@@ -246,9 +246,9 @@ ONE_VALUE = {
     "v2-deprecation",
     "version",
 }
-"""Flags that have but one value, or are tested by themselves."""
+"""Flags that have only one valid value, or are tested separately."""
 
-MEET = ("--discovery-endpoints=http://a:1", "--discovery-token=t")
+DISCOVERY_FLAGS = ("--discovery-endpoints=http://a:1", "--discovery-token=t")
 SECURE = (*CLIENTS, "--auto-tls")
 TRACED = "--enable-distributed-tracing"
 PAIR = ("x", "y")
@@ -258,17 +258,17 @@ TWO_VALUES: dict[str, tuple[str, ...]] = {
     "initial-cluster-state": ("new", "existing"),
     "discovery-endpoints": (*PAIR, "--discovery-token=t"),
     "discovery-token": (*PAIR, "--discovery-endpoints=a:1"),
-    "discovery-dial-timeout": ("1s", "2s", *MEET),
-    "discovery-request-timeout": ("1s", "2s", *MEET),
-    "discovery-keepalive-time": ("20s", "30s", *MEET),
-    "discovery-keepalive-timeout": ("1s", "2s", *MEET),
-    "discovery-insecure-transport": ("true", "false", *MEET),
-    "discovery-insecure-skip-tls-verify": ("true", "false", *MEET),
-    "discovery-cert": (*PAIR, "--discovery-key=k", *MEET),
-    "discovery-key": (*PAIR, "--discovery-cert=c", *MEET),
-    "discovery-cacert": (*PAIR, *MEET),
-    "discovery-user": (*PAIR, "--discovery-password=p", *MEET),
-    "discovery-password": (*PAIR, "--discovery-user=u", *MEET),
+    "discovery-dial-timeout": ("1s", "2s", *DISCOVERY_FLAGS),
+    "discovery-request-timeout": ("1s", "2s", *DISCOVERY_FLAGS),
+    "discovery-keepalive-time": ("20s", "30s", *DISCOVERY_FLAGS),
+    "discovery-keepalive-timeout": ("1s", "2s", *DISCOVERY_FLAGS),
+    "discovery-insecure-transport": ("true", "false", *DISCOVERY_FLAGS),
+    "discovery-insecure-skip-tls-verify": ("true", "false", *DISCOVERY_FLAGS),
+    "discovery-cert": (*PAIR, "--discovery-key=k", *DISCOVERY_FLAGS),
+    "discovery-key": (*PAIR, "--discovery-cert=c", *DISCOVERY_FLAGS),
+    "discovery-cacert": (*PAIR, *DISCOVERY_FLAGS),
+    "discovery-user": (*PAIR, "--discovery-password=p", *DISCOVERY_FLAGS),
+    "discovery-password": (*PAIR, "--discovery-user=u", *DISCOVERY_FLAGS),
     "discovery": ("http://a/1", "http://a/2"),
     "discovery-proxy": (*PAIR, "--discovery=http://a/1"),
     "discovery-fallback": ("exit", "proxy", "--discovery=http://a/1"),
@@ -301,9 +301,9 @@ TWO_VALUES: dict[str, tuple[str, ...]] = {
     "distributed-tracing-instance-id": (*PAIR, TRACED),
     "distributed-tracing-sampling-rate": ("1", "2", TRACED),
 }
-"""Of flags that do not take any value of their kind, or need others."""
+"""Two valid values, then any required flags, for flags that do not accept every value of their kind."""
 
-OF_KIND = {
+OTHER_VALUE_BY_KIND = {
     ValueKind.STRING: lambda _default: "x",
     ValueKind.BOOL: lambda default: "false" if default == "true" else "true",
     ValueKind.INT: lambda default: str(int(default) + 1),
@@ -380,7 +380,7 @@ class TestChecks:
             (("--front-workers=0",), "--front-workers must be 1 to 64 (set to 0)"),
         ],
     )
-    def test_settings_that_cannot_be(self, arguments: tuple[str, ...], text: str) -> None:
+    def test_invalid_settings_fail_flag_verification(self, arguments: tuple[str, ...], text: str) -> None:
         """S16, S18-S21, S23, S25-S30."""
         assert error(*arguments) == ("failed to verify flags", text)
 
@@ -416,21 +416,21 @@ class TestChecks:
             ),
         ],
     )
-    def test_a_member_that_cannot_start(self, arguments: tuple[str, ...], text: str) -> None:
+    def test_invalid_tls_listener_or_cluster_settings_fail_startup(self, arguments: tuple[str, ...], text: str) -> None:
         """S17, S34, S36."""
         assert error(*arguments) == ("discovery failed", text)
 
-    def test_every_flag_that_is_served_changes_something(self) -> None:
-        """One that is accepted and ignored is worse than none."""
+    def test_every_supported_flag_affects_config(self) -> None:
+        """A flag that is accepted but ignored is worse than a missing one."""
         for flag in FLAGS.values():
             if flag.support is not Support.SUPPORTED or flag.name in ONE_VALUE:
                 continue
-            values = TWO_VALUES.get(flag.name) or (flag.default, OF_KIND[flag.kind](flag.default))
-            one, other = (config("--data-dir=a", *values[2:], f"--{flag.name}={value}") for value in values[:2])
-            assert one != other, flag.name
+            values = TWO_VALUES.get(flag.name) or (flag.default, OTHER_VALUE_BY_KIND[flag.kind](flag.default))
+            first, other = (config("--data-dir=a", *values[2:], f"--{flag.name}={value}") for value in values[:2])
+            assert first != other, flag.name
 
-    def test_those_that_have_no_effect_alone_are_warned_of(self) -> None:
-        for name, (value, other) in WITHOUT_EFFECT.items():
+    def test_flag_without_its_enabling_flag_logs_warning(self) -> None:
+        for name, (value, other) in DEPENDENT_FLAGS.items():
             result = run(f"--{name}={value}", "--name=a", "--data-dir=a")
             assert isinstance(result, Start)
             assert [dict(note.fields) for note in result.log_records] == [{"flag": f"--{name}", "other": f"--{other}"}]
@@ -444,20 +444,23 @@ class TestChecks:
             ("http://[::1]:2380,unix://a:1", ""),
         ],
     )
-    def test_the_address_that_connections_to_members_come_from(self, urls: str, host: str) -> None:
-        given = (f"--initial-advertise-peer-urls={urls}", f"--initial-cluster=default={urls.replace(',', ',default=')}")
-        assert config("--feature-gates=SetMemberLocalAddr=true", *given).peer_tls.local_host == host
-        assert config(*given).peer_tls.local_host == ""
+    def test_set_member_local_addr_gate_picks_advertised_non_loopback_ip(self, urls: str, host: str) -> None:
+        extra_flags = (
+            f"--initial-advertise-peer-urls={urls}",
+            f"--initial-cluster=default={urls.replace(',', ',default=')}",
+        )
+        assert config("--feature-gates=SetMemberLocalAddr=true", *extra_flags).peer_tls.local_host == host
+        assert config(*extra_flags).peer_tls.local_host == ""
 
-    def test_the_check_at_the_start_can_be_turned_on(self) -> None:
-        """Together with an interval of progress, as Kubernetes' installer does."""
+    def test_initial_corrupt_check_gate_is_set_by_flag_or_file(self) -> None:
+        """Together with a progress notify interval, as kubeadm sets it."""
         arguments = ("--feature-gates=InitialCorruptCheck=true", "--watch-progress-notify-interval=5s")
         assert "InitialCorruptCheck" in config(*arguments).feature_gates
         file = {"f.yml": b"feature-gates: InitialCorruptCheck=true"}
         assert "InitialCorruptCheck" in config("--config-file=f.yml", files=file).feature_gates
         assert "InitialCorruptCheck" not in config().feature_gates
 
-    def test_what_has_no_meaning_is_warned_of(self) -> None:
+    def test_flags_without_effect_log_warnings(self) -> None:
         """S43."""
         result = run(
             "--max-snapshots=3",
@@ -481,7 +484,16 @@ class TestChecks:
         ]
 
 
-def test_a_command_line_is_logged_without_its_secrets() -> None:
-    given = ["kvorum", "--discovery-password=p", "-discovery-user", "u:p", "--name=a", "--discovery-password", "p", "x"]
+def test_logged_command_line_redacts_secrets() -> None:
+    extra_flags = [
+        "kvorum",
+        "--discovery-password=p",
+        "-discovery-user",
+        "u:p",
+        "--name=a",
+        "--discovery-password",
+        "p",
+        "x",
+    ]
     texts = ["kvorum", "--discovery-password=***", "-discovery-user", "***", "--name=a"]
-    assert redact_argv(given) == [*texts, "--discovery-password", "***", "x"]
+    assert redact_argv(extra_flags) == [*texts, "--discovery-password", "***", "x"]

@@ -6,7 +6,7 @@ from kvorum.node.config import TlsVersion
 from kvorum.node.flags import Start, parse
 from kvorum.node.tls import requires_certificates
 from kvorum.urls import Url
-from tests.node.flags.parsed import DEFAULT_HOST, config, error, run
+from tests.node.flags.parsing import DEFAULT_HOST, config, error, run
 
 HTTPS = ("--listen-peer-urls=https://127.0.0.1:1", "--initial-advertise-peer-urls=https://127.0.0.1:1")
 FILES = ("--peer-cert-file=c", "--peer-key-file=k")
@@ -19,12 +19,12 @@ def warnings(*arguments: str) -> list[str]:
 
 
 class TestTls:
-    def test_without_files_there_is_none(self) -> None:
+    def test_peer_tls_is_off_by_default(self) -> None:
         tls = config().peer_tls
         assert (tls.cert_file, tls.client_cert_file, tls.trusted_ca_file, tls.auto) == ("", "", "", False)
         assert not tls.requires_client_cert
 
-    def test_every_flag_has_its_place(self) -> None:
+    def test_every_peer_tls_flag_sets_its_config_field(self) -> None:
         tls = config(
             *HTTPS,
             *FILES,
@@ -45,12 +45,12 @@ class TestTls:
         assert (tls.min_version, tls.max_version) == (TlsVersion.TLS13, TlsVersion.TLS13)
         assert config("--peer-cert-allowed-hostname=a,b").peer_tls.allowed_hostnames == ("a", "b")
 
-    def test_the_certificate_is_shown_where_the_member_connects_too(self) -> None:
+    def test_peer_certificate_is_default_peer_client_certificate(self) -> None:
         tls = config(*HTTPS, *FILES, "--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256").peer_tls
         assert (tls.client_cert_file, tls.client_key_file) == ("c", "k")
         assert tls.cipher_suites == ("ECDHE-RSA-AES128-GCM-SHA256",)
 
-    def test_the_section_of_the_file(self) -> None:
+    def test_peer_tls_is_read_from_peer_transport_security(self) -> None:
         """S8."""
         text = """
             listen-peer-urls: https://127.0.0.1:1
@@ -61,24 +61,24 @@ class TestTls:
         assert (tls.cert_file, tls.key_file, tls.client_cert_file, tls.client_key_file) == ("c", "k", "cc", "ck")
         assert (tls.trusted_ca_file, tls.client_cert_auth, tls.allowed_hostnames) == ("ca", True, ("h",))
 
-    def test_auto_tls_names_files_in_the_data_directory(self) -> None:
+    def test_peer_auto_tls_uses_certificate_in_data_directory(self) -> None:
         tls = config(*HTTPS, "--peer-auto-tls", "--data-dir=d").peer_tls
         assert tls.auto
         assert (tls.cert_file, tls.key_file) == ("d/fixtures/peer/cert.pem", "d/fixtures/peer/key.pem")
         assert (tls.client_cert_file, tls.client_key_file) == (tls.cert_file, tls.key_file)
 
-    def test_given_files_win_over_auto_tls(self) -> None:
+    def test_explicit_peer_certificate_overrides_peer_auto_tls(self) -> None:
         arguments = (*HTTPS, *FILES, "--peer-auto-tls")
         tls = config(*arguments).peer_tls
         assert (tls.cert_file, tls.auto) == ("c", False)
         assert "ignoring peer auto TLS since certs given" in warnings(*arguments)
 
-    def test_files_beside_a_plain_url_are_warned_of(self) -> None:
+    def test_peer_tls_files_with_http_url_log_warning(self) -> None:
         """S35."""
         assert warnings(*FILES)[-1].endswith("it is served without TLS")
 
     @pytest.mark.parametrize("scheme", ["https", "unixs"])
-    def test_a_secure_listener_needs_files(self, scheme: str) -> None:
+    def test_tls_peer_listener_requires_cert_and_key(self, scheme: str) -> None:
         """S34."""
         text = "cannot listen on TLS for 127.0.0.1:1: KeyFile and CertFile are not presented"
         assert error(f"--listen-peer-urls={scheme}://127.0.0.1:1") == ("discovery failed", text)
@@ -98,10 +98,10 @@ class TestTls:
             ),
         ],
     )
-    def test_what_does_not_fit_together(self, arguments: tuple[str, ...], text: str) -> None:
+    def test_incomplete_or_conflicting_peer_tls_flags_are_rejected(self, arguments: tuple[str, ...], text: str) -> None:
         assert error(*HTTPS, *arguments) == ("discovery failed", text)
 
-    def test_certificates_are_asked_for_where_nobody_shows_one(self) -> None:
+    def test_client_cert_checks_on_plaintext_listener_log_warning(self) -> None:
         for flag in (
             *("--peer-client-cert-auth", "--client-cert-auth"),
             "--peer-cert-allowed-cn=a",
@@ -110,14 +110,14 @@ class TestTls:
         ):
             assert warnings(flag)[-1].endswith("it accepts any client")
 
-    def test_certificates_that_members_make_themselves_are_not_asked_for(self) -> None:
+    def test_peer_auto_tls_disables_peer_client_cert_auth(self) -> None:
         arguments = (*HTTPS, "--peer-auto-tls", "--peer-client-cert-auth")
         assert not requires_certificates(config(*arguments).peer_tls)
         assert "peer certificates are not verified with --peer-auto-tls" in warnings(*arguments)
         assert requires_certificates(config(*HTTPS, *FILES, "--peer-client-cert-auth").peer_tls)
 
 
-def test_every_setting_of_the_log_and_the_elections_arrives() -> None:
+def test_raft_log_election_and_membership_flags_set_config() -> None:
     read = config(
         "--snapshot-count=1",
         "--snapshot-catchup-entries=2",
@@ -141,7 +141,7 @@ def test_every_setting_of_the_log_and_the_elections_arrives() -> None:
     assert (bare.max_learners, bare.force_new_cluster) == (1, False)
 
 
-EVERYWHERE = (
+WILDCARD_LISTENERS = (
     "--listen-peer-urls=http://0.0.0.0:1",
     "--listen-client-urls=https://0.0.0.0:2",
     "--advertise-client-urls=",
@@ -150,10 +150,10 @@ CERTIFICATE = ("--cert-file=c", "--key-file=k")
 
 
 class TestDefaultHost:
-    """Whoever listens everywhere and advertises nothing advertises the machine's address."""
+    """A member that listens on 0.0.0.0 and advertises nothing advertises the machine's address."""
 
-    def test_both_kinds_of_urls(self) -> None:
-        settings = config("--name=a", *EVERYWHERE, *CERTIFICATE)
+    def test_wildcard_listener_advertises_default_host_for_peers_and_clients(self) -> None:
+        settings = config("--name=a", *WILDCARD_LISTENERS, *CERTIFICATE)
         assert settings.initial_advertise_peer_urls == (Url("http", f"{DEFAULT_HOST}:1"),)
         assert settings.initial_cluster == (("a", settings.initial_advertise_peer_urls),)
         assert settings.advertise_client_urls == (Url("https", f"{DEFAULT_HOST}:2"),)
@@ -168,24 +168,26 @@ class TestDefaultHost:
             ("--listen-peer-urls=http://0.0.0.0:1", "--initial-cluster=default=http://localhost:2380"),
         ],
     )
-    def test_others_stay_at_home(self, arguments: tuple[str, ...]) -> None:
+    def test_localhost_stays_advertised_without_ipv4_wildcard_or_with_explicit_cluster(
+        self, arguments: tuple[str, ...]
+    ) -> None:
         assert config(*arguments).initial_advertise_peer_urls == (Url("http", "localhost:2380"),)
 
-    def test_what_is_advertised_stays(self) -> None:
+    def test_explicit_advertise_url_overrides_default_host(self) -> None:
         settings = config("--listen-peer-urls=http://0.0.0.0:1", "--initial-advertise-peer-urls=http://127.0.0.1:1")
         assert settings.initial_advertise_peer_urls == (Url("http", "127.0.0.1:1"),)
 
-    def test_the_file_too(self) -> None:
+    def test_default_host_also_applies_to_config_file(self) -> None:
         text = b"listen-client-urls: http://0.0.0.0:2379\nadvertise-client-urls: http://localhost:2379\n"
         assert config("--config-file=f", files={"f": text}).advertise_client_urls == (
             Url("http", f"{DEFAULT_HOST}:2379"),
         )
 
-    def test_a_machine_without_an_address(self) -> None:
-        def none() -> str:
+    def test_failed_default_host_detection_logs_and_keeps_localhost(self) -> None:
+        def failing_detection() -> str:
             raise OSError(101, "could not find default route")
 
-        result = parse(["kvorum", "--listen-peer-urls=http://0.0.0.0:1"], {}, str.encode, none)
+        result = parse(["kvorum", "--listen-peer-urls=http://0.0.0.0:1"], {}, str.encode, failing_detection)
         assert isinstance(result, Start)
         assert result.config.initial_advertise_peer_urls == (Url("http", "localhost:2380"),)
         assert (result.log_records[0].msg, result.log_records[0].fields) == (
@@ -194,7 +196,7 @@ class TestDefaultHost:
         )
 
 
-def test_members_of_a_cluster_and_their_urls() -> None:
+def test_initial_cluster_groups_and_sorts_urls_by_member_name() -> None:
     """CL-3, CL-5, CL-11: a name given twice is one member with two URLs."""
     read = config("--initial-cluster=b=http://b:1,a=https://a:2,b=http://b:0")
     assert read == config("--initial-cluster=b=http://b:1, a=https://a:2,,b=http://b:0,")

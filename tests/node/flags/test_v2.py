@@ -5,7 +5,7 @@ import pytest
 from kvorum.node.config import ProxyMode
 from kvorum.node.flags import Start
 from kvorum.node.flags.command_line import redact_argv
-from tests.node.flags.parsed import config, error, run
+from tests.node.flags.parsing import config, error, run
 
 URL = "https://user:secret@d.example/token"
 SETTINGS = {
@@ -25,30 +25,30 @@ ARGUMENTS = [f"--{name}={value}" for name, value in SETTINGS.items()]
 ENVIRON = {"ETCD_" + name.upper().replace("-", "_"): value for name, value in SETTINGS.items()}
 
 
-def test_command_line_environment_and_file_agree():
-    given = config(*ARGUMENTS)
-    assert given.enable_v2
-    assert given.initial_cluster == ()
-    assert given.v2_discovery[:3] == (URL, "http://user:secret@p.example:3128", True)
-    assert given.v2_proxy == (ProxyMode.ON, 0.001, 0.002, 0.003, None, 0.005, None)
-    assert config(environ=ENVIRON) == given
+def test_v2_settings_are_same_from_flags_environment_and_file():
+    settings = config(*ARGUMENTS)
+    assert settings.enable_v2
+    assert settings.initial_cluster == ()
+    assert settings.v2_discovery[:3] == (URL, "http://user:secret@p.example:3128", True)
+    assert settings.v2_proxy == (ProxyMode.ON, 0.001, 0.002, 0.003, None, 0.005, None)
+    assert config(environ=ENVIRON) == settings
     text = "".join(f"{name}: {value}\n" for name, value in SETTINGS.items())
-    assert config("--config-file=f", files={"f": text.encode()}) == given
+    assert config("--config-file=f", files={"f": text.encode()}) == settings
 
 
-def test_defaults():
+def test_v2_proxy_and_discovery_are_off_by_default():
     assert config().v2_proxy == (ProxyMode.OFF, 5, 30, 1, 5, None, None)
     assert config().v2_discovery is None
     assert not config(f"--discovery={URL}").v2_discovery.falls_back_to_proxy
 
 
-def test_urls_are_not_logged():
+def test_discovery_urls_are_redacted_in_log():
     assert "secret" not in repr((redact_argv(ARGUMENTS), run(environ=ENVIRON)))
     assert redact_argv(["--discovery", URL]) == ["--discovery", "***"]
 
 
 @pytest.mark.parametrize("stage", ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"])
-def test_a_deprecation_stage_forbids_v2(stage):
+def test_v2_deprecation_stage_conflicts_with_enable_v2(stage):
     """S43."""
     assert config("--enable-v2").enable_v2
     assert not config(f"--v2-deprecation={stage}").enable_v2
@@ -57,7 +57,7 @@ def test_a_deprecation_stage_forbids_v2(stage):
 
 
 @pytest.mark.parametrize("key", ["proxy", "discovery-fallback", "v2-deprecation"])
-def test_the_file_has_the_same_choices(key):
+def test_config_file_rejects_invalid_choice_values(key):
     _, text = error("--config-file=f", files={"f": f"{key}: x".encode()})
     assert text.startswith(f'invalid value "x" for {key}: expected one of ')
 
@@ -66,7 +66,7 @@ def test_the_file_has_the_same_choices(key):
     "url", ["secret", "ftp://a/secret", "http:///secret", "http://a:secret", "http://[secret", "http://a..b/secret"]
     + [f"http://a/secret{char}" for char in " ?#é\n"],
 )  # fmt: skip
-def test_an_invalid_url_is_refused_and_not_shown(url):
+def test_invalid_discovery_url_is_rejected_without_echoing_it(url):
     _, text = error(f"--discovery={url}")
     assert text.startswith("--discovery must have the form")
     assert "secret" not in text
@@ -82,21 +82,21 @@ def test_an_invalid_url_is_refused_and_not_shown(url):
         ("--discovery-cert=c", "--discovery-cert and --discovery-key must be set together"),
     ],
 )
-def test_invalid_combinations(argument, start):
+def test_invalid_v2_discovery_flag_combinations_are_rejected(argument, start):
     assert error(f"--discovery={URL}", argument)[1].startswith(start)
 
 
-def test_a_proxy_needs_a_refresh_interval():
+def test_proxy_needs_a_refresh_interval():
     assert error("--proxy=on", "--proxy-refresh-interval=0")[1].startswith("--proxy-refresh-interval must be >0")
 
 
-def test_a_proxy_needs_no_name_and_no_advertised_url():
+def test_proxy_needs_no_name_and_no_advertised_url():
     result = run("--proxy=on", "--listen-client-urls=http://127.0.0.1:1", "--data-dir=d", "--proxy-read-timeout=1")
     assert isinstance(result, Start)
     assert result.log_records == ()
 
 
-def test_a_proxy_prefers_the_client_tls_settings():
+def test_proxy_prefers_the_client_tls_settings():
     peer = ("--proxy=on", "--peer-cert-file=pc", "--peer-key-file=pk", "--peer-trusted-ca-file=pca")
     client = ("--cert-file=c", "--key-file=k", "--trusted-ca-file=ca")
     assert config(*peer).v2_proxy.tls is None
@@ -110,6 +110,6 @@ def test_a_proxy_prefers_the_client_tls_settings():
 
 
 @pytest.mark.parametrize("line", ["proxy: false", "proxy: Off", "enable-v2: 'false'", "proxy-refresh-interval: 0"])
-def test_a_file_that_asks_for_no_v2_feature_still_works(line):
-    given = config("--config-file=f", files={"f": line.encode()})
-    assert (given.enable_v2, given.v2_proxy.mode) == (False, ProxyMode.OFF)
+def test_config_file_that_disables_v2_features_is_accepted(line):
+    settings = config("--config-file=f", files={"f": line.encode()})
+    assert (settings.enable_v2, settings.v2_proxy.mode) == (False, ProxyMode.OFF)

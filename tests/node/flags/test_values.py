@@ -38,7 +38,7 @@ PARSE, RANGE = PARSE_ERROR, values.OUT_OF_RANGE
         (values.parse_strings, "", ()),
     ],
 )
-def test_a_good_value(read: Callable[[str], object], text: str, value: object) -> None:
+def test_valid_values_parse_as_in_go(read: Callable[[str], object], text: str, value: object) -> None:
     assert read(text) == value
 
 
@@ -66,7 +66,7 @@ def test_a_good_value(read: Callable[[str], object], text: str, value: object) -
         (parse_duration_ns, "300000h" * 10, PARSE),
     ],
 )
-def test_a_bad_value(read: Callable[[str], object], text: str, reason: str) -> None:
+def test_invalid_values_fail_with_go_error_text(read: Callable[[str], object], text: str, reason: str) -> None:
     with pytest.raises(ValueError) as raised:
         read(text)
     assert str(raised.value) == reason
@@ -85,22 +85,22 @@ def test_a_bad_value(read: Callable[[str], object], text: str, reason: str) -> N
         (-1_000_000_000, "-1s"),
     ],
 )
-def test_a_duration_is_written_as_go_does(duration_ns: int, text: str) -> None:
+def test_duration_is_formatted_as_in_go(duration_ns: int, text: str) -> None:
     assert format_duration(duration_ns) == text
 
 
 @given(st.integers(-(2**63) + 1, 2**63 - 1))
-def test_a_written_duration_is_read_back(duration_ns: int) -> None:
+def test_formatted_duration_round_trips(duration_ns: int) -> None:
     assert parse_duration_ns(format_duration(duration_ns)) == duration_ns
 
 
-def test_gates_have_their_defaults() -> None:
+def test_feature_gates_have_expected_defaults() -> None:
     gates = parse_gates("")
     assert {name for name, on in gates.items() if on} == {"TxnModeWriteWithSharedBuffer", "FastLeaseKeepAlive"}
     assert len(gates) == 9
 
 
-def test_a_named_gate_wins_over_its_stage() -> None:
+def test_named_feature_gate_overrides_all_alpha_and_all_beta() -> None:
     gates = parse_gates("LeaseCheckpoint=false, AllAlpha=true,AllBeta=false")
     assert not gates["LeaseCheckpoint"]
     assert gates["PriorityRequest"]
@@ -118,7 +118,7 @@ def test_a_named_gate_wins_over_its_stage() -> None:
         ),
     ],
 )
-def test_a_bad_gate(text: str, reason: str) -> None:
+def test_unknown_or_malformed_feature_gate_is_rejected(text: str, reason: str) -> None:
     with pytest.raises(ValueError) as raised:
         parse_gates(text)
     assert str(raised.value) == reason

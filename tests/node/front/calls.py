@@ -8,9 +8,9 @@ from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.links.frames import Process
 
 
-def make_calls(**given: Any) -> PendingCalls:
-    """What is sent is lost, callbacks come at once, and no time passes."""
-    quiet: dict[str, Any] = {
+def make_calls(**overrides: Any) -> PendingCalls:
+    """By default, sent frames are dropped, callbacks run at once, and the clock stands still."""
+    defaults: dict[str, Any] = {
         "origin": Process.FRONT,
         "member": 1,
         "incarnation": 1,
@@ -20,4 +20,4 @@ def make_calls(**given: Any) -> PendingCalls:
         "now": lambda: 0.0,
         "timeout_s": 7.0,
     }
-    return PendingCalls(**{**quiet, **given})
+    return PendingCalls(**{**defaults, **overrides})

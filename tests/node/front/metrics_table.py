@@ -1,4 +1,4 @@
-"""The series that dashboards and alerts for this API read: name, type, labels. A row each; and how a page is read."""
+"""The etcd series that dashboards and alerts read (name, type, labels), and helpers to parse a metrics page."""
 
 from typing import Any, Final
 
@@ -174,7 +174,7 @@ LABELS_ADDED: Final = {
 }
 """Series that need labels to mean anything, which the table does not give."""
 
-OWN: Final = {
+KVORUM_SERIES: Final = {
     "grpc_server_handling_seconds",
     "kvorum_log_dropped_lines_total",
     "kvorum_process_up",
@@ -196,12 +196,12 @@ OWN: Final = {
     "process_virtual_memory_bytes",
     "python_info",
 }
-"""Series beside those of the table."""
+"""Series that are not in the table."""
 
-REFERENCE: Final = {row.split()[0]: (row.split()[1], tuple(row.split()[2:])) for row in TABLE.strip().splitlines()}
+ETCD_SERIES: Final = {row.split()[0]: (row.split()[1], tuple(row.split()[2:])) for row in TABLE.strip().splitlines()}
 
 PUBLISHED: Final = {
-    name: (type_, LABELS_ADDED.get(name, labels)) for name, (type_, labels) in REFERENCE.items() if name not in ABSENT
+    name: (type_, LABELS_ADDED.get(name, labels)) for name, (type_, labels) in ETCD_SERIES.items() if name not in ABSENT
 }
 """Type and labels of each series of the table that a member publishes."""
 

@@ -1,4 +1,4 @@
-"""--metrics=extensive: the times of calls are taken, and nothing else changes for those who serve them."""
+"""--metrics=extensive: calls are timed, and nothing else changes for their handlers."""
 
 from typing import Any
 
@@ -11,8 +11,8 @@ class Client(Sink):
     peer_common_name = "alice"
 
 
-def test_a_call_is_timed_and_its_caller_s_certificate_still_seen() -> None:
-    """A15: a user may be known by nothing else."""
+def test_timed_call_records_latency_and_preserves_peer_certificate_name() -> None:
+    """A15: the certificate may be the user's only identity."""
     now = [10.0]
     seen: list[Any] = []
 
@@ -26,7 +26,7 @@ def test_a_call_is_timed_and_its_caller_s_certificate_still_seen() -> None:
     times.timed({"/a.B/C": handler})["/a.B/C"](client, 7, Head(), b"m")
     assert seen == [("192.0.2.1:4711", "alice")]
     assert client.said == [(7, b"m")]
-    figures: Any = times.metrics()["grpc_server_handling_seconds"]
-    ((labels, histogram),) = figures
+    metrics: Any = times.metrics()["grpc_server_handling_seconds"]
+    ((labels, histogram),) = metrics
     assert labels[0] == "C"
     assert (histogram["sum"], histogram["count"]) == (0.5, 1)

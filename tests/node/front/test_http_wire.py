@@ -23,7 +23,7 @@ from tests.node.front.http.test_routes import FakeMember
 WAIT_S = 10.0
 PUT, WATCH = "/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"
 
-Talk = Callable[["Client"], Awaitable[None]]
+Scenario = Callable[["Client"], Awaitable[None]]
 
 
 class Client:
@@ -53,14 +53,14 @@ class Client:
         taken, self._seen = self._seen[: found.end()], self._seen[found.end() :]
         return taken
 
-    async def told(self, name: str) -> None:
-        """Waits until the watch service is told something."""
+    async def wait_for_event(self, name: str) -> None:
+        """Waits until the watch service receives the named event."""
         async with asyncio.timeout(WAIT_S):
-            while name not in [told[0] for told in self.watch.told]:
+            while name not in [wait_for_event[0] for wait_for_event in self.watch.told]:
                 await asyncio.sleep(0.001)
 
 
-def serve(talk: Talk) -> None:
+def serve(scenario: Scenario) -> None:
     async def run() -> None:
         loop = asyncio.get_running_loop()
         put, watch = FakeUnary(PutRequest), FakeStreams(WatchRequest)
@@ -76,7 +76,7 @@ def serve(talk: Talk) -> None:
         listener = await loop.create_server(server.protocol_factory, "127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(*listener.sockets[0].getsockname())
         try:
-            await talk(Client(reader, writer, put, watch))
+            await scenario(Client(reader, writer, put, watch))
         finally:
             writer.close()
             listener.close()
@@ -85,8 +85,8 @@ def serve(talk: Talk) -> None:
     asyncio.run(run())
 
 
-def test_j13_a_put_byte_for_byte() -> None:
-    async def talk(client: Client) -> None:
+def test_j13_json_put_response_has_exact_headers_and_body() -> None:
+    async def scenario(client: Client) -> None:
         client.post("/v3/kv/put", b'{"key":"Zm9v"}')
         body = b'{"header":{"revision":"2"}}'
         reply = await client.until(re.escape(body))
@@ -102,11 +102,11 @@ def test_j13_a_put_byte_for_byte() -> None:
         ]
         assert client.put.asked == PutRequest(key=b"foo")
 
-    serve(talk)
+    serve(scenario)
 
 
-def test_a_connection_is_kept_for_the_next_request() -> None:
-    async def talk(client: Client) -> None:
+def test_connection_is_kept_alive_across_requests() -> None:
+    async def scenario(client: Client) -> None:
         for _ in range(3):
             client.post("/v3/kv/put", b"{}")
             await client.until(rb'"revision":"2"\}\}')
@@ -115,32 +115,32 @@ def test_a_connection_is_kept_for_the_next_request() -> None:
         assert b"HTTP/1.1 404" in await client.until(rb"404 page not found\n")
         assert len(client.put.calls) == 3
 
-    serve(talk)
+    serve(scenario)
 
 
-def test_a_value_at_the_request_limit_passes_as_base64() -> None:
-    async def talk(client: Client) -> None:
+def test_base64_value_at_request_size_limit_is_accepted() -> None:
+    async def scenario(client: Client) -> None:
         value = "eHh4" * ((1 << 20) // 2)
         client.post("/v3/kv/put", b'{"key":"Zm9v","value":"%s"}' % value.encode())
         await client.until(rb'"revision":"2"\}\}')
         assert len(client.put.asked.value) == 3 * ((1 << 20) // 2)
 
-    serve(talk)
+    serve(scenario)
 
 
-def test_a_body_far_over_the_limit_is_refused() -> None:
-    async def talk(client: Client) -> None:
+def test_oversized_body_is_rejected_with_429() -> None:
+    async def scenario(client: Client) -> None:
         client.send(b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 100000000\r\n\r\n" + b"x" * (5 << 20))
         reply = await client.until(rb'"code":8[^}]+\}')
         assert reply.startswith(b"HTTP/1.1 429")
 
-    serve(talk)
+    serve(scenario)
 
 
-def test_j25_a_watch_stays_open_and_flushes_each_line() -> None:
-    async def talk(client: Client) -> None:
+def test_j25_watch_stays_open_and_flushes_each_line() -> None:
+    async def scenario(client: Client) -> None:
         client.post("/v3/watch", b'{"create_request":{"key":"Zm9v"}}')
-        await client.told("half_close")
+        await client.wait_for_event("half_close")
         stream = client.watch.stream
         stream.send(WatchResponse(created=True).SerializeToString())
         head = await client.until(rb'\{"result":\{"created":true\}\}\n\r\n')
@@ -151,15 +151,15 @@ def test_j25_a_watch_stays_open_and_flushes_each_line() -> None:
         last = await client.until(rb"\r\n0\r\n\r\n")
         assert orjson.loads(last.split(b"\r\n")[1]) == {"error": {"code": 14, "message": "etcdserver: no leader"}}
 
-    serve(talk)
+    serve(scenario)
 
 
-def test_j25_objects_are_served_before_the_body_ends() -> None:
-    async def talk(client: Client) -> None:
+def test_j25_streamed_json_requests_are_handled_before_body_ends() -> None:
+    async def scenario(client: Client) -> None:
         client.send(b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n")
         for text in (b'{"create_request":{"ke', b'y":"Zm9v"}}{"progress_request":{}}'):
             client.send(b"%x\r\n%s\r\n" % (len(text), text))
-        await client.told("message")
+        await client.wait_for_event("message")
         client.watch.stream.send(WatchResponse(created=True).SerializeToString())
         await client.until(rb'"created":true')
         assert [request.WhichOneof("request_union") for request in client.watch.requests] == [
@@ -167,41 +167,41 @@ def test_j25_objects_are_served_before_the_body_ends() -> None:
             "progress_request",
         ]
 
-    serve(talk)
+    serve(scenario)
 
 
 @pytest.mark.parametrize("created", [False, True])
-def test_j25_a_client_that_leaves_cancels_its_watch(created: bool) -> None:
-    async def talk(client: Client) -> None:
+def test_j25_client_disconnect_cancels_watch(created: bool) -> None:
+    async def scenario(client: Client) -> None:
         client.post("/v3/watch", b'{"create_request":{"key":"Zm9v"}}')
-        await client.told("half_close")
+        await client.wait_for_event("half_close")
         if created:
             client.watch.stream.send(WatchResponse(created=True).SerializeToString())
             await client.until(rb'"created":true')
         client.writer.close()
-        await client.told("cancel")
+        await client.wait_for_event("cancel")
         assert client.watch.told[-1] == ("cancel", CancelReason.LOST)
         client.watch.stream.send(WatchResponse().SerializeToString())
 
-    serve(talk)
+    serve(scenario)
 
 
-def test_j22_a_deadline_of_a_unary_call() -> None:
-    async def talk(client: Client) -> None:
+def test_j22_grpc_timeout_header_returns_504_on_expiry() -> None:
+    async def scenario(client: Client) -> None:
         client.put.answer = None
         client.post("/v3/kv/put", b"{}", b"Grpc-Timeout: 10m")
         reply = await client.until(rb"context deadline exceeded")
         assert reply.startswith(b"HTTP/1.1 504")
 
-    serve(talk)
+    serve(scenario)
 
 
-def test_ht4_head_has_no_body() -> None:
-    async def talk(client: Client) -> None:
+def test_ht4_head_response_has_no_body() -> None:
+    async def scenario(client: Client) -> None:
         client.send(b"HEAD /health HTTP/1.1\r\nHost: a\r\n\r\nGET /health HTTP/1.1\r\nHost: a\r\n\r\n")
         head = await client.until(rb"\r\n\r\n")
         assert head.startswith(b"HTTP/1.1 405")
         assert b"content-length: 19" in head.lower()
         assert (await client.until(rb"\r\n\r\n")).startswith(b"HTTP/1.1 200")
 
-    serve(talk)
+    serve(scenario)

@@ -22,9 +22,9 @@ from loadtest.harness.launcher import Kind, wait_until
 from tests.keyspaces import create_keyspace
 from tests.kvorum.ctl.subcommands.test_keyspaces import enable_auth
 from tests.kvorum.utl.commands import save
-from tests.node.flags.parsed import config
-from tests.node.front.test_corruption_checks import Surroundings
-from tests.node.start.test_other_data import alarms
+from tests.node.flags.parsing import config
+from tests.node.front.test_corruption_checks import CheckerUnderTest
+from tests.node.start.test_diverged_data import alarms
 from tests.servers import ALWAYS, STABLE_LEADER
 
 PERIODIC = {"corrupt-check-time": "50ms"}
@@ -32,10 +32,10 @@ COMPACTION = {"feature-gates": "CompactHashCheck=true", "compact-hash-check-time
 
 
 @pytest.mark.parametrize("flags", [PERIODIC, COMPACTION], ids=["periodic", "compaction"])
-def test_only_a_diverged_member_raises_corrupt(flags, tmp_path):
+def test_corrupt_alarm_is_raised_only_for_member_with_diverged_keyspace(flags, tmp_path):
     with running_cluster(Kind.KVORUM, 3, flags | ALWAYS | STABLE_LEADER) as cluster:
         leader = cluster.wait_for_leader()
-        follower = next(one for one in cluster.members if one is not leader)
+        follower = next(candidate for candidate in cluster.members if candidate is not leader)
 
         def ctl(*arguments):
             command = [Path(sys.executable).with_name("kvorumctl"), f"--endpoints={leader.address}", *arguments]
@@ -79,15 +79,15 @@ def test_only_a_diverged_member_raises_corrupt(flags, tmp_path):
         assert {line["keyspace"] for line in leader.log_records(mismatch)} == {"alpha"}
 
 
-def test_a_pass_is_bounded_and_the_next_one_resumes():
+def test_keyspace_check_pass_is_time_bounded_and_next_pass_resumes():
     """The catalog has pages of two. Keyspace 2 is deleted after it was listed, and reading keyspace 6 fails."""
-    around, queried = Surroundings(), []
-    around.member.calls.now = lambda: len(queried) * MAX_PASS_S / 2
+    under_test, queried = CheckerUnderTest(), []
+    under_test.member.calls.now = lambda: len(queried) * MAX_PASS_S / 2
 
     def read(sink, token, op, body, _flags, _user, address):
         if op == Op.KEYSPACE_LIST:
             ids = range(ListRequest.FromString(body).after_id + 1, 8)
-            page = Catalog(keyspaces=[{"entry": {"id": one}} for one in ids[:2]], more=len(ids) > 2)
+            page = Catalog(keyspaces=[{"entry": {"id": candidate}} for candidate in ids[:2]], more=len(ids) > 2)
             sink.reply(token, page.SerializeToString())
         elif status := {2: errors.NO_KEYSPACE, 6: errors.TIMEOUT}.get(ADDRESS.unpack(address)[0]):
             sink.fail(token, *status)
@@ -98,9 +98,11 @@ def test_a_pass_is_bounded_and_the_next_one_resumes():
         queried.append(keyspace_id)
         done({2: "404 page not found"})
 
-    checker = KeyspaceChecker(around.member, read, peer_hashes, around.accused.append, around.log, compactions=False)
+    checker = KeyspaceChecker(
+        under_test.member, read, peer_hashes, under_test.accused.append, under_test.log, compactions=False
+    )
     for expected in ([1, 3], [4, 5], [], [7], [1, 3]):
         queried.clear()
         checker.check()
         assert queried == expected
-    assert around.accused == [] and around.messages.count("failed to check hash KV") == 1
+    assert under_test.accused == [] and under_test.messages.count("failed to check hash KV") == 1

@@ -10,7 +10,7 @@ from tests.calls import OK, Api
 from tests.servers import start_kvorum_cluster
 
 
-def test_a_login_waits_for_one_job_of_a_busy_keyspace():
+def test_password_queue_is_fair_across_keyspaces():
     sent, results = [], []
     queue = PasswordQueue(4, SimpleNamespace(slots=1, send=sent.append))
     busy = queue.for_keyspace()
@@ -24,7 +24,7 @@ def test_a_login_waits_for_one_job_of_a_busy_keyspace():
     assert (busy.waiting, queue.waiting) == (MAX_WAITING - 2, 1)
 
 
-def test_the_first_serializable_read_needs_no_quorum():
+def test_first_serializable_read_of_keyspace_needs_no_quorum():
     with start_kvorum_cluster(2) as cluster, Api(cluster.addresses[0]) as api:
         entry = api(CreateRequest(name="a", nonce=1, lineage=1)).entry
         cluster.members[1].kill()

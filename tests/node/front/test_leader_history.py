@@ -1,4 +1,4 @@
-"""Why a request was not answered in time, and how long nobody led."""
+"""Choosing the error for a timed-out request, and detecting a long period without a leader."""
 
 import pytest
 
@@ -12,18 +12,18 @@ ELECTION_S = 1.0
 
 @pytest.fixture
 def leaders() -> LeaderHistory:
-    made = LeaderHistory(ME, ELECTION_S)
-    made.voters = (ME, OTHER, THIRD)
-    return made
+    history = LeaderHistory(ME, ELECTION_S)
+    history.voters = (ME, OTHER, THIRD)
+    return history
 
 
-def test_P11_a_request_that_no_leader_ever_saw_was_not_proposed(leaders: LeaderHistory) -> None:
+def test_P11_request_sent_without_leader_times_out_as_never_proposed(leaders: LeaderHistory) -> None:
     not_proposed = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-    assert leaders.timeout_error(100) == not_proposed, "nobody has led yet"
+    assert leaders.timeout_error(100) == not_proposed, "there has been no leader yet"
     leaders.on_leadership(OTHER, 50)
     leaders.on_leadership(0, 100)
     assert leaders.timeout_error(100) == not_proposed
-    assert leaders.timeout_error(99) == errors.TIMEOUT, "that one may have been"
+    assert leaders.timeout_error(99) == errors.TIMEOUT, "an earlier request may have been proposed"
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_P11_a_request_that_no_leader_ever_saw_was_not_proposed(leaders: LeaderH
     ],
 )
 @pytest.mark.parametrize("still_leads", [True, False])
-def test_P12_requests_from_just_before_an_election(
+def test_P12_request_sent_just_before_election_times_out_due_to_leader_failure(
     leaders: LeaderHistory, sent_at: float, status: Status, still_leads: bool
 ) -> None:
     leaders.on_leadership(OTHER, 50)
@@ -60,7 +60,7 @@ def test_P12_requests_from_just_before_an_election(
         (ME, {55: 1.0}, errors.TIMEOUT_DUE_TO_CONNECTION_LOST),
     ],
 )
-def test_P12_a_member_that_was_cut_off(
+def test_P12_request_on_disconnected_member_times_out_due_to_connection_lost(
     leaders: LeaderHistory, leader: int, connected_since: dict[int, float] | None, status: Status
 ) -> None:
     leaders.on_leadership(leader, 50)
@@ -68,7 +68,7 @@ def test_P12_a_member_that_was_cut_off(
     assert leaders.timeout_error(100) == status
 
 
-def test_WP11_three_looks_in_a_row_without_a_leader(leaders: LeaderHistory) -> None:
+def test_WP11_leader_loss_is_reported_once_after_three_consecutive_checks(leaders: LeaderHistory) -> None:
     assert [leaders.check_leaderless() for _ in range(5)] == [False, False, True, False, False], "once"
     leaders.on_leadership(OTHER, 1)
     assert not leaders.check_leaderless()

@@ -1,10 +1,10 @@
-"""A member whose data was changed behind its back is found by the others, and nobody writes then (MA16, MA36)."""
+"""The other members detect silent corruption of a member's data, and writes are then rejected (MA16, MA36)."""
 
 import contextlib
 
 from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
-from tests.node.start.test_other_data import alarms, change_a_value, said
+from tests.node.start.test_diverged_data import alarms, corrupt_a_value, log_count
 
 CORRUPT = (15, "etcdserver: corrupt cluster")
 PUT = {"key": "aw==", "value": "dmFsdWU="}
@@ -16,20 +16,20 @@ def compact(cluster: Cluster, revision: int) -> None:
 
 
 def outcome(server: Server, path: str, request: dict[str, str]) -> object:
-    """The reply, or code and message of the refusal."""
+    """The reply, or the code and message of the error."""
     try:
         return call_json(server.address, path, request, timeout_s=15.0)
-    except RejectedError as refusal:
-        return refusal.code, str(refusal)
+    except RejectedError as error:
+        return error.code, str(error)
 
 
-def writes(server: Server) -> bool:
+def accepts_writes(server: Server) -> bool:
     with contextlib.suppress(OSError):
         return isinstance(outcome(server, "/v3/kv/put", PUT), dict)
     return False
 
 
-def test_members_compare_what_a_compaction_left() -> None:
+def test_compact_hash_check_detects_corrupted_follower_and_blocks_writes() -> None:
     flags = {"feature-gates": "CompactHashCheck=true", "compact-hash-check-time": "500ms"}
     with running_cluster(Kind.KVORUM, 3, flags) as cluster:
         leader = cluster.wait_for_leader()
@@ -37,12 +37,12 @@ def test_members_compare_what_a_compaction_left() -> None:
             call_json(leader.address, "/v3/kv/put", PUT | {"key": key}, timeout_s=15.0)
         compact(cluster, 3)
         agreed = "successfully checked hash on whole cluster"
-        wait_until(lambda: any(said(member, agreed) for member in cluster.members), "them to agree")
+        wait_until(lambda: any(log_count(member, agreed) for member in cluster.members), "them to agree")
         assert alarms(leader) == []
         changed = next(member for member in cluster.members if member is not leader)
         wait_until(lambda: status(changed).revision == 5, "the follower to have all")
         changed.stop()
-        change_a_value(changed)
+        corrupt_a_value(changed)
         changed.start()
         compact(cluster, 4)
         member_id = str(status(changed).member_id)
@@ -56,8 +56,8 @@ def test_members_compare_what_a_compaction_left() -> None:
         ):
             assert [outcome(member, path, request) for member in cluster.members] == [CORRUPT] * 3
         assert call_json(changed.address, "/v3/kv/range", {"key": "bA=="}, timeout_s=15.0)["count"] == "1"
-        # An operator gives the member its data anew, and only then lets writes go on.
+        # The operator replaces the member first, and only then disarms the alarm.
         cluster.replace(changed)
         disarm = {"action": "DEACTIVATE", "memberID": member_id, "alarm": "CORRUPT"}
         call_json(leader.address, "/v3/maintenance/alarm", disarm, timeout_s=15.0)
-        wait_until(lambda: writes(leader), "writes to go on")
+        wait_until(lambda: accepts_writes(leader), "writes to go on")

@@ -1,4 +1,4 @@
-"""The HTTP side of a member that runs: pages, JSON and WebSockets over real processes and sockets."""
+"""The HTTP side of a live member: pages, JSON and WebSockets over real processes and sockets."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def server() -> Iterator[Server]:
 
 
 @pytest.fixture(scope="module")
-def reference() -> Iterator[Server]:
+def etcd() -> Iterator[Server]:
     with start_reference() as running:
         yield running
 
@@ -105,7 +105,7 @@ def sample(name: str, **labels: str) -> Sample:
     return name, frozenset(labels.items())
 
 
-def test_ht1_to_ht15_pages(client: http.client.HTTPConnection) -> None:
+def test_ht1_to_ht15_health_version_and_404_endpoints_respond(client: http.client.HTTPConnection) -> None:
     health = get(client, "/health")
     assert (health.status, health.reason, health.body) == (200, "OK", b'{"health":"true","reason":""}')
     for page in ("/livez", "/readyz", "/readyz/linearizable_read", "/health?serializable=true"):
@@ -122,7 +122,7 @@ def test_ht1_to_ht15_pages(client: http.client.HTTPConnection) -> None:
     assert (lost.status, lost.reason, lost.body) == (404, "Not Found", b"404 page not found\n")
 
 
-def test_ht16_the_figures_are_true(client: http.client.HTTPConnection) -> None:
+def test_ht16_metrics_match_requests_made(client: http.client.HTTPConnection) -> None:
     before = metrics(client)
     for number in range(5):
         assert put(client, f"metrics/{number}", "value").status == 200
@@ -131,20 +131,20 @@ def test_ht16_the_figures_are_true(client: http.client.HTTPConnection) -> None:
     get(client, "/health")
     after = metrics(client)
 
-    def moved(name: str, **labels: str) -> float:
+    def delta(name: str, **labels: str) -> float:
         return after[sample(name, **labels)] - before.get(sample(name, **labels), 0.0)
 
     kv_put = {"grpc_service": "etcdserverpb.KV", "grpc_method": "Put", "grpc_type": "unary"}
-    assert moved("etcd_mvcc_put_total") == 5
-    assert moved("grpc_server_started_total", **kv_put) == 6
-    assert moved("grpc_server_handled_total", grpc_code="OK", **kv_put) == 5
-    assert moved("grpc_server_handled_total", grpc_code="InvalidArgument", **kv_put) == 1
-    assert moved("grpc_server_msg_received_total", **kv_put) == 6
-    assert moved("grpc_server_msg_sent_total", **kv_put) == 5
-    assert moved("etcd_server_client_requests_total", client_api_version="unknown", type="unary") == 7
-    assert moved("etcd_server_health_success_total") == 1  # the parser's name: it puts `_total` to every counter
-    assert moved("etcd_network_client_grpc_received_bytes_total") > 0
-    assert moved("etcd_debugging_mvcc_current_revision") == 5
+    assert delta("etcd_mvcc_put_total") == 5
+    assert delta("grpc_server_started_total", **kv_put) == 6
+    assert delta("grpc_server_handled_total", grpc_code="OK", **kv_put) == 5
+    assert delta("grpc_server_handled_total", grpc_code="InvalidArgument", **kv_put) == 1
+    assert delta("grpc_server_msg_received_total", **kv_put) == 6
+    assert delta("grpc_server_msg_sent_total", **kv_put) == 5
+    assert delta("etcd_server_client_requests_total", client_api_version="unknown", type="unary") == 7
+    assert delta("etcd_server_health_success_total") == 1  # the parser's name: it puts `_total` to every counter
+    assert delta("etcd_network_client_grpc_received_bytes_total") > 0
+    assert delta("etcd_debugging_mvcc_current_revision") == 5
     assert after[sample("etcd_server_has_leader")] == after[sample("etcd_server_is_leader")] == 1
     assert after[sample("etcd_server_version", server_version=API_VERSION)] == 1
     assert after[sample("etcd_cluster_version", cluster_version=API_VERSION.rpartition(".")[0])] == 1
@@ -154,13 +154,13 @@ def test_ht16_the_figures_are_true(client: http.client.HTTPConnection) -> None:
     assert processes == {"raft": 1, "apply": 1, "watch": 1, "front0": 1}
 
 
-def test_ht16_gzip(client: http.client.HTTPConnection) -> None:
+def test_ht16_metrics_are_gzipped_if_accepted(client: http.client.HTTPConnection) -> None:
     reply = get(client, "/metrics", Accept_Encoding="gzip")
     assert reply.headers["Content-Encoding"] == "gzip"
     assert b"\netcd_server_has_leader 1" in gzip.decompress(reply.body)
 
 
-def test_ht16_scrapes_at_once_are_all_answered(server: Server) -> None:
+def test_ht16_concurrent_scrapes_all_succeed(server: Server) -> None:
     statuses: list[int] = []
 
     def scrape() -> None:
@@ -175,7 +175,9 @@ def test_ht16_scrapes_at_once_are_all_answered(server: Server) -> None:
     assert statuses == [200] * 10
 
 
-def test_ht17_debug_vars(client: http.client.HTTPConnection, server: Server) -> None:
+def test_ht17_debug_vars_reports_cmdline_raft_status_and_memory(
+    client: http.client.HTTPConnection, server: Server
+) -> None:
     page = get(client, "/debug/vars").json
     assert page["cmdline"] == server.command()
     assert page["raft.status"]["raftState"] == "StateLeader"
@@ -183,13 +185,13 @@ def test_ht17_debug_vars(client: http.client.HTTPConnection, server: Server) -> 
     assert page["memstats"]["Alloc"] > 0
 
 
-def test_j28_cors(client: http.client.HTTPConnection) -> None:
+def test_j28_responses_allow_any_origin_by_default(client: http.client.HTTPConnection) -> None:
     for reply in (get(client, "/health"), get(client, "/nowhere"), get(client, "/v3/kv/put", "OPTIONS")):
         assert reply.headers["Access-Control-Allow-Origin"] == "*"
     assert get(client, "/v3/kv/put", "OPTIONS").status == 200
 
 
-def test_json_put_range_and_txn(client: http.client.HTTPConnection) -> None:
+def test_json_gateway_serves_put_range_and_txn(client: http.client.HTTPConnection) -> None:
     assert put(client, "json/a", "1").json["header"]["revision"]
     found = post(client, "/v3/kv/range", {"key": b64("json/a")}).json
     assert (found["count"], b64decode(found["kvs"][0]["value"])) == ("1", b"1")
@@ -210,8 +212,8 @@ def test_json_put_range_and_txn(client: http.client.HTTPConnection) -> None:
     }
 
 
-def test_a_large_range_is_whole(client: http.client.HTTPConnection, server: Server) -> None:
-    """So large that it becomes JSON beside the loop; what follows on the connection comes after it."""
+def test_large_json_range_response_is_complete(client: http.client.HTTPConnection, server: Server) -> None:
+    """So large that it is converted to JSON off the event loop; the next response on the connection must follow it."""
     for number in range(50):
         puts = [{"request_put": {"key": b64(f"large/{number:03}/{n:03}"), "value": b64("x" * 50)}} for n in range(100)]
         assert post(client, "/v3/kv/txn", {"success": puts}).status == 200
@@ -238,7 +240,7 @@ class Lines:
         return json.loads(self._response.readline())["result"]
 
 
-def test_j25_watch(client: http.client.HTTPConnection, server: Server) -> None:
+def test_j25_json_watch_streams_put_and_delete_events(client: http.client.HTTPConnection, server: Server) -> None:
     client.request("POST", "/v3/watch", json.dumps({"create_request": {"key": b64("watched")}}))
     lines = Lines(client.getresponse())
     assert lines.next()["created"] is True
@@ -252,12 +254,12 @@ def test_j25_watch(client: http.client.HTTPConnection, server: Server) -> None:
     assert b64decode(seen[0]["kv"]["value"]) == b"1"
 
 
-def test_j26_lease_keep_alive(client: http.client.HTTPConnection) -> None:
+def test_j26_json_keep_alive_returns_ttl_only_for_existing_lease(client: http.client.HTTPConnection) -> None:
     lease = post(client, "/v3/lease/grant", {"TTL": 100}).json["ID"]
     client.request("POST", "/v3/lease/keepalive", json.dumps({"ID": lease}))
-    alive, gone = (json.loads(line)["result"] for line in [client.getresponse().read(), _unknown_lease(client)])
+    alive, unknown = (json.loads(line)["result"] for line in [client.getresponse().read(), _unknown_lease(client)])
     assert (alive["ID"], alive["TTL"]) == (lease, "100")
-    assert gone["ID"] == "1" and "TTL" not in gone
+    assert unknown["ID"] == "1" and "TTL" not in unknown
 
 
 def _unknown_lease(client: http.client.HTTPConnection) -> bytes:
@@ -283,7 +285,7 @@ class Socket:
     def send(self, event: Event) -> None:
         self._connection.sendall(self._socket.send(event))
 
-    def say(self, request: dict[str, Any]) -> None:
+    def send_json(self, request: dict[str, Any]) -> None:
         self.send(TextMessage(data=json.dumps(request)))
 
     def next(self) -> Event:
@@ -307,21 +309,21 @@ class Socket:
 
 
 @pytest.mark.parametrize("kind", [Kind.KVORUM, Kind.ETCD])
-def test_j27_watch_by_websocket(kind: Kind, request: pytest.FixtureRequest) -> None:
+def test_j27_websocket_watch_behaves_as_in_etcd(kind: Kind, request: pytest.FixtureRequest) -> None:
     """The same conversation with either server."""
-    server: Server = request.getfixturevalue("server" if kind is Kind.KVORUM else "reference")
+    server: Server = request.getfixturevalue("server" if kind is Kind.KVORUM else "etcd")
     with (
         contextlib.closing(http.client.HTTPConnection(server.address, timeout=WAIT_S)) as client,
         contextlib.closing(Socket(server, "/v3/watch")) as watch,
     ):
-        watch.say({"create_request": {"key": b64("socket"), "watch_id": 5}})
+        watch.send_json({"create_request": {"key": b64("socket"), "watch_id": 5}})
         assert watch.result()["created"] is True
-        watch.say({"create_request": {"key": b64("other"), "watch_id": 6}})
+        watch.send_json({"create_request": {"key": b64("other"), "watch_id": 6}})
         assert watch.result()["watch_id"] == "6"
         put(client, "socket", "1")
         delivered = watch.result()
         assert (delivered["watch_id"], delivered["events"][0]["kv"]["version"]) == ("5", "1")
-        watch.say({"cancel_request": {"watch_id": 5}})
+        watch.send_json({"cancel_request": {"watch_id": 5}})
         assert watch.result()["canceled"] is True
         watch.send(Ping(payload=b"there?"))
         assert watch.next() == Pong(payload=b"there?")
@@ -330,10 +332,10 @@ def test_j27_watch_by_websocket(kind: Kind, request: pytest.FixtureRequest) -> N
         assert watch.at_end()
 
 
-def test_j27_a_closed_websocket_closes_its_stream(client: http.client.HTTPConnection, server: Server) -> None:
+def test_j27_closing_websocket_closes_watch_stream(client: http.client.HTTPConnection, server: Server) -> None:
     before = metrics(client)[sample("etcd_debugging_mvcc_watch_stream_total")]
     with contextlib.closing(Socket(server, "/v3/watch")) as watch:
-        watch.say({"create_request": {"key": b64("socket")}})
+        watch.send_json({"create_request": {"key": b64("socket")}})
         assert watch.result()["created"] is True
         assert metrics(client)[sample("etcd_debugging_mvcc_watch_stream_total")] == before + 1
         watch.send(CloseConnection(code=1000))
@@ -341,26 +343,26 @@ def test_j27_a_closed_websocket_closes_its_stream(client: http.client.HTTPConnec
     assert metrics(client)[sample("etcd_debugging_mvcc_watch_stream_total")] == before
 
 
-def test_j27_keep_alive_by_websocket(client: http.client.HTTPConnection, server: Server) -> None:
+def test_j27_keep_alive_works_over_websocket(client: http.client.HTTPConnection, server: Server) -> None:
     lease = post(client, "/v3/lease/grant", {"TTL": 100}).json["ID"]
     with contextlib.closing(Socket(server, "/v3/lease/keepalive")) as keep_alive:
         for _ in range(3):
-            keep_alive.say({"ID": lease})
+            keep_alive.send_json({"ID": lease})
             assert keep_alive.result()["TTL"] == "100"
 
 
-def test_j27_a_bad_handshake(client: http.client.HTTPConnection) -> None:
+def test_j27_invalid_websocket_handshake_returns_400(client: http.client.HTTPConnection) -> None:
     reply = get(client, "/v3/watch", Connection="Upgrade", Upgrade="websocket", Sec_WebSocket_Version="13")
     assert (reply.status, reply.reason) == (400, "Bad Request")
 
 
-def test_the_end_of_a_member_closes_sockets_and_answers_scrapes() -> None:
-    """A scrape under way when the member stops is answered or its connection closed; the member ends in order."""
+def test_shutdown_closes_websockets_and_completes_or_drops_scrapes() -> None:
+    """A scrape in flight at shutdown gets a response or a closed connection; the member exits cleanly."""
     with start_kvorum() as server:
         watch = Socket(server, "/v3/watch")
         scraper = socket.create_connection(address(server), WAIT_S)
         with contextlib.closing(watch), contextlib.closing(scraper):
-            watch.say({"create_request": {"key": b64("k")}})
+            watch.send_json({"create_request": {"key": b64("k")}})
             assert watch.result()["created"] is True
             scraper.sendall(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n")
             assert server.stop() == -15
@@ -375,7 +377,7 @@ def test_the_end_of_a_member_closes_sockets_and_answers_scrapes() -> None:
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="no curl")
 @pytest.mark.parametrize("version", ["--http2", "--http1.1"])
-def test_ht21_with_tls_both_versions_of_http_serve_pages_and_json(secure: str, version: str) -> None:
+def test_ht21_tls_listener_serves_pages_and_json_over_http1_and_http2(secure: str, version: str) -> None:
     def curl(path: str, *options: str) -> tuple[str, bytes]:
         command = ["curl", "-sk", "-m", "20", version, "-w", "\n%{http_version} %{http_code}", *options, secure + path]
         body, _, status = subprocess.run(command, capture_output=True, check=True).stdout.rpartition(b"\n")

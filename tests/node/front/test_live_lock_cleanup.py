@@ -31,7 +31,7 @@ def root(request, tmp_path_factory):
     [Method(methods.LOCK, LockRequest, LockResponse), Method(methods.CAMPAIGN, CampaignRequest, CampaignResponse)],
     ids=["lock", "campaign"],
 )
-def test_a_role_change_while_waiting(root, method):
+def test_waiter_losing_permission_gets_error_and_its_key_is_deleted(root, method):
     root.delete(prefix="name/")
     root.allow("waiter", "readwrite", prefix="name/")
     root.put("name/holder", "")

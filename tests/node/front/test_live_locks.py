@@ -1,4 +1,4 @@
-"""Locks at a member that runs: connections that are lost, and a member that stops."""
+"""Locks on a live member: lost connections and shutdown."""
 
 import http.client
 import json
@@ -27,7 +27,7 @@ def lock(api: Api) -> LockRequest:
     return LockRequest(name=b"lock", lease=api(LeaseGrantRequest(TTL=600)).ID)
 
 
-def test_LE7_a_lost_connection_gives_the_place_back(server: Server) -> None:
+def test_LE7_lost_connection_removes_waiter_from_lock_queue(server: Server) -> None:
     with Api(server.address) as api:
 
         def queued(count: int) -> None:
@@ -46,7 +46,7 @@ def test_LE7_a_lost_connection_gives_the_place_back(server: Server) -> None:
         queued(1)
 
 
-def test_a_member_that_stops_ends_its_waits(server: Server) -> None:
+def test_shutdown_fails_lock_waiters_and_removes_their_keys(server: Server) -> None:
     with Api(server.address) as api:
         api(lock(api))
         waiting = api.begin(lock(api))

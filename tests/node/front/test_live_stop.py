@@ -26,7 +26,7 @@ def received(file: IO[bytes]) -> Iterator[Frame]:
 
 
 @pytest.mark.parametrize("stopped", ["member", "proxy"])
-def test_a_watch_is_closed_only_when_it_cannot_be_reopened_at_the_same_server(stopped: str) -> None:
+def test_graceful_stop_sends_goaway_and_closes_listener_before_closing_watch(stopped: str) -> None:
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(start_kvorum())
         if stopped == "proxy":
@@ -47,7 +47,7 @@ def test_a_watch_is_closed_only_when_it_cannot_be_reopened_at_the_same_server(st
         server.wait_exited()
 
 
-def test_a_leadership_transfer_is_not_reported_as_no_leader() -> None:
+def test_leadership_transfer_is_not_reported_as_no_leader() -> None:
     """The Go client gives up a watch that it reopens at such a moment."""
     with start_kvorum_cluster() as cluster, Api(cluster.addresses[0]) as api, ThreadPoolExecutor(1) as thread:
 

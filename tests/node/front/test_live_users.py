@@ -1,4 +1,4 @@
-"""Users in a cluster of three with two fronts each: logged in at one member, known at all, and judged alike."""
+"""Auth in a cluster of three members with two fronts each: tokens and permissions apply equally on all."""
 
 from __future__ import annotations
 
@@ -43,39 +43,39 @@ def grant(key: bytes, type_: Permission.Type = Permission.READWRITE) -> rpc.Auth
     return rpc.AuthRoleGrantPermissionRequest(name=ROLE, perm=Permission(permType=type_, key=key))
 
 
-def test_a_token_is_good_at_every_member_as_soon_as_it_is_given(cluster: Cluster) -> None:
+def test_new_token_is_immediately_valid_on_every_member(cluster: Cluster) -> None:
     """A12."""
-    for turn in range(6):
-        token = log_in(cluster, "root", turn % 3)
-        with Api(cluster.members[(turn + 1) % 3].address, metadata=token) as api:
+    for round_ in range(6):
+        token = log_in(cluster, "root", round_ % 3)
+        with Api(cluster.members[(round_ + 1) % 3].address, metadata=token) as api:
             assert api.status(rpc.PutRequest(key=b"a")) == OK
-        with Api(cluster.members[(turn + 2) % 3].address, metadata=token) as api:
+        with Api(cluster.members[(round_ + 2) % 3].address, metadata=token) as api:
             assert api.status(rpc.RangeRequest(key=b"a")) == OK
 
 
-def test_what_was_taken_away_is_gone_everywhere_when_the_answer_comes(cluster: Cluster) -> None:
-    """A change is acknowledged by one member; whoever reads linearizably, or writes, is judged by it at once."""
+def test_revoked_permission_is_immediately_enforced_on_every_member(cluster: Cluster) -> None:
+    """Once one member acknowledges the change, it applies to every write and linearizable read."""
     root, ann = log_in(cluster, "root"), log_in(cluster, "ann")
-    with Api(cluster.members[0].address, metadata=root) as boss:
-        for turn in range(4):
-            boss(grant(b"k"))
+    with Api(cluster.members[0].address, metadata=root) as admin:
+        for round_ in range(4):
+            admin(grant(b"k"))
             for member in cluster.members:
                 with Api(member.address, metadata=ann) as api:
-                    assert api.status(rpc.PutRequest(key=b"k")) == OK, turn
-            boss(rpc.AuthRoleRevokePermissionRequest(role=ROLE, key=b"k"))
+                    assert api.status(rpc.PutRequest(key=b"k")) == OK, round_
+            admin(rpc.AuthRoleRevokePermissionRequest(role=ROLE, key=b"k"))
             for member in cluster.members:
                 with Api(member.address, metadata=ann) as api:
-                    assert api.status(rpc.RangeRequest(key=b"k")) == errors.PERMISSION_DENIED, turn
-                    assert api.status(rpc.PutRequest(key=b"k")) == errors.PERMISSION_DENIED, turn
+                    assert api.status(rpc.RangeRequest(key=b"k")) == errors.PERMISSION_DENIED, round_
+                    assert api.status(rpc.PutRequest(key=b"k")) == errors.PERMISSION_DENIED, round_
 
 
-def test_questions_about_leases_take_the_user_along_to_the_leader(cluster: Cluster) -> None:
+def test_forwarded_lease_requests_are_authorized_as_original_user(cluster: Cluster) -> None:
     root, ann = log_in(cluster, "root"), log_in(cluster, "ann")
-    with Api(cluster.members[0].address, metadata=root) as boss:
-        lease = boss(rpc.LeaseGrantRequest(TTL=600)).ID
-        boss(rpc.PutRequest(key=b"leased", lease=lease))
+    with Api(cluster.members[0].address, metadata=root) as admin:
+        lease = admin(rpc.LeaseGrantRequest(TTL=600)).ID
+        admin(rpc.PutRequest(key=b"leased", lease=lease))
 
-        def answers() -> list[tuple[Status, int]]:
+        def outcomes() -> list[tuple[Status, int]]:
             """At each member: whether ann may see the lease's keys, and the TTL or code that a keep-alive gives her."""
             found = []
             for member in cluster.members:
@@ -89,17 +89,17 @@ def test_questions_about_leases_take_the_user_along_to_the_leader(cluster: Clust
             return found
 
         denied = errors.PERMISSION_DENIED
-        assert answers() == [(denied, denied.code)] * 3
-        boss(grant(b"leased"))
-        assert answers() == [(OK, 600)] * 3
+        assert outcomes() == [(denied, denied.code)] * 3
+        admin(grant(b"leased"))
+        assert outcomes() == [(OK, 600)] * 3
 
 
-def test_a_password_that_was_changed_ends_its_tokens_everywhere(cluster: Cluster) -> None:
+def test_password_change_or_user_deletion_invalidates_tokens_on_every_member(cluster: Cluster) -> None:
     """A11."""
     root = log_in(cluster, "root")
-    with Api(cluster.members[0].address, metadata=root) as boss:
-        boss(rpc.AuthUserAddRequest(name="bob", password="bob"))
-        boss(rpc.AuthUserGrantRoleRequest(user="bob", role="root"))
+    with Api(cluster.members[0].address, metadata=root) as admin:
+        admin(rpc.AuthUserAddRequest(name="bob", password="bob"))
+        admin(rpc.AuthUserGrantRoleRequest(user="bob", role="root"))
         for change in (
             rpc.AuthUserChangePasswordRequest(name="bob", password="bob"),
             rpc.AuthUserDeleteRequest(name="bob"),
@@ -108,7 +108,7 @@ def test_a_password_that_was_changed_ends_its_tokens_everywhere(cluster: Cluster
             for member in cluster.members:
                 with Api(member.address, metadata=bob) as api:
                     assert api.status(rpc.PutRequest(key=b"b")) == OK
-            boss(change)
+            admin(change)
             for member in cluster.members:
                 with Api(member.address, metadata=bob) as api:
                     assert api.status(rpc.PutRequest(key=b"b")) == errors.INVALID_AUTH_TOKEN

@@ -1,4 +1,4 @@
-"""The services in front of raft and apply: what they refuse, what they choose, and the order of keep-alives."""
+"""The front's gRPC services: validation, values that the front chooses, and the order of keep-alives."""
 
 from __future__ import annotations
 
@@ -55,9 +55,9 @@ class Front:
 
     def call(self, path: str, message: bytes, head: Head | None = None) -> list[tuple[object, ...]]:
         self.unary[path](self.sink, 5, head or Head(), message)
-        said = self.sink.take()
-        assert all(token == 5 for token, *_ in said)
-        return [tuple(answer) for _, *answer in said]
+        results = self.sink.take()
+        assert all(token == 5 for token, *_ in results)
+        return [tuple(response) for _, *response in results]
 
     def last(self) -> tuple[int, bytes]:
         """Op and body of the one request that was sent last."""
@@ -68,7 +68,7 @@ class Front:
         return op, payload[body_at : body_at + length]
 
 
-def test_g8_what_is_no_protobuf_is_refused_and_nothing_is_sent() -> None:
+def test_g8_malformed_protobuf_is_rejected_in_front() -> None:
     front = Front()
     for name in ("KV/Put", "KV/DeleteRange", "KV/Txn", "KV/Compact", "Lease/LeaseGrant", "Maintenance/Alarm"):
         ((code, text),) = front.call(f"/etcdserverpb.{name}", b"\xff\xff")
@@ -77,32 +77,32 @@ def test_g8_what_is_no_protobuf_is_refused_and_nothing_is_sent() -> None:
 
 
 @pytest.mark.parametrize(("size", "passes"), [(1_572_834, True), (1_572_837, True), (1_572_838, False)])
-def test_p3_the_limit_holds_for_the_logged_request(size: int, passes: bool) -> None:
+def test_p3_request_size_limit_counts_log_entry_overhead(size: int, passes: bool) -> None:
     front = Front()
     body = PutRequest(key=b"key", value=bytes(size)).SerializeToString()
-    said = front.call("/etcdserverpb.KV/Put", body)
-    assert said == ([] if passes else [tuple(errors.REQUEST_TOO_LARGE)])
+    results = front.call("/etcdserverpb.KV/Put", body)
+    assert results == ([] if passes else [tuple(errors.REQUEST_TOO_LARGE)])
     assert len(front.sent) == passes
 
 
-def test_a_request_is_logged_as_the_bytes_that_came() -> None:
+def test_request_is_proposed_with_original_bytes_including_unknown_fields() -> None:
     front = Front()
     body = CompactionRequest(revision=7).SerializeToString() + b"\xf8\x07\x01"  # with a field of a later version
     assert front.call("/etcdserverpb.KV/Compact", body) == []
     assert front.last() == (Op.COMPACT, body)
 
 
-def test_g5_a_client_version_that_is_no_utf_8_is_refused() -> None:
+def test_g5_non_utf8_client_api_version_is_rejected() -> None:
     front = Front()
     body = PutRequest(key=b"k").SerializeToString()
-    refused = front.call("/etcdserverpb.KV/Put", body, Head({"client-api-version": ("\udcff",)}))
-    assert refused == [tuple(errors.INVALID_CLIENT_API_VERSION)]
+    rejected = front.call("/etcdserverpb.KV/Put", body, Head({"client-api-version": ("\udcff",)}))
+    assert rejected == [tuple(errors.INVALID_CLIENT_API_VERSION)]
     front.call("/etcdserverpb.KV/Put", body, Head({"client-api-version": ("3.5.1",)}))
     front.call("/etcdserverpb.KV/Put", body)
     assert front.member.requests_by_version == {("3.5.1", "unary"): 1, ("unknown", "unary"): 1}
 
 
-def test_clients_cannot_make_labels_without_end() -> None:
+def test_client_api_version_label_cardinality_is_bounded() -> None:
     front = Front()
     body = PutRequest(key=b"k").SerializeToString()
     for number in range(MAX_CLIENT_VERSIONS + 50):
@@ -112,29 +112,31 @@ def test_clients_cannot_make_labels_without_end() -> None:
     assert counts["other", "unary"] == 50
 
 
-@pytest.mark.parametrize(("value", "refused"), [("true", True), ("True", False), ("1", False)])
-def test_wp10_wp13_hasleader_without_a_leader(value: str, refused: bool) -> None:
+@pytest.mark.parametrize(("value", "rejected"), [("true", True), ("True", False), ("1", False)])
+def test_wp10_wp13_only_hasleader_true_fails_call_without_leader(value: str, rejected: bool) -> None:
     front = Front()
     front.member.leader = 0
-    said = front.call("/etcdserverpb.KV/Put", PutRequest(key=b"k").SerializeToString(), Head({"hasleader": (value,)}))
-    assert said == ([tuple(errors.NO_LEADER)] if refused else [])
+    results = front.call(
+        "/etcdserverpb.KV/Put", PutRequest(key=b"k").SerializeToString(), Head({"hasleader": (value,)})
+    )
+    assert results == ([tuple(errors.NO_LEADER)] if rejected else [])
 
 
 @pytest.mark.parametrize(
-    ("asked", "granted"), [(0, 2), (-5, 2), (1, 2), (2, 2), (60, 60), (9_000_000_000, 9_000_000_000)]
+    ("requested", "granted"), [(0, 2), (-5, 2), (1, 2), (2, 2), (60, 60), (9_000_000_000, 9_000_000_000)]
 )
-def test_l1_l3_the_front_chooses_the_id_and_raises_the_ttl(asked: int, granted: int) -> None:
+def test_l1_l3_front_assigns_lease_id_and_enforces_minimum_ttl(requested: int, granted: int) -> None:
     front = Front()
-    front.call("/etcdserverpb.Lease/LeaseGrant", LeaseGrantRequest(TTL=asked).SerializeToString())
+    front.call("/etcdserverpb.Lease/LeaseGrant", LeaseGrantRequest(TTL=requested).SerializeToString())
     op, body = front.last()
     assert op == Op.LEASE_GRANT
     assert LeaseGrantRequest.FromString(body) == LeaseGrantRequest(ID=77, TTL=granted)
 
 
-def test_l2_a_ttl_beyond_the_largest_is_refused() -> None:
+def test_l2_ttl_above_maximum_is_rejected() -> None:
     front = Front()
-    said = front.call("/etcdserverpb.Lease/LeaseGrant", LeaseGrantRequest(TTL=9_000_000_001).SerializeToString())
-    assert said == [tuple(errors.LEASE_TTL_TOO_LARGE)]
+    results = front.call("/etcdserverpb.Lease/LeaseGrant", LeaseGrantRequest(TTL=9_000_000_001).SerializeToString())
+    assert results == [tuple(errors.LEASE_TTL_TOO_LARGE)]
 
 
 def keep_alive(front: Front) -> tuple[KeepAliveStream, Stream]:
@@ -145,7 +147,7 @@ def keep_alive(front: Front) -> tuple[KeepAliveStream, Stream]:
 PING = LeaseKeepAliveRequest(ID=7).SerializeToString()
 
 
-def test_l7_l9_answers_keep_the_order_of_the_requests() -> None:
+def test_l7_l9_keep_alive_responses_keep_request_order() -> None:
     handler, stream = keep_alive(Front())
     for _ in range(3):
         handler.on_message(PING)
@@ -157,7 +159,7 @@ def test_l7_l9_answers_keep_the_order_of_the_requests() -> None:
 
 
 @pytest.mark.parametrize(
-    ("reason", "way"),
+    ("reason", "direction"),
     [
         (CancelReason.BAD_MESSAGE, RECEIVE),
         (CancelReason.OVERFLOW, SEND),
@@ -166,19 +168,19 @@ def test_l7_l9_answers_keep_the_order_of_the_requests() -> None:
         (CancelReason.DEADLINE, None),
     ],
 )
-def test_streams_that_break_are_counted_and_those_that_clients_leave_are_not(
-    reason: CancelReason, way: str | None
+def test_stream_failures_are_counted_but_client_cancellations_are_not(
+    reason: CancelReason, direction: str | None
 ) -> None:
     front = Front()
     handler, _ = keep_alive(front)
     handler.on_cancel(reason)
     front.member.count_stream_failure(WATCH, reason)
     assert {labels for labels, count in front.member.stream_failures.items() if count} == (
-        {(KEEP_ALIVE, way), (WATCH, way)} if way else set()
+        {(KEEP_ALIVE, direction), (WATCH, direction)} if direction else set()
     )
 
 
-def test_g8_a_keep_alive_that_is_no_protobuf_ends_its_stream() -> None:
+def test_g8_malformed_keep_alive_closes_stream() -> None:
     front = Front()
     handler, stream = keep_alive(front)
     handler.on_message(b"\xff\xff")
@@ -186,7 +188,7 @@ def test_g8_a_keep_alive_that_is_no_protobuf_ends_its_stream() -> None:
     assert front.member.stream_failures[KEEP_ALIVE, RECEIVE] == 1
 
 
-def test_l10_a_half_closed_stream_ends_ok_after_its_last_answer() -> None:
+def test_l10_half_closed_keep_alive_stream_closes_ok_after_last_response() -> None:
     handler, stream = keep_alive(Front())
     handler.on_message(PING)
     handler.on_half_close()
@@ -196,7 +198,7 @@ def test_l10_a_half_closed_stream_ends_ok_after_its_last_answer() -> None:
     assert stream.ended == (0, "")
 
 
-def test_a_stream_with_many_unanswered_keep_alives_is_not_read() -> None:
+def test_keep_alive_stream_pauses_reading_at_pending_limit() -> None:
     handler, stream = keep_alive(Front())
     for _ in range(MAX_PENDING_KEEP_ALIVES):
         handler.on_message(PING)
@@ -205,7 +207,7 @@ def test_a_stream_with_many_unanswered_keep_alives_is_not_read() -> None:
     assert stream.reading
 
 
-def test_a_slow_client_gets_its_answers_when_it_reads() -> None:
+def test_keep_alive_responses_are_held_until_stream_is_writable() -> None:
     handler, stream = keep_alive(Front())
     stream.writable = False
     handler.on_message(PING)
@@ -217,18 +219,18 @@ def test_a_slow_client_gets_its_answers_when_it_reads() -> None:
 
 
 class LeaderLost:
-    """A front, and its streams that want a leader, as their client said with `hasleader`."""
+    """A front, and the metadata of streams that set `hasleader`."""
 
-    def __init__(self, wanted: str = "true") -> None:
+    def __init__(self, hasleader: str = "true") -> None:
         self.front = Front()
-        self.head = Head({"hasleader": (wanted,)})
+        self.head = Head({"hasleader": (hasleader,)})
 
     def end_leaderless(self) -> None:
         for open_stream in list(self.front.member.leader_streams):
             open_stream.stop(errors.NO_LEADER)
 
 
-def test_wp11_streams_that_want_a_leader_end_without_one() -> None:
+def test_wp11_hasleader_streams_close_when_leader_is_lost() -> None:
     world = LeaderLost()
     alive, ranged, health_watch = Stream(), Stream(), Stream()
     handler = lease.keep_alive_opener(world.front.member)(alive, world.head)
@@ -242,27 +244,27 @@ def test_wp11_streams_that_want_a_leader_end_without_one() -> None:
     assert alive.sent == []
 
 
-@pytest.mark.parametrize("wanted", ["false", "True", ""])
-def test_wp12_wp13_other_streams_do_not(wanted: str) -> None:
-    world = LeaderLost(wanted)
+@pytest.mark.parametrize("hasleader", ["false", "True", ""])
+def test_wp12_wp13_streams_without_hasleader_true_survive_leader_loss(hasleader: str) -> None:
+    world = LeaderLost(hasleader)
     stream = Stream()
     lease.keep_alive_opener(world.front.member)(stream, world.head)
     world.end_leaderless()
     assert stream.ended is None
 
 
-def test_streams_that_have_ended_are_forgotten() -> None:
+def test_closed_streams_are_unregistered() -> None:
     world = LeaderLost()
     member = world.front.member
-    half_closed, cut, ranged, ranged_cut = Stream(), Stream(), Stream(), Stream()
+    half_closed, cancelled, ranged, ranged_cancelled = Stream(), Stream(), Stream(), Stream()
     lease.keep_alive_opener(member)(half_closed, world.head).on_half_close()
-    lease.keep_alive_opener(member)(cut, world.head).on_cancel(None)
+    lease.keep_alive_opener(member)(cancelled, world.head).on_cancel(None)
     kv.range_stream_opener(member)(ranged, world.head).on_half_close()
-    kv.range_stream_opener(member)(ranged_cut, world.head).on_cancel(None)
+    kv.range_stream_opener(member)(ranged_cancelled, world.head).on_cancel(None)
     assert member.leader_streams == member.streams == {}
 
 
-def test_wp10_a_stream_that_wants_a_leader_is_refused_without_one() -> None:
+def test_wp10_hasleader_stream_is_rejected_without_leader() -> None:
     world = LeaderLost()
     world.front.member.leader = 0
     streams = [Stream(), Stream()]
@@ -280,26 +282,26 @@ SERIALIZABLE = RangeRequest(key=b"k", serializable=True).SerializeToString()
 READ_ONLY = TxnRequest(success=[RequestOp(request_range=RangeRequest(key=b"k", serializable=True))]).SerializeToString()
 
 
-def test_m25_m26_what_a_learner_serves() -> None:
+def test_m25_m26_learner_serves_only_serializable_range_status_and_health() -> None:
     front = Front()
     front.member.is_learner = True
     front.member.leader = 0
-    refused = [tuple(errors.NOT_SUPPORTED_FOR_LEARNER)]
+    rejected = [tuple(errors.NOT_SUPPORTED_FOR_LEARNER)]
     for path in front.unary:
         if path in ("/etcdserverpb.Maintenance/Status", health.CHECK):
             continue
-        assert front.call(path, b"", Head({"hasleader": ("true",)})) == refused, f"P1: {path}"
-    assert front.call("/etcdserverpb.KV/Txn", READ_ONLY) == refused
+        assert front.call(path, b"", Head({"hasleader": ("true",)})) == rejected, f"P1: {path}"
+    assert front.call("/etcdserverpb.KV/Txn", READ_ONLY) == rejected
     assert front.sent == []
     assert front.call("/etcdserverpb.KV/Range", SERIALIZABLE) == []
     assert len(front.sent) == 1
-    assert front.call("/etcdserverpb.KV/Range", b"\xff") == [], "apply says what is wrong with it"
+    assert front.call("/etcdserverpb.KV/Range", b"\xff") == [], "apply reports the parse error"
     assert front.call("/etcdserverpb.Maintenance/Status", b"") == []
     ((body,),) = front.call(health.CHECK, b"")
     assert body == health.SERVING
 
 
-def test_MA19_a_member_that_wants_no_calls_says_so_and_when_it_does_again() -> None:
+def test_MA19_health_check_and_watch_reflect_serving_changes() -> None:
     front = Front()
     stream, other = Stream(), Stream()
     watching = health.watch_opener(front.member, front.health)(stream, Head())
@@ -318,7 +320,7 @@ def test_MA19_a_member_that_wants_no_calls_says_so_and_when_it_does_again() -> N
     assert len(stream.sent) == 4
 
 
-def test_m26_a_learner_refuses_streams() -> None:
+def test_m26_learner_rejects_streams() -> None:
     front = Front()
     front.member.is_learner = True
     streams = [Stream(), Stream(), Stream()]
@@ -341,17 +343,17 @@ def range_op(*, serializable: bool) -> RequestOp:
 @pytest.mark.parametrize(
     ("serializable", "flags"), [((True, True), 0), ((True, False), LINEARIZABLE), ((False,), LINEARIZABLE), ((), 0)]
 )
-def test_t29_a_transaction_of_ranges_needs_a_read_index_unless_all_are_serializable(
+def test_t29_read_only_txn_is_linearizable_unless_all_ranges_are_serializable(
     serializable: tuple[bool, ...], flags: int
 ) -> None:
     front = Front()
-    request = TxnRequest(failure=[range_op(serializable=one) for one in serializable])
+    request = TxnRequest(failure=[range_op(serializable=flag) for flag in serializable])
     assert front.call("/etcdserverpb.KV/Txn", request.SerializeToString()) == []
     assert READ.unpack_from(front.sent[-1])[1:3] == (Op.TXN_READ, flags | DEFERRABLE)
 
 
 @pytest.mark.parametrize("serializable", [True, False])
-def test_a_range_stream_says_whether_it_is_serializable(serializable: bool) -> None:
+def test_range_stream_is_flagged_linearizable_unless_serializable(serializable: bool) -> None:
     front = Front()
     call = kv.range_stream_opener(front.member)(Stream(), Head())
     call.on_message(RangeRequest(key=b"k", serializable=serializable).SerializeToString())
@@ -361,16 +363,16 @@ def test_a_range_stream_says_whether_it_is_serializable(serializable: bool) -> N
     )
 
 
-def test_what_a_client_hides_in_a_question_does_not_travel() -> None:
+def test_unknown_fields_are_stripped_from_time_to_live_request() -> None:
     front = Front()
     front.member.calls.leader_reads.on_leader(MEMBER)
-    question = LeaseTimeToLiveRequest(ID=-1, keys=True).SerializeToString()
-    assert front.call("/etcdserverpb.Lease/LeaseTimeToLive", question + b"\xfa\x0a\x7f" + bytes(127)) == []
-    assert front.sent[-1][READ.size :] == question
+    request = LeaseTimeToLiveRequest(ID=-1, keys=True).SerializeToString()
+    assert front.call("/etcdserverpb.Lease/LeaseTimeToLive", request + b"\xfa\x0a\x7f" + bytes(127)) == []
+    assert front.sent[-1][READ.size :] == request
     assert READ.unpack_from(front.sent[-1])[1:3] == (Op.LEASE_TIME_TO_LIVE, LINEARIZABLE)
 
 
-def test_p16_a_stopping_member_ends_its_streams_once() -> None:
+def test_p16_shutdown_closes_each_stream_once() -> None:
     front = Front()
     handler, stream = keep_alive(front)
     watching = Stream()

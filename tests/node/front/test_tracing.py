@@ -1,4 +1,4 @@
-"""HT28: which spans a call leaves."""
+"""HT28: the spans that a call produces."""
 
 from __future__ import annotations
 
@@ -47,47 +47,47 @@ class Client(Sink):
 
 
 class Harness:
-    """Spans are kept; a draw between 0 and 1 is 0.25."""
+    """Records spans in memory; the sampler's random number is 0.25."""
 
     def __init__(self, rate: int = 0) -> None:
         self._exporter = InMemorySpanExporter()
         self.traces = Traces(Tracing("", "etcd", "m1", rate), self._exporter, lambda: 0.25)
 
     def spans(self) -> dict[str, ReadableSpan]:
-        """Those that have ended, by name."""
+        """The finished spans, by name."""
         self.traces._provider.force_flush()
         return {span.name: span for span in self._exporter.get_finished_spans()}
 
     def call(
         self, path: str, message: bytes, head: CallHeaders = TRACED, status: errors.Status | None = None
     ) -> Client:
-        def answer(sink: Any, token: int, _head: CallHeaders, message: bytes) -> None:
+        def handler(sink: Any, token: int, _head: CallHeaders, message: bytes) -> None:
             if status is None:
                 sink.reply(token, message)
             else:
                 sink.fail(token, *status)
 
         client = Client()
-        self.traces.wrap_unary({path: answer})[path](client, 7, head, message)
+        self.traces.wrap_unary({path: handler})[path](client, 7, head, message)
         return client
 
 
 class Watcher:
-    """What a stream's handler hears."""
+    """Records the events that a stream's handler receives."""
 
     def __init__(self) -> None:
-        self.heard: list[object] = []
-        self.on_message: Callable[[bytes], None] = self.heard.append
-        self.on_cancel: Callable[[CancelReason], None] = self.heard.append
+        self.events: list[object] = []
+        self.on_message: Callable[[bytes], None] = self.events.append
+        self.on_cancel: Callable[[CancelReason], None] = self.events.append
 
     def on_half_close(self) -> None:
-        self.heard.append("half-close")
+        self.events.append("half-close")
 
     def on_writable(self) -> None:
-        self.heard.append("writable")
+        self.events.append("writable")
 
 
-def test_a_traced_call_goes_on_with_its_caller_s_trace() -> None:
+def test_span_continues_callers_trace() -> None:
     harness = Harness()
     client = harness.call(methods.PUT, PutRequest(key=b"k", value=b"v").SerializeToString())
     assert client.said == [(7, b"\n\x01k\x12\x01v")]
@@ -124,15 +124,16 @@ def test_a_traced_call_goes_on_with_its_caller_s_trace() -> None:
         (0, Head({"traceparent": (b"\xff",)}), False),
     ],
 )
-def test_which_calls_are_recorded(rate: int, head: Head, recorded: bool) -> None:
-    """Callers decide about the traces that they have begun; of the others a share is drawn."""
+def test_sampling_follows_traceparent_or_else_sampling_rate(rate: int, head: Head, recorded: bool) -> None:
     harness = Harness(rate)
     assert harness.call(methods.MEMBER_LIST, b"", head).said == [(7, b"")]
     assert bool(harness.spans()) is recorded
 
 
 @pytest.mark.parametrize(("status", "is_error"), [(errors.NO_LEADER, True), (errors.EMPTY_KEY, False)])
-def test_how_a_call_fails(status: errors.Status, is_error: bool) -> None:
+def test_failed_call_span_has_status_code_and_is_error_only_for_server_errors(
+    status: errors.Status, is_error: bool
+) -> None:
     harness = Harness()
     assert harness.call(methods.PUT, b"", status=status).said == [(7, *status)]
     span = harness.spans()["etcdserverpb.KV/Put"]
@@ -141,7 +142,7 @@ def test_how_a_call_fails(status: errors.Status, is_error: bool) -> None:
     assert span.status.description == (status.message if is_error else None)
 
 
-def test_bytes_that_are_no_request_are_left_to_the_service() -> None:
+def test_malformed_request_reaches_service_and_gets_only_rpc_span() -> None:
     harness = Harness()
     assert harness.call(methods.PUT, b"\xff").said == [(7, b"\xff")]
     assert list(harness.spans()) == ["etcdserverpb.KV/Put"]
@@ -202,30 +203,30 @@ RANGE = RequestOp(request_range=RangeRequest(key=b"r"))
         (methods.LEASE_REVOKE, LeaseRevokeRequest(ID=7), "lease_revoke", {"id": 7}),
     ],
 )
-def test_what_a_span_says_of_its_request(path: str, request_: Any, name: str, attributes: dict[str, object]) -> None:
+def test_span_attributes_describe_request(path: str, request_: Any, name: str, attributes: dict[str, object]) -> None:
     detail = DETAILS[path]
     assert detail.name == name
     assert detail.attributes(request_.SerializeToString()) == attributes
 
 
-def test_a_stream_s_span_lasts_until_one_of_both_ends_it() -> None:
+def test_stream_span_ends_on_client_cancel_or_server_close() -> None:
     for by_client in (True, False):
         harness, wire, watcher = Harness(), Stream(), Watcher()
-        given: list[Any] = []
+        streams: list[Any] = []
         path = methods.KEEP_ALIVE
-        handler = harness.traces.wrap_streams({path: lambda stream, _head, w=watcher, g=given: g.append(stream) or w})[
-            path
-        ](wire, TRACED)
+        handler = harness.traces.wrap_streams(
+            {path: lambda stream, _head, w=watcher, g=streams: g.append(stream) or w}
+        )[path](wire, TRACED)
         handler.on_message(b"m")
         handler.on_half_close()
-        given[0].send(b"r")
-        assert (watcher.heard, wire.sent, given[0].writable) == ([b"m", "half-close"], [b"r"], True)
+        streams[0].send(b"r")
+        assert (watcher.events, wire.sent, streams[0].writable) == ([b"m", "half-close"], [b"r"], True)
         assert not harness.spans()
         if by_client:
             handler.on_cancel(CancelReason.RESET)
-            assert watcher.heard[-1] is CancelReason.RESET
+            assert watcher.events[-1] is CancelReason.RESET
         else:
-            given[0].end(*errors.NO_LEADER)
+            streams[0].end(*errors.NO_LEADER)
             assert wire.ended == errors.NO_LEADER
         span = harness.spans()["etcdserverpb.Lease/LeaseKeepAlive"]
         code = Code.CANCELLED if by_client else errors.NO_LEADER.code
@@ -244,13 +245,13 @@ class Watches:
         self._stream = stream
         return Watcher()
 
-    def ask(self, **request: Any) -> None:
+    def request(self, **request: Any) -> None:
         self.handler.on_message(WatchRequest(**request).SerializeToString())
 
-    def answer(self, **reply: Any) -> None:
+    def respond(self, **reply: Any) -> None:
         self._stream.send(WatchResponse(**reply).SerializeToString())
 
-    def ended(self) -> list[object]:
+    def take_finished(self) -> list[object]:
         self.harness.traces._provider.force_flush()
         exporter = self.harness._exporter
         spans = [span for span in exporter.get_finished_spans() if span.name == "watch"]
@@ -261,25 +262,25 @@ class Watches:
 def test_each_watch_of_a_stream_has_a_span() -> None:
     watches = Watches()
     for key in (b"a", b"b", b"bad", b"c"):
-        watches.ask(create_request=WatchCreateRequest(key=key, start_revision=3))
-    watches.answer(created=True, watch_id=0)
-    watches.answer(created=True, watch_id=1)
-    watches.answer(created=True, canceled=True, watch_id=-1)
-    watches.answer(created=True, watch_id=2)
-    watches.answer(watch_id=-1)  # progress
-    assert watches.ended() == ["bad"]
-    watches.ask(cancel_request=WatchCancelRequest(watch_id=1))
-    watches.answer(canceled=True, watch_id=1)
-    assert watches.ended() == ["b"]
+        watches.request(create_request=WatchCreateRequest(key=key, start_revision=3))
+    watches.respond(created=True, watch_id=0)
+    watches.respond(created=True, watch_id=1)
+    watches.respond(created=True, canceled=True, watch_id=-1)
+    watches.respond(created=True, watch_id=2)
+    watches.respond(watch_id=-1)  # progress
+    assert watches.take_finished() == ["bad"]
+    watches.request(cancel_request=WatchCancelRequest(watch_id=1))
+    watches.respond(canceled=True, watch_id=1)
+    assert watches.take_finished() == ["b"]
     watches.handler.on_cancel(CancelReason.LOST)
-    assert watches.ended() == ["a", "c"]
+    assert watches.take_finished() == ["a", "c"]
 
 
-def test_the_spans_of_a_stream_are_bounded() -> None:
+def test_watch_spans_per_stream_are_bounded() -> None:
     watches = Watches()
     for _ in range(MAX_SPANS + 5):
-        watches.ask(create_request=WatchCreateRequest(key=b"k"))
+        watches.request(create_request=WatchCreateRequest(key=b"k"))
     for number in range(MAX_SPANS + 5):
-        watches.answer(created=True, watch_id=number)
+        watches.respond(created=True, watch_id=number)
     watches.handler.on_cancel(CancelReason.LOST)
-    assert len(watches.ended()) == MAX_SPANS
+    assert len(watches.take_finished()) == MAX_SPANS

@@ -1,4 +1,4 @@
-"""Frames come by two ways, and are given out in the order in which they were sent."""
+"""Frames arrive over two transports, and are delivered in the order in which they were sent."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.inbox import DATAGRAM_BYTES, MAX_FRAMES, DatagramReceiver, DatagramSender, Inbox, Sender
 
 
-class Way:
-    """Both ends of one way, without delay: what was sent lies here until it is received."""
+class FakeTransport:
+    """Both ends of a fake transport: sent data stays here until it is delivered and received."""
 
-    def __init__(self, empty: Exception, most: int = 1 << 30) -> None:
+    def __init__(self, empty: Exception, capacity: int = 1 << 30) -> None:
         self.sent: deque[bytes] = deque()
         self.arrived: deque[bytes] = deque()
         self._empty = empty
-        self._most = most
+        self._capacity = capacity
 
     def send(self, data: bytes, _flags: int = 0) -> None:
-        if len(self.sent) + len(self.arrived) >= self._most:
+        if len(self.sent) + len(self.arrived) >= self._capacity:
             raise BlockingIOError
         self.sent.append(data)
 
@@ -45,12 +45,12 @@ class Way:
         pass
 
 
-class Ways:
+class InboxUnderTest:
     """Two processes that send to one inbox."""
 
-    def __init__(self, most_datagrams: int = 1 << 30) -> None:
-        self.queue = Way(zmq.Again())
-        self.datagrams = Way(BlockingIOError(), most_datagrams)
+    def __init__(self, max_datagrams: int = 1 << 30) -> None:
+        self.queue = FakeTransport(zmq.Again())
+        self.datagrams = FakeTransport(BlockingIOError(), max_datagrams)
         self.inbox = Inbox(self.queue, self.datagrams)
         self.senders = [Sender(process, self.queue, self.datagrams) for process in (Process.RAFT, Process.FRONT)]
 
@@ -61,12 +61,12 @@ class Ways:
 @given(
     steps=st.lists(st.sampled_from(["small", "large", "queue", "datagrams", "read"]), max_size=80),
     senders=st.lists(st.integers(0, 1), min_size=80, max_size=80),
-    most_datagrams=st.integers(0, 4),
+    max_datagrams=st.integers(0, 4),
 )
-def test_whatever_overtakes_what_each_senders_frames_come_in_order(
-    steps: list[str], senders: list[int], most_datagrams: int
+def test_frames_of_each_sender_arrive_in_order_across_both_transports(
+    steps: list[str], senders: list[int], max_datagrams: int
 ) -> None:
-    ways = Ways(most_datagrams)
+    under_test = InboxUnderTest(max_datagrams)
     sent: dict[int, list[bytes]] = {Process.RAFT: [], Process.FRONT: []}
     got: dict[int, list[bytes]] = {Process.RAFT: [], Process.FRONT: []}
     for number, step in enumerate([*steps, *["queue", "datagrams"] * len(steps), "read"]):
@@ -74,52 +74,52 @@ def test_whatever_overtakes_what_each_senders_frames_come_in_order(
             case "small" | "large":
                 body = b"%d" % number + (b"" if step == "small" else bytes(DATAGRAM_BYTES))
                 sender = senders[number]
-                ways.senders[sender].send(Kind.ENTRIES, 0, body)
+                under_test.senders[sender].send(Kind.ENTRIES, 0, body)
                 sent[(Process.RAFT, Process.FRONT)[sender]].append(body)
             case "queue":
-                ways.queue.deliver()
+                under_test.queue.deliver()
             case "datagrams":
-                ways.datagrams.deliver()
+                under_test.datagrams.deliver()
             case "read":
-                for process, body in ways.read():
+                for process, body in under_test.read():
                     got[process].append(body)
         assert all(got[process] == sent[process][: len(got[process])] for process in sent)
     assert got == sent
 
 
-def test_small_frames_are_datagrams_while_there_is_room_and_all_others_queue() -> None:
-    ways = Ways(most_datagrams=1)
-    (sender, _) = ways.senders
+def test_small_frames_use_datagrams_until_full_and_others_use_queue() -> None:
+    under_test = InboxUnderTest(max_datagrams=1)
+    (sender, _) = under_test.senders
     sender.send(Kind.REPLIES, 0, bytes(DATAGRAM_BYTES - HEADER_BYTES))
-    assert (len(ways.datagrams.sent), len(ways.queue.sent)) == (1, 0)
+    assert (len(under_test.datagrams.sent), len(under_test.queue.sent)) == (1, 0)
     sender.send(Kind.REPLIES, 0, b"no room")
-    assert (len(ways.datagrams.sent), len(ways.queue.sent)) == (1, 1)
-    ways.datagrams.sent.clear()
+    assert (len(under_test.datagrams.sent), len(under_test.queue.sent)) == (1, 1)
+    under_test.datagrams.sent.clear()
     sender.send(Kind.REPLIES, 0, bytes(DATAGRAM_BYTES - HEADER_BYTES + 1))
-    assert (len(ways.datagrams.sent), len(ways.queue.sent)) == (0, 2)
+    assert (len(under_test.datagrams.sent), len(under_test.queue.sent)) == (0, 2)
 
 
-def test_the_queue_is_left_alone_unless_it_is_asked_for_and_says_whether_more_may_be_left() -> None:
-    ways = Ways(most_datagrams=0)
+def test_queue_is_read_only_on_request_and_reports_remaining_frames() -> None:
+    under_test = InboxUnderTest(max_datagrams=0)
     for _ in range(MAX_FRAMES + 1):
-        ways.senders[0].send(Kind.REPLIES, 0, b"")
-        ways.queue.deliver()
-    assert ways.inbox.read(read_queue=False) == []
-    assert len(ways.inbox.read(read_queue=True)) == MAX_FRAMES
-    assert ways.inbox.has_more_queued
-    assert len(ways.inbox.read(read_queue=True)) == 1
-    assert not ways.inbox.has_more_queued
+        under_test.senders[0].send(Kind.REPLIES, 0, b"")
+        under_test.queue.deliver()
+    assert under_test.inbox.read(read_queue=False) == []
+    assert len(under_test.inbox.read(read_queue=True)) == MAX_FRAMES
+    assert under_test.inbox.has_more_queued
+    assert len(under_test.inbox.read(read_queue=True)) == 1
+    assert not under_test.inbox.has_more_queued
 
 
-def test_a_frame_that_comes_twice_is_a_broken_invariant() -> None:
-    ways = Ways()
+def test_duplicate_frame_raises() -> None:
+    under_test = InboxUnderTest()
     frame = pack_frame(Process.RAFT, Kind.REPLIES, 0, b"", 0)
-    ways.datagrams.arrived += [frame, frame]
+    under_test.datagrams.arrived += [frame, frame]
     with pytest.raises(AssertionError, match="frame 0 came again"):
-        ways.read()
+        under_test.read()
 
 
-def test_datagrams_are_refused_until_somebody_is_there_and_while_the_socket_is_full() -> None:
+def test_datagram_send_fails_without_receiver_or_when_socket_is_full() -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = str(Path(directory) / "inbox")
         datagrams = DatagramSender(path)

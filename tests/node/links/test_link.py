@@ -15,7 +15,7 @@ from kvorum.node.links.link_zmq import DATAGRAM_SUFFIX, Links, inbox_path
 from tests.node.links.waiting import wait_for
 
 
-def test_an_outlet_without_credit_is_closed_and_one_frame_may_overdraw() -> None:
+def test_outlet_is_closed_without_credit_and_one_frame_may_overdraw() -> None:
     outlet = Outlet()
     assert not outlet.has_credit()
     outlet.grant(10)
@@ -27,7 +27,7 @@ def test_an_outlet_without_credit_is_closed_and_one_frame_may_overdraw() -> None
     assert outlet.advance(1) == 1000
 
 
-def test_sending_without_credit_and_taking_credit_back_are_broken_invariants() -> None:
+def test_sending_without_credit_or_reducing_credit_raises() -> None:
     outlet = Outlet(5)
     outlet.advance(5)
     with pytest.raises(AssertionError):
@@ -37,7 +37,7 @@ def test_sending_without_credit_and_taking_credit_back_are_broken_invariants() -
 
 
 @pytest.mark.parametrize("start", [0, 5, 20], ids=["repeated", "overlapping", "lost"])
-def test_an_inlet_notices_a_jump(start: int) -> None:
+def test_inlet_raises_on_repeated_overlapping_or_lost_frame(start: int) -> None:
     inlet = Inlet()
     inlet.accept(0, 10)
     with pytest.raises(AssertionError, match="jumped from 10"):
@@ -49,39 +49,39 @@ def test_an_inlet_notices_a_jump(start: int) -> None:
     sizes=st.lists(st.integers(0, 300), max_size=60),
     schedule=st.lists(st.booleans(), max_size=200),
 )
-def test_whatever_the_schedule_the_window_bounds_what_is_between_and_everything_arrives(
+def test_credit_window_bounds_in_flight_bytes_and_all_frames_arrive(
     window: int, sizes: list[int], schedule: list[bool]
 ) -> None:
     outlet, inlet = Outlet(), Inlet(window)
     granted = inlet.next_grant()
     assert granted == window
     outlet.grant(window)
-    to_send, between, arrived = list(sizes), [], []
+    to_send, in_flight, arrived = list(sizes), [], []
     steps = iter(schedule + [True, False] * (len(sizes) + 1))
     for send in steps:
         if send and to_send and outlet.has_credit():
             size = to_send.pop(0)
-            between.append((outlet.advance(size), size))
-        elif not send and between:
-            start, size = between.pop(0)
+            in_flight.append((outlet.advance(size), size))
+        elif not send and in_flight:
+            start, size = in_flight.pop(0)
             inlet.accept(start, start + size)
             inlet.consume(size)
             arrived.append(size)
             more = inlet.next_grant()
             if more is not None:
                 outlet.grant(more)
-        assert sum(size for _, size in between) <= window + max(sizes, default=0)
+        assert sum(size for _, size in in_flight) <= window + max(sizes, default=0)
     assert arrived == sizes
 
 
 @given(st.binary(max_size=100), st.integers(0, 1 << 60))
-def test_a_frame_reads_back(payload: bytes, start: int) -> None:
+def test_frame_round_trips_through_pack_and_unpack(payload: bytes, start: int) -> None:
     frame = unpack_frame(pack_frame(Process.RAFT, Kind.ENTRIES, start, payload))
     assert frame[:4] == (Process.RAFT, Kind.ENTRIES, start, start + len(payload))
     assert frame.data[HEADER_BYTES:] == payload
 
 
-def test_a_socket_path_fits_for_every_process() -> None:
+def test_socket_paths_fit_unix_socket_length_limit() -> None:
     run_dir = "/run/user/1000000000/kvorum-" + "x" * 8
     assert all(
         len(inbox_path(run_dir, p, c) + DATAGRAM_SUFFIX) <= 107 for p in range(16 + MAX_FRONTS) for c in (True, False)
@@ -106,7 +106,7 @@ def wait_data(links: Links, frames: int) -> list[bytes]:
     return got
 
 
-def test_frames_arrive_in_order_and_credit_comes_back(pair: tuple[Links, Links]) -> None:
+def test_frames_arrive_in_order_and_consuming_returns_credit(pair: tuple[Links, Links]) -> None:
     raft, apply = pair
     outlet = raft.outlet(Process.APPLY, Kind.ENTRIES)
     assert not outlet.has_credit()
@@ -125,7 +125,7 @@ def test_frames_arrive_in_order_and_credit_comes_back(pair: tuple[Links, Links])
     assert outlet.granted == window + 3 * len(body)
 
 
-def test_control_frames_have_a_socket_of_their_own(pair: tuple[Links, Links]) -> None:
+def test_control_frames_use_separate_socket(pair: tuple[Links, Links]) -> None:
     raft, apply = pair
     apply.send(Process.RAFT, Kind.PROPOSALS, b"data")
     apply.send_control(Process.RAFT, Kind.FLUSHED, b"control")
@@ -135,7 +135,7 @@ def test_control_frames_have_a_socket_of_their_own(pair: tuple[Links, Links]) ->
     assert wait_data(raft, 1) == [b"data"]
 
 
-def test_a_send_never_blocks_though_nobody_reads(pair: tuple[Links, Links]) -> None:
+def test_send_does_not_block_without_reader(pair: tuple[Links, Links]) -> None:
     _, apply = pair
     for _ in range(5000):
         apply.send(Process.RAFT, Kind.PROPOSALS, b"x" * 1000)

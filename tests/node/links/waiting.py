@@ -1,4 +1,4 @@
-"""Waiting for what comes to real sockets."""
+"""Waits for data on real sockets."""
 
 import select
 

@@ -23,7 +23,7 @@ def ready_generation(now_s: float = 0.0) -> Generation:
     return generation
 
 
-def test_it_is_ready_when_all_are() -> None:
+def test_generation_is_ready_when_all_children_are_ready() -> None:
     generation = Generation(NAMES, 0.0, 10.0)
     for name in NAMES:
         assert generation.state is GenerationState.STARTING
@@ -31,7 +31,7 @@ def test_it_is_ready_when_all_are() -> None:
     assert generation.state is GenerationState.READY
 
 
-def test_silence_of_one_child_fails_it() -> None:
+def test_heartbeat_timeout_of_one_child_fails_generation() -> None:
     generation = ready_generation()
     for name in NAMES[1:]:
         generation.on_message(name, ControlMessage.HEARTBEAT, "", 5.0)
@@ -47,7 +47,7 @@ def test_silence_of_one_child_fails_it() -> None:
 
 
 @pytest.mark.parametrize(("busy_until_s", "fails_at_s"), [(0, 10), (60, 70), (9999, BUSY_LIMIT_S + 10)])
-def test_a_busy_child_is_not_hung(busy_until_s, fails_at_s) -> None:
+def test_cpu_busy_child_is_exempt_from_heartbeat_timeout_up_to_limit(busy_until_s, fails_at_s) -> None:
     generation = ready_generation()
     for now_s in range(1, 1000):
         generation.check_heartbeats(now_s, lambda _name, busy=now_s <= busy_until_s: busy)
@@ -56,7 +56,7 @@ def test_a_busy_child_is_not_hung(busy_until_s, fails_at_s) -> None:
     assert now_s == fails_at_s
 
 
-def test_a_first_word_may_take_longer() -> None:
+def test_first_heartbeat_has_longer_timeout() -> None:
     generation = Generation(("apply", "raft"), 0.0, 2.0)
     generation.on_message("raft", ControlMessage.HEARTBEAT, "", 1.0)
     assert generation.next_check_s() == 3.0
@@ -67,7 +67,7 @@ def test_a_first_word_may_take_longer() -> None:
     assert (generation.failed_child, generation.reason) == ("apply", f"no heartbeat for {FIRST_MESSAGE_TIMEOUT_S:g} s")
 
 
-def test_a_long_operation_may_be_silent() -> None:
+def test_heartbeat_timeout_is_suspended_during_long_operation() -> None:
     generation = ready_generation()
     generation.on_message("raft", ControlMessage.LONG_BEGIN, "open the log", 1.0)
     for name in NAMES:
@@ -82,7 +82,7 @@ def test_a_long_operation_may_be_silent() -> None:
     assert generation.failed_child == "apply"
 
 
-def test_with_all_in_long_operations_nothing_is_due() -> None:
+def test_no_check_is_due_while_all_children_are_in_long_operations() -> None:
     generation = ready_generation()
     for name in NAMES:
         generation.on_message(name, ControlMessage.LONG_BEGIN, "x", 1.0)
@@ -99,7 +99,7 @@ def test_with_all_in_long_operations_nothing_is_due() -> None:
         ("KeyError: 'x'", 1, "KeyError: 'x' (exited with 1)"),
     ],
 )
-def test_the_end_of_one_child_fails_it(last_error: str, status: int | None, reason: str) -> None:
+def test_child_exit_fails_generation_with_exit_reason(last_error: str, status: int | None, reason: str) -> None:
     generation = ready_generation()
     if last_error:
         generation.on_message("watch", ControlMessage.FAILED, last_error, 1.0)
@@ -108,7 +108,7 @@ def test_the_end_of_one_child_fails_it(last_error: str, status: int | None, reas
     assert (generation.state, generation.failed_child, generation.reason) == (GenerationState.FAILED, "watch", reason)
 
 
-def test_the_first_reason_counts() -> None:
+def test_generation_reports_first_failed_child() -> None:
     generation = ready_generation()
     generation.on_exit("raft", 1)
     generation.on_exit("apply", -9)
@@ -116,39 +116,39 @@ def test_the_first_reason_counts() -> None:
     assert generation.failed_child == "raft"
 
 
-def test_finished_is_not_failed() -> None:
+def test_exit_after_finished_message_is_not_failure() -> None:
     generation = ready_generation()
     generation.on_message("raft", ControlMessage.FINISHED, "removed from the cluster", 1.0)
     generation.on_exit("raft", 0)
     assert (generation.state, generation.reason) == (GenerationState.FINISHED, "removed from the cluster")
 
 
-def test_a_wish_for_another_generation_is_no_failure() -> None:
+def test_exit_after_restart_request_is_not_failure() -> None:
     generation = ready_generation()
     generation.on_message("raft", ControlMessage.RESTART, "a snapshot is to be installed", 1.0)
     generation.on_exit("raft", 0)
     assert (generation.state, generation.reason) == (GenerationState.RESTARTING, "a snapshot is to be installed")
 
 
-def test_a_wish_after_a_failure_comes_too_late() -> None:
+def test_restart_request_after_failure_is_ignored() -> None:
     generation = ready_generation()
     generation.on_exit("apply", -9)
     generation.on_message("raft", ControlMessage.RESTART, "a snapshot is to be installed", 1.0)
     assert (generation.state, generation.failed_child) == (GenerationState.FAILED, "apply")
 
 
-def test_a_word_that_is_not_a_childs_is_a_bug() -> None:
+def test_stop_message_from_child_raises() -> None:
     with pytest.raises(AssertionError):
         ready_generation().on_message("raft", ControlMessage.STOP, "", 1.0)
 
 
-def test_generations_that_never_get_ready_end_the_member() -> None:
+def test_supervisor_gives_up_after_three_unready_generations() -> None:
     restarts = RestartPolicy()
     waits = [restarts.delay_after_failure(was_ready=False, uptime_s=0.1) for _ in range(MAX_UNREADY_GENERATIONS)]
     assert waits == [0.0, 0.1, None]
 
 
-def test_one_ready_generation_in_between_starts_the_count_again() -> None:
+def test_ready_generation_resets_startup_failure_count() -> None:
     restarts = RestartPolicy()
     for _ in range(10):
         assert restarts.delay_after_failure(was_ready=False, uptime_s=0.1) is not None
@@ -156,14 +156,14 @@ def test_one_ready_generation_in_between_starts_the_count_again() -> None:
         assert restarts.delay_after_failure(was_ready=True, uptime_s=0.1) is not None
 
 
-def test_generations_that_were_asked_for_never_end_the_member() -> None:
+def test_requested_restarts_back_off_but_never_give_up() -> None:
     restarts = RestartPolicy()
     waits = [restarts.delay_after_request(uptime_s=0.1) for _ in range(8)]
     assert waits == [0.0, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0, 1.0]
     assert restarts.delay_after_request(uptime_s=60.0) == 0.0
 
 
-def test_one_that_was_asked_for_starts_the_count_of_failures_again() -> None:
+def test_requested_restart_resets_startup_failure_count() -> None:
     restarts = RestartPolicy()
     for _ in range(10):
         assert restarts.delay_after_failure(was_ready=False, uptime_s=0.1) is not None
@@ -171,7 +171,7 @@ def test_one_that_was_asked_for_starts_the_count_of_failures_again() -> None:
         restarts.delay_after_request(uptime_s=0.1)
 
 
-def test_the_wait_grows_a_little_and_starts_again_after_a_long_life() -> None:
+def test_restart_back_off_grows_and_resets_after_long_uptime() -> None:
     restarts = RestartPolicy()
     waits = [restarts.delay_after_failure(was_ready=True, uptime_s=1.0) for _ in range(8)]
     assert waits == [0.0, 0.1, *[READY_BACK_OFF_S] * 6]

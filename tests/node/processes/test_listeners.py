@@ -34,7 +34,7 @@ def port() -> int:
 
 
 @pytest.mark.parametrize(("host", "name"), [("127.0.0.1", "127.0.0.1"), ("localhost", "127.0.0.1")])
-def test_tcp(host: str, name: str, port: int) -> None:
+def test_tcp_listener_is_bound_non_blocking_and_accepts_connections(host: str, name: str, port: int) -> None:
     bound = bind(f"http://{host}:{port}")
     try:
         assert bound_name(bound[0].fd) == (name, port)
@@ -58,7 +58,9 @@ def test_wildcard_addresses_accept_ipv4_and_ipv6(hosts: list[str], port: int) ->
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
-def test_wildcard_addresses_on_a_host_without_ipv6(host: str, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wildcard_address_falls_back_to_ipv4_without_ipv6(
+    host: str, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class Ipv4Only(socket.socket):
         def __init__(self, family: int = -1, kind: int = -1, fileno: int | None = None) -> None:
             if family == socket.AF_INET6:
@@ -73,7 +75,7 @@ def test_wildcard_addresses_on_a_host_without_ipv6(host: str, port: int, monkeyp
         listeners.close(bound)
 
 
-def test_a_port_in_use(port: int) -> None:
+def test_port_in_use_fails_bind_without_leaking_sockets(port: int) -> None:
     """S37; what was bound before is closed again."""
     with socket.socket() as other:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # an earlier test may have used the port
@@ -86,7 +88,9 @@ def test_a_port_in_use(port: int) -> None:
         assert len(list(Path("/proc/self/fd").iterdir())) == before
 
 
-def test_nobody_is_let_in_before_the_member_listens(port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_are_refused_between_bind_and_listen(
+    port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     bound = listeners.bind([(parse_url(f"http://127.0.0.1:{port}"), ListenerKind.ALL)], False)
     bound += listeners.bind([(parse_url("unix://k"), ListenerKind.ALL)], False)
@@ -101,7 +105,7 @@ def test_nobody_is_let_in_before_the_member_listens(port: int, tmp_path: Path, m
         listeners.close(bound)
 
 
-def test_members_are_let_in_by_raft(port: int) -> None:
+def test_supervisor_leaves_listening_on_peer_port_to_raft(port: int) -> None:
     bound = listeners.bind([(parse_url(f"http://127.0.0.1:{port}"), ListenerKind.PEERS)], False)
     try:
         listeners.listen(bound)
@@ -111,7 +115,7 @@ def test_members_are_let_in_by_raft(port: int) -> None:
         listeners.close(bound)
 
 
-def test_two_that_bind_before_either_listens(port: int) -> None:
+def test_second_listen_on_same_bound_port_fails(port: int) -> None:
     first, second = (listeners.bind([(parse_url(f"http://127.0.0.1:{port}"), ListenerKind.ALL)], False) for _ in "12")
     try:
         listeners.listen(first)
@@ -123,20 +127,22 @@ def test_two_that_bind_before_either_listens(port: int) -> None:
 
 @pytest.mark.parametrize("reuse_port", [False, True])
 @pytest.mark.parametrize(("peers", "clients"), [("127.0.0.1", "localhost"), ("0.0.0.0", "127.0.0.1")])
-def test_one_port_for_members_and_clients(peers: str, clients: str, reuse_port: bool, port: int) -> None:
+def test_same_port_for_peers_and_clients_is_rejected(peers: str, clients: str, reuse_port: bool, port: int) -> None:
     """The kernel would let both bind it, and only one of them listen."""
-    places = [
+    endpoints = [
         (parse_url(f"http://{peers}:{port}"), ListenerKind.PEERS),
         (parse_url(f"http://{clients}:{port}"), ListenerKind.ALL),
     ]
     before = len(list(Path("/proc/self/fd").iterdir()))
     with pytest.raises(ListenFailed) as raised:
-        listeners.bind(places, reuse_port)
+        listeners.bind(endpoints, reuse_port)
     assert str(raised.value) == f"listen tcp 127.0.0.1:{port}: bind: address already in use"
     assert len(list(Path("/proc/self/fd").iterdir())) == before
 
 
-def test_http_and_https_share_a_place(port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_http_and_https_on_same_address_share_one_socket(
+    port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     for urls in ((f"http://localhost:{port}", f"https://127.0.0.1:{port}"), ("unix://k", "unixs://k")):
         bound = bind(*urls)
@@ -148,7 +154,7 @@ def test_http_and_https_share_a_place(port: int, tmp_path: Path, monkeypatch: py
         bind(f"http://localhost:{port}", f"http://127.0.0.1:{port}")
 
 
-def test_two_that_reuse_a_port(port: int) -> None:
+def test_reuse_port_allows_two_listeners_on_one_port(port: int) -> None:
     first = bind(f"http://127.0.0.1:{port}", reuse_port=True)
     second = bind(f"http://127.0.0.1:{port}", reuse_port=True)
     listeners.close([*first, *second])
@@ -164,25 +170,31 @@ def test_two_that_reuse_a_port(port: int) -> None:
         ("unix://none/s", "listen unix none/s: bind: no such file or directory"),
     ],
 )
-def test_what_cannot_be_bound(url: str, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_address_fails_bind_with_go_style_error(
+    url: str, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ListenFailed) as raised:
         bind(url)
     assert str(raised.value) == reason
 
 
-def test_a_unix_socket_is_a_file_and_goes_with_its_listener(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unix_socket_file_is_replaced_on_bind_and_removed_on_close(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     bound = bind("unix://localhost:1234")
     with socket.socket(socket.AF_UNIX) as client:
         client.connect("localhost:1234")
-    again = bind("unix://localhost:1234")
-    listeners.close(again)
+    rebound = bind("unix://localhost:1234")
+    listeners.close(rebound)
     assert list(tmp_path.iterdir()) == []
     listeners.close(bound)
 
 
-def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_regular_file_at_socket_path_fails_bind_and_is_preserved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "k").write_text("mine")
     with pytest.raises(ListenFailed, match="address already in use"):
@@ -191,7 +203,7 @@ def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.parametrize(
-    ("arguments", "places"),
+    ("arguments", "endpoints"),
     [
         ((), [("localhost:2380", ListenerKind.PEERS), ("localhost:2379", ListenerKind.ALL)]),
         (
@@ -210,7 +222,9 @@ def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path, monkeypatch: pyt
         ),
     ],
 )
-def test_what_each_listener_serves(arguments: tuple[str, ...], places: list[tuple[str, ListenerKind]]) -> None:
+def test_listen_url_flags_map_to_listener_kinds(
+    arguments: tuple[str, ...], endpoints: list[tuple[str, ListenerKind]]
+) -> None:
     parsed = parse(["kvorum", *arguments], {}, lambda path: Path(path).read_bytes())
     assert isinstance(parsed, Start)
-    assert listeners.configured_listeners(parsed.config) == [(Url("http", host), serves) for host, serves in places]
+    assert listeners.configured_listeners(parsed.config) == [(Url("http", host), serves) for host, serves in endpoints]

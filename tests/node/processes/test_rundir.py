@@ -1,4 +1,4 @@
-"""The run directory: in the data directory where that can be, and never left behind."""
+"""The run directory: inside the data directory if possible, and never left behind."""
 
 import tempfile
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from kvorum.runtime.socket_dir import SocketDir, make_socket_dir
 
 @pytest.fixture
 def base() -> Iterator[Path]:
-    """What takes the place of the data directory, in the tests where that takes no sockets."""
+    """The fallback directory, for tests in which the data directory cannot hold sockets."""
     with tempfile.TemporaryDirectory() as name:
         yield Path(name)
 
@@ -23,7 +23,7 @@ def data_dir(tmp_path: Path) -> Path:
     return tmp_path / "d"
 
 
-def test_it_lies_in_the_data_directory_whatever_the_environment_says(data_dir: Path, base: Path) -> None:
+def test_run_dir_is_created_in_data_dir_regardless_of_environment(data_dir: Path, base: Path) -> None:
     environ = {"XDG_RUNTIME_DIR": str(base), "TMPDIR": str(base)}
     run_dir = make_run_dir(str(data_dir), environ)
     assert run_dir.path.parent == data_dir / "member"
@@ -32,14 +32,14 @@ def test_it_lies_in_the_data_directory_whatever_the_environment_says(data_dir: P
     assert list((data_dir / "member").iterdir()) == []
 
 
-def test_what_a_killed_member_left_is_removed(data_dir: Path) -> None:
-    left = make_run_dir(str(data_dir))
-    (left.path / "socket").touch()
+def test_stale_run_dir_of_killed_member_is_removed(data_dir: Path) -> None:
+    stale = make_run_dir(str(data_dir))
+    (stale.path / "socket").touch()
     new = make_run_dir(str(data_dir))
     assert set((data_dir / "member").iterdir()) == {new.path, data_dir / "member" / "run"}
 
 
-def test_a_copy_of_the_data_directory_leaves_the_original_s_alone(data_dir: Path, tmp_path: Path) -> None:
+def test_copied_data_dir_does_not_remove_originals_run_dir(data_dir: Path, tmp_path: Path) -> None:
     original = make_run_dir(str(data_dir))
     copy = tmp_path / "copy"
     (copy / "member").mkdir(parents=True)
@@ -48,15 +48,15 @@ def test_a_copy_of_the_data_directory_leaves_the_original_s_alone(data_dir: Path
     assert original.path.is_dir()
 
 
-def test_what_an_older_release_left_elsewhere_is_removed(data_dir: Path, base: Path) -> None:
-    left = base / "kvorum-0123456789ab"
-    left.mkdir()
-    (data_dir / "member" / "run").symlink_to(left)
+def test_stale_external_run_dir_of_older_release_is_removed(data_dir: Path, base: Path) -> None:
+    stale = base / "kvorum-0123456789ab"
+    stale.mkdir()
+    (data_dir / "member" / "run").symlink_to(stale)
     make_run_dir(str(data_dir))
     assert list(base.iterdir()) == []
 
 
-def test_a_link_to_something_else_removes_nothing(data_dir: Path, tmp_path: Path) -> None:
+def test_run_symlink_to_unrelated_directory_does_not_delete_it(data_dir: Path, tmp_path: Path) -> None:
     other = tmp_path / "other"
     other.mkdir()
     (data_dir / "member" / "run").symlink_to(other)
@@ -64,11 +64,11 @@ def test_a_link_to_something_else_removes_nothing(data_dir: Path, tmp_path: Path
     assert other.is_dir()
 
 
-def test_elsewhere_when_the_data_directory_takes_no_sockets(
+def test_run_dir_falls_back_to_tmpdir_if_data_dir_cannot_hold_sockets(
     data_dir: Path, base: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def without_first(places: list[Path]) -> SocketDir:
-        return make_socket_dir([Path("/proc"), *places[1:]])
+    def without_first(candidates: list[Path]) -> SocketDir:
+        return make_socket_dir([Path("/proc"), *candidates[1:]])
 
     monkeypatch.setattr("kvorum.node.processes.rundir.make_socket_dir", without_first)
     run_dir = make_run_dir(str(data_dir), {"TMPDIR": str(base)})

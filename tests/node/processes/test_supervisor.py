@@ -1,6 +1,5 @@
-"""A member lives and dies as a whole (docs/architecture.md, behaviour S49-S54): real processes, with children that only
-play their part.
-"""
+"""A member's processes start and stop together (docs/architecture.md, behaviour S49-S54): real processes, with stub
+children."""
 
 import os
 import signal
@@ -33,8 +32,8 @@ MakeMember = Callable[..., Member]
 def make_member(tmp_path: Path) -> Iterator[MakeMember]:
     members: list[Member] = []
 
-    def make(silence_s: float = 10.0, stop_s: float = 10.0) -> Member:
-        members.append(Member(tmp_path, silence_s, stop_s))
+    def make(heartbeat_timeout_s: float = 10.0, stop_timeout_s: float = 10.0) -> Member:
+        members.append(Member(tmp_path, heartbeat_timeout_s, stop_timeout_s))
         return members[-1]
 
     yield make
@@ -48,7 +47,7 @@ def member(make_member: MakeMember) -> Member:
 
 
 class TestStart:
-    def test_every_child_gets_what_it_needs(self, member: Member) -> None:
+    def test_every_child_gets_ids_run_dir_listeners_and_title(self, member: Member) -> None:
         member.start("--front-workers=2")
         reports = {name: member.report(name) for name in ("apply0", "raft0", "watch0", "front0", "front1")}
         assert len(member.children()) == 5
@@ -63,7 +62,7 @@ class TestStart:
             assert report["listeners"] == served.get(name.rstrip("01") if "front" in name else name, [])
             assert report["title"] == f"kvorum-{name if name.startswith('front') else name[:-1]}"
 
-    def test_the_log_says_that_clients_are_served(self, member: Member) -> None:
+    def test_startup_logs_etcd_ready_and_serving_messages(self, member: Member) -> None:
         """SL6, SL8, SL9."""
         member.start("--listen-metrics-urls=unix://metrics.sock")
         for message in ("serving client traffic insecurely; this is strongly discouraged!", "serving metrics"):
@@ -77,7 +76,7 @@ class TestStart:
         assert lines[messages.index("serving metrics")]["address"] == "unix://metrics.sock"
         assert {line["level"] for line in lines} <= {"info", "warn"}
 
-    def test_systemd_is_told_once(self, member: Member, tmp_path: Path) -> None:
+    def test_systemd_is_notified_only_once_across_restarts(self, member: Member, tmp_path: Path) -> None:
         """S54."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
             name = f"\0kvorum-test-{os.getpid()}"
@@ -90,7 +89,9 @@ class TestStart:
             member.wait_for(READY, 2)
             assert member.count("notifying init daemon") == 1
 
-    def test_founders_of_a_cluster_begin_with_the_same_entry(self, member: Member, make_member: MakeMember) -> None:
+    def test_raft_child_gets_bootstrap_entry_and_peers_from_initial_cluster(
+        self, member: Member, make_member: MakeMember
+    ) -> None:
         """CL-3."""
         cluster = "--initial-cluster=b=http://127.0.0.1:2,m=http://127.0.0.1:1"
         member.start(cluster, "--initial-advertise-peer-urls=http://127.0.0.1:1")
@@ -102,12 +103,12 @@ class TestStart:
             [first.id, list(first.peer_urls)] for first in identity.members if first.name == "b"
         ]
 
-    def test_ids_stay_what_they_were_at_the_first_start(self, member: Member) -> None:
+    def test_restart_with_other_initial_flags_keeps_member_and_cluster_ids(self, member: Member) -> None:
         """S40."""
         member.start("--initial-cluster-token=t")
         first = member.report("raft0")
         member.signal(signal.SIGTERM)
-        member.status()
+        member.wait_exit_status()
         member.start("--initial-cluster-token=u", "--initial-cluster=x=http://x:1", "--initial-cluster-state=existing")
         second = member.report("raft0")
         assert second["incarnation"] != first["incarnation"]
@@ -117,7 +118,7 @@ class TestStart:
 
 class TestOneFaultDomain:
     @pytest.mark.parametrize("role", ROLES)
-    def test_a_killed_child_begins_a_new_generation(self, member: Member, role: str) -> None:
+    def test_killed_child_restarts_all_processes(self, member: Member, role: str) -> None:
         member.start()
         before = member.report("front0")
         pids = member.children()
@@ -134,7 +135,7 @@ class TestOneFaultDomain:
         assert failure["reason"] == "killed by signal 9"
         assert failure["process"] == ("front0" if role == "front" else role)
 
-    def test_clients_queue_while_no_front_runs(self, member: Member) -> None:
+    def test_client_connections_stay_queued_across_process_restart(self, member: Member) -> None:
         member.start()
         os.kill(member.report("front0")["pid"], signal.SIGSTOP)
         with socket.socket(socket.AF_UNIX) as client:
@@ -147,8 +148,8 @@ class TestOneFaultDomain:
         assert served == member.report("front0")["incarnation"] != before["incarnation"]
 
     @pytest.mark.parametrize("role", ROLES)
-    def test_a_silent_child_begins_a_new_generation(self, make_member: MakeMember, role: str) -> None:
-        member = make_member(silence_s=2.0)
+    def test_child_missing_heartbeats_restarts_all_processes(self, make_member: MakeMember, role: str) -> None:
+        member = make_member(heartbeat_timeout_s=2.0)
         member.start()
         pid = member.report(f"{role}0")["pid"]
         os.kill(pid, signal.SIGSTOP)
@@ -157,20 +158,22 @@ class TestOneFaultDomain:
         failure = next(line for line in member.lines() if line["level"] == "error")
         assert failure["reason"] == "no heartbeat for 2 s"
 
-    def test_children_outlive_a_supervisor_that_was_stopped_for_long(self, make_member: MakeMember) -> None:
-        """What the children said meanwhile is read before their silence is judged."""
-        member = make_member(silence_s=4.0)  # on a busy machine a healthy child may be silent for a second or two
+    def test_paused_supervisor_does_not_restart_healthy_children(self, make_member: MakeMember) -> None:
+        """Heartbeats sent meanwhile are read before the timeout is checked."""
+        member = make_member(
+            heartbeat_timeout_s=4.0
+        )  # on a busy machine a healthy child may be silent for a second or two
         member.start()
         member.signal(signal.SIGSTOP)
         until_s = time.monotonic() + 4.5
         wait_until(lambda: time.monotonic() > until_s, "more than the limit to pass")
         member.signal(signal.SIGCONT)
-        member.tell("finish-once-raft")
-        assert member.status() == 0
+        member.order_children("finish-once-raft")
+        assert member.wait_exit_status() == 0
         assert member.count(READY) == 1
 
-    def test_a_member_that_was_paused_as_a_whole_is_not_restarted(self, make_member: MakeMember) -> None:
-        member = make_member(silence_s=3.0)
+    def test_member_that_was_paused_as_a_whole_is_not_restarted(self, make_member: MakeMember) -> None:
+        member = make_member(heartbeat_timeout_s=3.0)
         member.start()
         raft = member.report("raft0")["pid"]
         member.signal(signal.SIGSTOP)
@@ -180,40 +183,40 @@ class TestOneFaultDomain:
         member.signal(signal.SIGCONT)
         wait_until(lambda: time.monotonic() > paused_s + 3.4, "the supervisor to resume first")
         os.kill(raft, signal.SIGCONT)
-        member.tell("finish-once-raft")
-        assert member.status() == 0
+        member.order_children("finish-once-raft")
+        assert member.wait_exit_status() == 0
         assert member.count(READY) == 1
 
-    def test_a_busy_child_is_not_restarted(self, make_member: MakeMember) -> None:
-        member = make_member(silence_s=2.0)
+    def test_busy_child_is_not_restarted(self, make_member: MakeMember) -> None:
+        member = make_member(heartbeat_timeout_s=2.0)
         member.start()
-        member.tell("spin-once-watch")
-        assert member.status() == 0
+        member.order_children("spin-once-watch")
+        assert member.wait_exit_status() == 0
         assert member.count(READY) == 1
 
-    def test_a_generation_that_is_asked_for_is_no_failure(self, member: Member) -> None:
+    def test_requested_restart_is_not_logged_as_failure(self, member: Member) -> None:
         member.start()
         first = member.report("raft0")
-        member.tell("restart-once-raft")
+        member.order_children("restart-once-raft")
         member.wait_for(READY, 2)
         assert member.report("raft0")["incarnation"] != first["incarnation"]
         assert not is_alive(first["pid"])
-        again = next(line for line in member.lines() if line["msg"] == "restarting all member processes")
-        assert (again["level"], again["reason"]) == ("info", "told to ask for another generation")
+        restart_line = next(line for line in member.lines() if line["msg"] == "restarting all member processes")
+        assert (restart_line["level"], restart_line["reason"]) == ("info", "told to ask for another generation")
         assert not [line for line in member.lines() if line["level"] in ("warn", "error")]
 
-    def test_a_new_cluster_is_forced_until_it_is_there_and_never_again(self, member: Member) -> None:
+    def test_force_new_cluster_applies_only_until_first_ready_generation(self, member: Member) -> None:
         """S41: members that join it later must not be dropped because a process fails."""
-        member.tell("die-once-watch")
+        member.order_children("die-once-watch")
         member.start("--force-new-cluster")
         assert member.count("a member process failed; restarting all processes") == 1
         assert member.report("raft0")["force_new_cluster"]
-        member.tell("restart-once-raft")
+        member.order_children("restart-once-raft")
         member.wait_for(READY, 2)
         assert not member.report("raft0")["force_new_cluster"]
 
-    def test_a_failure_at_start_is_tried_again(self, member: Member) -> None:
-        member.tell("die-once-apply")
+    def test_child_failure_during_startup_is_retried(self, member: Member) -> None:
+        member.order_children("die-once-apply")
         member.start()
         failure = next(line for line in member.lines() if line["level"] == "error")
         assert (failure["process"], failure["reason"]) == ("apply", "told to die (exited with 3)")
@@ -223,36 +226,34 @@ class TestOneFaultDomain:
         ("order", "reason"),
         [("die-watch", "watch: told to die (exited with 3)"), ("raise-raft", "raft: RuntimeError: told to raise")],
     )
-    def test_three_generations_that_never_get_ready_end_the_member(
-        self, member: Member, order: str, reason: str
-    ) -> None:
-        member.tell(order)
+    def test_member_exits_1_after_three_failed_startups(self, member: Member, order: str, reason: str) -> None:
+        member.order_children(order)
         member.launch()
-        assert member.status() == 1
+        assert member.wait_exit_status() == 1
         lines = member.lines()
         assert sum("was-ready" in line for line in lines) == 3
         assert lines[-1]["level"] == "fatal"
         assert lines[-1]["error"].startswith(reason)
         assert READY not in member.messages()
 
-    def test_an_exception_is_logged_with_its_traceback(self, member: Member) -> None:
-        member.tell("raise-apply")
+    def test_child_exception_is_logged_with_traceback(self, member: Member) -> None:
+        member.order_children("raise-apply")
         member.launch()
-        assert member.status() == 1
-        told = next(line for line in member.lines() if line["msg"] == "process failed")
-        assert told["process"] == "kvorum-apply"
-        assert "in main" in told["stacktrace"]
+        assert member.wait_exit_status() == 1
+        logged = next(line for line in member.lines() if line["msg"] == "process failed")
+        assert logged["process"] == "kvorum-apply"
+        assert "in main" in logged["stacktrace"]
 
 
 class TestStop:
     @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-    def test_a_signal_stops_the_processes_in_order(self, member: Member, number: signal.Signals) -> None:
+    def test_signal_stops_child_processes_in_order(self, member: Member, number: signal.Signals) -> None:
         """S49, S50; the terminal's Ctrl-C reaches the children too."""
         member.start()
-        member.remember()
+        member.record_pids()
         run_dir = Path(member.report("raft0")["run_dir"])
         os.killpg(member.pid, number)
-        assert member.status() == -number
+        assert member.wait_exit_status() == -number
         assert [line["role"] for line in member.lines() if line["msg"] == "child stops"] == [
             "front",
             "raft",
@@ -262,66 +263,66 @@ class TestStop:
         messages = member.messages()
         assert messages.index("received signal; shutting down") < messages.index("closing etcd server")
         assert messages[-1] == "closed etcd server"
-        assert member.all_gone()
+        assert member.all_exited()
         assert not run_dir.exists()
         assert not (member.directory / "k.sock").exists()
 
-    def test_what_does_not_stop_is_killed_and_more_signals_change_nothing(self, make_member: MakeMember) -> None:
-        member = make_member(stop_s=2.0)
-        member.tell("linger-raft")
+    def test_child_ignoring_stop_is_killed_and_further_signals_are_ignored(self, make_member: MakeMember) -> None:
+        member = make_member(stop_timeout_s=2.0)
+        member.order_children("linger-raft")
         member.start()
-        member.remember()
+        member.record_pids()
         member.signal(signal.SIGTERM)
         member.wait_for("closing etcd server")
         member.signal(signal.SIGINT)
         member.signal(signal.SIGTERM)
-        assert member.status() == -signal.SIGTERM
+        assert member.wait_exit_status() == -signal.SIGTERM
         killed = next(line for line in member.lines() if line["msg"].startswith("processes did not stop"))
         assert set(killed["processes"]) == {"raft", "apply", "watch"}
-        assert member.all_gone()
+        assert member.all_exited()
 
-    def test_a_member_that_is_not_ready_yet_stops_too(self, member: Member) -> None:
-        member.tell("long-apply")
+    def test_sigterm_stops_member_that_is_not_yet_ready(self, member: Member) -> None:
+        member.order_children("long-apply")
         member.launch()
         member.wait_for("long operation started")
         member.signal(signal.SIGTERM)
-        assert member.status() == -signal.SIGTERM
+        assert member.wait_exit_status() == -signal.SIGTERM
         assert READY not in member.messages()
 
-    def test_a_member_whose_work_is_over_exits_with_0(self, member: Member) -> None:
+    def test_removed_member_exits_0(self, member: Member) -> None:
         """S53, M18."""
         member.start()
-        member.remember()
-        member.tell("finish-once-raft")
-        assert member.status() == 0
-        assert member.all_gone()
+        member.record_pids()
+        member.order_children("finish-once-raft")
+        assert member.wait_exit_status() == 0
+        assert member.all_exited()
         lines = member.lines()
-        told = [line["msg"] for line in lines].index("server error")
-        assert lines[told]["error"] == "the member has been permanently removed from the cluster"
-        assert lines[told + 1]["msg"] == "data-dir used by this member must be removed"
+        logged = [line["msg"] for line in lines].index("server error")
+        assert lines[logged]["error"] == "the member has been permanently removed from the cluster"
+        assert lines[logged + 1]["msg"] == "data-dir used by this member must be removed"
         assert [line["role"] for line in lines if line["msg"] == "child stops"] == ["front", "raft", "apply", "watch"]
 
     def test_children_die_with_their_supervisor(self, member: Member) -> None:
         member.start()
-        member.remember()
-        left = Path(member.report("raft0")["run_dir"])
+        member.record_pids()
+        stale_run_dir = Path(member.report("raft0")["run_dir"])
         member.signal(signal.SIGKILL)
-        assert member.status() == -signal.SIGKILL
-        wait_until(member.all_gone, "the children to die", TIMEOUT_S)
-        assert left.exists()
+        assert member.wait_exit_status() == -signal.SIGKILL
+        wait_until(member.all_exited, "the children to die", TIMEOUT_S)
+        assert stale_run_dir.exists()
         member.start()
-        assert not left.exists()
+        assert not stale_run_dir.exists()
 
-    def test_a_stopped_child_dies_with_its_supervisor(self, member: Member) -> None:
+    def test_sigstopped_child_dies_with_supervisor(self, member: Member) -> None:
         member.start()
-        member.remember()
+        member.record_pids()
         os.kill(member.report("apply0")["pid"], signal.SIGSTOP)
         member.signal(signal.SIGKILL)
-        member.status()
-        wait_until(member.all_gone, "the children to die", TIMEOUT_S)
+        member.wait_exit_status()
+        wait_until(member.all_exited, "the children to die", TIMEOUT_S)
 
 
-def test_a_signal_between_two_generations_ends_the_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sigterm_interrupts_restart_back_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In this process: the signal comes with the line that the log writes just before the wait."""
     monkeypatch.setattr(generation, "BACK_OFF_S", (3600.0,))
     parsed = parse(["kvorum", f"--data-dir={tmp_path}"], {}, lambda path: b"")
@@ -355,11 +356,11 @@ def test_a_signal_between_two_generations_ends_the_wait(tmp_path: Path, monkeypa
 
 
 class TestInitialCheck:
-    """MA34; in this process, with a check that only plays its part."""
+    """MA34; in this process, with a stub check."""
 
     @pytest.fixture
     def run(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], ExitStatus]:
-        """Runs a member that has data, whose check is given an order, and whose processes end its work at once."""
+        """Runs a member that has data, with an order for its stub check or children."""
         monkeypatch.setattr("kvorum.node.processes.supervisor.CHECK_ENTRY", "tests.node.children:check")
         parsed = parse(["kvorum", f"--data-dir={tmp_path}"], {}, lambda path: b"")
         assert isinstance(parsed, Start)
@@ -388,39 +389,43 @@ class TestInitialCheck:
 
         return run
 
-    def test_other_data_ends_the_start(self, run: Callable[[str], ExitStatus], tmp_path: Path) -> None:
+    def test_initial_corrupt_check_mismatch_fails_startup(
+        self, run: Callable[[str], ExitStatus], tmp_path: Path
+    ) -> None:
         with pytest.raises(StartFailed, match=r"^1 found data inconsistency with peers$"):
             run("differ-apply")
         assert not (tmp_path / "report-raft0").exists()
 
-    def test_so_does_data_that_cannot_be_read(self, run: Callable[[str], ExitStatus]) -> None:
+    def test_initial_corrupt_check_error_fails_startup(self, run: Callable[[str], ExitStatus]) -> None:
         with pytest.raises(
             StartFailed, match=r"^1 failed to fetch hash \(RuntimeError: told to raise \(exited with 1\)\)$"
         ):
             run("raise-apply")
 
-    def test_a_signal_ends_the_check(self, run: Callable[[str], ExitStatus], tmp_path: Path) -> None:
+    def test_sigterm_interrupts_initial_corrupt_check(self, run: Callable[[str], ExitStatus], tmp_path: Path) -> None:
         assert run("linger-apply") == ExitStatus(signal.SIGTERM)
         assert not (tmp_path / "report-raft0").exists()
 
-    def test_the_same_data_starts(self, run: Callable[[str], ExitStatus], tmp_path: Path) -> None:
+    def test_passing_initial_corrupt_check_starts_member(
+        self, run: Callable[[str], ExitStatus], tmp_path: Path
+    ) -> None:
         assert run("finish-once-raft") == ExitStatus(None)
         assert (tmp_path / "report-raft0").exists()
 
 
 class TestLock:
-    def test_a_second_member_on_the_directory_ends_with_1(self, member: Member, make_member: MakeMember) -> None:
+    def test_second_member_on_same_data_dir_exits_1(self, member: Member, make_member: MakeMember) -> None:
         """Q9."""
         member.start()
         second = make_member()
         second.launch("--listen-client-urls=unix://other.sock")
-        assert second.status() == 1
+        assert second.wait_exit_status() == 1
         last = second.lines()[-1]
         assert (last["level"], last["msg"]) == ("fatal", "discovery failed")
         assert last["error"] == "data directory d is in use by another process (d/member/lock is locked)"
         assert member.count(READY) == 1
 
-    def test_every_child_holds_the_lock(self, member: Member) -> None:
+    def test_every_child_holds_data_dir_lock(self, member: Member) -> None:
         member.start()
         lock = (member.data_dir / "member" / "lock").stat()
         for pid in member.children():
@@ -429,9 +434,9 @@ class TestLock:
             assert "FLOCK" in Path(f"/proc/{pid}/fdinfo/{held[0].name}").read_text()
 
 
-def test_children_inherit_nothing_else(member: Member) -> None:
-    """Besides the standard streams: the lock, its line, its listeners, and the pipe that tells of its end; and the run
-    directory, whose path is too long here for sockets. Raft and apply also have the start gate."""
+def test_children_inherit_no_unexpected_file_descriptors(member: Member) -> None:
+    """Besides the standard streams: the lock, the lifeline, the listeners, the exit pipe, and the run directory (whose
+    path is too long here for sockets). Raft and apply also have the start gate."""
     member.start()
     for name, sockets in (("apply0", 2), ("front0", 2), ("raft0", 3)):
         pid, run_dir = member.report(name)["pid"], member.report(name)["run_dir"]

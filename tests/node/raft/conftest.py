@@ -1,4 +1,4 @@
-"""What the tests of raft share."""
+"""Shared fixtures of the raft tests."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,16 +11,16 @@ from tests.node.raft.simulated_disk import SimulatedDisk
 
 
 @pytest.fixture
-def waits_in_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Members with others wait for their disks in the thread that the test holds, though they are fast."""
+def threaded_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes members with peers sync in the disk thread, which the test controls, even for small writes."""
     monkeypatch.setattr(writer, "MAX_INLINE_BYTES", -1)
 
 
 @pytest.fixture
-def group(tmp_path: Path, waits_in_thread: None) -> Iterator[Group]:
-    made = Group(tmp_path)
-    yield made
-    made.close()
+def group(tmp_path: Path, threaded_sync: None) -> Iterator[Group]:
+    opened = Group(tmp_path)
+    yield opened
+    opened.close()
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
 """A group of cores under a network, disks and clocks that misbehave as a seed decides; what must hold is asserted.
 
-`core_trouble.py` decides what happens to it. Everything random comes from the seed, so a failing one replays.
+`core_chaos.py` decides what happens to it. Everything random comes from the seed, so a failing one replays.
 
 What is asserted, all the time:
 
@@ -10,7 +10,7 @@ What is asserted, all the time:
 - state-machine safety: what is committed or applied at an index is the same everywhere, configurations included;
 - durability: no vote or acknowledgement leaves a member before its disk holds what it promises; an entry is committed
   only when the disks of a quorum hold it, and applied only when the member's own does;
-- reads: a read index is at least all that was committed anywhere when the read was asked.
+- reads: a read index is at least all that was committed anywhere when the read was requested.
 """
 
 from collections.abc import Callable, Sequence
@@ -68,8 +68,8 @@ class Group:
         self.committed: dict[int, tuple[int, int]] = {0: (0, 0)}  # by index: its term, and when
         self.contents: dict[int, Entry] = {}  # applied, by index
         self.states: dict[int, ConfState] = {0: ConfState()}  # the configuration after each index
-        self.reads: dict[bytes, int] = {}  # by context: what was committed when it was asked
-        self.reads_answered = 0
+        self.reads: dict[bytes, int] = {}  # by context: what was committed at the time of the request
+        self.reads_completed = 0
         self.proposed = 0
 
         base = RaftConfig(
@@ -105,8 +105,8 @@ class Group:
                 member.applied = member.flushed = 1
             self.start(member)
 
-    def say(self, text: str) -> None:
-        """Keep what happened, for whoever studies a failure."""
+    def record(self, text: str) -> None:
+        """Adds a line to the history that is shown on a failure."""
         self.history.append(text)
 
     def running(self) -> list[Member]:
@@ -117,7 +117,7 @@ class Group:
 
     def start(self, member: Member) -> None:
         """Start with what is on disk."""
-        self.say(f"start {member.id}")
+        self.record(f"start {member.id}")
         disk = member.disk
         member.applied = member.flushed
         term, vote, commit = disk.hard_state
@@ -130,15 +130,15 @@ class Group:
             Random(self.random.randrange(1 << 32)),
         )
         member.seen_commit, member.seen_term = state.commit, term
-        self.observe(member)
+        self.check_invariants(member)
 
     def crash(self, member: Member) -> None:
-        """Lose what is not on disk: all writes under way but, perhaps, some entries of the first."""
-        self.say(f"crash {member.id}")
+        """Loses what is not on disk: all in-flight writes except, possibly, some entries of the first."""
+        self.record(f"crash {member.id}")
         disk = member.disk
         if member.append_work and self.random.random() < 0.5:
             entries = member.append_work[0].entries
-            self.put(member, entries[: self.random.randint(0, len(entries))])
+            self.append_entries(member, entries[: self.random.randint(0, len(entries))])
         if self.random.random() < 0.5:
             disk.hard_state = disk.synced_hard_state
         member.node = None
@@ -146,16 +146,16 @@ class Group:
         member.apply_work.clear()
         member.local.clear()
 
-    def act(self, member: Member, call: Callable[[RawNode], None]) -> None:
-        """Let a member do something, and see what came of it."""
+    def call_node(self, member: Member, call: Callable[[RawNode], None]) -> None:
+        """Calls a member's node and checks the invariants."""
         assert member.node is not None
         try:
             call(member.node)
         except (ProposalDropped, PeerNotFound) as error:
-            self.say(f"  {error}")
-        self.observe(member)
+            self.record(f"  {error}")
+        self.check_invariants(member)
 
-    def observe(self, member: Member) -> None:
+    def check_invariants(self, member: Member) -> None:
         """Assert what must hold of a member after each call."""
         raft = member.raft
         log = raft.raft_log
@@ -186,11 +186,11 @@ class Group:
     # Disk, state machine and network.
 
     def flush(self, member: Member) -> Snapshot:
-        """The state machine gets on disk; returns the snapshot that it then is."""
+        """Persists the state machine; returns the resulting snapshot."""
         index = member.flushed = member.applied
         return Snapshot(index, self.committed[index][0], self.states[index])
 
-    def put(self, member: Member, entries: Sequence[Entry]) -> None:
+    def append_entries(self, member: Member, entries: Sequence[Entry]) -> None:
         """Entries reach the disk."""
         disk = member.disk
         disk.append(entries)
@@ -203,21 +203,21 @@ class Group:
     def write(
         self, member: Member, state: HardState | None, entries: Sequence[Entry], snapshot: Snapshot | None
     ) -> None:
-        """What a Ready wants on disk gets there."""
+        """Persists a Ready's hard state, entries and snapshot."""
         disk = member.disk
         sync = bool(entries) or snapshot is not None
         if snapshot is not None:
             assert self.states[snapshot.index] == snapshot.conf_state
             disk.install(snapshot)
             member.applied = member.flushed = snapshot.index
-        self.put(member, entries)
+        self.append_entries(member, entries)
         if state is not None:
             sync = sync or state[:2] != disk.synced_hard_state[:2]
             disk.hard_state = state
         if sync:
             disk.synced_hard_state = disk.hard_state
 
-    def change(self, member: Member, entries: Sequence[Entry]) -> None:
+    def apply_conf_changes(self, member: Member, entries: Sequence[Entry]) -> None:
         """Membership changes take effect when they are handed out."""
         assert member.node is not None
         for _, index, type_, data in entries:
@@ -226,8 +226,8 @@ class Group:
                 try:
                     state = member.node.apply_conf_change(decode_change(data))
                 except ChangeRejected as error:
-                    self.say(f"  {error}")
-                self.observe(member)
+                    self.record(f"  {error}")
+                self.check_invariants(member)
             assert self.states.setdefault(index, state) == state, f"two configurations at {index}"
 
     def apply(self, member: Member, entries: Sequence[Entry]) -> None:
@@ -244,17 +244,19 @@ class Group:
             member.applied = index
 
     def handle_ready(self, member: Member) -> None:
-        """Do what a member wants done, or hand it to its threads."""
+        """Handles a member's Ready, or passes it to the member's storage threads."""
         node = member.node
         assert node is not None
         ready = node.ready()
         for read in ready.read_states:
-            asked = self.reads.pop(read.context, None)
-            if asked is not None:
-                self.reads_answered += 1
-                assert read.index >= asked, f"a read at {read.index} misses what was committed, {asked}"
+            commit_at_request = self.reads.pop(read.context, None)
+            if commit_at_request is not None:
+                self.reads_completed += 1
+                assert read.index >= commit_at_request, (
+                    f"a read at {read.index} misses what was committed, {commit_at_request}"
+                )
         if member.config.async_storage_writes:
-            self.change(member, ready.committed)
+            self.apply_conf_changes(member, ready.committed)
             for message in ready.messages:
                 if message.to == APPEND_THREAD:
                     member.append_work.append(message)
@@ -264,7 +266,7 @@ class Group:
                     self.send(member, message)
             if member.config.applies_inline:
                 self.apply(member, ready.committed)
-                self.act(member, lambda node: node.applied(ready.committed))
+                self.call_node(member, lambda node: node.applied(ready.committed))
             return
         self.write(member, ready.hard_state, ready.entries, ready.snapshot)
         if self.random.random() < self.chaos.crash:
@@ -272,9 +274,9 @@ class Group:
             return
         for message in ready.messages:
             self.send(member, message)
-        self.change(member, ready.committed)
+        self.apply_conf_changes(member, ready.committed)
         self.apply(member, ready.committed)
-        self.act(member, RawNode.advance)
+        self.call_node(member, RawNode.advance)
 
     def append_thread(self, member: Member) -> None:
         """The next write gets on disk."""
@@ -291,12 +293,12 @@ class Group:
         member.local.extend(work.responses)
 
     def send(self, member: Member, message: Message) -> None:
-        """A message leaves: what it promises is on disk."""
+        """Sends a message, asserting that what it promises is on disk."""
         disk = member.disk
         if message.type is MessageType.APP_RESP and not message.reject:
-            # In a later term the log may be shorter again: then the answer is as one that was long on its way.
-            kept = message.index <= disk.last_index or disk.hard_state.term > message.term
-            assert kept, f"{message} promises what is not on disk"
+            # In a later term the log may be shorter again: the response then acts as a delayed one.
+            is_durable = message.index <= disk.last_index or disk.hard_state.term > message.term
+            assert is_durable, f"{message} promises what is not on disk"
         elif message.type is MessageType.VOTE_RESP and not message.reject:
             state = disk.hard_state
             assert state.term > message.term or state[:2] == (message.term, message.to), f"{message}, but {state}"
@@ -307,10 +309,10 @@ class Group:
             self.network.append(message)
 
     def deliver(self) -> None:
-        """A message arrives, or does not."""
+        """Delivers, drops or duplicates one message."""
         random, chaos = self.random, self.chaos
-        place = random.randrange(len(self.network)) if random.random() < chaos.reorder else 0
-        message = self.network.pop(place)
+        position = random.randrange(len(self.network)) if random.random() < chaos.reorder else 0
+        message = self.network.pop(position)
         to = self.members[message.to]
         lost = random.random() < chaos.drop or (message.sender, message.to) in self.blocked or to.node is None
         if message.type is MessageType.SNAP:
@@ -318,15 +320,15 @@ class Group:
         if lost:
             sender = self.members[message.sender]
             if sender.node is not None and random.random() < 0.3:
-                self.act(sender, lambda node: node.report_unreachable(message.to))
+                self.call_node(sender, lambda node: node.report_unreachable(message.to))
             return
         if random.random() < chaos.duplicate:
             self.network.append(message)
-        self.say(f"deliver {describe_message(message)}")
-        self.act(to, lambda node: node.step(message))
+        self.record(f"deliver {describe_message(message)}")
+        self.call_node(to, lambda node: node.step(message))
 
     def deliver_local(self, member: Member) -> None:
-        """A member hears from its own threads: in order, and without fail."""
+        """Delivers a message from a member's own threads: in order, and never lost."""
         message = member.local.popleft()
-        self.say(f"deliver {describe_message(message)}")
-        self.act(member, lambda node: node.step(message))
+        self.record(f"deliver {describe_message(message)}")
+        self.call_node(member, lambda node: node.step(message))

@@ -1,4 +1,4 @@
-"""A simulated member: its disk, its threads' work, and how badly things go for it."""
+"""A simulated member: its disk, its threads' work, and its fault probabilities."""
 
 from collections import deque
 from collections.abc import Callable
@@ -18,7 +18,7 @@ class Disk(MemoryStorage):
         self.flush: Callable[[], Snapshot] = lambda: self.installed
 
     def snapshot(self) -> Snapshot | None:
-        """Of the newest state, which gets on disk for it."""
+        """Flushes the newest state and returns its snapshot."""
         return None if self.busy else self.flush()
 
     def holds(self, index: int, term: int) -> bool:
@@ -48,14 +48,14 @@ class Member:
 
     @property
     def raft(self) -> Raft:
-        """The core's state, to be looked at."""
+        """The core's state, for inspection."""
         assert self.node is not None
         return self.node._raft
 
 
 @dataclass(frozen=True, slots=True)
 class Chaos:
-    """How badly things go: chances per message or per step."""
+    """Fault probabilities per message or per step."""
 
     drop: float
     duplicate: float

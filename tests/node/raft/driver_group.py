@@ -1,5 +1,5 @@
-"""Members' raft drivers in one process: simulated disks, links in the test's hands, and a network that loses nothing
-unless it is told to."""
+"""Several members' raft drivers in one process, with simulated disks, fake links, and a network that is lossless unless
+the test partitions it."""
 
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -34,7 +34,7 @@ from kvorum.node.raft.wal.log import WriteAheadLog, contains_wal
 from kvorum.pb.internal_pb2 import Founding, MemberChange, MembershipState
 from kvorum.pb.rpc_pb2 import Member, MoveLeaderRequest, PutRequest
 from tests.node.apply.entries import INCARNATION, MEMBER, batch
-from tests.node.apply.shell import FRONT, FakeLinks, Lines, MonotonicClock, answers, child_context
+from tests.node.apply.fakes import FRONT, FakeLinks, LogCapture, MonotonicClock, child_context, parse_replies
 from tests.node.raft.simulated_disk import SimulatedDirectory, SimulatedDisk
 
 KIB = 1 << 10
@@ -47,8 +47,8 @@ A, B, C, D = 0xA, 0xB, 0xC, 0xD
 MEMBERS = (A, B, C)
 
 
-class HeldDisk:
-    """`Disk` whose syncs end when the test says so; housekeeping is done at once."""
+class ManualDisk:
+    """A `Disk` whose syncs complete when the test completes them; housekeeping runs at once."""
 
     def __init__(self, log: WriteAheadLog, now: Callable[[], float]) -> None:
         self._log = log
@@ -66,16 +66,16 @@ class HeldDisk:
             return  # as the real one, which logs it
 
     def finish(self) -> bool:
-        """Ends the sync under way, if any."""
+        """Completes the in-flight sync, if any."""
         if self.hangs or not self.waiting:
             return False
         self._log.sync()
-        began, done = self.waiting.popleft()
-        done(None, self._now() - began)
+        started_s, done = self.waiting.popleft()
+        done(None, self._now() - started_s)
         return True
 
 
-class Wire:
+class FakeTransport:
     """`Transport` of one member: messages go to the network's queue."""
 
     def __init__(self, network: "Network", member: int) -> None:
@@ -86,7 +86,7 @@ class Wire:
         self.snapshots: list[tuple[Message, str]] = []
 
     def set_members(self, urls: Mapping[int, Sequence[str]], removed: Collection[int]) -> None:
-        self.members = {member: tuple(given) for member, given in urls.items()}
+        self.members = {member: tuple(member_urls) for member, member_urls in urls.items()}
         self.removed = set(removed)
 
     def send(self, messages: Sequence[Message]) -> None:
@@ -100,26 +100,26 @@ class Wire:
         self.snapshots.append((message, path))
 
     def connected_since(self, member: int) -> float | None:
-        cut = self._network.cut
+        cut = self._network.partitioned
         return 0.0 if member in self.members and not {self._member, member} & cut else None
 
     def metrics(self) -> MetricValues:
         return {}
 
 
-class Received:
-    """`ReceivedSnapshots`: what was said of them."""
+class FakeReceivedSnapshots:
+    """A `ReceivedSnapshots` that records the calls made to it."""
 
     def __init__(self) -> None:
         self.decided: list[int] = []
-        self.refused: list[int] = []
+        self.rejected: list[int] = []
         self.removed: list[str] = []
 
     def mark_for_install(self, index: int) -> None:
         self.decided.append(index)
 
     def reject(self, index: int) -> None:
-        self.refused.append(index)
+        self.rejected.append(index)
 
     def is_install_pending(self) -> bool:
         return bool(self.decided)
@@ -129,32 +129,32 @@ class Received:
 
 
 class Network:
-    """What is on its way; `cut` members hear and say nothing."""
+    """The messages in flight. Partitioned members neither send nor receive."""
 
     def __init__(self) -> None:
-        self.cut: set[int] = set()
+        self.partitioned: set[int] = set()
         self.drivers: dict[int, Driver] = {}
         self._queue: deque[tuple[int, int, Message | bytes]] = deque()
 
-    def post(self, sender: int, to: int, what: Message | bytes) -> None:
-        self._queue.append((sender, to, what))
+    def post(self, sender: int, to: int, payload: Message | bytes) -> None:
+        self._queue.append((sender, to, payload))
 
     def deliver(self) -> bool:
-        """Everything that is on its way now arrives. Returns whether there was anything."""
+        """Delivers all messages now in flight. Returns whether there were any."""
         queue, self._queue = self._queue, deque()
-        for sender, to, what in queue:
+        for sender, to, payload in queue:
             driver = self.drivers.get(to)
-            if driver is None or {sender, to} & self.cut:
+            if driver is None or {sender, to} & self.partitioned:
                 continue
-            if isinstance(what, bytes):
-                driver.on_forward(sender, what)
+            if isinstance(payload, bytes):
+                driver.on_forward(sender, payload)
             else:
-                driver.on_messages(sender, [what])
+                driver.on_messages(sender, [payload])
         return bool(queue)
 
 
 class RaftUnderTest:
-    """One member's driver, whose turns the test makes; its log's segments and cache are small."""
+    """One member's driver, stepped by the test, with small WAL segments and cache."""
 
     def __init__(
         self,
@@ -171,10 +171,10 @@ class RaftUnderTest:
     ) -> None:
         self.disk = disk
         self.member = member
-        self.log = Lines()
+        self.log = LogCapture()
         self.links = FakeLinks(Process.RAFT, credit_bytes)
         self.clock = clock or MonotonicClock()
-        self.ended: list[str] = []
+        self.exit_reasons: list[str] = []
         directory = SimulatedDirectory(disk)
         if contains_wal(directory):
             self.wal = WriteAheadLog.open(directory, segment_bytes=SEGMENT_BYTES, cache_bytes=CACHE_BYTES)
@@ -182,11 +182,11 @@ class RaftUnderTest:
             metadata = METADATA.pack(member, CLUSTER)
             self.wal = WriteAheadLog.create(directory, metadata, segment_bytes=SEGMENT_BYTES, cache_bytes=CACHE_BYTES)
         if members:
-            write_bootstrap_entry(self.wal, founding(members))
+            write_bootstrap_entry(self.wal, bootstrap_data(members))
         network = network or Network()
-        self.disk_thread = HeldDisk(self.wal, self.clock)
-        self.wire = Wire(network, member)
-        self.received = Received()
+        self.disk_thread = ManualDisk(self.wal, self.clock)
+        self.wire = FakeTransport(network, member)
+        self.received = FakeReceivedSnapshots()
         self.driver = Driver(
             member_id=member,
             incarnation=INCARNATION,
@@ -200,19 +200,19 @@ class RaftUnderTest:
             now=self.clock,
             random=Random(member),
             logger=self.log.logger,
-            finish=self.ended.append,
-            restart=self.ended.append,
+            finish=self.exit_reasons.append,
+            restart=self.exit_reasons.append,
             indexes=SharedIndexes(),
         )
         network.drivers[member] = self.driver
 
-    def tell(self, kind: int, payload: bytes) -> None:
-        """Apply says something apart from the streams."""
+    def send_control(self, kind: int, payload: bytes) -> None:
+        """Delivers a control message from apply."""
         self.driver.on_control([unpack_frame(pack_frame(Process.APPLY, kind, 0, payload))])
 
     def start(self, index: int = 0, term: int = 0, membership: Membership | None = None) -> "RaftUnderTest":
         state = membership.state() if membership is not None else MembershipState()
-        self.tell(Kind.APPLIED, APPLIED.pack(index, term) + state.SerializeToString())
+        self.send_control(Kind.APPLIED, APPLIED.pack(index, term) + state.SerializeToString())
         return self
 
     def propose(self, *frames: Frame) -> None:
@@ -220,62 +220,62 @@ class RaftUnderTest:
 
     def entries(self) -> list[tuple[int, int, int, bytes]]:
         """(index, term, type, data) of what apply was sent since the last call."""
-        ahead = self.links.take(Process.APPLY, Kind.SPECULATIVE_ENTRIES)
+        speculative = self.links.take(Process.APPLY, Kind.SPECULATIVE_ENTRIES)
         found = []
-        for data in self.links.take(Process.APPLY, Kind.ENTRIES) + ahead:
+        for data in self.links.take(Process.APPLY, Kind.ENTRIES) + speculative:
             at = HEADER_BYTES
             while at < len(data):
                 index, term, type_, length = ENTRY_HEADER.unpack_from(data, at)
                 at += ENTRY_HEADER.size
-                if index <= self.driver._delivery.released_index:  # else it came ahead of a disk that failed
+                if index <= self.driver._delivery.released_index:  # else it was speculative and its sync failed
                     found.append((index, term, type_, data[at : at + length]))
                 at += length
         return sorted(found)
 
     def leadership(self) -> list[tuple[int, int, int, bool]]:
-        """What apply was told of it since the last call."""
+        """The leadership messages sent to apply since the last call."""
         return [LEADERSHIP.unpack_from(data, HEADER_BYTES) for data in self.links.take(Process.APPLY, Kind.LEADERSHIP)]
 
     def grant(self, size_bytes: int) -> None:
-        """Apply has room again."""
+        """Grants apply's flow-control credit."""
         self.links.grant(Process.APPLY, Kind.ENTRIES, size_bytes)
         self.driver.on_control([])
 
-    def refusals(self, to: int = FRONT) -> list[tuple[int, int, bytes]]:
-        return answers(self.links.take(to, Kind.REPLIES))
+    def rejections(self, to: int = FRONT) -> list[tuple[int, int, bytes]]:
+        return parse_replies(self.links.take(to, Kind.REPLIES))
 
     def stop(self) -> None:
         self.wal.close()
 
 
 class Group:
-    """Founders (and whoever joins), one clock, one network."""
+    """The initial members and any that join, with one clock and one network."""
 
-    def __init__(self, directory: Path, *flags: str, founders: tuple[int, ...] = MEMBERS) -> None:
+    def __init__(self, directory: Path, *flags: str, initial_members: tuple[int, ...] = MEMBERS) -> None:
         self.child: ChildContext = child_context(directory, Role.RAFT, "--initial-election-tick-advance=false", *flags)
         self.network = Network()
         self.clock = MonotonicClock()
         self.members: dict[int, RaftUnderTest] = {}
-        for member in founders:
-            self.add(member, founders).start()
+        for member in initial_members:
+            self.add(member, initial_members).start()
 
-    def add(self, member: int, founders: tuple[int, ...], disk: SimulatedDisk | None = None) -> RaftUnderTest:
-        made = RaftUnderTest(
+    def add(self, member: int, initial_members: tuple[int, ...], disk: SimulatedDisk | None = None) -> RaftUnderTest:
+        added = RaftUnderTest(
             self.child,
             disk or SimulatedDisk(),
             member=member,
-            members=founders,
+            members=initial_members,
             network=self.network,
             clock=self.clock,
         )
-        self.members[member] = made
-        return made
+        self.members[member] = added
+        return added
 
     def __getitem__(self, member: int) -> RaftUnderTest:
         return self.members[member]
 
     def settle(self) -> None:
-        """Until nothing is on its way and every disk is done."""
+        """Runs until no message is in flight and every sync is complete."""
         for _ in range(1000):
             moved = self.network.deliver()
             for member in self.members.values():
@@ -290,7 +290,7 @@ class Group:
             self.clock.now_s += 0.1
             for name, member in self.members.items():
                 if name not in stalled:
-                    member.tell(Kind.PROGRESS, PROGRESS.pack(member.wal.last_index))
+                    member.send_control(Kind.PROGRESS, PROGRESS.pack(member.wal.last_index))
                 member.driver.tick()
             self.settle()
 
@@ -301,20 +301,24 @@ class Group:
                 break
             self.tick()
         if self.leader() != member:
-            self.ask(self.leader(), Op.MOVE_LEADER, MoveLeaderRequest(targetID=member))
+            self.request_change(self.leader(), Op.MOVE_LEADER, MoveLeaderRequest(targetID=member))
             self.settle()
         assert self.leader() == member
         self.tick()
-        for each in self.members.values():
-            each.links.sent.clear()
+        for other in self.members.values():
+            other.links.sent.clear()
         return self.members[member]
 
     def leader(self) -> int:
-        """Whom all that can be heard follow; 0."""
-        leaders = {each.driver.state()["leader"] for name, each in self.members.items() if name not in self.network.cut}
+        """The leader that all reachable members agree on, or 0."""
+        leaders = {
+            other.driver.state()["leader"]
+            for name, other in self.members.items()
+            if name not in self.network.partitioned
+        }
         return leaders.pop() if len(leaders) == 1 else 0
 
-    def ask(self, member: int, op: Op, body: MemberChange | MoveLeaderRequest, sequence: int = 77) -> None:
+    def request_change(self, member: int, op: Op, body: MemberChange | MoveLeaderRequest, sequence: int = 77) -> None:
         record = pack_record(op, body.SerializeToString())
         change = pack_batch(FRONT, member, INCARNATION, sequence, [record])
         self[member].propose(unpack_frame(pack_frame(FRONT, Kind.CHANGES, 0, change)))
@@ -325,17 +329,17 @@ class Group:
         self.child.lifeline.close()
 
 
-def founding(members: Sequence[int]) -> bytes:
+def bootstrap_data(members: Sequence[int]) -> bytes:
     """The first entry of a group of these members."""
     return Founding(
         members=[Member(ID=member, name=f"m{member}", peerURLs=[url(member)]) for member in sorted(members)]
     ).SerializeToString(deterministic=True)
 
 
-def founded(*members: int) -> Membership:
-    """The membership of a group right after its founding."""
+def bootstrapped(*members: int) -> Membership:
+    """The membership of a newly bootstrapped group."""
     membership = Membership()
-    membership.bootstrap(founding(members or (MEMBER,)))
+    membership.bootstrap(bootstrap_data(members or (MEMBER,)))
     return membership
 
 
@@ -349,5 +353,5 @@ def proposal(size_bytes: int = 1, first: int = 1, sender: int = FRONT, count: in
 
 
 def data(entries: list[tuple[int, int, int, bytes]]) -> list[bytes]:
-    """What entries of proposals hold."""
+    """The payloads of the proposal entries."""
     return [data for _, _, type_, data in entries if data and type_ == EntryType.NORMAL]

@@ -27,8 +27,8 @@ class _Written(NamedTuple):
 @dataclass
 class _Inode:
     content: bytearray = field(default_factory=bytearray)
-    kept: bytearray = field(default_factory=bytearray)
-    """What is on the disk for sure."""
+    durable: bytearray = field(default_factory=bytearray)
+    """The content that is certainly on disk."""
     dirty: dict[int, int] = field(default_factory=dict)
     """The sectors that the next sync writes, with the number of the write that changed each last."""
     failed: set[int] = field(default_factory=set)
@@ -36,10 +36,10 @@ class _Inode:
     writes: int = 0
     syncs: int = 0
     last_sync: int = 0
-    _kept_writes: dict[int, int] = field(default_factory=dict)
+    _durable_writes: dict[int, int] = field(default_factory=dict)
 
-    def changed(self, begin: int, end: int) -> None:
-        """These bytes are new."""
+    def mark_dirty(self, begin: int, end: int) -> None:
+        """Marks the sectors of this byte range as dirty."""
         self.writes += 1
         for sector in range(begin // SECTOR_BYTES, -(-end // SECTOR_BYTES)):
             self.dirty[sector] = self.writes
@@ -52,48 +52,48 @@ class _Inode:
         return self.syncs, len(self.content), sectors
 
     def end_sync(self, number: int, size: int, sectors: dict[int, _Written]) -> None:
-        """The disk has it."""
+        """Makes the sync's sectors durable."""
         if number > self.last_sync:  # else one that began later is done already
             self.last_sync = number
-            del self.kept[size:]
-            self.kept.extend(bytes(size - len(self.kept)))
+            del self.durable[size:]
+            self.durable.extend(bytes(size - len(self.durable)))
         for sector, (write, data) in sectors.items():
-            if write > self._kept_writes.get(sector, 0) and sector not in self.failed:
-                self._kept_writes[sector] = write
+            if write > self._durable_writes.get(sector, 0) and sector not in self.failed:
+                self._durable_writes[sector] = write
                 begin = sector * SECTOR_BYTES
-                data = data[: max(0, len(self.kept) - begin)]
-                self.kept[begin : begin + len(data)] = data
-            self._is_clean(sector, write)
+                data = data[: max(0, len(self.durable) - begin)]
+                self.durable[begin : begin + len(data)] = data
+            self._mark_clean(sector, write)
 
     def fail_sync(self, sectors: dict[int, _Written]) -> None:
-        """Nobody knows what of it the disk has. Where a file was cut or lengthened there are zeros: those come with its
-        length, which the file system's journal does not forget."""
+        """Leaves it undefined which of the sectors reached the disk. Zeros from truncating or extending a file are
+        exempt: they follow from the length, which the file system's journal preserves."""
         for sector, (write, data) in sectors.items():
             if any(data):
                 self.failed.add(sector)
-                self._is_clean(sector, write)
+                self._mark_clean(sector, write)
 
-    def _is_clean(self, sector: int, write: int) -> None:
+    def _mark_clean(self, sector: int, write: int) -> None:
         if self.dirty.get(sector) == write:
             del self.dirty[sector]
 
     def _sector(self, sector: int) -> bytes:
         return bytes(self.content[sector * SECTOR_BYTES : (sector + 1) * SECTOR_BYTES])
 
-    def forget(self, odds: Callable[[], bool] = lambda: True) -> None:
-        """What counts as written is read from the disk again."""
+    def drop_cache(self, odds: Callable[[], bool] = lambda: True) -> None:
+        """Drops the cached content of sectors whose sync failed, so that they are read from disk again."""
         for sector in sorted(self.failed):
             if sector not in self.dirty and odds():
                 self.failed.remove(sector)
                 begin, end = sector * SECTOR_BYTES, min((sector + 1) * SECTOR_BYTES, len(self.content))
-                self.content[begin:end] = self.kept[begin:end].ljust(end - begin, b"\0")
+                self.content[begin:end] = self.durable[begin:end].ljust(end - begin, b"\0")
 
     def crashed(self, random_source: random.Random) -> "_Inode":
-        if self.kept == self.content:
-            return _Inode(bytearray(self.content), self.kept[:])
-        size = random_source.choice((len(self.content), max(len(self.kept), len(self.content))))
+        if self.durable == self.content:
+            return _Inode(bytearray(self.content), self.durable[:])
+        size = random_source.choice((len(self.content), max(len(self.durable), len(self.content))))
         new = self.content.ljust(size, b"\0")
-        old = self.kept[:size].ljust(size, b"\0")
+        old = self.durable[:size].ljust(size, b"\0")
         odds = random_source.choice((0.1, 0.5, 0.9))
         for begin in range(0, size, SECTOR_BYTES):
             end = begin + SECTOR_BYTES
@@ -148,16 +148,16 @@ class SimulatedDisk:
         return after
 
     def killed(self) -> "SimulatedDisk":
-        """What is left after the process died alone: all it wrote, none of it safer than before."""
+        """The disk after only the process died: everything it wrote, but no more durable than before."""
         after = SimulatedDisk(self.free_bytes)
         after.entries = dict(self.entries)
         after._synced_entries, after._unsynced = self._synced_entries, self._unsynced
         return after
 
     def evict(self, random_source: random.Random) -> None:
-        """The memory was needed: of what a sync failed to write some reads as it was before."""
+        """Simulates page cache eviction: some sectors whose sync failed revert to their old content."""
         for inode in self.entries.values():
-            inode.forget(lambda: random_source.random() < 0.5)
+            inode.drop_cache(lambda: random_source.random() < 0.5)
 
 
 class SimulatedFile:
@@ -187,11 +187,11 @@ class SimulatedFile:
         except OSError:
             data = data[: len(data) // 2]  # a failed write leaves part of it
             content[offset : offset + len(data)] = data
-            self._inode.changed(offset, offset + len(data))
+            self._inode.mark_dirty(offset, offset + len(data))
             raise
         assert offset + len(data) <= len(content), "the log writes only where room was made"
         content[offset : offset + len(data)] = data
-        self._inode.changed(offset, offset + len(data))
+        self._inode.mark_dirty(offset, offset + len(data))
 
     def allocate(self, size: int) -> None:
         self._before("allocate")
@@ -209,7 +209,7 @@ class SimulatedFile:
         self._inode.failed = {sector for sector in self._inode.failed if sector * SECTOR_BYTES < size}
         del content[size:]
         content.extend(bytes(size - len(content)))
-        self._inode.changed(size, before)
+        self._inode.mark_dirty(size, before)
 
     def sync(self) -> None:
         self._in_use = True
@@ -230,7 +230,7 @@ class SimulatedFile:
         """Any of what was written may be on disk already."""
 
     def drop_cache(self) -> None:
-        self._inode.forget()
+        self._inode.drop_cache()
 
     def close(self) -> None:
         assert not self._in_use, "closed while a sync runs"

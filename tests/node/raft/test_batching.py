@@ -12,7 +12,7 @@ from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.cpu_pressure import CpuPressure
 from kvorum.node.raft.proposals import ProposalQueue, QueuedBatch
 from tests.node.apply.entries import MEMBER
-from tests.node.apply.shell import FRONT, MonotonicClock
+from tests.node.apply.fakes import FRONT, MonotonicClock
 from tests.node.raft.driver_group import A, B, C, Group, data, proposal
 
 
@@ -24,7 +24,9 @@ def group(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("near_s", "interval_s", "entries"), [(0.001, 0, 2), (0, 0, 4), (0.001, 0.05, 4)])
-def test_proposals_wait_behind_a_recent_entry_if_the_quorum_is_near(group, monkeypatch, near_s, interval_s, entries):
+def test_proposals_are_batched_behind_recent_entry_if_quorum_latency_is_low(
+    group, monkeypatch, near_s, interval_s, entries
+):
     monkeypatch.setattr(leadership, "NEAR_RTT_S", near_s)
     leader = group.elect(A)
     frames = [proposal(first=number) for number in range(4)]
@@ -37,7 +39,7 @@ def test_proposals_wait_behind_a_recent_entry_if_the_quorum_is_near(group, monke
     assert b"".join(logged) == b"".join(frame.data[HEADER_BYTES:] for frame in frames)
 
 
-def test_inputs_of_one_iteration_share_an_entry(group):
+def test_local_and_forwarded_proposals_of_one_iteration_share_an_entry(group):
     leader, scheduled = group.elect(A), []
     leader.driver._call_soon = scheduled.append
     before = leader.wal.last_index
@@ -50,7 +52,7 @@ def test_inputs_of_one_iteration_share_an_entry(group):
     assert entry[3] == proposal().data[HEADER_BYTES:] + proposal(first=2).data[HEADER_BYTES:]
 
 
-def test_a_tick_never_records_a_commit_index_over_an_entry_that_is_being_replaced(group, monkeypatch):
+def test_tick_never_records_a_commit_index_over_an_entry_that_is_being_replaced(group, monkeypatch):
     group.elect(A)
     driver, wal = group[B].driver, group[B].wal
     term, last = driver.term_and_commit
@@ -63,7 +65,7 @@ def test_a_tick_never_records_a_commit_index_over_an_entry_that_is_being_replace
     assert wal.append.call_args_list[0].args[0] == entries
 
 
-def test_the_wait_behind_an_entry_ends_by_a_timer_or_the_loss_of_a_follower(group):
+def test_held_proposals_are_released_by_timer_or_unreachable_follower(group):
     leader, call_later = group.elect(A), Mock()
     leader.driver._batching._call_later = call_later
     for number in (1, 2):
@@ -82,7 +84,7 @@ def test_the_wait_behind_an_entry_ends_by_a_timer_or_the_loss_of_a_follower(grou
 
 def test_batching_resumes_while_a_follower_stays_down(group):
     driver = group.elect(A).driver
-    group.network.cut = {B}
+    group.network.partitioned = {B}
     near = []
     for _ in range(20):
         driver.on_unreachable(B)
@@ -94,16 +96,16 @@ def test_batching_resumes_while_a_follower_stays_down(group):
 
 
 @pytest.mark.parametrize("op", [Op.LEASE_REVOKE, Op.ALARM])
-def test_a_deposed_leader_does_not_forward_its_lease_revokes(group, op):
+def test_deposed_leader_does_not_forward_its_lease_revokes(group, op):
     deposed, scheduled = group.elect(A), []
-    group.network.cut = {A}
+    group.network.partitioned = {A}
     for _ in range(100):
         group.clock.now_s += 0.1
         for member in (B, C):
             group[member].driver.tick()
         group.settle()
     successor = next(member for member in (B, C) if group[member].driver.is_leader)
-    group.network.cut = set()
+    group.network.partitioned = set()
     deposed.driver._process_ready()
     deposed.driver._call_soon = scheduled.append
     own = pack_batch(Process.APPLY, A, 1, 1, [pack_record(op, b"")])
@@ -116,51 +118,51 @@ def test_a_deposed_leader_does_not_forward_its_lease_revokes(group, op):
     assert data(group[successor].entries()) == ([own] if op is Op.ALARM else [])
 
 
-def held(count, size_bytes=1):
+def pending_proposals(count, size_bytes=1):
     proposals = ProposalQueue()
     if count:
         proposals.enqueue(QueuedBatch(0.0, 0, proposal(size_bytes, count=count).data[HEADER_BYTES:]))
     return proposals
 
 
-def committed(requests, *, is_cpu_short=True, earlier_origin=B):
+def policy_after_commit(requests, *, is_cpu_short=True, earlier_origin=B):
     clock, call_later, wake = MonotonicClock(), Mock(), Mock()
     policy = batching.Batching(clock, lambda: True, lambda: is_cpu_short, call_later, wake)
     policy.on_proposed(4, [QueuedBatch(0.0, 0, pack_batch(FRONT, earlier_origin, 1, 1, []))])
-    policy.on_proposed(5, list(held(requests)))
+    policy.on_proposed(5, list(pending_proposals(requests)))
     clock.now_s += 1
-    policy.on_commit(5, held(0))
+    policy.on_commit(5, pending_proposals(0))
     return policy, call_later, wake
 
 
 @pytest.mark.parametrize(
     ("before", "is_cpu_short", "waiting", "waits"),
     [
-        (4, True, held(3), True),
-        (4, True, held(4), False),
-        (4, False, held(3), False),
-        (1, True, held(0), False),
-        (4, True, held(1, batching.FULL_BYTES), False),
-        (1000, True, held(batching.ENOUGH_REQUESTS), False),
+        (4, True, pending_proposals(3), True),
+        (4, True, pending_proposals(4), False),
+        (4, False, pending_proposals(3), False),
+        (1, True, pending_proposals(0), False),
+        (4, True, pending_proposals(1, batching.FULL_BYTES), False),
+        (1000, True, pending_proposals(batching.ENOUGH_REQUESTS), False),
     ],
 )
-def test_only_a_leader_short_of_cpu_waits_for_the_last_entrys_clients(before, is_cpu_short, waiting, waits):
-    policy, _, _ = committed(before, is_cpu_short=is_cpu_short)
+def test_leader_lingers_for_previous_entrys_clients_only_under_cpu_pressure(before, is_cpu_short, waiting, waits):
+    policy, _, _ = policy_after_commit(before, is_cpu_short=is_cpu_short)
     assert policy.must_wait(5, waiting) == waits
 
 
-def test_the_clients_of_a_single_member_are_not_awaited():
-    policy, _, _ = committed(4, earlier_origin=MEMBER)
-    assert not policy.must_wait(5, held(1))
+def test_leader_does_not_linger_if_all_clients_use_one_member():
+    policy, _, _ = policy_after_commit(4, earlier_origin=MEMBER)
+    assert not policy.must_wait(5, pending_proposals(1))
 
 
-def test_the_wait_for_clients_is_limited():
-    policy, call_later, wake = committed(4)
+def test_linger_time_is_limited():
+    policy, call_later, wake = policy_after_commit(4)
     delay_s, expire = call_later.call_args.args
     assert delay_s == batching.MAX_LINGER_S
     expire()
     wake.assert_called_once()
-    assert not policy.must_wait(5, held(1))
+    assert not policy.must_wait(5, pending_proposals(1))
 
 
 def test_cpu_pressure_follows_the_run_queue_delay(tmp_path):

@@ -38,7 +38,7 @@ def membership(started: int, unstarted: int = 0, learners: int = 0) -> Membershi
     return Membership.restore(MembershipState(members=members))
 
 
-def surroundings(
+def conditions_of(
     members: Membership,
     connected: Iterable[int] = (),
     *,
@@ -49,8 +49,8 @@ def surroundings(
     return ClusterView(ME, members, dict.fromkeys(connected, since), matches or {}, NOW, strict)
 
 
-def add(here: ClusterView, *, learner: bool = False) -> Status | None:
-    return check_change(ADD, MemberChange(ID=NEW, isLearner=learner), here)
+def add(conditions: ClusterView, *, learner: bool = False) -> Status | None:
+    return check_change(ADD, MemberChange(ID=NEW, isLearner=learner), conditions)
 
 
 @pytest.mark.parametrize(
@@ -66,11 +66,13 @@ def add(here: ClusterView, *, learner: bool = False) -> Status | None:
         (0, 1, errors.MEMBER_NOT_ENOUGH_STARTED),
     ],
 )
-def test_M12_M14_a_voter_needs_a_quorum_of_started_voters(started: int, unstarted: int, status: Status | None) -> None:
-    here = surroundings(membership(started, unstarted), range(2, 10))
-    assert add(here) == status
-    assert add(here, learner=True) is None
-    assert add(here._replace(strict=False)) is None
+def test_M12_M14_adding_voter_requires_quorum_of_started_voters(
+    started: int, unstarted: int, status: Status | None
+) -> None:
+    conditions = conditions_of(membership(started, unstarted), range(2, 10))
+    assert add(conditions) == status
+    assert add(conditions, learner=True) is None
+    assert add(conditions._replace(strict=False)) is None
 
 
 @pytest.mark.parametrize(
@@ -88,81 +90,83 @@ def test_M12_M14_a_voter_needs_a_quorum_of_started_voters(started: int, unstarte
     ],
 )
 @pytest.mark.parametrize("learner", [False, True])
-def test_M13_X19_an_addition_needs_connections_to_a_quorum_with_the_new_member_as_down(
+def test_M13_X19_member_add_requires_connected_quorum_counting_new_member_as_down(
     voters: int, connected: int, status: Status | None, learner: bool
 ) -> None:
-    here = surroundings(membership(voters, learners=3), [*range(2, 2 + connected), 11, 12, 13])  # learners do not count
-    assert add(here, learner=learner) == status
-    assert add(here._replace(strict=False), learner=learner) is None
+    conditions = conditions_of(
+        membership(voters, learners=3), [*range(2, 2 + connected), 11, 12, 13]
+    )  # learners do not count
+    assert add(conditions, learner=learner) == status
+    assert add(conditions._replace(strict=False), learner=learner) is None
 
 
-def test_M13_a_connection_counts_after_five_seconds() -> None:
+def test_M13_peer_connection_counts_as_healthy_after_five_seconds() -> None:
     members = membership(2)
-    assert add(surroundings(members, [2], since=NOW - HEALTHY_S - 0.001)) is None
-    assert add(surroundings(members, [2], since=NOW - HEALTHY_S)) == errors.UNHEALTHY
+    assert add(conditions_of(members, [2], since=NOW - HEALTHY_S - 0.001)) is None
+    assert add(conditions_of(members, [2], since=NOW - HEALTHY_S)) == errors.UNHEALTHY
 
 
-def remove(here: ClusterView, member_id: int) -> Status | None:
-    return check_change(REMOVE, MemberChange(ID=member_id), here)
+def remove(conditions: ClusterView, member_id: int) -> Status | None:
+    return check_change(REMOVE, MemberChange(ID=member_id), conditions)
 
 
-def test_M15_a_removal_leaves_a_quorum_of_started_voters() -> None:
-    assert remove(surroundings(membership(1)), ME) == errors.MEMBER_NOT_ENOUGH_STARTED
-    assert remove(surroundings(membership(1, learners=1)), ME) == errors.MEMBER_NOT_ENOUGH_STARTED
+def test_M15_member_remove_must_leave_quorum_of_started_voters() -> None:
+    assert remove(conditions_of(membership(1)), ME) == errors.MEMBER_NOT_ENOUGH_STARTED
+    assert remove(conditions_of(membership(1, learners=1)), ME) == errors.MEMBER_NOT_ENOUGH_STARTED
     two_and_one = membership(2, 1)
-    assert remove(surroundings(two_and_one, [2]), 2) == errors.MEMBER_NOT_ENOUGH_STARTED
-    assert remove(surroundings(two_and_one, [2]), 3) is None
-    assert remove(surroundings(two_and_one, [2], strict=False), 2) is None
+    assert remove(conditions_of(two_and_one, [2]), 2) == errors.MEMBER_NOT_ENOUGH_STARTED
+    assert remove(conditions_of(two_and_one, [2]), 3) is None
+    assert remove(conditions_of(two_and_one, [2], strict=False), 2) is None
 
 
-def test_M15_a_removal_leaves_a_quorum_of_connected_voters_unless_its_target_is_down() -> None:
+def test_M15_member_remove_must_leave_connected_quorum_unless_target_is_down() -> None:
     three = membership(3)
-    assert remove(surroundings(three, [2]), 3) is None  # it is down
-    assert remove(surroundings(three, [2]), 2) == errors.UNHEALTHY
-    assert remove(surroundings(three, [2]), ME) == errors.UNHEALTHY
-    assert remove(surroundings(three, [2, 3]), 2) is None
-    assert remove(surroundings(three, [2, 3]), ME) is None
-    assert remove(surroundings(three, [2, 3], since=NOW), 2) == errors.UNHEALTHY
-    assert remove(surroundings(three, [], since=NOW), 2) is None
-    assert remove(surroundings(three, [2], strict=False), 2) is None
+    assert remove(conditions_of(three, [2]), 3) is None  # it is down
+    assert remove(conditions_of(three, [2]), 2) == errors.UNHEALTHY
+    assert remove(conditions_of(three, [2]), ME) == errors.UNHEALTHY
+    assert remove(conditions_of(three, [2, 3]), 2) is None
+    assert remove(conditions_of(three, [2, 3]), ME) is None
+    assert remove(conditions_of(three, [2, 3], since=NOW), 2) == errors.UNHEALTHY
+    assert remove(conditions_of(three, [], since=NOW), 2) is None
+    assert remove(conditions_of(three, [2], strict=False), 2) is None
 
 
-def test_M15_a_learner_may_always_be_removed() -> None:
-    assert remove(surroundings(membership(1, 2, learners=1), [11]), 11) is None
+def test_M15_learner_may_always_be_removed() -> None:
+    assert remove(conditions_of(membership(1, 2, learners=1), [11]), 11) is None
 
 
-def test_M16_whether_a_member_is_known_shows_when_its_removal_is_executed() -> None:
-    assert remove(surroundings(membership(1)), NEW) is None
-    assert remove(surroundings(membership(3), [2, 3]), NEW) is None
+def test_M16_removal_of_unknown_member_passes_pre_proposal_check() -> None:
+    assert remove(conditions_of(membership(1)), NEW) is None
+    assert remove(conditions_of(membership(3), [2, 3]), NEW) is None
 
 
-def promote(here: ClusterView, member_id: int) -> Status | None:
-    return check_change(PROMOTE, MemberChange(ID=member_id), here)
+def promote(conditions: ClusterView, member_id: int) -> Status | None:
+    return check_change(PROMOTE, MemberChange(ID=member_id), conditions)
 
 
-def test_M24_promotion_is_refused_for_progress_then_for_the_match_then_by_the_strict_rule() -> None:
+def test_M24_promotion_checks_membership_then_log_progress_then_strict_quorum() -> None:
     matches = {1: 1000, 2: 1000, 11: 899}
     weak = membership(1, 2, learners=1)  # with the learner 2 of 4 are started
-    here = surroundings(weak, matches=matches)
-    assert promote(here, NEW) == errors.MEMBER_NOT_FOUND
-    assert promote(here, 11) == errors.LEARNER_NOT_READY
-    ready = here._replace(matches={**matches, 11: 900})
+    conditions = conditions_of(weak, matches=matches)
+    assert promote(conditions, NEW) == errors.MEMBER_NOT_FOUND
+    assert promote(conditions, 11) == errors.LEARNER_NOT_READY
+    ready = conditions._replace(matches={**matches, 11: 900})
     assert promote(ready, 11) == errors.MEMBER_NOT_ENOUGH_STARTED
     assert promote(ready._replace(strict=False), 11) is None
-    assert promote(here._replace(strict=False), 11) == errors.LEARNER_NOT_READY
+    assert promote(conditions._replace(strict=False), 11) == errors.LEARNER_NOT_READY
     assert promote(ready._replace(membership=membership(1, 1, learners=1)), 11) is None
     assert promote(ready._replace(membership=membership(3)), 2) is None  # a voter: refused when it is executed
 
 
-def test_M23_only_the_leader_decides_about_a_promotion() -> None:
-    assert promote(surroundings(membership(1, learners=1)), 11) == errors.NOT_LEADER
+def test_M23_promotion_check_on_follower_fails_with_not_leader() -> None:
+    assert promote(conditions_of(membership(1, learners=1)), 11) == errors.NOT_LEADER
 
 
-def test_an_update_has_no_strict_rule() -> None:
-    assert check_change(UPDATE, MemberChange(ID=NEW), surroundings(membership(1, 2))) is None
+def test_member_update_skips_strict_reconfig_check() -> None:
+    assert check_change(UPDATE, MemberChange(ID=NEW), conditions_of(membership(1, 2))) is None
 
 
-def test_an_added_member_votes_or_learns_and_the_batch_travels_along() -> None:
+def test_member_ops_map_to_conf_change_types_with_batch_as_context() -> None:
     voter, learner = MemberChange(ID=NEW), MemberChange(ID=NEW, isLearner=True)
     types = [
         (ADD, voter, ChangeType.ADD_VOTER),
@@ -172,11 +176,11 @@ def test_an_added_member_votes_or_learns_and_the_batch_travels_along() -> None:
         (PROMOTE, voter, ChangeType.ADD_VOTER),
     ]
     for op, change, type_ in types:
-        made = conf_change(op, change, b"batch")
-        assert (made.changes, made.context, made.enters_joint) == (((type_, NEW),), b"batch", False)
+        result = conf_change(op, change, b"batch")
+        assert (result.changes, result.context, result.enters_joint) == (((type_, NEW),), b"batch", False)
 
 
-def test_a_frame_of_changes_is_read_one_by_one() -> None:
+def test_changes_frame_is_parsed_into_one_request_per_batch() -> None:
     changes = [MemberChange(ID=5, peerURLs=["http://h:1"], max_learners=1), MemberChange(ID=6)]
     bodies = [change.SerializeToString() for change in changes]
     packed = [
@@ -192,7 +196,7 @@ def test_a_frame_of_changes_is_read_one_by_one() -> None:
         list(decode_requests(pack_batch(Process.FRONT, ME, 7, 1, [pack_record(ADD, b"")] * 2)))
 
 
-def test_MA24_M27_leadership_goes_from_the_leader_to_a_voter() -> None:
+def test_MA24_M27_move_leader_requires_leader_as_source_and_voter_as_target() -> None:
     members = membership(3, learners=1)
     assert check_transfer(2, ME, 2, members) == errors.NOT_LEADER
     assert check_transfer(NEW, ME, 0, members) == errors.NOT_LEADER
@@ -202,27 +206,27 @@ def test_MA24_M27_leadership_goes_from_the_leader_to_a_voter() -> None:
     assert check_transfer(ME, ME, ME, members) is None
 
 
-def ask(sequence: int) -> ChangeRequest:
+def transfer_request(sequence: int) -> ChangeRequest:
     return ChangeRequest(Process.FRONT, sequence, Op.MOVE_LEADER, b"", b"")
 
 
-def test_MA24_MA25_a_transfer_ends_when_its_target_leads_or_at_its_deadline() -> None:
+def test_MA24_MA25_leader_transfer_completes_when_target_leads_or_times_out() -> None:
     transfers = PendingTransfers()
     for sequence, (target, deadline) in enumerate([(2, 10.0), (3, 10.0), (2, 20.0), (3, 30.0)], 1):
-        transfers.add_waiter(target, ask(sequence), deadline)
+        transfers.add_waiter(target, transfer_request(sequence), deadline)
     assert transfers.on_leader(0) == []
     assert transfers.on_leader(2) == [
-        (Process.FRONT, transfer_success_reply(ask(1))),
-        (Process.FRONT, transfer_success_reply(ask(3))),
+        (Process.FRONT, transfer_success_reply(transfer_request(1))),
+        (Process.FRONT, transfer_success_reply(transfer_request(3))),
     ]
     assert transfers.on_leader(2) == []
     assert transfers.expire(9.9) == []
     ((process, reply),) = transfers.expire(10.0)
     assert process == Process.FRONT
-    assert reply == error_reply(ask(2), errors.TIMEOUT_LEADER_TRANSFER)
+    assert reply == error_reply(transfer_request(2), errors.TIMEOUT_LEADER_TRANSFER)
     assert len(transfers) == 1
     sequence, length, code = REPLY.unpack_from(reply)
     assert (sequence, code) == (2, Code.UNKNOWN)
     assert reply[REPLY.size :] == b"etcdserver: request timed out, leader transfer took too long"
     assert length == len(reply) - REPLY.size
-    assert REPLY.unpack(transfer_success_reply(ask(4))) == (4, 0, 0)  # MA24: no header
+    assert REPLY.unpack(transfer_success_reply(transfer_request(4))) == (4, 0, 0)  # MA24: no header

@@ -1,4 +1,4 @@
-"""The parts of the consensus core by themselves. How they work together stands in the traces."""
+"""Unit tests of the parts of the consensus core. The traces test how they work together."""
 
 import gc
 from collections.abc import Callable
@@ -46,13 +46,13 @@ ids = st.integers(1, (1 << 64) - 3)
 members = st.frozensets(st.integers(1, 9), max_size=9)
 
 
-def quiet(level: LogLevel, text: str) -> None:
-    """Log lines are the traces' business."""
+def discard_log(level: LogLevel, text: str) -> None:
+    """Discards log lines; the traces check them."""
 
 
 def entries(first: int, terms: list[int]) -> list[Entry]:
     """Entries without a gap, their data as long as their term is high."""
-    return [(term, first + place, 0, b"x" * term) for place, term in enumerate(terms)]
+    return [(term, first + offset, 0, b"x" * term) for offset, term in enumerate(terms)]
 
 
 def single_voter() -> tuple[RawNode, MemoryStorage]:
@@ -88,35 +88,37 @@ class TestConfig:
             ({"read_only": ReadOnly.LEASE_BASED}, "check quorum must be enabled"),
         ],
     )
-    def test_values_that_do_not_fit_together(self, options: dict[str, int], reason: str) -> None:
-        right = {"id": 1, "election_ticks": 10, "heartbeat_ticks": 1}
+    def test_invalid_raft_config_is_rejected(self, options: dict[str, int], reason: str) -> None:
+        valid = {"id": 1, "election_ticks": 10, "heartbeat_ticks": 1}
         with pytest.raises(ValueError, match=reason):
-            RaftConfig(**{**right, **options})  # type: ignore[arg-type]  # the values are wrong on purpose
+            RaftConfig(**{**valid, **options})  # type: ignore[arg-type]  # the values are wrong on purpose
 
 
 class TestCodec:
     @given(st.lists(st.tuples(st.sampled_from(ChangeType), ids), max_size=5), st.sampled_from(Transition), st.binary())
-    def test_changes(self, changes: list[tuple[ChangeType, int]], transition: Transition, context: bytes) -> None:
+    def test_conf_change_round_trips(
+        self, changes: list[tuple[ChangeType, int]], transition: Transition, context: bytes
+    ) -> None:
         change = ConfChange(tuple(changes), transition, context)
         assert decode_change(encode_change(change)) == change
 
-    def test_leaving_a_joint_configuration_takes_no_bytes(self) -> None:
+    def test_leave_joint_conf_change_encodes_as_empty_bytes(self) -> None:
         assert encode_change(ConfChange()) == b""
         assert decode_change(b"").leaves_joint
 
     @given(st.tuples(*[st.lists(ids, max_size=4).map(tuple)] * 4), st.booleans())
-    def test_configurations(self, sets: tuple[tuple[int, ...], ...], auto_leave: bool) -> None:
+    def test_conf_state_round_trips(self, sets: tuple[tuple[int, ...], ...], auto_leave: bool) -> None:
         state = ConfState(sets[0], sets[1], sets[2], sets[3], auto_leave)
         assert decode_conf_state(encode_conf_state(state)) == state
 
     @given(st.binary(max_size=40))
-    def test_other_bytes_are_refused_or_read(self, data: bytes) -> None:
+    def test_arbitrary_bytes_decode_or_raise_value_error(self, data: bytes) -> None:
         decoders: tuple[Callable[[bytes], object], ...] = (decode_change, decode_conf_state)
         for decode in decoders:
             with suppress(ValueError):
                 decode(data)
 
-    def test_another_version_is_refused(self) -> None:
+    def test_unknown_format_or_truncated_conf_data_is_rejected(self) -> None:
         change = encode_change(ConfChange(((ChangeType.REMOVE, 1),)))
         state = encode_conf_state(ConfState((1,)))
         with pytest.raises(ValueError, match="format 2"):
@@ -129,9 +131,7 @@ class TestCodec:
             decode_conf_state(state[:-1])
 
     @given(st.integers(0, 1 << 63), st.integers(0, 1 << 63), st.integers(0, 2), st.binary(max_size=300))
-    def test_the_size_of_an_entry_is_that_of_its_protocol_buffer(
-        self, term: int, index: int, type_: int, data: bytes
-    ) -> None:
+    def test_encoded_size_equals_protobuf_size_of_entry(self, term: int, index: int, type_: int, data: bytes) -> None:
         def varint(value: int) -> bytes:
             parts = bytearray()
             while value > 0x7F:
@@ -148,7 +148,9 @@ class TestCodec:
 
 class TestTracker:
     @given(members, members, st.dictionaries(st.integers(1, 9), st.integers(0, 20)))
-    def test_what_is_committed(self, incoming: frozenset[int], outgoing: frozenset[int], acked: dict[int, int]) -> None:
+    def test_tracker_commit_index_matches_joint_quorum_calculation(
+        self, incoming: frozenset[int], outgoing: frozenset[int], acked: dict[int, int]
+    ) -> None:
         tracker = Tracker(10)
         tracker.configuration.incoming = set(incoming)
         tracker.configuration.outgoing = set(outgoing) if incoming else set()
@@ -164,12 +166,12 @@ class TestInflights:
         st.integers(1, 30),
         st.lists(st.tuples(st.sampled_from(("add", "free")), st.integers(0, 20))),
     )
-    def test_like_a_list(self, max_messages: int, max_bytes: int, steps: list[tuple[str, int]]) -> None:
+    def test_inflights_match_list_model(self, max_messages: int, max_bytes: int, steps: list[tuple[str, int]]) -> None:
         inflights = Inflights(max_messages, max_bytes)
         model: list[tuple[int, int]] = []
         index = 0
-        for what, value in steps:
-            if what == "free":
+        for action, value in steps:
+            if action == "free":
                 inflights.free_through(value)
                 model = [message for message in model if message[0] > value]
             elif not inflights.is_full():
@@ -184,21 +186,21 @@ class TestProgress:
     def progress(self) -> Progress:
         return Progress(5, 10, Inflights(10), is_learner=False, recent_active=True)
 
-    def test_a_stale_refusal_is_ignored(self) -> None:
+    def test_stale_append_rejection_is_ignored(self) -> None:
         progress = self.progress()
         assert not progress.maybe_decrease(8, 3)  # the last probe was behind 9
         progress.become_replicate()
         assert not progress.maybe_decrease(5, 3)  # matched since
         assert progress.next == 6
 
-    def test_a_refused_probe_goes_back_to_the_hint_but_not_behind_what_matches(self) -> None:
+    def test_rejected_probe_lowers_next_index_to_hint_but_not_below_match(self) -> None:
         progress = self.progress()
         assert progress.maybe_decrease(9, 7)
         assert progress.next == 8
         assert progress.maybe_decrease(7, 2)
         assert progress.next == 6
 
-    def test_a_refused_stream_begins_again_behind_what_matches(self) -> None:
+    def test_rejection_in_replicate_state_resets_next_index_to_match_plus_one(self) -> None:
         progress = self.progress()
         progress.become_replicate()
         progress.sent_entries(4, 100)
@@ -206,7 +208,7 @@ class TestProgress:
         assert progress.maybe_decrease(9, 9)
         assert (progress.next, progress.state) == (6, ProgressState.REPLICATE)
 
-    def test_the_commit_index_is_told_once(self) -> None:
+    def test_commit_index_is_sent_to_follower_only_once(self) -> None:
         progress = self.progress()
         progress.become_replicate()
         progress.sent_entries(4, 100)
@@ -222,9 +224,9 @@ class TestLog:
     """The log against a plain list, whatever part of it is on disk."""
 
     @given(st.data())
-    def test_like_a_list(self, data: st.DataObject) -> None:
+    def test_raft_log_matches_list_model(self, data: st.DataObject) -> None:
         storage = MemoryStorage()
-        log = RaftLog(storage, NO_LIMIT, quiet)
+        log = RaftLog(storage, NO_LIMIT, discard_log)
         model: list[Entry] = []
         written: list[list[Entry]] = []  # handed to the disk, not there yet
         term = 1
@@ -266,10 +268,10 @@ class TestLog:
             assert log.last_index() == len(model)
             assert [log.term_of(index) for index in range(1, len(model) + 2)] == [entry[0] for entry in model] + [None]
 
-    def test_a_hint_skips_the_terms_that_the_leader_does_not_have(self) -> None:
+    def test_find_conflict_skips_entries_with_higher_terms(self) -> None:
         storage = MemoryStorage()
         storage.append(entries(1, [1, 3, 3, 4, 4, 5, 5, 5, 6]))
-        log = RaftLog(storage, NO_LIMIT, quiet)
+        log = RaftLog(storage, NO_LIMIT, discard_log)
         assert log.find_conflict(8, 3) == (3, 3)
         assert log.find_conflict(9, 6) == (9, 6)
         assert log.find_conflict(9, 0) == (0, 0)
@@ -277,10 +279,10 @@ class TestLog:
         assert log.find_conflict(9, 3) == (3, 0)
         assert log.find_conflict(12, 9) == (12, 0)
 
-    def test_what_is_committed_is_never_replaced(self) -> None:
+    def test_overwriting_committed_entry_or_committing_past_log_end_raises(self) -> None:
         storage = MemoryStorage()
         storage.append(entries(1, [1, 1]))
-        log = RaftLog(storage, NO_LIMIT, quiet)
+        log = RaftLog(storage, NO_LIMIT, discard_log)
         log.commit_to(2)
         with pytest.raises(AssertionError, match="conflicts with the committed one"):
             log.maybe_append(1, 1, entries(2, [2]), 2)
@@ -289,7 +291,7 @@ class TestLog:
 
 
 class TestNode:
-    def test_a_single_voter_commits_alone(self) -> None:
+    def test_single_voter_commits_proposals_by_itself(self) -> None:
         node, storage = single_voter()
         node.campaign()
         run(node, storage)
@@ -298,12 +300,12 @@ class TestNode:
         assert run(node, storage) == [(1, 3, 0, b"one"), (1, 4, 0, b"two")]
         assert storage.hard_state == HardState(1, 1, 4)
 
-    def test_without_a_leader_nothing_is_proposed(self) -> None:
+    def test_proposal_without_leader_is_dropped(self) -> None:
         node, _ = single_voter()
         with pytest.raises(ProposalDropped):
             node.propose(b"one")
 
-    def test_what_only_storage_may_say(self) -> None:
+    def test_step_rejects_storage_message_from_peer_and_response_from_unknown_peer(self) -> None:
         node, _ = single_voter()
         with pytest.raises(NotFromStorage):
             node.step(Message(MessageType.STORAGE_APPEND_RESP, 1, 2, index=1, log_term=1))
@@ -311,11 +313,11 @@ class TestNode:
             node.step(Message(MessageType.APP_RESP, 1, 2, 1, index=1))
 
     def test_malformed_messages_are_dropped(self) -> None:
-        said: list[tuple[LogLevel, str]] = []
+        logged: list[tuple[LogLevel, str]] = []
         storage = MemoryStorage()
         state = ConfState((1, 2))
         config = RaftConfig(id=1, election_ticks=10, heartbeat_ticks=1)
-        node = RawNode(config, storage, HardState(1, 0, 0), state, Random(1), lambda *line: said.append(line))
+        node = RawNode(config, storage, HardState(1, 0, 0), state, Random(1), lambda *line: logged.append(line))
         read = Message(MessageType.READ_INDEX, 1, 2)
         broken = [
             Message(MessageType.APP, 1, 2, 1, entries=entries(2, [1])),
@@ -326,23 +328,23 @@ class TestNode:
         ]
         for message in broken:
             node.step(message)
-            assert said[-1][0] is LogLevel.ERROR
-            assert "invalid format of Msg" in said[-1][1]
+            assert logged[-1][0] is LogLevel.ERROR
+            assert "invalid format of Msg" in logged[-1][1]
         assert node.ready().messages == []
         node.advance()
         node.campaign()
         run(node, storage)
         node.step(Message(MessageType.VOTE_RESP, 1, 2, 2))
         node.step(read)
-        assert said[-1] == (LogLevel.ERROR, "1 invalid format of MsgReadIndex, entries count: 0")
+        assert logged[-1] == (LogLevel.ERROR, "1 invalid format of MsgReadIndex, entries count: 0")
         for data in (b"\x01", b"\x09\0\0\0", b"\x01\x09\0\0"):
             with pytest.raises(ProposalDropped):
                 node.step(Message(MessageType.PROP, 1, 2, entries=[(0, 0, 2, data)]))
-            assert "cannot read a proposed conf change" in said[-1][1]
+            assert "cannot read a proposed conf change" in logged[-1][1]
         with pytest.raises(ProposalDropped):
             node.step(Message(MessageType.PROP, 1, 2))
 
-    def test_what_only_tells_of_a_commit_is_answered_only_to_refuse_it(self) -> None:
+    def test_commit_only_append_gets_response_only_if_rejected(self) -> None:
         storage = MemoryStorage()
         config = RaftConfig(id=1, election_ticks=10, heartbeat_ticks=1, quiet_commits=True)
         leader = RawNode(config, storage, HardState(0, 0, 0), ConfState((1, 2, 3)), Random(1))
@@ -351,32 +353,32 @@ class TestNode:
         leader.step(Message(MessageType.VOTE_RESP, 1, 2, 1))
         run(leader, storage)
         leader.step(Message(MessageType.APP_RESP, 1, 2, 1, index=1))
-        told = leader.ready().messages
-        assert [(message.to, message.context, len(message.entries)) for message in told] == [(2, QUIET, 0)]
+        messages_sent = leader.ready().messages
+        assert [(message.to, message.context, len(message.entries)) for message in messages_sent] == [(2, QUIET, 0)]
         leader.advance()
 
-        def answers(term_before: int, context: bytes) -> list[Message]:
+        def responses_to(term_before: int, context: bytes) -> list[Message]:
             storage = MemoryStorage()
             storage.append(entries(1, [term_before]))
             node = RawNode(config_of_two, storage, HardState(1, 0, 0), ConfState((1, 2, 3)), Random(1))
-            node.step(replace(told[0], context=context))
+            node.step(replace(messages_sent[0], context=context))
             messages = [*node.ready().messages]
             assert node.commit == (1 if term_before == 1 else 0)
             return messages
 
         config_of_two = replace(config, id=2)
-        assert answers(1, QUIET) == []
-        assert [message.reject for message in answers(1, b"")] == [False]
-        assert [message.reject for message in answers(0, QUIET)] == [True]
+        assert responses_to(1, QUIET) == []
+        assert [message.reject for message in responses_to(1, b"")] == [False]
+        assert [message.reject for message in responses_to(0, QUIET)] == [True]
 
-    def test_two_readys_need_an_advance_between_them(self) -> None:
+    def test_second_ready_without_advance_raises(self) -> None:
         node, _ = single_voter()
         node.campaign()
         node.ready()
         with pytest.raises(AssertionError, match="two Readys"):
             node.ready()
 
-    def test_a_commit_index_beyond_the_log_ends_the_member(self) -> None:
+    def test_commit_index_beyond_log_raises_at_startup(self) -> None:
         with pytest.raises(AssertionError, match="commit index 7 is not in the log"):
             storage = MemoryStorage()
             RawNode(
@@ -387,7 +389,7 @@ class TestNode:
                 Random(1),
             )
 
-    def test_election_timeouts_are_drawn_anew_and_lie_between_one_and_two(self) -> None:
+    def test_election_timeout_is_randomized_between_one_and_two_times_base(self) -> None:
         storage = MemoryStorage()
         config = RaftConfig(id=1, election_ticks=10, heartbeat_ticks=1)
         node = RawNode(config, storage, HardState(0, 0, 0), ConfState((1, 2)), Random(1))
@@ -401,18 +403,18 @@ class TestNode:
             timeouts.add(ticks)
         assert timeouts == set(range(10, 20))
 
-    def test_a_snapshot_that_is_not_there_yet_or_that_nobody_waits_for_is_not_sent(self) -> None:
-        class Slow(MemoryStorage):
+    def test_snapshot_is_not_sent_if_unavailable_or_follower_is_inactive(self) -> None:
+        class NoSnapshotStorage(MemoryStorage):
             def snapshot(self) -> Snapshot | None:
                 return None
 
-        storage = Slow()
+        storage = NoSnapshotStorage()
         state = ConfState((1, 2, 3))
         storage.install(Snapshot(1, 1, state))
         storage.append(entries(2, [1, 1]))
         config = RaftConfig(id=1, election_ticks=10, heartbeat_ticks=1, applied=1, check_quorum=True)
-        said: list[str] = []
-        node = RawNode(config, storage, HardState(1, 1, 3), state, Random(1), lambda level, text: said.append(text))
+        logged: list[str] = []
+        node = RawNode(config, storage, HardState(1, 1, 3), state, Random(1), lambda level, text: logged.append(text))
         node.campaign()
         run(node, storage)
         node.step(Message(MessageType.VOTE_RESP, 1, 2, 2))
@@ -421,14 +423,14 @@ class TestNode:
         run(node, storage)
         storage.compact(4)
         node.step(Message(MessageType.APP_RESP, 1, 3, 2, index=3, reject=True, reject_hint=1, log_term=1))
-        assert said[-1] == "1 failed to send snapshot to 3 because snapshot is temporarily unavailable"
+        assert logged[-1] == "1 failed to send snapshot to 3 because snapshot is temporarily unavailable"
         for _ in range(10):
             node.tick()
         node.propose(b"x")
-        assert said[-1] == "ignore sending snapshot to 3 since it is not recently active"
+        assert logged[-1] == "ignore sending snapshot to 3 since it is not recently active"
         assert not [message for message in node.ready().messages if message.type is MessageType.SNAP]
 
-    def test_a_log_may_be_compacted_as_far_as_entries_were_handed_out(self) -> None:
+    def test_node_can_campaign_after_log_is_compacted_past_unacknowledged_applies(self) -> None:
         storage = MemoryStorage()
         state = ConfState((1, 2))
         storage.install(Snapshot(1, 1, state))
@@ -447,7 +449,7 @@ class TestNode:
         node.campaign()
         assert node.status().role is Role.CANDIDATE
 
-    def test_an_entry_leaves_no_cyclic_garbage(self) -> None:
+    def test_propose_read_and_tick_create_no_reference_cycles(self) -> None:
         node, storage = single_voter()
         node.campaign()
         run(node, storage)

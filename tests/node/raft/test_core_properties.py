@@ -1,4 +1,4 @@
-"""Groups of cores under random trouble keep raft's promises, and get on with their work when the trouble ends.
+"""Groups of cores keep raft's safety properties under random faults, and make progress once the faults stop.
 
 `KVORUM_RAFT_SEEDS`: how many seeds (`make sim` runs 1000), from `KVORUM_RAFT_FIRST_SEED` on. A failing seed is in the
 test's name and replays exactly.
@@ -7,7 +7,7 @@ test's name and replays exactly.
 import pytest
 
 from tests import seeds
-from tests.node.raft.core_trouble import TroubledGroup
+from tests.node.raft.core_chaos import ChaosGroup
 from tests.seeds import rounds
 
 FIRST = seeds.seed("KVORUM_RAFT_FIRST_SEED", 0)
@@ -16,8 +16,8 @@ STEPS = 8000
 
 
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
-def test_group(seed: int) -> None:
-    group = TroubledGroup(seed)
+def test_raft_group_is_safe_under_random_faults_and_recovers(seed: int) -> None:
+    group = ChaosGroup(seed)
     try:
         for _ in range(STEPS):
             group.step()
@@ -27,10 +27,10 @@ def test_group(seed: int) -> None:
         raise
 
 
-def test_a_seed_replays_exactly() -> None:
+def test_same_seed_replays_identical_history() -> None:
     histories: list[list[str]] = []
     for _ in range(2):
-        group = TroubledGroup(7)
+        group = ChaosGroup(7)
         for _ in range(STEPS):
             group.step()
         group.settle()

@@ -1,4 +1,4 @@
-"""What raft gives to apply, and when it takes apply for stuck."""
+"""Delivery of entries to apply, and detection of a stalled apply process."""
 
 from typing import cast
 
@@ -7,13 +7,13 @@ from kvorum.node.links.frames import Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.raft.delivery import Delivery
-from tests.node.apply.shell import FakeLinks, MonotonicClock
+from tests.node.apply.fakes import FakeLinks, MonotonicClock
 from tests.node.raft.simulated_disk import SimulatedDisk
 from tests.node.raft.wal_logs import create, entry
 
 
-def test_an_apply_that_speaks_less_often_than_leaders_are_elected_does_not_stand_still(disk: SimulatedDisk) -> None:
-    """Under a steady load something is always under way, and what was executed is told ten times a second."""
+def test_apply_is_not_considered_stalled_between_regular_progress_reports(disk: SimulatedDisk) -> None:
+    """Under steady load some entries are always in flight, and progress is reported ten times a second."""
     clock = MonotonicClock()
     with create(disk) as log:
         delivery = Delivery(cast(Streams, FakeLinks(Process.RAFT, 1 << 30)), log, clock, SharedIndexes())

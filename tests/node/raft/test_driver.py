@@ -1,4 +1,4 @@
-"""Raft's driver for a sole voter, turn by turn, on a simulated disk and links in the test's hands."""
+"""Raft's driver for a single voter, stepped by the test, on a simulated disk with fake links."""
 
 import errno
 from collections.abc import Iterator
@@ -28,12 +28,12 @@ from kvorum.node.raft.start import LogMismatch, open_log
 from kvorum.node.raft.wal.errors import LogDamaged, LogFailed, LogFull
 from kvorum.pb.rpc_pb2 import PutRequest
 from tests.node.apply.entries import MEMBER, batch
-from tests.node.apply.shell import FRONT, Lines, child_context
-from tests.node.raft.driver_group import KIB, SEGMENT_BYTES, RaftUnderTest, founded, proposal
+from tests.node.apply.fakes import FRONT, LogCapture, child_context
+from tests.node.raft.driver_group import KIB, SEGMENT_BYTES, RaftUnderTest, bootstrapped, proposal
 from tests.node.raft.simulated_disk import SimulatedDisk
 
 
-def refused(status: Status, *sequences: int) -> list[tuple[int, int, bytes]]:
+def rejections(status: Status, *sequences: int) -> list[tuple[int, int, bytes]]:
     return [(sequence, status.code, status.message.encode()) for sequence in sequences]
 
 
@@ -47,9 +47,9 @@ def urgent(size_bytes: int, first: int) -> Frame:
 
 @pytest.fixture
 def child(tmp_path: Path) -> Iterator[ChildContext]:
-    made = child_context(tmp_path, Role.RAFT, "--snapshot-count=10", "--snapshot-catchup-entries=2", "--max-wals=1")
-    yield made
-    made.lifeline.close()
+    context = child_context(tmp_path, Role.RAFT, "--snapshot-count=10", "--snapshot-catchup-entries=2", "--max-wals=1")
+    yield context
+    context.lifeline.close()
 
 
 @pytest.fixture
@@ -64,17 +64,21 @@ def raft(child: ChildContext, disk: SimulatedDisk) -> Iterator[RaftUnderTest]:
     opened.stop()
 
 
-def test_it_leads_as_soon_as_apply_says_where_it_stands(raft: RaftUnderTest) -> None:
+def test_single_voter_becomes_leader_once_apply_reports_its_index(raft: RaftUnderTest) -> None:
     raft.start()
     (membership, empty) = raft.entries()
     assert membership[:3] == (1, 1, EntryType.BOOTSTRAP)
     assert empty == (2, 2, EntryType.NORMAL, b"")
     for receiver in (Process.APPLY, FRONT):
-        told = [LEADERSHIP.unpack_from(data, HEADER_BYTES) for data in raft.links.take(receiver, Kind.LEADERSHIP)]
-        assert told == [(2, MEMBER, 2, True)]
+        notifications = [
+            LEADERSHIP.unpack_from(data, HEADER_BYTES) for data in raft.links.take(receiver, Kind.LEADERSHIP)
+        ]
+        assert notifications == [(2, MEMBER, 2, True)]
 
 
-def test_invariant_1_entries_go_to_apply_once_they_are_on_disk(raft: RaftUnderTest, disk: SimulatedDisk) -> None:
+def test_invariant_1_entries_are_delivered_to_apply_only_after_wal_sync(
+    raft: RaftUnderTest, disk: SimulatedDisk
+) -> None:
     raft.start()
     raft.entries()
     operations: list[str] = []
@@ -88,7 +92,7 @@ def test_invariant_1_entries_go_to_apply_once_they_are_on_disk(raft: RaftUnderTe
     )
 
 
-def test_a_failed_fdatasync_ends_the_process(raft: RaftUnderTest, disk: SimulatedDisk) -> None:
+def test_wal_fdatasync_failure_is_fatal(raft: RaftUnderTest, disk: SimulatedDisk) -> None:
     """Invariant 11: it is never retried, and nothing is sent that may not be on disk."""
     raft.start()
     raft.entries()
@@ -104,7 +108,7 @@ def test_a_failed_fdatasync_ends_the_process(raft: RaftUnderTest, disk: Simulate
     disk.before = lambda _operation, _name: None
 
 
-def test_without_credit_entries_stay_in_the_log_and_are_read_back(
+def test_entries_without_flow_control_credit_are_later_read_back_from_wal(
     child: ChildContext, disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the segments' files too: far more than the cache holds, over several segments. In order, each once."""
@@ -126,7 +130,7 @@ def test_without_credit_entries_stay_in_the_log_and_are_read_back(
     raft.stop()
 
 
-def test_apply_gets_a_small_batch_before_the_disk_has_it_if_that_is_fast(
+def test_small_batch_is_sent_to_apply_speculatively_only_if_disk_is_fast(
     child: ChildContext, disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     raft = RaftUnderTest(child, disk).start()
@@ -137,21 +141,23 @@ def test_apply_gets_a_small_batch_before_the_disk_has_it_if_that_is_fast(
     disk.before = lambda operation, name: order.append(operation)
     monkeypatch.setattr(raft.links, "send", lambda to, kind, payload: order.append(Kind(kind).name))
     raft.propose(proposal(first=2))
-    assert order == ["KEPT", "write", "AHEAD", "sync"], "and before it, that nobody waits for its answers to the last"
+    assert order == ["SYNCED", "write", "SPECULATIVE_ENTRIES", "sync"], (
+        "preceded by the sync notification for the previous entry"
+    )
     order.clear()
     raft.propose(proposal(5 * KIB, first=3))
-    assert order == ["KEPT", "write", "sync", "ENTRIES"], "a larger one"
+    assert order == ["SYNCED", "write", "sync", "ENTRIES"], "a larger one"
     order.clear()
     raft.clock.step_s = 0.01
     raft.propose(proposal(first=4))
     order.clear()
     raft.propose(proposal(first=5))
-    assert order == ["KEPT", "write", "sync", "ENTRIES"], "the disk is slow"
+    assert order == ["SYNCED", "write", "sync", "ENTRIES"], "the disk is slow"
     disk.before = before
     raft.stop()
 
 
-def test_answers_that_apply_lends_are_passed_on_once_and_apply_is_told_if_it_wants(
+def test_deferred_replies_are_forwarded_once_and_apply_is_notified_on_request(
     child: ChildContext, disk: SimulatedDisk
 ) -> None:
     raft = RaftUnderTest(child, disk).start()
@@ -161,35 +167,35 @@ def test_answers_that_apply_lends_are_passed_on_once_and_apply_is_told_if_it_wan
     assert raft.driver.awaits_replies
     raft.links.take(Process.APPLY, Kind.SYNCED)
 
-    def lend(index: int, answers: bytes, *, is_awaited: bool = False) -> None:
-        payload = DEFERRED_REPLIES.pack(index, FRONT, is_awaited) + answers
+    def send_deferred(index: int, replies: bytes, *, is_awaited: bool = False) -> None:
+        payload = DEFERRED_REPLIES.pack(index, FRONT, is_awaited) + replies
         raft.driver.on_data([unpack_frame(pack_frame(Process.APPLY, Kind.DEFERRED_REPLIES, 0, payload))])
 
-    def ask(index: int) -> tuple[list[bytes], list[bytes]]:
+    def query_sync(index: int) -> tuple[list[bytes], list[bytes]]:
         raft.driver.on_data([unpack_frame(pack_frame(Process.APPLY, Kind.SYNC_QUERY, 0, SYNCED.pack(index)))])
-        kept, answered = (raft.links.take(Process.APPLY, kind) for kind in (Kind.SYNCED, Kind.SYNCED_AND_REPLIED))
-        return [data[HEADER_BYTES:] for data in kept], [data[HEADER_BYTES:] for data in answered]
+        synced, rejected = (raft.links.take(Process.APPLY, kind) for kind in (Kind.SYNCED, Kind.SYNCED_AND_REPLIED))
+        return [data[HEADER_BYTES:] for data in synced], [data[HEADER_BYTES:] for data in rejected]
 
-    lend(last, b"too late")
+    send_deferred(last, b"too late")
     assert raft.links.take(FRONT, Kind.REPLIES) == []
     for _ in range(2):
-        lend(last + 1, b"said")
+        send_deferred(last + 1, b"said")
     assert [data[HEADER_BYTES:] for data in raft.links.take(FRONT, Kind.REPLIES)] == [b"said"]
     assert not raft.driver.awaits_replies
-    assert ask(last + 1) == ([], [SYNCED.pack(last + 1)])
+    assert query_sync(last + 1) == ([], [SYNCED.pack(last + 1)])
 
     raft.propose(proposal(first=3))
-    lend(last + 2, b"said", is_awaited=True)
+    send_deferred(last + 2, b"said", is_awaited=True)
     assert len(raft.links.take(Process.APPLY, Kind.SYNCED_AND_REPLIED)) == 1
 
     raft.propose(proposal(first=4))
-    assert ask(last + 3) == ([SYNCED.pack(last + 3)], [])
-    lend(last + 3, b"too late")
+    assert query_sync(last + 3) == ([SYNCED.pack(last + 3)], [])
+    send_deferred(last + 3, b"too late")
     assert len(raft.links.take(FRONT, Kind.REPLIES)) == 1
     raft.stop()
 
 
-def test_a_frame_of_entries_read_back_is_bounded(
+def test_frames_of_entries_read_back_from_wal_are_bounded(
     child: ChildContext, disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvorum.node.raft.delivery.SEND_BYTES", 8 * KIB)
@@ -204,29 +210,29 @@ def test_a_frame_of_entries_read_back_is_bounded(
     raft.stop()
 
 
-def test_beyond_its_backlog_it_refuses_and_recovers(
+def test_proposals_are_rejected_over_apply_backlog_limit_until_it_drains(
     child: ChildContext, disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Invariant 8: apply may stand still for hours (a full disk), and clients go on asking."""
+    """Invariant 8: apply may be stalled for hours (a full disk), while clients keep sending requests."""
     monkeypatch.setattr(proposer, "MAX_BACKLOG_BYTES", 100 * KIB)
     raft = RaftUnderTest(child, disk, credit_bytes=1).start()
     raft.entries()
     logged = 0
-    while not (answered := raft.refusals()):
+    while not (rejected := raft.rejections()):
         raft.propose(proposal(5 * KIB, first=1 + 3 * logged, count=3))
         logged += 1
-    assert answered == refused(errors.REQUEST_TOO_MANY_REQUESTS, *range(3 * logged - 2, 3 * logged + 1))
+    assert rejected == rejections(errors.REQUEST_TOO_MANY_REQUESTS, *range(3 * logged - 2, 3 * logged + 1))
     assert 6 <= logged <= 8
     assert raft.wal.last_index == 2 + logged - 1
     raft.grant(1 << 20)
     assert len(raft.entries()) == logged
     raft.propose(proposal(5 * KIB, first=99))
     assert [index for index, _, _, _ in raft.entries()] == [2 + logged]
-    assert raft.refusals() == []
+    assert raft.rejections() == []
     raft.stop()
 
 
-def test_P5_what_is_urgent_is_taken_up_to_twice_the_backlog(
+def test_P5_urgent_proposals_are_accepted_up_to_twice_backlog_limit(
     child: ChildContext, disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(proposer, "MAX_BACKLOG_BYTES", 100 * KIB)
@@ -234,25 +240,25 @@ def test_P5_what_is_urgent_is_taken_up_to_twice_the_backlog(
     raft.links.grant(FRONT, Kind.REPLIES, 1 << 20)
     raft.entries()
     sequence = 1
-    while not raft.refusals():
+    while not raft.rejections():
         raft.propose(proposal(5 * KIB, first=sequence))
         sequence += 1
     logged = raft.wal.last_index
     raft.propose(proposal(5 * KIB, first=sequence), urgent(5 * KIB, first=sequence + 1))
-    assert raft.refusals() == refused(errors.REQUEST_TOO_MANY_REQUESTS, sequence)
+    assert raft.rejections() == rejections(errors.REQUEST_TOO_MANY_REQUESTS, sequence)
     assert raft.wal.last_index == logged + 1
-    while not (answered := raft.refusals()):
+    while not (rejected := raft.rejections()):
         sequence += 1
         raft.propose(urgent(5 * KIB, first=sequence + 1))
-    assert answered == refused(errors.REQUEST_TOO_MANY_REQUESTS, sequence + 1)
+    assert rejected == rejections(errors.REQUEST_TOO_MANY_REQUESTS, sequence + 1)
     assert 195 * KIB <= raft.driver._delivery.backlog_bytes <= 210 * KIB
     raft.stop()
 
 
-def test_a_backlog_that_is_worked_off_does_not_grow(
+def test_steadily_drained_backlog_never_triggers_rejections(
     child: ChildContext, disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also while apply never quite catches up: what counts is what waits now."""
+    """Also if apply never quite catches up: only what is queued now counts."""
     monkeypatch.setattr(proposer, "MAX_BACKLOG_BYTES", 100 * KIB)
     monkeypatch.setattr("kvorum.node.raft.delivery.SEND_BYTES", 20 * KIB)
     raft = RaftUnderTest(child, disk, credit_bytes=1).start()
@@ -263,7 +269,7 @@ def test_a_backlog_that_is_worked_off_does_not_grow(
             raft.grant(5 * KIB)
             executed += len(raft.entries())
             assert executed < raft.wal.last_index, "apply caught up"
-    assert raft.refusals() == []
+    assert raft.rejections() == []
     assert executed > 80
     while executed < raft.wal.last_index:
         raft.grant(20 * KIB)
@@ -272,22 +278,22 @@ def test_a_backlog_that_is_worked_off_does_not_grow(
     raft.stop()
 
 
-def test_without_room_for_a_segment_proposals_are_refused_and_nothing_else_changes(
+def test_full_wal_disk_rejects_proposals_with_no_space_and_loses_no_index(
     child: ChildContext,
 ) -> None:
     disk = SimulatedDisk(free_bytes=SEGMENT_BYTES + KIB)
     raft = RaftUnderTest(child, disk).start()
     raft.entries()
     sequence = 1
-    while not (answered := raft.refusals()):
+    while not (rejected := raft.rejections()):
         raft.propose(proposal(5 * KIB, first=sequence, count=2))
         sequence += 2
-    assert answered == refused(errors.NO_SPACE, sequence - 2, sequence - 1)
+    assert rejected == rejections(errors.NO_SPACE, sequence - 2, sequence - 1)
     assert raft.wal.last_index
     assert raft.log.has("no disk space for the WAL")
     raft.propose(proposal(5 * KIB, first=7, sender=Process.APPLY), proposal(5 * KIB, first=9, sender=FRONT + 1))
-    assert raft.refusals(Process.APPLY) == refused(errors.NO_SPACE, 7), "also what apply proposes itself"
-    assert raft.refusals(FRONT + 1) == refused(errors.NO_SPACE, 9)
+    assert raft.rejections(Process.APPLY) == rejections(errors.NO_SPACE, 7), "also what apply proposes itself"
+    assert raft.rejections(FRONT + 1) == rejections(errors.NO_SPACE, 9)
     indices = [index for index, _, _, _ in raft.entries()]
     disk.free_bytes = 1 << 20
     raft.propose(proposal(5 * KIB))
@@ -296,7 +302,7 @@ def test_without_room_for_a_segment_proposals_are_refused_and_nothing_else_chang
     raft.stop()
 
 
-def test_without_room_at_the_start_it_leads_as_soon_as_there_is_some(child: ChildContext) -> None:
+def test_member_started_on_full_disk_becomes_leader_once_space_is_freed(child: ChildContext) -> None:
     disk = SimulatedDisk(free_bytes=SEGMENT_BYTES + KIB)
     before = RaftUnderTest(child, disk).start()
     with pytest.raises(LogFull):
@@ -306,9 +312,9 @@ def test_without_room_at_the_start_it_leads_as_soon_as_there_is_some(child: Chil
     last = before.wal.last_index
     raft = RaftUnderTest(child, disk.killed())
     raft.disk.free_bytes = KIB
-    raft.start(index=2, term=2, membership=founded())
+    raft.start(index=2, term=2, membership=bootstrapped())
     raft.driver.tick()
-    assert not any(solo for _, _, _, solo in raft.leadership())
+    assert not any(single_voter for _, _, _, single_voter in raft.leadership())
     assert raft.log.has("no disk space for the WAL")
     assert raft.wal.last_index == last
     raft.disk.free_bytes = 1 << 20
@@ -322,7 +328,7 @@ def test_without_room_at_the_start_it_leads_as_soon_as_there_is_some(child: Chil
 
 
 @pytest.fixture
-def left(child: ChildContext, disk: SimulatedDisk) -> SimulatedDisk:
+def stopped_disk(child: ChildContext, disk: SimulatedDisk) -> SimulatedDisk:
     """The log of a member that stopped: 30 entries of term 2."""
     raft = RaftUnderTest(child, disk).start()
     for number in range(28):
@@ -331,95 +337,95 @@ def left(child: ChildContext, disk: SimulatedDisk) -> SimulatedDisk:
     return disk.killed()
 
 
-def test_after_a_start_apply_gets_all_that_it_lacks(child: ChildContext, left: SimulatedDisk) -> None:
-    raft = RaftUnderTest(child, left).start(index=17, term=2, membership=founded())
+def test_restart_delivers_all_entries_after_applied_index(child: ChildContext, stopped_disk: SimulatedDisk) -> None:
+    raft = RaftUnderTest(child, stopped_disk).start(index=17, term=2, membership=bootstrapped())
     assert [(index, term) for index, term, _, _ in raft.entries()] == [(n, 2) for n in range(18, 31)] + [(31, 3)]
     assert raft.leadership()[-1] == (3, MEMBER, 31, True)
     raft.stop()
 
 
 @pytest.mark.parametrize(
-    ("index", "term", "fault"),
+    ("index", "term", "reason"),
     [
         (31, 2, "ends at entry 30"),
         (20, 3, "has that entry with term 2"),
         (1, 2, "has that entry with term 1"),
     ],
 )
-def test_a_store_that_does_not_belong_to_the_log_is_refused(
-    child: ChildContext, left: SimulatedDisk, index: int, term: int, fault: str
+def test_store_that_does_not_match_wal_is_rejected(
+    child: ChildContext, stopped_disk: SimulatedDisk, index: int, term: int, reason: str
 ) -> None:
     """The message names both files."""
-    raft = RaftUnderTest(child, left)
-    with pytest.raises(LogMismatch) as refusal:
+    raft = RaftUnderTest(child, stopped_disk)
+    with pytest.raises(LogMismatch) as raised:
         raft.start(index, term)
-    message = str(refusal.value)
+    message = str(raised.value)
     assert f"/member/db is at entry {index} of term {term}, but the WAL " in message
-    assert f"/member/wal {fault}: " in message
+    assert f"/member/wal {reason}: " in message
     raft.stop()
 
 
-def test_segments_are_released_up_to_what_the_store_has_on_disk(child: ChildContext, left: SimulatedDisk) -> None:
+def test_wal_segments_are_released_up_to_flushed_store_index(child: ChildContext, stopped_disk: SimulatedDisk) -> None:
     """Invariant 2: never past the flushed index; and some entries are kept for members that follow."""
-    raft = RaftUnderTest(child, left).start(index=0)
+    raft = RaftUnderTest(child, stopped_disk).start(index=0)
     raft.entries()
     segments = raft.wal.segment_count
-    raft.tell(Kind.FLUSHED, FLUSHED.pack(9))
+    raft.send_control(Kind.FLUSHED, FLUSHED.pack(9))
     assert raft.wal.snapshot.index == 0, "--snapshot-count"
-    raft.tell(Kind.FLUSHED, FLUSHED.pack(29))
+    raft.send_control(Kind.FLUSHED, FLUSHED.pack(29))
     assert (raft.wal.snapshot.index, raft.wal.snapshot.term) == (29, 2)
     assert raft.wal.segment_count < segments
     assert raft.wal.first_index <= 28
-    figures = raft.driver.state()["metrics"]
+    metrics = raft.driver.state()["metrics"]
     for series in ("etcd_snap_fsync", "etcd_debugging_snap_save_total", "etcd_debugging_snap_save_marshalling"):
-        assert figures[f"{series}_duration_seconds"]["count"] == 1
+        assert metrics[f"{series}_duration_seconds"]["count"] == 1
     raft.stop()
-    again = RaftUnderTest(child, left.killed())
+    restarted = RaftUnderTest(child, stopped_disk.killed())
     with pytest.raises(LogMismatch, match=r"is at entry 0 of term 0, but the WAL .* begins with entry"):
-        again.start(index=0)
-    again.stop()
-    once_more = RaftUnderTest(child, left.killed()).start(index=29, term=2, membership=founded())
+        restarted.start(index=0)
+    restarted.stop()
+    once_more = RaftUnderTest(child, stopped_disk.killed()).start(index=29, term=2, membership=bootstrapped())
     assert [index for index, _, _, _ in once_more.entries()] == [30, 31, 32]
     once_more.stop()
 
 
-def test_a_snapshot_that_finds_no_room_is_taken_later(child: ChildContext, left: SimulatedDisk) -> None:
-    raft = RaftUnderTest(child, left).start(index=0)
+def test_log_compaction_on_full_disk_is_retried_later(child: ChildContext, stopped_disk: SimulatedDisk) -> None:
+    raft = RaftUnderTest(child, stopped_disk).start(index=0)
     raft.disk.free_bytes = 0
     with pytest.raises(LogFull):
         while True:
             raft.wal.append((), raft.wal.hard_state)
-    raft.tell(Kind.FLUSHED, FLUSHED.pack(29))
+    raft.send_control(Kind.FLUSHED, FLUSHED.pack(29))
     assert raft.wal.snapshot.index == 0
     assert raft.log.has("cannot compact Raft logs")
     raft.disk.free_bytes = 1 << 20
-    raft.tell(Kind.FLUSHED, FLUSHED.pack(30))
+    raft.send_control(Kind.FLUSHED, FLUSHED.pack(30))
     assert raft.wal.snapshot.index == 30
     raft.stop()
 
 
-def test_the_log_of_another_member_is_refused_and_both_are_named(tmp_path: Path, child: ChildContext) -> None:
-    log = open_log(child, Lines().logger)
+def test_wal_of_another_member_is_rejected_with_both_ids(tmp_path: Path, child: ChildContext) -> None:
+    log = open_log(child, LogCapture().logger)
     log.close()
     path = Path(child.config.wal_path)
     other = child_context(tmp_path / "other", Role.RAFT, f"--wal-dir={path}")
     object.__setattr__(other, "member_id", 0xABC)
-    with pytest.raises(LogMismatch) as refusal:
-        open_log(other, Lines().logger)
-    assert f"the WAL {path} belongs to member {MEMBER:x} of cluster 7" in str(refusal.value)
-    assert f"{tmp_path / 'other'} belongs to member abc of cluster 7" in str(refusal.value)
-    open_log(child, Lines().logger).close()
+    with pytest.raises(LogMismatch) as raised:
+        open_log(other, LogCapture().logger)
+    assert f"the WAL {path} belongs to member {MEMBER:x} of cluster 7" in str(raised.value)
+    assert f"{tmp_path / 'other'} belongs to member abc of cluster 7" in str(raised.value)
+    open_log(child, LogCapture().logger).close()
     other.lifeline.close()
 
 
-def test_damage_in_the_log_is_told_with_its_place(child: ChildContext, left: SimulatedDisk) -> None:
-    name = min(name for name in left.entries if name.endswith(".wal"))
-    left.entries[name].content[3000] ^= 1
+def test_wal_corruption_is_reported_with_file_and_offset(child: ChildContext, stopped_disk: SimulatedDisk) -> None:
+    name = min(name for name in stopped_disk.entries if name.endswith(".wal"))
+    stopped_disk.entries[name].content[3000] ^= 1
     with pytest.raises(LogDamaged, match=f"{name}, offset "):
-        RaftUnderTest(child, left)
+        RaftUnderTest(child, stopped_disk)
 
 
-def test_proposals_that_come_before_the_start_wait_for_it(raft: RaftUnderTest) -> None:
+def test_proposals_received_before_start_are_logged_after_start(raft: RaftUnderTest) -> None:
     raft.propose(proposal())
     assert raft.entries() == []
     raft.start()

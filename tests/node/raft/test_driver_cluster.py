@@ -1,4 +1,4 @@
-"""Raft's drivers of three members, message by message: what leaves, what waits, and what apply is told."""
+"""The raft drivers of three members, message by message: what is sent, what waits, and what apply is notified of."""
 
 from pathlib import Path
 
@@ -34,27 +34,40 @@ from kvorum.node.raft.core import (
 from kvorum.pb.internal_pb2 import MemberChange
 from kvorum.pb.rpc_pb2 import MoveLeaderRequest, PutRequest
 from tests.node.apply.entries import INCARNATION, batch
-from tests.node.apply.shell import FRONT, child_context
-from tests.node.raft.driver_group import KIB, MEMBERS, A, B, C, D, Group, RaftUnderTest, data, founded, proposal, url
+from tests.node.apply.fakes import FRONT, child_context
+from tests.node.raft.driver_group import (
+    KIB,
+    MEMBERS,
+    A,
+    B,
+    C,
+    D,
+    Group,
+    RaftUnderTest,
+    bootstrapped,
+    data,
+    proposal,
+    url,
+)
 from tests.node.raft.simulated_disk import SimulatedDisk
 
 PUT = batch(PutRequest(key=b"k", value=b"\0"), origin=FRONT, first=1)
 
 
-def test_founders_elect_one_of_them_and_all_tell_their_apply(group: Group) -> None:
+def test_new_cluster_elects_leader_and_every_member_notifies_apply(group: Group) -> None:
     group.tick(30)
     leader = group.leader()
     assert leader in MEMBERS
     for member in group.members.values():
-        term, lead, catch_up_to, solo = member.leadership()[-1]
-        assert (lead, solo) == (leader, False)
-        founding, first = member.entries()
-        assert founding[:3] == (1, 1, EntryType.BOOTSTRAP)
+        term, lead, catch_up_to, single_voter = member.leadership()[-1]
+        assert (lead, single_voter) == (leader, False)
+        bootstrap, first = member.entries()
+        assert bootstrap[:3] == (1, 1, EntryType.BOOTSTRAP)
         assert first == (2, term, EntryType.NORMAL, b"")
-        assert catch_up_to == 2, "what the quorum had committed when it was asked"
+        assert catch_up_to == 2, "what the quorum had committed at the time of the query"
 
 
-def test_an_entry_is_given_to_apply_where_it_is_on_disk_once_a_majority_has_it(group: Group) -> None:
+def test_entry_reaches_apply_only_after_quorum_commit_and_local_sync(group: Group) -> None:
     """Invariant 1."""
     leader = group.elect(A)
     leader.propose(proposal())
@@ -73,7 +86,7 @@ def test_an_entry_is_given_to_apply_where_it_is_on_disk_once_a_majority_has_it(g
     assert data(group[C].entries()) == [PUT]
 
 
-def test_for_little_the_loop_waits_itself_while_the_disk_is_fast(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_writes_sync_inline_only_while_disk_is_fast(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = group.elect(A)
     monkeypatch.setattr(writer, "MAX_INLINE_BYTES", 4 * KIB)
     leader.propose(proposal(first=1))
@@ -86,37 +99,37 @@ def test_for_little_the_loop_waits_itself_while_the_disk_is_fast(group: Group, m
 
     def sync_takes(seconds: float) -> None:
         leader.propose(proposal(5 * KIB))
-        assert leader.disk_thread.waiting, "for much a thread"
+        assert leader.disk_thread.waiting, "a large write syncs in the thread"
         group.clock.now_s += seconds
         leader.disk_thread.finish()
         group.settle()
 
-    def loop_waits() -> bool:
+    def syncs_inline() -> bool:
         leader.propose(proposal())
         waits = not leader.disk_thread.waiting
         group.settle()
         return waits
 
     sync_takes(0.003)
-    assert loop_waits(), "the disk can be faster"
+    assert syncs_inline(), "the disk can be faster"
     sync_takes(0.1)
-    assert not loop_waits(), "that would be too long"
-    assert loop_waits()
+    assert not syncs_inline(), "that would be too long"
+    assert syncs_inline()
     for _ in range(writer.SYNC_SAMPLES):
         sync_takes(0.003)
-    assert not loop_waits(), "it was never faster of late"
+    assert not syncs_inline(), "no recent sync was fast"
 
 
-def test_what_comes_while_the_disk_is_busy_becomes_one_entry(group: Group) -> None:
+def test_proposals_arriving_during_wal_sync_share_one_entry(group: Group) -> None:
     leader = group.elect(A)
     leader.propose(proposal(first=1))
     leader.propose(proposal(first=2))
     leader.propose(proposal(first=3))
     group.settle()
-    assert [len(each) for each in data(leader.entries())] == [len(PUT), 2 * len(PUT)]
+    assert [len(entry) for entry in data(leader.entries())] == [len(PUT), 2 * len(PUT)]
 
 
-def test_a_follower_s_proposals_go_by_way_of_the_leader_and_each_once(group: Group) -> None:
+def test_follower_proposals_are_forwarded_and_applied_once(group: Group) -> None:
     group.elect(A)
     group[B].propose(proposal(first=1), proposal(first=2))
     group.settle()
@@ -126,16 +139,16 @@ def test_a_follower_s_proposals_go_by_way_of_the_leader_and_each_once(group: Gro
         )
 
 
-def test_without_a_leader_proposals_wait_and_go_to_the_next_one_once(group: Group) -> None:
+def test_proposal_without_leader_waits_and_is_applied_once_after_election(group: Group) -> None:
     group.elect(A)
-    group.network.cut = {A}
+    group.network.partitioned = {A}
     group.tick(25)
     assert group[B].driver.state()["leader"] in (B, C)
-    group.network.cut = {A, B, C}
+    group.network.partitioned = {A, B, C}
     group.tick(45)
     assert group[B].driver.state()["leader"] == 0
     group[B].propose(proposal())
-    group.network.cut = set()
+    group.network.partitioned = set()
     group.tick(40)
     assert group.leader()
     assert sum(map(len, data(group[C].entries()))) == len(PUT)
@@ -154,74 +167,72 @@ def test_proposals_wait_for_the_connection_to_the_leader(group: Group) -> None:
 
 def test_P11_proposal_without_a_leader_is_rejected_at_the_request_timeout(group: Group) -> None:
     group.elect(A)
-    group.network.cut = {A, B, C}
+    group.network.partitioned = {A, B, C}
     group.tick(25)
     group[B].propose(proposal())
     group.tick()
-    assert group[B].refusals() == []
+    assert group[B].rejections() == []
     group.clock.now_s += 8
     group.tick()
-    assert [(code, text.decode()) for _, code, text in group[B].refusals()] == [NEVER_PROPOSED]
+    assert [(code, text.decode()) for _, code, text in group[B].rejections()] == [NEVER_PROPOSED]
 
 
 def test_proposals_that_waited_longer_than_the_request_timeout_are_not_proposed(group: Group) -> None:
     group.elect(A)
-    group.network.cut = {A, B, C}
+    group.network.partitioned = {A, B, C}
     group.tick(25)
     group[B].propose(proposal())
     group.clock.now_s += 8
-    group.network.cut = set()
+    group.network.partitioned = set()
     group.tick(40)
     assert group.leader()
     assert data(group[B].entries()) == []
 
 
-def test_too_much_that_waits_is_refused(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proposals_over_held_bytes_limit_are_rejected(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvorum.node.raft.proposals.MAX_HELD_BYTES", 100)
-    group.network.cut = {A, B, C}
+    group.network.partitioned = {A, B, C}
     group[B].propose(proposal(200))
     group[B].propose(proposal(200, first=5, count=2))
     code, text = errors.REQUEST_TOO_MANY_REQUESTS
-    assert group[B].refusals() == [(5, code, text.encode()), (6, code, text.encode())]
+    assert group[B].rejections() == [(5, code, text.encode()), (6, code, text.encode())]
 
 
 @pytest.mark.parametrize("member", MEMBERS)
-def test_a_read_index_is_answered_on_every_member_after_a_quorum_confirmed_the_leader(
-    group: Group, member: int
-) -> None:
+def test_read_index_is_returned_on_any_member_after_quorum_confirms_leader(group: Group, member: int) -> None:
     group.elect(A).propose(proposal())
     group.settle()
-    asking = group[member]
-    asking.tell(Kind.READ_INDEX_REQUEST, READ_INDEX_REQUEST.pack(5))
-    assert not asking.links.take(Process.APPLY, Kind.READ_INDEX)
+    requester = group[member]
+    requester.send_control(Kind.READ_INDEX_REQUEST, READ_INDEX_REQUEST.pack(5))
+    assert not requester.links.take(Process.APPLY, Kind.READ_INDEX)
     group.settle()
-    (answer,) = asking.links.take(Process.APPLY, Kind.READ_INDEX)
-    assert READ_INDEX.unpack_from(answer, HEADER_BYTES) == (5, group[A].wal.last_index)
+    (response,) = requester.links.take(Process.APPLY, Kind.READ_INDEX)
+    assert READ_INDEX.unpack_from(response, HEADER_BYTES) == (5, group[A].wal.last_index)
 
 
-def test_a_leader_cut_off_answers_no_read(group: Group) -> None:
+def test_partitioned_leader_serves_no_read_index_and_steps_down(group: Group) -> None:
     leader = group.elect(A)
-    group.network.cut = {A}
-    leader.tell(Kind.READ_INDEX_REQUEST, READ_INDEX_REQUEST.pack(5))
+    group.network.partitioned = {A}
+    leader.send_control(Kind.READ_INDEX_REQUEST, READ_INDEX_REQUEST.pack(5))
     group.tick(30)
     assert not leader.links.take(Process.APPLY, Kind.READ_INDEX)
     assert leader.driver.state()["leader"] == 0, "and it stepped down, for want of a quorum"
 
 
-def test_leadership_holds_for_less_than_an_election_timeout_after_a_quorum_was_asked(group: Group) -> None:
+def test_leadership_confirmation_lasts_less_than_election_timeout(group: Group) -> None:
     leader = group.elect(A)
     group.tick()
-    (told,) = leader.links.take(Process.APPLY, Kind.LEADER_CONFIRMED)
-    term, until = LEADER_CONFIRMED.unpack_from(told, HEADER_BYTES)
+    (message,) = leader.links.take(Process.APPLY, Kind.LEADER_CONFIRMED)
+    term, until = LEADER_CONFIRMED.unpack_from(message, HEADER_BYTES)
     assert term == leader.driver.state()["term"]
     assert until == pytest.approx(group.clock.now_s + 0.8)
-    group.network.cut = {A}
+    group.network.partitioned = {A}
     group.tick(3)
     assert not leader.links.take(Process.APPLY, Kind.LEADER_CONFIRMED)
     assert not group[B].links.take(Process.APPLY, Kind.LEADER_CONFIRMED)
 
 
-def test_a_leader_whose_apply_stands_still_hands_leadership_on(group: Group) -> None:
+def test_leader_with_stalled_apply_transfers_leadership(group: Group) -> None:
     leader = group.elect(A)
     leader.propose(proposal())
     group.settle()
@@ -229,7 +240,7 @@ def test_a_leader_whose_apply_stands_still_hands_leadership_on(group: Group) -> 
     assert group.leader() == C
 
 
-def test_a_leader_keeps_its_leadership_while_all_are_busy_with_the_same(group: Group) -> None:
+def test_leader_keeps_leadership_if_apply_is_stalled_on_all_members(group: Group) -> None:
     """One request can take many seconds; when the first has executed it, the others are given time to do so, too."""
     leader = group.elect(A)
     leader.propose(proposal())
@@ -242,8 +253,8 @@ def test_a_leader_keeps_its_leadership_while_all_are_busy_with_the_same(group: G
     assert leader.driver.term_and_commit[0] == term
 
 
-def test_a_leader_that_had_nothing_to_do_keeps_its_leadership_when_something_comes(group: Group) -> None:
-    """Apply says nothing in quiet hours, and takes more than a heartbeat for what ends them."""
+def test_slow_apply_after_idle_period_does_not_trigger_leader_transfer(group: Group) -> None:
+    """Apply reports nothing while idle, and then takes more than a heartbeat for the first request."""
     leader = group.elect(A)
     for _ in range(3):
         group.tick(15, stalled=MEMBERS)
@@ -254,58 +265,58 @@ def test_a_leader_that_had_nothing_to_do_keeps_its_leadership_when_something_com
         group.tick()
 
 
-ANSWERS = REPLY.pack(1, 7, 0) + b"answers"
+REPLIES = REPLY.pack(1, 7, 0) + b"answers"
 
 
 def forwards(member: int, payload: bytes) -> Frame:
     return unpack_frame(pack_frame(FRONT, Kind.FORWARDS, 0, FORWARD.pack(member, INCARNATION, FRONT) + payload))
 
 
-def test_questions_to_the_leader_s_apply_and_their_answers_travel_between_the_members(group: Group) -> None:
+def test_forwarded_requests_reach_leader_and_replies_reach_current_incarnation(group: Group) -> None:
     group.elect(A)
     group[B].propose(forwards(B, b"questions"))
     group.settle()
-    (asked,) = group[A].links.take(Process.APPLY, Kind.FORWARDS)
-    assert asked[HEADER_BYTES:] == FORWARD.pack(B, INCARNATION, FRONT) + b"questions"
-    answer = FORWARD.pack(B, INCARNATION, FRONT) + ANSWERS
-    group[A].propose(unpack_frame(pack_frame(Process.APPLY, Kind.FORWARD_REPLIES, 0, answer)))
+    (request,) = group[A].links.take(Process.APPLY, Kind.FORWARDS)
+    assert request[HEADER_BYTES:] == FORWARD.pack(B, INCARNATION, FRONT) + b"questions"
+    response = FORWARD.pack(B, INCARNATION, FRONT) + REPLIES
+    group[A].propose(unpack_frame(pack_frame(Process.APPLY, Kind.FORWARD_REPLIES, 0, response)))
     group.settle()
-    (answered,) = group[B].links.take(FRONT, Kind.REPLIES)
-    assert answered[HEADER_BYTES:] == ANSWERS
-    of_another_generation = FORWARD.pack(B, INCARNATION + 1, FRONT) + ANSWERS
-    group[A].propose(unpack_frame(pack_frame(Process.APPLY, Kind.FORWARD_REPLIES, 0, of_another_generation)))
+    (reply,) = group[B].links.take(FRONT, Kind.REPLIES)
+    assert reply[HEADER_BYTES:] == REPLIES
+    stale_reply = FORWARD.pack(B, INCARNATION + 1, FRONT) + REPLIES
+    group[A].propose(unpack_frame(pack_frame(Process.APPLY, Kind.FORWARD_REPLIES, 0, stale_reply)))
     group.settle()
     assert not group[B].links.take(FRONT, Kind.REPLIES)
 
 
-def test_a_move_of_the_leader_is_answered_when_the_other_leads(group: Group) -> None:
+def test_move_leader_replies_once_target_is_leader(group: Group) -> None:
     leader = group.elect(A)
-    group.ask(A, Op.MOVE_LEADER, MoveLeaderRequest(targetID=C))
-    assert leader.refusals() == []
+    group.request_change(A, Op.MOVE_LEADER, MoveLeaderRequest(targetID=C))
+    assert leader.rejections() == []
     group.settle()
     assert group.leader() == C
-    assert leader.refusals() == [(77, 0, b"")]
-    group.ask(A, Op.MOVE_LEADER, MoveLeaderRequest(targetID=C))
-    assert [code for _, code, _ in leader.refusals()] == [errors.NOT_LEADER.code]
+    assert leader.rejections() == [(77, 0, b"")]
+    group.request_change(A, Op.MOVE_LEADER, MoveLeaderRequest(targetID=C))
+    assert [code for _, code, _ in leader.rejections()] == [errors.NOT_LEADER.code]
 
 
-def test_its_state_says_since_when_it_is_connected_with_the_others(group: Group) -> None:
+def test_driver_state_reports_peer_connection_times(group: Group) -> None:
     since = dict(group.elect(A).driver.state()["connected_since"])
     assert since == {member: group[A].wire.connected_since(member) for member in (B, C)}
 
 
-def test_a_move_to_a_member_that_is_gone_fails_after_an_election_timeout(group: Group) -> None:
+def test_move_leader_to_unreachable_member_times_out(group: Group) -> None:
     leader = group.elect(A)
-    group.network.cut = {C}
-    group.ask(A, Op.MOVE_LEADER, MoveLeaderRequest(targetID=C))
+    group.network.partitioned = {C}
+    group.request_change(A, Op.MOVE_LEADER, MoveLeaderRequest(targetID=C))
     leader.propose(proposal())
     group.tick(12)
     status = errors.TIMEOUT_LEADER_TRANSFER
-    assert leader.refusals() == [(77, status.code, status.message.encode())]
+    assert leader.rejections() == [(77, status.code, status.message.encode())]
     assert sum(map(len, data(leader.entries()))) == len(PUT), "what came meanwhile waited"
 
 
-NO_FORWARDS = [
+INVALID_FORWARDS = [
     b"",
     b"?",
     b"a",
@@ -318,84 +329,84 @@ NO_FORWARDS = [
 ]
 
 
-@pytest.mark.parametrize("payload", NO_FORWARDS, ids=repr)
-def test_what_members_do_not_send_each_other_is_dropped(group: Group, payload: bytes) -> None:
+@pytest.mark.parametrize("payload", INVALID_FORWARDS, ids=repr)
+def test_malformed_forward_from_peer_is_dropped_and_logged(group: Group, payload: bytes) -> None:
     leader = group.elect(A)
     leader.driver.on_forward(B, payload)
-    assert not leader.refusals()
+    assert not leader.rejections()
     assert "dropped an invalid message from a peer" in leader.log.lines[-1]
 
 
-def test_a_read_under_a_strange_context_is_answered_to_nobody(group: Group) -> None:
+def test_read_index_response_with_malformed_context_is_ignored(group: Group) -> None:
     group.elect(A)
     term = group[B].driver.term_and_commit[0]
-    answer = Message(MessageType.READ_INDEX_RESP, B, A, term, index=1, entries=[(0, 0, EntryType.NORMAL, b"short")])
-    group[B].driver.on_messages(A, [answer])
+    response = Message(MessageType.READ_INDEX_RESP, B, A, term, index=1, entries=[(0, 0, EntryType.NORMAL, b"short")])
+    group[B].driver.on_messages(A, [response])
     assert not group[B].links.take(Process.APPLY, Kind.READ_INDEX)
 
 
-def test_answers_from_the_leader_that_a_front_does_not_take_are_dropped(group: Group) -> None:
-    """It asks again."""
+def test_forwarded_replies_are_dropped_if_front_has_no_credit(group: Group) -> None:
+    """The front retries."""
     group.elect(A)
     reply = FORWARD.pack(B, INCARNATION, FRONT) + REPLY.pack(1, 4, 0) + b"text"
     outlet = group[B].links.outlet(FRONT, Kind.REPLIES)
     outlet.position = outlet.granted - 1
     for _ in range(2):
         group[B].driver.on_forward(A, b"a" + reply)
-    group.ask(B, Op.MOVE_LEADER, MoveLeaderRequest(targetID=C))  # a refusal of its own finds no credit either
+    group.request_change(B, Op.MOVE_LEADER, MoveLeaderRequest(targetID=C))  # a local rejection finds no credit either
     assert len(group[B].links.take(FRONT, Kind.REPLIES)) == 1
 
 
-def test_what_apply_asked_for_under_one_leader_is_not_proposed_under_the_next(group: Group) -> None:
-    """A lease that was over for the last leader may have been renewed by the next one."""
+def test_internal_proposal_made_without_leader_is_dropped_on_next_election(group: Group) -> None:
+    """A lease that expired under the old leader may have been renewed by the new one."""
     group.elect(A)
-    group.network.cut = {B, C}
+    group.network.partitioned = {B, C}
     group.tick(25)
     assert group[A].driver.state()["leader"] == 0
     group[A].propose(proposal(sender=Process.APPLY), proposal(first=2))
-    group.network.cut = set()
+    group.network.partitioned = set()
     group.tick(40)
     assert group.leader()
     assert data(group[A].entries()) == [batch(PutRequest(key=b"k", value=b"\0"), origin=FRONT, first=2)]
 
 
-def test_what_apply_asked_for_is_forgotten_with_the_leadership_also_if_it_waited_for_the_disk(group: Group) -> None:
+def test_internal_proposal_queued_behind_sync_is_dropped_on_step_down(group: Group) -> None:
     leader = group.elect(A)
     leader.propose(proposal(first=2))  # the disk is busy with this one
     leader.propose(proposal(sender=Process.APPLY))
-    group.network.cut = {B, C}
+    group.network.partitioned = {B, C}
     for _ in range(25):
         group.clock.now_s += 0.1
         leader.driver.tick()
     assert leader.driver.state()["leader"] == 0
-    group.network.cut = set()
+    group.network.partitioned = set()
     group.tick(40)
     assert group.leader()
     assert b"".join(data(leader.entries())) in (b"", batch(PutRequest(key=b"k", value=b"\0"), origin=FRONT, first=2))
 
 
-def test_while_a_snapshot_is_recorded_apply_gets_nothing_of_the_log_that_it_replaces(tmp_path: Path) -> None:
+def test_no_old_entries_reach_apply_while_snapshot_is_being_recorded(tmp_path: Path) -> None:
     child = child_context(tmp_path, Role.RAFT)
-    behind = RaftUnderTest(child, SimulatedDisk(), 1, member=B, members=MEMBERS).start()
+    follower = RaftUnderTest(child, SimulatedDisk(), 1, member=B, members=MEMBERS).start()
     entries = [(2, index, EntryType.NORMAL, PUT) for index in range(2, 5)]
-    behind.driver.on_messages(A, [Message(MessageType.APP, B, A, 2, 1, 1, entries=entries, commit=4)])
-    while behind.disk_thread.finish():
+    follower.driver.on_messages(A, [Message(MessageType.APP, B, A, 2, 1, 1, entries=entries, commit=4)])
+    while follower.disk_thread.finish():
         pass
-    assert behind.driver.term_and_commit == (2, 4)
-    state = Membership.restore(founded(*MEMBERS).state())
+    assert follower.driver.term_and_commit == (2, 4)
+    state = Membership.restore(bootstrapped(*MEMBERS).state())
     snapshot = Snapshot(100, 2, state.conf_state(), state.state().SerializeToString())
-    behind.driver.on_snapshot_received(Message(MessageType.SNAP, B, A, 2, snapshot=snapshot))
-    behind.entries()
-    behind.grant(1 << 20)
-    assert behind.entries() == []
-    behind.disk_thread.finish()
-    assert behind.received.decided == [100] and len(behind.ended) == 1
-    behind.stop()
+    follower.driver.on_snapshot_received(Message(MessageType.SNAP, B, A, 2, snapshot=snapshot))
+    follower.entries()
+    follower.grant(1 << 20)
+    assert follower.entries() == []
+    follower.disk_thread.finish()
+    assert follower.received.decided == [100] and len(follower.exit_reasons) == 1
+    follower.stop()
     child.lifeline.close()
 
 
-NOBODY = MemberChange(peerURLs=[url(D)])
-ADDS_NOBODY = pack_batch(FRONT, B, INCARNATION, 77, [pack_record(Op.MEMBER_ADD, NOBODY.SerializeToString())])
+MISSING_ID = MemberChange(peerURLs=[url(D)])
+ADD_WITHOUT_ID = pack_batch(FRONT, B, INCARNATION, 77, [pack_record(Op.MEMBER_ADD, MISSING_ID.SerializeToString())])
 
 
 @pytest.mark.parametrize(
@@ -410,12 +421,12 @@ ADDS_NOBODY = pack_batch(FRONT, B, INCARNATION, 77, [pack_record(Op.MEMBER_ADD, 
         (0, 0, EntryType.CONF_CHANGE, b"no change"),
         (0, 0, EntryType.CONF_CHANGE, encode_change(ConfChange(((ChangeType.REMOVE, C),)))),
         (0, 0, EntryType.CONF_CHANGE, encode_change(ConfChange(((ChangeType.REMOVE, C),), context=PUT))),
-        (0, 0, EntryType.CONF_CHANGE, encode_change(changes.conf_change(Op.MEMBER_ADD, NOBODY, ADDS_NOBODY))),
+        (0, 0, EntryType.CONF_CHANGE, encode_change(changes.conf_change(Op.MEMBER_ADD, MISSING_ID, ADD_WITHOUT_ID))),
         (0, 0, EntryType.CONF_CHANGE_V2, b""),
     ],
 )
-def test_what_another_member_proposes_must_be_a_proposal(group: Group, entry: Entry) -> None:
-    """In the log it would end every member that executes it, at every start."""
+def test_malformed_proposal_from_peer_is_dropped(group: Group, entry: Entry) -> None:
+    """In the log it would crash every member that applies it, at every start."""
     leader = group.elect(A)
     last = leader.wal.last_index
     leader.driver.on_messages(B, [Message(MessageType.PROP, A, B, entries=[entry])])
@@ -424,7 +435,7 @@ def test_what_another_member_proposes_must_be_a_proposal(group: Group, entry: En
     assert leader.log.has("dropped a malformed proposal")
 
 
-def test_what_is_to_be_said_while_there_is_no_room_for_the_log_is_bounded(group: Group) -> None:
+def test_queued_responses_are_bounded_while_follower_wal_disk_is_full(group: Group) -> None:
     group.elect(A)
     follower = group[B]
     follower.disk.free_bytes = 0
@@ -441,43 +452,45 @@ def test_what_is_to_be_said_while_there_is_no_room_for_the_log_is_bounded(group:
 
 
 def fill_log(leader: RaftUnderTest, group: Group) -> int:
-    """Proposals until one is refused for want of room; how many were not."""
-    taken = 0
-    while not (refused := leader.refusals()):
-        assert taken < 100, "there was always room"
-        taken += 1
-        leader.propose(proposal(5 * KIB, first=taken))
+    """Proposes until a proposal is rejected for lack of space; returns how many were accepted."""
+    accepted = 0
+    while not (rejected := leader.rejections()):
+        assert accepted < 100, "the disk never filled up"
+        accepted += 1
+        leader.propose(proposal(5 * KIB, first=accepted))
         group.settle()
-    assert refused == [(taken, errors.NO_SPACE.code, errors.NO_SPACE.message.encode())]
-    return taken - 1
+    assert rejected == [(accepted, errors.NO_SPACE.code, errors.NO_SPACE.message.encode())]
+    return accepted - 1
 
 
-def test_a_leader_without_room_for_its_log_hands_leadership_on_to_one_that_has_some(group: Group) -> None:
+def test_leader_with_full_wal_disk_transfers_leadership(group: Group) -> None:
     leader = group.elect(A)
     leader.disk.free_bytes = 0
-    taken = fill_log(leader, group)
+    accepted = fill_log(leader, group)
     group.tick(20)
     assert group.leader() in (B, C)
     assert leader.log.has("no disk space for the WAL; transferring leadership")
-    leader.propose(proposal(5 * KIB, first=taken + 2))
+    leader.propose(proposal(5 * KIB, first=accepted + 2))
     group.settle()
-    of_another = group[group.leader()]
-    assert len(data(of_another.entries())) == taken + 1, "also what the log of the first leader had no room for"
+    new_leader = group[group.leader()]
+    assert len(data(new_leader.entries())) == accepted + 1, (
+        "including the proposal that did not fit in the old leader's WAL"
+    )
     leader.disk.free_bytes = 1 << 30
     group.tick(20)
-    assert leader.wal.last_index == of_another.wal.last_index
-    assert len(data(leader.entries())) == taken + 1
+    assert leader.wal.last_index == new_leader.wal.last_index
+    assert len(data(leader.entries())) == accepted + 1
 
 
-def test_where_nobody_has_room_for_the_log_the_leader_stays(group: Group) -> None:
-    """It can still say how far the log was agreed on, and so answer reads."""
+def test_leader_stays_and_serves_reads_if_all_wal_disks_are_full(group: Group) -> None:
+    """It still knows the commit index, so it can serve reads."""
     leader = group.elect(A)
     for member in MEMBERS:
         group[member].disk.free_bytes = 0
-    taken = fill_log(leader, group)
+    accepted = fill_log(leader, group)
     group.tick(50)
     assert group.leader() == A
-    leader.tell(Kind.READ_INDEX_REQUEST, READ_INDEX_REQUEST.pack(5))
+    leader.send_control(Kind.READ_INDEX_REQUEST, READ_INDEX_REQUEST.pack(5))
     group.settle()
     ((number, index),) = (
         READ_INDEX.unpack_from(sent, HEADER_BYTES) for sent in leader.links.take(Process.APPLY, Kind.READ_INDEX)
@@ -486,12 +499,12 @@ def test_where_nobody_has_room_for_the_log_the_leader_stays(group: Group) -> Non
     for member in MEMBERS:
         group[member].disk.free_bytes = 1 << 30
     group.tick(20)
-    leader.propose(proposal(5 * KIB, first=taken + 2))
+    leader.propose(proposal(5 * KIB, first=accepted + 2))
     group.settle()
-    assert len(data(leader.entries())) == taken + 1, "what waited for room is in the log, too"
+    assert len(data(leader.entries())) == accepted + 1, "the proposal that waited for space is logged too"
 
 
-def test_a_stopping_leader_forwards_the_proposals_that_arrive_during_the_transfer(group: Group) -> None:
+def test_stopping_leader_forwards_the_proposals_that_arrive_during_the_transfer(group: Group) -> None:
     leader = group.elect(A)
     leader.driver.transfer_leadership()
     group[C].propose(proposal())

@@ -1,4 +1,4 @@
-"""Raft asks apply for the hash that another member wants."""
+"""Raft requests from apply the hash that another member queries."""
 
 import tempfile
 from collections.abc import Iterator
@@ -22,33 +22,33 @@ class Pair:
     def __init__(self, run_dir: str) -> None:
         self.raft = Links(run_dir, Process.RAFT, [Process.APPLY])
         self.apply = Links(run_dir, Process.APPLY, [Process.RAFT])
-        self.asks = HashRequests(self.raft)
-        self.told: list[PeerHash | Status] = []
+        self.requests = HashRequests(self.raft)
+        self.results: list[PeerHash | Status] = []
 
-    def ask(self, revision: int) -> None:
-        self.asks.request_hash(revision, self.told.append)
+    def request(self, revision: int) -> None:
+        self.requests.request_hash(revision, self.results.append)
 
-    def asked(self) -> list[tuple[int, int]]:
+    def take_requests(self) -> list[tuple[int, int]]:
         """(sequence, revision) of what has arrived at apply."""
         wait_for(self.apply.data_fds)
         frames = self.apply.receive()
-        questions = []
+        received = []
         for frame in frames:
             assert frame.kind == Kind.READS
             length, op, flags, _, sequence = READ.unpack_from(frame.data, HEADER_BYTES)
             assert (op, flags) == (Op.HASH_KV, 0)
             body = frame.data[HEADER_BYTES + READ.size :]
             assert len(body) == length
-            questions.append((sequence, HashKVRequest.FromString(body).revision))
-        return questions
+            received.append((sequence, HashKVRequest.FromString(body).revision))
+        return received
 
-    def answer(self, sequence: int, code: int, body: bytes) -> None:
+    def reply(self, sequence: int, code: int, body: bytes) -> None:
         if not self.apply.outlet(Process.RAFT, Kind.REPLIES).has_credit():
             wait_for(self.apply.control_fds)
             assert self.apply.receive_control() == []  # credit is taken in, not returned
         self.apply.send(Process.RAFT, Kind.REPLIES, REPLY.pack(sequence, len(body), code) + body)
         wait_for(self.raft.data_fds)
-        assert self.asks.consume_replies(self.raft.receive()) == []
+        assert self.requests.consume_replies(self.raft.receive()) == []
 
 
 @pytest.fixture
@@ -60,28 +60,28 @@ def pair() -> Iterator[Pair]:
         pair.apply.close()
 
 
-def test_the_answer_is_apply_s(pair: Pair) -> None:
-    pair.ask(5)
-    ((sequence, revision),) = pair.asked()
+def test_hash_request_returns_hash_or_error_from_apply(pair: Pair) -> None:
+    pair.request(5)
+    ((sequence, revision),) = pair.take_requests()
     assert revision == 5
     reply = HashKVResponse(hash=7, compact_revision=-1, hash_revision=5)
     reply.header.revision = 12
-    pair.answer(sequence, 0, reply.SerializeToString())
-    pair.ask(1)
-    pair.answer(pair.asked()[0][0], errors.COMPACTED.code, errors.COMPACTED.message.encode())
-    assert pair.told == [PeerHash(StoreHash(7, -1, 5), 12), errors.COMPACTED]
+    pair.reply(sequence, 0, reply.SerializeToString())
+    pair.request(1)
+    pair.reply(pair.take_requests()[0][0], errors.COMPACTED.code, errors.COMPACTED.message.encode())
+    assert pair.results == [PeerHash(StoreHash(7, -1, 5), 12), errors.COMPACTED]
 
 
-def test_too_many_at_once_are_refused(pair: Pair) -> None:
+def test_hash_requests_over_pending_limit_are_rejected(pair: Pair) -> None:
     for _ in range(REQUESTS_MAX):
-        pair.ask(0)
-    assert not pair.told
-    pair.ask(0)
-    assert pair.told == [errors.REQUEST_TOO_MANY_REQUESTS]
+        pair.request(0)
+    assert not pair.results
+    pair.request(0)
+    assert pair.results == [errors.REQUEST_TOO_MANY_REQUESTS]
 
 
-def test_other_frames_are_left(pair: Pair) -> None:
+def test_unrelated_frames_are_passed_through(pair: Pair) -> None:
     frame = Frame(Process.FRONT, Kind.PROPOSALS, 0, 0, b"")
-    assert pair.asks.consume_replies([frame]) == [frame]
-    pair.ask(0)
-    assert pair.asks.consume_replies([frame]) == [frame]
+    assert pair.requests.consume_replies([frame]) == [frame]
+    pair.request(0)
+    assert pair.requests.consume_replies([frame]) == [frame]

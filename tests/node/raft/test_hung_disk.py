@@ -8,7 +8,7 @@ import pytest
 from kvorum.node.raft import writer
 from kvorum.node.raft.disk_watchdog import DiskWatchdog
 from kvorum.node.raft.wal.activity import DiskActivity
-from tests.node.apply.shell import Lines
+from tests.node.apply.fakes import LogCapture
 from tests.node.raft.driver_group import MEMBERS, A, B, C, Group, data, proposal
 
 
@@ -25,7 +25,7 @@ def hang(group, *members):
         group[member].disk_thread.hangs = member in members
 
 
-def test_leadership_moves_and_the_waiting_proposals_are_committed(group):
+def test_leader_with_hung_disk_transfers_leadership_and_proposals_commit(group):
     hang(group, A)
     for number in (1, 2):
         group[B].propose(proposal(first=number))
@@ -40,7 +40,7 @@ def test_leadership_moves_and_the_waiting_proposals_are_committed(group):
 
 
 @pytest.mark.parametrize("hung", [(B,), (A, B), (B, C), MEMBERS])
-def test_the_leader_stays_if_a_transfer_would_not_help(group, hung):
+def test_leader_stays_if_transfer_would_not_avoid_hung_disks(group, hung):
     term, _ = group[A].driver.term_and_commit
     hang(group, *hung)
     group[A].propose(proposal())
@@ -53,7 +53,7 @@ def test_the_leader_stays_if_a_transfer_would_not_help(group, hung):
     assert len(data(group[A].entries())) == 1
 
 
-def test_a_follower_retains_a_bounded_number_of_responses(group):
+def test_follower_with_hung_disk_retains_bounded_number_of_responses(group):
     hang(group, B)
     group[A].propose(proposal())
     group.tick(400)
@@ -63,16 +63,16 @@ def test_a_follower_retains_a_bounded_number_of_responses(group):
     assert len(data(group[B].entries())) == 1
 
 
-def test_the_watchdog_reports_a_stall_while_it_lasts():
-    activity, log, beats = DiskActivity(), Lines(), []
+def test_watchdog_reports_ongoing_disk_stall():
+    activity, log, beats = DiskActivity(), LogCapture(), []
     watchdog = DiskWatchdog(activity, log.logger, beats.append)
 
     def fdatasync():
-        began, _ = activity.oldest()
+        started_s, _ = activity.oldest()
         for elapsed_s, lines in ((1, 0), (3, 1), (4, 1), (9, 2)):
-            watchdog.check(began + elapsed_s)
+            watchdog.check(started_s + elapsed_s)
             assert len(log.lines) == lines
-        return watchdog.stall_error(began + 9)
+        return watchdog.stall_error(started_s + 9)
 
     assert activity.call(fdatasync) == "WAL fdatasync has been blocked for 9.0 s"
     watchdog.check(time.monotonic() + 10)

@@ -1,4 +1,4 @@
-"""When a removed member goes, so that those that stay can always elect a leader (M17, M18)."""
+"""When a removed member exits, so that the remaining members can always elect a leader (M17, M18)."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,30 +22,30 @@ from kvorum.node.raft.start import initial_hard_state
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.pb.internal_pb2 import MemberChange
-from tests.node.raft.driver_group import A, B, D, Group, RaftUnderTest, founded, url
+from tests.node.raft.driver_group import A, B, D, Group, RaftUnderTest, bootstrapped, url
 from tests.node.raft.simulated_disk import SimulatedDirectory, SimulatedDisk
 
 
 @pytest.fixture
-def two(tmp_path: Path, waits_in_thread: None) -> Iterator[Group]:
-    made = Group(tmp_path, "--strict-reconfig-check=false", founders=(A, B))
-    yield made
-    made.close()
+def two(tmp_path: Path, threaded_sync: None) -> Iterator[Group]:
+    group = Group(tmp_path, "--strict-reconfig-check=false", initial_members=(A, B))
+    yield group
+    group.close()
 
 
-def remove(group: Group, asked: int, member: int) -> None:
-    group.ask(asked, Op.MEMBER_REMOVE, MemberChange(ID=member))
+def remove(group: Group, via: int, member: int) -> None:
+    group.request_change(via, Op.MEMBER_REMOVE, MemberChange(ID=member))
 
 
 def step(group: Group) -> None:
-    """Every message that is on its way arrives, and every disk is done once."""
+    """Delivers every message in flight, and completes one sync on each disk."""
     group.network.deliver()
     for member in group.members.values():
         member.disk_thread.finish()
 
 
 def until_removed(group: Group, member: int, removed: int) -> RaftUnderTest:
-    """Until `member` has executed the removal, and nobody has heard of that."""
+    """Runs until `member` has applied the removal, and no further."""
     for _ in range(20):
         if group[member].driver.membership.is_removed(removed):
             return group[member]
@@ -54,23 +54,25 @@ def until_removed(group: Group, member: int, removed: int) -> RaftUnderTest:
 
 
 def after_power_loss(group: Group, member: int, random: Random) -> RaftUnderTest:
-    """What a member is that has lost all it could; its store has lost all but the founding."""
+    """Restarts a member after a power loss; its store retains only the bootstrap entry."""
     disk = group[member].disk.crash(random)
-    return RaftUnderTest(group.child, disk, member=member, members=(), clock=group.clock).start(1, 1, founded(A, B))
+    return RaftUnderTest(group.child, disk, member=member, members=(), clock=group.clock).start(
+        1, 1, bootstrapped(A, B)
+    )
 
 
-def test_a_sole_voter_that_is_left_leads_after_a_loss_of_power_without_the_one_that_it_sent_away(two: Group) -> None:
+def test_remaining_voter_leads_after_power_loss_following_follower_removal(two: Group) -> None:
     two.elect(A)
     remove(two, A, B)
     leader = until_removed(two, A, B)
-    assert leader.wire.removed == {B}, "it hears of it, and is gone"
+    assert leader.wire.removed == {B}, "the removed member is notified and exits"
     for seed in range(20):
-        again = after_power_loss(two, A, Random(seed))
-        assert again.driver.is_leader
-        again.stop()
+        restarted = after_power_loss(two, A, Random(seed))
+        assert restarted.driver.is_leader
+        restarted.stop()
 
 
-def test_also_when_the_one_that_is_removed_led(two: Group) -> None:
+def test_remaining_voter_leads_after_power_loss_following_leader_removal(two: Group) -> None:
     two.elect(A)
     remove(two, A, A)
     two.network.deliver()
@@ -81,22 +83,24 @@ def test_also_when_the_one_that_is_removed_led(two: Group) -> None:
     follower.driver.on_messages(A, [heartbeat])
     assert follower.wire.removed == {A}
     for seed in range(20):
-        again = after_power_loss(two, B, Random(seed))
-        assert again.driver.is_leader
-        again.stop()
+        restarted = after_power_loss(two, B, Random(seed))
+        assert restarted.driver.is_leader
+        restarted.stop()
 
 
-def test_nobody_is_sent_away_while_there_is_no_room_to_remember_it(two: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removed_member_is_not_rejected_until_removal_commit_is_persisted(
+    two: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
     leader = two.elect(A)
     append = leader.wal.append
 
-    def no_room(entries: object, hard_state: HardState | None = None) -> int:
+    def append_to_full_wal(entries: object, hard_state: HardState | None = None) -> int:
         if not entries:
             raise LogFull("no room")
         return append(entries, hard_state)  # type: ignore[arg-type]  # as it was given
 
     with monkeypatch.context() as patched:
-        patched.setattr(leader.wal, "append", no_room)
+        patched.setattr(leader.wal, "append", append_to_full_wal)
         remove(two, A, B)
         until_removed(two, A, B)
         leader.driver.tick()
@@ -106,25 +110,25 @@ def test_nobody_is_sent_away_while_there_is_no_room_to_remember_it(two: Group, m
     assert leader.wire.removed == {B}
 
 
-def test_of_two_voters_the_removed_one_goes_when_the_other_one_says_so(two: Group) -> None:
-    """Until it knows of the removal the other one needs this one's vote."""
+def test_removed_voter_of_two_exits_only_when_survivor_confirms(two: Group) -> None:
+    """The other voter needs this one's vote until it knows of the removal."""
     leader = two.elect(A)
     remove(two, A, A)
     until_removed(two, A, A)
-    two.network.cut = {B}
+    two.network.partitioned = {B}
     two.tick(50)
-    assert leader.ended == []
+    assert leader.exit_reasons == []
     assert not two[B].driver.membership.is_removed(A)
-    two.network.cut = set()
+    two.network.partitioned = set()
     two.tick(30)
     assert two[B].driver.is_leader
     assert two[B].wire.removed == {A}
     leader.driver.on_removed()
-    assert "permanently removed" in leader.ended[0]
+    assert "permanently removed" in leader.exit_reasons[0]
 
 
 @pytest.mark.parametrize(("survivor_term", "committed"), [(1, 2), (2, 1)])
-def test_a_removed_member_with_a_longer_log_reports_its_commit_index(survivor_term, committed):
+def test_removed_member_with_a_longer_log_reports_its_commit_index(survivor_term, committed):
     """The survivor of two voters has crashed and lost its commit index. It commits only an entry that matches."""
 
     def core(member, voters, terms, commit):
@@ -142,18 +146,18 @@ def test_a_removed_member_with_a_longer_log_reports_its_commit_index(survivor_te
     assert survivor.commit == committed
 
 
-def test_who_learns_from_a_sole_voter_tells_nobody_that_it_was_removed(two: Group) -> None:
+def test_learner_of_single_voter_does_not_reject_removed_member_until_promoted(two: Group) -> None:
     """The voter itself may not know it yet."""
     leader = two.elect(A)
     two.add(D, ()).start()
-    two.ask(A, Op.MEMBER_ADD, MemberChange(ID=D, peerURLs=[url(D)], isLearner=True))
+    two.request_change(A, Op.MEMBER_ADD, MemberChange(ID=D, peerURLs=[url(D)], isLearner=True))
     two.tick(5)
     remove(two, A, B)
     two.tick(5)
     assert leader.wire.removed == {B}
     assert two[D].driver.membership.is_removed(B)
     assert two[D].wire.removed == set()
-    two.ask(A, Op.MEMBER_PROMOTE, MemberChange(ID=D))
+    two.request_change(A, Op.MEMBER_PROMOTE, MemberChange(ID=D))
     two.tick(5)
     assert not two[D].driver.state()["is_learner"]
     assert two[D].wire.removed == {B}, "it votes now, and had to know for that"
@@ -174,11 +178,11 @@ CHANGE, NORMAL = EntryType.CONF_CHANGE, EntryType.NORMAL
         ((CHANGE, CHANGE, NORMAL), 4, 4),
     ],
 )
-def test_all_changes_in_the_log_but_the_last_are_committed(
+def test_all_conf_changes_but_last_count_as_committed_at_startup(
     types: tuple[EntryType, ...], known: int, commit: int
 ) -> None:
     """A leader had applied each of them when it proposed the next one."""
     with WriteAheadLog.create(SimulatedDirectory(SimulatedDisk()), b"") as log:
         log.append([(1, 1, EntryType.BOOTSTRAP, b"")], HardState(1, 0, 1))
-        log.append([(2, 2 + place, type_, b"x") for place, type_ in enumerate(types)], HardState(2, A, 1))
+        log.append([(2, 2 + offset, type_, b"x") for offset, type_ in enumerate(types)], HardState(2, A, 1))
         assert initial_hard_state(log, known) == HardState(2, A, commit)

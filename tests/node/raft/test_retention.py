@@ -7,7 +7,7 @@ import pytest
 from kvorum.node.links.frames import CHECKPOINT, DISK_PRESSURE, FLUSH_REQUEST, FLUSHED, HEADER_BYTES, Kind, Process
 from kvorum.node.raft import retention
 from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME
-from tests.node.raft.driver_group import KIB, MEMBERS, SEGMENT_BYTES, A, C, Group, founded, proposal
+from tests.node.raft.driver_group import KIB, MEMBERS, SEGMENT_BYTES, A, C, Group, bootstrapped, proposal
 
 
 @pytest.fixture(autouse=True)
@@ -20,11 +20,11 @@ def write_segments(group, count, *, flushed=True):
         group[A].propose(proposal(30 * KIB))
         group.tick()
         if flushed:
-            group[A].tell(Kind.FLUSHED, FLUSHED.pack(group[A].wal.last_index))
+            group[A].send_control(Kind.FLUSHED, FLUSHED.pack(group[A].wal.last_index))
 
 
 @pytest.mark.parametrize(("max_wals", "segments"), [(1, 5), (5, 5), (8, 8), (0, 20)])
-def test_large_entries_are_released(tmp_path, max_wals, segments):
+def test_wal_with_large_entries_is_trimmed_according_to_max_wals(tmp_path, max_wals, segments):
     with closing(Group(tmp_path, f"--max-wals={max_wals}")) as group:
         leader = group.elect(A)
         write_segments(group, 20)
@@ -35,20 +35,20 @@ def test_entries_that_the_store_has_not_flushed_are_retained(tmp_path):
     with closing(Group(tmp_path)) as group:
         leader = group.elect(A)
         write_segments(group, 20, flushed=False)
-        leader.tell(Kind.FLUSHED, FLUSHED.pack(10))
+        leader.send_control(Kind.FLUSHED, FLUSHED.pack(10))
         assert 1 < leader.wal.first_index <= 11
 
 
-def test_a_follower_that_fails_every_snapshot_transfer_does_not_pin_the_wal(tmp_path):
+def test_follower_that_fails_every_snapshot_transfer_does_not_pin_the_wal(tmp_path):
     with closing(Group(tmp_path)) as group:
         leader = group.elect(A)
-        group.network.cut = {C}
+        group.network.partitioned = {C}
         write_segments(group, 10)
-        group.network.cut = set()
+        group.network.partitioned = set()
         group.tick(5)
         index = leader.wal.last_index
-        members = founded(*MEMBERS).state().SerializeToString()
-        leader.tell(Kind.CHECKPOINT, CHECKPOINT.pack(1, index, leader.wal.last_term, 4) + b"path" + members)
+        members = bootstrapped(*MEMBERS).state().SerializeToString()
+        leader.send_control(Kind.CHECKPOINT, CHECKPOINT.pack(1, index, leader.wal.last_term, 4) + b"path" + members)
         write_segments(group, 10)
         assert leader.wire.snapshots
         assert leader.wal.first_index <= index + 1, "a transfer in flight needs the entries that follow it"
@@ -58,18 +58,18 @@ def test_a_follower_that_fails_every_snapshot_transfer_does_not_pin_the_wal(tmp_
         assert leader.wal.segment_count == 5
 
 
-def test_disk_pressure_shrinks_the_wal_to_one_segment_until_it_ends(tmp_path):
+def test_disk_pressure_shrinks_wal_to_one_segment_until_relieved(tmp_path):
     with closing(Group(tmp_path)) as group:
         leader = group.elect(A)
         write_segments(group, 4, flushed=False)
-        leader.tell(Kind.DISK_PRESSURE, DISK_PRESSURE.pack(True))
+        leader.send_control(Kind.DISK_PRESSURE, DISK_PRESSURE.pack(True))
         group.tick(3)
         (request,) = leader.links.take(Process.APPLY, Kind.FLUSH_REQUEST)
         assert leader.wal.segment_count == 4, "the store has not flushed these entries"
-        leader.tell(Kind.FLUSHED, FLUSHED.pack(*FLUSH_REQUEST.unpack_from(request, HEADER_BYTES)))
+        leader.send_control(Kind.FLUSHED, FLUSHED.pack(*FLUSH_REQUEST.unpack_from(request, HEADER_BYTES)))
         group.tick()
         assert leader.wal.segment_count == 1 and NEXT_SEGMENT_NAME not in leader.disk.entries
-        leader.tell(Kind.DISK_PRESSURE, DISK_PRESSURE.pack(False))
+        leader.send_control(Kind.DISK_PRESSURE, DISK_PRESSURE.pack(False))
         write_segments(group, 6)
         assert leader.wal.segment_count == 5 and NEXT_SEGMENT_NAME in leader.disk.entries
 
@@ -88,12 +88,12 @@ def test_disk_pressure_spares_the_entries_that_a_follower_lacks(tmp_path):
     with closing(Group(tmp_path)) as group:
         leader = group.elect(A)
         write_segments(group, 2)
-        group.network.cut = {C}
+        group.network.partitioned = {C}
         write_segments(group, 2)
-        leader.tell(Kind.DISK_PRESSURE, DISK_PRESSURE.pack(True))
+        leader.send_control(Kind.DISK_PRESSURE, DISK_PRESSURE.pack(True))
         group.tick(10)
         assert 1 < leader.wal.first_index <= group[C].wal.last_index + 1
-        group.network.cut = set()
+        group.network.partitioned = set()
         group.tick(20)
         assert (leader.wal.segment_count, leader.wire.snapshots) == (1, [])
 
@@ -102,7 +102,7 @@ def test_follower_without_space_for_a_snapshot_shrinks_its_wal(tmp_path):
     with closing(Group(tmp_path)) as group:
         group.elect(A)
         write_segments(group, 4)
-        group[C].tell(Kind.FLUSHED, FLUSHED.pack(group[C].driver.term_and_commit[1]))
+        group[C].send_control(Kind.FLUSHED, FLUSHED.pack(group[C].driver.term_and_commit[1]))
         group[C].driver.on_snapshot_too_large()
         group.tick(2)
         assert group[C].wal.segment_count == 1
@@ -111,14 +111,14 @@ def test_follower_without_space_for_a_snapshot_shrinks_its_wal(tmp_path):
 def test_log_is_not_compacted_past_a_checkpoint_that_is_being_created(tmp_path):
     with closing(Group(tmp_path, "--snapshot-count=4", "--snapshot-catchup-entries=1")) as group:
         leader = group.elect(A)
-        group.network.cut = {C}
+        group.network.partitioned = {C}
         write_segments(group, 6)
-        group.network.cut = set()
+        group.network.partitioned = set()
         group.tick(5)
         assert leader.links.take(Process.APPLY, Kind.CHECKPOINT_REQUEST)
         index = leader.wal.last_index
         write_segments(group, 3)
-        members = founded(*MEMBERS).state().SerializeToString()
-        leader.tell(Kind.CHECKPOINT, CHECKPOINT.pack(1, index, leader.wal.last_term, 4) + b"path" + members)
+        members = bootstrapped(*MEMBERS).state().SerializeToString()
+        leader.send_control(Kind.CHECKPOINT, CHECKPOINT.pack(1, index, leader.wal.last_term, 4) + b"path" + members)
         group.tick(3)
         assert leader.wire.snapshots

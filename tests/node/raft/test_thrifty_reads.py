@@ -12,7 +12,7 @@ class Cores:
 
     def __init__(self, voters=(1, 2, 3), learners=(), outgoing=(), older=()):
         state = ConfState(voters, outgoing, learners)
-        self.nodes, self.logs, self.reads, self.cut = {}, {}, [], set()
+        self.nodes, self.logs, self.reads, self.partitioned = {}, {}, [], set()
         for member in {*voters, *learners, *outgoing}:
             log = self.logs[member] = MemoryStorage()
             log.install(Snapshot(1, 1, state))
@@ -38,7 +38,7 @@ class Cores:
             for message in messages:
                 if message.type is MessageType.HEARTBEAT:
                     heartbeats.append(message.to)
-                if not {message.sender, message.to} & self.cut:
+                if not {message.sender, message.to} & self.partitioned:
                     self.nodes[message.to].step(message)
         return heartbeats
 
@@ -64,28 +64,28 @@ def test_heartbeats_are_skipped_only_if_requester_and_leader_are_a_quorum(group,
 
 
 @pytest.mark.parametrize("is_delayed", [True, False])
-def test_a_request_confirms_no_read_that_began_after_the_leader_was_deposed(is_delayed):
+def test_deposed_leader_confirms_no_read_that_began_after_it_was_deposed(is_delayed):
     cores = Cores()
     cores.nodes[2].read_index(b"before")
     (before,) = cores.output(2)
-    cores.cut = {1}
+    cores.partitioned = {1}
     cores.nodes[3].campaign()
     cores.settle()
     cores.nodes[2].read_index(b"after")
     (after,) = cores.output(2)
     cores.read(1, b"stale")
     cores.nodes[1].step(before if is_delayed else after)
-    responses = [one.entries[0][3] for one in cores.output(1) if one.type is MessageType.READ_INDEX_RESP]
+    responses = [message.entries[0][3] for message in cores.output(1) if message.type is MessageType.READ_INDEX_RESP]
     assert responses == ([b"before"] if is_delayed else [])
     assert cores.reads == []
 
 
 @pytest.mark.parametrize("notice", [RawNode.tick, lambda node: node.report_unreachable(2)])
-def test_the_leader_asks_the_last_quorum_until_a_member_of_it_fails(notice):
+def test_read_index_heartbeats_go_to_last_quorum_until_one_member_fails(notice):
     cores = Cores()
     assert cores.read(1, b"a") == [2, 3]
     assert cores.read(1, b"b") == [2]
-    cores.cut = {2}
+    cores.partitioned = {2}
     cores.read(1, b"c")
     assert cores.reads == [b"a", b"b"]
     notice(cores.nodes[1])

@@ -1,4 +1,4 @@
-"""What a log holds after the power went, a file was cut or a bit flipped: all that was synced, or a refusal."""
+"""The WAL after power loss, truncation or a flipped bit: it holds everything that was synced, or is rejected."""
 
 import random
 import threading
@@ -15,7 +15,7 @@ from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.wal.record import SnapshotRecord
 from kvorum.node.raft.wal.replay import NO_HARD_STATE, NO_SNAPSHOT
 from tests.node.raft.simulated_disk import SimulatedDisk
-from tests.node.raft.wal_logs import METADATA, content, create, entry, everything, reopen, segment_names
+from tests.node.raft.wal_logs import METADATA, all_entries, content, create, entry, reopen, segment_names
 from tests.seeds import rounds
 
 State = tuple[int, tuple[Entry, ...], HardState, SnapshotRecord]
@@ -23,7 +23,7 @@ State = tuple[int, tuple[Entry, ...], HardState, SnapshotRecord]
 
 def state_of(log: WriteAheadLog) -> State:
     """(last index, entries behind the snapshot, hard state, snapshot)."""
-    entries = tuple(e for e in everything(log) if e[1] > log.snapshot.index)
+    entries = tuple(e for e in all_entries(log) if e[1] > log.snapshot.index)
     return log.last_index, entries, log.hard_state, log.snapshot
 
 
@@ -44,9 +44,9 @@ class History:
 
     def snapshot(self, new: SnapshotRecord) -> None:
         last, entries, hard_state, old = self.states[-1]
-        leads_there = (new.term, new.index) in [(old.term, old.index), *(e[:2] for e in entries)]
-        kept = tuple(e for e in entries if e[1] > new.index) if leads_there else ()
-        self.states.append((last if leads_there else new.index, kept, hard_state, new))
+        matches_log = (new.term, new.index) in [(old.term, old.index), *(e[:2] for e in entries)]
+        retained = tuple(e for e in entries if e[1] > new.index) if matches_log else ()
+        self.states.append((last if matches_log else new.index, retained, hard_state, new))
 
     def synced(self) -> None:
         del self.states[:-1]
@@ -67,7 +67,7 @@ def written_log(sizes: list[int], *, segment_bytes: int = 1 << 16) -> tuple[Simu
     return disk, offsets
 
 
-def test_every_cut_of_a_file_of_unknown_size_opens_with_exactly_the_whole_records() -> None:
+def test_truncated_wal_without_size_record_opens_with_complete_records_only() -> None:
     sizes = [10, 700, 1300, 0, 33]
     disk, offsets = written_log(sizes)
     disk.entries = {name: disk.entries[name] for name in segment_names(disk)}  # as release 0.1.0 leaves it
@@ -76,7 +76,7 @@ def test_every_cut_of_a_file_of_unknown_size_opens_with_exactly_the_whole_record
         del content(after)[cut:]
         whole = sum(offset <= cut for offset in offsets[1:])
         with reopen(after) as log:
-            assert everything(log) == [entry(index, size=sizes[index - 1]) for index in range(1, whole + 1)]
+            assert all_entries(log) == [entry(index, size=sizes[index - 1]) for index in range(1, whole + 1)]
             if cut == offsets[whole]:
                 assert log.torn_tail is None
             else:
@@ -87,7 +87,7 @@ def test_every_cut_of_a_file_of_unknown_size_opens_with_exactly_the_whole_record
             assert log.last_index == whole + 1
 
 
-def test_every_sector_not_written_of_the_last_record_opens_without_it() -> None:
+def test_last_record_with_unwritten_sector_is_dropped_as_torn() -> None:
     sizes = [10, 700, 3000]
     disk, offsets = written_log(sizes)
     for begin in range(0, offsets[-1], 512):
@@ -98,12 +98,12 @@ def test_every_sector_not_written_of_the_last_record_opens_without_it() -> None:
         content(after)[begin:end] = bytes(end - begin)
         with reopen(after) as log:
             assert log.torn_tail == ("0000000000000000-0000000000000001.wal", offsets[-2])
-            assert everything(log) == [entry(1, size=10), entry(2, size=700)]
+            assert all_entries(log) == [entry(1, size=10), entry(2, size=700)]
 
 
 @settings(max_examples=rounds(300), deadline=None)
 @given(st.data())
-def test_one_flipped_bit_before_the_last_record_is_refused_with_file_and_offset(data: st.DataObject) -> None:
+def test_flipped_bit_before_last_record_is_rejected_with_file_and_offset(data: st.DataObject) -> None:
     # Zeros in the data look like sectors that were not written; the records behind tell that they were.
     disk, offsets = SimulatedDisk(), []
     with create(disk, segment_bytes=8192) as log:
@@ -113,10 +113,14 @@ def test_one_flipped_bit_before_the_last_record_is_refused_with_file_and_offset(
             log.sync()
             offsets.append(len(content(disk).rstrip(b"\0")))
         count = log.segment_count
-    place = data.draw(st.integers(0, count - 1))
-    broken = content(disk, place)
-    name = sorted(disk.entries)[place]
-    end = len(broken.rstrip(b"\0")) if place < count - 1 else ([0, *offsets][-2] if offsets[-1] > offsets[-2] else 1)
+    segment_index = data.draw(st.integers(0, count - 1))
+    broken = content(disk, segment_index)
+    name = sorted(disk.entries)[segment_index]
+    end = (
+        len(broken.rstrip(b"\0"))
+        if segment_index < count - 1
+        else ([0, *offsets][-2] if offsets[-1] > offsets[-2] else 1)
+    )
     position = data.draw(st.integers(0, end * 8 - 1))
     broken[position // 8] ^= 1 << position % 8
     with pytest.raises(LogDamaged, match=f"{name}, offset ") as caught:
@@ -126,53 +130,53 @@ def test_one_flipped_bit_before_the_last_record_is_refused_with_file_and_offset(
     assert not disk.open_files
 
 
-class TestSegmentsThatDoNotFit:
+class TestInconsistentSegments:
     def setup_method(self) -> None:
         self.disk, _ = written_log([500] * 30, segment_bytes=4096)
         self.names = segment_names(self.disk)
         assert len(self.names) == 5
 
-    def refused(self, name: str, reason: str) -> None:
+    def assert_rejected(self, name: str, reason: str) -> None:
         with pytest.raises(LogDamaged, match=reason) as caught:
             reopen(self.disk)
         assert caught.value.file == name
         assert not self.disk.open_files
 
-    def test_one_missing_in_the_middle(self) -> None:
+    def test_missing_middle_segment_is_rejected(self) -> None:
         del self.disk.entries[self.names[2]]
-        self.refused(self.names[3], "segment 2 is missing")
+        self.assert_rejected(self.names[3], "segment 2 is missing")
 
-    def test_the_first_missing_though_no_snapshot_covers_it(self) -> None:
+    def test_missing_first_segment_without_snapshot_is_rejected(self) -> None:
         del self.disk.entries[self.names[0]]
-        self.refused(self.names[-1], r"entries 1 to \d+ are missing")
+        self.assert_rejected(self.names[-1], r"entries 1 to \d+ are missing")
 
-    def test_one_of_another_log_at_its_place(self) -> None:
+    def test_segment_from_another_wal_is_rejected(self) -> None:
         other, _ = written_log([501] * 30, segment_bytes=4096)
         assert segment_names(other) == self.names
         self.disk.entries[self.names[2]] = other.entries[self.names[2]]
-        self.refused(self.names[2], "does not match the previous segment")
+        self.assert_rejected(self.names[2], "does not match the previous segment")
 
-    def test_one_under_the_name_of_another(self) -> None:
+    def test_segment_with_wrong_file_name_is_rejected(self) -> None:
         self.disk.entries[self.names[2]] = self.disk.entries[self.names[1]]
-        self.refused(self.names[2], "the header identifies the segment as 1-")
+        self.assert_rejected(self.names[2], "the header identifies the segment as 1-")
 
-    def test_one_that_is_empty_or_zero_or_whose_head_is_cut(self) -> None:
+    def test_segment_with_missing_or_incomplete_header_is_rejected(self) -> None:
         whole = bytes(content(self.disk))
-        for left in (b"", bytes(4096), whole[:100], whole[:100].ljust(4096, b"\0")):
-            content(self.disk)[:] = left
-            self.refused(self.names[-1], "incomplete segment header")
+        for remaining in (b"", bytes(4096), whole[:100], whole[:100].ljust(4096, b"\0")):
+            content(self.disk)[:] = remaining
+            self.assert_rejected(self.names[-1], "incomplete segment header")
 
-    def test_a_record_missing_at_the_end_of_one_that_is_not_the_last(self) -> None:
+    def test_record_missing_at_end_of_earlier_segment_is_rejected(self) -> None:
         used = content(self.disk, 1)
         last = len(used.rstrip(b"\0"))
         used[last - 560 :] = bytes(len(used) - last + 560)
         with pytest.raises(LogDamaged):
             reopen(self.disk)
 
-    def test_a_torn_record_in_one_that_is_not_the_last(self) -> None:
+    def test_torn_record_in_earlier_segment_is_rejected(self) -> None:
         used = content(self.disk, 1)
         used[len(used.rstrip(b"\0")) - 5 :] = b""
-        self.refused(self.names[1], "checksum mismatch")
+        self.assert_rejected(self.names[1], "checksum mismatch")
 
 
 steps = st.lists(
@@ -194,7 +198,7 @@ steps = st.lists(
 
 @settings(max_examples=rounds(400), deadline=None)
 @given(steps, st.integers(0, 2**32))
-def test_power_loss_leaves_what_was_synced_and_whole_records_of_the_rest(
+def test_power_loss_preserves_synced_records_and_prefix_of_unsynced_ones(
     script: list[tuple[str, int, int]], seed: int
 ) -> None:
     random_source = random.Random(seed)
@@ -243,7 +247,7 @@ def test_power_loss_leaves_what_was_synced_and_whole_records_of_the_rest(
     log.close()
 
 
-def test_a_crash_while_the_log_is_made_leaves_none_or_an_empty_one() -> None:
+def test_crash_during_wal_creation_leaves_no_wal_or_empty_wal() -> None:
     class PowerLossError(Exception):
         pass
 
@@ -275,19 +279,19 @@ def test_a_crash_while_the_log_is_made_leaves_none_or_an_empty_one() -> None:
 
 
 class TestSyncInAThread:
-    """A sync under way in a helper thread, held until the test lets it go."""
+    """A sync in flight in a helper thread, blocked until the test resumes it."""
 
     def setup_method(self) -> None:
         self.disk = SimulatedDisk()
         self.log = create(self.disk)
-        self.reached, self.go_on = threading.Event(), threading.Event()
+        self.reached, self.resume = threading.Event(), threading.Event()
         self.failed: list[BaseException] = []
         thread = threading.current_thread()
 
         def hold(operation: str, name: str) -> None:
             if operation == "sync" and name != "." and threading.current_thread() is not thread:
                 self.reached.set()
-                assert self.go_on.wait(30)
+                assert self.resume.wait(30)
 
         self.disk.before = hold
 
@@ -308,7 +312,7 @@ class TestSyncInAThread:
         return helper
 
     def finish(self, *helpers: threading.Thread) -> None:
-        self.go_on.set()
+        self.resume.set()
         for helper in helpers:
             helper.join(30)
             assert not helper.is_alive()
@@ -318,14 +322,14 @@ class TestSyncInAThread:
         self.log.close()
         assert not self.disk.open_files
 
-    def test_appends_and_reads_go_on(self) -> None:
+    def test_appends_and_reads_continue_during_sync(self) -> None:
         self.log.append([entry(1)])
         helper = self.start()
         self.log.append([entry(2)], HardState(1, 1, 1))
-        assert everything(self.log) == [entry(1), entry(2)]
+        assert all_entries(self.log) == [entry(1), entry(2)]
         self.finish(helper)
 
-    def test_records_appended_meanwhile_are_not_taken_as_synced(self) -> None:
+    def test_records_appended_during_sync_are_not_marked_synced(self) -> None:
         """Entry 2 came while entry 1 was being synced; entry 3 was written after. Only entry 1 must be whole."""
         ends = []
         self.log.append([entry(1, size=1500)])
@@ -344,12 +348,12 @@ class TestSyncInAThread:
             if torn:
                 with reopen(disk) as log:
                     assert log.torn_tail == ("0000000000000000-0000000000000001.wal", ends[0])
-                    assert everything(log) == [entry(1, size=1500)]
+                    assert all_entries(log) == [entry(1, size=1500)]
             else:
                 with pytest.raises(LogDamaged):
                     reopen(disk)
 
-    def test_the_log_may_go_on_in_a_new_segment(self) -> None:
+    def test_wal_can_roll_to_new_segment_during_sync(self) -> None:
         self.log.append([entry(1)])
         helper = self.start()
         while self.log.segment_count == 1:
@@ -362,7 +366,7 @@ class TestSyncInAThread:
         with reopen(after) as log:
             assert log.last_index == last + 1
 
-    def test_the_file_being_synced_may_be_released(self) -> None:
+    def test_removal_of_released_segment_waits_for_its_sync(self) -> None:
         self.log.append([entry(1)])
         helper = self.start()
         while self.log.segment_count == 1:
@@ -377,19 +381,19 @@ class TestSyncInAThread:
         self.finish(helper, remover)
         assert len(segment_names(self.disk)) == self.disk.open_files == 2
 
-    def test_a_cut_waits_for_the_segment_being_made(self) -> None:
+    def test_segment_cut_waits_for_preallocation_in_progress(self) -> None:
         helper = self.run(self.log.prepare_segment)
         assert self.reached.wait(30)
         names: list[str] = []
         before = self.disk.before
 
-        def watch(operation: str, name: str) -> None:
+        def recording_hook(operation: str, name: str) -> None:
             names.append(operation)
             if operation == "sync":  # the first thing that a cut does
-                self.go_on.set()
+                self.resume.set()
             before(operation, name)
 
-        self.disk.before = watch
+        self.disk.before = recording_hook
         while self.log.segment_count == 1:
             self.log.append([entry(self.log.last_index + 1)])
         self.finish(helper)

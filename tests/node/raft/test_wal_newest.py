@@ -35,19 +35,19 @@ def assert_rejected(segment):
     assert {file: file.read_bytes() for file in path.iterdir()} == before
 
 
-def test_a_truncation_anywhere_in_the_records(segments):
+def test_truncated_last_segment_is_rejected(segments):
     for size in reversed(range(len(segments[-1].read_bytes().rstrip(b"\0")))):
         os.truncate(segments[-1], size)
         assert_rejected(segments[-1])
 
 
-def test_missing_segments_at_the_end(segments):
+def test_missing_trailing_segments_are_rejected(segments):
     for segment in reversed(segments):
         segment.unlink()
         assert_rejected(segments[-1])
 
 
-def test_a_wal_of_an_earlier_release_is_protected_once_it_was_opened(segments, tmp_path):
+def test_wal_of_earlier_release_detects_lost_tail_after_first_open(segments, tmp_path):
     (record,) = tmp_path.glob("newest-*")
     record.unlink()
     WriteAheadLog.open(DiskDirectory(tmp_path), segment_bytes=SEGMENT_BYTES).close()
@@ -55,5 +55,5 @@ def test_a_wal_of_an_earlier_release_is_protected_once_it_was_opened(segments, t
     assert_rejected(segments[-1])
 
 
-def test_no_wal(tmp_path):
+def test_read_log_returns_none_without_wal(tmp_path):
     assert read_log(tmp_path) is read_log(tmp_path / "absent") is None

@@ -1,4 +1,4 @@
-"""Records: bytes out, the same values in; and the verdict on what stands behind the last whole one."""
+"""WAL records: round trips, and classification of the bytes after the last complete record."""
 
 import random
 
@@ -37,7 +37,9 @@ def entry_bytes(entries: list[Entry], chain: int = 0, offset: int = 0, synced_of
 
 
 @given(st.lists(entry_values, max_size=5), U64, U64, U64, st.binary(max_size=40))
-def test_what_is_written_is_read(entries: list[Entry], term: int, vote: int, commit: int, conf_state: bytes) -> None:
+def test_every_record_type_round_trips(
+    entries: list[Entry], term: int, vote: int, commit: int, conf_state: bytes
+) -> None:
     state, snapshot = HardState(term, vote, commit), SnapshotRecord(commit, term, conf_state)
     head = SegmentHead(1, term & 0xFFFFFFFF, vote, commit, term)
     data, chain = entry_bytes(entries, 7)
@@ -58,14 +60,14 @@ def test_what_is_written_is_read(entries: list[Entry], term: int, vote: int, com
 
 
 @given(st.binary(max_size=40), st.integers(0, 2**32 - 1))
-def test_a_record_is_aligned_and_ends_in_no_zero(payload: bytes, chain: int) -> None:
+def test_record_is_8_byte_aligned_and_starts_and_ends_with_nonzero_byte(payload: bytes, chain: int) -> None:
     record, _ = encode(RecordType.METADATA, payload, chain, 0)
     assert len(record) % 8 == 0
     assert len(record) == record_size(len(payload))
     assert record[0] and record[-1]
 
 
-def test_offsets_point_at_entries() -> None:
+def test_encoded_entry_offsets_point_at_their_records() -> None:
     entries: list[Entry] = [(1, index, 0, bytes(index)) for index in range(1, 20)]
     parts, offsets, end, _ = encode_entries(entries, 0, 512, 0)
     data = bytes(512) + b"".join(parts)
@@ -79,19 +81,19 @@ def test_offsets_point_at_entries() -> None:
 @pytest.mark.parametrize(
     "decode", [decode_entry, decode_hard_state, decode_snapshot, decode_segment_head], ids=lambda f: f.__name__
 )
-def test_a_payload_too_short_is_refused(decode: object) -> None:
+def test_short_payload_is_rejected(decode: object) -> None:
     assert callable(decode)
     with pytest.raises(ValueError, match=r"bytes|head"):
         decode(b"short")
 
 
-def test_a_newer_format_is_refused_by_its_number() -> None:
+def test_newer_format_version_is_rejected() -> None:
     with pytest.raises(ValueError, match="format version 2, this release supports 1"):
         decode_segment_head(encode_segment_head(SegmentHead(2, 0, 0, 1, 0)))
 
 
 @given(st.data())
-def test_a_flipped_bit_anywhere_ends_the_reading_at_its_record(data: st.DataObject) -> None:
+def test_flipped_bit_stops_reading_at_damaged_record(data: st.DataObject) -> None:
     entries = data.draw(st.lists(entry_values, min_size=1, max_size=4))
     written, _ = entry_bytes(entries)
     position = data.draw(st.integers(0, len(written) * 8 - 1))
@@ -107,14 +109,14 @@ def test_a_flipped_bit_anywhere_ends_the_reading_at_its_record(data: st.DataObje
     assert reader.offset == max(offset for offset in next_offsets if offset <= position // 8)
 
 
-def test_names_of_segments() -> None:
+def test_segment_names_round_trip_and_other_names_do_not_parse() -> None:
     assert segment_name(26, 4096) == "000000000000001a-0000000000001000.wal"
     assert parse_segment_name("000000000000001a-0000000000001000.wal") == (26, 4096)
     for name in ("0.tmp", "1a-1000.wal", "000000000000001A-0000000000001000.wal", "db", "x" * 37):
         assert parse_segment_name(name) is None
 
 
-class TestEnding:
+class TestTailClassification:
     """One synced record, then what a test makes of a second one; `first` bytes long and `both` long."""
 
     def setup_method(self) -> None:
@@ -125,62 +127,62 @@ class TestEnding:
         self.both = self.first + second
         self.segment = self.both.ljust(8192, b"\0")
 
-    def verdict(self, data: bytes) -> TailEnd:
+    def classify(self, data: bytes) -> TailEnd:
         reader = RecordReader(data)
         assert len(list(reader)) >= 1
         return classify_tail(data, reader.offset, reader.chain)
 
-    def without(self, data: bytes, begin: int, end: int) -> bytes:
+    def zeroed(self, data: bytes, begin: int, end: int) -> bytes:
         return data[:begin] + bytes(end - begin) + data[end:]
 
-    def test_zeros_are_a_clean_end(self) -> None:
-        assert self.verdict(self.first) is TailEnd.CLEAN
-        assert self.verdict(self.segment) is TailEnd.CLEAN
-        assert self.verdict(self.first.ljust(3 << 20, b"\0")) is TailEnd.CLEAN
+    def test_trailing_zeros_are_clean_end(self) -> None:
+        assert self.classify(self.first) is TailEnd.CLEAN
+        assert self.classify(self.segment) is TailEnd.CLEAN
+        assert self.classify(self.first.ljust(3 << 20, b"\0")) is TailEnd.CLEAN
 
-    def test_the_file_ending_inside_the_record_is_torn(self) -> None:
+    def test_file_ending_inside_record_is_torn_write(self) -> None:
         for end in range(len(self.first) + 1, len(self.both)):
-            assert self.verdict(self.both[:end]) is TailEnd.TORN
+            assert self.classify(self.both[:end]) is TailEnd.TORN
 
-    def test_any_sector_not_written_is_torn(self) -> None:
+    def test_unwritten_sector_in_last_record_is_torn_write(self) -> None:
         for sector in range(SECTOR_BYTES, len(self.both), SECTOR_BYTES):
-            assert self.verdict(self.without(self.segment, sector, sector + SECTOR_BYTES)) is TailEnd.TORN
+            assert self.classify(self.zeroed(self.segment, sector, sector + SECTOR_BYTES)) is TailEnd.TORN
 
-    def test_the_sector_shared_with_the_record_before_not_written_is_torn(self) -> None:
-        assert self.verdict(self.without(self.segment, len(self.first), SECTOR_BYTES)) is TailEnd.TORN
+    def test_unwritten_sector_shared_with_previous_record_is_torn_write(self) -> None:
+        assert self.classify(self.zeroed(self.segment, len(self.first), SECTOR_BYTES)) is TailEnd.TORN
 
-    def test_the_header_across_two_sectors_torn_in_either(self) -> None:
+    def test_header_spanning_two_sectors_is_torn_if_either_is_unwritten(self) -> None:
         first, chain = entry_bytes([(1, 1, 0, b"x" * (SECTOR_BYTES - 56))])
         assert len(first) == SECTOR_BYTES - 8
         second, _ = entry_bytes([(1, 2, 0, b"y" * 600)], chain, len(first), len(first))
         segment = (first + second).ljust(4096, b"\0")
-        assert self.verdict(self.without(segment, len(first), SECTOR_BYTES)) is TailEnd.TORN
-        assert self.verdict(self.without(segment, SECTOR_BYTES, 2 * SECTOR_BYTES)) is TailEnd.TORN
+        assert self.classify(self.zeroed(segment, len(first), SECTOR_BYTES)) is TailEnd.TORN
+        assert self.classify(self.zeroed(segment, SECTOR_BYTES, 2 * SECTOR_BYTES)) is TailEnd.TORN
 
-    def test_less_than_a_sector_of_zeros_is_damage(self) -> None:
+    def test_partial_sector_of_zeros_is_corruption(self) -> None:
         begin = SECTOR_BYTES
-        assert self.verdict(self.without(self.segment, begin, begin + SECTOR_BYTES - 1)) is TailEnd.DAMAGED
-        assert self.verdict(self.without(self.segment, begin + 1, begin + SECTOR_BYTES)) is TailEnd.DAMAGED
+        assert self.classify(self.zeroed(self.segment, begin, begin + SECTOR_BYTES - 1)) is TailEnd.DAMAGED
+        assert self.classify(self.zeroed(self.segment, begin + 1, begin + SECTOR_BYTES)) is TailEnd.DAMAGED
 
-    def test_a_length_that_is_wrong_is_damage_however_large(self) -> None:
+    def test_huge_wrong_record_length_is_corruption(self) -> None:
         broken = bytearray(self.segment)
         broken[len(self.first) + 7] = 0x7F
-        assert self.verdict(bytes(broken)) is TailEnd.DAMAGED
+        assert self.classify(bytes(broken)) is TailEnd.DAMAGED
 
-    def test_a_torn_record_may_be_followed_by_records_of_the_same_sync(self) -> None:
+    def test_torn_record_may_be_followed_by_records_of_the_same_sync(self) -> None:
         third, _ = entry_bytes([(1, 3, 0, b"z" * 900)], self.chain_after, len(self.both), len(self.first))
         segment = (self.both + third).ljust(8192, b"\0")
-        assert self.verdict(self.without(segment, 512, 1024)) is TailEnd.TORN
+        assert self.classify(self.zeroed(segment, 512, 1024)) is TailEnd.TORN
 
-    def test_a_zero_sector_before_a_record_written_after_its_sync_is_damage(self) -> None:
+    def test_zero_sector_in_synced_record_is_corruption(self) -> None:
         third, _ = entry_bytes([(1, 3, 0, b"z" * 900)], self.chain_after, len(self.both), len(self.both))
         segment = (self.both + third).ljust(8192, b"\0")
         # A sector of its data, its head, and all that stands in three sectors.
         for begin, end in ((512, 1024), (len(self.first), 512), (len(self.first), 1536)):
-            assert self.verdict(self.without(segment, begin, end)) is TailEnd.DAMAGED
+            assert self.classify(self.zeroed(segment, begin, end)) is TailEnd.DAMAGED
 
     @given(st.randoms(use_true_random=False), st.integers(0, 4000))
-    def test_noise_behind_the_log_is_damage(self, random_source: random.Random, size: int) -> None:
+    def test_random_bytes_after_last_record_are_corruption(self, random_source: random.Random, size: int) -> None:
         self.setup_method()
         noise = random_source.randbytes(size + 16).replace(b"\0", b"\1")
-        assert self.verdict((self.both + noise).ljust(8192, b"\0")) is TailEnd.DAMAGED
+        assert self.classify((self.both + noise).ljust(8192, b"\0")) is TailEnd.DAMAGED

@@ -31,13 +31,13 @@ class SlowLog:
     def prepare_segment(self) -> None: ...
 
 
-def test_the_last_sync_counts_whatever_is_noted_later() -> None:
+def test_one_slow_sync_marks_disk_as_slow_even_after_tick() -> None:
     log = SlowLog()
     disk = SimpleNamespace(run=lambda _work: None)
     writer = LogWriter(log, disk, lambda _responses: None, lambda _snapshot: None, lambda: log.now_s, None)
     writer.is_single_voter = True
-    alone = [(1, 2, EntryType.NORMAL, b"x")]
-    writer.write_single_member(alone, begin_sync=False)
+    unbatched = [(1, 2, EntryType.NORMAL, b"x")]
+    writer.write_single_member(unbatched, begin_sync=False)
     writer.sync_single_member()
     assert writer.is_sync_fast
     log.sync_s = 0.4
@@ -48,7 +48,7 @@ def test_the_last_sync_counts_whatever_is_noted_later() -> None:
     assert writer.metrics()["etcd_disk_wal_fsync_duration_seconds"]["count"] == 2
 
 
-def test_the_commit_index_is_written_now_and_then_as_far_as_the_log_goes(disk: SimulatedDisk) -> None:
+def test_tick_persists_new_commit_index_capped_at_last_index(disk: SimulatedDisk) -> None:
     with create(disk) as log:
         writer = LogWriter(log, SimpleNamespace(run=lambda _work: None), list, list, lambda: 0.0, None)
         writer.is_single_voter = True

@@ -22,7 +22,7 @@ def reopen(disk: SimulatedDisk, *, cache_bytes: int = 1 << 20) -> WriteAheadLog:
     return WriteAheadLog.open(SimulatedDirectory(disk), segment_bytes=SMALL, cache_bytes=cache_bytes)
 
 
-def everything(log: WriteAheadLog) -> list[Entry]:
+def all_entries(log: WriteAheadLog) -> list[Entry]:
     entries: list[Entry] = []
     low = log.first_index
     while low <= log.last_index:
@@ -31,8 +31,8 @@ def everything(log: WriteAheadLog) -> list[Entry]:
     return entries
 
 
-def content(disk: SimulatedDisk, place: int = -1) -> bytearray:
-    return disk.entries[segment_names(disk)[place]].content
+def content(disk: SimulatedDisk, segment_index: int = -1) -> bytearray:
+    return disk.entries[segment_names(disk)[segment_index]].content
 
 
 def segment_names(disk: SimulatedDisk) -> list[str]:

@@ -28,9 +28,8 @@ from tests.kvorum.utl.commands import hash_kv
 from tests.v2 import FLAGS, V2
 
 FORMAT_1 = Path(__file__).with_name("format_1.tar.xz")
-"""Of a member of release cc170d0. It was stopped once, wrote on and was killed: its last writes stand in the log alone.
-
-Its hash, revision and compacted revision are those that it answered itself."""
+"""Written by release cc170d0, which was stopped once, wrote more and was killed: its last writes are only in the WAL.
+The hash, revision and compacted revision are those that it reported."""
 HASH_OF_FORMAT_1 = (874968975, 73, 40)
 
 EVERYTHING = RangeRequest(key=b"\0", range_end=b"\0")
@@ -43,7 +42,7 @@ def unpack(fixture: Path, directory: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [2, 3])
-def test_formats_with_large_values(tmp_path: Path, number: int) -> None:
+def test_format_2_and_3_data_opens_and_large_values_end_up_in_blob_files(tmp_path: Path, number: int) -> None:
     """Written by 4bacb9e and by 0.3.0 from the same requests; the last writes are only in the WAL."""
     unpack(FORMAT_1.with_name(f"format_{number}.tar.xz"), tmp_path)
     expected = {b"k%d" % n: b"%d" % (50 + n) * (n * 200) for n in range(10)}
@@ -62,7 +61,7 @@ def test_formats_with_large_values(tmp_path: Path, number: int) -> None:
         assert list(member.data_dir.glob("member/db/*.blob"))
 
 
-def test_format_4(tmp_path: Path) -> None:
+def test_format_4_replica_data_opens_intact(tmp_path: Path) -> None:
     """A replica of the format 3 data, by 0.5.0. Its last revision is half in the store, half in the WAL."""
     unpack(FORMAT_1.with_name("format_4.tar.xz"), tmp_path)
     with Server(Kind.KVORUM, tmp_path) as member, Api(member.address) as api:
@@ -72,13 +71,13 @@ def test_format_4(tmp_path: Path) -> None:
         assert (found.keys, found.leased_keys, found.users.revision) == (11, 1, 2)
 
 
-def test_format_5(tmp_path: Path) -> None:
+def test_format_5_data_with_named_keyspaces_opens_intact(tmp_path: Path) -> None:
     """The format 3 data and named keyspaces, by 0.6.0. The keyspace "logged" is only in the WAL."""
     unpack(FORMAT_1.with_name("format_5.tar.xz"), tmp_path)
     with Server(Kind.KVORUM, tmp_path) as member, Api(member.address) as api:
         assert hash_kv(member.address) == (1977286950, 57, 25)
-        entries = [one.entry for one in api(ListRequest()).keyspaces]
-        assert [(one.name, one.state, one.settings.quota_bytes) for one in entries] == [
+        entries = [keyspace.entry for keyspace in api(ListRequest()).keyspaces]
+        assert [(keyspace.name, keyspace.state, keyspace.settings.quota_bytes) for keyspace in entries] == [
             ("stored", CatalogEntry.ACTIVE, 1 << 20),
             ("importing", CatalogEntry.IMPORTING, 0),
             ("logged", CatalogEntry.ACTIVE, 1 << 20),
@@ -97,7 +96,7 @@ def test_format_5(tmp_path: Path) -> None:
         assert create_keyspace(member, "new").id == entries[-1].id + 1
 
 
-def test_format_6(tmp_path: Path) -> None:
+def test_format_6_data_with_v2_tree_opens_intact(tmp_path: Path) -> None:
     """The format 3 data and a v2 tree, by 0.7.0. The last three writes are only in the WAL."""
     unpack(FORMAT_1.with_name("format_6.tar.xz"), tmp_path)
     with Server(Kind.KVORUM, tmp_path, FLAGS) as member, V2(member.address) as db:
@@ -116,7 +115,7 @@ def test_format_6(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [1, 2, 3, 4])
-def test_older_data_becomes_the_default_keyspace(tmp_path: Path, number: int) -> None:
+def test_data_of_older_format_becomes_default_keyspace(tmp_path: Path, number: int) -> None:
     unpack(FORMAT_1.with_name(f"format_{number}.tar.xz"), tmp_path)
     with Server(Kind.KVORUM, tmp_path) as member:
         before = hash_kv(member.address)
@@ -135,7 +134,7 @@ def test_older_data_becomes_the_default_keyspace(tmp_path: Path, number: int) ->
             assert database.format == 5
 
 
-def test_format_1(tmp_path: Path) -> None:
+def test_format_1_data_opens_intact_and_migrates_to_format_3(tmp_path: Path) -> None:
     unpack(FORMAT_1, tmp_path)
     expected = {b"k%d" % number: b"%d" % (40 + number) for number in (0, *range(2, 10))}
     expected |= {b"leased": b"1", **{b"later%d" % number: b"%d" % number for number in range(10)}}
@@ -151,7 +150,7 @@ def test_format_1(tmp_path: Path) -> None:
                 lease = api(LeaseTimeToLiveRequest(ID=0x1234, keys=True))
                 assert (lease.grantedTTL, list(lease.keys)) == (3600, [b"leased"])
                 assert list(api(AlarmRequest()).alarms) == [alarm]
-                assert [founder.ID for founder in api(MemberListRequest()).members] == [0x9F13AC6B34B629C1]
+                assert [listed.ID for listed in api(MemberListRequest()).members] == [0x9F13AC6B34B629C1]
             member.stop()
         database = Database(str(member.data_dir / "member" / "db"))
         assert database.format == 3

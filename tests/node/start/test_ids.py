@@ -1,23 +1,23 @@
-"""Ids of member and cluster: those of the reference for the same flags."""
+"""Member and cluster ids equal etcd's for the same flags."""
 
 from kvorum.node.start.first_start import bootstrap_identity
 from kvorum.node.start.ids import cluster_id, member_id
 from kvorum.urls import parse_urls
 
 
-def test_the_ids_of_all_defaults() -> None:
+def test_default_flags_give_etcd_default_member_and_cluster_ids() -> None:
     urls = parse_urls("http://localhost:2380")
     identity = bootstrap_identity("default", {"default": urls}, "etcd-cluster")
     assert (identity.member_id, identity.cluster_id) == (0x8E9E05C52164694D, 0xCDF818194E3A8C32)
 
 
-def test_the_order_of_urls_and_members_does_not_matter() -> None:
+def test_ids_do_not_depend_on_order_of_urls_or_members() -> None:
     urls = parse_urls("http://10.0.0.1:2380,http://10.0.0.2:2380")
     assert member_id(urls, "t") == member_id(reversed(urls), "t")
     assert cluster_id([1, 2**63]) == cluster_id([2**63, 1])
 
 
-def test_another_token_is_another_cluster_and_other_members() -> None:
+def test_cluster_token_changes_member_and_cluster_ids() -> None:
     """CL-4."""
     urls = parse_urls("http://localhost:2380")
     first, second = (bootstrap_identity("a", {"a": urls}, token) for token in ("t", "u"))
@@ -25,7 +25,7 @@ def test_another_token_is_another_cluster_and_other_members() -> None:
     assert first.cluster_id != second.cluster_id
 
 
-def test_members_have_the_name_of_no_importance() -> None:
+def test_ids_do_not_depend_on_member_names() -> None:
     urls, others = parse_urls("http://a:1"), parse_urls("http://b:1")
     first, second = (
         bootstrap_identity("a", {"a": urls, "b": others}, "t"),

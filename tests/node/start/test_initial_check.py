@@ -1,4 +1,4 @@
-"""A member whose data differs from the others' does not serve (behaviour MA34); nothing else keeps it from it."""
+"""A member whose data differs from its peers' does not serve (behaviour MA34); no other outcome stops it."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,11 +17,11 @@ from tests.node.apply.mvcc.store import StoreUnderTest
 
 ME = 1
 OWN = StoreHash(hash=7, compact_revision=3, revision=10)
-ALIKE, OTHER = PeerHash(OWN, 12), PeerHash(OWN._replace(hash=8), 12)
+MATCHING, OTHER = PeerHash(OWN, 12), PeerHash(OWN._replace(hash=8), 12)
 COMPACTED_LATER = PeerHash(OWN._replace(hash=8, compact_revision=9), 12)
 
 
-def test_what_is_compared_is_the_store_s_own_hash(tmp_path: Path) -> None:
+def test_initial_check_reads_same_hash_as_hashkv_and_peer_urls(tmp_path: Path) -> None:
     store = StoreUnderTest(tmp_path / "db")
     for number in range(50):
         store.put(b"key%d" % (number % 7), b"%d" % number)
@@ -39,28 +39,28 @@ def test_what_is_compared_is_the_store_s_own_hash(tmp_path: Path) -> None:
     )
 
 
-class Asked:
-    """How many members differ by what each URL answers, and what the log says of it."""
+class CheckResult:
+    """Runs the check against these responses by URL; holds the number of differing members and the log messages."""
 
-    def __init__(self, answers: Mapping[str, PeerHash | str], *peers: tuple[str, ...]) -> None:
+    def __init__(self, responses: Mapping[str, PeerHash | str], *peers: tuple[str, ...]) -> None:
         lines: list[dict[str, object]] = []
         log = Logger((lambda _level, line: lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
 
-        def ask(url: str, revision: int) -> PeerHash | str:
+        def query_hash(url: str, revision: int) -> PeerHash | str:
             assert revision == OWN.revision
-            if url not in answers:
+            if url not in responses:
                 raise ConnectionRefusedError(111, "Connection refused")
-            return answers[url]
+            return responses[url]
 
         members = [PeerMember(ME, ("own",)), *(PeerMember(number, urls) for number, urls in enumerate(peers, 2))]
-        self.differing = count_hash_mismatches(ME, OWN, members, ask, log)
+        self.differing = count_hash_mismatches(ME, OWN, members, query_hash, log)
         self.messages = [line["msg"] for line in lines]
 
 
 @pytest.mark.parametrize(
-    ("told", "count", "messages"),
+    ("peer_response", "count", "messages"),
     [
-        (ALIKE, 0, []),
+        (MATCHING, 0, []),
         (OTHER, 1, ["found different hash values from remote peer"]),
         (COMPACTED_LATER, 0, ["found different compact revision values from remote peer"]),
         (
@@ -76,23 +76,25 @@ class Asked:
         ("404 page not found", 0, ["failed hash kv request"]),
     ],
 )
-def test_only_other_data_counts(told: PeerHash | str, count: int, messages: list[str]) -> None:
-    asked = Asked({"a": told}, ("a",))
-    assert (asked.differing, asked.messages) == (count, messages)
+def test_only_different_hash_at_same_compact_revision_counts_as_mismatch(
+    peer_response: PeerHash | str, count: int, messages: list[str]
+) -> None:
+    result = CheckResult({"a": peer_response}, ("a",))
+    assert (result.differing, result.messages) == (count, messages)
 
 
-def test_nobody_answers() -> None:
-    asked = Asked({}, ("a", "b"), ("c",), ())
-    assert (asked.differing, asked.messages) == (0, ["failed hash kv request"] * 3)
+def test_unreachable_peers_do_not_count_as_mismatch() -> None:
+    result = CheckResult({}, ("a", "b"), ("c",), ())
+    assert (result.differing, result.messages) == (0, ["failed hash kv request"] * 3)
 
 
-def test_a_member_is_asked_where_it_answers() -> None:
-    assert Asked({"b": OTHER}, ("a", "b")).differing == 1
+def test_peer_urls_are_tried_until_one_responds() -> None:
+    assert CheckResult({"b": OTHER}, ("a", "b")).differing == 1
 
 
-def test_every_member_is_asked() -> None:
-    assert Asked({"a": ALIKE, "b": OTHER, "c": OTHER}, ("a",), ("b",), ("c",)).differing == 2
+def test_every_peer_is_checked() -> None:
+    assert CheckResult({"a": MATCHING, "b": OTHER, "c": OTHER}, ("a",), ("b",), ("c",)).differing == 2
 
 
-def test_a_member_alone_asks_nobody() -> None:
-    assert Asked({}).messages == []
+def test_single_member_queries_no_peers() -> None:
+    assert CheckResult({}).messages == []

@@ -5,7 +5,7 @@ from loadtest.harness.launcher import wait_until
 from tests.servers import start_kvorum_cluster
 
 
-def test_new_members_wait_for_each_other():
+def test_wiping_members_one_by_one_with_new_token_forms_new_cluster():
     with start_kvorum_cluster() as cluster:
         old = call_json(cluster.addresses[0], "/v3/kv/put", {"key": "aw=="}, 30)["header"]["cluster_id"]
         for member in cluster.members:

@@ -15,8 +15,8 @@ ROOT = "/_etcd/registry/t"
 SIZE = f"{ROOT}/_config/size"
 
 
-class Other:
-    """The cluster that is asked, as a dict. While somebody waits, the next of `arrivals` registers."""
+class FakeDiscoveryService:
+    """The discovery cluster, as a dict. During each pause, the next of `arrivals` registers."""
 
     def __init__(self, size: str | None = "3") -> None:
         self.keys: dict[str, tuple[int, str]] = {}
@@ -54,7 +54,7 @@ class Other:
         found = asyncio.run(join(token, member_id, own, self, self.pause, log))
         return {name: [str(url) for url in urls] for name, urls in found.items()}
 
-    def refusal(self, member_id: int = 0xA, own: str = "a=http://a:1") -> str:
+    def join_error(self, member_id: int = 0xA, own: str = "a=http://a:1") -> str:
         with pytest.raises(StartFailed) as raised:
             self.join(member_id, own)
         return str(raised.value)
@@ -63,51 +63,51 @@ class Other:
 THREE = {"a": ["http://a:1"], "b": ["http://b:1"], "c": ["http://c:1"]}
 
 
-def test_it_registers_and_waits_for_the_others() -> None:
+def test_member_registers_and_waits_until_cluster_size_is_reached() -> None:
     """CL-8."""
-    other = Other()
-    other.arrivals = [("b", "b=http://b:1"), ("c", "c=http://c:1")]
-    assert other.join() == THREE
-    assert other.pauses == 2
-    assert other.keys[f"{ROOT}/members/a"][1] == "a=http://a:1"
-    assert [line["found-peers"] for line in other.lines if "found-peers" in line] == [1, 2]
+    service = FakeDiscoveryService()
+    service.arrivals = [("b", "b=http://b:1"), ("c", "c=http://c:1")]
+    assert service.join() == THREE
+    assert service.pauses == 2
+    assert service.keys[f"{ROOT}/members/a"][1] == "a=http://a:1"
+    assert [line["found-peers"] for line in service.lines if "found-peers" in line] == [1, 2]
 
 
-def test_a_member_may_have_several_urls() -> None:
-    other = Other("2")
-    other.arrivals = [("b", "b=http://b:1,b=http://b:2")]
-    assert other.join() == {"a": ["http://a:1"], "b": ["http://b:1", "http://b:2"]}
+def test_discovered_member_may_have_several_peer_urls() -> None:
+    service = FakeDiscoveryService("2")
+    service.arrivals = [("b", "b=http://b:1,b=http://b:2")]
+    assert service.join() == {"a": ["http://a:1"], "b": ["http://b:1", "http://b:2"]}
 
 
-def test_one_that_was_interrupted_finds_its_place_again() -> None:
-    other = Other()
+def test_already_registered_member_resumes_discovery() -> None:
+    service = FakeDiscoveryService()
     for name in "abc":
-        other.register(name, f"{name}=http://{name}:1")
-    assert other.join() == THREE
-    assert other.pauses == 0
+        service.register(name, f"{name}=http://{name}:1")
+    assert service.join() == THREE
+    assert service.pauses == 0
 
 
-def test_who_came_first_is_a_member_whatever_its_key() -> None:
-    """CL-9: d registers between this member's first look and its own registration."""
-    other = Other("2")
-    other.register("f", "f=http://f:1")
-    put = other.put
+def test_members_are_chosen_by_registration_order_not_key_order() -> None:
+    """CL-9: d registers between this member's first listing and its own registration."""
+    service = FakeDiscoveryService("2")
+    service.register("f", "f=http://f:1")
+    put = service.put
 
     async def late(key: str, value: str) -> None:
-        other.register("d", "d=http://d:1")
+        service.register("d", "d=http://d:1")
         await put(key, value)
 
-    other.put = late  # type: ignore[method-assign]
-    assert other.refusal() == "discovery: cluster is full"
+    service.put = late  # type: ignore[method-assign]
+    assert service.join_error() == "discovery: cluster is full"
 
 
-def test_a_full_cluster_is_left_alone() -> None:
+def test_member_does_not_register_if_cluster_is_full() -> None:
     """CL-9."""
-    other = Other("2")
-    other.register("b", "b=http://b:1")
-    other.register("c", "c=http://c:1")
-    assert other.refusal() == "discovery: cluster is full"
-    assert f"{ROOT}/members/a" not in other.keys
+    service = FakeDiscoveryService("2")
+    service.register("b", "b=http://b:1")
+    service.register("c", "c=http://c:1")
+    assert service.join_error() == "discovery: cluster is full"
+    assert f"{ROOT}/members/a" not in service.keys
 
 
 @pytest.mark.parametrize(
@@ -121,32 +121,32 @@ def test_a_full_cluster_is_left_alone() -> None:
         ("9" * 5000, "discovery: size key is bad"),
     ],
 )
-def test_a_size_that_says_nothing(size: str | None, text: str) -> None:
+def test_missing_or_invalid_size_key_fails_discovery(size: str | None, text: str) -> None:
     """CL-10."""
-    assert Other(size).refusal() == text
+    assert FakeDiscoveryService(size).join_error() == text
 
 
-def test_what_is_no_member_is_passed_over() -> None:
-    other = Other("2")
-    other.register("0", "nonsense")
-    other.arrivals = [("b", "b=http://b:1")]
-    assert other.join() == {"a": ["http://a:1"], "b": ["http://b:1"]}
-    assert "invalid peer info returned from discovery service" in [line["msg"] for line in other.lines]
+def test_malformed_registration_is_logged_and_skipped() -> None:
+    service = FakeDiscoveryService("2")
+    service.register("0", "nonsense")
+    service.arrivals = [("b", "b=http://b:1")]
+    assert service.join() == {"a": ["http://a:1"], "b": ["http://b:1"]}
+    assert "invalid peer info returned from discovery service" in [line["msg"] for line in service.lines]
 
 
-def test_a_url_that_is_none() -> None:
-    other = Other("2")
-    other.register("b", "b=nonsense")
-    assert other.refusal().startswith(f"discovery: invalid peer URL in {ROOT}/members/b: ")
+def test_invalid_registered_peer_url_fails_discovery() -> None:
+    service = FakeDiscoveryService("2")
+    service.register("b", "b=nonsense")
+    assert service.join_error().startswith(f"discovery: invalid peer URL in {ROOT}/members/b: ")
 
 
-def test_two_members_of_one_name() -> None:
-    other = Other("2")
-    other.register("b", "a=http://b:1")
-    assert other.refusal() == 'discovery: two members are named "a"; give each a unique --name'
+def test_duplicate_member_name_fails_discovery() -> None:
+    service = FakeDiscoveryService("2")
+    service.register("b", "a=http://b:1")
+    assert service.join_error() == 'discovery: two members are named "a"; give each a unique --name'
 
 
-def test_a_token_is_a_path() -> None:
-    """As the reference joins it."""
-    other = Other("1")
-    assert other.join(token="/t/") == {"a": [str(url) for url in parse_urls("http://a:1")]}
+def test_slashes_around_discovery_token_are_ignored() -> None:
+    """Joined as etcd joins paths."""
+    service = FakeDiscoveryService("1")
+    assert service.join(token="/t/") == {"a": [str(url) for url in parse_urls("http://a:1")]}

@@ -1,4 +1,4 @@
-"""What a running cluster says of itself to a member that has not started yet: the pages, and the asking over HTTP."""
+"""How a member that has not started yet queries a running cluster: parsing the pages, and fetching them over HTTP."""
 
 import contextlib
 import dataclasses
@@ -20,7 +20,7 @@ from kvorum.node.start import remote_http
 from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember, incompatibility, read_cluster_id, read_members
 from kvorum.node.start.remote_http import RESPONSE_MAX_BYTES
 from kvorum.telemetry.log import Level, LogFormat, Logger
-from tests.node.flags.parsed import config
+from tests.node.flags.parsing import config
 
 MEMBERS = (
     b'[{"id":16176411575800646354,"peerURLs":["http://127.0.0.1:2","http://127.0.0.1:1"],"isLearner":true},'
@@ -46,7 +46,7 @@ TIMEOUT_S = 20.0
 
 
 class TestPages:
-    def test_members(self) -> None:
+    def test_members_page_is_parsed_and_sorted(self) -> None:
         assert read_members(MEMBERS) == CLUSTER.members
         assert CLUSTER.member(803679140075010678) == CLUSTER.members[0]
         assert CLUSTER.member(1) is None
@@ -72,12 +72,12 @@ class TestPages:
             b'[{"id":1,"peerURLs":[],"clientURLs":7}]',
         ],
     )
-    def test_what_is_no_list_of_members(self, body: bytes) -> None:
+    def test_malformed_members_page_is_rejected(self, body: bytes) -> None:
         with pytest.raises(ValueError):
             read_members(body)
 
     @given(DOCUMENTS)
-    def test_whatever_comes_is_read_or_refused(self, document: Any) -> None:
+    def test_arbitrary_json_is_parsed_or_raises_value_error(self, document: Any) -> None:
         body = orjson.dumps(document, option=orjson.OPT_NON_STR_KEYS)
         with contextlib.suppress(ValueError):
             assert read_members(body)
@@ -85,12 +85,12 @@ class TestPages:
             incompatibility("0.1.0", body)
 
     @pytest.mark.parametrize("text", ["", "x", "0", "-1", "1" * 17])
-    def test_what_is_no_cluster_id(self, text: str) -> None:
+    def test_invalid_cluster_id_header_is_rejected(self, text: str) -> None:
         with pytest.raises(ValueError):
             read_cluster_id(text)
 
     @pytest.mark.parametrize(
-        ("make", "version", "reason"),
+        ("kvorum_version", "version", "reason"),
         [
             ("0.1.0", "3.7.0", ""),
             ("0.1.0", "3.6.0", ""),
@@ -100,21 +100,23 @@ class TestPages:
             (None, "3.7.0", "its members do not run kvorum"),
         ],
     )
-    def test_who_can_be_joined(self, make: str | None, version: str, reason: str) -> None:
-        assert incompatibility(make, orjson.dumps({"etcdserver": "3.7.0", "etcdcluster": version})) == reason
+    def test_only_kvorum_cluster_of_same_or_older_version_can_be_joined(
+        self, kvorum_version: str | None, version: str, reason: str
+    ) -> None:
+        assert incompatibility(kvorum_version, orjson.dumps({"etcdserver": "3.7.0", "etcdcluster": version})) == reason
 
 
-Answer = Callable[[socket.socket], None]
+Responder = Callable[[socket.socket], None]
 
 
 def page(status: str, headers: bytes, body: bytes) -> bytes:
     return b"HTTP/1.1 %s\r\n%sContent-Length: %d\r\n\r\n" % (status.encode(), headers, len(body)) + body
 
 
-def pages(headers: bytes, members: bytes = MEMBERS, version: bytes = VERSION, status: str = "200 OK") -> Answer:
+def pages(headers: bytes, members: bytes = MEMBERS, version: bytes = VERSION, status: str = "200 OK") -> Responder:
     """A member that serves the two pages on one connection."""
 
-    def answer(connection: socket.socket) -> None:
+    def serve_pages(connection: socket.socket) -> None:
         with connection.makefile("rb") as lines:
             for expected, body in ((b"GET /members HTTP/1.1\r\n", members), (b"GET /version HTTP/1.1\r\n", version)):
                 if lines.readline() != expected:
@@ -123,32 +125,32 @@ def pages(headers: bytes, members: bytes = MEMBERS, version: bytes = VERSION, st
                     pass
                 connection.sendall(page(status, headers, body))
 
-    return answer
+    return serve_pages
 
 
-def says(answer: bytes) -> Answer:
+def sends(response: bytes) -> Responder:
     def send(connection: socket.socket) -> None:
         connection.recv(1000)
-        connection.sendall(answer)
+        connection.sendall(response)
 
     return send
 
 
-def drips(connection: socket.socket) -> None:
+def send_slowly(connection: socket.socket) -> None:
     connection.sendall(b"HTTP/1.1 200 OK\r\n")
-    ended = threading.Event()
-    while not ended.wait(0.02):
+    never_set = threading.Event()
+    while not never_set.wait(0.02):
         connection.sendall(b"X-More: 1\r\n" if connection.fileno() >= 0 else b"")
 
 
-def is_silent(connection: socket.socket) -> None:
+def never_respond(connection: socket.socket) -> None:
     while connection.recv(1000):
         pass
 
 
 @contextlib.contextmanager
-def peer(answer: Answer, listener: socket.socket, context: ssl.SSLContext | None = None) -> Iterator[None]:
-    """Somebody who listens and takes one connection."""
+def peer(responder: Responder, listener: socket.socket, context: ssl.SSLContext | None = None) -> Iterator[None]:
+    """A peer that accepts one connection."""
     listener.listen()
 
     def serve() -> None:
@@ -157,10 +159,10 @@ def peer(answer: Answer, listener: socket.socket, context: ssl.SSLContext | None
             with connection:
                 connection.settimeout(TIMEOUT_S)
                 if context is None:
-                    answer(connection)
+                    responder(connection)
                 else:
                     with context.wrap_socket(connection, server_side=True) as secured:
-                        answer(secured)
+                        responder(secured)
 
     thread = threading.Thread(target=serve)
     thread.start()
@@ -180,8 +182,8 @@ def tcp() -> tuple[socket.socket, str]:
     return listener, "http://{}:{}".format(*listener.getsockname())
 
 
-class Asked:
-    """The answer, and what the log says of those that gave none."""
+class QueryResult:
+    """The cluster that a query returned, and the logged errors of the URLs that failed."""
 
     def __init__(self, *urls: str, tls: PeerTls | None = None, timeout_s: float = TIMEOUT_S) -> None:
         lines: list[dict[str, str]] = []
@@ -191,74 +193,74 @@ class Asked:
         assert all(line["msg"] == "failed to get cluster response" for line in lines)
 
 
-class TestAsking:
-    def test_a_member_answers(self) -> None:
+class TestQuery:
+    def test_cluster_info_is_fetched_from_peer(self) -> None:
         listener, url = tcp()
         with peer(pages(HEADERS), listener):
-            assert Asked(url).cluster == CLUSTER
+            assert QueryResult(url).cluster == CLUSTER
 
-    def test_on_a_unix_socket(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_cluster_info_is_fetched_over_unix_socket(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(tmp_path)
         listener = socket.socket(socket.AF_UNIX)
         listener.bind("p.sock")
         with peer(pages(HEADERS), listener):
-            assert Asked("unix://p.sock").cluster == CLUSTER
+            assert QueryResult("unix://p.sock").cluster == CLUSTER
 
-    def test_the_first_that_answers_counts(self) -> None:
-        silent, silent_url = tcp()
+    def test_first_responding_url_is_used(self) -> None:
+        unresponsive, unresponsive_url = tcp()
         listener, url = tcp()
         unbound, unbound_url = tcp()
         unbound.close()
         with peer(pages(HEADERS), listener):
-            asked = Asked(unbound_url, url, silent_url)
-        silent.close()
-        assert asked.cluster == CLUSTER
-        assert asked.errors == ["[Errno 111] Connection refused"]
+            result = QueryResult(unbound_url, url, unresponsive_url)
+        unresponsive.close()
+        assert result.cluster == CLUSTER
+        assert result.errors == ["[Errno 111] Connection refused"]
 
-    def test_nobody(self) -> None:
-        assert Asked().cluster is None
+    def test_query_without_urls_returns_none(self) -> None:
+        assert QueryResult().cluster is None
 
     @pytest.mark.parametrize(
-        ("answer", "error"),
+        ("responder", "error"),
         [
-            (says(b""), "Remote end closed connection without response"),
-            (says(b"\x00\x01\xff\r\n\r\n"), "\x00\x01ÿ\r\n"),
-            (says(page("200 OK", b"", MEMBERS)), "invalid literal for int() with base 16: ''"),
-            (says(page("200 OK", HEADERS, b"no")), "invalid literal"),
-            (says(page("404 Not Found", HEADERS, b"404")), "status 404"),
-            (says(page("301 Moved", b"Location: http://127.0.0.1:1/\r\n", b"")), "status 301"),
-            (says(page("200 OK", b"X: 1\r\n" * 200, b"")), "got more than 100 headers"),
+            (sends(b""), "Remote end closed connection without response"),
+            (sends(b"\x00\x01\xff\r\n\r\n"), "\x00\x01ÿ\r\n"),
+            (sends(page("200 OK", b"", MEMBERS)), "invalid literal for int() with base 16: ''"),
+            (sends(page("200 OK", HEADERS, b"no")), "invalid literal"),
+            (sends(page("404 Not Found", HEADERS, b"404")), "status 404"),
+            (sends(page("301 Moved", b"Location: http://127.0.0.1:1/\r\n", b"")), "status 301"),
+            (sends(page("200 OK", b"X: 1\r\n" * 200, b"")), "got more than 100 headers"),
             (
-                says(page("200 OK", HEADERS, b" " * (RESPONSE_MAX_BYTES + 1))),
+                sends(page("200 OK", HEADERS, b" " * (RESPONSE_MAX_BYTES + 1))),
                 f"the response exceeds {RESPONSE_MAX_BYTES} bytes",
             ),
             (pages(HEADERS, version=b"[]"), "invalid /version response"),
         ],
     )
-    def test_what_is_no_answer(self, answer: Answer, error: str) -> None:
+    def test_invalid_http_response_is_logged_and_skipped(self, responder: Responder, error: str) -> None:
         listener, url = tcp()
-        with peer(answer, listener):
-            asked = Asked(url)
-        assert asked.cluster is None
-        assert len(asked.errors) == 1
-        assert asked.errors[0].startswith(error)
+        with peer(responder, listener):
+            result = QueryResult(url)
+        assert result.cluster is None
+        assert len(result.errors) == 1
+        assert result.errors[0].startswith(error)
 
-    @pytest.mark.parametrize("answer", [is_silent, drips])
-    def test_an_answer_that_takes_too_long(self, answer: Answer) -> None:
+    @pytest.mark.parametrize("responder", [never_respond, send_slowly])
+    def test_silent_or_dripping_response_times_out(self, responder: Responder) -> None:
         listener, url = tcp()
-        with peer(answer, listener):
-            asked = Asked(url, timeout_s=0.2)
-        assert asked.cluster is None
-        assert asked.errors == ["timed out"]
+        with peer(responder, listener):
+            result = QueryResult(url, timeout_s=0.2)
+        assert result.cluster is None
+        assert result.errors == ["timed out"]
 
     @pytest.mark.parametrize("url", ["http://127.0.0.1:", "http://127.0.0.1:99999", "http://a..b:1"])
-    def test_where_nobody_can_listen(self, url: str) -> None:
-        asked = Asked(url)
-        assert asked.cluster is None
-        assert len(asked.errors) == 1
+    def test_url_with_invalid_host_or_port_is_logged_and_skipped(self, url: str) -> None:
+        result = QueryResult(url)
+        assert result.cluster is None
+        assert len(result.errors) == 1
 
-    def test_not_a_url(self) -> None:
-        assert Asked("http://127.0.0.1:99999", "nonsense").cluster is None
+    def test_unparsable_urls_yield_no_cluster(self) -> None:
+        assert QueryResult("http://127.0.0.1:99999", "nonsense").cluster is None
 
 
 @pytest.fixture(scope="module")
@@ -270,7 +272,7 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
 
 
 class TestTls:
-    def query(self, certificate: tuple[str, str], *flags: str, client_auth: bool = False) -> Asked:
+    def query(self, certificate: tuple[str, str], *flags: str, client_auth: bool = False) -> QueryResult:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(*certificate)
         context.set_alpn_protocols(["h2", "http/1.1"])
@@ -279,18 +281,18 @@ class TestTls:
             context.load_verify_locations(certificate[0])
         listener, url = tcp()
         with peer(pages(HEADERS), listener, context):
-            return Asked(url.replace("http:", "https:"), tls=config(*flags).peer_tls)
+            return QueryResult(url.replace("http:", "https:"), tls=config(*flags).peer_tls)
 
-    def test_a_certificate_of_the_trusted_authority(self, certificate: tuple[str, str]) -> None:
-        asked = self.query(certificate, f"--peer-trusted-ca-file={certificate[0]}", "--tls-max-version=TLS1.2")
-        assert asked.cluster == CLUSTER
+    def test_peer_certificate_from_trusted_ca_is_accepted(self, certificate: tuple[str, str]) -> None:
+        result = self.query(certificate, f"--peer-trusted-ca-file={certificate[0]}", "--tls-max-version=TLS1.2")
+        assert result.cluster == CLUSTER
 
-    def test_of_nobody(self, certificate: tuple[str, str]) -> None:
-        asked = self.query(certificate)
-        assert asked.cluster is None
-        assert "certificate verify failed" in asked.errors[0]
+    def test_untrusted_peer_certificate_is_rejected(self, certificate: tuple[str, str]) -> None:
+        result = self.query(certificate)
+        assert result.cluster is None
+        assert "certificate verify failed" in result.errors[0]
 
-    def test_certificates_that_members_make_themselves_are_not_checked(self, certificate: tuple[str, str]) -> None:
+    def test_peer_auto_tls_skips_certificate_verification(self, certificate: tuple[str, str]) -> None:
         cert, key = certificate
         tls = dataclasses.replace(
             config("--peer-auto-tls").peer_tls,
@@ -303,24 +305,24 @@ class TestTls:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(cert, key)
         with peer(pages(HEADERS), listener, context):
-            assert Asked(url.replace("http:", "https:"), tls=tls).cluster == CLUSTER
+            assert QueryResult(url.replace("http:", "https:"), tls=tls).cluster == CLUSTER
 
-    def test_the_member_shows_its_own(self, certificate: tuple[str, str]) -> None:
+    def test_query_presents_peer_client_certificate(self, certificate: tuple[str, str]) -> None:
         cert, key = certificate
         trust = f"--peer-trusted-ca-file={cert}"
         assert self.query(certificate, trust, client_auth=True).cluster is None
-        shown = (f"--peer-client-cert-file={cert}", f"--peer-client-key-file={key}")
-        assert self.query(certificate, trust, *shown, client_auth=True).cluster == CLUSTER
+        client_flags = (f"--peer-client-cert-file={cert}", f"--peer-client-key-file={key}")
+        assert self.query(certificate, trust, *client_flags, client_auth=True).cluster == CLUSTER
 
-    def test_only_members_of_the_allowed_names_are_asked(self, certificate: tuple[str, str]) -> None:
+    def test_peer_certificate_must_match_allowed_cn_or_hostname(self, certificate: tuple[str, str]) -> None:
         trust = f"--peer-trusted-ca-file={certificate[0]}"
         assert self.query(certificate, trust, "--peer-cert-allowed-hostname=127.0.0.1").cluster == CLUSTER
-        asked = self.query(certificate, trust, "--peer-cert-allowed-cn=somebody")
-        assert asked.cluster is None
-        assert asked.errors == ["the certificate's common name is missing, which is not allowed"]
+        result = self.query(certificate, trust, "--peer-cert-allowed-cn=somebody")
+        assert result.cluster is None
+        assert result.errors == ["the certificate's common name is missing, which is not allowed"]
 
-    def test_files_that_hold_no_certificate(self, tmp_path: Path) -> None:
+    def test_empty_certificate_file_raises(self, tmp_path: Path) -> None:
         (tmp_path / "x").touch()
         files = (f"--peer-cert-file={tmp_path / 'x'}", f"--peer-key-file={tmp_path / 'x'}")
         with pytest.raises(OSError, match="there is no certificate in it"):
-            Asked("https://127.0.0.1:1", tls=config(*files).peer_tls)
+            QueryResult("https://127.0.0.1:1", tls=config(*files).peer_tls)

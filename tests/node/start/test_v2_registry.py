@@ -39,10 +39,10 @@ class Script:
 
     def _next(self, *call):
         self.calls.append(call)
-        answer = self.replies.pop(0)
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        response = self.replies.pop(0)
+        if isinstance(response, Exception):
+            raise response
+        return response
 
     get = put = watch = _next
 
@@ -50,36 +50,36 @@ class Script:
         return list(self.registry.join(0xA, A))
 
 
-def test_a_member_registers_and_waits_for_the_earliest():
+def test_member_registers_and_cluster_consists_of_earliest_registrations():
     script = Script(size("2"), listing(), CREATED, listing(a=A), EVENT, listing(a=A, c=C, b=B))
     assert script.join() == ["a", "c"]
     registration = ("/a", {"value": A, "prevExist": "false"})
     assert script.calls == [("/_config/size",), ("",), registration, ("",), (41,), ("",)]
 
 
-def test_a_proxy_only_observes():
+def test_proxy_discovers_members_without_registering():
     assert list(Script(size("1"), listing(), EVENT, listing(b=B, c=C)).registry.observe()) == ["b"]
 
 
-def test_an_unavailable_service_is_retried_with_backoff():
+def test_unavailable_service_is_retried_with_backoff():
     script = Script(*[LOST, reply(503), reply(429)] * 3, size("1"), listing(), CREATED, listing(a=A))
     assert script.join() == ["a"]
     assert script.pauses == [1, 2, 4, 8, 16, 30, 30, 30, 30]
 
 
 @pytest.mark.parametrize("end", [LOST, None, reply(400, errorCode=401), Reply(200, "", b"")])
-def test_a_watch_without_an_event_is_followed_by_a_pause_and_a_listing(end):
+def test_watch_without_event_is_followed_by_delay_and_relisting(end):
     script = Script(size("1"), listing(), CREATED, listing(), end, listing(a=A))
     assert script.join() == ["a"]
     assert len(script.pauses) == 1
 
 
-def test_a_registration_whose_response_was_lost_is_no_duplicate():
+def test_registration_whose_response_was_lost_is_no_duplicate():
     assert Script(size("1"), listing(), LOST, EXISTS, listing(a=A), listing(a=A)).join() == ["a"]
 
 
 @pytest.mark.parametrize("replies", [(listing(b=B),), (listing(), CREATED, listing(b=B, a=A))])
-def test_a_full_cluster(replies):
+def test_join_of_full_cluster_raises_cluster_full(replies):
     with pytest.raises(ClusterFull):
         Script(size("1"), *replies).join()
 
@@ -102,6 +102,6 @@ def test_a_full_cluster(replies):
         ([size("2"), listing(), CREATED, listing(a=A, b="")], "the first 2 entries name 1 members"),
     ],
 )
-def test_failures(replies, text):
+def test_invalid_discovery_responses_fail_startup_with_reason(replies, text):
     with pytest.raises(StartFailed, match=text):
         Script(*replies).join()

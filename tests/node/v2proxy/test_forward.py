@@ -19,7 +19,7 @@ from kvorum.node.v2proxy.upstream import Pool
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import Url
 from kvorum.wire.tls import client_context
-from tests.node.flags.parsed import config
+from tests.node.flags.parsing import config
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 STREAM = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -82,7 +82,7 @@ async def status(reader):
     return int((await head(reader)).split()[1])
 
 
-async def asked(member):
+async def next_request(member):
     """The next connection, after the head of its request."""
     reader, writer = await member.get()
     await head(reader)
@@ -124,12 +124,12 @@ async def test_headers_and_bodies_pass_and_the_connection_is_reused(rig):
 
 
 @in_loop
-async def test_a_write_skips_a_member_that_is_down_but_is_never_repeated(rig):
+async def test_write_skips_down_member_but_is_never_retried_after_send(rig):
     await rig.start()
     _, first, second = await rig.member(is_down=True), await rig.member(), await rig.member()
     down, broken, healthy = rig.endpoints.urls
     client, _ = await rig.send("POST /v2/keys/queue", body=b"value=1")
-    (await asked(first))[1].close()
+    (await next_request(first))[1].close()
     assert await status(client) == 502
     assert b"may have been applied" in await client.readuntil(b"}")
     assert second.empty()
@@ -138,66 +138,66 @@ async def test_a_write_skips_a_member_that_is_down_but_is_never_repeated(rig):
 
 
 @in_loop
-async def test_a_write_is_not_repeated_after_a_reused_connection_fails(rig):
+async def test_only_reads_are_retried_after_reused_connection_fails(rig):
     await rig.start()
     member = await rig.member()
     for method, expected in (("PUT", 502), ("GET", 200)):
         client, _ = await rig.send("GET /warm")
-        reader, writer = await asked(member)
+        reader, writer = await next_request(member)
         writer.write(OK)
         assert await status(client) == 200
         client, _ = await rig.send(f"{method} /k")
         await head(reader)
         writer.close()
         if method == "GET":
-            (await asked(member))[1].write(OK)
+            (await next_request(member))[1].write(OK)
         assert await status(client) == expected
         assert member.empty()
 
 
 @in_loop
-async def test_a_read_is_repeated_until_no_member_is_left(rig):
+async def test_read_is_retried_on_each_member_then_fails_502(rig):
     await rig.start()
     members = [await rig.member() for _ in range(3)]
     client, _ = await rig.send("GET /k")
-    for member, answer in zip(members, (b"", OK[:-1], b"garbage\r\n\r\n"), strict=True):
-        _, writer = await asked(member)
-        writer.write(answer)
+    for member, response in zip(members, (b"", OK[:-1], b"garbage\r\n\r\n"), strict=True):
+        _, writer = await next_request(member)
+        writer.write(response)
         writer.close()
     assert await status(client) == 502
     client, _ = await rig.send("GET /other")  # one request that breaks connections does not block others
-    (await asked(members[0]))[1].write(OK)
+    (await next_request(members[0]))[1].write(OK)
     assert await status(client) == 200
 
 
 @in_loop
-async def test_members_that_are_down_are_left_out(rig):
+async def test_down_member_is_excluded_for_failure_wait(rig):
     await rig.start("--proxy-failure-wait=60000")
     await rig.member(is_down=True)
     assert [await status((await rig.send("GET /k"))[0]) for _ in range(2)] == [502, 503]
 
 
 @in_loop
-async def test_a_watch_is_flushed_and_cancelled_with_its_client(rig):
+async def test_watch_events_are_flushed_and_client_disconnect_closes_upstream(rig):
     await rig.start()
     member = await rig.member()
-    client, leaving = await rig.send("GET /v2/keys/k?wait=true&stream=true")
-    reader, writer = await asked(member)
+    client, client_writer = await rig.send("GET /v2/keys/k?wait=true&stream=true")
+    reader, writer = await next_request(member)
     writer.write(STREAM)
     assert await status(client) == 200
     for _ in range(2):
         writer.write(b"2\r\ne\n\r\n")
         assert await client.readexactly(7) == b"2\r\ne\n\r\n"
-    leaving.close()
+    client_writer.close()
     assert await reader.read() == b""
 
 
 @in_loop
-async def test_an_incomplete_response_is_not_finished(rig):
+async def test_truncated_upstream_response_is_not_completed_for_client(rig):
     await rig.start()
     member = await rig.member()
     client, _ = await rig.send("GET /k")
-    _, writer = await asked(member)
+    _, writer = await next_request(member)
     writer.write(STREAM + b"1\r\na\r\n")
     assert await status(client) == 200
     writer.close()
@@ -205,18 +205,18 @@ async def test_an_incomplete_response_is_not_finished(rig):
 
 
 @in_loop
-async def test_the_read_timeout_ends_a_watch_and_a_silent_member(rig):
+async def test_read_timeout_closes_watch_and_fails_unresponsive_member(rig):
     await rig.start("--proxy-read-timeout=300")
     member = await rig.member()
     client, _ = await rig.send("GET /k?wait=true")
-    (await asked(member))[1].write(STREAM)
+    (await next_request(member))[1].write(STREAM)
     assert await status(client) == 200
     assert await client.read() == b""
     assert await status((await rig.send("GET /k"))[0]) == 502
 
 
 @in_loop
-async def test_the_write_timeout(rig):
+async def test_write_timeout_returns_502(rig):
     await rig.start("--proxy-write-timeout=50")
     await rig.member()
     client, _ = await rig.send("PUT /k", body=bytes(forward.BODY_MAX_BYTES))
@@ -225,11 +225,11 @@ async def test_the_write_timeout(rig):
 
 
 @in_loop
-async def test_a_slow_client_slows_the_member(rig):
+async def test_slow_client_applies_backpressure_to_member(rig):
     await rig.start()
     member = await rig.member()
     client, _ = await rig.send("GET /large")
-    _, writer = await asked(member)
+    _, writer = await next_request(member)
     size = 64 << 20
     writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size + bytes(size - 1) + b"!")
     assert await status(client) == 200
@@ -244,25 +244,25 @@ async def test_a_slow_client_slows_the_member(rig):
 
 
 @in_loop
-async def test_limits_on_bodies(rig):
+async def test_per_request_and_total_body_limits_return_413_and_503(rig):
     await rig.start()
     member = await rig.member()
     assert await status((await rig.send("PUT /k", body=bytes(forward.BODY_MAX_BYTES + 1)))[0]) == 413
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(forward, "BODIES_MAX_BYTES", forward.BODY_MAX_BYTES)
-        _, leaving = await rig.send("PUT /k", body=bytes(forward.BODY_MAX_BYTES))
-        reader, _ = await asked(member)
+        _, client_writer = await rig.send("PUT /k", body=bytes(forward.BODY_MAX_BYTES))
+        reader, _ = await next_request(member)
         await reader.readexactly(forward.BODY_MAX_BYTES)
         assert await status((await rig.send("PUT /k", body=b"x"))[0]) == 503
-        leaving.close()
+        client_writer.close()
         assert await reader.read() == b""
         client, _ = await rig.send("PUT /k", body=b"x")
-        (await asked(member))[1].write(OK)
+        (await next_request(member))[1].write(OK)
         assert await status(client) == 200
 
 
 @in_loop
-async def test_the_connection_limit(rig):
+async def test_connection_over_limit_is_closed(rig):
     await rig.start(connections=1)
     assert await status((await rig.send("GET /metrics"))[0]) == 200
     reader, writer = await asyncio.open_connection("127.0.0.1", rig.port)
@@ -271,17 +271,17 @@ async def test_the_connection_limit(rig):
 
 
 @in_loop
-async def test_a_member_that_advertises_the_proxy_is_skipped(rig):
+async def test_member_url_pointing_back_to_proxy_is_skipped(rig):
     await rig.start()
     rig.add(rig.port)
     member = await rig.member()
     client, _ = await rig.send("PUT /k")
-    (await asked(member))[1].write(OK)
+    (await next_request(member))[1].write(OK)
     assert await status(client) == 200
 
 
 @in_loop
-async def test_readonly(rig):
+async def test_readonly_proxy_rejects_non_get_with_501(rig):
     await rig.start("--proxy=readonly")
     for method in ("PUT", "POST", "DELETE", "HEAD"):
         assert await status((await rig.send(f"{method} /k"))[0]) == 501
@@ -289,13 +289,13 @@ async def test_readonly(rig):
 
 
 @in_loop
-async def test_cors_and_the_host_whitelist(rig):
+async def test_proxy_enforces_own_cors_and_host_whitelist(rig):
     await rig.start("--cors=http://ours", "--host-whitelist=h")
     member = await rig.member()
     assert await status((await rig.send("PUT /k", "Origin: http://other"))[0]) == 403
     for origin in ("ours", "other"):
         client, _ = await rig.send("GET /k", f"Origin: http://{origin}")
-        _, writer = await asked(member)
+        _, writer = await next_request(member)
         writer.write(OK.replace(b"OK", b"OK\r\nConnection: close\r\nAccess-Control-Allow-Origin: *"))
         assert (await head(client)).count("access-control-allow-origin") == (origin == "ours")
     await rig.start("--host-whitelist=other")
@@ -303,14 +303,14 @@ async def test_cors_and_the_host_whitelist(rig):
 
 
 @in_loop
-async def test_a_stop_ends_watches_and_completes_writes(rig):
+async def test_shutdown_closes_watches_and_completes_in_flight_writes(rig):
     await rig.start()
     member = await rig.member()
     watcher, _ = await rig.send("GET /v2/keys/k?wait=true")
-    (await asked(member))[1].write(STREAM)
+    (await next_request(member))[1].write(STREAM)
     assert await status(watcher) == 200
     client, _ = await rig.send("PUT /k")
-    _, writer = await asked(member)
+    _, writer = await next_request(member)
     stopping = asyncio.create_task(rig.forwarder.stop(60))
     assert await watcher.read() == b""
     writer.write(OK)

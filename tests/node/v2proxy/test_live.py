@@ -16,7 +16,7 @@ from tests.node.raft.peers.certificates import Authority
 from tests.node.test_discovery import TOKEN, announce
 from tests.v2 import FLAGS, V2
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
 def call(server, method, path, tls=None, auth=None, **more):
@@ -28,10 +28,10 @@ def proxy_of(member, directory, flags=None):
 
 
 @pytest.mark.parametrize("kind", list(Kind))
-def test_requests_watches_and_a_restart(kind, tmp_path):
+def test_v2_proxy_forwards_requests_and_watches_and_restarts_from_data_dir(kind, tmp_path):
     with running(kind, FLAGS) as member, Port() as port, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
-        systemd.settimeout(PATIENCE_S)
+        systemd.settimeout(TIMEOUT_S)
         monitor = f"http://127.0.0.1:{port.number}"
         proxy = proxy_of(member, tmp_path, {"listen-metrics-urls": monitor})
         proxy.environment["NOTIFY_SOCKET"] = str(tmp_path / "notify")
@@ -46,10 +46,10 @@ def test_requests_watches_and_a_restart(kind, tmp_path):
                 assert (proxied.status, proxied.index, proxied.body) == (200, direct.index, direct.body)
                 assert call(proxy, "HEAD", "keys/k").index == direct.index
                 assert call(proxy, "GET", "keys/none").json["errorCode"] == 100
-                assert "header" in call_json(proxy.address, "/v3/kv/put", {"key": "aw=="}, PATIENCE_S)
-                with urlopen(f"{monitor}/metrics", timeout=PATIENCE_S) as page:
+                assert "header" in call_json(proxy.address, "/v3/kv/put", {"key": "aw=="}, TIMEOUT_S)
+                with urlopen(f"{monitor}/metrics", timeout=TIMEOUT_S) as page:
                     assert b'etcd_proxy_requests_total{method="PUT"} 2\n' in page.read()
-                with urlopen(f"{monitor}/health", timeout=PATIENCE_S) as page:
+                with urlopen(f"{monitor}/health", timeout=TIMEOUT_S) as page:
                     assert json.load(page)["health"] == "true"
                 assert proxy.stop() == -signal.SIGTERM
                 assert systemd.recv(100) == b"STOPPING=1"
@@ -64,22 +64,22 @@ def test_requests_watches_and_a_restart(kind, tmp_path):
 
 @pytest.mark.full
 @pytest.mark.parametrize("kind", list(Kind))
-def test_it_learns_all_members_and_survives_the_loss_of_each(kind, tmp_path):
+def test_v2_proxy_learns_all_members_and_survives_loss_of_each(kind, tmp_path):
     with running_cluster(kind, 3, FLAGS) as cluster:
         flags = {"proxy-refresh-interval": "100", "proxy-failure-wait": "100"}
         with proxy_of(cluster.members[0], tmp_path, flags) as proxy:
-            wait_until(lambda: len(call(proxy, "GET", "config/local/proxy").json["endpoints"]) == 3, "all", PATIENCE_S)
+            wait_until(lambda: len(call(proxy, "GET", "config/local/proxy").json["endpoints"]) == 3, "all", TIMEOUT_S)
             for member in cluster.members:
                 member.kill()
                 assert all(call(proxy, "GET", "keys/").status == 200 for _ in range(20))
-                wait_until(lambda: call(proxy, "PUT", "keys/k").status in (200, 201), "a write", PATIENCE_S)
+                wait_until(lambda: call(proxy, "PUT", "keys/k").status in (200, 201), "a write", TIMEOUT_S)
                 proxy.restart()
                 assert call(proxy, "GET", "keys/").status == 200
                 member.start()
 
 
 @pytest.mark.full
-def test_it_waits_for_its_cluster_and_finds_it_by_v3_discovery(tmp_path):
+def test_v2_proxy_waits_for_cluster_and_finds_it_by_v3_discovery(tmp_path):
     with running(Kind.KVORUM) as service, contextlib.ExitStack() as stack:
         announce(service, "1")
         flags = {"initial-cluster": "", "discovery-endpoints": service.address, "discovery-token": TOKEN, **FLAGS}
@@ -87,12 +87,12 @@ def test_it_waits_for_its_cluster_and_finds_it_by_v3_discovery(tmp_path):
         stack.callback(proxy.close)
         proxy.launch()
         stack.enter_context(Server(Kind.KVORUM, tmp_path / "member", flags))
-        proxy.wait_ready(PATIENCE_S)
+        proxy.wait_ready(TIMEOUT_S)
         assert [call(proxy, method, "keys/").status for method in ("GET", "PUT")] == [200, 501]
 
 
 def handshake(server, context):
-    sock = socket.create_connection(server.address.split(":"), PATIENCE_S)
+    sock = socket.create_connection(server.address.split(":"), TIMEOUT_S)
     return context.wrap_socket(sock, server_hostname="localhost")
 
 
@@ -108,7 +108,7 @@ def secure(server, authority, files):
 
 
 @pytest.mark.parametrize("kind", [Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)])
-def test_mtls_on_both_sides_and_the_user_of_anonymous_requests(kind, tmp_path):
+def test_v2_proxy_with_mtls_runs_anonymous_requests_as_its_certificate_user(kind, tmp_path):
     authority = Authority(tmp_path, "ca")
     own, named, unnamed = (authority.certificate(name) for name in ("client", "root", ""))
     tls, without_certificate = (ssl.create_default_context(cafile=authority.file) for _ in range(2))

@@ -13,25 +13,25 @@ from kvorum.urls import Url
 LOG = Logger((), Level.INFO, LogFormat.JSON)
 
 
-def is_proxy(path, asked):
-    return datadir.is_proxy(str(path), f"{path}/wal", asked, LOG)
+def is_proxy(path, has_proxy_flag):
+    return datadir.is_proxy(str(path), f"{path}/wal", has_proxy_flag, LOG)
 
 
 @pytest.mark.parametrize("data", ["member/identity", "member/db/CURRENT", "member/snap/db", "wal/0-0.wal"])
-@pytest.mark.parametrize("asked", [False, True])
-def test_the_directory_decides(tmp_path, data, asked):
-    assert is_proxy(tmp_path, asked) is asked
+@pytest.mark.parametrize("has_proxy_flag", [False, True])
+def test_existing_data_dir_overrides_proxy_flag(tmp_path, data, has_proxy_flag):
+    assert is_proxy(tmp_path, has_proxy_flag) is has_proxy_flag
     (tmp_path / data).parent.mkdir(parents=True)
     (tmp_path / data).touch()
-    assert not is_proxy(tmp_path, asked)
+    assert not is_proxy(tmp_path, has_proxy_flag)
     (tmp_path / "proxy").mkdir()
     with pytest.raises(DataDirError, match="both member and proxy directories exist"):
-        is_proxy(tmp_path, asked)
+        is_proxy(tmp_path, has_proxy_flag)
     (tmp_path / data).unlink()
-    assert is_proxy(tmp_path, asked)
+    assert is_proxy(tmp_path, has_proxy_flag)
 
 
-def test_a_failed_bootstrap_leaves_no_member_and_a_proxy_locks_its_directory(tmp_path):
+def test_proxy_replaces_empty_member_dir_and_locks_its_own(tmp_path):
     datadir.prepare(str(tmp_path), "", LOG)
     os.close(datadir.lock(str(tmp_path)))
     assert is_proxy(tmp_path, True)
@@ -43,7 +43,7 @@ def test_a_failed_bootstrap_leaves_no_member_and_a_proxy_locks_its_directory(tmp
     os.close(fd)
 
 
-def test_the_file_has_the_format_of_etcd(tmp_path):
+def test_proxy_cluster_file_has_etcd_format(tmp_path):
     (tmp_path / "proxy").mkdir()
     assert read_peers(str(tmp_path)) == []
     write_peers(str(tmp_path), [Url("http", "a:1")])
@@ -52,7 +52,7 @@ def test_the_file_has_the_format_of_etcd(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"PeerURLs":[1]}', '{"PeerURLs":["x"]}'])
-def test_a_damaged_file(tmp_path, text):
+def test_damaged_proxy_cluster_file_is_rejected(tmp_path, text):
     (tmp_path / "proxy").mkdir()
     (tmp_path / "proxy/cluster").write_text(text)
     with pytest.raises(DataDirError, match="is damaged"):

@@ -39,7 +39,7 @@ class Link:
         self.inlet = Inlet(window_bytes)
         self.frames: deque[bytes] = deque()
         self.granting = True
-        self.most_in_flight = 0
+        self.max_in_flight = 0
         self.grant()
 
     def grant(self) -> None:
@@ -49,7 +49,7 @@ class Link:
     def send(self, payload: bytes) -> None:
         self.outlet.advance(len(payload))
         self.frames.append(payload)
-        self.most_in_flight = max(self.most_in_flight, self.outlet.position - self.inlet.consumed)
+        self.max_in_flight = max(self.max_in_flight, self.outlet.position - self.inlet.consumed)
 
     def receive(self) -> bytes:
         payload = self.frames.popleft()
@@ -67,20 +67,20 @@ class Client:
         self.mark_bytes = mark_bytes
         self.buffer: deque[bytes] = deque()
         self.buffered_bytes = 0
-        self.most_buffered_bytes = 0
+        self.max_buffered_bytes = 0
         self.largest_send_bytes = 0
         self.replies: list[WatchResponse] = []
         self.held: deque[bytes] = deque()
         self.reading = True
         self.status: tuple[int, str] | None = None
-        self.told = True
+        self.is_notified = True
 
     # the stream, as the wire or the JSON gateway gives it
 
     @property
     def writable(self) -> bool:
         if self.buffered_bytes >= self.mark_bytes:
-            self.told = False
+            self.is_notified = False
             return False
         return True
 
@@ -90,7 +90,7 @@ class Client:
     def send_framed(self, framed: bytes, messages: int) -> None:
         assert self.status is None, "something is sent after the end"
         self.buffered_bytes += len(framed)
-        self.most_buffered_bytes = max(self.most_buffered_bytes, self.buffered_bytes)
+        self.max_buffered_bytes = max(self.max_buffered_bytes, self.buffered_bytes)
         self.largest_send_bytes = max(self.largest_send_bytes, len(framed))
         at = count = 0
         while at < len(framed):
@@ -115,16 +115,16 @@ class Client:
 
     # the client
 
-    def read(self, most_bytes: int = 1 << 62) -> None:
+    def read(self, max_bytes: int = 1 << 62) -> None:
         """Takes what is buffered, up to so many bytes, at least one message."""
         taken = 0
-        while self.buffer and (taken == 0 or taken + len(self.buffer[0]) <= most_bytes):
+        while self.buffer and (taken == 0 or taken + len(self.buffer[0]) <= max_bytes):
             message = self.buffer.popleft()
             taken += len(message)
             self.replies.append(WatchResponse.FromString(message[5:]))
         self.buffered_bytes -= taken
-        if not self.told and self.buffered_bytes < self.mark_bytes and self.handler is not None:
-            self.told = True
+        if not self.is_notified and self.buffered_bytes < self.mark_bytes and self.handler is not None:
+            self.is_notified = True
             self.handler.on_writable()
 
     def request(self, request: WatchRequest) -> None:
@@ -208,8 +208,8 @@ class World:
         self.with_users = False
         self.feed = EventFeed(self.store.history, lambda: self.with_users)
         self.events_link = Link(window_bytes)
-        self.asks: deque[bytes] = deque()
-        self.registry = Registry(self.asks.append, ring_bytes)
+        self.feed_requests: deque[bytes] = deque()
+        self.registry = Registry(self.feed_requests.append, ring_bytes)
         self.fronts = [FrontSide(self, Process.FRONT + i, window_bytes, max_request_bytes) for i in range(fronts)]
         for front in self.fronts:
             link = front.deliveries_link
@@ -226,7 +226,7 @@ class World:
         return self.txn((key, None))
 
     def txn(self, *operations: tuple[bytes, bytes | None]) -> int:
-        """One revision, which apply tells watch in its next turn."""
+        """Creates one revision, which apply sends to the watch process in its next iteration."""
         self.pending.append(self.store.txn(operations))
         return self.store.revision
 
@@ -236,8 +236,8 @@ class World:
     # turns
 
     def step_apply(self, with_prev: bool = True) -> None:
-        while self.asks and len(self.feed._requests) < 2:
-            self.feed.on_request(self.asks.popleft(), 0)
+        while self.feed_requests and len(self.feed._requests) < 2:
+            self.feed.on_request(self.feed_requests.popleft(), 0)
         revisions, self.pending = self.pending, []
         self.feed.on_revisions(revisions, with_prev)
         payload = self.feed.take_payload(
@@ -267,20 +267,20 @@ class World:
         front.flush()
 
     def run(self) -> None:
-        """Until nothing moves any more."""
+        """Runs until no process has work left."""
         for _ in range(10_000):
             self.step_apply()
             for number in range(len(self.fronts)):
                 self.step_front(number)
             self.step_watch()
-            if not self._moving():
+            if not self._has_work():
                 return
-        raise AssertionError("it never comes to rest")
+        raise AssertionError("the processes never become idle")
 
-    def _moving(self) -> bool:
+    def _has_work(self) -> bool:
         return bool(
             self.pending
-            or ((self.asks or self.feed._requests) and self.events_link.outlet.has_credit())
+            or ((self.feed_requests or self.feed._requests) and self.events_link.outlet.has_credit())
             or self.busy
             or self.events_link.frames
             or any(front.deliveries_link.frames or front.soon or front.watches_sent for front in self.fronts)

@@ -64,14 +64,14 @@ def play(world: Writable, stream: StreamOracle, name: str, a: int, b: int, c: in
             raise AssertionError(f"no step {name}")
 
 
-def create_alike(stream: StreamOracle, count: int, start: int) -> None:
+def create_identical(stream: StreamOracle, count: int, start: int) -> None:
     """Several watches of the same range."""
     for _ in range(count):
         stream.create(b"a", b"\0", start, watch_id=0, prev_kv=False, noput=False, nodelete=False, fragment=False)
 
 
 def finish(streams: list[StreamOracle], settle: Callable[[], None]) -> None:
-    """Everything that is still to come arrives, and is what was wanted."""
+    """Delivers everything outstanding, and checks it against the oracle."""
     for _ in range(10_000):
         settle()
         if not any(stream.client.buffer for stream in streams):

@@ -1,4 +1,4 @@
-"""What a Watch stream must have said, told from the requests of its client and from everything the store ever did."""
+"""An oracle for a Watch stream's responses, computed from its client's requests and the store's whole history."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.node.watch.assembly import CLUSTER_ID, MEMBER_ID, TERM, Client, World
 
 @dataclass
 class Watch:
-    """One create and what came of it."""
+    """One watch create request and the events received for it."""
 
     key_range: tuple[bytes, bytes]
     start: int
@@ -21,13 +21,13 @@ class Watch:
     noput: bool
     nodelete: bool
     fragment: bool
-    asked_at: int
+    requested_at: int
     watch_id: int = 0
     revisions: list[tuple[int, list[Event]]] = field(default_factory=list)
     canceled: bool = False
     compacted: int = 0
     progress: int = 0
-    start_asked: int = 0
+    requested_start: int = 0
     _expected: list[tuple[int, list[Event]]] = field(default_factory=list)
     _modelled: int = 0
     """How many of the store's revisions `_expected` covers."""
@@ -50,13 +50,13 @@ class Watch:
         return self._expected
 
     def check(self, world: World, up_to: int = 0) -> None:
-        """What came is a beginning of what should; all of it up to a revision."""
+        """Asserts that the received events are a prefix of the expected ones, and complete up to revision `up_to`."""
         expected = self.expected(world)
         assert len(self.revisions) <= len(expected), "events that never were"
-        for (revision, came), (wanted_revision, wanted) in zip(self.revisions, expected, strict=False):
-            assert revision == wanted_revision, f"revision {wanted_revision} did not come, {revision} did"
-            assert len(came) == len(wanted)
-            for event, model in zip(came, wanted, strict=True):
+        for (revision, received), (expected_revision, expected_events) in zip(self.revisions, expected, strict=False):
+            assert revision == expected_revision, f"revision {expected_revision} did not come, {revision} did"
+            assert len(received) == len(expected_events)
+            for event, model in zip(received, expected_events, strict=True):
                 if not event.HasField("prev_kv") and revision - 1 < world.store.compacted:
                     model.ClearField("prev_kv")  # what is compacted may be missing (WE10)
                 assert event == model
@@ -92,7 +92,7 @@ class StreamOracle:
         nodelete: bool,
         fragment: bool,
     ) -> None:
-        filters = [value for value, wanted in ((0, noput), (1, nodelete)) if wanted]
+        filters = [value for value, is_set in ((0, noput), (1, nodelete)) if is_set]
         self.client.create(
             key,
             range_end,
@@ -113,8 +113,8 @@ class StreamOracle:
                 self.next_id += 1
             watch_id = self.next_id
             self.next_id += 1
-        asked_at = self.world.store.revision
-        watch = Watch((key, range_end), start, prev_kv, noput, nodelete, fragment, asked_at, watch_id)
+        requested_at = self.world.store.revision
+        watch = Watch((key, range_end), start, prev_kv, noput, nodelete, fragment, requested_at, watch_id)
         self.in_use[watch_id] = watch
         self.controls.append(("created", watch_id, watch))
 
@@ -145,8 +145,8 @@ class StreamOracle:
                 assert reply.canceled and reply.watch_id == -1 and reply.cancel_reason
                 return
             assert kind == "created" and watch is not None and reply.watch_id == watch_id and not reply.canceled
-            assert header.revision >= watch.asked_at
-            watch.start_asked = watch.start
+            assert header.revision >= watch.requested_at
+            watch.requested_start = watch.start
             watch.start = watch.start or header.revision + 1
             self.open[watch_id] = watch
             self.all.append(watch)
@@ -161,9 +161,9 @@ class StreamOracle:
             assert self.open
             for watch in self.open.values():
                 if watch is not self.in_use.get(watch.watch_id):
-                    continue  # its cancel is under way
+                    continue  # its cancel is in flight
                 assert not watch.compacted
-                assert watch.start_asked <= header.revision
+                assert watch.requested_start <= header.revision
                 watch.check(self.world, header.revision)
                 watch.progress = header.revision
 
@@ -201,7 +201,7 @@ class StreamOracle:
                 watch.revisions.append((revision, [event]))
 
     def finish(self) -> None:
-        """Everything has come to rest, and was read."""
+        """The final check, once everything has been delivered and read."""
         self.check()
         assert not self.controls and not self.fragments
         for watch in self.open.values():

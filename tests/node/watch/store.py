@@ -11,7 +11,7 @@ from kvorum.pb.mvcc_pb2 import KeyValue
 
 
 class Store:
-    """Keeps everything; `history` answers as the real store's does."""
+    """Retains every revision; `history` behaves like the real store's."""
 
     def __init__(self) -> None:
         self.revision = 1

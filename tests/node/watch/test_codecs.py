@@ -1,4 +1,4 @@
-"""What the processes tell each other comes out as it went in."""
+"""The messages between the apply, watch and front processes round-trip."""
 
 import struct
 
@@ -42,41 +42,41 @@ change = st.tuples(st.booleans(), small, small, st.none() | small)
 changes = st.lists(change, min_size=1, max_size=4)
 
 
-def without_prev(some: list[tuple[bool, bytes, bytes, bytes | None]]) -> list[tuple[bool, bytes, bytes, bytes | None]]:
-    return [(is_delete, key, kv, None) for is_delete, key, kv, _ in some]
+def without_prev(batch: list[tuple[bool, bytes, bytes, bytes | None]]) -> list[tuple[bool, bytes, bytes, bytes | None]]:
+    return [(is_delete, key, kv, None) for is_delete, key, kv, _ in batch]
 
 
 @settings(max_examples=rounds(100), deadline=None)
 @given(
     numbers, numbers, changes, st.booleans(), st.lists(st.tuples(numbers, changes), max_size=3), st.binary(max_size=9)
 )
-def test_events(
+def test_revision_marker_gap_and_history_items_round_trip(
     one: int,
     two: int,
-    some: list[tuple[bool, bytes, bytes, bytes | None]],
+    batch: list[tuple[bool, bytes, bytes, bytes | None]],
     with_prev: bool,
     past: list[tuple[int, list[tuple[bool, bytes, bytes, bytes | None]]]],
     before: bytes,
 ) -> None:
     data = before + b"".join(
         (
-            encode_revision(one, some, with_prev),
+            encode_revision(one, batch, with_prev),
             encode_marker(one, two, -1),
             encode_gap(one, two),
             encode_history(one, two, one, 5, past, with_prev),
             encode_history(one, two, one, 5, None, with_prev),
-            encode_revision(two, some[:1], with_prev),
+            encode_revision(two, batch[:1], with_prev),
         )
     )
-    kept = some if with_prev else without_prev(some)
-    kept_past = [(revision, items if with_prev else without_prev(items)) for revision, items in past]
-    first, marker, gap, history, refused, last = decode_items(data, len(before))
-    assert isinstance(first, Revision) and first[:3] == (one, with_prev, kept)
-    assert isinstance(last, Revision) and last[:3] == (two, with_prev, kept[:1])
+    expected = batch if with_prev else without_prev(batch)
+    expected_past = [(revision, items if with_prev else without_prev(items)) for revision, items in past]
+    first, marker, gap, history, rejected, last = decode_items(data, len(before))
+    assert isinstance(first, Revision) and first[:3] == (one, with_prev, expected)
+    assert isinstance(last, Revision) and last[:3] == (two, with_prev, expected[:1])
     assert marker == Marker(one, two, -1)
     assert gap == Gap(one, two)
-    assert history == History(one, two, one, 5, False, kept_past)
-    assert refused == History(one, two, one, 5, True, [])
+    assert history == History(one, two, one, 5, False, expected_past)
+    assert rejected == History(one, two, one, 5, True, [])
 
 
 @settings(max_examples=rounds(100), deadline=None)
@@ -94,8 +94,8 @@ def test_events(
         ),
     )
 )
-def test_asks(ask: MarkerRequest | HistoryRequest) -> None:
-    assert decode_request(b"..." + encode_request(ask), 3) == ask
+def test_marker_and_history_requests_round_trip(request: MarkerRequest | HistoryRequest) -> None:
+    assert decode_request(b"..." + encode_request(request), 3) == request
 
 
 @settings(max_examples=rounds(100), deadline=None)
@@ -108,7 +108,7 @@ def test_asks(ask: MarkerRequest | HistoryRequest) -> None:
         )
     )
 )
-def test_watches(items: list[Create | int | None]) -> None:
+def test_watch_create_cancel_and_marker_items_round_trip(items: list[Create | int | None]) -> None:
     data = b"".join(
         MARKER_REQUEST if item is None else encode_create(item) if isinstance(item, Create) else encode_cancel(item)
         for item in items
@@ -117,7 +117,7 @@ def test_watches(items: list[Create | int | None]) -> None:
 
 
 @pytest.mark.parametrize("groups", [[7], [7, 8, 1 << 60]])
-def test_events_for_one_group_look_like_those_for_several(groups: list[int]) -> None:
+def test_events_item_has_same_layout_for_one_and_many_groups(groups: list[int]) -> None:
     data = encode_events(5, groups, 3, b"events")
     item, count, number, size, revision = ITEM.unpack_from(data)
     assert (item, count, number, revision) == (3, len(groups), 3, 5)
@@ -126,7 +126,7 @@ def test_events_for_one_group_look_like_those_for_several(groups: list[int]) -> 
 
 
 @pytest.mark.parametrize("number", [0, 1, 127, 128, 300, 2**32, 2**63 - 1])
-def test_varint_is_protobuf_s(number: int) -> None:
+def test_varint_encoding_matches_protobuf(number: int) -> None:
     expected = KeyValue(version=number).SerializeToString()
     assert (b"\x20" + varint(number) if number else b"") == expected
 
@@ -135,7 +135,7 @@ def test_varint_is_protobuf_s(number: int) -> None:
 @pytest.mark.parametrize("is_delete", [False, True])
 @pytest.mark.parametrize("prev", [None, KeyValue(key=b"k", value=b"p" * 300, version=3)])
 @pytest.mark.parametrize("with_prev", [False, True])
-def test_event_fields_are_what_protobuf_writes(
+def test_event_encoding_matches_protobuf(
     value_bytes: int, is_delete: bool, prev: KeyValue | None, with_prev: bool
 ) -> None:
     kv = KeyValue(key=b"k", value=b"v" * value_bytes, mod_revision=5)

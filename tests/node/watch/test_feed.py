@@ -1,4 +1,4 @@
-"""What apply sends watch."""
+"""The event feed from apply to the watch process."""
 
 import pytest
 
@@ -47,19 +47,19 @@ def put(feed: EventFeed, store: Store, with_prev: bool = True) -> None:
     feed.on_revisions([store.txn([(b"k", b"v")])], with_prev)
 
 
-def ask_marker(feed: EventFeed, number: int, events: bool = True, prev: bool = False) -> None:
+def request_marker(feed: EventFeed, number: int, events: bool = True, prev: bool = False) -> None:
     feed.on_request(encode_request(MarkerRequest(number, events, prev)), 0)
 
 
-def test_nobody_asked_nothing_is_sent(feed: EventFeed, store: Store) -> None:
+def test_feed_sends_no_events_until_requested(feed: EventFeed, store: Store) -> None:
     put(feed, store)
     assert feed.take_payload(True, store.revision, store.compacted) is None
     assert not feed.wants_events and feed.pending_bytes == 0
 
 
-def test_events_begin_after_the_marker(feed: EventFeed, store: Store) -> None:
+def test_events_start_after_marker_that_requests_them(feed: EventFeed, store: Store) -> None:
     put(feed, store)
-    ask_marker(feed, 1)
+    request_marker(feed, 1)
     assert take(feed, store) == [Marker(1, 2, -1)]
     put(feed, store)
     put(feed, store)
@@ -68,43 +68,43 @@ def test_events_begin_after_the_marker(feed: EventFeed, store: Store) -> None:
     assert feed.pending_bytes == 0
 
 
-def test_events_of_the_turn_come_before_its_marker(feed: EventFeed, store: Store) -> None:
-    ask_marker(feed, 1)
+def test_pending_events_precede_marker(feed: EventFeed, store: Store) -> None:
+    request_marker(feed, 1)
     take(feed, store)
     put(feed, store)
-    ask_marker(feed, 2)
+    request_marker(feed, 2)
     assert take(feed, store) == [(2, [False]), Marker(2, 2, -1)]
 
 
-def test_previous_values_are_sent_when_wanted(feed: EventFeed, store: Store) -> None:
+def test_prev_kv_is_sent_only_if_requested(feed: EventFeed, store: Store) -> None:
     put(feed, store)
-    ask_marker(feed, 1, prev=True)
+    request_marker(feed, 1, prev=True)
     take(feed, store)
     put(feed, store)
     assert take(feed, store) == [(3, [True])]
-    ask_marker(feed, 2, prev=False)
+    request_marker(feed, 2, prev=False)
     take(feed, store)
     put(feed, store)
     assert take(feed, store) == [(4, [False])]
 
 
-def test_a_marker_may_end_the_events(feed: EventFeed, store: Store) -> None:
-    ask_marker(feed, 1)
+def test_marker_request_can_turn_events_off(feed: EventFeed, store: Store) -> None:
+    request_marker(feed, 1)
     take(feed, store)
-    ask_marker(feed, 2, events=False)
+    request_marker(feed, 2, events=False)
     take(feed, store)
     put(feed, store)
     assert take(feed, store) == []
 
 
-def test_without_credit_events_become_a_gap_and_asks_wait(feed: EventFeed, store: Store) -> None:
-    ask_marker(feed, 1)
+def test_without_credit_events_become_gap_and_requests_wait(feed: EventFeed, store: Store) -> None:
+    request_marker(feed, 1)
     take(feed, store)
     put(feed, store)
     assert take(feed, store, is_open=False) == []
     put(feed, store)
     assert feed.pending_bytes == 0, "nothing is encoded while there is no credit"
-    ask_marker(feed, 2)
+    request_marker(feed, 2)
     assert take(feed, store, is_open=False) == []
     assert not feed.has_request, "there is nothing to do before credit comes"
     put(feed, store)
@@ -114,8 +114,8 @@ def test_without_credit_events_become_a_gap_and_asks_wait(feed: EventFeed, store
     assert feed.gaps == 1
 
 
-def test_what_was_executed_without_previous_values_is_a_gap_when_they_are_wanted(feed: EventFeed, store: Store) -> None:
-    ask_marker(feed, 1, prev=True)
+def test_revision_applied_without_required_prev_kv_becomes_gap(feed: EventFeed, store: Store) -> None:
+    request_marker(feed, 1, prev=True)
     take(feed, store)
     put(feed, store, with_prev=False)
     assert take(feed, store) == [Gap(1, 2)]
@@ -124,8 +124,8 @@ def test_what_was_executed_without_previous_values_is_a_gap_when_they_are_wanted
     assert take(feed, store) == [Gap(2, 3), (4, [True])]
 
 
-def test_what_was_executed_unseen_is_a_gap(feed: EventFeed, store: Store) -> None:
-    ask_marker(feed, 1)
+def test_revision_missed_by_feed_becomes_gap(feed: EventFeed, store: Store) -> None:
+    request_marker(feed, 1)
     take(feed, store)
     store.txn([(b"k", b"v")])
     put(feed, store)
@@ -136,7 +136,7 @@ def test_one_slice_of_history_is_read_at_a_time(feed: EventFeed, store: Store) -
     for _ in range(5):
         put(feed, store)
     feed.on_request(encode_request(HistoryRequest(1, 3, 1 << 20, 2, False, None)), 0)
-    ask_marker(feed, 2)
+    request_marker(feed, 2)
     (history,) = take(feed, store)
     assert isinstance(history, History)
     assert (history.start, history.end, [revision for revision, _ in history.revisions]) == (3, 4, [3, 4])
@@ -145,7 +145,7 @@ def test_one_slice_of_history_is_read_at_a_time(feed: EventFeed, store: Store) -
 
 
 @pytest.mark.parametrize(
-    ("ranges", "wanted"),
+    ("ranges", "expected"),
     [
         (((b"a", b""),), [b"a"]),
         (((b"a", b"b"),), [b"a", b"aa"]),
@@ -154,17 +154,17 @@ def test_one_slice_of_history_is_read_at_a_time(feed: EventFeed, store: Store) -
         (None, [b"a", b"aa", b"b", b"c"]),
     ],
 )
-def test_history_is_asked_for_ranges(
-    feed: EventFeed, store: Store, ranges: tuple[tuple[bytes, bytes], ...] | None, wanted: list[bytes]
+def test_history_request_is_filtered_by_key_ranges(
+    feed: EventFeed, store: Store, ranges: tuple[tuple[bytes, bytes], ...] | None, expected: list[bytes]
 ) -> None:
     store.txn([(key, b"v") for key in (b"a", b"aa", b"b", b"c")])
     feed.on_request(encode_request(HistoryRequest(1, 2, 1 << 20, 10, True, ranges)), 0)
     (history,) = take(feed, store)
     assert isinstance(history, History)
-    assert [change[1] for _, changes in history.revisions for change in changes] == wanted
+    assert [change[1] for _, changes in history.revisions for change in changes] == expected
 
 
-def test_compacted_history_is_refused(feed: EventFeed, store: Store) -> None:
+def test_history_request_below_compacted_revision_is_rejected(feed: EventFeed, store: Store) -> None:
     put(feed, store)
     put(feed, store)
     store.compacted = 3
@@ -174,7 +174,7 @@ def test_compacted_history_is_refused(feed: EventFeed, store: Store) -> None:
     assert (history.compacted, history.revisions) == (3, [])
 
 
-def test_another_error_is_not_hidden(store: Store) -> None:
+def test_history_error_other_than_compacted_propagates(store: Store) -> None:
     def history(*_: object, **__: object) -> None:
         raise ApiError(errors.CORRUPT)
 
@@ -184,8 +184,8 @@ def test_another_error_is_not_hidden(store: Store) -> None:
         take(feed, store)
 
 
-def test_asks_are_bounded(feed: EventFeed) -> None:
-    ask_marker(feed, 1)
-    ask_marker(feed, 2)
+def test_third_pending_feed_request_raises(feed: EventFeed) -> None:
+    request_marker(feed, 1)
+    request_marker(feed, 2)
     with pytest.raises(AssertionError, match="too many requests in flight"):
-        ask_marker(feed, 3)
+        request_marker(feed, 3)

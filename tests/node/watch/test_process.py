@@ -82,16 +82,16 @@ def items(frames: list[Frame]) -> list[int]:
     return [frame.data[HEADER_BYTES] for frame in frames]
 
 
-def test_an_event_passes_through(member: Member) -> None:
+def test_event_from_apply_reaches_front_through_watch_process(member: Member) -> None:
     supervisor: Any = member.supervisor
     assert supervisor.recv(64)[:1] in (b"r", b".")
     member.front.send(Process.WATCH, Kind.WATCHES, encode_create(Create(1, b"k", b"", 0, 0)))
     (frame,) = wait(member.apply.receive_control)
     assert frame.kind == Kind.WATCH_REQUEST
-    ask = decode_request(frame.data, HEADER_BYTES)
-    assert isinstance(ask, MarkerRequest)
-    assert member.apply.outlet(Process.WATCH, Kind.EVENTS).has_credit(), "watch gives credit before it asks"
-    member.apply.send(Process.WATCH, Kind.EVENTS, encode_marker(ask.request_id, 5, -1))
+    request = decode_request(frame.data, HEADER_BYTES)
+    assert isinstance(request, MarkerRequest)
+    assert member.apply.outlet(Process.WATCH, Kind.EVENTS).has_credit(), "watch gives credit before its first request"
+    member.apply.send(Process.WATCH, Kind.EVENTS, encode_marker(request.request_id, 5, -1))
     assert items(wait(member.front.receive)) == [WatchDelivery.COMPLETED]
     change = (False, b"k", b"\x0a\x01k", None)
     member.apply.send(Process.WATCH, Kind.EVENTS, encode_revision(6, [change], False))
@@ -103,22 +103,22 @@ def test_an_event_passes_through(member: Member) -> None:
     (state,) = wait(member.front.receive_control)
     assert state.kind == Kind.STATE
     assert STATE_REQUEST.unpack_from(state.data, HEADER_BYTES) == (77,)
-    figures = orjson.loads(state.data[HEADER_BYTES + STATE_REQUEST.size :])
-    assert (figures["revision"], figures["registrations"], figures["pending_bytes"]) == (6, 1, 0)
-    assert figures["metrics"] == {
+    metrics = orjson.loads(state.data[HEADER_BYTES + STATE_REQUEST.size :])
+    assert (metrics["revision"], metrics["registrations"], metrics["pending_bytes"]) == (6, 1, 0)
+    assert metrics["metrics"] == {
         "etcd_debugging_mvcc_slow_watcher_total": 0,
         "etcd_debugging_mvcc_pending_events_total": 0,
         "kvorum_log_dropped_lines_total": dropped_lines(),  # of this process, so other tests count too
     }
 
 
-def test_it_stops_when_told(member: Member) -> None:
+def test_watch_process_exits_on_stop_message(member: Member) -> None:
     member.supervisor.send(encode(ControlMessage.STOP))
     member.thread.join(DEADLINE_S)
     assert not member.thread.is_alive() and not member.errors
 
 
-def test_what_must_not_be_ends_the_process(member: Member) -> None:
+def test_revision_gap_in_event_feed_is_fatal(member: Member) -> None:
     wait_open = time.monotonic() + DEADLINE_S
     while not member.apply.outlet(Process.WATCH, Kind.EVENTS).has_credit():
         member.apply.receive_control()

@@ -1,4 +1,4 @@
-"""The index of ranges against asking each range."""
+"""The range index against a linear check of every range."""
 
 import math
 
@@ -23,21 +23,21 @@ ranges = st.tuples(keys, ends).filter(is_range)
 
 @settings(max_examples=rounds(200), deadline=None)
 @given(st.lists(st.tuples(ranges, st.booleans()), max_size=60), st.lists(keys, max_size=20))
-def test_match_finds_the_ranges_that_hold_a_key(steps: list[tuple[Range, bool]], asked: list[bytes]) -> None:
+def test_match_returns_exactly_ranges_containing_key(steps: list[tuple[Range, bool]], probe_keys: list[bytes]) -> None:
     index: RangeIndex[Range] = RangeIndex()
-    there: set[Range] = set()
+    present: set[Range] = set()
     for key_range, removing in steps:
-        if key_range in there:
+        if key_range in present:
             if removing:
                 index.remove(key_range)
-                there.remove(key_range)
+                present.remove(key_range)
         else:
             index.add(key_range, key_range)
-            there.add(key_range)
-        for key in asked:
-            assert sorted(index.match(key)) == sorted(one for one in there if covers(*one, key))
-    assert len(index) == len(there) == len(index.ranges())
-    for key_range in there:
+            present.add(key_range)
+        for key in probe_keys:
+            assert sorted(index.match(key)) == sorted(interval for interval in present if covers(*interval, key))
+    assert len(index) == len(present) == len(index.ranges())
+    for key_range in present:
         assert index.get(key_range) == key_range
 
 
@@ -53,7 +53,7 @@ def check(node: _Node[int] | None) -> int:
     return node.height
 
 
-def test_the_tree_stays_balanced_whatever_the_order() -> None:
+def test_range_tree_stays_balanced_for_any_insertion_order() -> None:
     for order in (range(600), reversed(range(600)), (number * 7919 % 600 for number in range(600))):
         index: RangeIndex[int] = RangeIndex()
         numbers = list(order)
@@ -68,7 +68,7 @@ def test_the_tree_stays_balanced_whatever_the_order() -> None:
         assert index.match(b"0001") == ()
 
 
-def test_remembered_matches_are_bounded() -> None:
+def test_match_cache_is_bounded() -> None:
     index: RangeIndex[int] = RangeIndex()
     index.add((b"a", b"b"), 1)
     for number in range(3 * CACHED_KEYS):

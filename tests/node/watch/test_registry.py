@@ -1,4 +1,4 @@
-"""The rules of the watch process: what it asks of apply, who is served when, and what it holds."""
+"""The watch process: its requests to apply, the order in which watchers are served, and what it buffers."""
 
 from collections.abc import Callable
 
@@ -12,12 +12,12 @@ from kvorum.node.watch.watcher import Phase
 from tests.node.watch.assembly import Client, World
 
 
-def asks(world: World) -> list[MarkerRequest | HistoryRequest]:
-    return [decode_request(ask) for ask in world.asks]
+def feed_requests(world: World) -> list[MarkerRequest | HistoryRequest]:
+    return [decode_request(request) for request in world.feed_requests]
 
 
 def step(world: World) -> None:
-    """One turn of each process."""
+    """Runs one iteration of each process."""
     for number in range(len(world.fronts)):
         world.step_front(number)
     world.step_watch()
@@ -28,19 +28,19 @@ def events_of(client: Client) -> list[int]:
     return [event.kv.mod_revision for reply in client.take() for event in reply.events]
 
 
-def test_the_creates_of_a_turn_share_a_marker_and_one_is_under_way_at_a_time() -> None:
+def test_creates_of_one_iteration_share_one_in_flight_marker_request() -> None:
     world = World()
     client = world.fronts[0].open()
     client.create()
     client.create(prev_kv=True)
     world.step_front()
     world.step_watch()
-    assert asks(world) == [MarkerRequest(1, True, True)]
+    assert feed_requests(world) == [MarkerRequest(1, True, True)]
     client.create()
     client.progress()
     world.step_front()
     world.step_watch()
-    assert len(world.asks) == 1
+    assert len(world.feed_requests) == 1
     world.run()
     assert [reply.watch_id for reply in client.take() if reply.created] == [0, 1, 2]
 
@@ -52,7 +52,7 @@ def test_without_watchers_no_event_is_sent() -> None:
     assert world.events_link.outlet.position == 0 and not world.feed.wants_events
 
 
-def test_interest_is_lowered_some_time_after_the_last_who_had_it() -> None:
+def test_event_and_prev_kv_feeds_turn_off_after_linger_time_without_watchers() -> None:
     world = World()
     client = world.fronts[0].open()
     client.create()
@@ -76,10 +76,10 @@ def test_interest_is_lowered_some_time_after_the_last_who_had_it() -> None:
     world.put()
     world.run()
     assert world.events_link.outlet.position == position
-    assert not world.asks, "what nobody wants is not asked about again"
+    assert not world.feed_requests, "no further request is sent without watchers"
 
 
-def test_what_was_missed_while_nobody_watched_comes_from_the_history() -> None:
+def test_events_missed_while_feed_was_off_are_read_from_history() -> None:
     world = World()
     client = world.fronts[0].open()
     client.create()
@@ -99,10 +99,10 @@ def test_what_was_missed_while_nobody_watched_comes_from_the_history() -> None:
 
 
 @pytest.mark.parametrize("behind", range(6))
-def test_the_ring_s_boundary(behind: int) -> None:
+def test_catch_up_reads_store_only_for_revisions_older_than_ring_buffer(behind: int) -> None:
     world = World(ring_bytes=3 * 400)  # some three revisions
-    keeper, client = world.fronts[0].open(), world.fronts[0].open()
-    keeper.create()
+    long_lived, client = world.fronts[0].open(), world.fronts[0].open()
+    long_lived.create()
     world.run()
     for _ in range(10):
         last = world.put()
@@ -117,7 +117,7 @@ def test_the_ring_s_boundary(behind: int) -> None:
     assert events_of(client) == list(range(last + 1 - behind, last + 2))
 
 
-def test_a_thousand_who_come_back_at_once_share_the_scan_and_the_bytes() -> None:
+def test_thousand_resuming_watchers_share_one_history_scan_and_its_bytes() -> None:
     world = World()
     clients = [world.fronts[0].open() for _ in range(1000)]
     start = world.put(value=b"v" * 1000)
@@ -131,7 +131,7 @@ def test_a_thousand_who_come_back_at_once_share_the_scan_and_the_bytes() -> None
     assert all(events_of(client) == list(range(start, start + 100)) for client in clients)
 
 
-def test_with_many_ranges_behind_all_keys_are_asked_for() -> None:
+def test_catch_up_of_too_many_ranges_requests_history_of_all_keys() -> None:
     world = World()
     client = world.fronts[0].open()
     start = world.put()
@@ -142,16 +142,16 @@ def test_with_many_ranges_behind_all_keys_are_asked_for() -> None:
         world.step_watch()
         world.step_apply()
         world.step_watch()
-        (ask,) = asks(world)
-        assert isinstance(ask, HistoryRequest)
-        assert (ask.ranges is None) is (count > MAX_RANGES)
+        (request,) = feed_requests(world)
+        assert isinstance(request, HistoryRequest)
+        assert (request.ranges is None) is (count > MAX_RANGES)
         world.run()
         for number in range(count):
             client.cancel(number + (MAX_RANGES if count > MAX_RANGES else 0))
         world.run()
 
 
-def test_live_watchers_do_not_wait_for_those_who_catch_up() -> None:
+def test_live_watchers_are_not_delayed_by_catching_up_watchers() -> None:
     world = World()
     live, late = world.fronts[0].open(), world.fronts[0].open()
     live.create(b"live")
@@ -160,11 +160,11 @@ def test_live_watchers_do_not_wait_for_those_who_catch_up() -> None:
     world.run()
     live.take()
     late.create(start_revision=2)
-    turns = 0
-    while not world.registry.unsynced_count or turns < 5:
+    iterations = 0
+    while not world.registry.unsynced_count or iterations < 5:
         step(world)
-        turns += 1
-        assert turns < 20
+        iterations += 1
+        assert iterations < 20
     for _ in range(10):
         at = world.put(b"live")
         world.step_apply()
@@ -176,7 +176,7 @@ def test_live_watchers_do_not_wait_for_those_who_catch_up() -> None:
     assert events_of(late) == list(range(2, 20_002))
 
 
-def test_nobody_can_hold_the_scan_down() -> None:
+def test_repeated_old_revision_watches_do_not_starve_catch_up() -> None:
     world = World(ring_bytes=0)
     steady, restless = world.fronts[0].open(), world.fronts[0].open()
     for _ in range(10_000):
@@ -193,12 +193,12 @@ def test_nobody_can_hold_the_scan_down() -> None:
     assert world.registry.unsynced_count
 
 
-def test_a_slice_with_too_many_matches_is_cut_and_taken_up_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_catch_up_slice_with_too_many_matches_is_split_without_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catchup, "MAX_HITS", 100)
     for ring_bytes in (0, 1 << 24):
         world = World(ring_bytes=ring_bytes)
-        keeper, client = world.fronts[0].open(), world.fronts[0].open(mark_bytes=1 << 40)
-        keeper.create(b"none")
+        long_lived, client = world.fronts[0].open(), world.fronts[0].open(mark_bytes=1 << 40)
+        long_lived.create(b"none")
         world.run()
         start = world.put()
         for _ in range(299):
@@ -213,7 +213,7 @@ def test_a_slice_with_too_many_matches_is_cut_and_taken_up_again(monkeypatch: py
         assert got == {number: list(range(start, start + 300)) for number in range(7)}
 
 
-def test_X16_events_for_a_front_that_gives_no_credit_are_not_queued() -> None:
+def test_X16_events_are_not_queued_for_front_without_credit() -> None:
     world = World(fronts=2, window_bytes=1 << 20)
     slow, quick = world.fronts[0].open(mark_bytes=1 << 40), world.fronts[1].open(mark_bytes=1 << 40)
     for client in (slow, quick):
@@ -223,9 +223,9 @@ def test_X16_events_for_a_front_that_gives_no_credit_are_not_queued() -> None:
     slow.take()
     link = world.fronts[0].deliveries_link
     link.granting = False
-    wanted = []
+    expected = []
     for _ in range(400):
-        wanted.append(world.put(value=b"v" * 10_000))
+        expected.append(world.put(value=b"v" * 10_000))
         world.step_apply()
         world.step_watch()
         world.step_front(1)
@@ -236,10 +236,12 @@ def test_X16_events_for_a_front_that_gives_no_credit_are_not_queued() -> None:
     world.run()
     assert world.registry.unsynced_count == 0
     for client in (slow, quick):
-        assert [event.kv.mod_revision for reply in client.take() if reply.watch_id for event in reply.events] == wanted
+        assert [
+            event.kv.mod_revision for reply in client.take() if reply.watch_id for event in reply.events
+        ] == expected
 
 
-def test_progress_is_not_promised_while_a_front_has_no_credit() -> None:
+def test_progress_never_overtakes_events_withheld_for_lack_of_credit() -> None:
     world = World(window_bytes=3000)
     client = world.fronts[0].open()
     client.create()
@@ -268,7 +270,7 @@ def test_progress_is_not_promised_while_a_front_has_no_credit() -> None:
     assert seen == world.store.revision
 
 
-def test_answers_come_through_without_credit_once_there_is_some() -> None:
+def test_all_create_responses_arrive_through_tiny_credit_window() -> None:
     world = World(window_bytes=10)
     client = world.fronts[0].open()
     for _ in range(100):
@@ -277,7 +279,7 @@ def test_answers_come_through_without_credit_once_there_is_some() -> None:
     assert len(client.take()) == 100
 
 
-def test_a_cancel_that_crosses_the_end_by_compaction_is_harmless() -> None:
+def test_cancel_racing_with_compaction_yields_one_canceled_response() -> None:
     world = World()
     client = world.fronts[0].open()
     world.put()
@@ -289,20 +291,20 @@ def test_a_cancel_that_crosses_the_end_by_compaction_is_harmless() -> None:
     world.step_watch()
     client.cancel(0)
     world.run()
-    assert [(one.created, one.canceled, one.compact_revision) for one in client.take()] == [
+    assert [(reply.created, reply.canceled, reply.compact_revision) for reply in client.take()] == [
         (True, False, 0),
         (False, True, 0),
     ]
     assert world.registry.watchers == 0
 
 
-def places(world: World) -> dict[bytes, Phase]:
-    """Where the watchers of the only front stand, by the key they watch."""
+def phases(world: World) -> dict[bytes, Phase]:
+    """The phase of each watcher of the only front, by its key."""
     (front,) = world.registry._fronts.values()
     return {watcher.key_range[0]: watcher.phase for watcher in front.watchers.values()}
 
 
-def asked(world: World, client: Client) -> None:
+def pending(world: World, client: Client) -> None:
     client.create()
     world.step_front()
     world.step_watch()
@@ -362,25 +364,25 @@ def stalled(world: World, client: Client) -> None:
     world.step_watch()
 
 
-@pytest.mark.parametrize("bring", [asked, live, future, ring, history, queued, stalled])
-def test_a_watcher_may_be_canceled_wherever_it_stands(bring: Callable[[World, Client], None]) -> None:
+@pytest.mark.parametrize("enter_phase", [pending, live, future, ring, history, queued, stalled])
+def test_watcher_can_be_cancelled_in_every_phase(enter_phase: Callable[[World, Client], None]) -> None:
     world = World(ring_bytes=200_000)
-    keeper, client = world.fronts[0].open(), world.fronts[0].open()
-    keeper.create(b"keeper")
+    long_lived, client = world.fronts[0].open(), world.fronts[0].open()
+    long_lived.create(b"keeper")
     world.run()
     for _ in range(5):
         world.put()
     world.run()
-    bring(world, client)
-    assert places(world)[b"k"] is Phase[bring.__name__.upper()]
+    enter_phase(world, client)
+    assert phases(world)[b"k"] is Phase[enter_phase.__name__.upper()]
     count = world.registry.watchers
     client.cancel(0)
     world.step_front()
     world.step_watch(0)
-    assert b"k" not in places(world) and world.registry.watchers == count - 1
+    assert b"k" not in phases(world) and world.registry.watchers == count - 1
     world.fronts[0].deliveries_link.outlet.granted = 1 << 40
     world.fronts[0].deliveries_link.inlet.granted = 1 << 40
     world.put(b"keeper")
     world.run()
-    assert len(events_of(keeper)) == 1
+    assert len(events_of(long_lived)) == 1
     assert world.registry.unsynced_count == 0

@@ -1,4 +1,4 @@
-"""Whatever happens, every watcher gets every revision it wants, once, in order and whole."""
+"""Under any schedule, every watcher gets every matching revision once, in order and complete."""
 
 from random import Random
 
@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from kvorum import watch_replies
 from kvorum.node.watch import catchup, large, outbox, registry
 from tests.node.watch.assembly import World
-from tests.node.watch.client_steps import create_alike, finish, play
+from tests.node.watch.client_steps import create_identical, finish, play
 from tests.node.watch.oracle import StreamOracle
 from tests.seeds import rounds
 
@@ -48,26 +48,26 @@ step = st.tuples(st.sampled_from(OPERATIONS), st.integers(0, 255), st.integers(0
 class Script:
     """Plays a list of steps."""
 
-    def __init__(self, windows: int, ring_bytes: int, mark_bytes: int, max_owed_bytes: int) -> None:
+    def __init__(self, windows: int, ring_bytes: int, mark_bytes: int, max_pending_bytes: int) -> None:
         self.world = World(fronts=2, window_bytes=windows, ring_bytes=ring_bytes)
         for front in self.world.fronts:
             front.deliveries._fragment_bytes = 300
-            front.deliveries.max_retained_bytes = max_owed_bytes
-        places = [self.world.fronts[0], self.world.fronts[0], self.world.fronts[1]]
-        self.streams = [StreamOracle(self.world, front.open(mark_bytes)) for front in places]
+            front.deliveries.max_retained_bytes = max_pending_bytes
+        fronts = [self.world.fronts[0], self.world.fronts[0], self.world.fronts[1]]
+        self.streams = [StreamOracle(self.world, front.open(mark_bytes)) for front in fronts]
 
     def play(self, name: str, a: int, b: int, c: int) -> None:
         world = self.world
         stream = self.streams[a % 3]
         match name:
             case "create_alike":
-                create_alike(stream, 5, 0)
+                create_identical(stream, 5, 0)
             case "stop_events":
                 world.events_link.granting = False
             case "stop_deliveries":
                 world.fronts[a % 2].deliveries_link.granting = False
             case "go":
-                self.go()
+                self.resume_links()
             case "step_apply":
                 world.step_apply(with_prev=a % 4 != 0)
             case "step_watch":
@@ -81,13 +81,13 @@ class Script:
             case _:
                 play(world, stream, name, a, b, c)
 
-    def go(self) -> None:
+    def resume_links(self) -> None:
         for link in (self.world.events_link, *(front.deliveries_link for front in self.world.fronts)):
             link.granting = True
             link.grant()
 
     def finish(self) -> None:
-        self.go()
+        self.resume_links()
         finish(self.streams, self.world.run)
         assert not any(front.deliveries.retained_bytes for front in self.world.fronts)
 
@@ -95,7 +95,7 @@ class Script:
 @pytest.mark.parametrize("sizes", SIZES, ids=str)
 @settings(max_examples=rounds(60), deadline=None, suppress_health_check=list(HealthCheck))
 @given(steps=st.lists(step, max_size=80))
-def test_every_revision_once_in_order_and_whole(
+def test_watchers_get_every_revision_once_in_order_and_complete(
     sizes: tuple[int, int, int, int], steps: list[tuple[str, int, int, int]]
 ) -> None:
     script = Script(*sizes)
@@ -106,7 +106,9 @@ def test_every_revision_once_in_order_and_whole(
 
 @pytest.mark.parametrize("seed", range(0, 100, 25))
 @pytest.mark.parametrize("slice_events", [1, large.SLICE_EVENTS])
-def test_long_histories(seed: int, slice_events: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_random_schedules_match_watch_oracle(
+    seed: int, slice_events: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(large, "SLICE_EVENTS", slice_events)
     for number in range(seed, seed + rounds(25)):
         random = Random(number)

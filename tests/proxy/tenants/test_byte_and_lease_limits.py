@@ -20,7 +20,7 @@ from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.tenants.usage import UNKNOWN_OUTCOME_S
 from kvorum.wire.calls import UnaryDone
 from tests.fakes import Clock
-from tests.node.apply.shell import Lines
+from tests.node.apply.fakes import LogCapture
 
 Workers = Callable[..., list[Tenant]]
 LARGE_PUT = rpc.PutRequest(key=b"k", value=bytes(10_000))
@@ -110,7 +110,7 @@ class Cluster:
         self.status = (0, "")
         self.asked: list[int] = []
         self._clock = clock
-        LeaseChecks(lambda: [tenant.leases for tenant in tenants], self._call, clock.call_later, Lines().logger)
+        LeaseChecks(lambda: [tenant.leases for tenant in tenants], self._call, clock.call_later, LogCapture().logger)
 
     def _call(self, _path: str, request: bytes, done: UnaryDone) -> None:
         self.asked.append(rpc.LeaseTimeToLiveRequest.FromString(request).ID)

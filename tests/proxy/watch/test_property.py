@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvorum import watch_replies
 from kvorum.proxy.watch import batch, group, session, upstream_stream
 from tests.node.watch.assembly import World
-from tests.node.watch.client_steps import create_alike, finish, play
+from tests.node.watch.client_steps import create_identical, finish, play
 from tests.node.watch.oracle import StreamOracle
 from tests.proxy.watch.assembly import ProxyWorld
 from tests.seeds import rounds
@@ -62,7 +62,7 @@ class Script:
         stream = self.streams[a % 3]
         match name:
             case "create_alike":
-                create_alike(stream, 3, b % 3)
+                create_identical(stream, 3, b % 3)
             case "leave":
                 if c < 8:
                     assert stream.client.handler is not None

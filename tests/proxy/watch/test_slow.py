@@ -37,7 +37,7 @@ def test_a_full_stream_delays_nobody_and_is_given_what_was_kept(world: ProxyWorl
     at = [world.put(value=b"v" * 100) for _ in range(20)]
     world.run()
     assert revisions(other.take()) == at
-    assert client.most_buffered_bytes < 600
+    assert client.max_buffered_bytes < 600
     assert drained(world, client) == at
     assert world.upstream.ends[0].requests == 1, "no upstream watch was made for it"
     assert world.service.shared.buffered_bytes == 0
@@ -54,7 +54,7 @@ def test_watches_of_one_stream_are_cut_between_them(world: ProxyWorld, monkeypat
         world.run()
     at = [world.put(value=b"v" * 50) for _ in range(3)]
     world.run()
-    assert client.most_buffered_bytes < 1000
+    assert client.max_buffered_bytes < 1000
     got: dict[int, list[int]] = {}
     while client.buffer:
         for reply in client.take():
@@ -93,7 +93,7 @@ def test_one_that_never_reads_holds_a_bounded_part_of_what_came(
         world.put(value=b"v" * 100)
         world.settle()
         assert world.service.shared.buffered_bytes <= 3000
-    assert client.most_buffered_bytes < 600
+    assert client.max_buffered_bytes < 600
     assert client.handler is not None
     client.handler.on_cancel(None)
     assert world.service.shared.buffered_bytes == 0

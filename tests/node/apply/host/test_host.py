@@ -1,4 +1,4 @@
-"""The surroundings of a real apply process."""
+"""`ProcessHost`: the I/O environment of a real apply process."""
 
 import os
 from pathlib import Path
@@ -9,22 +9,22 @@ from kvorum.node.apply.host.host import ProcessHost
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.processes.child import Role
-from tests.node.apply.shell import Lines, child_context
+from tests.node.apply.fakes import LogCapture, child_context
 
 
-def test_the_name_of_a_new_database_is_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log lets go of what the database has: a loss of power must not take the directory."""
+def test_new_database_directory_entry_is_fsynced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The WAL drops entries that the database holds, so a power loss must not lose the directory."""
     child = child_context(tmp_path, Role.APPLY)
     database = Path(child.config.db_path)
     synced: list[tuple[Path, bool]] = []
     fsync = os.fsync
 
-    def watch(fd: int) -> None:
+    def recording_fsync(fd: int) -> None:
         synced.append((Path(f"/proc/self/fd/{fd}").readlink(), database.exists()))
         fsync(fd)
 
-    monkeypatch.setattr(os, "fsync", watch)
-    host = ProcessHost(child.config.db_path, child.config.snap_path, child.lifeline, Lines().logger)
+    monkeypatch.setattr(os, "fsync", recording_fsync)
+    host = ProcessHost(child.config.db_path, child.config.snap_path, child.lifeline, LogCapture().logger)
     host.open_store(Lessor(), HeaderFields(1, 2, 0)).close()
     host.close()
     child.lifeline.close()

@@ -1,4 +1,4 @@
-"""Alarms: what they are told, what is answered, and what they forbid (behaviour rows MA7 to MA17)."""
+"""Alarms: requests, responses, and the writes that they block (behaviour rows MA7 to MA17)."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,7 +21,7 @@ from kvorum.pb.rpc_pb2 import (
     PutRequest,
     TxnRequest,
 )
-from tests.node.apply.entries import MachineUnderTest, batch, normal
+from tests.node.apply.entries import MachineUnderTest, batch, normal_entry
 from tests.node.apply.mvcc.store import delete_op, put_op, range_op, txn_op
 
 GET, ACTIVATE, DEACTIVATE = AlarmRequest.GET, AlarmRequest.ACTIVATE, AlarmRequest.DEACTIVATE
@@ -47,21 +47,21 @@ def alarm(
     return {(found.memberID, found.alarm) for found in response.alarms}
 
 
-def test_MA7_get_filters_by_type_alone(machine: MachineUnderTest) -> None:
+def test_MA7_get_filters_by_type_but_not_member(machine: MachineUnderTest) -> None:
     alarm(machine, ACTIVATE, NOSPACE, 1)
     alarm(machine, ACTIVATE, CORRUPT, 2)
     assert alarm(machine, GET) == {(1, NOSPACE), (2, CORRUPT)}
     assert alarm(machine, GET, NOSPACE, 99) == {(1, NOSPACE)}
 
 
-def test_MA8_activate(machine: MachineUnderTest) -> None:
+def test_MA8_activate_is_idempotent_and_ignores_type_none(machine: MachineUnderTest) -> None:
     assert alarm(machine, ACTIVATE, NOSPACE, 0) == {(0, NOSPACE)}
     assert alarm(machine, ACTIVATE, NOSPACE, 0) == {(0, NOSPACE)}
     assert alarm(machine, ACTIVATE, NONE, 5) == set()
     assert alarm(machine, GET) == {(0, NOSPACE)}
 
 
-def test_MA9_deactivate_matches_exactly(machine: MachineUnderTest) -> None:
+def test_MA9_deactivate_requires_matching_member_and_type(machine: MachineUnderTest) -> None:
     alarm(machine, ACTIVATE, NOSPACE, 1)
     assert alarm(machine, DEACTIVATE, NOSPACE, 2) == set()
     assert alarm(machine, DEACTIVATE, CORRUPT, 1) == set()
@@ -71,7 +71,7 @@ def test_MA9_deactivate_matches_exactly(machine: MachineUnderTest) -> None:
 
 
 @pytest.mark.parametrize("type_", [77, -3])
-def test_MA11_a_type_without_a_name_is_stored_and_listed(machine: MachineUnderTest, type_: int) -> None:
+def test_MA11_unknown_alarm_type_is_stored_and_listed(machine: MachineUnderTest, type_: int) -> None:
     assert alarm(machine, ACTIVATE, type_, 4) == {(4, type_)}
     machine.reopen()
     assert alarm(machine, GET, type_) == {(4, type_)}
@@ -82,7 +82,7 @@ def test_MA11_a_type_without_a_name_is_stored_and_listed(machine: MachineUnderTe
     assert alarm(machine, GET) == set()
 
 
-def test_MA3_alarms_in_words() -> None:
+def test_MA3_alarm_description_shows_member_id_and_type() -> None:
     assert format_alarm(AlarmMember(memberID=11417610130673999598, alarm=CORRUPT)) == (
         "memberID:11417610130673999598 alarm:CORRUPT"
     )
@@ -106,37 +106,37 @@ DOES_NOT_GROW: list[Message] = [
 ]
 
 
-def refused(machine: MachineUnderTest, requests: list[Message], status: Status) -> bool:
+def all_rejected(machine: MachineUnderTest, requests: list[Message], status: Status) -> bool:
     return all(machine.request(request) == (status.code, status.message.encode()) for request in requests)
 
 
-def test_MA13_nospace_refuses_what_may_grow(machine: MachineUnderTest) -> None:
+def test_MA13_nospace_rejects_only_requests_that_can_grow_store(machine: MachineUnderTest) -> None:
     machine.request(LeaseGrantRequest(ID=7, TTL=60))
     machine.request(PUT)
     alarm(machine, ACTIVATE, NOSPACE, 5)
-    assert refused(machine, GROWS, errors.NO_SPACE)
+    assert all_rejected(machine, GROWS, errors.NO_SPACE)
     assert [machine.request(request)[0] for request in DOES_NOT_GROW] == [0] * len(DOES_NOT_GROW)
 
 
 def test_MA14_nospace_stays_until_disarmed(machine: MachineUnderTest) -> None:
     alarm(machine, ACTIVATE, NOSPACE, 5)
     machine.reopen()
-    assert refused(machine, [PUT], errors.NO_SPACE)
+    assert all_rejected(machine, [PUT], errors.NO_SPACE)
     alarm(machine, DEACTIVATE, NOSPACE, 5)
     assert machine.request(PUT)[0] == 0
 
 
-def test_MA16_MA17_corrupt_refuses_every_write_and_wins(machine: MachineUnderTest) -> None:
+def test_MA16_MA17_corrupt_rejects_all_writes_and_overrides_nospace(machine: MachineUnderTest) -> None:
     machine.request(LeaseGrantRequest(ID=7, TTL=60))
     alarm(machine, ACTIVATE, NOSPACE, 5)
     alarm(machine, ACTIVATE, CORRUPT, 6)
-    assert refused(machine, GROWS + DOES_NOT_GROW, errors.CORRUPT)
+    assert all_rejected(machine, GROWS + DOES_NOT_GROW, errors.CORRUPT)
     assert alarm(machine, DEACTIVATE, CORRUPT, 6) == {(6, CORRUPT)}
-    assert refused(machine, [PUT], errors.NO_SPACE)
+    assert all_rejected(machine, [PUT], errors.NO_SPACE)
 
 
-def test_an_alarm_holds_from_the_next_request_of_the_same_batch_on(machine: MachineUnderTest) -> None:
+def test_alarm_takes_effect_on_next_request_in_same_batch(machine: MachineUnderTest) -> None:
     on = AlarmRequest(action=ACTIVATE, alarm=NOSPACE, memberID=1)
     off = AlarmRequest(action=DEACTIVATE, alarm=NOSPACE, memberID=1)
-    answers = machine.execute(normal(batch(PUT, on, PUT, off, PUT)))
-    assert [code for _, code, _ in answers] == [0, 0, errors.NO_SPACE.code, 0, 0]
+    replies = machine.execute(normal_entry(batch(PUT, on, PUT, off, PUT)))
+    assert [code for _, code, _ in replies] == [0, 0, errors.NO_SPACE.code, 0, 0]

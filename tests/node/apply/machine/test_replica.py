@@ -18,18 +18,18 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Role, User
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Changes, ReplicateRequest, Users
-from tests.node.apply.entries import MachineUnderTest, batch, normal
+from tests.node.apply.entries import MachineUnderTest, batch, normal_entry
 
 ATTEMPT = Attempt(id=5)
 
 
-class Copy(MachineUnderTest):
+class ReplicaMachine(MachineUnderTest):
     @property
     def entry(self):
         return self.machine.replica.entry
 
     def call(self, request, user=INTERNAL_USER):
-        _, code, body = self.execute(normal(batch(request, user=user)))[-1]
+        _, code, body = self.execute(normal_entry(batch(request, user=user)))[-1]
         if code:
             raise ApiError(errors.Status(code, body.decode()))
         return body
@@ -45,7 +45,11 @@ class Copy(MachineUnderTest):
 
     def events(self, after):
         revisions, _ = self.store.history(after + 1, max_rows=10**6, max_bytes=10**9)
-        return [Event(type=int(gone), kv=KeyValue.FromString(kv)) for _, one in revisions for gone, _, kv, _ in one]
+        return [
+            Event(type=int(is_delete), kv=KeyValue.FromString(kv))
+            for _, changes in revisions
+            for is_delete, _, kv, _ in changes
+        ]
 
     def promote(self, ttls):
         self.change("OPEN", attempt=ATTEMPT)
@@ -64,12 +68,12 @@ class Copy(MachineUnderTest):
             write_store(file, self.database)
             file.flush()
             EtcdImport(BackupDatabase(file.fileno()), database, replica_cluster).run(0, [], Cursor(1, 0, 1))
-        return closing(Copy(path))
+        return closing(ReplicaMachine(path))
 
 
 @pytest.fixture
 def source(tmp_path):
-    with closing(Copy(tmp_path / "source")) as source:
+    with closing(ReplicaMachine(tmp_path / "source")) as source:
         source.change("LINK", new_id=1, lineage=2)
         source.call(rpc.LeaseGrantRequest(ID=1, TTL=30))
         source.call(rpc.PutRequest(key=b"leased", value=b"x" * 2000, lease=1))
@@ -96,7 +100,7 @@ def random_request(rng):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_promoted_replica_has_the_rows_of_its_source(source, replica, seed):
+def test_promoted_replica_has_same_rows_as_source(source, replica, seed):
     rng = random.Random(seed)
     for round_ in range(30):
         for _ in range(rng.randrange(20)):
@@ -129,7 +133,7 @@ def test_a_promoted_replica_has_the_rows_of_its_source(source, replica, seed):
         ({"events": [put(b"a", 3)], "users": Users(users=[User(name=b"\xff")])}, "unmarshalling"),
     ],
 )
-def test_invalid_changes_write_nothing(replica, changes, text):
+def test_invalid_replicated_changes_write_nothing(replica, changes, text):
     replica.commit()
     before = replica.rows()
     with pytest.raises(ApiError, match=text):
@@ -137,7 +141,7 @@ def test_invalid_changes_write_nothing(replica, changes, text):
     assert replica.rows() == before
 
 
-def test_a_claim_fences_the_previous_replicator(replica):
+def test_replicator_claim_fences_previous_replicator(replica):
     stale = ReplicateRequest(id=replica.entry.id, version=replica.entry.version)
     replica.change_entry("CLAIM", lineage=2)
     with pytest.raises(ApiError, match="entry has changed"):
@@ -146,7 +150,7 @@ def test_a_claim_fences_the_previous_replicator(replica):
         replica.change_entry("CLAIM", lineage=3)
 
 
-def test_chunks_survive_a_restart_and_become_visible_together(replica):
+def test_replicated_chunks_survive_restart_and_apply_atomically(replica):
     data = Changes(events=[put(b"%d" % n, 3) for n in range(50)]).SerializeToString()
     whole = {"total_bytes": len(data), "checksum": crc32(data)}
     replica.send(data[:100], **whole)
@@ -162,7 +166,7 @@ def test_chunks_survive_a_restart_and_become_visible_together(replica):
     assert not list(replica.database.scan_table(b"s"))
 
 
-def test_a_full_replica_still_follows_compactions(replica):
+def test_replica_with_nospace_alarm_still_applies_compactions(replica):
     replica.call(rpc.AlarmRequest(action="ACTIVATE", alarm="NOSPACE"))
     with pytest.raises(ApiError, match="space exceeded"):
         replica.replicate(events=[put(b"a", 3)])
@@ -170,10 +174,10 @@ def test_a_full_replica_still_follows_compactions(replica):
     assert replica.store.compacted_revision == 2
 
 
-def test_a_freeze_applies_from_the_next_request_of_its_batch(source):
+def test_freeze_rejects_later_writes_in_same_batch(source):
     freeze = ChangeRequest(action="FREEZE", id=1, version=1, attempt=ATTEMPT)
     requests = rpc.PutRequest(key=b"a"), freeze, rpc.PutRequest(key=b"b"), rpc.LeaseRevokeRequest(ID=1)
-    replies = source.execute(normal(batch(*requests)))
+    replies = source.execute(normal_entry(batch(*requests)))
     assert [(code, body.decode()) for _, code, body in replies[-2:]] == [errors.IS_FROZEN] * 2
     source.change("THAW", attempt=ATTEMPT)
     with pytest.raises(ApiError, match="entry has changed"):
@@ -181,13 +185,13 @@ def test_a_freeze_applies_from_the_next_request_of_its_batch(source):
     assert list(source.store.mvcc.current.index) == [b"a", b"leased"]
 
 
-def test_each_state_has_its_rejection():
+def test_each_inactive_catalog_state_has_own_error():
     for name, state in CatalogEntry.State.items()[1:]:
         assert name.lower() in REJECTIONS[state].message
     assert set(REJECTIONS.values()) <= errors.NOT_ACTIVE
 
 
-def test_an_abort_discards_the_copied_leases(replica):
+def test_aborted_cutover_discards_copied_leases(replica):
     replica.change_entry("OPEN", attempt=Attempt(id=4))
     replica.replicate(leases=[rpc.LeaseGrantRequest(ID=lease, TTL=9) for lease in (1, 2)])
     replica.change_entry("ABORT", attempt=Attempt(id=4))
@@ -195,7 +199,7 @@ def test_an_abort_discards_the_copied_leases(replica):
     assert replica.lessor.ttls() == {1: 30}
 
 
-def test_a_key_whose_lease_the_source_lacks_becomes_permanent(replica):
+def test_promotion_detaches_key_whose_lease_is_missing_on_source(replica):
     replica.promote({})
     replica.reopen()
     (kv,) = rpc.RangeResponse.FromString(replica.store.get(b"leased")).kvs
@@ -212,7 +216,7 @@ def test_failover_drops_leases_and_bumps_the_revision(replica):
         assert follower.data() == replica.data()
 
 
-def test_a_restore_is_retired_and_may_keep_its_leases(source, replica):
+def test_restored_keyspace_is_retired_and_forced_promotion_can_keep_leases(source, replica):
     for copy, ttl in ((source, 30), (replica, 60)):
         with copy.restored(f"restored-{ttl}") as restored:
             with pytest.raises(ApiError, match="is retired"):
@@ -221,7 +225,7 @@ def test_a_restore_is_retired_and_may_keep_its_leases(source, replica):
             assert (restored.lessor.ttls(), restored.lessor.keys_of(1)) == ({1: ttl}, {b"leased"})
 
 
-def test_users_are_replaced_but_never_by_older_ones(replica):
+def test_replicated_users_never_revert_to_older_auth_revision(replica):
     root = User(name=b"root", password=b"1", roles=["root"])
     old = Users(revision=5, enabled=True, users=[User(name=b"app", password=b"2"), root], roles=[Role(name=b"r")])
     new = Users(revision=7, enabled=True, users=[User(name=b"app", password=b"3"), root])
@@ -236,7 +240,7 @@ def test_users_are_replaced_but_never_by_older_ones(replica):
         replica.call(ChangeRequest(), pack_user("app", 7, AuthMethod.LOGIN))
 
 
-def test_leases_restart_after_a_pause_and_a_proposed_revoke_stays_pending():
+def test_resume_restarts_lease_ttls_and_keeps_proposed_revoke_pending():
     lessor = Lessor()
     lessor.promote(0, 0)
     lessor.grant(1, 1)

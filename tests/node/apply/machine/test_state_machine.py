@@ -1,4 +1,4 @@
-"""The replicated state machine: its determinism, whom it answers, and what it does when it must not go on."""
+"""The replicated state machine: determinism, reply routing, and fatal errors."""
 
 import random
 from collections.abc import Iterator
@@ -52,9 +52,9 @@ from tests.node.apply.entries import (
     Entry,
     MachineUnderTest,
     batch,
-    founding,
+    bootstrap_entry,
     frame,
-    normal,
+    normal_entry,
     replies,
 )
 from tests.node.apply.mvcc.store import DiskFullError, delete_op, put_op, range_op, txn_op
@@ -67,65 +67,65 @@ def machine(tmp_path: Path) -> Iterator[MachineUnderTest]:
     opened.close()
 
 
-def random_requests(choose: random.Random, count: int) -> list[Message]:
-    """Requests as a front lets them through; some fail by the API's errors."""
-    made: list[Message] = []
+def random_requests(rng: random.Random, count: int) -> list[Message]:
+    """Requests that pass a front's validation; some fail with API errors."""
+    requests: list[Message] = []
     for number in range(count):
-        key = b"k%d" % choose.randrange(12)
-        lease_id = choose.randrange(1, 5)
-        kind = choose.randrange(9)
+        key = b"k%d" % rng.randrange(12)
+        lease_id = rng.randrange(1, 5)
+        kind = rng.randrange(9)
         if kind < 3:
-            made.append(PutRequest(key=key, value=b"v%d" % number, lease=choose.choice([0, 0, lease_id])))
+            requests.append(PutRequest(key=key, value=b"v%d" % number, lease=rng.choice([0, 0, lease_id])))
         elif kind == 3:
-            made.append(DeleteRangeRequest(key=key, range_end=choose.choice([b"", b"\0", b"k5"]), prev_kv=True))
+            requests.append(DeleteRangeRequest(key=key, range_end=rng.choice([b"", b"\0", b"k5"]), prev_kv=True))
         elif kind == 4:
             compare = Compare(key=key, target=Compare.VERSION, version=1, result=Compare.GREATER)
             nested = txn_op([put_op(b"n", b"1")], [delete_op(b"n")], [compare])
-            made.append(TxnRequest(compare=[compare], success=[put_op(key, b"t"), nested], failure=[range_op(key)]))
+            requests.append(TxnRequest(compare=[compare], success=[put_op(key, b"t"), nested], failure=[range_op(key)]))
         elif kind == 5:
-            made.append(LeaseGrantRequest(ID=lease_id, TTL=60))
+            requests.append(LeaseGrantRequest(ID=lease_id, TTL=60))
         elif kind == 6:
-            made.append(LeaseRevokeRequest(ID=lease_id))
+            requests.append(LeaseRevokeRequest(ID=lease_id))
         elif kind == 7:
-            made.append(CompactionRequest(revision=choose.randrange(number + 2)))
+            requests.append(CompactionRequest(revision=rng.randrange(number + 2)))
         else:
-            action = choose.choice([AlarmRequest.ACTIVATE, AlarmRequest.DEACTIVATE])
-            made.append(AlarmRequest(action=action, memberID=MEMBER, alarm=AlarmType.NOSPACE))
-    return made
+            action = rng.choice([AlarmRequest.ACTIVATE, AlarmRequest.DEACTIVATE])
+            requests.append(AlarmRequest(action=action, memberID=MEMBER, alarm=AlarmType.NOSPACE))
+    return requests
 
 
 def random_log(seed: int) -> list[Entry]:
-    choose = random.Random(seed)
-    log: list[Entry] = [founding(), normal()]
-    log.append(normal(batch(Publish(member_id=MEMBER, name="m1", client_urls=["http://c:1"]))))
-    log.append(normal(batch(ClusterVersion(version="3.7.0"))))
-    sizes = [(choose.randrange(1, 6), choose.randrange(1, 6)) for _ in range(30)]
-    return log + [normal(*[batch(*random_requests(choose, size)) for size in pair]) for pair in sizes]
+    rng = random.Random(seed)
+    log: list[Entry] = [bootstrap_entry(), normal_entry()]
+    log.append(normal_entry(batch(Publish(member_id=MEMBER, name="m1", client_urls=["http://c:1"]))))
+    log.append(normal_entry(batch(ClusterVersion(version="3.7.0"))))
+    sizes = [(rng.randrange(1, 6), rng.randrange(1, 6)) for _ in range(30)]
+    return log + [normal_entry(*[batch(*random_requests(rng, size)) for size in pair]) for pair in sizes]
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_the_same_entries_give_the_same_bytes_whatever_the_frames_and_crashes(tmp_path: Path, seed: int) -> None:
+def test_same_log_gives_same_rows_regardless_of_framing_and_crashes(tmp_path: Path, seed: int) -> None:
     """Invariant 3: one at a time, all at once, or cut by commits and crashes at any request."""
     log = random_log(seed)
-    choose = random.Random(seed)
-    one, all_, cut = (MachineUnderTest(tmp_path / name) for name in ("one", "all", "cut"))
+    rng = random.Random(seed)
+    one_by_one, all_, crashing = (MachineUnderTest(tmp_path / name) for name in ("one", "all", "cut"))
     for entry in log:
-        one.execute(entry)
+        one_by_one.execute(entry)
     all_.execute(*log)
-    while cut.machine.applied_index < len(log):
-        done = cut.machine.applied_index
-        cut.machine.load_frame(frame(done + 1, *log[done:]))
-        for _ in range(choose.randrange(1, 9)):
-            ended = cut.machine.step()
-            if choose.random() < 0.5:
-                cut.commit()
-            if ended:
+    while crashing.machine.applied_index < len(log):
+        done = crashing.machine.applied_index
+        crashing.machine.load_frame(frame(done + 1, *log[done:]))
+        for _ in range(rng.randrange(1, 9)):
+            finished = crashing.machine.step()
+            if rng.random() < 0.5:
+                crashing.commit()
+            if finished:
                 break
-        cut.reopen()
-    assert one.rows() == all_.rows()
-    assert cut.rows() == one.rows()
-    assert one.store.revision == all_.store.revision == cut.store.revision
-    for machine in (one, all_, cut):
+        crashing.reopen()
+    assert one_by_one.rows() == all_.rows()
+    assert crashing.rows() == one_by_one.rows()
+    assert one_by_one.store.revision == all_.store.revision == crashing.store.revision
+    for machine in (one_by_one, all_, crashing):
         machine.close()
 
 
@@ -136,33 +136,33 @@ def tiny_slices(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("tiny_slices")
 @pytest.mark.parametrize("seed", range(3))
-def test_a_crash_between_any_two_requests_of_an_entry_repeats_and_skips_nothing(tmp_path: Path, seed: int) -> None:
+def test_crash_inside_entry_neither_repeats_nor_skips_requests(tmp_path: Path, seed: int) -> None:
     """Invariant 2: the cursor counts the requests done within an entry."""
     log = random_log(seed)[:14]
-    whole, cut = MachineUnderTest(tmp_path / "whole"), MachineUnderTest(tmp_path / "cut")
+    whole, crashing = MachineUnderTest(tmp_path / "whole"), MachineUnderTest(tmp_path / "cut")
     whole.execute(*log)
     committed_inside = 0
-    while cut.machine.applied_index < len(log):
-        done = cut.machine.applied_index
-        cut.machine.load_frame(frame(done + 1, *log[done:]))
-        cut.machine.step()
-        committed_inside += cut.machine.cursor.requests_done > 0
-        cut.commit()
-        cut.reopen()
+    while crashing.machine.applied_index < len(log):
+        done = crashing.machine.applied_index
+        crashing.machine.load_frame(frame(done + 1, *log[done:]))
+        crashing.machine.step()
+        committed_inside += crashing.machine.cursor.requests_done > 0
+        crashing.commit()
+        crashing.reopen()
     assert committed_inside > 10
-    assert cut.rows() == whole.rows()
+    assert crashing.rows() == whole.rows()
     whole.close()
-    cut.close()
+    crashing.close()
 
 
-def test_only_this_generations_own_requests_are_answered(machine: MachineUnderTest) -> None:
+def test_replies_go_only_to_requests_of_this_member_and_incarnation(machine: MachineUnderTest) -> None:
     """Invariant 4: by front, in order, each by its sequence."""
     put = PutRequest(key=b"a", value=b"1")
     machine.machine.load_frame(
         frame(
             1,
-            founding(),
-            normal(
+            bootstrap_entry(),
+            normal_entry(
                 batch(put, put, first=5),
                 batch(put, member=MEMBER + 1),
                 batch(put, incarnation=INCARNATION - 1),
@@ -175,31 +175,33 @@ def test_only_this_generations_own_requests_are_answered(machine: MachineUnderTe
         pass
     machine.commit()
     assert machine.store.revision == 7
-    answered = {
+    replied = {
         origin: [sequence for sequence, _, _ in replies(packed)] for origin, packed in machine.machine.replies.items()
     }
-    assert answered == {FRONT: [5, 6], FRONT + 1: [9], Process.APPLY: [3]}
+    assert replied == {FRONT: [5, 6], FRONT + 1: [9], Process.APPLY: [3]}
 
 
 def test_long_entries_are_executed_in_slices(machine: MachineUnderTest) -> None:
-    """Invariant 9. What was answered in one slice may be sent before the next."""
+    """Invariant 9. The replies of one slice may be sent before the next slice runs."""
     value = bytes(1000)
     count = 10 * SLICE_BYTES // len(value)
-    machine.machine.load_frame(frame(1, normal(batch(*[PutRequest(key=b"%d" % i, value=value) for i in range(count)]))))
+    machine.machine.load_frame(
+        frame(1, normal_entry(batch(*[PutRequest(key=b"%d" % i, value=value) for i in range(count)])))
+    )
     slices = 0
-    answered: list[int] = []
+    replied: list[int] = []
     while machine.machine.has_frame:
         machine.machine.step()
         machine.commit()
-        answered += [sequence for sequence, _, _ in machine.take_replies()]
+        replied += [sequence for sequence, _, _ in machine.take_replies()]
         slices += 1
     assert 10 <= slices <= 13
-    assert answered == list(range(1, count + 1))
+    assert replied == list(range(1, count + 1))
     assert machine.store.revision == 1 + count
 
 
-def test_entries_come_without_a_gap(machine: MachineUnderTest) -> None:
-    machine.machine.load_frame(frame(2, normal()))
+def test_gap_in_entry_indexes_raises(machine: MachineUnderTest) -> None:
+    machine.machine.load_frame(frame(2, normal_entry()))
     with pytest.raises(AssertionError, match="entry 2 came after 0"):
         machine.machine.step()
 
@@ -220,16 +222,16 @@ def malformed(op: int, body: bytes, flags: int = 0) -> Entry:
     ],
     ids=["unknown op", "no protobuf", "an unknown flag", "an unchecked request"],
 )
-def test_what_must_not_happen_stops_the_machine_and_says_where(
+def test_malformed_request_halts_state_machine_and_reports_position(
     machine: MachineUnderTest, entry: Entry, cause: str
 ) -> None:
     """Invariant 5: never skipped."""
-    machine.machine.load_frame(frame(1, founding(), entry))
+    machine.machine.load_frame(frame(1, bootstrap_entry(), entry))
     with pytest.raises(BrokenInvariant, match=rf"entry 2, request 1 \(op \d+, \d+ bytes\): .*{cause}"):
         machine.machine.step()
 
 
-def test_an_unknown_format_stops_the_machine(machine: MachineUnderTest) -> None:
+def test_unknown_batch_format_halts_state_machine(machine: MachineUnderTest) -> None:
     data = bytearray(batch(PutRequest(key=b"a")))
     data[4] = 2
     machine.machine.load_frame(frame(1, (2, EntryType.NORMAL, bytes(data))))
@@ -237,8 +239,10 @@ def test_an_unknown_format_stops_the_machine(machine: MachineUnderTest) -> None:
         machine.machine.step()
 
 
-def test_a_failed_write_is_repeated_without_executing_again(machine: MachineUnderTest) -> None:
-    machine.machine.load_frame(frame(1, normal(batch(LeaseGrantRequest(ID=7, TTL=9), PutRequest(key=b"a", lease=7)))))
+def test_failed_commit_is_retried_without_reexecuting_requests(machine: MachineUnderTest) -> None:
+    machine.machine.load_frame(
+        frame(1, normal_entry(batch(LeaseGrantRequest(ID=7, TTL=9), PutRequest(key=b"a", lease=7))))
+    )
     assert machine.machine.step()
     machine.database.failures = 2
     for _ in range(2):
@@ -252,40 +256,40 @@ def test_a_failed_write_is_repeated_without_executing_again(machine: MachineUnde
     assert machine.machine.applied_index == 1
 
 
-def test_leases(machine: MachineUnderTest) -> None:
+def test_lease_grant_and_revoke_apply_with_expected_headers_and_errors(machine: MachineUnderTest) -> None:
     """L4, L20, L21: through the log, with their headers."""
     code, body = machine.request(LeaseGrantRequest(ID=-5, TTL=60))
     grant = LeaseGrantResponse.FromString(body)
     assert (code, grant.ID, grant.TTL, grant.header.revision) == (0, -5, 60, 1)
-    assert machine.request(LeaseGrantRequest(ID=-5, TTL=60)) == _refused(errors.LEASE_EXIST)
+    assert machine.request(LeaseGrantRequest(ID=-5, TTL=60)) == _error_reply(errors.LEASE_EXIST)
     machine.request(PutRequest(key=b"b", lease=-5))
     machine.request(PutRequest(key=b"a", lease=-5))
     code, body = machine.request(LeaseRevokeRequest(ID=-5))
     assert (code, PutResponse.FromString(body).header.revision) == (0, 4)
-    assert machine.request(LeaseRevokeRequest(ID=-5)) == _refused(errors.LEASE_NOT_FOUND)
-    assert machine.request(PutRequest(key=b"b", lease=-5)) == _refused(errors.LEASE_NOT_FOUND)
+    assert machine.request(LeaseRevokeRequest(ID=-5)) == _error_reply(errors.LEASE_NOT_FOUND)
+    assert machine.request(PutRequest(key=b"b", lease=-5)) == _error_reply(errors.LEASE_NOT_FOUND)
     assert (machine.machine.leases_granted, machine.machine.leases_revoked) == (1, 1)
 
 
-def test_C7_a_physical_compaction_is_answered_by_whoever_runs_it(machine: MachineUnderTest) -> None:
+def test_C7_physical_compaction_reply_is_deferred_only_on_proposing_member(machine: MachineUnderTest) -> None:
     machine.request(PutRequest(key=b"a"))
-    assert machine.execute(normal(batch(CompactionRequest(revision=1, physical=True), first=8))) == []
+    assert machine.execute(normal_entry(batch(CompactionRequest(revision=1, physical=True), first=8))) == []
     assert machine.physical.waiting == [(FRONT, 8)]
-    assert machine.request(CompactionRequest(revision=1, physical=True)) == _refused(errors.COMPACTED)
-    foreign = normal(batch(CompactionRequest(revision=2, physical=True), member=1))
+    assert machine.request(CompactionRequest(revision=1, physical=True)) == _error_reply(errors.COMPACTED)
+    foreign = normal_entry(batch(CompactionRequest(revision=2, physical=True), member=1))
     assert machine.execute(foreign) == []
-    assert machine.physical.waiting == [(FRONT, 8)], "another member's client waits there"
+    assert machine.physical.waiting == [(FRONT, 8)], "the other member defers the reply to its own client"
 
 
-def _refused(status: errors.Status) -> tuple[int, bytes]:
+def _error_reply(status: errors.Status) -> tuple[int, bytes]:
     return status.code, status.message.encode()
 
 
-def with_users(machine: MachineUnderTest) -> None:
+def enable_auth(machine: MachineUnderTest) -> None:
     """root, and ann who may write a."""
     machine.execute(
-        founding(),
-        normal(
+        bootstrap_entry(),
+        normal_entry(
             batch(
                 AuthUserAddRequest(name="root"),
                 AuthUserGrantRoleRequest(user="root", role="root"),
@@ -299,51 +303,51 @@ def with_users(machine: MachineUnderTest) -> None:
     )
 
 
-def test_with_users_on_rights_are_those_of_the_place_in_the_log(machine: MachineUnderTest) -> None:
-    with_users(machine)
+def test_permissions_are_checked_at_request_position_in_log(machine: MachineUnderTest) -> None:
+    enable_auth(machine)
     put = PutRequest(key=b"a")
     ann, root = (pack_user(name, 7, AuthMethod.LOGIN) for name in ("ann", "root"))
     assert machine.request(put)[0] == errors.USER_EMPTY.code
     assert machine.request(PutRequest(key=b"b"), ann)[0] == errors.PERMISSION_DENIED.code
     revoke = AuthUserRevokeRoleRequest(name="ann", role="r")
-    answers = machine.execute(
-        normal(batch(put, user=ann), batch(revoke, user=root, first=2), batch(put, user=ann, first=3))
+    replies = machine.execute(
+        normal_entry(batch(put, user=ann), batch(revoke, user=root, first=2), batch(put, user=ann, first=3))
     )
-    assert [code for _, code, _ in answers] == [0, 0, errors.PERMISSION_DENIED.code]
-    machine.execute(normal(batch(AuthDisableRequest(), user=root)))
+    assert [code for _, code, _ in replies] == [0, 0, errors.PERMISSION_DENIED.code]
+    machine.execute(normal_entry(batch(AuthDisableRequest(), user=root)))
     assert machine.request(put, ann)[0] == machine.request(put)[0] == 0
 
 
-def test_the_answer_to_a_user_s_physical_compaction_waits(machine: MachineUnderTest) -> None:
-    """C7: whoever asks stands before the request, and is no part of it."""
-    with_users(machine)
+def test_physical_compaction_reply_is_deferred_with_auth_enabled(machine: MachineUnderTest) -> None:
+    """C7: the caller's identity precedes the request bytes and must not be parsed as part of them."""
+    enable_auth(machine)
     machine.request(PutRequest(key=b"a"), INTERNAL_USER)
     root = pack_user("root", 7, AuthMethod.LOGIN)
-    assert machine.execute(normal(batch(CompactionRequest(revision=2, physical=True), user=root))) == []
+    assert machine.execute(normal_entry(batch(CompactionRequest(revision=2, physical=True), user=root))) == []
     assert machine.physical.waiting == [(FRONT, 1)]
 
 
-def test_what_the_member_itself_proposes_needs_no_user(machine: MachineUnderTest) -> None:
-    """A58: a lease that is over."""
-    with_users(machine)
+def test_internal_proposal_needs_no_user(machine: MachineUnderTest) -> None:
+    """A58: the revoke of an expired lease."""
+    enable_auth(machine)
     machine.request(LeaseGrantRequest(ID=7, TTL=60), INTERNAL_USER)
-    machine.execute(normal(batch(LeaseRevokeRequest(ID=7), origin=Process.APPLY)))
+    machine.execute(normal_entry(batch(LeaseRevokeRequest(ID=7), origin=Process.APPLY)))
     assert not machine.lessor.exists(7)
 
 
-def test_all_fronts_hear_of_users_before_the_reply(machine: MachineUnderTest) -> None:
-    with_users(machine)
-    machine.machine.load_frame(frame(3, normal(batch(AuthDisableRequest(), user=INTERNAL_USER))))
+def test_all_fronts_are_notified_of_auth_change_before_reply(machine: MachineUnderTest) -> None:
+    enable_auth(machine)
+    machine.machine.load_frame(frame(3, normal_entry(batch(AuthDisableRequest(), user=INTERNAL_USER))))
     while not machine.machine.step():
         pass
-    told = (ACCESS_SEQUENCE, MORE, b"\0\0")
+    notification = (ACCESS_SEQUENCE, MORE, b"\0\0")
     first, second = (list(replies(machine.machine.replies[front])) for front in (FRONT, FRONT + 1))
-    assert (first[0], second) == (told, [told])
+    assert (first[0], second) == (notification, [notification])
     assert first[1][:2] == (1, 0)
 
 
-def test_a10_a_token_has_the_number_of_its_entry(machine: MachineUnderTest) -> None:
-    with_users(machine)
+def test_a10_simple_token_ends_with_index_of_login_entry(machine: MachineUnderTest) -> None:
+    enable_auth(machine)
     code, body = machine.request(Login(name="ann", hash=b"h1", prefix="abc"))
     assert (code, AuthenticateResponse.FromString(body).token) == (0, "abc.3")
     assert machine.logins == [("/abc.3", pack_user("ann", 7, AuthMethod.LOGIN))]

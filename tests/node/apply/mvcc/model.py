@@ -1,4 +1,4 @@
-"""The store's rules in the plainest Python there is: a list of all versions ever, searched from end to end."""
+"""A naive model of the store: a list of all versions, searched linearly."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -85,29 +85,29 @@ class Model:
             ("mod_revision", request.min_mod_revision, request.max_mod_revision),
             ("create_revision", request.min_create_revision, request.max_create_revision),
         )
-        kept = [
+        selected = [
             kv
             for kv in found
             if all(
-                (not least or getattr(kv, name) >= least) and (not most or getattr(kv, name) <= most)
-                for name, least, most in filters
+                (not minimum or getattr(kv, name) >= minimum) and (not maximum or getattr(kv, name) <= maximum)
+                for name, minimum, maximum in filters
             )
         ]
-        filtered = any(least or most for _, least, most in filters)
+        filtered = any(minimum or maximum for _, minimum, maximum in filters)
         name = ("key", "version", "create_revision", "mod_revision", "value")[request.sort_target]
         if request.sort_order == 0 and not filtered and request.limit > 0:
-            kept = kept[: request.limit + 1]
-        kept.sort(key=lambda kv: getattr(kv, name), reverse=request.sort_order == 2)
-        if request.limit > 0 and len(kept) > request.limit:
+            selected = selected[: request.limit + 1]
+        selected.sort(key=lambda kv: getattr(kv, name), reverse=request.sort_order == 2)
+        if request.limit > 0 and len(selected) > request.limit:
             response.more = True
-            kept = kept[: request.limit]
-        for kv in kept:
-            shown = response.kvs.add()
-            shown.CopyFrom(kv)
+            selected = selected[: request.limit]
+        for kv in selected:
+            result_kv = response.kvs.add()
+            result_kv.CopyFrom(kv)
             if request.keys_only:
-                shown.ClearField("value")
+                result_kv.ClearField("value")
                 if request.sort_target != RangeRequest.VALUE:
-                    shown.ClearField("lease")
+                    result_kv.ClearField("lease")
         return response
 
     # --- writes ------------------------------------------------------------------------------------------------------
@@ -142,7 +142,7 @@ class Model:
         return steps
 
     def operations(self, path: list[object]) -> Iterator[object]:
-        """Those of a path, nested ones too, in order."""
+        """The operations of a path, including nested ones, in order."""
         for step in path[1:]:
             if isinstance(step, list):
                 yield from self.operations(step)
@@ -154,12 +154,12 @@ class Model:
         found = self.within(compare.key, compare.range_end)
         if not found and name == "value":
             return False
-        wanted = getattr(compare, name)
+        expected = getattr(compare, name)
         results = {
-            Compare.EQUAL: lambda x: x == wanted,
-            Compare.NOT_EQUAL: lambda x: x != wanted,
-            Compare.GREATER: lambda x: x > wanted,
-            Compare.LESS: lambda x: x < wanted,
+            Compare.EQUAL: lambda x: x == expected,
+            Compare.NOT_EQUAL: lambda x: x != expected,
+            Compare.GREATER: lambda x: x > expected,
+            Compare.LESS: lambda x: x < expected,
         }
         return all(results[compare.result](getattr(kv, name)) for kv in found or [KeyValue()])
 
@@ -263,7 +263,7 @@ class Model:
         return list(events.items())
 
     def hash_kv(self, revision: int) -> int:
-        """By the definition: all rows first, then the rules that leave some out."""
+        """HashKV as defined: all rows, minus those that the rules exclude."""
         live = set(self.live(revision)) if revision > 0 else set()
         data = b"key"
         for index, version in enumerate(self.versions):

@@ -1,4 +1,4 @@
-"""A store to test, spoken to in messages: each call sends a request's bytes and parses the reply's."""
+"""A store under test with a protobuf interface: each call serializes the request and parses the reply."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -112,7 +112,7 @@ class StoreUnderTest:
         return TxnResponse.FromString(self.store.txn(request.SerializeToString()))
 
     def send_range(self, request: RangeRequest, *, slice_rows: int | None = None) -> RangeResponse:
-        """At once, or in slices of so many rows."""
+        """Runs the range at once, or in slices of `slice_rows` rows."""
         data = request.SerializeToString()
         if slice_rows is None:
             return RangeResponse.FromString(self.store.range(data))
@@ -147,7 +147,7 @@ MAX_REQUEST_BYTES = 1_572_864
 
 
 def finish(reading: bytes | SlicedRead, slice_rows: int) -> bytes:
-    """Step a reading to its end; a reply given at once is one already."""
+    """Steps a sliced read to completion. An immediate reply is returned unchanged."""
     if isinstance(reading, bytes):
         return reading
     while (message := reading.step(slice_rows)) is None:

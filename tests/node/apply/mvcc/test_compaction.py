@@ -15,7 +15,7 @@ from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import HashKVResponse, HashResponse
 from tests.node.apply.mvcc.store import DiskFullError, StoreUnderTest, delete_op, finish, keys, put_op, txn_op
 
-NAME_ALONE = 1084519789
+EMPTY_HASH = 1084519789
 
 
 @pytest.fixture
@@ -40,25 +40,25 @@ def history_rows(store: StoreUnderTest) -> list[int]:
     return [int.from_bytes(row[1:9], "big") for row, _ in store.database.scan_committed(HISTORY, HISTORY_END)]
 
 
-def failure(call: Callable[..., object], *arguments: int) -> Status:
+def error_status(call: Callable[..., object], *arguments: int) -> Status:
     with pytest.raises(ApiError) as raised:
         call(*arguments)
     return raised.value.status
 
 
-def test_errors(store: StoreUnderTest) -> None:
+def test_compact_rejects_compacted_and_future_revisions(store: StoreUnderTest) -> None:
     """C1, C2"""
-    assert failure(store.compact, -1) == errors.COMPACTED
-    assert failure(store.compact, 10) == errors.FUTURE_REV
+    assert error_status(store.compact, -1) == errors.COMPACTED
+    assert error_status(store.compact, 10) == errors.FUTURE_REV
     assert store.compact(0).header.revision == 9
     assert store.store.compacted_revision == 0
-    assert failure(store.compact, 0) == errors.COMPACTED
+    assert error_status(store.compact, 0) == errors.COMPACTED
     assert store.compact(9).header.revision == 9
-    assert failure(store.compact, 9) == errors.COMPACTED
-    assert failure(store.compact, -5) == errors.COMPACTED
+    assert error_status(store.compact, 9) == errors.COMPACTED
+    assert error_status(store.compact, -5) == errors.COMPACTED
 
 
-LEFT = {
+SURVIVING_REVISIONS = {
     0: [2, 3, 4, 5, 6, 7, 8, 9],
     2: [2, 3, 4, 5, 6, 7, 8, 9],
     3: [3, 4, 5, 6, 7, 8, 9],
@@ -71,34 +71,36 @@ LEFT = {
 }
 
 
-@pytest.mark.parametrize("revision", LEFT)
+@pytest.mark.parametrize("revision", SURVIVING_REVISIONS)
 @pytest.mark.parametrize("slice_rows", [1, 1000])
-def test_what_stays(store: StoreUnderTest, revision: int, slice_rows: int) -> None:
+def test_compaction_keeps_exactly_rows_readable_from_compact_revision(
+    store: StoreUnderTest, revision: int, slice_rows: int
+) -> None:
     """C4, C5: everything readable from the compacted revision on stays readable, and nothing else is kept."""
     readable = range(max(revision, 1), 10)
     before = {at: store.get(b"\0", b"\0", revision=at).kvs for at in readable}
     store.compact(revision)
     store.delete_compacted(slice_rows)
-    assert history_rows(store) == LEFT[revision]
+    assert history_rows(store) == SURVIVING_REVISIONS[revision]
     versions = sum(1 for _ in store.database.keys(VERSIONS, b"w"))
-    assert versions == len(LEFT[revision])
+    assert versions == len(SURVIVING_REVISIONS[revision])
     assert {at: store.get(b"\0", b"\0", revision=at).kvs for at in readable} == before
     assert store.store.compaction.finished_revision == revision
 
 
-def test_one_compaction_after_another_leaves_what_one_leaves(store: StoreUnderTest) -> None:
+def test_successive_compactions_leave_same_rows_as_single_compaction(store: StoreUnderTest) -> None:
     """C5: a kept tombstone goes with the next compaction; waiting ones run in order."""
     for revision in (3, 5, 8):
         store.compact(revision)
         store.delete_compacted()
-    assert history_rows(store) == LEFT[8]
+    assert history_rows(store) == SURVIVING_REVISIONS[8]
     store.compact(9)
     store.delete_compacted()
-    assert history_rows(store) == LEFT[9]
+    assert history_rows(store) == SURVIVING_REVISIONS[9]
 
 
-def test_many_waiting_compactions(tmp_path: Path) -> None:
-    """The queue has a bound: beyond it, one compaction does for two."""
+def test_overflowing_compaction_queue_merges_compactions(tmp_path: Path) -> None:
+    """The queue is bounded: beyond the limit, one compaction replaces two."""
     store = StoreUnderTest(tmp_path / "db")
     for _ in range(40):
         store.put(b"k")
@@ -110,18 +112,18 @@ def test_many_waiting_compactions(tmp_path: Path) -> None:
     store.store.close()
 
 
-def test_nothing_is_deleted_before_the_commit(store: StoreUnderTest) -> None:
+def test_compaction_deletes_no_rows_before_commit(store: StoreUnderTest) -> None:
     """C6: a crash between the two must not find rows gone that the store still promises."""
     store.compact(9)
     assert not store.store.compaction.step(1000)
-    assert history_rows(store) == LEFT[0]
+    assert history_rows(store) == SURVIVING_REVISIONS[0]
     store.commit()
     assert store.store.compaction.step(1000)
-    assert history_rows(store) == LEFT[9]
+    assert history_rows(store) == SURVIVING_REVISIONS[9]
 
 
 @pytest.mark.parametrize("steps", range(9))
-def test_resumed_after_a_restart(store: StoreUnderTest, steps: int) -> None:
+def test_interrupted_compaction_resumes_after_restart(store: StoreUnderTest, steps: int) -> None:
     """C8, H9: from whatever point; the interrupted one leaves no hash."""
     store.compact(9)
     store.commit()
@@ -133,11 +135,11 @@ def test_resumed_after_a_restart(store: StoreUnderTest, steps: int) -> None:
     assert store.store.compacted_revision == 9
     assert store.store.compaction.is_idle == finished
     store.delete_compacted(2)
-    assert history_rows(store) == LEFT[9]
+    assert history_rows(store) == SURVIVING_REVISIONS[9]
     assert store.store.compaction.hash_of(9) is None
 
 
-def test_failed_slice_is_repeated(store: StoreUnderTest) -> None:
+def test_compaction_slice_is_retried_after_write_error(store: StoreUnderTest) -> None:
     """Invariant 11"""
     store.compact(8)
     store.commit()
@@ -149,10 +151,10 @@ def test_failed_slice_is_repeated(store: StoreUnderTest) -> None:
             assert not store.store.compaction.is_idle
         store.database.failures = 0
     store.delete_compacted(1)
-    assert history_rows(store) == LEFT[8]
+    assert history_rows(store) == SURVIVING_REVISIONS[8]
 
 
-def test_same_key_twice_in_one_revision(store: StoreUnderTest) -> None:
+def test_compaction_keeps_last_sub_revision_of_key_written_twice(store: StoreUnderTest) -> None:
     """V6: the later sub revision is the one that stays; a live key is never lost."""
     store.txn([put_op(b"p", b"1"), delete_op(b"p", b"\0")])
     store.txn([txn_op([delete_op(b"a", b"\0")]), txn_op([put_op(b"a", b"new")])])
@@ -162,8 +164,8 @@ def test_same_key_twice_in_one_revision(store: StoreUnderTest) -> None:
     assert store.get(b"a").kvs[0].value == b"new"
 
 
-def kept_bytes(store: StoreUnderTest) -> int:
-    """What the rows take that hold each version once."""
+def stored_bytes(store: StoreUnderTest) -> int:
+    """The size of the history and version rows."""
     tables = ((HISTORY, HISTORY_END), (VERSIONS, b"w"))
     return sum(len(row) + len(value) for start, end in tables for row, value in store.database.scan(start, end))
 
@@ -172,44 +174,46 @@ def counted_bytes(store: StoreUnderTest) -> int:
     return store.store.mvcc.history_bytes - store.store.compaction.freed_bytes
 
 
-def test_size_in_use(store: StoreUnderTest) -> None:
-    """C10: the figure counts exactly the bytes of the rows there are, also after a restart."""
+def test_size_in_use_equals_stored_row_bytes(store: StoreUnderTest) -> None:
+    """C10: also after a restart."""
     store.put(b"zero\0\0byte", b"1")
     store.put(b"long" * 50, b"1")
     store.delete(b"zero\0\0byte")
     store.commit()
-    assert counted_bytes(store) == kept_bytes(store)
+    assert counted_bytes(store) == stored_bytes(store)
     store.compact(12)
     store.delete_compacted(2)
-    assert counted_bytes(store) == kept_bytes(store)
+    assert counted_bytes(store) == stored_bytes(store)
     store.reopen()
-    assert counted_bytes(store) == kept_bytes(store)
+    assert counted_bytes(store) == stored_bytes(store)
 
 
-@pytest.mark.parametrize("left_behind", [False, True])
-def test_sizes_of_a_directory_of_an_earlier_release(store: StoreUnderTest, left_behind: bool) -> None:
-    """It has no number for the live keys, or one that a later release has left behind before it wrote on."""
+@pytest.mark.parametrize("has_stale_counter", [False, True])
+def test_size_in_use_is_correct_for_store_written_by_earlier_release(
+    store: StoreUnderTest, has_stale_counter: bool
+) -> None:
+    """The live-bytes counter is missing, or stale because an earlier release wrote after a later one."""
     store.database.pending[LIVE_BYTES] = None
-    if left_behind:
+    if has_stale_counter:
         store.database.pending[LIVE_BYTES] = struct.pack(">Qqq", 8, 5, 3)
     store.database.commit(store.database.position)
     store.reopen()
-    assert counted_bytes(store) == kept_bytes(store)
+    assert counted_bytes(store) == stored_bytes(store)
     store.put(b"a", b"later")
     store.commit()
     store.reopen()
-    assert counted_bytes(store) == kept_bytes(store)
+    assert counted_bytes(store) == stored_bytes(store)
 
 
-def test_an_empty_store_has_a_size(tmp_path: Path) -> None:
+def test_empty_store_reports_nonzero_size(tmp_path: Path) -> None:
     store = StoreUnderTest(tmp_path / "db")
     size_bytes, in_use_bytes = store.store.sizes()
     assert 0 < in_use_bytes <= size_bytes < 1 << 20
     store.store.close()
 
 
-def test_a_steady_load_stays_below_twice_its_live_data(tmp_path: Path) -> None:
-    """What a quota of that size counts, while a fifth is overwritten and compacted round after round."""
+def test_size_in_use_stays_near_live_data_under_steady_overwrites(tmp_path: Path) -> None:
+    """The size that the quota counts, while each round overwrites a fifth of the keys and compacts."""
     store = StoreUnderTest(tmp_path / "db")
     keys, value_bytes = 500, 10_000
     for number in range(keys):
@@ -232,7 +236,7 @@ def test_a_steady_load_stays_below_twice_its_live_data(tmp_path: Path) -> None:
 # --- HashKV ----------------------------------------------------------------------------------------------------------
 
 
-def test_hash_by_definition(store: StoreUnderTest) -> None:
+def test_hash_kv_equals_crc32c_of_etcd_encoded_rows(store: StoreUnderTest) -> None:
     """H1, H2, H3"""
     data = b"key"
     for main, kv in (
@@ -255,8 +259,8 @@ def put_row(main: int, key: bytes, value: bytes, create_revision: int, version: 
 
 
 @pytest.mark.parametrize("delete_rows", [False, True])
-def test_hash_leaves_out_what_was_overwritten_since_the_compaction(tmp_path: Path, delete_rows: bool) -> None:
-    """H4, H5: below the compacted revision only the versions that live at the asked one count."""
+def test_hash_kv_excludes_compacted_versions_overwritten_later(tmp_path: Path, delete_rows: bool) -> None:
+    """H4, H5: below the compacted revision, only versions that are live at the requested revision count."""
     store = StoreUnderTest(tmp_path / "db")
     for key in (b"a", b"b", b"a"):
         store.put(key, b"v")
@@ -271,7 +275,7 @@ def test_hash_leaves_out_what_was_overwritten_since_the_compaction(tmp_path: Pat
 
 
 @pytest.mark.parametrize("delete_rows", [False, True])
-def test_hash_without_a_live_key(tmp_path: Path, delete_rows: bool) -> None:
+def test_hash_kv_without_live_keys_covers_all_uncompacted_rows(tmp_path: Path, delete_rows: bool) -> None:
     """H5: with an empty keep set the rule is off, and what the compaction leaves counts."""
     store = StoreUnderTest(tmp_path / "db")
     store.put(b"a", b"old")
@@ -291,19 +295,19 @@ def test_hash_without_a_live_key(tmp_path: Path, delete_rows: bool) -> None:
     store.store.close()
 
 
-def test_hash_revisions(store: StoreUnderTest) -> None:
+def test_hash_kv_handles_zero_negative_future_and_compacted_revisions(store: StoreUnderTest) -> None:
     """H6"""
-    assert store.hash_kv(1).hash == store.hash_kv(-4).hash == NAME_ALONE
+    assert store.hash_kv(1).hash == store.hash_kv(-4).hash == EMPTY_HASH
     assert store.hash_kv(0) == store.hash_kv(9)
-    assert failure(store.hash_kv, 10) == errors.FUTURE_REV
+    assert error_status(store.hash_kv, 10) == errors.FUTURE_REV
     store.compact(4)
-    assert failure(store.hash_kv, 3) == errors.COMPACTED
+    assert error_status(store.hash_kv, 3) == errors.COMPACTED
     assert store.hash_kv(4).compact_revision == 4
 
 
 @pytest.mark.parametrize("compacted", [0, 4, 5, 8, 9])
 @pytest.mark.parametrize("slice_rows", [1, 1000])
-def test_hash_does_not_depend_on_progress(store: StoreUnderTest, compacted: int, slice_rows: int) -> None:
+def test_hash_kv_is_independent_of_compaction_progress(store: StoreUnderTest, compacted: int, slice_rows: int) -> None:
     """H4, H5, invariant 3: the same before, while and after the rows are deleted, also with no live key left."""
     store.delete(b"a", b"\0")
     store.compact(compacted)
@@ -315,7 +319,7 @@ def test_hash_does_not_depend_on_progress(store: StoreUnderTest, compacted: int,
         assert {at: store.hash_kv(at, slice_rows=slice_rows).hash for at in readable} == before
 
 
-def test_hash_keeps_its_view(store: StoreUnderTest) -> None:
+def test_sliced_hash_kv_ignores_concurrent_writes_and_compaction(store: StoreUnderTest) -> None:
     """Invariant 9: writes and a compaction between the slices do not show."""
     expected = store.hash_kv()
     reading = store.store.begin_hash_kv(b"")
@@ -326,7 +330,7 @@ def test_hash_keeps_its_view(store: StoreUnderTest) -> None:
     assert HashKVResponse.FromString(finish(reading, 1)) == expected
 
 
-def test_hashes_of_compactions(tmp_path: Path) -> None:
+def test_hashes_of_last_ten_compactions_are_retained(tmp_path: Path) -> None:
     """H8: the ten newest, with the compacted revision before."""
     store = StoreUnderTest(tmp_path / "db")
     store.put(b"k")
@@ -341,11 +345,11 @@ def test_hashes_of_compactions(tmp_path: Path) -> None:
         response = store.hash_kv(revision)
         assert response.hash == expected[revision].hash
         assert response.compact_revision == expected[revision].compact_revision == revision - 1
-    assert failure(store.hash_kv, 3) == errors.COMPACTED
+    assert error_status(store.hash_kv, 3) == errors.COMPACTED
     store.store.close()
 
 
-def test_storage_hash(store: StoreUnderTest) -> None:
+def test_storage_hash_covers_data_but_not_cursor(store: StoreUnderTest) -> None:
     """H12: over the tables without the cursor."""
     first = HashResponse.FromString(finish(store.store.begin_hash(), 2))
     store.commit()
@@ -365,7 +369,7 @@ def revisions(
     return [revision for revision, _ in events], to_revision
 
 
-def test_history(store: StoreUnderTest) -> None:
+def test_history_returns_original_events_from_start_revision(store: StoreUnderTest) -> None:
     """WE6, WE7, WE8, W11: all events from a revision on, as they were when they happened."""
     expected = store.store.take_events()
     assert store.store.history(2, max_rows=1000, max_bytes=1 << 20, want_prev=True) == (expected, 9)
@@ -387,7 +391,7 @@ def test_history_slices_hold_whole_revisions(store: StoreUnderTest) -> None:
     assert revisions(store, 11, max_rows=1) == ([11], 11)
 
 
-def test_history_of_ranges(store: StoreUnderTest) -> None:
+def test_history_filters_events_by_key_ranges(store: StoreUnderTest) -> None:
     """Rows outside count as work, but not as events."""
     ranges = KeyRanges([(b"b", b"c"), (b"x", None), (b"z", b"y")])
     assert revisions(store, 2, ranges=ranges) == ([4, 5], 9)
@@ -396,7 +400,7 @@ def test_history_of_ranges(store: StoreUnderTest) -> None:
 
 
 def test_history_includes_uncommitted_writes(store: StoreUnderTest) -> None:
-    """Invariant 6: the WAL holds them, and watch may have been told of a gap up to them."""
+    """Invariant 6: the WAL holds them, and the watch process may have been notified of a gap up to them."""
     store.put(b"pending")
     assert revisions(store, 9) == ([9, 10], 10)
     store.commit()
@@ -404,21 +408,21 @@ def test_history_includes_uncommitted_writes(store: StoreUnderTest) -> None:
 
 
 @pytest.mark.parametrize("delete_rows", [False, True])
-def test_history_after_a_compaction(store: StoreUnderTest, delete_rows: bool) -> None:
+def test_history_starts_at_compact_revision_without_older_prev_kv(store: StoreUnderTest, delete_rows: bool) -> None:
     """W13, W14, C5, WE10: from the compacted revision on; a previous value below it is absent."""
     store.compact(5)
     store.commit()
     if delete_rows:
         store.delete_compacted()
-    assert failure(lambda: revisions(store, 4)) == errors.COMPACTED
+    assert error_status(lambda: revisions(store, 4)) == errors.COMPACTED
     events, _ = store.store.history(5, max_rows=1000, max_bytes=1 << 20, want_prev=True)
     assert events[0] == (5, [(True, b"b", KeyValue(key=b"b", mod_revision=5).SerializeToString(), None)])
     assert events[1][1][0][3] is not None  # the value of `a` at 5
 
 
 @pytest.mark.parametrize("delete_rows", [False, True])
-def test_history_of_the_compacted_revision(store: StoreUnderTest, delete_rows: bool) -> None:
-    """W13, V6: of a key written twice in it the last, whether the rows are deleted yet or not."""
+def test_history_of_compact_revision_has_only_last_write_per_key(store: StoreUnderTest, delete_rows: bool) -> None:
+    """W13, V6: whether or not the rows have been deleted yet."""
     store.txn([put_op(b"p"), put_op(b"q"), delete_op(b"p", b"\0")])
     store.compact(10)
     store.commit()
@@ -432,7 +436,7 @@ def test_history_of_the_compacted_revision(store: StoreUnderTest, delete_rows: b
         assert (revision, [change[:2] for change in changes]) == (10, [(True, b"p"), (True, b"q")])
 
 
-def test_key_ranges() -> None:
+def test_key_ranges_contain_union_of_overlapping_ranges() -> None:
     ranges = KeyRanges(
         [(b"d", b"f"), (b"a", b"b"), (b"e", b"h"), (b"b", b"c"), (b"m", b"l"), (b"x", None), (b"y", b"z")]
     )

@@ -33,8 +33,7 @@ def row(number: int) -> bytes:
     return b"k" + number.to_bytes(8, "big")
 
 
-def test_scans_keep_their_own_bounds(database: Database) -> None:
-    """Scans begun later, and ended, leave the bound of an earlier one alone."""
+def test_interleaved_scans_keep_own_bounds(database: Database) -> None:
     database.write_unbatched((row(i), b"v") for i in range(100))
     for read in (database.scan, database.scan_values, database.keys):
         first = read(row(0), row(60))
@@ -46,7 +45,7 @@ def test_scans_keep_their_own_bounds(database: Database) -> None:
         assert len(found) == 60
 
 
-def test_a_scan_shows_the_moment_it_began(database: Database) -> None:
+def test_scan_ignores_writes_made_after_it_started(database: Database) -> None:
     database.write_unbatched((row(i), b"old") for i in range(0, 20, 2))
     database.pending[row(3)] = b"pending"
     database.pending[row(4)] = None
@@ -59,7 +58,7 @@ def test_a_scan_shows_the_moment_it_began(database: Database) -> None:
     assert [key for key, _ in back] == expected[::-1]
 
 
-def test_reads_see_the_batch_being_built(database: Database) -> None:
+def test_reads_see_uncommitted_batch(database: Database) -> None:
     database.write_unbatched([(b"ka", b"1"), (b"kb", b"2"), (b"kd", b"4")])
     database.pending |= {b"ka": b"one", b"kb": None, b"kc": b"three"}
     assert database.get(b"ka") == b"one"
@@ -88,7 +87,7 @@ def test_failed_commit_loses_nothing(database: FailingDatabase) -> None:
     assert list(database.scan_committed(b"k", b"l")) == [(b"ka", b"1")]
 
 
-def test_cursor_and_data_survive_together(tmp_path: Path) -> None:
+def test_cursor_and_data_persist_atomically(tmp_path: Path) -> None:
     """Invariant 2"""
     path = str(tmp_path / "db")
     database = Database(path)
@@ -106,11 +105,14 @@ def test_cursor_and_data_survive_together(tmp_path: Path) -> None:
     database.close()
 
 
-def test_a_store_names_the_least_format_that_covers_it(tmp_path: Path) -> None:
+def test_store_records_lowest_format_version_it_needs(tmp_path: Path) -> None:
     path = str(tmp_path / "db")
     database = Database(path)
     database.commit(Position(Cursor(1, 0, 1), 1, 0))
-    assert (database.format, len(database.get(CURSOR) or b"")) == (1, 40)  # as releases wrote it that know no other
+    assert (database.format, len(database.get(CURSOR) or b"")) == (
+        1,
+        40,
+    )  # as written by releases that know only format 1
     database.require_format(2)
     database.require_format(1)
     database.commit(Position(Cursor(2, 0, 1), 1, 0))
@@ -124,7 +126,7 @@ def test_a_store_names_the_least_format_that_covers_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("read_only", [False, True])
-def test_a_store_of_a_later_release_is_refused_by_name(tmp_path: Path, read_only: bool) -> None:
+def test_opening_store_with_newer_format_fails_and_names_versions(tmp_path: Path, read_only: bool) -> None:
     path = str(tmp_path / "db")
     database = Database(path)
     database.commit(Position(Cursor(1, 0, 1), 1, 0))
@@ -138,7 +140,7 @@ def test_a_store_of_a_later_release_is_refused_by_name(tmp_path: Path, read_only
             Database(path, read_only=read_only)
 
 
-def test_what_was_flushed_is_in_a_checkpoint(tmp_path: Path, database: FailingDatabase) -> None:
+def test_checkpoint_contains_flushed_data_but_no_later_writes(tmp_path: Path, database: FailingDatabase) -> None:
     position = Position(Cursor(9, 0, 3), 2, 0)
     database.pending[b"ka"] = b"1"
     database.commit(position)
@@ -151,7 +153,7 @@ def test_what_was_flushed_is_in_a_checkpoint(tmp_path: Path, database: FailingDa
     copy.close()
 
 
-def test_second_opening_is_refused(tmp_path: Path, database: FailingDatabase) -> None:
+def test_second_open_fails_on_database_lock(tmp_path: Path, database: FailingDatabase) -> None:
     with pytest.raises(Exception, match=r"(?i)lock"):
         Database(str(tmp_path / "db"))
 
@@ -168,7 +170,7 @@ def test_defragment_shrinks_the_files(database: FailingDatabase) -> None:
     assert list(database.scan(b"k", b"l")) == []
 
 
-def test_memory_of_finished_requests_is_free_without_the_collector(tmp_path: Path) -> None:
+def test_requests_create_no_reference_cycles(tmp_path: Path) -> None:
     """Hot processes switch the cyclic collector off: no request may leave a cycle behind."""
     store = StoreUnderTest(tmp_path / "db")
     everything: dict[str, Any] = {"key": b"\0", "range_end": b"\0"}
@@ -189,7 +191,7 @@ def test_memory_of_finished_requests_is_free_without_the_collector(tmp_path: Pat
                 request = RangeRequest(**everything, revision=at, **options)
                 store.send_range(request)
                 store.send_range(request, slice_rows=50)
-                store.store.begin_range(request.SerializeToString())  # given up
+                store.store.begin_range(request.SerializeToString())  # abandoned
         store.stream(RangeRequest(**everything, limit=30))
         store.store.begin_range_stream(RangeRequest(**everything).SerializeToString(), 1).step(5)
         with pytest.raises(ApiError):

@@ -62,7 +62,7 @@ def reclaim(store):
     return " ".join(call.kwargs["error"] for call in logger.error.call_args_list)
 
 
-def test_a_value_is_stored_once_and_only_format_3_has_blob_files(store):
+def test_value_is_stored_once_and_only_format_3_has_blob_files(store):
     fill(store, range(200))
     store.database.defragment()
     assert store.database.size_bytes > 2 * 200 * SIZE and not list(store.path.glob("*.blob"))
@@ -77,7 +77,7 @@ def test_a_value_is_stored_once_and_only_format_3_has_blob_files(store):
     assert store.database.unlisted_files() == []
 
 
-def test_the_migration_resumes_after_a_crash_at_every_step(store, tmp_path, monkeypatch):
+def test_blob_migration_resumes_after_crash_at_every_step(store, tmp_path, monkeypatch):
     """A copy of the open database is what a kill leaves, both before and after the step is flushed."""
     monkeypatch.setattr(migration, "SLICE_BYTES", 3 * SIZE)
     fill(store, [*range(12), 3, 4])
@@ -115,7 +115,7 @@ def test_the_migration_resumes_after_a_crash_at_every_step(store, tmp_path, monk
 
 
 @pytest.mark.parametrize("is_committed", [False, True])
-def test_a_long_read_keeps_its_values_when_they_are_overwritten_and_compacted(migrated, is_committed):
+def test_sliced_range_keeps_values_overwritten_and_compacted_meanwhile(migrated, is_committed):
     fill(migrated, range(1100))
     migrated.put(b"1099", bytes(SIZE))
     if is_committed:
@@ -147,7 +147,7 @@ def with_garbage(migrated, monkeypatch):
     migrated.delete_compacted()
 
 
-def test_a_damaged_file_is_not_rewritten_so_that_writes_continue(migrated, with_garbage):
+def test_damaged_blob_file_is_not_rewritten_and_writes_continue(migrated, with_garbage):
     oldest = min(migrated.path.glob("*.blob"))
     flip(oldest, 1000)
     assert oldest.name in reclaim(migrated)
@@ -215,14 +215,14 @@ def test_store_with_few_deleted_rows_is_not_rewritten(migrated, monkeypatch):
     assert set(migrated.path.glob("*.sst")) == files
 
 
-def test_a_rewrite_that_would_come_close_to_the_nospace_alarm_is_rejected(tmp_path, monkeypatch):
+def test_rewrite_that_would_come_close_to_the_nospace_alarm_is_rejected(tmp_path, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=80 << 20))
     check_space(str(tmp_path), 1 << 20, 10 << 20)
     with pytest.raises(Exception, match="No space left"):
         check_space(str(tmp_path), 1 << 20, 60 << 20)
 
 
-def test_many_small_blob_files_are_merged():
+def test_many_small_blob_files_trigger_rewrite():
     assert reclaimer.needs_rewrite(BlobUsage(200, 1 << 20, 0), 1 << 20)
     assert not reclaimer.needs_rewrite(BlobUsage(200, 1 << 31, 1 << 29), 1 << 31)
 
@@ -230,16 +230,16 @@ def test_many_small_blob_files_are_merged():
 def test_close_during_a_defragmentation_loses_nothing(migrated):
     fill(migrated, range(10))
     expected = migrated.get(*ALL)
-    database, began = migrated.database, threading.Event()
+    database, started = migrated.database, threading.Event()
 
     def rewrite():
         for _ in range(10_000):
             database.defragment()
-            began.set()
+            started.set()
 
     with ThreadPoolExecutor(1) as pool:
         rewriting = pool.submit(rewrite)
-        assert began.wait(30)
+        assert started.wait(30)
         migrated.reopen()
         with pytest.raises(Exception, match=r"Shutdown in progress|already closed"):
             rewriting.result()
@@ -247,7 +247,7 @@ def test_close_during_a_defragmentation_loses_nothing(migrated):
 
 
 @pytest.mark.parametrize("damage", ["flip", "truncate", "delete"])
-def test_a_damaged_blob_file_fails_reads_and_is_named(migrated, damage):
+def test_damaged_blob_file_fails_reads_with_file_name(migrated, damage):
     for _ in range(2):
         fill(migrated, range(10))
         migrated.reopen()
@@ -265,7 +265,7 @@ def test_a_damaged_blob_file_fails_reads_and_is_named(migrated, damage):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_pages_under_writes_show_one_revision_and_read_history_once(migrated, seed, monkeypatch):
+def test_paginated_range_under_writes_is_consistent_and_reads_history_once(migrated, seed, monkeypatch):
     random = Random(seed)
     fill(migrated, range(0, 2000, 2), random.choice((5, SIZE)))
     at, expected = migrated.revision, list(migrated.get(*ALL).kvs)
@@ -294,7 +294,7 @@ def test_pages_under_writes_show_one_revision_and_read_history_once(migrated, se
 
 
 @pytest.mark.parametrize("is_committed", [False, True])
-def test_a_page_is_read_in_slices_across_many_newer_keys(migrated, is_committed, monkeypatch):
+def test_past_revision_page_is_sliced_when_skipping_many_newer_keys(migrated, is_committed, monkeypatch):
     monkeypatch.setattr(past, "MAX_SKIPPED", 20)
     fill(migrated, [0, *range(500, 510)], 1)
     at = migrated.revision
@@ -310,7 +310,7 @@ def test_a_page_is_read_in_slices_across_many_newer_keys(migrated, is_committed,
 
 
 @pytest.mark.parametrize("hashes", [False, True])
-def test_a_compaction_reads_the_whole_store_only_for_the_hash_check(migrated, hashes, monkeypatch):
+def test_compaction_scans_whole_store_only_if_hash_check_is_enabled(migrated, hashes, monkeypatch):
     monkeypatch.setattr(store_module, "MAX_HASHED_KEYS", 100)
     fill(migrated, range(1000), 5)
     migrated.compact(migrated.revision)
@@ -325,7 +325,7 @@ def test_a_compaction_reads_the_whole_store_only_for_the_hash_check(migrated, ha
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_walk_and_scan_leave_the_same_rows_and_count_the_same_bytes(tmp_path, seed, monkeypatch):
+def test_compaction_by_history_walk_and_by_full_scan_give_same_rows_and_size(tmp_path, seed, monkeypatch):
     results = []
     for factor in (0, 1, 10):
         monkeypatch.setattr(compaction, "SCAN_FACTOR", factor)

@@ -1,4 +1,4 @@
-"""Messages written by hand are those that protobuf writes."""
+"""The hand-written encoders produce the same bytes as protobuf."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from kvorum.node.apply.mvcc.message import encode_key_value
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.varint import TABLE_SIZE, varint
 
-BORDERS = [
+BOUNDARIES = [
     1,
     127,
     128,
@@ -21,13 +21,13 @@ BORDERS = [
 ]
 
 
-@pytest.mark.parametrize("number", [*BORDERS, -1, -(2**63)])
-def test_numbers(number: int) -> None:
+@pytest.mark.parametrize("number", [*BOUNDARIES, -1, -(2**63)])
+def test_varint_encoding_matches_protobuf(number: int) -> None:
     assert b"\x30" + varint(number) == KeyValue(lease=number).SerializeToString()
 
 
 @pytest.mark.parametrize("size", [0, 1, 127, 128, TABLE_SIZE - 1, TABLE_SIZE, 16383, 16384])
-def test_sizes(size: int) -> None:
+def test_key_value_encoding_matches_protobuf_at_length_boundaries(size: int) -> None:
     key, value = b"k" * (size or 1), b"v" * size
-    wanted = KeyValue(key=key, create_revision=2, mod_revision=size + 2, version=size + 1, value=value, lease=7)
-    assert encode_key_value(key, 2, size + 2, size + 1, value, 7) == wanted.SerializeToString()
+    expected = KeyValue(key=key, create_revision=2, mod_revision=size + 2, version=size + 1, value=value, lease=7)
+    assert encode_key_value(key, 2, size + 2, size + 1, value, 7) == expected.SerializeToString()

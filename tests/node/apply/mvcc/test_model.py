@@ -77,7 +77,7 @@ def txns(depth: int) -> st.SearchStrategy[TxnRequest]:
     )
     if depth:
         operations |= st.builds(RequestOp, request_txn=txns(depth - 1))
-    # Duplicate keys in one list are the front's to refuse; the store runs them in order, as with the from-key quirk.
+    # Duplicate keys in one list are rejected by the front; the store runs them in order, as with the from-key quirk.
     branch = st.lists(operations, max_size=4)
     return st.builds(TxnRequest, compare=st.lists(COMPARES, max_size=2), success=branch, failure=branch)
 
@@ -244,7 +244,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.commit()
         response = outcome(lambda: self.store.hash_kv(revision, slice_rows=slice_rows))
         if revision > 0 and self.store.store.compaction.hash_of(revision) is not None:
-            return  # a stored one, tested apart
+            return  # a stored hash, tested separately
         if revision > self.model.revision:
             assert response == errors.FUTURE_REV
         elif 0 < revision < self.model.compacted:

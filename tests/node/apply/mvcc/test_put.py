@@ -25,7 +25,7 @@ def kv_of(store: StoreUnderTest, key: bytes) -> KeyValue:
     return kv
 
 
-def test_empty_store(store: StoreUnderTest) -> None:
+def test_empty_store_is_at_revision_1_and_first_put_gets_2(store: StoreUnderTest) -> None:
     """V1"""
     assert store.revision == 1
     assert store.get(b"k").header.revision == 1
@@ -33,7 +33,7 @@ def test_empty_store(store: StoreUnderTest) -> None:
     assert kv_of(store, b"k") == KeyValue(key=b"k", value=b"v", create_revision=2, mod_revision=2, version=1)
 
 
-def test_header(store: StoreUnderTest) -> None:
+def test_response_header_has_ids_revision_and_current_term(store: StoreUnderTest) -> None:
     """V7, V9: ids, revision and term; the term changes with `set_term`."""
     header = ResponseHeader(
         cluster_id=IDENTITY.cluster_id, member_id=IDENTITY.member_id, revision=2, raft_term=IDENTITY.raft_term
@@ -44,7 +44,7 @@ def test_header(store: StoreUnderTest) -> None:
     assert store.get(b"k").header == header
 
 
-def test_change_without_effect_adds_no_revision(store: StoreUnderTest) -> None:
+def test_no_op_write_does_not_bump_revision(store: StoreUnderTest) -> None:
     """V3, V9, T12, T31"""
     store.put(b"k")
     assert store.delete(b"absent").header.revision == 2
@@ -54,7 +54,7 @@ def test_change_without_effect_adds_no_revision(store: StoreUnderTest) -> None:
     assert [event[0] for event in store.store.take_events()] == [2]
 
 
-def test_same_value_is_a_change(store: StoreUnderTest) -> None:
+def test_put_of_same_value_bumps_revision_and_version(store: StoreUnderTest) -> None:
     """V4, V5"""
     store.put(b"k", b"v")
     store.put(b"k", b"v")
@@ -64,7 +64,7 @@ def test_same_value_is_a_change(store: StoreUnderTest) -> None:
     assert kv_of(store, b"k") == KeyValue(key=b"k", value=b"v", create_revision=5, mod_revision=5, version=1)
 
 
-def test_lease_must_exist_before_the_key_must(store: StoreUnderTest) -> None:
+def test_lease_not_found_error_precedes_key_not_found(store: StoreUnderTest) -> None:
     """PU1"""
     with pytest.raises(ApiError) as raised:
         store.put(b"absent", lease=99, ignore_value=True)
@@ -77,7 +77,7 @@ def test_lease_must_exist_before_the_key_must(store: StoreUnderTest) -> None:
     assert not store.database.pending
 
 
-def test_ignore_value(store: StoreUnderTest) -> None:
+def test_ignore_value_keeps_value_and_replaces_lease(store: StoreUnderTest) -> None:
     """PU2: the value stays, the lease becomes the request's."""
     store.put(b"k", b"v", lease=1)
     store.put(b"k", ignore_value=True, lease=2)
@@ -87,7 +87,7 @@ def test_ignore_value(store: StoreUnderTest) -> None:
     assert kv_of(store, b"k").value == b"v"
 
 
-def test_ignore_lease(store: StoreUnderTest) -> None:
+def test_ignore_lease_keeps_lease_and_replaces_value(store: StoreUnderTest) -> None:
     """PU3, PU4"""
     store.put(b"k", b"v", lease=1)
     store.put(b"k", b"w", ignore_lease=True)
@@ -110,7 +110,7 @@ def test_key_moves_between_leases(store: StoreUnderTest) -> None:
     assert store.leases.attached[1] == set()
 
 
-def test_prev_kv(store: StoreUnderTest) -> None:
+def test_put_returns_prev_kv_only_if_requested_and_present(store: StoreUnderTest) -> None:
     """PU7"""
     assert not store.put(b"k", b"1", prev_kv=True).HasField("prev_kv")
     before = kv_of(store, b"k")
@@ -119,8 +119,8 @@ def test_prev_kv(store: StoreUnderTest) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 16383, 16384, 1 << 21])
-def test_value_and_key_sizes(store: StoreUnderTest, size: int) -> None:
-    """PU8, PU9: the bytes are canonical protobuf at every length of a length."""
+def test_keys_and_values_round_trip_at_varint_length_boundaries(store: StoreUnderTest, size: int) -> None:
+    """PU8, PU9: the bytes are canonical protobuf for every size of the length prefix."""
     key = b"k" + b"x" * size
     store.put(key, b"v" * size)
     expected = KeyValue(key=key, value=b"v" * size, create_revision=2, mod_revision=2, version=1)
@@ -132,7 +132,7 @@ def test_value_and_key_sizes(store: StoreUnderTest, size: int) -> None:
     assert store.get(key, keys_only=True).kvs[0].key == key
 
 
-def test_delete_range(store: StoreUnderTest) -> None:
+def test_delete_range_returns_count_and_prev_kvs_and_detaches_leases(store: StoreUnderTest) -> None:
     """D1, D2, P8"""
     for key in (b"c", b"a", b"b", b"d"):
         store.put(key, key.upper(), lease=1)
@@ -144,7 +144,7 @@ def test_delete_range(store: StoreUnderTest) -> None:
     assert store.leases.attached[1] == {b"d"}
 
 
-def test_delete_everything(store: StoreUnderTest) -> None:
+def test_deleting_all_keys_uses_one_revision_with_events_in_key_order(store: StoreUnderTest) -> None:
     """D3, D4, D7: one revision, tombstones in key order; the event holds key and mod_revision only."""
     names = [b"k%03d" % i for i in range(300)]
     for name in reversed(names):
@@ -163,14 +163,14 @@ def test_delete_everything(store: StoreUnderTest) -> None:
 
 
 @pytest.mark.parametrize("end", [b"k", b"a"])
-def test_inverted_delete(store: StoreUnderTest, end: bytes) -> None:
+def test_delete_of_empty_or_inverted_range_is_no_op(store: StoreUnderTest, end: bytes) -> None:
     """D5, P8"""
     store.put(b"k")
     assert store.delete(b"k", end).deleted == 0
     assert store.revision == 2
 
 
-def test_events(store: StoreUnderTest) -> None:
+def test_put_and_delete_emit_events_with_prev_kv(store: StoreUnderTest) -> None:
     """WE7, WE8, WE11: each revision's changes, with the KeyValue before."""
     store.put(b"k", b"1")
     store.put(b"k", b"2")
@@ -186,7 +186,7 @@ def test_events(store: StoreUnderTest) -> None:
     assert store.store.take_events() == []
 
 
-def test_delete_keys(store: StoreUnderTest) -> None:
+def test_delete_keys_removes_existing_keys_in_one_revision(store: StoreUnderTest) -> None:
     """L20, WE12: the keys of a revoked lease go in one revision, in the order given."""
     for key in (b"a", b"b", b"c"):
         store.put(key, lease=1)
@@ -199,7 +199,7 @@ def test_delete_keys(store: StoreUnderTest) -> None:
 
 
 @pytest.mark.parametrize("back_rows", [0, past.DELTA_BUDGET_ROWS], ids=["scan", "rewind"])
-def test_keys_with_zero_bytes_and_prefixes_of_each_other(
+def test_past_reads_handle_keys_with_zero_bytes_and_shared_prefixes(
     store: StoreUnderTest, monkeypatch: pytest.MonkeyPatch, back_rows: int
 ) -> None:
     """The escape of version rows keeps order: historic reads see exactly the keys that were there."""
@@ -218,7 +218,7 @@ def test_keys_with_zero_bytes_and_prefixes_of_each_other(
             assert keys(store.get(b"\0", name, revision=revision)) == [key for key in names if key < name]
 
 
-def test_reads_from_disk_what_the_cache_let_go(tmp_path: Path) -> None:
+def test_keys_evicted_from_cache_are_read_from_disk(tmp_path: Path) -> None:
     """A cache of a few entries, so that keys come from all three places: cache, batch being built, database."""
     store = StoreUnderTest(tmp_path / "db", cache_bytes=2000)
     for i in range(200):
@@ -235,7 +235,7 @@ def test_reads_from_disk_what_the_cache_let_go(tmp_path: Path) -> None:
     store.store.close()
 
 
-def test_cache_without_room(tmp_path: Path) -> None:
+def test_store_works_with_zero_size_cache(tmp_path: Path) -> None:
     """Every entry is pushed out at once, so that each operation meets its key in the old generation."""
     store = StoreUnderTest(tmp_path / "db", cache_bytes=0)
     for value in (b"1", b"2"):

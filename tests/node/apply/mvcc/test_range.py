@@ -19,13 +19,13 @@ EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 
 
 @pytest.fixture(params=[0, past.DELTA_BUDGET_ROWS], ids=["scan", "rewind"])
-def way_back(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both ways to read a past revision, one after the other."""
+def past_read_strategy(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs the test with each strategy for reading a past revision."""
     monkeypatch.setattr(past, "DELTA_BUDGET_ROWS", request.param)
 
 
 @pytest.fixture
-def store(tmp_path: Path, way_back: None) -> Iterator[StoreUnderTest]:
+def store(tmp_path: Path, past_read_strategy: None) -> Iterator[StoreUnderTest]:
     """Keys a to e, written in the order c, a, e, b, d at revisions 2 to 6; b again at 7."""
     opened = StoreUnderTest(tmp_path / "db")
     for key, value in ((b"c", b"3"), (b"a", b"5"), (b"e", b"1"), (b"b", b"9"), (b"d", b"2")):
@@ -143,7 +143,9 @@ RANGES: dict[str, tuple[dict[str, Any], list[bytes], bool, int]] = {
 
 
 @pytest.mark.parametrize(("fields", "expected", "more", "count"), RANGES.values(), ids=RANGES.keys())
-def test_range(store: StoreUnderTest, fields: dict[str, Any], expected: list[bytes], more: bool, count: int) -> None:
+def test_range_options_return_expected_keys_count_and_more(
+    store: StoreUnderTest, fields: dict[str, Any], expected: list[bytes], more: bool, count: int
+) -> None:
     """The same at once, and in slices of one row."""
     for slice_rows in (None, 1):
         response = store.send_range(RangeRequest(**fields), slice_rows=slice_rows)
@@ -151,7 +153,7 @@ def test_range(store: StoreUnderTest, fields: dict[str, Any], expected: list[byt
         assert response.header.revision == 7  # V8: also when an old revision was asked
 
 
-def test_revision_errors(store: StoreUnderTest) -> None:
+def test_range_rejects_future_and_compacted_revisions(store: StoreUnderTest) -> None:
     """R4, R5: on ranges without keys, with count_only and keys_only too."""
     store.compact(4)
     for options in ({}, {"count_only": True}, {"keys_only": True}, {"range_end": b"zz"}):
@@ -161,19 +163,19 @@ def test_revision_errors(store: StoreUnderTest) -> None:
     assert keys(store.get(b"a", b"z", revision=4)) == [b"a", b"c", b"e"]
 
 
-def test_keys_only(store: StoreUnderTest) -> None:
+def test_keys_only_omits_value_and_omits_lease_unless_sorted_by_value(store: StoreUnderTest) -> None:
     """R17, X2: no value, and no lease unless the values were needed for the sort."""
     (whole,) = store.get(b"b").kvs
-    (shown,) = store.get(b"b", keys_only=True).kvs
+    (keys_only,) = store.get(b"b", keys_only=True).kvs
     whole.ClearField("value")
     sorted_by_value = store.get(b"b", keys_only=True, sort_target="VALUE").kvs[0]
     assert sorted_by_value == whole
     whole.ClearField("lease")
-    assert shown == whole
+    assert keys_only == whole
     assert store.get(b"b", keys_only=True, revision=7).kvs[0] == whole
 
 
-def test_deleted_key_is_visible_before(store: StoreUnderTest) -> None:
+def test_deleted_key_is_readable_at_earlier_revision(store: StoreUnderTest) -> None:
     """R19"""
     store.delete(b"a")
     assert store.get(b"a", revision=8).count == 0
@@ -181,8 +183,8 @@ def test_deleted_key_is_visible_before(store: StoreUnderTest) -> None:
     assert store.get(b"a").count == 0
 
 
-def test_requests_for_one_key_in_every_encoding(store: StoreUnderTest) -> None:
-    """The short cut for a lone key answers as the long way does, and mistakes no other request for one."""
+def test_single_key_fast_path_matches_general_path(store: StoreUnderTest) -> None:
+    """The fast path must also not mistake any other request for a single-key read."""
     long_key = b"k" * 200
     store.put(long_key, b"v")
     store.put(b"8\x01", b"v")
@@ -197,14 +199,14 @@ def test_requests_for_one_key_in_every_encoding(store: StoreUnderTest) -> None:
         RangeRequest(key=b"a", revision=1),
         RangeRequest(key=b"aa", serializable=True),
     ):
-        wordy = RangeRequest(limit=request.limit or -1)
-        wordy.MergeFrom(request)
-        assert store.send_range(request) == store.send_range(wordy)
-        assert store.send_range(request, slice_rows=1) == store.send_range(wordy)
+        general = RangeRequest(limit=request.limit or -1)
+        general.MergeFrom(request)
+        assert store.send_range(request) == store.send_range(general)
+        assert store.send_range(request, slice_rows=1) == store.send_range(general)
 
 
 @pytest.fixture
-def large(tmp_path: Path, way_back: None) -> Iterator[StoreUnderTest]:
+def large(tmp_path: Path, past_read_strategy: None) -> Iterator[StoreUnderTest]:
     opened = StoreUnderTest(tmp_path / "db")
     for i in range(SMALL_ROWS + 500):
         opened.put(b"k%05d" % i, b"v%d" % (i % 7), lease=1)
@@ -215,7 +217,7 @@ def large(tmp_path: Path, way_back: None) -> Iterator[StoreUnderTest]:
 
 @pytest.mark.parametrize("fields", [{}, {"sort_target": "VALUE", "sort_order": "DESCEND"}, {"sort_order": "DESCEND"}])
 @pytest.mark.parametrize("revision", [0, SMALL_ROWS + 300])
-def test_long_read_keeps_its_view(large: StoreUnderTest, fields: dict[str, Any], revision: int) -> None:
+def test_sliced_range_ignores_concurrent_writes(large: StoreUnderTest, fields: dict[str, Any], revision: int) -> None:
     """Invariant 9: writes, deletes and a compaction between the slices do not show."""
     request = RangeRequest(key=b"\0", range_end=b"\0", revision=revision, **fields)
     expected = large.send_range(request)
@@ -235,7 +237,7 @@ def test_long_read_keeps_its_view(large: StoreUnderTest, fields: dict[str, Any],
     assert type(expected).FromString(message) == expected
 
 
-def test_past_read_overtaken_by_a_compaction_ends_compacted(large: StoreUnderTest) -> None:
+def test_sliced_past_range_fails_if_compacted_midway(large: StoreUnderTest) -> None:
     large.delete(b"\0", b"\0")
     request = RangeRequest(key=b"\0", range_end=b"\0", revision=SMALL_ROWS + 300)
     reading = large.store.begin_range(request.SerializeToString())
@@ -252,8 +254,8 @@ def test_past_read_overtaken_by_a_compaction_ends_compacted(large: StoreUnderTes
 
 
 @pytest.mark.parametrize("fields", [{}, {"sort_target": "VALUE", "sort_order": "DESCEND"}], ids=["keys", "sorted"])
-def test_a_slice_of_large_values_is_short(tmp_path: Path, fields: dict[str, Any]) -> None:
-    """Rows may have 1.5 MiB: so many of them as of small ones would take a tenth of a second."""
+def test_range_over_large_values_uses_byte_bounded_slices(tmp_path: Path, fields: dict[str, Any]) -> None:
+    """Rows can be 1.5 MiB, so a slice bounded only by row count would take a tenth of a second."""
     opened = StoreUnderTest(tmp_path / "db")
     for number in range(60):
         opened.put(b"%02d" % number, bytes(1 << 20))
@@ -272,17 +274,17 @@ def test_a_slice_of_large_values_is_short(tmp_path: Path, fields: dict[str, Any]
 
 @pytest.mark.parametrize("fields", [{}, {"limit": 30}, {"keys_only": True}, {"count_only": True}, {"revision": 700}])
 @pytest.mark.parametrize("target", ["VALUE", "MOD", "CREATE", "VERSION"])
-def test_a_stream_without_an_order_is_sorted_as_a_range(
+def test_stream_with_sort_target_but_no_order_matches_range(
     large: StoreUnderTest, fields: dict[str, Any], target: str
 ) -> None:
-    """R14: by its target, ascending; also when it has to let go of its view on the way."""
+    """R14: ascending by the target, also if the stream releases its snapshot midway."""
     for number in range(0, 40, 3):
         large.put(b"k%05d" % number, b"v%d" % (number % 5), lease=1)
     request = RangeRequest(key=b"\0", range_end=b"\0", sort_target=target, **fields)
     expected = large.send_range(request)
     stream = large.store.begin_range_stream(request.SerializeToString(), MAX_REQUEST_BYTES)
     kvs = []
-    rows = 4000 if request.revision else 100  # a scan of past versions that is let go of begins anew
+    rows = 4000 if request.revision else 100  # a scan of past versions restarts after each release
     while not stream.done:
         message = stream.step(rows)
         stream.release()
@@ -293,7 +295,7 @@ def test_a_stream_without_an_order_is_sorted_as_a_range(
     assert (last.header, last.count, last.more) == (expected.header, expected.count, expected.more)
 
 
-def test_stream_grows_its_chunks(large: StoreUnderTest) -> None:
+def test_stream_chunk_size_doubles_from_ten_rows(large: StoreUnderTest) -> None:
     """RS4, RS6, RS7: 10 rows, then twice as many each time; header, count and more on the last message alone."""
     messages = [message.range_response for message in large.stream(RangeRequest(key=b"\0", range_end=b"\0"))]
     sizes = [len(message.kvs) for message in messages]
@@ -304,7 +306,7 @@ def test_stream_grows_its_chunks(large: StoreUnderTest) -> None:
     assert [kv for message in messages for kv in message.kvs] == list(large.get(b"\0", b"\0").kvs)
 
 
-def test_stream_shrinks_its_chunks(tmp_path: Path) -> None:
+def test_stream_chunks_are_smaller_for_large_values(tmp_path: Path) -> None:
     """RS4: large rows end a message early."""
     store = StoreUnderTest(tmp_path / "db")
     for i in range(8):
@@ -334,7 +336,9 @@ STREAMS: dict[str, tuple[dict[str, Any], list[int], int, bool]] = {
 
 
 @pytest.mark.parametrize(("fields", "sizes", "count", "more"), STREAMS.values(), ids=STREAMS.keys())
-def test_stream(large: StoreUnderTest, fields: dict[str, Any], sizes: list[int], count: int, more: bool) -> None:
+def test_stream_options_return_expected_chunks_count_and_more(
+    large: StoreUnderTest, fields: dict[str, Any], sizes: list[int], count: int, more: bool
+) -> None:
     for slice_rows in (1 << 30, 7):
         messages = [m.range_response for m in large.stream(RangeRequest(**fields), slice_rows=slice_rows)]
         assert [len(message.kvs) for message in messages] == sizes
@@ -342,15 +346,15 @@ def test_stream(large: StoreUnderTest, fields: dict[str, Any], sizes: list[int],
         assert messages[-1].header.revision == large.revision  # RS6: also when an old revision was asked
 
 
-def test_stream_keys_only(large: StoreUnderTest) -> None:
+def test_stream_keys_only_omits_values_and_leases(large: StoreUnderTest) -> None:
     """R17"""
     (first, *_) = large.stream(RangeRequest(key=b"\0", range_end=b"\0", keys_only=True))
     assert all(not kv.value and not kv.lease and kv.version for kv in first.range_response.kvs)
 
 
 @pytest.mark.parametrize("release", [False, True])
-def test_stream_is_one_snapshot(large: StoreUnderTest, release: bool) -> None:
-    """RS5, V8: writes between the messages do not show, also when the stream let go of its view meanwhile."""
+def test_stream_ignores_writes_between_chunks(large: StoreUnderTest, release: bool) -> None:
+    """RS5, V8: also if the stream released its snapshot meanwhile."""
     expected = list(large.get(b"\0", b"\0").kvs)
     revision = large.revision
     stream = large.store.begin_range_stream(
@@ -375,7 +379,7 @@ def test_stream_is_one_snapshot(large: StoreUnderTest, release: bool) -> None:
     assert (response.header.revision, response.count) == (revision, 1500)
 
 
-def test_stream_overtaken_by_a_compaction(large: StoreUnderTest) -> None:
+def test_stream_fails_if_compacted_midway(large: StoreUnderTest) -> None:
     """RS11: the error comes after partial data."""
     stream = large.store.begin_range_stream(
         RangeRequest(key=b"\0", range_end=b"\0").SerializeToString(), MAX_REQUEST_BYTES
@@ -389,7 +393,7 @@ def test_stream_overtaken_by_a_compaction(large: StoreUnderTest) -> None:
     assert raised.value.status == errors.COMPACTED
 
 
-def test_stream_revision_errors(large: StoreUnderTest) -> None:
+def test_stream_rejects_future_and_compacted_revisions(large: StoreUnderTest) -> None:
     for revision, status in ((large.revision + 1, errors.FUTURE_REV), (3, errors.COMPACTED)):
         if status is errors.COMPACTED:
             large.compact(4)

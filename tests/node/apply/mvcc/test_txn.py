@@ -67,7 +67,7 @@ COMPARES: dict[str, tuple[Compare, bool]] = {
 
 
 @pytest.mark.parametrize(("condition", "holds"), COMPARES.values(), ids=COMPARES.keys())
-def test_compare(store: StoreUnderTest, condition: Compare, holds: bool) -> None:
+def test_compare_evaluates_each_target_and_operator(store: StoreUnderTest, condition: Compare, holds: bool) -> None:
     assert store.txn(compare=[condition]).succeeded == holds
     assert store.txn(compare=[compare(b"a", target="MOD", mod_revision=2), condition]).succeeded == holds
 
@@ -80,7 +80,7 @@ def test_empty_compare_succeeds(store: StoreUnderTest) -> None:
     assert response.header.revision == store.revision == 4
 
 
-def test_nested_compares_see_the_state_before_all(store: StoreUnderTest) -> None:
+def test_nested_compares_see_state_before_txn(store: StoreUnderTest) -> None:
     """T10"""
     absent = [compare(b"new", target="CREATE")]
     response = store.txn([put_op(b"new"), txn_op([put_op(b"then")], [put_op(b"else")], absent)])
@@ -88,7 +88,7 @@ def test_nested_compares_see_the_state_before_all(store: StoreUnderTest) -> None
     assert keys(store.get(b"c", b"z")) == [b"new", b"then"]
 
 
-def test_responses_of_nested_txns(store: StoreUnderTest) -> None:
+def test_inner_response_headers_have_only_revision_and_nested_txn_headers_are_empty(store: StoreUnderTest) -> None:
     """T25, T26, T27: headers inside carry the revision alone, nested ones nothing at all."""
     response = store.txn(
         [
@@ -144,19 +144,19 @@ FAILURES: dict[str, tuple[list[RequestOp], Status]] = {
 
 
 @pytest.mark.parametrize(("operations", "status"), FAILURES.values(), ids=FAILURES.keys())
-def test_failure_writes_nothing(store: StoreUnderTest, operations: list[RequestOp], status: Status) -> None:
-    """T19: also the put that stands first"""
+def test_failed_txn_writes_nothing(store: StoreUnderTest, operations: list[RequestOp], status: Status) -> None:
+    """T19: not even the put that precedes the failing operation."""
     assert failure_of(store, *operations) == status
 
 
-def test_branch_not_taken_does_not_matter(store: StoreUnderTest) -> None:
+def test_errors_in_untaken_branch_are_ignored(store: StoreUnderTest) -> None:
     """T20"""
     bad = [put_op(b"x", ignore_value=True), put_op(b"y", lease=99), range_op(b"a", revision=99)]
     assert store.txn([put_op(b"ok")], bad).succeeded
     assert store.txn([txn_op([], bad)]).succeeded
 
 
-def test_negative_revisions_inside(store: StoreUnderTest) -> None:
+def test_negative_range_revision_in_txn_fails_after_first_compaction(store: StoreUnderTest) -> None:
     """T22: before the first compaction -1 passes; after it every negative one is compacted."""
     assert keys(store.txn([range_op(b"a", b"z", revision=-1)]).responses[0].response_range) == [b"a", b"b"]
     store.compact(3)
@@ -171,7 +171,7 @@ def failure_of_after_compaction(store: StoreUnderTest, revision: int) -> Status:
     return raised.value.status
 
 
-def test_reads_inside(store: StoreUnderTest) -> None:
+def test_range_in_txn_sees_earlier_writes_only_at_current_revision(store: StoreUnderTest) -> None:
     """T23: revision 0 sees the writes before it in the txn, an older one does not."""
     response = store.txn(
         [
@@ -192,7 +192,7 @@ def test_reads_inside(store: StoreUnderTest) -> None:
     assert [kv.value for kv in all_before.kvs] == [b"2", b"1"]
 
 
-def test_scans_inside_see_the_batch(store: StoreUnderTest) -> None:
+def test_range_scans_in_txn_see_uncommitted_writes(store: StoreUnderTest) -> None:
     """T23 on ranges long enough to be scanned, and on ranges at revisions not committed yet."""
     for i in range(30):
         store.put(b"n%02d" % i, b"%d" % i)
@@ -216,7 +216,7 @@ def test_scans_inside_see_the_batch(store: StoreUnderTest) -> None:
     assert earlier.count == 20
 
 
-def test_prev_kv_inside(store: StoreUnderTest) -> None:
+def test_prev_kv_in_txn_reflects_earlier_operations(store: StoreUnderTest) -> None:
     """T34: the state at that moment of the txn."""
     response = store.txn(
         [
@@ -229,7 +229,7 @@ def test_prev_kv_inside(store: StoreUnderTest) -> None:
     assert delete.response_delete_range.prev_kvs[0].value == b"1"
 
 
-def test_put_then_delete_of_one_key(store: StoreUnderTest) -> None:
+def test_put_then_delete_of_same_key_emits_both_events_in_one_revision(store: StoreUnderTest) -> None:
     """V6, T9, WE13, WE10: both rows and both events, at one revision; the previous value is that before the txn."""
     store.txn([put_op(b"a", b"new"), delete_op(b"a", b"\0")])
     ((revision, changes),) = store.store.take_events()
@@ -247,8 +247,8 @@ def test_put_then_delete_of_one_key(store: StoreUnderTest) -> None:
     assert store.leases.attached[1] == set()
 
 
-def test_delete_then_put_of_one_key(store: StoreUnderTest) -> None:
-    """T33: sub revisions count over the whole txn; the key begins anew."""
+def test_delete_then_put_of_same_key_recreates_it_at_version_1(store: StoreUnderTest) -> None:
+    """T33: sub revisions are numbered across the whole txn."""
     store.txn([txn_op([delete_op(b"a", b"\0")]), txn_op([put_op(b"a", b"new"), put_op(b"c")])])
     store.commit()
     (kv,) = store.get(b"a").kvs
@@ -258,13 +258,13 @@ def test_delete_then_put_of_one_key(store: StoreUnderTest) -> None:
     assert [change[1] for change in changes] == [b"a", b"b", b"a", b"c"]
 
 
-def test_ignored_value_of_a_key_deleted_in_the_same_txn(store: StoreUnderTest) -> None:
+def test_ignore_value_put_after_delete_in_same_txn_writes_empty_value(store: StoreUnderTest) -> None:
     """Z4: the check saw the key, the put cannot fail any more: value and lease are empty."""
     store.txn([delete_op(b"a", b"\0"), put_op(b"a", ignore_value=True, ignore_lease=True)])
     assert store.get(b"a").kvs[0] == KeyValue(key=b"a", create_revision=5, mod_revision=5, version=1)
 
 
-def test_events_in_operation_order(store: StoreUnderTest) -> None:
+def test_txn_events_are_in_operation_order(store: StoreUnderTest) -> None:
     """T32, V2"""
     store.txn([put_op(b"z"), delete_op(b"a", b"c"), txn_op([put_op(b"y")])])
     ((revision, changes),) = store.store.take_events()
@@ -272,7 +272,7 @@ def test_events_in_operation_order(store: StoreUnderTest) -> None:
     assert store.get(b"z").kvs[0].mod_revision == store.get(b"y").kvs[0].mod_revision == 5
 
 
-def test_read_only_txn(store: StoreUnderTest) -> None:
+def test_read_only_txn_does_not_bump_revision_or_write(store: StoreUnderTest) -> None:
     """T29, T30: a txn that only reads leaves no revision, no event and nothing to commit."""
     response = store.send_txn(TxnRequest(success=[range_op(b"a"), range_op(b"b", serializable=True)]))
     assert [op.response_range.kvs[0].value for op in response.responses] == [b"1", b"2"]

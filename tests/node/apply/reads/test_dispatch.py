@@ -1,4 +1,4 @@
-"""Requests that need no log: their checks, their slices, their bounds, and answers that wait."""
+"""Requests that bypass the log: validation, slicing, limits, and deferred replies."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -55,9 +55,9 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from tests.node.apply.entries import MEMBER, MachineUnderTest, founding, normal
+from tests.node.apply.entries import MEMBER, MachineUnderTest, bootstrap_entry, normal_entry
+from tests.node.apply.fakes import FRONT, FakeLinks, MonotonicClock, get, parse_replies, reads_frame
 from tests.node.apply.mvcc.store import put_op, range_op
-from tests.node.apply.shell import FRONT, FakeLinks, MonotonicClock, answers, get, reads
 
 TIMEOUT_S = 7.0
 
@@ -69,25 +69,25 @@ def run_in_thread(name: str, work: Callable[[], None]) -> Job:
 
 
 class ReadsUnderTest:
-    """Reads on a machine, with links and a clock in the test's hands."""
+    """A `ReadDispatcher` on a state machine, with fake links and a fake clock."""
 
     def __init__(self, path: Path) -> None:
         self.machine = MachineUnderTest(path)
         self.links = FakeLinks(2)
         self.clock = MonotonicClock()
-        self.figures = ApplyMetrics()
+        self.metrics = ApplyMetrics()
         self.tokens = SimpleTokens(300)
         self.outbox = Outbox(self.links.outlet, self.links.send)
         self.slow: list[dict[str, str]] = []
         lines = SlowLog(lambda _message, **fields: self.slow.append(fields), 0.003, unix_s=self.clock)
-        self.times = ApplyTimer(lines, self.figures, self.clock)
+        self.times = ApplyTimer(lines, self.metrics, self.clock)
         self.leadership = Leadership(MEMBER, self.machine.lessor, 1.0)
         self.leadership.on_leadership(1, MEMBER, 0, True, self.clock.now_s)
         self.leadership.on_applied(0, 1, self.clock.now_s)
         self.reads = ReadDispatcher(
             self.machine.machine,
             self.outbox,
-            self.figures,
+            self.metrics,
             self.leadership,
             self.clock,
             run_in_thread,
@@ -97,22 +97,22 @@ class ReadsUnderTest:
             tokens=self.tokens,
         )
 
-    def turn(self, slices_s: float = 1.0) -> bool:
-        """One turn of the shell; whether there is more to do at once."""
+    def run_once(self, slices_s: float = 1.0) -> bool:
+        """Runs one loop iteration; returns whether more work is ready."""
         more_reads = self.reads.serve()
         more_tasks = self.reads.run_slices(self.clock.now_s + slices_s)
         self.outbox.flush()
         return more_reads or more_tasks
 
-    def ask(self, *requests: tuple[int, bytes]) -> list[tuple[int, int, bytes]]:
-        """All answers to these reads."""
-        self.reads.on_frame(reads(*requests))
-        while self.turn():
+    def request(self, *requests: tuple[int, bytes]) -> list[tuple[int, int, bytes]]:
+        """Sends the reads and returns all replies."""
+        self.reads.on_frame(reads_frame(*requests))
+        while self.run_once():
             pass
-        return self.taken()
+        return self.take_replies()
 
-    def taken(self, front: int = FRONT) -> list[tuple[int, int, bytes]]:
-        return answers(self.links.take(front, Kind.REPLIES))
+    def take_replies(self, front: int = FRONT) -> list[tuple[int, int, bytes]]:
+        return parse_replies(self.links.take(front, Kind.REPLIES))
 
     def fill(self, count: int, size: int = 10) -> None:
         put = self.machine.store.put
@@ -129,12 +129,12 @@ def under_test(tmp_path: Path) -> Iterator[ReadsUnderTest]:
     opened.machine.close()
 
 
-def refused(status: Status) -> tuple[int, bytes]:
+def error_reply(status: Status) -> tuple[int, bytes]:
     return status.code, status.message.encode()
 
 
-EMPTY = refused(errors.EMPTY_KEY)
-UNSORTED = refused(errors.INVALID_SORT_OPTION)
+EMPTY = error_reply(errors.EMPTY_KEY)
+UNSORTED = error_reply(errors.INVALID_SORT_OPTION)
 
 
 @pytest.mark.parametrize(
@@ -151,63 +151,65 @@ UNSORTED = refused(errors.INVALID_SORT_OPTION)
         (b"\n\x01a0\x05", UNSORTED),
         (b"\n\x00(\x03", EMPTY),
         (b"\n\x01a(\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", UNSORTED),
-        (b"\n\x01a\x20\x09", refused(errors.FUTURE_REV)),
+        (b"\n\x01a\x20\x09", error_reply(errors.FUTURE_REV)),
     ],
 )
-def test_P7_R1_R2_a_range_is_checked_here(under_test: ReadsUnderTest, body: bytes, expected: tuple[int, bytes]) -> None:
-    ((_, code, text),) = under_test.ask((Op.RANGE, body))
+def test_P7_R1_R2_invalid_range_request_is_rejected(
+    under_test: ReadsUnderTest, body: bytes, expected: tuple[int, bytes]
+) -> None:
+    ((_, code, text),) = under_test.request((Op.RANGE, body))
     assert (code, text) == expected
 
 
 @pytest.mark.parametrize("body", [b"\xff", b"\n\x05a", b"\n\x7f", b"\n"])
-def test_G8_what_is_no_protobuf_is_refused_alone(under_test: ReadsUnderTest, body: bytes) -> None:
-    found = under_test.ask((Op.RANGE, body), get(b"a"))
+def test_G8_malformed_protobuf_fails_only_that_request(under_test: ReadsUnderTest, body: bytes) -> None:
+    found = under_test.request((Op.RANGE, body), get(b"a"))
     assert [code for _, code, _ in found] == [Code.INTERNAL, 0]
     assert found[0][2].startswith(b"grpc: error unmarshalling request: ")
 
 
 @pytest.mark.parametrize("options", [{}, {"serializable": True}, {"limit": 1}, {"keys_only": True}])
 @pytest.mark.parametrize("key", [b"a", b"8\x01", b"a8\x01", b"\0", b"k" * 127, b"k" * 128, b"k" * 300])
-def test_the_short_way_for_a_lone_key_answers_as_the_long_one(
+def test_single_key_get_returns_key_for_any_key_bytes_and_options(
     under_test: ReadsUnderTest, key: bytes, options: dict[str, Any]
 ) -> None:
     under_test.machine.request(PutRequest(key=key, value=b"8\x01"))
-    ((_, code, body),) = under_test.ask(get(key, **options))
+    ((_, code, body),) = under_test.request(get(key, **options))
     response = RangeResponse.FromString(body)
     assert (code, response.count, [kv.key for kv in response.kvs]) == (0, 1, [key])
 
 
-def test_answers_name_their_requests_and_count(under_test: ReadsUnderTest) -> None:
+def test_replies_carry_request_sequence_and_ranges_are_counted(under_test: ReadsUnderTest) -> None:
     under_test.machine.request(PutRequest(key=b"a", value=b"1"))
-    found = under_test.ask(get(b"a"), get(b""), get(b"b"), (Op.MEMBER_LIST, b""))
+    found = under_test.request(get(b"a"), get(b""), get(b"b"), (Op.MEMBER_LIST, b""))
     assert [(number, code) for number, code, _ in found] == [(0, 0), (1, Code.INVALID_ARGUMENT), (2, 0), (3, 0)]
-    assert under_test.figures.ranges == 3
+    assert under_test.metrics.ranges == 3
 
 
 # slices and bounds
 
 
-def test_a_long_range_runs_in_slices_with_short_ones_between(under_test: ReadsUnderTest) -> None:
+def test_long_range_is_sliced_and_does_not_block_short_reads(under_test: ReadsUnderTest) -> None:
     """Invariant 9."""
     under_test.fill(5000)
     under_test.clock.step_s = 0.001
-    under_test.reads.on_frame(reads(get(b"k", b"l")))
-    under_test.turn(0.002)
-    assert under_test.taken() == []
-    under_test.reads.on_frame(reads(get(b"k000001"), first=1))
-    assert under_test.turn(0.002)
-    assert [number for number, _, _ in under_test.taken()] == [1]
-    while under_test.turn(0.002):
+    under_test.reads.on_frame(reads_frame(get(b"k", b"l")))
+    under_test.run_once(0.002)
+    assert under_test.take_replies() == []
+    under_test.reads.on_frame(reads_frame(get(b"k000001"), first=1))
+    assert under_test.run_once(0.002)
+    assert [number for number, _, _ in under_test.take_replies()] == [1]
+    while under_test.run_once(0.002):
         pass
-    ((_, _, body),) = under_test.taken()
+    ((_, _, body),) = under_test.take_replies()
     assert RangeResponse.FromString(body).count == 5000
-    told = under_test.slow[-1]
-    assert told["request"] == 'key:"k" range_end:"l"'
-    assert told["response"] == f"range_response_count:5000 size:{len(body)}"
+    line = under_test.slow[-1]
+    assert line["request"] == 'key:"k" range_end:"l"'
+    assert line["response"] == f"range_response_count:5000 size:{len(body)}"
 
 
-def pieces_taken(under_test: ReadsUnderTest, whole: int, before: int) -> bytes:
-    """What came of the large reply to read 0 since the last look, before which so many bytes had come."""
+def take_pieces(under_test: ReadsUnderTest, whole: int, before: int) -> bytes:
+    """The newly sent pieces of the large reply to read 0, given the number of bytes received before."""
     found = b""
     for data in under_test.links.take(FRONT, Kind.PIECES):
         sequence, size, at = PIECE.unpack_from(data, HEADER_BYTES)
@@ -219,80 +221,80 @@ def pieces_taken(under_test: ReadsUnderTest, whole: int, before: int) -> bytes:
     return found
 
 
-def test_a_large_reply_travels_in_pieces_with_small_ones_between(under_test: ReadsUnderTest) -> None:
+def test_large_reply_is_sent_in_pieces_interleaved_with_small_replies(under_test: ReadsUnderTest) -> None:
     under_test.fill(20, size=1_000_000)
     whole = under_test.machine.store.range(get(b"k", b"l")[1])
     under_test.links.grant(FRONT, Kind.PIECES, len(whole))
     under_test.clock.step_s = 0.001
-    under_test.reads.on_frame(reads(get(b"k", b"l")))
+    under_test.reads.on_frame(reads_frame(get(b"k", b"l")))
     message = b""
     between = 0
     while len(message) < len(whole):
-        under_test.reads.on_frame(reads(get(b"k999999"), first=1))
-        under_test.turn(0.002)
-        message += pieces_taken(under_test, len(whole), len(message))
-        between += len(under_test.taken()) == 1 and 0 < len(message) < len(whole)
+        under_test.reads.on_frame(reads_frame(get(b"k999999"), first=1))
+        under_test.run_once(0.002)
+        message += take_pieces(under_test, len(whole), len(message))
+        between += len(under_test.take_replies()) == 1 and 0 < len(message) < len(whole)
     assert message == whole
     assert between > 3
-    while under_test.turn():
+    while under_test.run_once():
         pass
     assert under_test.reads.long_reads == 0
 
 
-def test_pieces_wait_for_their_own_credit(under_test: ReadsUnderTest) -> None:
-    """What lies in a front's inbox holds up every small reply behind it."""
+def test_large_reply_pieces_use_separate_flow_control_credit(under_test: ReadsUnderTest) -> None:
+    """Data queued in a front's inbox delays every small reply behind it."""
     window_bytes = 3 << 20
     under_test.links = FakeLinks(2, credit_bytes=window_bytes)
     under_test.outbox = under_test.reads._outbox = Outbox(under_test.links.outlet, under_test.links.send)
     under_test.fill(20, size=1_000_000)
     whole = under_test.machine.store.range(get(b"k", b"l")[1])
-    under_test.reads.on_frame(reads(get(b"k", b"l")))
+    under_test.reads.on_frame(reads_frame(get(b"k", b"l")))
     message = b""
     while len(message) < len(whole):
-        while under_test.turn():
+        while under_test.run_once():
             pass
-        some = pieces_taken(under_test, len(whole), len(message))
-        assert 0 < len(some) <= window_bytes + LARGE_REPLY_BYTES
-        message += some
-        assert under_test.ask(get(b"k999999"))
+        received = take_pieces(under_test, len(whole), len(message))
+        assert 0 < len(received) <= window_bytes + LARGE_REPLY_BYTES
+        message += received
+        assert under_test.request(get(b"k999999"))
         under_test.links.grant(FRONT, Kind.PIECES, window_bytes)
     assert message == whole
 
 
-def test_a_long_range_shows_one_moment(under_test: ReadsUnderTest) -> None:
+def test_long_range_ignores_concurrent_writes(under_test: ReadsUnderTest) -> None:
     under_test.fill(3000)
     under_test.clock.step_s = 0.001
-    under_test.reads.on_frame(reads(get(b"k", b"l")))
-    under_test.turn(0.002)
+    under_test.reads.on_frame(reads_frame(get(b"k", b"l")))
+    under_test.run_once(0.002)
     before = under_test.machine.store.revision
     under_test.machine.request(PutRequest(key=b"k", value=b"late"))
-    while under_test.turn(0.002):
+    while under_test.run_once(0.002):
         pass
-    response = RangeResponse.FromString(under_test.taken()[0][2])
+    response = RangeResponse.FromString(under_test.take_replies()[0][2])
     assert (response.count, len(response.kvs), response.header.revision) == (3000, 3000, before)
 
 
-def test_long_reads_beyond_the_bound_begin_later_and_hold_up_no_short_one(under_test: ReadsUnderTest) -> None:
+def test_long_reads_over_concurrency_limit_queue_without_blocking_short_reads(under_test: ReadsUnderTest) -> None:
     under_test.fill(1500)
     count = 3 * MAX_TASKS
     under_test.clock.step_s = 1e-6
-    under_test.reads.on_frame(reads(*[get(b"k", b"l")] * count, get(b"k000001")))
-    under_test.turn(1e-9)
-    assert [number for number, _, _ in under_test.taken()] == [count]
-    most = 0
+    under_test.reads.on_frame(reads_frame(*[get(b"k", b"l")] * count, get(b"k000001")))
+    under_test.run_once(1e-9)
+    assert [number for number, _, _ in under_test.take_replies()] == [count]
+    max_tasks = 0
     found: list[int] = []
-    while under_test.turn(0.0002):
-        most = max(most, len(under_test.reads._tasks))
-        found += [number for number, _, _ in under_test.taken()]
-    found += [number for number, _, _ in under_test.taken()]
+    while under_test.run_once(0.0002):
+        max_tasks = max(max_tasks, len(under_test.reads._tasks))
+        found += [number for number, _, _ in under_test.take_replies()]
+    found += [number for number, _, _ in under_test.take_replies()]
     assert sorted(found) == list(range(count))
-    assert most <= MAX_TASKS
+    assert max_tasks <= MAX_TASKS
     assert under_test.reads.long_reads == 0
 
 
 @pytest.mark.parametrize("op", [Op.RANGE, Op.RANGE_STREAM, Op.TXN_READ])
-def test_A19_a_long_read_has_the_rights_of_the_moment_when_it_begins(under_test: ReadsUnderTest, op: int) -> None:
-    """While it waited the user lost a role, and then somebody wrote what he must not see."""
+def test_A19_queued_long_read_is_authorized_when_it_starts(under_test: ReadsUnderTest, op: int) -> None:
+    """While the read was queued the user lost a role, and must not see anything written since."""
     under_test.fill(1500)
     users = under_test.machine.users
     for change in (
@@ -308,74 +310,72 @@ def test_A19_a_long_read_has_the_rights_of_the_moment_when_it_begins(under_test:
     if op == Op.TXN_READ:
         body = TxnRequest(success=[range_op(b"k", b"l")]).SerializeToString()
     ann = pack_user("ann", 0, AuthMethod.CERTIFICATE)
-    under_test.reads.on_frame(reads((op, body), user=ann))
+    under_test.reads.on_frame(reads_frame((op, body), user=ann))
     under_test.reads.serve()
     assert under_test.reads.long_reads == 1
     users.execute(AuthUserRevokeRoleRequest(name="ann", role="reader"))
-    while under_test.turn():
+    while under_test.run_once():
         pass
-    assert [(code, text) for _, code, text in under_test.taken()] == [refused(errors.PERMISSION_DENIED)]
+    assert [(code, text) for _, code, text in under_test.take_replies()] == [error_reply(errors.PERMISSION_DENIED)]
 
 
-def test_without_credit_no_long_read_begins(under_test: ReadsUnderTest) -> None:
+def test_long_reads_do_not_start_without_flow_control_credit(under_test: ReadsUnderTest) -> None:
     under_test.fill(1500)
     under_test.links = FakeLinks(2, credit_bytes=1)
     under_test.outbox = under_test.reads._outbox = Outbox(under_test.links.outlet, under_test.links.send)
-    under_test.reads.on_frame(reads(*[get(b"k", b"l")] * 2000))
+    under_test.reads.on_frame(reads_frame(*[get(b"k", b"l")] * 2000))
     under_test.reads.serve()
     under_test.outbox.reply(FRONT, 1, b"takes the credit")
     under_test.outbox.flush()
     for _ in range(3):
-        assert not under_test.turn()
+        assert not under_test.run_once()
     assert under_test.outbox._queued[FRONT] == []
     assert under_test.reads.long_reads == 2000
     under_test.links.grant(FRONT, Kind.REPLIES, 1 << 40)
-    while under_test.turn():
+    while under_test.run_once():
         pass
-    assert len(under_test.taken()) == 2001
+    assert len(under_test.take_replies()) == 2001
 
 
-def test_the_reads_of_a_turn_have_their_time_and_the_rest_goes_on_in_the_next(under_test: ReadsUnderTest) -> None:
+def test_reads_over_time_budget_continue_in_next_iteration(under_test: ReadsUnderTest) -> None:
     under_test.clock.step_s = 0.001  # for each look at the clock, so 16 ranges seem to take a millisecond
-    under_test.reads.on_frame(reads(*[get(b"a")] * 200))
-    turns = 1
+    under_test.reads.on_frame(reads_frame(*[get(b"a")] * 200))
+    iterations = 1
     found: list[int] = []
-    while under_test.turn():
-        batch = [number for number, _, _ in under_test.taken()]
+    while under_test.run_once():
+        batch = [number for number, _, _ in under_test.take_replies()]
         assert 16 <= len(batch) <= 100
         found += batch
-        turns += 1
-    found += [number for number, _, _ in under_test.taken()]
+        iterations += 1
+    found += [number for number, _, _ in under_test.take_replies()]
     assert found == list(range(200))
-    assert turns > 2
+    assert iterations > 2
 
 
-def test_without_credit_reads_wait_and_are_answered_in_order(under_test: ReadsUnderTest) -> None:
+def test_reads_wait_for_flow_control_credit_and_keep_order(under_test: ReadsUnderTest) -> None:
     under_test.links = FakeLinks(2, credit_bytes=1)
     under_test.outbox = under_test.reads._outbox = Outbox(under_test.links.outlet, under_test.links.send)
     for number in range(4):
-        under_test.reads.on_frame(reads(get(b"a"), first=number))
-    other = reads(get(b"a"), first=9, front=FRONT + 1)
-    under_test.turn()
-    assert [number for number, _, _ in under_test.taken()] == [0, 1, 2, 3], "one frame passes with any credit"
+        under_test.reads.on_frame(reads_frame(get(b"a"), first=number))
+    other = reads_frame(get(b"a"), first=9, front=FRONT + 1)
+    under_test.run_once()
+    assert [number for number, _, _ in under_test.take_replies()] == [0, 1, 2, 3], "one frame passes with any credit"
     for number in range(4, 6):
-        under_test.reads.on_frame(reads(get(b"a"), first=number))
+        under_test.reads.on_frame(reads_frame(get(b"a"), first=number))
     under_test.reads.on_frame(other)
-    assert not under_test.turn(), "a front without credit is no reason to turn at once"
-    assert under_test.taken() == []
-    assert [number for number, _, _ in under_test.taken(FRONT + 1)] == [9]
+    assert not under_test.run_once(), "a front without credit must not make the loop spin"
+    assert under_test.take_replies() == []
+    assert [number for number, _, _ in under_test.take_replies(FRONT + 1)] == [9]
     under_test.links.grant(FRONT, Kind.REPLIES, 1000)
-    under_test.turn()
-    assert [number for number, _, _ in under_test.taken()] == [4, 5]
+    under_test.run_once()
+    assert [number for number, _, _ in under_test.take_replies()] == [4, 5]
 
 
 # the other kinds
 
 
 @pytest.mark.parametrize("count", [3, 2500])
-def test_a_transaction_of_ranges_is_worked_off_in_slices_and_equals_the_store_s(
-    under_test: ReadsUnderTest, count: int
-) -> None:
+def test_sliced_read_only_txn_matches_unsliced_result(under_test: ReadsUnderTest, count: int) -> None:
     under_test.fill(count)
     past = count // 2 + 1
     ranges = [
@@ -390,29 +390,29 @@ def test_a_transaction_of_ranges_is_worked_off_in_slices_and_equals_the_store_s(
         request = body.SerializeToString()
         expected = TxnResponse.FromString(under_test.machine.store.txn(request))
         under_test.clock.step_s = 0.0005
-        ((_, code, found),) = under_test.ask((Op.TXN_READ, request))
+        ((_, code, found),) = under_test.request((Op.TXN_READ, request))
         assert code == 0
         assert TxnResponse.FromString(found) == expected
 
 
-def test_T19_a_transaction_of_ranges_fails_as_a_whole(under_test: ReadsUnderTest) -> None:
+def test_T19_read_only_txn_fails_if_any_range_fails(under_test: ReadsUnderTest) -> None:
     under_test.fill(3)
     request = TxnRequest(success=[range_op(b"k"), range_op(b"k", revision=99)])
-    ((_, code, text),) = under_test.ask((Op.TXN_READ, request.SerializeToString()))
-    assert (code, text) == refused(errors.FUTURE_REV)
+    ((_, code, text),) = under_test.request((Op.TXN_READ, request.SerializeToString()))
+    assert (code, text) == error_reply(errors.FUTURE_REV)
 
 
-def test_a_range_stream_goes_on_as_its_front_takes_it(under_test: ReadsUnderTest) -> None:
+def test_range_stream_advances_only_with_flow_control_credit(under_test: ReadsUnderTest) -> None:
     under_test.fill(200, size=1000)
     under_test.links = FakeLinks(2, credit_bytes=1)
     under_test.outbox = under_test.reads._outbox = Outbox(under_test.links.outlet, under_test.links.send)
     request = RangeRequest(key=b"k", range_end=b"l").SerializeToString()
-    under_test.reads.on_frame(reads((Op.RANGE_STREAM, request)))
+    under_test.reads.on_frame(reads_frame((Op.RANGE_STREAM, request)))
     keys: list[bytes] = []
     codes: list[int] = []
     for _ in range(100):
-        assert not under_test.turn(), "it waits for credit"
-        found = under_test.taken()
+        assert not under_test.run_once(), "it waits for credit"
+        found = under_test.take_replies()
         codes += [code for _, code, _ in found]
         for _, _, body in found:
             keys += [kv.key for kv in RangeStreamResponse.FromString(body).range_response.kvs]
@@ -425,20 +425,20 @@ def test_a_range_stream_goes_on_as_its_front_takes_it(under_test: ReadsUnderTest
     assert keys == [b"k%06d" % number for number in range(200)]
 
 
-def test_hashes_and_their_errors(under_test: ReadsUnderTest) -> None:
+def test_hash_kv_differs_by_revision_and_rejects_future_revision(under_test: ReadsUnderTest) -> None:
     under_test.fill(1200)
-    now, at_10, future = under_test.ask(
+    now, at_10, future = under_test.request(
         *[(Op.HASH_KV, HashKVRequest(revision=revision).SerializeToString()) for revision in (0, 10, 99999)]
     )
     assert HashKVResponse.FromString(now[2]).hash != HashKVResponse.FromString(at_10[2]).hash
-    assert future[1:] == refused(errors.FUTURE_REV)
-    assert under_test.ask((Op.HASH, b""))[0][1] == 0
+    assert future[1:] == error_reply(errors.FUTURE_REV)
+    assert under_test.request((Op.HASH, b""))[0][1] == 0
 
 
-def test_a_defragmentation_serves_all_who_asked_before_it_began(
+def test_defragment_requests_during_a_run_share_the_next_run(
     under_test: ReadsUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Meanwhile everything else goes on (MA18). The one that fails is told why."""
+    """Other requests are served meanwhile (MA18). A failed run reports its cause."""
     runs: list[threading.Event] = []
     failing = [False]
 
@@ -450,29 +450,29 @@ def test_a_defragmentation_serves_all_who_asked_before_it_began(
 
     monkeypatch.setattr(under_test.machine.store.database, "defragment", defragment)
 
-    def run_until(runs_begun: int) -> None:
-        while len(runs) < runs_begun:
-            under_test.turn(0.0)
+    def run_until(run_count: int) -> None:
+        while len(runs) < run_count:
+            under_test.run_once(0.0)
             under_test.reads.run_slices(under_test.clock.now_s + 1)
 
-    under_test.reads.on_frame(reads((Op.DEFRAGMENT, b"")))
+    under_test.reads.on_frame(reads_frame((Op.DEFRAGMENT, b"")))
     run_until(1)
-    under_test.reads.on_frame(reads((Op.DEFRAGMENT, b""), (Op.DEFRAGMENT, b""), get(b"a"), first=1))
-    under_test.turn()
-    assert [number for number, _, _ in under_test.taken()] == [3]
-    assert under_test.figures.defrag_inflight == 1
+    under_test.reads.on_frame(reads_frame((Op.DEFRAGMENT, b""), (Op.DEFRAGMENT, b""), get(b"a"), first=1))
+    under_test.run_once()
+    assert [number for number, _, _ in under_test.take_replies()] == [3]
+    assert under_test.metrics.defrag_inflight == 1
     runs[0].set()
     run_until(2)
-    under_test.turn()
-    assert under_test.taken() == [(0, 0, b"")]
+    under_test.run_once()
+    assert under_test.take_replies() == [(0, 0, b"")]
     failing[0] = True
     runs[1].set()
     while under_test.reads.long_reads:
-        under_test.turn()
-    assert under_test.taken() == [
+        under_test.run_once()
+    assert under_test.take_replies() == [
         (n, Code.UNKNOWN, b"cannot write to the store: IO error: No space left on device") for n in (1, 2)
     ]
-    assert (len(runs), under_test.figures.defrag_inflight) == (2, 0)
+    assert (len(runs), under_test.metrics.defrag_inflight) == (2, 0)
 
 
 def keep_alive(lease_id: int) -> tuple[int, bytes]:
@@ -481,7 +481,7 @@ def keep_alive(lease_id: int) -> tuple[int, bytes]:
 
 @pytest.fixture
 def expired(under_test: ReadsUnderTest) -> ReadsUnderTest:
-    """Lease 5, of 2 s, is over, and its revoke is proposed."""
+    """Lease 5 (TTL 2 s) has expired, and its revoke has been proposed."""
     machine, clock = under_test.machine, under_test.clock
     machine.lessor.promote(clock.now_s, extend_s=1.0)
     machine.request(LeaseGrantRequest(ID=5, TTL=2))
@@ -492,72 +492,72 @@ def expired(under_test: ReadsUnderTest) -> ReadsUnderTest:
     return under_test
 
 
-def test_L7_L8_L14_leases_are_renewed_and_told(under_test: ReadsUnderTest) -> None:
+def test_L7_L8_L14_keep_alive_and_time_to_live_return_ttl(under_test: ReadsUnderTest) -> None:
     under_test.machine.lessor.promote(under_test.clock.now_s, extend_s=1.0)
     under_test.machine.request(LeaseGrantRequest(ID=5, TTL=60))
-    asked = LeaseTimeToLiveRequest(ID=5).SerializeToString()
-    known, unknown, left = under_test.ask(keep_alive(5), keep_alive(6), (Op.LEASE_TIME_TO_LIVE, asked))
+    request = LeaseTimeToLiveRequest(ID=5).SerializeToString()
+    known, unknown, time_to_live = under_test.request(keep_alive(5), keep_alive(6), (Op.LEASE_TIME_TO_LIVE, request))
     response = LeaseKeepAliveResponse.FromString(known[2])
     assert (response.ID, response.TTL, response.header.revision) == (5, 60, 1)
     assert LeaseKeepAliveResponse.FromString(unknown[2]).TTL == 0
-    assert LeaseTimeToLiveResponse.FromString(left[2]).TTL == 59
+    assert LeaseTimeToLiveResponse.FromString(time_to_live[2]).TTL == 59
 
 
-def test_L9_a_keep_alive_waits_for_the_revoke_that_is_under_way(expired: ReadsUnderTest) -> None:
-    assert expired.ask(keep_alive(5)) == []
+def test_L9_keep_alive_waits_for_in_flight_revoke(expired: ReadsUnderTest) -> None:
+    assert expired.request(keep_alive(5)) == []
     expired.reads.leases.retry_waiting()
-    assert expired.ask() == []
+    assert expired.request() == []
     expired.machine.request(LeaseRevokeRequest(ID=5))
     expired.reads.leases.retry_waiting()
-    ((_, code, body),) = expired.ask()
+    ((_, code, body),) = expired.request()
     response = LeaseKeepAliveResponse.FromString(body)
     assert (code, response.ID, response.TTL) == (0, 5, 0)
 
 
-def test_keep_alives_of_a_revoke_that_is_never_decided_do_not_pile_up(expired: ReadsUnderTest) -> None:
-    """As when the log is full: the front gives up after the request timeout, and its client asks again."""
-    assert expired.ask(keep_alive(5)) == []
+def test_keep_alive_times_out_if_revoke_never_commits(expired: ReadsUnderTest) -> None:
+    """As when the log is full: the front times out and its client retries, so keep-alives must not accumulate."""
+    assert expired.request(keep_alive(5)) == []
     expired.clock.now_s += TIMEOUT_S / 2
     expired.reads.leases.retry_waiting()
-    assert expired.ask() == []
+    assert expired.request() == []
     expired.clock.now_s += TIMEOUT_S
     expired.reads.leases.retry_waiting()
-    assert [(code, text) for _, code, text in expired.ask()] == [refused(errors.TIMEOUT)]
+    assert [(code, text) for _, code, text in expired.request()] == [error_reply(errors.TIMEOUT)]
     expired.reads.leases.retry_waiting()
-    assert expired.ask() == []
+    assert expired.request() == []
 
 
-def test_M6_members(under_test: ReadsUnderTest) -> None:
-    under_test.machine.execute(founding(), normal())
-    ((_, code, body),) = under_test.ask((Op.MEMBER_LIST, b""))
+def test_M6_member_list_returns_bootstrap_members(under_test: ReadsUnderTest) -> None:
+    under_test.machine.execute(bootstrap_entry(), normal_entry())
+    ((_, code, body),) = under_test.request((Op.MEMBER_LIST, b""))
     assert code == 0
     assert [member.name for member in MemberListResponse.FromString(body).members] == ["m1"]
 
 
-def test_a_read_of_an_unknown_kind_stops_the_process(under_test: ReadsUnderTest) -> None:
-    under_test.reads.on_frame(reads((99, b"")))
+def test_unknown_read_op_is_fatal(under_test: ReadsUnderTest) -> None:
+    under_test.reads.on_frame(reads_frame((99, b"")))
     with pytest.raises(AssertionError, match="kind 99"):
-        under_test.turn()
+        under_test.run_once()
 
 
-def test_a_transaction_that_writes_cannot_come_past_the_log(under_test: ReadsUnderTest) -> None:
-    under_test.reads.on_frame(reads((Op.TXN_READ, TxnRequest(success=[put_op(b"a")]).SerializeToString())))
+def test_write_txn_sent_as_read_is_fatal(under_test: ReadsUnderTest) -> None:
+    under_test.reads.on_frame(reads_frame((Op.TXN_READ, TxnRequest(success=[put_op(b"a")]).SerializeToString())))
     with pytest.raises(AssertionError, match="was not logged"):
-        under_test.turn()
+        under_test.run_once()
 
 
-def test_a_stream_without_credit_has_no_task_until_it_is_continued_or_cancelled(under_test: ReadsUnderTest) -> None:
+def test_stream_without_credit_holds_no_task_until_resumed_or_cancelled(under_test: ReadsUnderTest) -> None:
     under_test.fill(1000)
     sequence = FIRST_READ_SEQUENCE + 9
     read = pack_read(Op.RANGE_STREAM, sequence, get(b"k", b"l")[1], DEFERRABLE)
     under_test.reads.on_frame(unpack_frame(pack_frame(FRONT, Kind.READS, 0, read)))
-    under_test.turn()
+    under_test.run_once()
     under_test.clock.now_s += 2 * STREAM_VIEW_S
-    under_test.turn()
-    assert [code for _, code, _ in under_test.taken()] == [MORE] * STREAM_WINDOW
+    under_test.run_once()
+    assert [code for _, code, _ in under_test.take_replies()] == [MORE] * STREAM_WINDOW
     assert under_test.reads.long_reads == 0
-    for goes_on, code in ((True, MORE), (False, Code.CANCELLED)):
-        replies = under_test.ask((Op.STREAM_CREDIT, STREAM_CREDIT.pack(sequence, goes_on)))
+    for should_continue, code in ((True, MORE), (False, Code.CANCELLED)):
+        replies = under_test.request((Op.STREAM_CREDIT, STREAM_CREDIT.pack(sequence, should_continue)))
         assert [reply[:2] for reply in replies] == [(0, 0), (9, code)]
     assert under_test.reads.long_reads == 0
 
@@ -570,7 +570,7 @@ def large_values(under_test: ReadsUnderTest) -> ReadsUnderTest:
     return under_test
 
 
-def test_a_range_is_deferred_by_the_size_of_its_reply(large_values: ReadsUnderTest) -> None:
+def test_range_is_deferred_only_if_reply_is_large(large_values: ReadsUnderTest) -> None:
     for request, code in (
         (RangeRequest(key=b"k", range_end=b"l", limit=16), DEFERRED),
         (RangeRequest(key=b"j", range_end=b"l"), DEFERRED),
@@ -579,25 +579,25 @@ def test_a_range_is_deferred_by_the_size_of_its_reply(large_values: ReadsUnderTe
     ):
         read = pack_read(Op.RANGE, FIRST_READ_SEQUENCE, request.SerializeToString(), DEFERRABLE)
         large_values.reads.on_frame(unpack_frame(pack_frame(FRONT, Kind.READS, 0, read)))
-        large_values.turn()
-        assert [reply[1] for reply in large_values.taken()] == [code], request
+        large_values.run_once()
+        assert [reply[1] for reply in large_values.take_replies()] == [code], request
 
 
-def test_a_turn_of_gets_ends_at_its_bytes(large_values: ReadsUnderTest) -> None:
+def test_gets_per_iteration_are_limited_by_reply_bytes(large_values: ReadsUnderTest) -> None:
     for _ in range(2):
-        large_values.reads.on_frame(reads(*[get(b"k000000")] * 3))
+        large_values.reads.on_frame(reads_frame(*[get(b"k000000")] * 3))
     for count in (4, 2):
-        large_values.turn()
-        assert len(large_values.taken()) == count
+        large_values.run_once()
+        assert len(large_values.take_replies()) == count
 
 
-def test_a_stream_of_large_values_has_bounded_messages(large_values: ReadsUnderTest) -> None:
-    messages = [reply[2] for reply in large_values.ask((Op.RANGE_STREAM, get(b"k", b"l")[1]))]
+def test_stream_of_large_values_has_bounded_messages(large_values: ReadsUnderTest) -> None:
+    messages = [reply[2] for reply in large_values.request((Op.RANGE_STREAM, get(b"k", b"l")[1]))]
     assert max(map(len, messages)) < 4 << 20
-    assert sum(len(RangeStreamResponse.FromString(one).range_response.kvs) for one in messages) == 20
+    assert sum(len(RangeStreamResponse.FromString(message).range_response.kvs) for message in messages) == 20
 
 
-def test_a_stream_that_is_released_within_a_message_repeats_no_key(large_values: ReadsUnderTest) -> None:
+def test_stream_released_mid_message_repeats_no_key(large_values: ReadsUnderTest) -> None:
     request = RangeRequest(key=b"k", range_end=b"l", limit=3, keys_only=True).SerializeToString()
     stream = large_values.machine.store.begin_range_stream(request, 1 << 20)
     assert stream.step(1) is None

@@ -1,4 +1,4 @@
-"""Files for clients that ask for a snapshot: what they hold, who shares one, and what is left when it fails."""
+"""Snapshot files for clients: their contents, sharing between requests, and cleanup after a failure."""
 
 import os
 import threading
@@ -18,49 +18,49 @@ from kvorum.node.links.frames import BACKUP
 from kvorum.node.snapshot_files import Files
 from kvorum.pb.rpc_pb2 import PutRequest
 from loadtest.harness.launcher import wait_until
-from tests.node.apply.entries import MachineUnderTest, normal
-from tests.node.apply.shell import Lines
-from tests.node.apply.snapshots.test_checkpoint import aside, puts
+from tests.node.apply.entries import MachineUnderTest, normal_entry
+from tests.node.apply.fakes import LogCapture
+from tests.node.apply.snapshots.test_checkpoint import puts, run_in_thread
 
 
-class Held:
-    """A file whose writing waits until the test lets it go on, or it is killed."""
+class BlockedExport:
+    """An export job that blocks until the test resumes or kills it."""
 
     def __init__(self, checkpoint: str, path: str) -> None:
         self._paths = (checkpoint, path)
-        self.go_on = threading.Event()
+        self.resume = threading.Event()
         self.killed = False
 
     def result(self) -> bytes:
-        assert self.go_on.wait(20)
+        assert self.resume.wait(20)
         if self.killed:
             raise CheckpointError("killed")
         return write_backup(*self._paths)
 
     def kill(self) -> None:
         self.killed = True
-        self.go_on.set()
+        self.resume.set()
 
 
 class BackupsUnderTest:
     def __init__(self, machine: MachineUnderTest, snap: Path, write: Callable[[str, str], ExportJob]) -> None:
         snap.mkdir()
         self.snap = snap
-        self.log = Lines()
+        self.log = LogCapture()
         self.free_bytes = 1 << 40
         self.backups = Backups(
             machine.database,
             str(snap),
             self.log.logger,
-            run_in_thread=aside,
+            run_in_thread=run_in_thread,
             now=iter(range(1000)).__next__,
             free_bytes=lambda: self.free_bytes,
             on_duration=lambda _seconds: None,
             start_export=write,
         )
 
-    def answers(self) -> list[tuple[int, int, bool, str]]:
-        """(front, number, whether it was made, path or reason)."""
+    def wait_for_results(self) -> list[tuple[int, int, bool, str]]:
+        """(front, number, success, path or error)."""
         found: list[tuple[int, bytes]] = []
 
         def polled() -> bool:
@@ -91,84 +91,84 @@ def read(path: str) -> Summary:
         os.close(descriptor)
 
 
-def test_the_file_holds_the_store(machine: MachineUnderTest, tmp_path: Path) -> None:
-    machine.execute(normal(puts(1)))
+def test_snapshot_file_has_current_store_revision(machine: MachineUnderTest, tmp_path: Path) -> None:
+    machine.execute(normal_entry(puts(1)))
     under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
     under_test.backups.request(16, 1)
-    (front, number, is_made, path), *_ = under_test.answers()
-    assert (front, number, is_made) == (16, 1, True)
+    (front, number, is_created, path), *_ = under_test.wait_for_results()
+    assert (front, number, is_created) == (16, 1, True)
     assert read(path).revision == machine.store.revision
     assert names(under_test.snap) == [Path(path).name]
     assert not under_test.backups.is_busy
 
 
-def test_those_who_ask_meanwhile_share_the_next_one(machine: MachineUnderTest, tmp_path: Path) -> None:
-    held: list[Held] = []
+def test_snapshot_requests_during_export_share_the_next_file(machine: MachineUnderTest, tmp_path: Path) -> None:
+    jobs: list[BlockedExport] = []
 
     def write(checkpoint: str, path: str) -> ExportJob:
-        held.append(Held(checkpoint, path))
-        return held[-1]
+        jobs.append(BlockedExport(checkpoint, path))
+        return jobs[-1]
 
-    machine.execute(normal(puts(1)))
+    machine.execute(normal_entry(puts(1)))
     under_test = BackupsUnderTest(machine, tmp_path / "snap", write)
     before = machine.store.revision
     under_test.backups.request(16, 1)
     assert under_test.backups.poll() == []
-    wait_until(lambda: len(held) == 1, "the first to begin")
-    machine.execute(normal(puts(2)))
+    wait_until(lambda: len(jobs) == 1, "the first to begin")
+    machine.execute(normal_entry(puts(2)))
     under_test.backups.request(16, 2)
     under_test.backups.request(17, 1)
-    held[0].go_on.set()
-    ((_, _, _, first),) = under_test.answers()
+    jobs[0].resume.set()
+    ((_, _, _, first),) = under_test.wait_for_results()
     assert read(first).revision == before
-    wait_until(lambda: len(held) == 2, "the second to begin")
-    held[1].go_on.set()
-    second = under_test.answers()
-    assert [answer[:3] for answer in second] == [(16, 2, True), (17, 1, True)]
+    wait_until(lambda: len(jobs) == 2, "the second to begin")
+    jobs[1].resume.set()
+    second = under_test.wait_for_results()
+    assert [response[:3] for response in second] == [(16, 2, True), (17, 1, True)]
     assert {read(path).revision for *_, path in second} == {machine.store.revision}
     assert len({Path(path).stat().st_ino for *_, path in second}) == 1
 
 
-def test_a_disk_without_room_is_left_alone(machine: MachineUnderTest, tmp_path: Path) -> None:
+def test_snapshot_is_rejected_if_disk_is_nearly_full(machine: MachineUnderTest, tmp_path: Path) -> None:
     under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
     under_test.free_bytes = 1 << 20
     under_test.backups.request(16, 1)
-    ((*_, is_made, reason),) = under_test.answers()
-    assert not is_made
+    ((*_, is_created, reason),) = under_test.wait_for_results()
+    assert not is_created
     assert reason.startswith("cannot create a snapshot: the disk has 1048576 bytes left")
     assert names(under_test.snap) == []
 
 
-def test_no_snapshot_lacks_what_clients_have_read(machine: MachineUnderTest, tmp_path: Path) -> None:
+def test_snapshot_is_rejected_while_writes_are_uncommitted(machine: MachineUnderTest, tmp_path: Path) -> None:
     """The disk was full, and what was executed meanwhile is not written yet."""
     machine.store.put(PutRequest(key=b"k").SerializeToString())
     under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
     under_test.backups.request(16, 1)
-    ((*_, is_made, reason),) = under_test.answers()
-    assert (is_made, reason) == (False, "cannot create a snapshot: no disk space to commit the latest writes")
+    ((*_, is_created, reason),) = under_test.wait_for_results()
+    assert (is_created, reason) == (False, "cannot create a snapshot: no disk space to commit the latest writes")
     machine.commit()
     under_test.backups.request(16, 2)
-    ((*_, is_made, path),) = under_test.answers()
-    assert is_made and read(path).revision == machine.store.revision
+    ((*_, is_created, path),) = under_test.wait_for_results()
+    assert is_created and read(path).revision == machine.store.revision
 
 
-def test_a_member_that_stops_waits_for_no_file(machine: MachineUnderTest, tmp_path: Path) -> None:
-    held: list[Held] = []
+def test_shutdown_kills_running_export_and_removes_its_files(machine: MachineUnderTest, tmp_path: Path) -> None:
+    jobs: list[BlockedExport] = []
 
     def write(checkpoint: str, path: str) -> ExportJob:
-        held.append(Held(checkpoint, path))
-        return held[-1]
+        jobs.append(BlockedExport(checkpoint, path))
+        return jobs[-1]
 
     under_test = BackupsUnderTest(machine, tmp_path / "snap", write)
     under_test.backups.request(16, 1)
     assert under_test.backups.poll() == []
-    wait_until(lambda: len(held) == 1, "it to begin")
+    wait_until(lambda: len(jobs) == 1, "it to begin")
     under_test.backups.close()
-    assert held[0].killed
+    assert jobs[0].killed
     assert names(under_test.snap) == []
 
 
-def test_a_start_removes_what_a_crash_has_left(tmp_path: Path) -> None:
+def test_startup_removes_leftover_backup_files(tmp_path: Path) -> None:
     (tmp_path / "backup-16-3").write_bytes(b"half")
     (tmp_path / "outgoing-backup-3").mkdir()
     remove_outgoing(str(tmp_path), Files())

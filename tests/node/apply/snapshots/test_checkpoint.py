@@ -1,4 +1,4 @@
-"""Checkpoints for followers: what they hold, while writes go on and inside an entry; and what raft is told."""
+"""Checkpoints for followers: their contents under concurrent writes and mid-entry, and the response to raft."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -17,14 +17,14 @@ from kvorum.node.snapshot_files import OUTGOING
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse, PutRequest
 from loadtest.harness.launcher import wait_until
-from tests.node.apply.entries import MachineUnderTest, batch, founding, frame, normal
+from tests.node.apply.entries import MachineUnderTest, batch, bootstrap_entry, frame, normal_entry
+from tests.node.apply.fakes import LogCapture
 from tests.node.apply.mvcc.store import finish
-from tests.node.apply.shell import Lines
 
 TIMEOUT_S = 20.0
 
 
-def aside(name: str, work: Callable[[], None]) -> Job:
+def run_in_thread(name: str, work: Callable[[], None]) -> Job:
     thread = threading.Thread(target=work, name=name, daemon=True)
     thread.start()
     return thread
@@ -48,7 +48,7 @@ def machine(tmp_path: Path) -> Iterator[MachineUnderTest]:
     opened.close()
 
 
-class Answer:
+class CheckpointResponse:
     """A CHECKPOINT frame's payload."""
 
     def __init__(self, payload: bytes) -> None:
@@ -59,11 +59,11 @@ class Answer:
 
 
 class CheckpointsUnderTest:
-    """What makes checkpoints of a machine's database; fakes beside it are set by the test."""
+    """`Checkpoints` on a state machine's database, with fakes that the test can replace."""
 
     def __init__(self, machine: MachineUnderTest, snap: Path) -> None:
         snap.mkdir(exist_ok=True)
-        self.log = Lines()
+        self.log = LogCapture()
         self.free_bytes = 1 << 40
         self.took: list[float] = []
         self.read: Callable[[str], CheckpointInfo] = read_contents
@@ -71,14 +71,14 @@ class CheckpointsUnderTest:
             machine.database,
             str(snap),
             self.log.logger,
-            run_in_thread=aside,
+            run_in_thread=run_in_thread,
             read_checkpoint=lambda path: self.read(path),
             now=iter(range(1000)).__next__,
             free_bytes=lambda: self.free_bytes,
             on_duration=self.took.append,
         )
 
-    def answer(self) -> Answer:
+    def wait_for_response(self) -> CheckpointResponse:
         found: list[bytes] = []
 
         def polled() -> bool:
@@ -88,28 +88,28 @@ class CheckpointsUnderTest:
             return bool(found)
 
         wait_until(polled, "the checkpoint", TIMEOUT_S)
-        return Answer(found[0])
+        return CheckpointResponse(found[0])
 
 
-def test_a_checkpoint_says_what_it_holds(machine: MachineUnderTest, tmp_path: Path) -> None:
-    machine.execute(founding(), normal(puts(2)), normal(puts(3), term=7))
+def test_checkpoint_reports_index_term_path_and_members(machine: MachineUnderTest, tmp_path: Path) -> None:
+    machine.execute(bootstrap_entry(), normal_entry(puts(2)), normal_entry(puts(3), term=7))
     under_test = CheckpointsUnderTest(machine, tmp_path / "snap")
     assert under_test.checkpoints.poll() is None
     under_test.checkpoints.request(4)
     assert under_test.checkpoints.is_busy
-    answer = under_test.answer()
+    response = under_test.wait_for_response()
     assert not under_test.checkpoints.is_busy
-    assert (answer.number, answer.index, answer.term) == (4, 3, 7)
-    assert answer.text == str(tmp_path / "snap" / f"{OUTGOING}4")
-    assert [member.ID for member in answer.state.members] == [member.ID for member in machine.membership.members()]
+    assert (response.number, response.index, response.term) == (4, 3, 7)
+    assert response.text == str(tmp_path / "snap" / f"{OUTGOING}4")
+    assert [member.ID for member in response.state.members] == [member.ID for member in machine.membership.members()]
     assert under_test.took == [1]
-    copy = MachineUnderTest(Path(answer.text))
+    copy = MachineUnderTest(Path(response.text))
     assert hash_kv(copy) == hash_kv(machine)
     copy.close()
 
 
-def test_reading_changes_no_file(machine: MachineUnderTest, tmp_path: Path) -> None:
-    machine.execute(founding(), normal(puts(2)))
+def test_reading_checkpoint_metadata_modifies_no_file(machine: MachineUnderTest, tmp_path: Path) -> None:
+    machine.execute(bootstrap_entry(), normal_entry(puts(2)))
     path = tmp_path / "checkpoint"
     machine.database.flush()
     machine.database.checkpoint(str(path))
@@ -120,9 +120,9 @@ def test_reading_changes_no_file(machine: MachineUnderTest, tmp_path: Path) -> N
     assert {file.name: file.read_bytes() for file in path.iterdir()} == before
 
 
-def test_writes_go_on_meanwhile(machine: MachineUnderTest, tmp_path: Path) -> None:
+def test_checkpoint_is_consistent_under_concurrent_writes(machine: MachineUnderTest, tmp_path: Path) -> None:
     """Every checkpoint is the store at exactly its cursor, whatever is written while it is made."""
-    machine.execute(founding())
+    machine.execute(bootstrap_entry())
     under_test = CheckpointsUnderTest(machine, tmp_path / "snap")
     hashes = {1: hash_kv(machine)}
     seen = []
@@ -131,23 +131,23 @@ def test_writes_go_on_meanwhile(machine: MachineUnderTest, tmp_path: Path) -> No
         payload = None
         while payload is None:
             index = machine.machine.applied_index + 1
-            machine.execute(normal(puts(index, count=20, size=4000)))
+            machine.execute(normal_entry(puts(index, count=20, size=4000)))
             hashes[index] = hash_kv(machine)
             payload = under_test.checkpoints.poll()
-        answer = Answer(payload)
-        copy = MachineUnderTest(Path(answer.text))
-        assert copy.machine.cursor == Cursor(answer.index, 0, 2 if answer.index > 1 else 1)
-        assert hash_kv(copy) == hashes[answer.index]
+        response = CheckpointResponse(payload)
+        copy = MachineUnderTest(Path(response.text))
+        assert copy.machine.cursor == Cursor(response.index, 0, 2 if response.index > 1 else 1)
+        assert hash_kv(copy) == hashes[response.index]
         copy.close()
-        seen.append(answer.index)
+        seen.append(response.index)
     assert seen == sorted(seen)
     assert len(hashes) > len(seen) + 1, "nothing was written meanwhile"
 
 
-def test_inside_an_entry_it_is_one_of_the_entry_before(machine: MachineUnderTest, tmp_path: Path) -> None:
-    """Whoever starts from it resumes inside the next entry, and ends up with the same store."""
-    machine.execute(founding(), normal(puts(2)))
-    big = normal(puts(3, count=200, size=1000))
+def test_checkpoint_taken_mid_entry_reports_previous_index(machine: MachineUnderTest, tmp_path: Path) -> None:
+    """A member that starts from it resumes inside the next entry and ends up with the same store."""
+    machine.execute(bootstrap_entry(), normal_entry(puts(2)))
+    big = normal_entry(puts(3, count=200, size=1000))
     machine.machine.load_frame(frame(3, big))
     assert not machine.machine.step()
     machine.commit()
@@ -155,55 +155,55 @@ def test_inside_an_entry_it_is_one_of_the_entry_before(machine: MachineUnderTest
     assert 0 < cursor.requests_done < 200
     under_test = CheckpointsUnderTest(machine, tmp_path / "snap")
     under_test.checkpoints.request(1)
-    answer = under_test.answer()
-    assert (answer.index, answer.term) == (2, 2)
+    response = under_test.wait_for_response()
+    assert (response.index, response.term) == (2, 2)
     while not machine.machine.step():
         pass
     machine.commit()
-    copy = MachineUnderTest(Path(answer.text))
+    copy = MachineUnderTest(Path(response.text))
     assert copy.store.cursor == cursor
-    copy.execute(big, normal(puts(4)))
-    machine.execute(normal(puts(4)))
+    copy.execute(big, normal_entry(puts(4)))
+    machine.execute(normal_entry(puts(4)))
     assert hash_kv(copy) == hash_kv(machine)
     copy.close()
 
 
-def test_asks_that_come_meanwhile_are_answered_by_the_newest(machine: MachineUnderTest, tmp_path: Path) -> None:
-    machine.execute(founding())
+def test_only_newest_queued_checkpoint_request_is_served(machine: MachineUnderTest, tmp_path: Path) -> None:
+    machine.execute(bootstrap_entry())
     under_test = CheckpointsUnderTest(machine, tmp_path / "snap")
-    go_on = threading.Event()
+    resume = threading.Event()
 
     def read(path: str) -> CheckpointInfo:
-        assert go_on.wait(TIMEOUT_S)
+        assert resume.wait(TIMEOUT_S)
         return read_contents(path)
 
     under_test.read = read
     for number in (1, 2, 3):
         under_test.checkpoints.request(number)
         assert under_test.checkpoints.poll() is None
-    go_on.set()
-    assert [under_test.answer().number for _ in range(2)] == [1, 3]
+    resume.set()
+    assert [under_test.wait_for_response().number for _ in range(2)] == [1, 3]
     assert not under_test.checkpoints.is_busy
 
 
-def test_without_room_nothing_is_flushed(
+def test_checkpoint_fails_without_flush_if_disk_is_nearly_full(
     machine: MachineUnderTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    machine.execute(founding(), normal(puts(2)))
+    machine.execute(bootstrap_entry(), normal_entry(puts(2)))
     under_test = CheckpointsUnderTest(machine, tmp_path / "snap")
     under_test.free_bytes = RESERVE_BYTES
     monkeypatch.setattr(machine.database, "flush", lambda: pytest.fail("flushed"))
     under_test.checkpoints.request(1)
-    answer = under_test.answer()
-    assert (answer.number, answer.index, answer.term) == (1, 0, 0)
-    assert answer.text.startswith(f"the disk has {RESERVE_BYTES} bytes left")
+    response = under_test.wait_for_response()
+    assert (response.number, response.index, response.term) == (1, 0, 0)
+    assert response.text.startswith(f"the disk has {RESERVE_BYTES} bytes left")
     assert under_test.log.has("cannot create a snapshot for a follower")
     assert list((tmp_path / "snap").iterdir()) == []
     assert under_test.took == []
 
 
-def test_what_cannot_be_read_is_removed(machine: MachineUnderTest, tmp_path: Path) -> None:
-    machine.execute(founding())
+def test_unreadable_checkpoint_is_removed_and_reported(machine: MachineUnderTest, tmp_path: Path) -> None:
+    machine.execute(bootstrap_entry())
     under_test = CheckpointsUnderTest(machine, tmp_path / "snap")
 
     def read(path: str) -> CheckpointInfo:
@@ -212,19 +212,19 @@ def test_what_cannot_be_read_is_removed(machine: MachineUnderTest, tmp_path: Pat
 
     under_test.read = read
     under_test.checkpoints.request(9)
-    answer = under_test.answer()
-    assert (answer.number, answer.index) == (9, 0)
-    assert "MANIFEST-999999" in answer.text
+    response = under_test.wait_for_response()
+    assert (response.number, response.index) == (9, 0)
+    assert "MANIFEST-999999" in response.text
     assert list((tmp_path / "snap").iterdir()) == []
 
 
-def test_a_directory_that_is_no_database_cannot_be_read(tmp_path: Path) -> None:
+def test_reading_empty_directory_raises_checkpoint_error(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     with pytest.raises(CheckpointError, match="empty"):
         read_in_subprocess(str(tmp_path / "empty"))
 
 
-def test_descriptors_are_closed(tmp_path: Path) -> None:
+def test_failed_checkpoint_read_leaks_no_file_descriptors(tmp_path: Path) -> None:
     before = len(list(Path("/proc/self/fd").iterdir()))
     for _ in range(2):
         with pytest.raises(CheckpointError):

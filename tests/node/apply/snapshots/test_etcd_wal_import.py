@@ -1,4 +1,4 @@
-"""Entries of etcd's log are executed by the rights that the release looked at which wrote them."""
+"""Entries of etcd's WAL are executed with the permission checks of the etcd release that wrote them."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -23,7 +23,7 @@ DEACTIVATE = rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, **NOSPACE)
 
 
 class Log:
-    """Tells after each request by how much the revision grew."""
+    """Executes requests as etcd WAL entries; each call returns the revision increase."""
 
     def __init__(self, database: Database, version: str) -> None:
         self._import = EtcdWalImport(database, version)
@@ -46,8 +46,8 @@ class Log:
             self(auth_user_add=rpc.AuthUserAddRequest(name=name))
         self(auth_user_grant_role=rpc.AuthUserGrantRoleRequest(user="root", role="root"))
         self(auth_role_add=rpc.AuthRoleAddRequest(name="writer"))
-        may = Permission(permType=Permission.WRITE, key=b"w", range_end=b"x")
-        self(auth_role_grant_permission=rpc.AuthRoleGrantPermissionRequest(name="writer", perm=may))
+        permission = Permission(permType=Permission.WRITE, key=b"w", range_end=b"x")
+        self(auth_role_grant_permission=rpc.AuthRoleGrantPermissionRequest(name="writer", perm=permission))
         self(auth_user_grant_role=rpc.AuthUserGrantRoleRequest(user="ann", role="writer"))
         self(auth_enable=rpc.AuthEnableRequest())
         self._users_revision = 7
@@ -63,7 +63,9 @@ def database(tmp_path: Path) -> Iterator[Database]:
 
 
 @pytest.mark.parametrize("version", ["3.5.0", "3.7.0"])
-def test_what_etcd_looked_at_before_it_logged_it(database: Database, version: str) -> None:
+def test_wal_import_accepts_userless_entries_that_etcd_authorized_before_logging(
+    database: Database, version: str
+) -> None:
     log = Log(database, version)
     log.add_users()
     assert log("ann", put=rpc.PutRequest(key=b"w")) == 1
@@ -84,29 +86,29 @@ def test_what_etcd_looked_at_before_it_logged_it(database: Database, version: st
     assert Compaction(database).compacted_revision == 3
 
 
-def test_releases_up_to_3_5_look_at_fewer_rights(database: Database) -> None:
+def test_wal_import_applies_weaker_permission_checks_up_to_etcd_3_5(database: Database) -> None:
     log = Log(database, "")
     log.add_users()
     nested = txn_op([txn_op([put_op(b"y", b"")])]).request_txn
     reads = rpc.TxnRequest(success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"w", prev_kv=True))])
-    refused = txn_op([put_op(b"y", b"")]).request_txn
+    denied = txn_op([put_op(b"y", b"")]).request_txn
     deletes = txn_op([delete_op(b"other")]).request_txn
     for version, executed in (("3.5.0", 1), ("3.6.0", 0)):
         log.upgrade(version)
         assert log("ann", txn=nested) == executed
         assert log(txn=nested) == executed
         assert log("ann", txn=reads) == executed
-        assert log("ann", txn=refused) == 0
+        assert log("ann", txn=denied) == 0
         assert log("ann", txn=deletes) == 0
         log(alarm=ACTIVATE)
         assert log("root", txn=nested) == executed
-        assert log("root", txn=refused) == 0
+        assert log("root", txn=denied) == 0
         assert log("ann", txn=deletes) == executed
         log(alarm=DEACTIVATE)
         log("root", put=rpc.PutRequest(key=b"other"))
 
 
-def test_a_version_that_is_none(database: Database) -> None:
+def test_invalid_cluster_version_is_rejected(database: Database) -> None:
     with pytest.raises(CorruptFile, match="'next' is not a valid cluster version"):
         EtcdWalImport(database, "next")
     log = Log(database, "3.5.0")

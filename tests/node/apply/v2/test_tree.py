@@ -22,7 +22,7 @@ from kvorum.node.links.requests import Op, pack_batch, pack_record
 from kvorum.node.links.v2 import DIR, RECURSIVE, REFRESH, SECOND_NS, Action, KeysError, Request
 from kvorum.pb.operator_pb2 import ChangeRequest, DescribeRequest, Description
 from kvorum.pb.rpc_pb2 import AlarmRequest, PutRequest
-from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, frame, normal
+from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, frame, normal_entry
 from tests.node.apply.test_keyspaces import Member
 from tests.seeds import rounds, seed
 
@@ -55,7 +55,7 @@ class V2Member(Member):
             reply = self.read(b"", Op.V2_READ, body)
         else:
             batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(Op.V2_WRITE, body)])
-            reply = self._response(self.shell.entries(normal(batch, term=self.term)))
+            reply = self._response(self.shell.entries(normal_entry(batch, term=self.term)))
         if isinstance(reply, errors.Status):
             return reply
         status, body = v2.REPLY.unpack_from(reply)[0], reply[v2.REPLY.size :]
@@ -94,7 +94,7 @@ def test_random_writes_expiry_and_restarts_agree_with_a_model_and_leave_no_rows(
     model = {}  # path -> (value or None, deadline)
 
     def remove(path):
-        for other in [one for one in model if one == path or one.startswith(path + b"/")]:
+        for other in [node_path for node_path in model if node_path == path or node_path.startswith(path + b"/")]:
             del model[other]
 
     for step in range(400):
@@ -117,7 +117,7 @@ def test_random_writes_expiry_and_restarts_agree_with_a_model_and_leave_no_rows(
             if status < 300:
                 model = dict.fromkeys(parents, (None, None)) | model | {path: (value, ttl and member.time + ttl)}
         if rng.random() < 0.1:
-            member.wait(1)
+            member.advance(1)
             for path in [path for path, (_, deadline) in model.items() if deadline and deadline < member.time]:
                 remove(path)
             assert member.keys() == {path: value for path, (value, _) in model.items()}
@@ -125,16 +125,16 @@ def test_random_writes_expiry_and_restarts_agree_with_a_model_and_leave_no_rows(
             member.restart()
     for name in (b"/a", b"/b", b"/c"):
         member.call(Action.DELETE, name, flags=RECURSIVE)
-    member.wait(1)
+    member.advance(1)
     assert {row[:2] for row, _ in member.rows()} == {rows.STATE, rows.EVENTS}
     assert member.machine.store.v2.size_bytes == 0
 
 
-def test_a_store_without_v2_writes_keeps_its_format(member):
+def test_store_format_is_raised_only_by_first_v2_write(member):
     member.write(b"", PutRequest(key=b"k"))
     assert member.machine.v2 is None
     assert member.call(Action.GET) == (200, {"action": "get", "node": {"dir": True}})
-    member.wait(2)
+    member.advance(2)
     assert member.database.format < 6 and not member.rows()
     before = member.contents(b"")
     member.call(Action.SET, b"/k")
@@ -142,28 +142,28 @@ def test_a_store_without_v2_writes_keeps_its_format(member):
     assert member.contents(b"") == before
 
 
-def test_only_the_leader_proposes_and_only_when_a_node_is_due(member):
+def test_only_leader_proposes_ttl_sweep_and_only_when_node_is_due(member):
     member.call(Action.SET, b"/k", 2)
     member.call(Action.SET, b"/k", 3, flags=REFRESH)
     entries = member.shell.sent_entries
-    member.wait(2.9)
+    member.advance(2.9)
     assert member.shell.sent_entries == entries
     member.elect(leader=99)
-    member.wait(2)
+    member.advance(2)
     assert member.shell.sent_entries == entries + 1
     assert member.call(Action.GET, b"/k")[1]["node"]["ttl"] == -1
     member.elect()
-    member.wait(2)
+    member.advance(2)
     assert (member.shell.sent_entries, member.keys()) == (entries + 3, {})
 
 
-def test_a_lost_sweep_is_proposed_again(member):
+def test_lost_ttl_sweep_proposal_is_retried(member):
     member.call(Action.SET, b"/k", 0)
     for _ in range(10):
         member.time += 0.06
-        member.shell.turn()
+        member.shell.run_once()
     assert len(member.shell.links.take(Process.RAFT, Kind.PROPOSALS)) == 1
-    member.wait(1)
+    member.advance(1)
     assert member.keys() == {}
 
 
@@ -198,11 +198,13 @@ def test_nodes_expire_earliest_first(tree):
     while tree.needs_sweep(400):
         tree.sweep(400)
     events = [json.loads(event[event.index(b'{"action') :]) for event in tree.window.events_from(start)]
-    assert [event["node"]["key"] for event in events] == [f"/{one}" for one in sorted(deadlines) if one <= 400]
+    assert [event["node"]["key"] for event in events] == [
+        f"/{node_path}" for node_path in sorted(deadlines) if node_path <= 400
+    ]
 
 
 @pytest.mark.parametrize("flags", [0, RECURSIVE])
-def test_a_sliced_listing_sees_one_state(tree, flags):
+def test_sliced_listing_ignores_concurrent_deletes(tree, flags):
     database = tree._database
     for number in range(400):
         tree.write(Request(Action.SET, b"/d/%d/%b%d" % (number % 40, b"_" * (number % 7 == 0), number)))
@@ -220,7 +222,7 @@ def test_a_sliced_listing_sees_one_state(tree, flags):
     assert found == expected
 
 
-def test_the_window_is_limited_in_bytes(tree, monkeypatch):
+def test_event_history_window_is_limited_in_bytes(tree, monkeypatch):
     monkeypatch.setattr(window, "WINDOW_BYTES", 10_000)
     for number in range(20):
         tree.write(Request(Action.SET, b"/%d" % number, value=bytes(b"v" * 3000)))
@@ -231,9 +233,9 @@ def test_the_window_is_limited_in_bytes(tree, monkeypatch):
     assert error.value.cause.endswith("[21/20]")
 
 
-def test_the_tree_counts_toward_the_quota_and_can_shrink_under_the_alarm(member):
+def test_v2_tree_counts_toward_quota_and_allows_deletes_under_nospace(member):
     member.call(Action.SET, b"/k", 100, value=b"v" * 100_000)
-    member.wait(0.1)
+    member.advance(0.1)
     assert member.shell.state()["db_size_in_use"] > 100_000
     member.write(b"", AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE"))
     for action, flags in ((Action.SET, 0), (Action.CREATE_IN_ORDER, REFRESH), (Action.UPDATE, 0)):
@@ -244,7 +246,7 @@ def test_the_tree_counts_toward_the_quota_and_can_shrink_under_the_alarm(member)
     assert member.call(Action.DELETE, b"/k") == errors.CORRUPT
 
 
-def test_users_and_roles_are_limited(member, monkeypatch):
+def test_v2_users_and_roles_are_limited_in_bytes(member, monkeypatch):
     monkeypatch.setattr(accounts, "MAX_BYTES", 1000)
     role = json.dumps({"grant": None, "revoke": None, "permissions": {"read": ["r" * 600], "write": None}}).encode()
     assert member.call(Action.CHANGE_AUTH, b"roles/a", value=role)[0] == 201
@@ -254,7 +256,7 @@ def test_users_and_roles_are_limited(member, monkeypatch):
     assert member.call(Action.CHANGE_AUTH, b"roles/b", value=role)[0] == 201
 
 
-def test_a_backup_restores_the_same_rows_and_a_bump_clears_the_window(member, tmp_path):
+def test_backup_restores_v2_rows_and_index_bump_clears_event_history(member, tmp_path):
     for number in range(50):
         member.call(Action.SET, b"/d%d/k%d" % (number % 5, number), 50 + number, value=b"v" * 100 * number)
     member.call(Action.DELETE, b"/d0", flags=RECURSIVE)
@@ -277,7 +279,7 @@ def test_a_backup_restores_the_same_rows_and_a_bump_clears_the_window(member, tm
 
 
 @pytest.mark.parametrize("row", [b"m", b"n" + bytes(9), b"h\0\0", b"uroot", None])
-def test_a_damaged_bucket_is_rejected(member, tmp_path, row):
+def test_import_rejects_damaged_v2_bucket(member, tmp_path, row):
     member.call(Action.SET, b"/k")
     member.machine.commit()
     found = {name: dict(part) for name, part in cluster_buckets(member.database)}
@@ -294,12 +296,13 @@ def test_a_damaged_bucket_is_rejected(member, tmp_path, row):
         EtcdImport(File(), database).run(0, [], Cursor(1, 0, 1))
 
 
-def test_each_invalid_byte_is_replaced():
+def test_as_text_replaces_each_invalid_utf8_byte():
     rng = random.Random(1)
     for _ in range(2000):
         data = b"".join(rng.choices([b"\0", b"\1", b"\2", b"?", b"\xff", b"\xe2", b"\x82", b"\xac", b"\xed\xb2"], k=8))
         expected = "".join(
-            "\ufffd" if "\udc80" <= one <= "\udcff" else one for one in data.decode(errors="surrogateescape")
+            "\ufffd" if "\udc80" <= node_path <= "\udcff" else node_path
+            for node_path in data.decode(errors="surrogateescape")
         )
         assert v2.as_text(data) == expected
 
@@ -311,15 +314,17 @@ def test_each_invalid_byte_is_replaced():
         Request(Action.COMPARE_AND_DELETE, b"/k", number=1),
     ],
 )
-def test_a_small_request_for_a_large_value_ends_the_slice(member, request_):
+def test_small_request_touching_large_value_ends_apply_slice(member, request_):
     member.call(Action.SET, b"/k", value=b"v" * 100_000)
     records = [pack_record(Op.V2_WRITE, v2.pack_request(request_, v2.GUEST))] * 20
     machine = member.machine
-    machine.load_frame(frame(machine.applied_index + 1, normal(pack_batch(FRONT, MEMBER, INCARNATION, 1, records))))
+    machine.load_frame(
+        frame(machine.applied_index + 1, normal_entry(pack_batch(FRONT, MEMBER, INCARNATION, 1, records)))
+    )
     assert [machine.step() for _ in records] == [False] * 19 + [True]
 
 
-def test_responses_far_larger_than_their_data_are_limited(member, monkeypatch):
+def test_oversized_user_list_and_recursive_listing_are_rejected(member, monkeypatch):
     monkeypatch.setattr(accounts, "MAX_BYTES", 5000)
     monkeypatch.setattr(listing, "MAX_BYTES", 5000)
     role = {"grant": None, "revoke": None, "permissions": {"read": ["r" * 1000], "write": None}}
@@ -333,7 +338,7 @@ def test_responses_far_larger_than_their_data_are_limited(member, monkeypatch):
     assert "list it in parts" in member.call(Action.GET, flags=RECURSIVE).message
 
 
-def test_write_logged_after_a_freeze_is_executed_as_before_but_not_acknowledged(member):
+def test_v2_write_logged_after_freeze_is_executed_but_not_acknowledged(member):
     for version, fields in enumerate(({"new_id": 1, "lineage": 1}, {"id": 1, "attempt": {"id": 1}})):
         member.write(b"", ChangeRequest(action="FREEZE" if version else "LINK", version=version, **fields))
     status, body = member.call(Action.CREATE, b"/lock", value=b"late")
@@ -342,7 +347,7 @@ def test_write_logged_after_a_freeze_is_executed_as_before_but_not_acknowledged(
     assert member.call(Action.GET, b"/lock", flags=v2.ANY_STATE)[1]["node"]["value"] == "late"
 
 
-def test_summary_counts_hidden_nodes_up_to_a_limit_and_no_removed_ones(member, monkeypatch):
+def test_summary_counts_hidden_but_not_removed_nodes_up_to_limit(member, monkeypatch):
     def summary():
         found = Description.FromString(member.read(b"", Op.DESCRIBE, DescribeRequest(v2=True))).v2
         return found.nodes, found.more
@@ -371,7 +376,7 @@ def test_listing_a_queue_scans_no_deleted_rows(member, monkeypatch, stuck):
 
 
 @pytest.mark.parametrize("max_bytes", [3000, 1 << 20])
-def test_remembered_children_never_change_a_listing(tree, monkeypatch, max_bytes):
+def test_children_cache_never_changes_listing_result(tree, monkeypatch, max_bytes):
     monkeypatch.setattr("kvorum.node.apply.v2.children.HEAD_ROWS", 4)
     monkeypatch.setattr("kvorum.node.apply.v2.children.MAX_BYTES", max_bytes)
     rng, database = random.Random(1), tree._database

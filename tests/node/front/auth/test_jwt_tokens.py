@@ -1,4 +1,4 @@
-"""JSON web tokens: each method, what is no valid token, and keys that cannot be used."""
+"""JSON web tokens: each signing method, invalid tokens, and unusable keys."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvorum.node.links.requests import AuthMethod, pack_user
 from kvorum.pb.rpc_pb2 import AuthenticateResponse, AuthStatusResponse
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
-from tests.node.front.auth.test_tokens import Apply
+from tests.node.front.auth.test_tokens import FakeApply
 
 METHODS = [*(f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)), "EdDSA"]
 ALICE = {"username": "alice", "revision": 7}
@@ -31,7 +31,7 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[str, str]]
     """By method: the files of a private and a public key; a shared secret is the first alone."""
     folder = tmp_path_factory.mktemp("keys")
     rsa_key = rsa.generate_private_key(65537, 2048)
-    made: dict[str, Any] = {
+    private_keys: dict[str, Any] = {
         **dict.fromkeys(("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"), rsa_key),
         "ES256": ec.generate_private_key(ec.SECP256R1()),
         "ES384": ec.generate_private_key(ec.SECP384R1()),
@@ -39,7 +39,7 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[str, str]]
         "EdDSA": ed25519.Ed25519PrivateKey.generate(),
     }
     files = {}
-    for method, key in made.items():
+    for method, key in private_keys.items():
         private, public = folder / f"{method}.key", folder / f"{method}.pub"
         private.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
         public.write_bytes(key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
@@ -55,13 +55,13 @@ def settings(method: str, private: str = "", public: str = "", ttl_s: float = 30
 
 
 class Front:
-    """A provider, and what it says of tokens."""
+    """A `JwtTokens` provider with synchronous helpers."""
 
-    def __init__(self, chosen: AuthTokens) -> None:
-        self.apply = Apply()
-        self.keys = load_keys(chosen)
+    def __init__(self, config: AuthTokens) -> None:
+        self.apply = FakeApply()
+        self.keys = load_keys(config)
         self.tokens = JwtTokens(
-            chosen,
+            config,
             self.keys,
             self.apply.calls,
             call_later=self.apply.clock.call_later,
@@ -69,54 +69,52 @@ class Front:
             unix_s=time.time,
         )
 
-    def look(self, text: str) -> object:
-        said: list[object] = []
-        self.tokens.resolve(text, said.append)
-        (answer,) = said
-        return answer
+    def verify(self, text: str) -> object:
+        results: list[object] = []
+        self.tokens.resolve(text, results.append)
+        (response,) = results
+        return response
 
     def issue(self, name: str, revision: int) -> str:
-        said: list[Any] = []
-        self.tokens.issue(name, b"hash", revision, said.append)
-        self.apply.answer(self.apply.read()[0], AuthStatusResponse().SerializeToString())
-        token: str = AuthenticateResponse.FromString(said[0]).token
+        results: list[Any] = []
+        self.tokens.issue(name, b"hash", revision, results.append)
+        self.apply.reply(self.apply.read()[0], AuthStatusResponse().SerializeToString())
+        token: str = AuthenticateResponse.FromString(results[0]).token
         return token
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_a14_who_has_logged_in_is_known_by_every_method(keys: dict[str, tuple[str, str]], method: str) -> None:
+def test_a14_issued_jwt_verifies_with_every_sign_method(keys: dict[str, tuple[str, str]], method: str) -> None:
     private, public = keys[method]
     front = Front(settings(method, private, public))
     text = front.issue("alice", 7)
     claims = jwt.decode(text, options={"verify_signature": False})
     assert (claims["username"], claims["revision"]) == ("alice", 7)
     assert 295 < claims["exp"] - time.time() <= 300
-    who = pack_user("alice", 7, AuthMethod.CLAIM)
-    assert front.look(text) == who
-    assert front.tokens.cached_user(text) == who
+    identity = pack_user("alice", 7, AuthMethod.CLAIM)
+    assert front.verify(text) == identity
+    assert front.tokens.cached_user(text) == identity
     head, body, signature = text.split(".")
     forged = "B" if signature[8] == "A" else "A"
-    assert front.look(f"{head}.{body}.{signature[:8]}{forged}{signature[9:]}") == errors.INVALID_AUTH_TOKEN
+    assert front.verify(f"{head}.{body}.{signature[:8]}{forged}{signature[9:]}") == errors.INVALID_AUTH_TOKEN
 
 
 @pytest.mark.parametrize("method", ["RS256", "ES256", "EdDSA"])
-def test_with_a_public_key_alone_tokens_are_checked_and_none_made(
-    keys: dict[str, tuple[str, str]], method: str
-) -> None:
+def test_public_key_only_verifies_but_cannot_issue_tokens(keys: dict[str, tuple[str, str]], method: str) -> None:
     private, public = keys[method]
     text = Front(settings(method, private)).issue("alice", 7)
     front = Front(settings(method, public=public))
-    assert front.look(text) == pack_user("alice", 7, AuthMethod.CLAIM)
-    said: list[object] = []
-    front.tokens.issue("alice", b"hash", 7, said.append)
-    assert said == [VERIFY_ONLY]
+    assert front.verify(text) == pack_user("alice", 7, AuthMethod.CLAIM)
+    results: list[object] = []
+    front.tokens.issue("alice", b"hash", 7, results.append)
+    assert results == [VERIFY_ONLY]
 
 
 def encoded(part: object) -> str:
     return base64.urlsafe_b64encode(json.dumps(part).encode()).rstrip(b"=").decode()
 
 
-def test_a16_what_is_no_valid_token(keys: dict[str, tuple[str, str]]) -> None:
+def test_a16_malformed_unsigned_expired_or_forged_jwt_is_rejected(keys: dict[str, tuple[str, str]]) -> None:
     private, public = keys["RS256"]
     front = Front(settings("RS256", private))
     signing: Any = front.keys.signing_key
@@ -141,21 +139,21 @@ def test_a16_what_is_no_valid_token(keys: dict[str, tuple[str, str]]) -> None:
         signed(ALICE | {"username": "a" * 5000}),
         signed(ALICE | {"username": "\ud800"}),
     ):
-        assert front.look(text) == errors.INVALID_AUTH_TOKEN, text[:200]
+        assert front.verify(text) == errors.INVALID_AUTH_TOKEN, text[:200]
         assert front.tokens.cached_user(text) is None
 
 
-def test_whoever_has_the_key_may_add_what_he_likes(keys: dict[str, tuple[str, str]]) -> None:
+def test_extra_claims_in_validly_signed_jwt_are_ignored(keys: dict[str, tuple[str, str]]) -> None:
     front = Front(settings("HS256", keys["HS256"][0]))
     signing: Any = front.keys.signing_key
     others = {"aud": "all", "iss": "me", "sub": 5, "jti": 5, "iat": time.time() + 60, "revision": 7.0}
-    assert front.look(jwt.encode(ALICE | others, signing, "HS256")) == pack_user("alice", 7, AuthMethod.CLAIM)
+    assert front.verify(jwt.encode(ALICE | others, signing, "HS256")) == pack_user("alice", 7, AuthMethod.CLAIM)
 
 
-def test_a_token_is_forgotten_when_it_ends(keys: dict[str, tuple[str, str]]) -> None:
+def test_cached_jwt_is_evicted_on_expiry(keys: dict[str, tuple[str, str]]) -> None:
     front = Front(settings("HS256", keys["HS256"][0], ttl_s=60))
     text = front.issue("alice", 7)
-    front.look(text)
+    front.verify(text)
     front.apply.clock.advance(50)
     assert front.tokens.cached_user(text) is not None
     epoch = front.tokens.epoch
@@ -163,7 +161,7 @@ def test_a_token_is_forgotten_when_it_ends(keys: dict[str, tuple[str, str]]) -> 
     assert front.tokens.cached_user(text) is None and front.tokens.epoch != epoch
 
 
-def test_keys_that_cannot_be_used_end_the_start(keys: dict[str, tuple[str, str]], tmp_path: Path) -> None:
+def test_unusable_jwt_keys_fail_startup(keys: dict[str, tuple[str, str]], tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
     (tmp_path / "text").write_text("no key")
     other = rsa.generate_private_key(65537, 2048)

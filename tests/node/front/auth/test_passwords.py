@@ -1,4 +1,4 @@
-"""Passwords: their order and sharing with a worker of the test's own, and the process that really compares them."""
+"""Password checks: queueing and deduplication with a fake worker, and the real bcrypt process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ COST = 4
 
 
 class Worker:
-    """Keeps the jobs; the test answers them."""
+    """Records the jobs; the test completes them."""
 
     slots = 2
 
@@ -30,8 +30,8 @@ class Worker:
     def send(self, packet: bytes) -> None:
         self.jobs.append(packet)
 
-    def answer(self, is_right: bool) -> None:
-        """Does the oldest job."""
+    def complete(self, is_right: bool) -> None:
+        """Completes the oldest job."""
         number = self.jobs.pop(0)[:8]
         self.passwords.on_result(number + bytes((is_right,)))
 
@@ -41,147 +41,147 @@ def worker() -> Worker:
     return Worker()
 
 
-def test_first_come_first_served(worker: Worker) -> None:
-    said: list[object] = []
+def test_password_checks_run_in_fifo_order(worker: Worker) -> None:
+    results: list[object] = []
     for name in ("a", "b", "c"):
-        worker.passwords.verify(name, b"hash", lambda right, name=name: said.append((name, right)))  # type: ignore[misc]
+        worker.passwords.verify(name, b"hash", lambda right, name=name: results.append((name, right)))  # type: ignore[misc]
     assert [job[-1:] for job in worker.jobs] == [b"a", b"b"]
-    worker.answer(True)
-    assert said == [("a", True)]
+    worker.complete(True)
+    assert results == [("a", True)]
     assert [job[-1:] for job in worker.jobs] == [b"b", b"c"]
-    worker.answer(False)
-    worker.answer(True)
-    assert said == [("a", True), ("b", False), ("c", True)]
+    worker.complete(False)
+    worker.complete(True)
+    assert results == [("a", True), ("b", False), ("c", True)]
     assert worker.passwords.waiting == 0
 
 
-def test_who_asks_the_same_shares_the_answer(worker: Worker) -> None:
-    said: list[object] = []
+def test_identical_concurrent_checks_share_one_bcrypt_job(worker: Worker) -> None:
+    results: list[object] = []
     for _ in range(100):
-        worker.passwords.verify("secret", b"hash", said.append)
-    worker.passwords.verify("secret", b"other", said.append)
+        worker.passwords.verify("secret", b"hash", results.append)
+    worker.passwords.verify("secret", b"other", results.append)
     assert len(worker.jobs) == 2
-    worker.answer(True)
-    assert said == [True] * 100
-    worker.passwords.verify("secret", b"hash", said.append)
-    assert len(worker.jobs) == 2, "an answer is not kept"
+    worker.complete(True)
+    assert results == [True] * 100
+    worker.passwords.verify("secret", b"hash", results.append)
+    assert len(worker.jobs) == 2, "results are not cached"
 
 
-def test_who_has_gone_leaves_the_line(worker: Worker) -> None:
-    said: list[object] = []
-    leave = [worker.passwords.verify(f"{number}", b"hash", said.append) for number in range(4)]
-    shared = worker.passwords.verify("3", b"hash", said.append)
-    for gone in (leave[0], leave[2], shared):
-        assert gone is not None
-        gone()
-        gone()
+def test_cancelled_checks_leave_queue(worker: Worker) -> None:
+    results: list[object] = []
+    cancels = [worker.passwords.verify(f"{number}", b"hash", results.append) for number in range(4)]
+    shared = worker.passwords.verify("3", b"hash", results.append)
+    for cancel in (cancels[0], cancels[2], shared):
+        assert cancel is not None
+        cancel()
+        cancel()
     assert worker.passwords.waiting == 2
-    worker.answer(True)
-    worker.answer(True)
+    worker.complete(True)
+    worker.complete(True)
     assert [job[-1:] for job in worker.jobs] == [b"3"]
-    worker.answer(True)
-    assert said == [True, True]
+    worker.complete(True)
+    assert results == [True, True]
     assert worker.passwords.waiting == 0
 
 
-def test_a_full_line_refuses(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_queue_rejects_with_too_many_requests(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "MAX_WAITING", 3)
-    said: list[object] = []
+    results: list[object] = []
     for _ in range(4):
-        worker.passwords.verify("a", b"hash", said.append)
-    worker.passwords.hash("a", said.append)
-    assert said == [errors.REQUEST_TOO_MANY_REQUESTS] * 2
+        worker.passwords.verify("a", b"hash", results.append)
+    worker.passwords.hash("a", results.append)
+    assert results == [errors.REQUEST_TOO_MANY_REQUESTS] * 2
 
 
-def test_what_a_worker_had_fails_with_it(worker: Worker) -> None:
-    said: list[object] = []
+def test_worker_exit_fails_only_its_in_flight_checks(worker: Worker) -> None:
+    results: list[object] = []
     for name in ("a", "b", "c"):
-        worker.passwords.verify(name, b"hash", said.append)
+        worker.passwords.verify(name, b"hash", results.append)
     worker.jobs.clear()
     worker.passwords.on_worker_exit()
-    assert said == [WORKER_EXITED] * 2
-    worker.answer(True)
-    assert said == [WORKER_EXITED] * 2 + [True]
+    assert results == [WORKER_EXITED] * 2
+    worker.complete(True)
+    assert results == [WORKER_EXITED] * 2 + [True]
 
 
 @pytest.mark.parametrize(
-    ("cost", "own_cost", "taken"), [(16, 10, True), (17, 10, False), (31, 10, False), (18, 18, True)]
+    ("cost", "own_cost", "is_accepted"), [(16, 10, True), (17, 10, False), (31, 10, False), (18, 18, True)]
 )
-def test_a52_a_hash_that_would_take_too_long_is_that_of_nobody(
-    worker: Worker, cost: int, own_cost: int, taken: bool
+def test_a52_hash_with_excessive_bcrypt_cost_is_replaced_by_dummy_hash(
+    worker: Worker, cost: int, own_cost: int, is_accepted: bool
 ) -> None:
     worker.passwords = PasswordQueue(own_cost, worker)
     hashed = b"$2a$%d$" % cost + b"h" * 53
     worker.passwords.verify("secret", hashed, lambda _: None)
     ((_, job),) = [(HEAD.unpack_from(job), job[HEAD.size : -len("secret")]) for job in worker.jobs]
-    assert job == (hashed if taken else b"$2a$%d$" % own_cost + b"." * 53)
+    assert job == (hashed if is_accepted else b"$2a$%d$" % own_cost + b"." * 53)
 
 
-class Running:
-    """The process, and a loop that waits for its answers."""
+class PasswordProcessUnderTest:
+    """The real password process, and an event loop that waits for its results."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.process = PasswordProcess(loop.add_reader, loop.remove_reader)
         self.passwords = self.process.passwords = PasswordQueue(COST, self.process)
 
-    def ask(self, begin: Callable[[Callable[[Any], None]], object]) -> Any:
-        async def asked() -> Any:
-            answer = self.loop.create_future()
-            begin(answer.set_result)
-            return await asyncio.wait_for(answer, 30)
+    def call(self, begin: Callable[[Callable[[Any], None]], object]) -> Any:
+        async def wait_for_result() -> Any:
+            future = self.loop.create_future()
+            begin(future.set_result)
+            return await asyncio.wait_for(future, 30)
 
-        return self.loop.run_until_complete(asked())
+        return self.loop.run_until_complete(wait_for_result())
 
 
 @pytest.fixture
-def running() -> Iterator[Running]:
+def running() -> Iterator[PasswordProcessUnderTest]:
     with asyncio.Runner() as runner:
-        made = Running(runner.get_loop())
+        made = PasswordProcessUnderTest(runner.get_loop())
         yield made
         made.process.close()
 
 
-def test_a_password_has_its_hash_and_no_other(running: Running) -> None:
-    hashed = running.ask(lambda done: running.passwords.hash("pässword", done))
+def test_bcrypt_hash_matches_only_its_password(running: PasswordProcessUnderTest) -> None:
+    hashed = running.call(lambda done: running.passwords.hash("pässword", done))
     assert hashed.startswith(f"$2a${COST:02}$")
     assert len(hashed) == 60
 
     def is_right(password: str, hashed: bytes) -> Any:
-        return running.ask(lambda done: running.passwords.verify(password, hashed, done))
+        return running.call(lambda done: running.passwords.verify(password, hashed, done))
 
     assert is_right("pässword", hashed.encode()) is True
     assert is_right("password", hashed.encode()) is False
-    assert is_right("pässword", b"") is False, "A7: that of nobody"
+    assert is_right("pässword", b"") is False, "A7: the hash of an unknown user"
     assert is_right("pässword", b"$2a$10$no hash at all") is False, "A53"
-    assert is_right("", running.ask(lambda done: running.passwords.hash("", done)).encode()) is True, "A9"
+    assert is_right("", running.call(lambda done: running.passwords.hash("", done)).encode()) is True, "A9"
 
 
-def test_what_is_stored_and_is_no_hash_fits_no_password_and_harms_no_login(running: Running) -> None:
+def test_malformed_stored_hash_matches_nothing_and_worker_survives(running: PasswordProcessUnderTest) -> None:
     for stored in (b"$2a$04$", b"no", b"$2a$04$" + b"." * 300, b"\xff" * 60):
-        right = running.ask(lambda done, stored=stored: running.passwords.verify("a", stored, done))
+        right = running.call(lambda done, stored=stored: running.passwords.verify("a", stored, done))
         assert right is False, f"A52: {stored!r}"
     for _ in range(running.process.slots + 1):  # all threads are there
-        assert running.ask(lambda done: running.passwords.hash("a", done)).startswith("$2a$")
+        assert running.call(lambda done: running.passwords.hash("a", done)).startswith("$2a$")
 
 
-def test_passwords_are_checked_at_the_priority_of_the_front(running: Running) -> None:
+def test_password_process_runs_at_same_priority_as_front(running: PasswordProcessUnderTest) -> None:
     for _ in range(running.process.slots):
-        running.ask(lambda done: running.passwords.hash("a", done))
+        running.call(lambda done: running.passwords.hash("a", done))
     child = running.process._child
     assert child is not None
     threads = [int(task.name) for task in Path(f"/proc/{child.pid}/task").iterdir()]
     assert {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads} == {os.getpriority(os.PRIO_PROCESS, 0)}
 
 
-def test_only_72_bytes_count(running: Running) -> None:
-    assert running.ask(lambda done: running.passwords.hash("a" * 73, done)) == TOO_LONG
-    hashed = running.ask(lambda done: running.passwords.hash("a" * 72, done)).encode()
-    assert running.ask(lambda done: running.passwords.verify("a" * 80, hashed, done)) is True
+def test_password_over_72_bytes_is_rejected_on_hash_and_truncated_on_check(running: PasswordProcessUnderTest) -> None:
+    assert running.call(lambda done: running.passwords.hash("a" * 73, done)) == TOO_LONG
+    hashed = running.call(lambda done: running.passwords.hash("a" * 72, done)).encode()
+    assert running.call(lambda done: running.passwords.verify("a" * 80, hashed, done)) is True
 
 
-def test_a_process_that_ends_is_replaced(running: Running) -> None:
-    running.ask(lambda done: running.passwords.hash("a", done))
+def test_killed_password_process_is_replaced(running: PasswordProcessUnderTest) -> None:
+    running.call(lambda done: running.passwords.hash("a", done))
     child = running.process._child
     assert child is not None and child.pid is not None
 
@@ -189,5 +189,5 @@ def test_a_process_that_ends_is_replaced(running: Running) -> None:
         os.kill(child.pid, signal.SIGKILL)
         running.passwords.hash("a", done)
 
-    assert running.ask(begin) == WORKER_EXITED
-    assert running.ask(lambda done: running.passwords.hash("a", done)).startswith("$2a$")
+    assert running.call(begin) == WORKER_EXITED
+    assert running.call(lambda done: running.passwords.hash("a", done)).startswith("$2a$")

@@ -1,4 +1,4 @@
-"""Simple tokens at a front: what it asks apply, and what it remembers."""
+"""Simple tokens at a front: lookups at apply, and the cache."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.fakes import Clock
 from tests.node.front.calls import make_calls
 
 
-class Apply:
-    """Where a front's questions go; the test answers them."""
+class FakeApply:
+    """A fake apply process: records a front's requests, and the test replies."""
 
     def __init__(self) -> None:
         self.clock = Clock()
@@ -25,7 +25,7 @@ class Apply:
         self.calls = make_calls(send=lambda _process, _kind, payload: self._sent.append(payload), now=self.clock.time)
 
     def read(self) -> tuple[int, int, bytes]:
-        """The one read that was asked since the last look: sequence, op, body."""
+        """The single read sent since the last call: (sequence, op, body)."""
         (record,) = self._sent
         self._sent.clear()
         length, op, _, _, sequence = READ.unpack_from(record)
@@ -33,131 +33,131 @@ class Apply:
         return sequence, op, record[READ.size :]
 
     def proposal(self) -> tuple[int, int, bytes]:
-        """The same of what is to be logged."""
+        """The single proposal sent since the last call: (sequence, op, body)."""
         (payload,) = self._sent
         self._sent.clear()
         (batch,) = iter_batches(payload)
         _, op, _, _ = RECORD.unpack_from(payload, batch.records_at)
         return batch.first_sequence, op, payload[batch.records_at + RECORD.size :]
 
-    def asked(self) -> bool:
+    def has_requests(self) -> bool:
         return bool(self._sent)
 
-    def answer(self, sequence: int, body: bytes, code: int = 0) -> None:
+    def reply(self, sequence: int, body: bytes, code: int = 0) -> None:
         self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(sequence, len(body), code) + body)
 
 
 @pytest.fixture
-def apply() -> Apply:
-    return Apply()
+def apply() -> FakeApply:
+    return FakeApply()
 
 
-def make(apply: Apply, ttl_s: float = 300) -> SimpleTokenProvider:
+def make_cache(apply: FakeApply, ttl_s: float = 300) -> SimpleTokenProvider:
     return SimpleTokenProvider(apply.calls, apply.clock.call_later, ttl_s)
 
 
-def know(apply: Apply, known: SimpleTokenProvider, text: str = "a.1") -> None:
-    """The front learns whose token it is."""
-    known.resolve(text, lambda _: None)
-    apply.answer(apply.read()[0], b"alice")
+def cache_token(apply: FakeApply, cache: SimpleTokenProvider, text: str = "a.1") -> None:
+    """Makes the front look up and cache the token."""
+    cache.resolve(text, lambda _: None)
+    apply.reply(apply.read()[0], b"alice")
 
 
-def test_apply_is_asked_once_however_many_wait(apply: Apply) -> None:
-    known = make(apply)
-    said: list[object] = []
-    assert known.cached_user("a.1") is None
+def test_concurrent_lookups_of_one_token_send_one_request(apply: FakeApply) -> None:
+    cache = make_cache(apply)
+    results: list[object] = []
+    assert cache.cached_user("a.1") is None
     for _ in range(3):
-        known.resolve("a.1", said.append)
+        cache.resolve("a.1", results.append)
     sequence, op, body = apply.read()
     assert (op, body) == (Op.TOKEN, b"a.1")
-    apply.answer(sequence, b"alice")
-    assert said == [b"alice"] * 3
-    assert known.cached_user("a.1") == b"alice"
-    assert not apply.asked()
+    apply.reply(sequence, b"alice")
+    assert results == [b"alice"] * 3
+    assert cache.cached_user("a.1") == b"alice"
+    assert not apply.has_requests()
 
 
-def test_a16_a_token_that_is_none_is_refused_and_not_remembered(apply: Apply) -> None:
-    known = make(apply)
-    said: list[object] = []
+def test_a16_invalid_token_is_rejected_and_not_cached(apply: FakeApply) -> None:
+    cache = make_cache(apply)
+    results: list[object] = []
     for _ in range(2):
-        known.resolve("a.1", said.append)
+        cache.resolve("a.1", results.append)
         text = errors.INVALID_AUTH_TOKEN.message.encode()
-        apply.answer(apply.read()[0], text, errors.INVALID_AUTH_TOKEN.code)
-    known.resolve("\udcff", said.append)
-    assert said == [errors.INVALID_AUTH_TOKEN] * 3
-    assert not apply.asked()
+        apply.reply(apply.read()[0], text, errors.INVALID_AUTH_TOKEN.code)
+    cache.resolve("\udcff", results.append)
+    assert results == [errors.INVALID_AUTH_TOKEN] * 3
+    assert not apply.has_requests()
 
 
-def test_a11_apply_hears_of_a_token_that_is_used_once_in_a_period(apply: Apply) -> None:
-    known = make(apply)
-    know(apply, known)
+def test_a11_token_in_use_is_refreshed_once_per_period(apply: FakeApply) -> None:
+    cache = make_cache(apply)
+    cache_token(apply, cache)
     for _ in range(3):
-        epoch = known.epoch
+        epoch = cache.epoch
         apply.clock.advance(1.0)
-        assert known.epoch != epoch, "whoever remembers whose it is asks again"
+        assert cache.epoch != epoch, "a new epoch makes holders of the identity look it up again"
         for _ in range(3):
-            assert known.cached_user("a.1") == b"alice", "calls do not wait for it"
+            assert cache.cached_user("a.1") == b"alice", "calls do not wait for it"
         sequence, op, _ = apply.read()
         assert op == Op.TOKEN
-        apply.answer(sequence, b"alice")
+        apply.reply(sequence, b"alice")
 
 
-def test_a_token_that_is_not_used_is_forgotten(apply: Apply) -> None:
-    known = make(apply, ttl_s=1)
-    know(apply, known)
+def test_unused_token_is_evicted_from_cache(apply: FakeApply) -> None:
+    cache = make_cache(apply, ttl_s=1)
+    cache_token(apply, cache)
     apply.clock.advance(0.25)
-    assert known.cached_user("a.1") is None
+    assert cache.cached_user("a.1") is None
     assert apply.clock.running == []
 
 
-def test_one_that_has_ended_meanwhile_is_forgotten(apply: Apply) -> None:
-    known = make(apply)
-    know(apply, known)
+def test_token_is_evicted_if_refresh_finds_it_invalid(apply: FakeApply) -> None:
+    cache = make_cache(apply)
+    cache_token(apply, cache)
     apply.clock.advance(1.0)
-    known.cached_user("a.1")
-    epoch = known.epoch
-    apply.answer(apply.read()[0], b"no", errors.INVALID_AUTH_TOKEN.code)
-    assert known.cached_user("a.1") is None and known.epoch != epoch
+    cache.cached_user("a.1")
+    epoch = cache.epoch
+    apply.reply(apply.read()[0], b"no", errors.INVALID_AUTH_TOKEN.code)
+    assert cache.cached_user("a.1") is None and cache.epoch != epoch
 
 
-def test_not_too_many_calls_wait(apply: Apply, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_waiting_for_token_lookup_are_bounded(apply: FakeApply, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tokens, "MAX_WAITING", 2)
-    known = make(apply)
-    said: list[object] = []
+    cache = make_cache(apply)
+    results: list[object] = []
     for _ in range(3):
-        known.resolve("a.1", said.append)
-    assert said == [errors.REQUEST_TOO_MANY_REQUESTS]
-    apply.answer(apply.read()[0], b"alice")
-    known.resolve("a.2", said.append)
-    assert said == [errors.REQUEST_TOO_MANY_REQUESTS, b"alice", b"alice"]
+        cache.resolve("a.1", results.append)
+    assert results == [errors.REQUEST_TOO_MANY_REQUESTS]
+    apply.reply(apply.read()[0], b"alice")
+    cache.resolve("a.2", results.append)
+    assert results == [errors.REQUEST_TOO_MANY_REQUESTS, b"alice", b"alice"]
 
 
-def test_a10_a_new_token_has_16_letters_and_is_made_by_the_log(apply: Apply) -> None:
-    known = make(apply)
-    said: list[bytes | Status] = []
+def test_a10_login_proposes_random_16_letter_token_prefix(apply: FakeApply) -> None:
+    cache = make_cache(apply)
+    results: list[bytes | Status] = []
     prefixes = set()
     for _ in range(5):
-        known.issue("alice", b"hash", 3, said.append)
+        cache.issue("alice", b"hash", 3, results.append)
         sequence, op, body = apply.proposal()
         login = Login.FromString(body)
         assert (op, login.name, login.hash) == (Op.AUTHENTICATE, "alice", b"hash")
         assert len(login.prefix) == 16 and login.prefix.isascii() and login.prefix.isalpha()
         prefixes.add(login.prefix)
-        apply.answer(sequence, b"response")
-    assert said == [b"response"] * 5
+        apply.reply(sequence, b"response")
+    assert results == [b"response"] * 5
     assert len(prefixes) == 5
 
 
-def test_without_a_kind_of_tokens_nobody_has_a_valid_one(apply: Apply) -> None:
-    known = NoTokens(apply.calls)
-    said: list[object] = []
-    known.resolve("", said.append)
-    known.issue("alice", b"hash", 3, said.append)
+def test_without_token_provider_login_returns_no_token_and_all_tokens_are_invalid(apply: FakeApply) -> None:
+    cache = NoTokens(apply.calls)
+    results: list[object] = []
+    cache.resolve("", results.append)
+    cache.issue("alice", b"hash", 3, results.append)
     sequence, op, _ = apply.read()
     assert op == Op.AUTH_STATUS
     status = AuthStatusResponse(enabled=True, authRevision=3)
     status.header.revision = 7
-    apply.answer(sequence, status.SerializeToString())
+    apply.reply(sequence, status.SerializeToString())
     response = AuthenticateResponse()
     response.header.revision = 7
-    assert said == [errors.INVALID_AUTH_TOKEN, response.SerializeToString()]
+    assert results == [errors.INVALID_AUTH_TOKEN, response.SerializeToString()]

@@ -1,4 +1,4 @@
-"""What one member shows of all: whoever asks within two seconds gets the same answers."""
+"""The console's cluster view: requests within two seconds share the same result."""
 
 import orjson
 import pytest
@@ -17,7 +17,7 @@ from kvorum.pb.rpc_pb2 import Member
 from tests.fakes import Clock
 
 RAFT = {"leader": 0xA1, "term": 3, "committed": 12, "is_learner": False, "metrics": {}}
-BEGINS = "the member has not started yet"
+NOT_STARTED = "the member has not started yet"
 APPLY = {
     "applied": 11,
     "revision": 9,
@@ -30,22 +30,22 @@ APPLY = {
 }
 
 
-class Others:
+class FakeMemberClients:
     def __init__(self):
-        self.asked = []
-        self.kept = []
+        self.requests = []
+        self.retained = []
 
     def request_report(self, urls, since, token, on_done):
-        self.asked.append((urls[0], since, on_done))
+        self.requests.append((urls[0], since, on_done))
 
     def close_except(self, keep):
-        self.kept = [urls[0] for urls in keep]
+        self.retained = [urls[0] for urls in keep]
 
 
 class World:
     def __init__(self):
         self.clock = Clock()
-        self.others = Others()
+        self.others = FakeMemberClients()
         self.members = [
             Member(ID=0xA1, name="a", clientURLs=["http://a"]),
             Member(ID=0xA2, name="b", clientURLs=["http://b"]),
@@ -73,27 +73,27 @@ def world():
     return World()
 
 
-def test_every_member_is_shown_with_what_it_says_or_why_it_does_not(world):
+def test_cluster_view_shows_each_members_report_or_error(world):
     pages = world.show()
     assert pages == []
-    ((url, since, answer),) = world.others.asked
+    ((url, since, response),) = world.others.requests
     assert (url, since) == ("http://b", 0)
-    answer("connection refused")
+    response("connection refused")
     (page,) = pages
     assert page["self"] == "a1"
-    assert [(one["id"], one["error"]) for one in page["members"]] == [
+    assert [(member["id"], member["error"]) for member in page["members"]] == [
         ("a1", ""),
         ("a2", "connection refused"),
-        ("a3", BEGINS),
+        ("a3", NOT_STARTED),
     ]
     assert page["members"][0]["revision"] == "9"
 
 
-def test_many_pages_cost_what_one_does(world):
+def test_concurrent_page_loads_share_one_poll(world):
     pages = [world.show() for _ in range(10)]
-    world.others.asked[0][2]("away")
-    assert world.lists == len(world.others.asked) == 1
-    assert all(len(one) == 1 for one in pages)
+    world.others.requests[0][2]("away")
+    assert world.lists == len(world.others.requests) == 1
+    assert all(len(member) == 1 for member in pages)
     assert len(world.show()) == 1
     assert world.lists == 1
     world.clock.advance(CACHE_TTL_S)
@@ -101,16 +101,16 @@ def test_many_pages_cost_what_one_does(world):
     assert world.lists == 2
 
 
-def test_a_page_does_not_wait_for_a_silent_member(world):
+def test_page_does_not_wait_for_unresponsive_member(world):
     first = world.show()
     world.clock.advance(MAX_WAIT_S / 2)
     second = world.show()
     world.clock.advance(MAX_WAIT_S / 2)
-    assert [[one["error"] for one in page["members"]] for page in first + second] == [["", None, BEGINS]] * 2
+    assert [[member["error"] for member in page["members"]] for page in first + second] == [["", None, NOT_STARTED]] * 2
     third = world.show()
     assert third == []
-    world.others.asked[0][2]("timed out")
-    assert [one["error"] for one in third[0]["members"]] == ["", "timed out", BEGINS]
+    world.others.requests[0][2]("timed out")
+    assert [member["error"] for member in third[0]["members"]] == ["", "timed out", NOT_STARTED]
     assert (len(first), len(second), world.lists) == (1, 1, 1)
     world.clock.advance(CACHE_TTL_S)
     world.show()
@@ -118,53 +118,53 @@ def test_a_page_does_not_wait_for_a_silent_member(world):
     assert world.lists == 2
 
 
-def test_samples_are_asked_for_once_and_kept_while_a_member_is_away(world):
+def test_samples_are_fetched_incrementally_and_retained_while_member_is_down(world):
     world.show()
-    world.others.asked[0][2]({"samples": [{"at": 5}, {"at": 15}], "id": "a2"})
+    world.others.requests[0][2]({"samples": [{"at": 5}, {"at": 15}], "id": "a2"})
     world.clock.advance(CACHE_TTL_S)
     pages = world.show(10)
-    assert world.others.asked[1][1] == 15
-    world.others.asked[1][2]("away")
-    assert [[sample["at"] for sample in one["samples"]] for one in pages[0]["members"]] == [[20], [15], []]
+    assert world.others.requests[1][1] == 15
+    world.others.requests[1][2]("away")
+    assert [[sample["at"] for sample in member["samples"]] for member in pages[0]["members"]] == [[20], [15], []]
 
 
-def test_what_a_silent_member_said_before_is_not_told_as_its_state(world):
+def test_unreachable_member_does_not_show_its_previous_state(world):
     world.show()
-    world.others.asked[0][2]({"id": "a2", "leader": "a2", "term": 2})
+    world.others.requests[0][2]({"id": "a2", "leader": "a2", "term": 2})
     (page,) = world.show()
     assert page["members"][1]["leader"] == "a2"
     world.clock.advance(CACHE_TTL_S)
     pages = world.show()
-    world.others.asked[1][2]("away")
+    world.others.requests[1][2]("away")
     assert "leader" not in pages[0]["members"][1]
 
 
-def test_what_was_heard_long_ago_says_nothing_of_a_member_that_is_silent_now(world):
+def test_stale_report_is_hidden_while_member_is_unresponsive(world):
     world.show()
-    world.others.asked[0][2]({"id": "a2", "leader": "a2", "samples": [{"at": 5}]})
+    world.others.requests[0][2]({"id": "a2", "leader": "a2", "samples": [{"at": 5}]})
     world.clock.advance(STALE_AFTER_S + 1)
     pages = world.show()
     world.clock.advance(MAX_WAIT_S)
-    shown = pages[0]["members"][1]
-    assert (shown["error"], shown["samples"], "leader" in shown) == (None, [{"at": 5}], False)
+    member_info = pages[0]["members"][1]
+    assert (member_info["error"], member_info["samples"], "leader" in member_info) == (None, [{"at": 5}], False)
 
 
-def test_a_member_that_left_is_forgotten(world):
+def test_removed_member_is_dropped_from_view(world):
     world.show()
-    world.others.asked[0][2]("away")
+    world.others.requests[0][2]("away")
     del world.members[1]
     world.clock.advance(CACHE_TTL_S)
     (page,) = world.show()
-    assert [one["id"] for one in page["members"]] == ["a1", "a3"]
-    assert "http://b" not in world.others.kept
+    assert [member["id"] for member in page["members"]] == ["a1", "a3"]
+    assert "http://b" not in world.others.retained
 
 
-def test_a_member_whose_processes_are_silent_says_so():
+def test_report_is_error_if_member_processes_do_not_respond():
     assert report(1, "a", {Process.RAFT: RAFT}, []) == "the member's processes are not responding"
 
 
 @pytest.mark.parametrize(
-    ("answer", "meaning"),
+    ("response", "expected"),
     [
         ((0, "", b'{"id": "a"}'), {"id": "a"}),
         ((0, "", b"[]"), "the member's response is malformed"),
@@ -174,5 +174,5 @@ def test_a_member_whose_processes_are_silent_says_so():
         ((Code.DEADLINE_EXCEEDED, "context deadline exceeded", b""), "the member is down or unreachable from here"),
     ],
 )
-def test_answers_of_other_members(answer, meaning):
-    assert parse_report_response(*answer) == meaning
+def test_peer_report_response_maps_to_report_or_error_text(response, expected):
+    assert parse_report_response(*response) == expected

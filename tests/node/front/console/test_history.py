@@ -1,4 +1,4 @@
-"""Half an hour of samples, from the figures that the member's processes give."""
+"""Half an hour of samples, computed from the metrics of the member's processes."""
 
 import pytest
 
@@ -10,22 +10,22 @@ BOUNDS = SERIES[REQUESTS].bounds
 
 def durations(*seconds):
     counted = histogram(REQUESTS)
-    for one in seconds:
-        counted.observe(one)
+    for duration in seconds:
+        counted.observe(duration)
     return counted.snapshot()
 
 
-def figures(reads=(), puts=(), watchers=0):
+def metrics(reads=(), puts=(), watchers=0):
     return [
         {REQUESTS: [[["Range", "true"], durations(*reads)], [["Put", "true"], durations(*puts)]]},
         {"etcd_debugging_mvcc_watcher_total": watchers, "etcd_mvcc_db_total_size_in_bytes": 1000},
     ]
 
 
-def test_rates_are_those_since_the_sample_before():
+def test_rates_are_computed_since_previous_sample():
     history = History()
-    history.add_sample(100, figures(reads=[0.001] * 10))
-    history.add_sample(110, figures(reads=[0.001] * 30, puts=[0.004] * 20, watchers=3))
+    history.add_sample(100, metrics(reads=[0.001] * 10))
+    history.add_sample(110, metrics(reads=[0.001] * 30, puts=[0.004] * 20, watchers=3))
     first, second = history.since(0)
     assert first == {"at": 100, "watchers": 0, "db_size": 1000}
     assert (second["requests"], second["writes"], second["watchers"]) == (4.0, 2.0, 3)
@@ -33,18 +33,18 @@ def test_rates_are_those_since_the_sample_before():
     assert 2.0 <= second["p99_ms"] <= 4.0
 
 
-def test_a_process_that_began_anew_gives_no_rates():
+def test_counter_reset_yields_sample_without_rates():
     history = History()
-    history.add_sample(100, figures(reads=[0.001] * 10))
-    history.add_sample(110, figures(reads=[0.001] * 3))
-    history.add_sample(120, figures(reads=[0.001] * 13))
+    history.add_sample(100, metrics(reads=[0.001] * 10))
+    history.add_sample(110, metrics(reads=[0.001] * 3))
+    history.add_sample(120, metrics(reads=[0.001] * 13))
     assert ["requests" in sample for sample in history.since(0)] == [False, False, True]
 
 
-def test_nobody_asked_for_anything():
+def test_idle_member_has_zero_rates_and_no_latency_percentiles():
     history = History()
-    history.add_sample(100, figures())
-    history.add_sample(110, figures())
+    history.add_sample(100, metrics())
+    history.add_sample(110, metrics())
     assert history.since(100) == [
         {
             "at": 110,
@@ -59,20 +59,20 @@ def test_nobody_asked_for_anything():
     ]
 
 
-def test_half_an_hour_is_kept():
+def test_history_retains_half_an_hour_of_samples():
     history = History()
     for at in range(3 * MAX_SAMPLES):
-        history.add_sample(at, figures())
+        history.add_sample(at, metrics())
     assert [sample["at"] for sample in history.since(0)] == list(range(2 * MAX_SAMPLES, 3 * MAX_SAMPLES))
     assert [sample["at"] for sample in history.since(3 * MAX_SAMPLES - 2)] == [3 * MAX_SAMPLES - 1]
 
 
-@pytest.mark.parametrize("part", [0.01, 0.5, 0.99, 1.0])
-def test_a_percentile_lies_within_the_bucket_that_holds_it(part):
+@pytest.mark.parametrize("quantile", [0.01, 0.5, 0.99, 1.0])
+def test_percentile_lies_within_the_bucket_that_holds_it(quantile):
     buckets = [0] * (len(BOUNDS) + 1)
     buckets[4] = 7
-    assert 1000 * BOUNDS[3] <= percentile_ms(buckets, part) <= 1000 * BOUNDS[4]
+    assert 1000 * BOUNDS[3] <= percentile_ms(buckets, quantile) <= 1000 * BOUNDS[4]
 
 
-def test_what_took_longer_than_every_bound_is_given_the_last():
+def test_percentile_in_overflow_bucket_is_highest_bound():
     assert percentile_ms([0] * len(BOUNDS) + [5], 0.5) == 1000 * BOUNDS[-1]

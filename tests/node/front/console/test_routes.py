@@ -1,4 +1,4 @@
-"""What lies below /console at a member, beside the files."""
+"""A member's routes under /console."""
 
 import pytest
 
@@ -17,31 +17,31 @@ class Cluster:
         done(b"{}")
 
 
-def admit(token, allowed, refused):
+def admit(token, allowed, rejected):
     if token == "of nobody":
-        refused(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
+        rejected(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
     else:
         allowed()
 
 
-def got(target, method="GET", headers=None, cluster=None):
+def fetch(target, method="GET", headers=None, cluster=None):
     exchange = FakeExchange(method, target, headers)
     Console(cluster or Cluster(), admit, Request.not_found).serve(Request(exchange))
     return exchange
 
 
-def test_the_files_are_a_member_s():
-    assert b'data-served="member"' in got("/console/").reply
+def test_console_page_is_marked_as_served_by_member():
+    assert b'data-served="member"' in fetch("/console/").reply
 
 
-def test_no_page_changes_anything():
-    assert got("/console/", "POST").status == 405
+def test_post_to_console_returns_405():
+    assert fetch("/console/", "POST").status == 405
 
 
 @pytest.mark.parametrize(("query", "status"), [("", 200), ("?since=12.5", 200), ("?since=x", 400)])
-def test_the_cluster(query, status):
-    assert got(f"/console/api/cluster{query}").status == status
+def test_cluster_endpoint_validates_since_parameter(query, status):
+    assert fetch(f"/console/api/cluster{query}").status == status
 
 
-def test_the_cluster_is_for_users():
-    assert got("/console/api/cluster", headers={"Authorization": "of nobody"}).status == 401
+def test_cluster_endpoint_rejects_invalid_token():
+    assert fetch("/console/api/cluster", headers={"Authorization": "of nobody"}).status == 401

@@ -1,4 +1,4 @@
-"""The calls a front has under way."""
+"""A front's pending calls."""
 
 from __future__ import annotations
 
@@ -56,29 +56,29 @@ class Harness:
             timeout_error=late,
         )
 
-    def busy(self) -> None:
-        """Something else is under way for ever, so that calls gather until the turn's end."""
+    def make_busy(self) -> None:
+        """Leaves one call pending for ever, so that later calls are batched until the end of the iteration."""
         self.calls.read(Sink(), 0, Op.RANGE, b"")
         self.sent.clear()
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         soon, self.soon = self.soon, []
         for callback in soon:
             callback()
 
-    def answer(self, *replies: tuple[int, int, bytes]) -> None:
+    def reply(self, *replies: tuple[int, int, bytes]) -> None:
         body = b"".join(REPLY.pack(sequence, len(text), code) + text for sequence, code, text in replies)
         self.calls.on_replies(pack_frame(Process.APPLY, Kind.REPLIES, 0, body))
 
 
-def test_the_requests_of_one_turn_travel_as_one_batch_that_names_the_first() -> None:
+def test_proposals_of_one_iteration_form_one_batch_with_first_sequence() -> None:
     h = Harness()
-    h.busy()
-    for turn, bodies in enumerate([[b"a", b"bb"], [b"ccc"]]):
+    h.make_busy()
+    for iteration, bodies in enumerate([[b"a", b"bb"], [b"ccc"]]):
         for body in bodies:
-            h.calls.propose(h.sink, turn, Op.PUT, body)
+            h.calls.propose(h.sink, iteration, Op.PUT, body)
         assert len(h.soon) == 1
-        h.turn()
+        h.run_once()
     assert [(process, kind) for process, kind, _ in h.sent] == [(Process.RAFT, Kind.PROPOSALS)] * 2
     (first,), (second,) = [list(iter_batches(payload)) for _, _, payload in h.sent]
     assert first[:5] == (ORIGIN, 2, MEMBER, INCARNATION, 1)
@@ -89,41 +89,41 @@ def test_the_requests_of_one_turn_travel_as_one_batch_that_names_the_first() -> 
     )
 
 
-def test_a_lone_call_leaves_at_once() -> None:
+def test_call_on_idle_front_is_sent_immediately() -> None:
     h = Harness()
     h.calls.propose(h.sink, 1, Op.PUT, b"alone")
     assert len(h.sent) == 1
     h.calls.propose(h.sink, 2, Op.PUT, b"one of two")
     assert len(h.sent) == 1
-    h.turn()
+    h.run_once()
     assert len(h.sent) == 2
 
 
-def test_others_are_awaited_when_all_of_a_batch_is_answered() -> None:
+def test_batcher_awaits_clients_only_after_whole_batch_is_replied() -> None:
     h = Harness()
     for token in range(3):
         h.calls.read(h.sink, token, Op.RANGE, b"")
-    h.turn()
+    h.run_once()
     for token in (3, 4):
         h.calls.read(h.sink, token, Op.RANGE, b"")
-    pace = h.calls._read_batcher
-    h.answer(*[(FIRST_READ_SEQUENCE + number, 0, b"") for number in (0, 1)])
-    assert pace.target_size == MIN_PIPELINED_READS
-    h.answer((FIRST_READ_SEQUENCE + 2, 0, b""))
-    assert pace.target_size == 2 + 2
+    batcher = h.calls._read_batcher
+    h.reply(*[(FIRST_READ_SEQUENCE + number, 0, b"") for number in (0, 1)])
+    assert batcher.target_size == MIN_PIPELINED_READS
+    h.reply((FIRST_READ_SEQUENCE + 2, 0, b""))
+    assert batcher.target_size == 2 + 2
 
 
-def pieces(sequence: int, *given: bytes) -> list[bytes]:
+def pieces(sequence: int, *parts: bytes) -> list[bytes]:
     """The frames that apply makes of a reply that is large."""
-    size = sum(map(len, given))
-    at = [sum(map(len, given[:number])) for number in range(len(given))]
+    size = sum(map(len, parts))
+    at = [sum(map(len, parts[:number])) for number in range(len(parts))]
     return [
         pack_frame(Process.APPLY, Kind.PIECES, 0, PIECE.pack(sequence, size, start) + piece)
-        for start, piece in zip(at, given, strict=True)
+        for start, piece in zip(at, parts, strict=True)
     ]
 
 
-def test_a_large_reply_is_put_together_for_who_wants_it_whole() -> None:
+def test_large_reply_is_reassembled_for_non_streaming_sink() -> None:
     h = Harness()
     h.calls.read(h.sink, 5, Op.RANGE, b"r")
     h.calls.read(h.sink, 6, Op.RANGE, b"r")
@@ -134,7 +134,7 @@ def test_a_large_reply_is_put_together_for_who_wants_it_whole() -> None:
     assert h.calls.in_flight == 1
 
 
-def test_the_wire_takes_a_large_reply_as_it_comes() -> None:
+def test_large_reply_is_streamed_to_grpc_connection_piece_by_piece() -> None:
     h = Harness()
 
     def serve(connection: ServerConnection, stream_id: int, _head: object, message: bytes) -> None:
@@ -144,10 +144,10 @@ def test_the_wire_takes_a_large_reply_as_it_comes() -> None:
     peer.feed(peer.request(1), peer.request(3))
     first, second = pieces(FIRST_READ_SEQUENCE, b"one ", b"two")
     h.calls.on_piece(first)
-    begun = peer.taken()
-    assert [frame.kind for frame in begun] == [frames.HEADERS, frames.DATA, frames.DATA]
-    assert begun[1].payload + begun[2].payload == b"\0\0\0\0\7one "
-    h.answer((FIRST_READ_SEQUENCE + 1, 0, b"small"))
+    first_frames = peer.taken()
+    assert [frame.kind for frame in first_frames] == [frames.HEADERS, frames.DATA, frames.DATA]
+    assert first_frames[1].payload + first_frames[2].payload == b"\0\0\0\0\7one "
+    h.reply((FIRST_READ_SEQUENCE + 1, 0, b"small"))
     assert [frame.stream_id for frame in peer.taken()] == [3, 3, 3]
     h.calls.on_piece(second)
     rest, trailers = peer.taken()
@@ -156,7 +156,7 @@ def test_the_wire_takes_a_large_reply_as_it_comes() -> None:
     assert h.calls.in_flight == 0
 
 
-def test_a_client_that_wants_gzip_gets_a_large_reply_as_one() -> None:
+def test_large_reply_is_reassembled_for_gzip_client() -> None:
     h = Harness()
 
     def serve(connection: ServerConnection, stream_id: int, _head: object, message: bytes) -> None:
@@ -166,78 +166,78 @@ def test_a_client_that_wants_gzip_gets_a_large_reply_as_one() -> None:
     peer.feed(peer.headers(1, request_fields(more=[(b"grpc-encoding", b"gzip")])), body_of(1, message(b"")))
     for frame in pieces(FIRST_READ_SEQUENCE, b"one ", b"two"):
         h.calls.on_piece(frame)
-    answer = peer.taken()
-    assert grpc.gunzip(answer[1].payload[5:], 100) == b"one two"
+    response = peer.taken()
+    assert grpc.gunzip(response[1].payload[5:], 100) == b"one two"
 
 
-def test_reads_are_numbered_apart() -> None:
+def test_reads_and_proposals_use_separate_sequence_ranges() -> None:
     h = Harness()
     h.calls.read(h.sink, 1, Op.RANGE, b"r")
     h.calls.propose(h.sink, 2, Op.PUT, b"p")
-    h.turn()
+    h.run_once()
     assert h.sent[0] == (
         Process.APPLY,
         Kind.READS,
         READ.pack(1, Op.RANGE, 0, 0, FIRST_READ_SEQUENCE) + b"r",
     )
-    h.answer((FIRST_READ_SEQUENCE, 0, b"read"), (1, 0, b"written"))
+    h.reply((FIRST_READ_SEQUENCE, 0, b"read"), (1, 0, b"written"))
     assert h.sink.said == [(1, b"read"), (2, b"written")]
     assert h.calls.in_flight == 0
 
 
-def test_errors_and_parts_reach_the_sink_and_an_unknown_answer_does_not() -> None:
+def test_errors_and_partial_replies_reach_sink_and_unknown_replies_are_dropped() -> None:
     h = Harness()
     h.calls.read(h.sink, 5, Op.RANGE_STREAM, b"")
     h.calls.read(h.sink, 6, Op.RANGE, b"")
-    h.turn()
+    h.run_once()
     stream, failing = FIRST_READ_SEQUENCE, FIRST_READ_SEQUENCE + 1
-    h.answer((stream, MORE, b"1"), (failing, 11, b"no"), (stream, 0, b"2"), (stream, 0, b"late"), (999, 0, b"?"))
+    h.reply((stream, MORE, b"1"), (failing, 11, b"no"), (stream, 0, b"2"), (stream, 0, b"late"), (999, 0, b"?"))
     assert h.sink.said == [("part", 5, b"1"), (6, 11, "no"), (5, b"2")]
 
 
-def test_a_large_turn_is_cut_into_batches_below_the_size_of_an_entry() -> None:
+def test_proposals_are_split_into_batches_below_size_limit() -> None:
     h = Harness()
-    h.busy()
+    h.make_busy()
     body = b"x" * (BATCH_BYTES // 3)
     for _ in range(7):
         h.calls.propose(h.sink, 0, Op.PUT, body)
-    h.turn()
+    h.run_once()
     sizes = [batch.size for _, _, payload in h.sent for batch in iter_batches(payload)]
     assert sizes == [3, 3, 1] or sizes == [2, 2, 2, 1]
     assert next(b.first_sequence for _, _, p in h.sent for b in iter_batches(p)) == 1
-    h.answer(*[(n, 0, b"") for n in range(1, 8)])
+    h.reply(*[(n, 0, b"") for n in range(1, 8)])
     assert len(h.sink.said) == 7
     assert h.calls.proposal_bytes == 0
 
 
-def test_a_request_larger_than_a_batch_travels_alone() -> None:
+def test_oversized_proposal_gets_its_own_batch() -> None:
     h = Harness()
     for body in (b"a", b"x" * (BATCH_BYTES + 1), b"b"):
         h.calls.propose(h.sink, 0, Op.PUT, body)
-    h.turn()
+    h.run_once()
     assert [batch.size for _, _, payload in h.sent for batch in iter_batches(payload)] == [1, 1, 1]
 
 
-def test_more_than_the_bound_is_refused_and_lets_the_others_be() -> None:
+def test_proposal_over_pending_limit_is_rejected_without_affecting_others() -> None:
     h = Harness()
     for n in range(module.MAX_PROPOSALS + 1):
         h.calls.propose(h.sink, n, Op.PUT, b"")
-    h.turn()
+    h.run_once()
     assert h.sink.said == [(module.MAX_PROPOSALS, *errors.REQUEST_TOO_MANY_REQUESTS)]
-    h.answer((1, 0, b"ok"))
+    h.reply((1, 0, b"ok"))
     h.calls.propose(h.sink, 7, Op.PUT, b"")
-    h.turn()
-    h.answer((module.MAX_PROPOSALS + 1, 0, b"ok"))
+    h.run_once()
+    h.reply((module.MAX_PROPOSALS + 1, 0, b"ok"))
     assert h.sink.said[1:] == [(0, b"ok"), (7, b"ok")]
 
 
-def test_P5_what_is_urgent_travels_alone_and_has_room_when_others_have_none() -> None:
+def test_P5_urgent_proposal_gets_own_batch_and_extra_capacity() -> None:
     h = Harness()
-    h.busy()
+    h.make_busy()
     h.calls.propose(h.sink, 1, Op.PUT, b"a")
     h.calls.propose_urgently(h.sink, 2, Op.LEASE_REVOKE, b"b")
     h.calls.propose(h.sink, 3, Op.PUT, b"c")
-    h.turn()
+    h.run_once()
     payloads = [payload for _, _, payload in h.sent]
     assert [is_urgent(payload) for payload in payloads] == [False, True, False]
     assert [(batch.first_sequence, batch.size) for payload in payloads for batch in iter_batches(payload)] == [
@@ -245,17 +245,17 @@ def test_P5_what_is_urgent_travels_alone_and_has_room_when_others_have_none() ->
         (2, 1),
         (3, 1),
     ]
-    h.answer((1, 0, b"ok"), (2, 0, b"gone"), (3, 0, b"ok"))
+    h.reply((1, 0, b"ok"), (2, 0, b"gone"), (3, 0, b"ok"))
     assert h.sink.take() == [(1, b"ok"), (2, b"gone"), (3, b"ok")]
     for n in range(module.MAX_PROPOSALS):
         h.calls.propose(h.sink, n, Op.PUT, b"")
-    assert len(h.sink.take()) == 1, "another call is under way"
+    assert len(h.sink.take()) == 1, "another call is pending"
     for n in range(module.MAX_PROPOSALS + 1):
         h.calls.propose_urgently(h.sink, n, Op.LEASE_REVOKE, b"")
     assert h.sink.take() == [(module.MAX_PROPOSALS, *errors.REQUEST_TOO_MANY_REQUESTS)]
 
 
-def test_bytes_under_way_are_bounded_too() -> None:
+def test_pending_proposal_bytes_are_bounded() -> None:
     h = Harness()
     body = b"x" * (1 << 20)
     for n in range(65):
@@ -263,18 +263,18 @@ def test_bytes_under_way_are_bounded_too() -> None:
     assert h.sink.said == [(64, *errors.REQUEST_TOO_MANY_REQUESTS)]
 
 
-def test_p12_an_unanswered_call_times_out_and_its_late_answer_is_dropped() -> None:
+def test_p12_proposal_times_out_and_late_reply_is_dropped() -> None:
     h = Harness(timeout_s=7.0)
     h.calls.propose(h.sink, 1, Op.PUT, b"old")
-    h.turn()
+    h.run_once()
     h.time = 5.0
     h.calls.propose(h.sink, 2, Op.PUT, b"young")
     h.calls.read(h.sink, 3, Op.RANGE, b"reads of any size may take their time")
-    h.turn()
+    h.run_once()
     h.time = 7.5
     h.calls.expire()
     assert h.sink.said == [(1, *errors.TIMEOUT)]
-    h.answer((1, 0, b"late"), (2, 0, b"in time"))
+    h.reply((1, 0, b"late"), (2, 0, b"in time"))
     assert h.sink.said[1:] == [(2, b"in time")]
     h.time = 100.0
     h.calls.expire()
@@ -282,16 +282,16 @@ def test_p12_an_unanswered_call_times_out_and_its_late_answer_is_dropped() -> No
     assert h.calls.proposal_bytes == 0
 
 
-def test_p12_a_batch_that_raft_lost_times_out_though_later_ones_were_answered() -> None:
+def test_p12_lost_batch_times_out_although_later_batches_completed() -> None:
     h = Harness(timeout_s=7.0)
-    for turn, bodies in enumerate(([b"lost", b"lost too"], [b"answered"], [b"overtaken"], [b"answered"])):
-        h.time = float(turn)
+    for iteration, bodies in enumerate(([b"lost", b"lost too"], [b"answered"], [b"overtaken"], [b"answered"])):
+        h.time = float(iteration)
         for body in bodies:
-            h.calls.propose(h.sink, turn, Op.PUT, body)
-        h.turn()
-    h.answer((3, 0, b""), (5, 0, b""))
+            h.calls.propose(h.sink, iteration, Op.PUT, body)
+        h.run_once()
+    h.reply((3, 0, b""), (5, 0, b""))
     assert (h.calls.proposal_bytes, h.calls.oldest_proposal_s) == (0, 0.0)
-    h.answer((4, 0, b"in the end"))
+    h.reply((4, 0, b"in the end"))
     h.sink.said.clear()
     h.time = 7.0
     h.calls.expire()
@@ -304,15 +304,15 @@ def test_p12_a_batch_that_raft_lost_times_out_though_later_ones_were_answered() 
     assert (h.sink.said[2:], h.calls.in_flight, h.calls.oldest_proposal_s) == ([], 0, None)
 
 
-def test_p12_why_a_request_is_late_depends_on_when_it_was_sent() -> None:
+def test_p12_timeout_error_depends_on_send_time() -> None:
     h = Harness(timeout_s=7.0, late=lambda sent_at: Status(Code.UNAVAILABLE, f"sent at {sent_at:g}"))
     h.calls.propose(h.sink, 1, Op.PUT, b"")
-    h.turn()
+    h.run_once()
     h.time = 1.0
     h.calls.propose(h.sink, 2, Op.COMPACT, b"")
     h.calls.send_change(h.sink, 3, Op.MEMBER_ADD, b"")
     h.calls.read(h.sink, 4, Op.TXN_READ, b"")
-    h.turn()
+    h.run_once()
     h.time = 20.0
     h.calls.expire()
     assert sorted(h.sink.said, key=str) == [
@@ -328,51 +328,51 @@ def test_p11_only_raft_can_report_that_a_write_was_never_proposed() -> None:
     h = Harness(timeout_s=7.0, late=lambda _sent_at: NEVER_PROPOSED)
     for token in (1, 2):
         h.calls.propose(h.sink, token, Op.PUT, b"")
-        h.turn()
+        h.run_once()
     h.time = 7.5
     h.calls.expire()
     assert h.sink.said == []
-    h.answer((1, NEVER_PROPOSED.code, NEVER_PROPOSED.message.encode()))
+    h.reply((1, NEVER_PROPOSED.code, NEVER_PROPOSED.message.encode()))
     h.time = 8.1
     h.calls.expire()
     assert h.sink.said == [(1, *NEVER_PROPOSED), (2, *errors.TIMEOUT)]
 
 
-def test_c7_an_executed_compaction_may_take_its_time() -> None:
+def test_c7_applied_physical_compaction_does_not_time_out() -> None:
     h = Harness(timeout_s=7.0)
     for token in (1, 2):
         h.calls.propose(h.sink, token, Op.COMPACT, b"physical")
-        h.turn()
-    h.answer((2, MORE, b""))
+        h.run_once()
+    h.reply((2, MORE, b""))
     h.time = 20.0
     h.calls.expire()
     assert h.sink.said == [(1, *errors.TIMEOUT)]
-    h.answer((2, 0, b"gone"))
+    h.reply((2, 0, b"gone"))
     assert h.sink.said[1:] == [(2, b"gone")]
 
 
-def test_p16_a_stop_ends_what_waits() -> None:
+def test_p16_shutdown_fails_pending_calls_with_stopped() -> None:
     h = Harness()
     h.calls.propose(h.sink, 1, Op.PUT, b"")
     h.calls.read(h.sink, 2, Op.RANGE, b"")
-    h.turn()
+    h.run_once()
     h.calls.fail_all()
     assert h.sink.said == [(1, *errors.STOPPED), (2, *errors.STOPPED)]
 
 
-def test_answers_take_their_share_of_a_frame_exactly() -> None:
+def test_empty_reply_at_end_of_frame_is_delivered() -> None:
     h = Harness()
     h.calls.propose(h.sink, 1, Op.PUT, b"")
-    h.turn()
+    h.run_once()
     frame = pack_frame(Process.APPLY, Kind.REPLIES, 0, REPLY.pack(1, 0, 0))
     assert len(frame) == HEADER_BYTES + REPLY.size
     h.calls.on_replies(frame)
     assert h.sink.said == [(1, b"")]
 
 
-def test_a_change_is_sent_at_once_in_a_batch_of_its_own() -> None:
+def test_membership_change_is_sent_immediately_in_own_batch() -> None:
     h = Harness()
-    h.busy()
+    h.make_busy()
     h.calls.propose(h.sink, 1, Op.PUT, b"a")
     h.calls.send_change(h.sink, 2, Op.MEMBER_ADD, b"m")
     h.calls.send_change(h.sink, 3, Op.MOVE_LEADER, b"l")
@@ -384,35 +384,35 @@ def test_a_change_is_sent_at_once_in_a_batch_of_its_own() -> None:
         )
         for i, (op, body) in enumerate([(Op.MEMBER_ADD, b"m"), (Op.MOVE_LEADER, b"l")])
     ]
-    h.turn()
+    h.run_once()
     (batch,) = iter_batches(h.sent[2][2])
     assert (batch.first_sequence, batch.size) == (1, 1)  # proposals leave no number out
-    h.answer((FIRST_CHANGE_SEQUENCE + 1, 9, b"no"), (FIRST_CHANGE_SEQUENCE, 0, b"yes"))
+    h.reply((FIRST_CHANGE_SEQUENCE + 1, 9, b"no"), (FIRST_CHANGE_SEQUENCE, 0, b"yes"))
     assert h.sink.said == [(3, 9, "no"), (2, b"yes")]
 
 
-def test_an_answered_change_ends_no_older_request_s_wait() -> None:
-    """It may be refused long before a request that was sent first is executed; that one still has its time-out."""
+def test_completed_membership_change_does_not_cancel_timeouts_of_older_calls() -> None:
+    """A change can be rejected long before an earlier request is executed."""
     h = Harness(timeout_s=7)
     h.calls.propose(h.sink, 1, Op.PUT, b"a")
     h.calls.read(h.sink, 2, Op.MEMBER_LIST, b"")
-    h.turn()
+    h.run_once()
     h.calls.send_change(h.sink, 3, Op.MEMBER_ADD, b"m")
-    h.answer((FIRST_CHANGE_SEQUENCE, 0, b"yes"))
+    h.reply((FIRST_CHANGE_SEQUENCE, 0, b"yes"))
     assert h.calls.proposal_bytes == 1
     h.time = 7.1
     h.calls.expire()
     assert h.sink.said == [(3, b"yes"), (1, *errors.TIMEOUT), (2, *errors.TIMEOUT)]
 
 
-def test_a_change_times_out_but_for_a_transfer_which_raft_ends() -> None:
+def test_membership_change_times_out_but_move_leader_does_not() -> None:
     h = Harness(timeout_s=7)
     h.calls.send_change(h.sink, 1, Op.MEMBER_ADD, b"m")
     h.calls.send_change(h.sink, 2, Op.MOVE_LEADER, b"l")
     h.time = 7.1
     h.calls.expire()
     assert h.sink.said == [(1, *errors.TIMEOUT)]
-    h.answer((FIRST_CHANGE_SEQUENCE, 0, b"late"), (FIRST_CHANGE_SEQUENCE + 1, 0, b"moved"))
+    h.reply((FIRST_CHANGE_SEQUENCE, 0, b"late"), (FIRST_CHANGE_SEQUENCE + 1, 0, b"moved"))
     assert h.sink.said[1:] == [(2, b"moved")]
     h.calls.send_change(h.sink, 3, Op.MEMBER_ADD, b"m")
     h.calls.fail_all()
@@ -421,31 +421,31 @@ def test_a_change_times_out_but_for_a_transfer_which_raft_ends() -> None:
     assert h.sink.said[2:] == [(3, *errors.STOPPED)]
 
 
-def test_changes_under_way_are_bounded() -> None:
+def test_pending_membership_changes_are_bounded() -> None:
     h = Harness()
     for token in range(MAX_CHANGES + 1):
         h.calls.send_change(h.sink, token, Op.MEMBER_ADD, b"m")
     assert h.sink.said == [(MAX_CHANGES, *errors.REQUEST_TOO_MANY_REQUESTS)]
     assert len(h.sent) == MAX_CHANGES
-    h.answer((FIRST_CHANGE_SEQUENCE, 0, b""))
+    h.reply((FIRST_CHANGE_SEQUENCE, 0, b""))
     h.calls.send_change(h.sink, 0, Op.MEMBER_ADD, b"m")
     assert len(h.sent) == MAX_CHANGES + 1
 
 
-def test_proposals_are_timed_by_the_batch_and_told_apart_by_type() -> None:
+def test_proposal_durations_are_recorded_per_batch_and_labelled_by_type() -> None:
     h = Harness(timeout_s=7)
-    h.busy()
+    h.make_busy()
     for op in (Op.PUT, Op.PUT, Op.TXN, Op.PUT, Op.LEASE_GRANT):
         h.calls.propose(h.sink, 1, op, b"")
-    h.turn()
+    h.run_once()
     h.time = 0.5
-    h.answer(*[(sequence, 0, b"") for sequence in range(1, 4)])
-    h.answer((4, 5, b"an error is an answer"), (5, 0, b""))
+    h.reply(*[(sequence, 0, b"") for sequence in range(1, 4)])
+    h.reply((4, 5, b"an error is an answer"), (5, 0, b""))
     h.calls.propose(h.sink, 1, Op.DELETE_RANGE, b"")
-    h.turn()
+    h.run_once()
     h.time = 8
     h.calls.expire()
-    assert [(*values, figure["count"], figure["sum"]) for values, figure in h.calls.request_s.snapshot()] == [
+    assert [(*values, histogram["count"], histogram["sum"]) for values, histogram in h.calls.request_s.snapshot()] == [
         ("Put", "true", 3, 1.5),
         ("Txn", "true", 1, 0.5),
         ("LeaseGrant", "true", 1, 0.5),

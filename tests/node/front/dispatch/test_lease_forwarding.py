@@ -1,4 +1,4 @@
-"""Questions to the leader: which way they go, how often, and how they end."""
+"""Lease requests to the leader: routing, retries, and completion."""
 
 import pytest
 
@@ -35,18 +35,18 @@ class Harness:
         self.soon: list[object] = []
         self.reads = self.calls.leader_reads
 
-    def ask(self, token: int, *, flags: int = 0) -> None:
+    def request(self, token: int, *, flags: int = 0) -> None:
         self.reads.query(self.sink, token, Op.LEASE_KEEP_ALIVE, b"body%d" % token, flags)
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         soon, self.soon = self.soon, []
         for callback in soon:
             assert callable(callback)
             callback()
 
-    def asked(self) -> list[tuple[int, int, bytes]]:
+    def take_sent(self) -> list[tuple[int, int, bytes]]:
         """(process, sequence, body) of what was sent since the last call."""
-        self.turn()
+        self.run_once()
         found = []
         for process, kind, payload in self.sent:
             at = 0
@@ -64,14 +64,14 @@ class Harness:
         self.sent.clear()
         return found
 
-    def answer(self, sequence: int, code: int = 0, body: bytes = b"") -> None:
+    def reply(self, sequence: int, code: int = 0, body: bytes = b"") -> None:
         self.calls.on_replies(pack_frame(1, Kind.REPLIES, 0, REPLY.pack(sequence, len(body), code) + body))
 
-    def pass_s(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         self.now += seconds
         self.calls.expire()
 
-    def said(self) -> list[tuple[object, ...]]:
+    def take_results(self) -> list[tuple[object, ...]]:
         return self.sink.take()
 
 
@@ -80,127 +80,127 @@ def h() -> Harness:
     return Harness()
 
 
-def test_a_leader_s_front_asks_its_own_apply(h: Harness) -> None:
+def test_leader_sends_lease_request_to_own_apply_process(h: Harness) -> None:
     h.reads.on_leader(ME)
-    h.ask(1, flags=LINEARIZABLE)
+    h.request(1, flags=LINEARIZABLE)
     assert READ.unpack_from(h.sent[0][2])[2] == LINEARIZABLE
-    ((process, sequence, body),) = h.asked()
+    ((process, sequence, body),) = h.take_sent()
     assert (process, body) == (Process.APPLY, b"body1")
-    h.answer(sequence, body=b"reply")
-    assert h.said() == [(1, b"reply")]
+    h.reply(sequence, body=b"reply")
+    assert h.take_results() == [(1, b"reply")]
     assert len(h.reads) == h.calls.in_flight == 0
 
 
-def test_L12_another_member_s_front_asks_through_raft_once_a_turn(h: Harness) -> None:
+def test_L12_follower_forwards_lease_requests_in_one_frame_per_iteration(h: Harness) -> None:
     h.reads.on_leader(OTHER)
-    h.ask(1)
-    h.ask(2)
+    h.request(1)
+    h.request(2)
     assert h.sent == []
-    h.turn()
+    h.run_once()
     assert len(h.sent) == 1
-    first, second = h.asked()
+    first, second = h.take_sent()
     assert first == (Process.RAFT, FIRST_FORWARD_SEQUENCE, b"body1")
     assert second == (Process.RAFT, FIRST_FORWARD_SEQUENCE + 1, b"body2")
-    h.answer(second[1], body=b"reply")
-    h.answer(first[1], Code.UNKNOWN, b"no")
-    assert h.said() == [(2, b"reply"), (1, Code.UNKNOWN, "no")]
-    h.answer(first[1], body=b"twice")
-    assert h.said() == []
+    h.reply(second[1], body=b"reply")
+    h.reply(first[1], Code.UNKNOWN, b"no")
+    assert h.take_results() == [(2, b"reply"), (1, Code.UNKNOWN, "no")]
+    h.reply(first[1], body=b"twice")
+    assert h.take_results() == []
     assert len(h.reads) == h.calls.in_flight == 0
 
 
-def test_without_a_leader_a_question_waits_for_one(h: Harness) -> None:
-    h.ask(1)
-    assert h.asked() == []
+def test_lease_request_waits_until_leader_is_known(h: Harness) -> None:
+    h.request(1)
+    assert h.take_sent() == []
     h.reads.on_leader(OTHER)
-    assert [process for process, _, _ in h.asked()] == [Process.RAFT]
+    assert [process for process, _, _ in h.take_sent()] == [Process.RAFT]
 
 
-def test_another_leader_is_asked_at_once_and_either_s_answer_counts(h: Harness) -> None:
+def test_leader_change_resends_request_and_first_reply_wins(h: Harness) -> None:
     h.reads.on_leader(OTHER)
-    h.ask(1)
-    h.ask(2)
-    (first, second) = h.asked()
+    h.request(1)
+    h.request(2)
+    (first, second) = h.take_sent()
     h.reads.on_leader(0)
-    assert h.asked() == []
-    h.answer(first[1], body=b"late")
+    assert h.take_sent() == []
+    h.reply(first[1], body=b"late")
     h.reads.on_leader(THIRD)
-    assert h.asked() == [second]
+    assert h.take_sent() == [second]
     h.reads.on_leader(ME)
-    ((process, sequence, body),) = h.asked()
+    ((process, sequence, body),) = h.take_sent()
     assert (process, body) == (Process.APPLY, b"body2")
-    h.answer(sequence, body=b"own")
-    assert h.said() == [(1, b"late"), (2, b"own")]
+    h.reply(sequence, body=b"own")
+    assert h.take_results() == [(1, b"late"), (2, b"own")]
     assert h.calls.in_flight == 0
 
 
-def test_what_is_not_answered_is_asked_again(h: Harness) -> None:
+def test_forwarded_request_is_retried_without_reply(h: Harness) -> None:
     h.reads.on_leader(OTHER)
-    h.ask(1)
-    first = h.asked()
-    h.pass_s(RETRY_S / 2)
-    assert h.asked() == []
-    h.pass_s(RETRY_S / 2)
-    assert h.asked() == first
+    h.request(1)
+    first = h.take_sent()
+    h.advance(RETRY_S / 2)
+    assert h.take_sent() == []
+    h.advance(RETRY_S / 2)
+    assert h.take_sent() == first
 
 
-def test_the_own_apply_answers_whatever_it_is_asked(h: Harness) -> None:
+def test_local_request_is_never_retried(h: Harness) -> None:
     h.reads.on_leader(ME)
-    h.ask(1)
-    h.asked()
-    h.pass_s(3 * RETRY_S)
-    assert h.asked() == []
+    h.request(1)
+    h.take_sent()
+    h.advance(3 * RETRY_S)
+    assert h.take_sent() == []
 
 
 @pytest.mark.parametrize("leader", [ME, OTHER])
-def test_what_was_asked_where_nobody_leads_any_more_waits_a_little(h: Harness, leader: int) -> None:
+def test_redirected_request_is_retried_after_delay_or_leader_change(h: Harness, leader: int) -> None:
     h.reads.on_leader(leader)
-    h.ask(1)
-    ((process, sequence, _),) = h.asked()
-    h.answer(sequence, NOT_LEADER)
-    assert h.said() == [] and h.asked() == []
-    h.pass_s(0.1)
-    assert [process for process, _, _ in h.asked()] == [process]
-    h.answer(sequence, NOT_LEADER)
+    h.request(1)
+    ((process, sequence, _),) = h.take_sent()
+    h.reply(sequence, NOT_LEADER)
+    assert h.take_results() == [] and h.take_sent() == []
+    h.advance(0.1)
+    assert [process for process, _, _ in h.take_sent()] == [process]
+    h.reply(sequence, NOT_LEADER)
     h.reads.on_leader(THIRD)
-    assert [process for process, _, _ in h.asked()] == [Process.RAFT]
+    assert [process for process, _, _ in h.take_sent()] == [Process.RAFT]
 
 
 @pytest.mark.parametrize(("leader", "status"), [(0, errors.NO_LEADER), (OTHER, errors.TIMEOUT)])
-def test_L12_the_end_of_the_request_timeout(h: Harness, leader: int, status: errors.Status) -> None:
+def test_L12_request_timeout_fails_with_no_leader_or_timeout(h: Harness, leader: int, status: errors.Status) -> None:
     h.reads.on_leader(OTHER)
-    h.ask(1)
+    h.request(1)
     h.reads.on_leader(leader)
-    h.pass_s(1)
-    h.ask(2)
-    h.pass_s(TIMEOUT_S - 1.1)
-    assert h.said() == []
-    h.pass_s(0.1)
-    assert h.said() == [(1, *status)]
-    h.pass_s(1)
-    assert h.said() == [(2, *status)]
+    h.advance(1)
+    h.request(2)
+    h.advance(TIMEOUT_S - 1.1)
+    assert h.take_results() == []
+    h.advance(0.1)
+    assert h.take_results() == [(1, *status)]
+    h.advance(1)
+    assert h.take_results() == [(2, *status)]
     assert len(h.reads) == h.calls.in_flight == 0
 
 
-def test_the_questions_of_a_front_are_bounded(h: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_lease_requests_are_bounded(h: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_REQUESTS", 1)
-    h.ask(1)
-    h.ask(2)
-    assert h.said() == [(2, *errors.REQUEST_TOO_MANY_REQUESTS)]
+    h.request(1)
+    h.request(2)
+    assert h.take_results() == [(2, *errors.REQUEST_TOO_MANY_REQUESTS)]
 
 
-def test_P16_a_stopping_member_ends_them(h: Harness) -> None:
-    h.ask(1)
+def test_P16_shutdown_fails_pending_lease_requests(h: Harness) -> None:
+    h.request(1)
     h.reads.on_leader(OTHER)
-    h.ask(2)
+    h.request(2)
     h.calls.fail_all()
-    assert h.said() == [(1, *errors.STOPPED), (2, *errors.STOPPED)]
+    assert h.take_results() == [(1, *errors.STOPPED), (2, *errors.STOPPED)]
     assert h.calls.in_flight == 0
 
 
-def test_the_header_names_the_front_that_asks(h: Harness) -> None:
+def test_forward_header_identifies_member_incarnation_and_front(h: Harness) -> None:
     h.reads.on_leader(OTHER)
-    h.ask(1)
-    h.turn()
+    h.request(1)
+    h.run_once()
     frame = pack_frame(FRONT, Kind.FORWARDS, 0, h.sent[0][2])
     assert FORWARD.unpack_from(frame, HEADER_BYTES) == (ME, 77, FRONT)

@@ -1,4 +1,4 @@
-"""P20: which calls are slow, and what the log says of them."""
+"""P20: which calls count as slow, and how they are logged."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Client(Sink):
 
 
 class Harness:
-    """Calls with a limit of 300 ms, and a clock that is turned by hand; `lines` has what was logged."""
+    """Pending calls with a threshold of 300 ms and a fake clock; `lines` holds the log."""
 
     def __init__(self, limit_s: float = 0.3) -> None:
         self.time = 100.0
@@ -71,31 +71,31 @@ class Harness:
         assert message == "request stats"
         self.lines.append(fields)
 
-    def turn(self) -> None:
-        """What has gathered leaves."""
+    def run_once(self) -> None:
+        """Sends the queued calls."""
         while self.soon:
             self.soon.pop(0)()
 
-    def answer(self, *replies: tuple[int, int, bytes]) -> None:
+    def reply(self, *replies: tuple[int, int, bytes]) -> None:
         body = b"".join(REPLY.pack(sequence, len(text), code) + text for sequence, code, text in replies)
         self.calls.on_replies(pack_frame(Process.APPLY, Kind.REPLIES, 0, body))
 
     def methods(self) -> list[str]:
-        """Those told since the last call."""
-        told = [line["response type"].rpartition("/")[2] for line in self.lines]
+        """The methods logged since the last call."""
+        logged = [line["response type"].rpartition("/")[2] for line in self.lines]
         self.lines.clear()
-        return told
+        return logged
 
 
 def message(request: Message) -> bytes:
     return request.SerializeToString()
 
 
-def test_a_call_that_took_longer_than_the_limit_is_told_with_all_the_reference_says() -> None:
+def test_slow_call_is_logged_with_etcd_request_stats_fields() -> None:
     h = Harness()
     h.calls.propose(h.client, 1, Op.PUT, message(PutRequest(key=b"foo", value=b"secret")))
     h.time += 0.5
-    h.answer((1, 0, message(PutResponse(header=HEADER))))
+    h.reply((1, 0, message(PutResponse(header=HEADER))))
     assert h.lines == [
         {
             "start time": "1970-01-01T00:01:40.000000Z",
@@ -111,77 +111,77 @@ def test_a_call_that_took_longer_than_the_limit_is_told_with_all_the_reference_s
     ]
 
 
-def test_all_that_clients_ask_by_a_call_of_its_own_has_the_name_of_that_call() -> None:
+def test_every_unary_client_op_has_grpc_method_name() -> None:
     streams = {Op.STREAM_CREDIT, Op.RANGE_STREAM, Op.LEASE_KEEP_ALIVE}
-    of_members = {Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT, Op.RETIRE_ALL, Op.COMPACTION_HASHES}
+    internal = {Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT, Op.RETIRE_ALL, Op.COMPACTION_HASHES}
     parts = {Op.AUTHENTICATE, Op.PASSWORD, Op.TOKEN, Op.MAY_READ, Op.IS_ROOT, Op.IS_USER, Op.ACCESS, Op.LEADER_BARRIER}
     not_grpc = {Op.V2_WRITE, Op.V2_OVERWRITE, Op.V2_READ}
-    assert set(Op) - set(METHODS) == streams | of_members | parts | not_grpc
+    assert set(Op) - set(METHODS) == streams | internal | parts | not_grpc
 
 
-def test_a_call_within_the_limit_is_not_told() -> None:
+def test_call_within_threshold_is_not_logged() -> None:
     h = Harness()
     for n in range(10):
         h.calls.read(h.client, n, Op.RANGE, b"\n\1a")
         h.time += 0.3
-        h.answer((FIRST_READ_SEQUENCE + n, 0, b""))
+        h.reply((FIRST_READ_SEQUENCE + n, 0, b""))
     assert h.lines == []
 
 
-def test_a_slow_read_that_others_overtake_is_told_and_they_are_not() -> None:
+def test_slow_read_is_logged_but_faster_later_reads_are_not() -> None:
     h = Harness()
     h.calls.read(h.client, 0, Op.RANGE, b"\n\1a")
     for n in range(1, 20):
         h.calls.read(h.client, n, Op.RANGE, b"\n\1b")
-        h.turn()
+        h.run_once()
         h.time += 0.05
-        h.answer((FIRST_READ_SEQUENCE + n, 0, b""))
+        h.reply((FIRST_READ_SEQUENCE + n, 0, b""))
     assert h.lines == []
-    h.answer((FIRST_READ_SEQUENCE, 0, b""))
-    ((told,), h.lines) = (h.lines, [])
-    assert (told["request content"], told["time spent"]) == ('key:"a"', "950ms")
+    h.reply((FIRST_READ_SEQUENCE, 0, b""))
+    ((logged,), h.lines) = (h.lines, [])
+    assert (logged["request content"], logged["time spent"]) == ('key:"a"', "950ms")
     h.calls.read(h.client, 20, Op.RANGE, b"\n\1c")
     h.time += 0.31
-    h.answer((FIRST_READ_SEQUENCE + 20, 0, b""))
+    h.reply((FIRST_READ_SEQUENCE + 20, 0, b""))
     assert h.methods() == ["Range"]
 
 
-def test_calls_that_fail_or_time_out_are_told_and_one_part_of_an_answer_is_no_end() -> None:
+def test_failed_and_timed_out_calls_are_logged_but_partial_replies_are_not() -> None:
     h = Harness()
     h.calls.propose(h.client, 1, Op.COMPACT, message(CompactionRequest(revision=1, physical=True)))
     h.calls.propose(h.client, 2, Op.PUT, b"\n\1a")
     h.calls.send_change(h.client, 3, Op.MEMBER_ADD, b"")
-    h.turn()
+    h.run_once()
     h.time += 1
-    h.answer((1, MORE, b""))
+    h.reply((1, MORE, b""))
     assert h.lines == []
-    h.answer((1, 11, b"compacted"))
+    h.reply((1, 11, b"compacted"))
     assert h.methods() == ["Compact"]
     h.time += 7
     h.calls.expire()
     assert sorted(h.methods()) == ["MemberAdd", "Put"]
 
 
-def test_streams_and_the_members_own_requests_are_not_told() -> None:
+def test_streams_and_internal_requests_are_not_logged() -> None:
     h = Harness()
     h.calls.read(h.client, 0, Op.RANGE_STREAM, b"\n\1a")
     h.calls.read(Sink(), 1, Op.RANGE, b"\n\1a")
     h.calls.propose(Sink(), 2, Op.PUBLISH, b"")
-    h.turn()
+    h.run_once()
     h.time += 1
-    h.answer((FIRST_READ_SEQUENCE, 0, b""), (FIRST_READ_SEQUENCE + 1, 0, b""), (1, 0, b""))
+    h.reply((FIRST_READ_SEQUENCE, 0, b""), (FIRST_READ_SEQUENCE + 1, 0, b""), (1, 0, b""))
     assert (h.lines, h.calls.in_flight) == ([], 0)
 
 
-def test_a_question_to_the_leader_is_told_from_when_it_was_asked() -> None:
+def test_forwarded_lease_request_duration_includes_wait_for_leader() -> None:
     h = Harness()
     h.calls.leader_reads.query(h.client, 1, Op.LEASE_TIME_TO_LIVE, message(LeaseTimeToLiveRequest(ID=1)))
     h.calls.leader_reads.query(h.client, 2, Op.LEASE_KEEP_ALIVE, b"")
     h.time += 2
     h.calls.leader_reads.on_leader(1)  # this member
-    h.answer((FIRST_READ_SEQUENCE, 0, b""), (FIRST_READ_SEQUENCE + 1, 0, b""))
-    ((told,), h.lines) = (h.lines, [])
-    assert (told["response type"], told["time spent"]) == ("/etcdserverpb.Lease/LeaseTimeToLive", "2s")
+    h.reply((FIRST_READ_SEQUENCE, 0, b""), (FIRST_READ_SEQUENCE + 1, 0, b""))
+    ((logged,), h.lines) = (h.lines, [])
+    assert (logged["response type"], logged["time spent"]) == ("/etcdserverpb.Lease/LeaseTimeToLive", "2s")
     h.calls.leader_reads.on_leader(0)
     h.calls.leader_reads.query(h.client, 1, Op.LEASE_TIME_TO_LIVE, b"")
     h.time += 7
@@ -189,18 +189,18 @@ def test_a_question_to_the_leader_is_told_from_when_it_was_asked() -> None:
     assert h.methods() == ["LeaseTimeToLive"]
 
 
-def test_a_member_that_is_behind_with_everything_tells_of_some() -> None:
+def test_slow_call_log_is_rate_limited() -> None:
     h = Harness()
     for n in range(3 * MAX_LINES_PER_S):
         h.calls.propose(h.client, n, Op.PUT, b"\n\1a")
-    h.turn()
+    h.run_once()
     h.time += 1
     for n in range(3 * MAX_LINES_PER_S):
-        h.answer((n + 1, 0, b""))
+        h.reply((n + 1, 0, b""))
     assert len(h.methods()) == MAX_LINES_PER_S
     h.calls.propose(h.client, 0, Op.PUT, b"\n\1a")
     h.time += 1
-    h.answer((3 * MAX_LINES_PER_S + 1, 0, b""))
+    h.reply((3 * MAX_LINES_PER_S + 1, 0, b""))
     assert h.methods() == ["Put"]
 
 
@@ -239,32 +239,32 @@ TXN_TEXT = (
         (Op.LEASE_GRANT, LeaseGrantRequest(TTL=1), None, (-1, -1, -1, -1, "")),
     ],
 )
-def test_counts_and_sizes_are_the_references(
+def test_request_and_response_counts_and_sizes_match_etcd(
     op: Op, request_: Message, reply: Message | None, expected: tuple[Any, ...]
 ) -> None:
     assert call_stats(op, message(request_), b"" if reply is None else message(reply)) == expected
 
 
-def test_a_range_that_is_no_protobuf_is_told_without_its_content() -> None:
+def test_malformed_range_is_logged_without_content() -> None:
     assert call_stats(Op.RANGE, b"\xff\xff", b"") == CallStats(0, 2, 0, 0, "")
 
 
 @pytest.mark.parametrize("count", [0, 1, 127, 128, 0x2020, 1 << 20, (1 << 35) + 5])
 @pytest.mark.parametrize("more", [False, True])
-def test_the_count_of_a_range_is_read_from_its_end(count: int, more: bool) -> None:
+def test_range_count_is_parsed_from_end_of_response(count: int, more: bool) -> None:
     kvs = [KV] if count else []
     assert range_count(message(RangeResponse(header=HEADER, kvs=kvs, more=more and count > 0, count=count))) == count
 
 
-def test_a_text_of_a_request_has_an_end() -> None:
+def test_logged_request_text_is_truncated() -> None:
     puts = [RequestOp(request_put=PutRequest(key=b"k" * 1_000_000)) for _ in range(10)]
     text = format_request(TxnRequest(success=puts))
     assert len(text) < MAX_TEXT_CHARS + MAX_KEY_BYTES + 100
     assert text.endswith(" ...")
 
 
-def test_p20_a_member_tells_of_every_call_above_the_limit() -> None:
-    """With a limit that none keeps; and --metrics=extensive has a histogram of them."""
+def test_p20_live_member_logs_every_call_above_threshold() -> None:
+    """With a threshold that every call exceeds; --metrics=extensive also records them in a histogram."""
     flags = {"warning-unary-request-duration": "1us", "metrics": "extensive"}
     with start_kvorum(flags) as server, Api(server.address) as api:
         api(PutRequest(key=b"foo", value=b"secret"))
@@ -283,13 +283,13 @@ def test_p20_a_member_tells_of_every_call_above_the_limit() -> None:
             assert f"grpc_server_handling_seconds_count{{{labels}}} 1\n" in page
         assert 'etcd_server_request_duration_seconds_count{success="true",type="Put"} 1\n' in page
 
-        def told() -> dict[str, dict[str, Any]]:
+        def logged() -> dict[str, dict[str, Any]]:
             return {line["response type"].rpartition("/")[2]: line for line in server.log_records("request stats")}
 
         expected = {"Put", "Status", "MemberList", "LeaseLeases", "Lock", "Authenticate"}
-        wait_until(lambda: told().keys() >= expected, "the calls to be told")
-        put = told()["Put"]
+        wait_until(lambda: logged().keys() >= expected, "the calls to be logged")
+        put = logged()["Put"]
         assert put["level"] == "warn"
-        assert all(line["remote"].startswith("127.0.0.1:") for line in told().values())
+        assert all(line["remote"].startswith("127.0.0.1:") for line in logged().values())
         assert (put["request count"], put["request content"]) == (1, 'key:"foo" value_size:6')
         assert "secret" not in server.log_path.read_text()

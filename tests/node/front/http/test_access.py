@@ -19,7 +19,7 @@ def cors(origin: str) -> dict[str, str]:
 
 @pytest.mark.parametrize("origins", [(), ("*",), ("http://a.b", "*")])
 @pytest.mark.parametrize("headers", [{}, {"Origin": "http://x.y"}])
-def test_j28_any_origin(origins: tuple[str, ...], headers: dict[str, str]) -> None:
+def test_j28_default_or_wildcard_cors_allows_any_origin(origins: tuple[str, ...], headers: dict[str, str]) -> None:
     exchange = FakeExchange("GET", "/", headers)
     request = HttpAccess(cors=origins).admit(exchange)
     assert request is not None
@@ -31,7 +31,7 @@ def test_j28_any_origin(origins: tuple[str, ...], headers: dict[str, str]) -> No
     }
 
 
-def test_j28_a_listed_origin_is_named() -> None:
+def test_j28_listed_origin_is_echoed_in_cors_header() -> None:
     exchange = FakeExchange("GET", "/", {"Origin": "http://a.b"})
     request = HttpAccess(cors=["http://a.b", "http://c.d"]).admit(exchange)
     assert request is not None
@@ -40,7 +40,7 @@ def test_j28_a_listed_origin_is_named() -> None:
 
 
 @pytest.mark.parametrize("headers", [{}, {"Origin": "http://x.y"}])
-def test_j29_another_origin_is_served_without_cors_headers(headers: dict[str, str]) -> None:
+def test_j29_get_from_unlisted_origin_is_served_without_cors_headers(headers: dict[str, str]) -> None:
     exchange = FakeExchange("GET", "/", headers)
     request = HttpAccess(cors=["http://a.b"]).admit(exchange)
     assert request is not None
@@ -49,14 +49,14 @@ def test_j29_another_origin_is_served_without_cors_headers(headers: dict[str, st
 
 
 @pytest.mark.parametrize("path", ["/v3/kv/range", "/nowhere", "*"])
-def test_j28_options_on_any_path_is_empty(path: str) -> None:
+def test_j28_options_request_on_any_path_returns_empty_200(path: str) -> None:
     exchange = FakeExchange("OPTIONS", path)
     assert HttpAccess().admit(exchange) is None
     assert (exchange.status, exchange.reply, exchange.reply_headers) == (200, b"", cors("*"))
 
 
 @pytest.mark.parametrize("host", ["evil.com", "evil.com:2379", "", "localhost.evil.com", "[::2]:2379"])
-def test_j30_a_host_that_is_not_listed(host: str) -> None:
+def test_j30_host_not_in_whitelist_gets_421(host: str) -> None:
     exchange = FakeExchange("GET", "/health", {"Host": host, "Origin": "http://x.y"})
     assert HttpAccess(hosts=["localhost", "::1"]).admit(exchange) is None
     assert exchange.status == 421
@@ -65,20 +65,20 @@ def test_j30_a_host_that_is_not_listed(host: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["localhost", "localhost:2379", "[::1]:2379"])
-def test_j30_a_listed_host(host: str) -> None:
+def test_j30_whitelisted_host_is_admitted(host: str) -> None:
     assert HttpAccess(hosts=["localhost", "::1"]).admit(FakeExchange("GET", "/health", {"Host": host})) is not None
 
 
 @pytest.mark.parametrize("hosts", [(), ("*",), ("a", "*")])
-def test_j30_everything_is_allowed(hosts: tuple[str, ...]) -> None:
+def test_j30_empty_or_wildcard_whitelist_admits_any_host(hosts: tuple[str, ...]) -> None:
     assert HttpAccess(hosts=hosts).admit(FakeExchange("GET", "/", {"Host": "evil.com"})) is not None
 
 
-def test_j30_a_request_without_a_host_is_not_listed() -> None:
+def test_j30_whitelist_rejects_request_without_host_header() -> None:
     assert HttpAccess(hosts=["localhost"]).admit(FakeExchange("GET", "/")) is None
 
 
-def test_j30_tls_is_not_checked() -> None:
+def test_j30_host_whitelist_does_not_apply_to_tls() -> None:
     exchange = FakeExchange("GET", "/", {"Host": "evil.com"})
     assert HttpAccess(hosts=["localhost"], tls=True).admit(exchange) is not None
 
@@ -96,7 +96,7 @@ def test_j30_tls_is_not_checked() -> None:
         ("", ""),
     ],
 )
-def test_host_name(host: str, name: str) -> None:
+def test_host_name_strips_port(host: str, name: str) -> None:
     assert host_name(host) == name
 
 
@@ -115,7 +115,7 @@ def test_host_name(host: str, name: str) -> None:
         ({"Origin": "null"}, False),
     ],
 )
-def test_j29_an_unlisted_origin_cannot_call_the_api(
+def test_j29_unlisted_origin_cannot_call_the_api(
     method: str, kind: dict[str, str], source: dict[str, str], admitted: bool
 ) -> None:
     exchange = FakeExchange(method, "/v3/kv/put", {"Host": "member:2379", **kind, **source})

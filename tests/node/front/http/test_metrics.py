@@ -22,17 +22,17 @@ from kvorum.node.front.http.process_metrics import process_metrics_of
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import SERIES, MetricValues, SeriesType, histogram
 from kvorum.wire.server_connection import Route
-from tests.node.front.metrics_table import ABSENT, OWN, PUBLISHED, REFERENCE, families, labels_of
+from tests.node.front.metrics_table import ABSENT, ETCD_SERIES, KVORUM_SERIES, PUBLISHED, families, labels_of
 
 
-def every_figure() -> MetricValues:
-    """A figure for each series that a process gives, as the processes would."""
-    figures: MetricValues = {}
+def sample_metrics() -> MetricValues:
+    """A value for each series that a process reports."""
+    metrics: MetricValues = {}
     for series in SERIES.values():
-        figure: Any = histogram(series.name).snapshot() if series.type is SeriesType.HISTOGRAM else 1
-        figures[series.name] = [[["x"] * len(series.labels), figure]] if series.labels else figure
-    del figures["kvorum_process_up"]
-    return figures
+        value: Any = histogram(series.name).snapshot() if series.type is SeriesType.HISTOGRAM else 1
+        metrics[series.name] = [[["x"] * len(series.labels), value]] if series.labels else value
+    del metrics["kvorum_process_up"]
+    return metrics
 
 
 def samples(page: bytes) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
@@ -43,20 +43,20 @@ def samples(page: bytes) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]
     }
 
 
-def test_names_types_and_labels_are_those_of_the_reference() -> None:
-    page = families(render({1: every_figure()}, [1], {}).decode())
+def test_metric_names_types_and_labels_match_etcd() -> None:
+    page = families(render({1: sample_metrics()}, [1], {}).decode())
     published = {name: (family.type, labels_of(family)) for name, family in page.items()}
-    assert {name: row for name, row in published.items() if name not in OWN} == PUBLISHED
-    assert published.keys() >= OWN
+    assert {name: row for name, row in published.items() if name not in KVORUM_SERIES} == PUBLISHED
+    assert published.keys() >= KVORUM_SERIES
 
 
-def test_what_is_absent_is_in_the_reference() -> None:
-    assert ABSENT.keys() <= REFERENCE.keys()
+def test_every_omitted_series_is_etcd_series_with_documented_reason() -> None:
+    assert ABSENT.keys() <= ETCD_SERIES.keys()
     assert all(ABSENT.values())
 
 
 def test_every_series_has_a_help_line() -> None:
-    page = render({1: every_figure()}, [1], {}).decode()
+    page = render({1: sample_metrics()}, [1], {}).decode()
     for name, series in SERIES.items():
         assert f"# HELP {name} {series.help}\n# TYPE {name} {series.type}\n{name}" in page
 
@@ -89,7 +89,7 @@ def test_every_series_has_a_help_line() -> None:
         ("grpc_server_handling_seconds", "0.005", "10", 11),
     ],
 )
-def test_buckets_are_those_of_the_reference(name: str, first: str, last: str, count: int) -> None:
+def test_histogram_buckets_match_etcd(name: str, first: str, last: str, count: int) -> None:
     snapshot: Any = histogram(name).snapshot()
     labels = SERIES[name].labels
     page = render({1: {name: [[["x"] * len(labels), snapshot]] if labels else snapshot}}, [], {}).decode()
@@ -97,7 +97,7 @@ def test_buckets_are_those_of_the_reference(name: str, first: str, last: str, co
     assert (bounds[0], bounds[-2], bounds[-1], len(bounds)) == (first, last, "+Inf", count + 1)
 
 
-def test_a_histogram_is_cumulative_and_its_bounds_are_inclusive() -> None:
+def test_histogram_is_cumulative_and_its_bounds_are_inclusive() -> None:
     durations = histogram("etcd_disk_wal_fsync_duration_seconds")
     for seconds in (0.0, 0.001, 0.0011, 8.192, 9.0, 100.0):
         durations.observe(seconds)
@@ -109,13 +109,13 @@ def test_a_histogram_is_cumulative_and_its_bounds_are_inclusive() -> None:
     assert page[f"{name}_sum", ()] == pytest.approx(117.1941)
 
 
-def test_a_histogram_with_labels_is_one_for_each_of_their_values() -> None:
+def test_labelled_histogram_has_one_series_per_label_value() -> None:
     name = "etcd_network_peer_round_trip_time_seconds"
     near, far = histogram(name), histogram(name)
     near.observe(0.0001)
     far.observe(0.3)
-    figure = [[["a"], near.snapshot()], [["b"], far.snapshot()]]
-    page = samples(render({1: {name: figure}, 2: {name: [[["b"], far.snapshot()]]}}, [], {}))
+    value = [[["a"], near.snapshot()], [["b"], far.snapshot()]]
+    page = samples(render({1: {name: value}, 2: {name: [[["b"], far.snapshot()]]}}, [], {}))
     assert page[f"{name}_bucket", (("To", "a"), ("le", "0.0001"))] == 1
     assert page[f"{name}_count", (("To", "a"),)] == 1
     assert page[f"{name}_bucket", (("To", "b"), ("le", "0.2048"))] == 0
@@ -123,20 +123,20 @@ def test_a_histogram_with_labels_is_one_for_each_of_their_values() -> None:
     assert page[f"{name}_sum", (("To", "b"),)] == pytest.approx(0.6)
 
 
-def test_figures_of_several_processes_add_up() -> None:
+def test_metrics_of_several_processes_are_summed() -> None:
     durations = histogram("etcd_disk_wal_fsync_duration_seconds")
     durations.observe(0.5)
-    one: MetricValues = {
+    first_values: MetricValues = {
         "etcd_server_health_success": 2,
         "etcd_disk_wal_fsync_duration_seconds": durations.snapshot(),
         **client_request_metrics({("3.7", "unary"): 5, ("unknown", "unary"): 1}),
     }
-    two: MetricValues = {
+    second_values: MetricValues = {
         "etcd_server_health_success": 3,
         "etcd_disk_wal_fsync_duration_seconds": durations.snapshot(),
         **client_request_metrics({("3.7", "unary"): 7, ("3.7", "stream"): 1}),
     }
-    text = render({16: one, 17: two}, [], {})
+    text = render({16: first_values, 17: second_values}, [], {})
     page = samples(text)
     assert b"etcd_server_health_success 5\n" in text
     assert page["etcd_disk_wal_fsync_duration_seconds_sum", ()] == 1.0
@@ -149,16 +149,16 @@ def test_figures_of_several_processes_add_up() -> None:
     }
 
 
-def test_a_process_that_does_not_answer_is_named_and_its_series_are_left_out() -> None:
-    asked = [Process.RAFT, Process.APPLY, Process.WATCH, Process.FRONT, Process.FRONT + 1]
-    page = samples(render({Process.RAFT: {"etcd_server_has_leader": 1}, Process.FRONT: {}}, asked, {}))
+def test_unresponsive_process_is_marked_down_and_its_series_are_omitted() -> None:
+    queried = [Process.RAFT, Process.APPLY, Process.WATCH, Process.FRONT, Process.FRONT + 1]
+    page = samples(render({Process.RAFT: {"etcd_server_has_leader": 1}, Process.FRONT: {}}, queried, {}))
     up = {dict(labels)["process"]: value for (name, labels), value in page.items() if name == "kvorum_process_up"}
     assert up == {"raft": 1, "apply": 0, "watch": 0, "front0": 1, "front1": 0}
     assert ("etcd_server_has_leader", ()) in page
     assert ("etcd_mvcc_put_total", ()) not in page
 
 
-def test_a_figure_that_no_series_names_is_a_broken_invariant() -> None:
+def test_rendering_undeclared_metric_raises() -> None:
     with pytest.raises(AssertionError, match="etcd_mvcc_putt_total"):
         render({1: {"etcd_mvcc_putt_total": 1}}, [], {})
 
@@ -170,7 +170,7 @@ def test_label_values_are_escaped() -> None:
 
 
 @pytest.mark.parametrize("value", [0, 1, 1.0, 0.1, 1e-9, 1e15, 1.5e300, float("inf"), (1 << 53) - 1, 1 << 62])
-def test_numbers_read_back(value: float) -> None:
+def test_metric_values_round_trip_through_prometheus_parser(value: float) -> None:
     page = samples(render({1: {"etcd_server_proposals_pending": value}}, [], {}))
     assert page["etcd_server_proposals_pending", ()] == value
 
@@ -182,13 +182,13 @@ def test_numbers_read_back(value: float) -> None:
         *((2_000_000, "2e+06"), (2.5e-7, "2.5e-07"), (1 << 62, "4.611686018427388e+18"), (float("inf"), "+Inf")),
     ],
 )
-def test_numbers_are_written_as_go_writes_them(value: float, text: str) -> None:
+def test_metric_values_are_formatted_as_in_go(value: float, text: str) -> None:
     page = render({1: {"etcd_server_proposals_pending": value}}, [1], {}).decode()
     assert f"\netcd_server_proposals_pending {text}\n" in page
     assert 'kvorum_process_up{process="raft"} 1\n' in page
 
 
-def test_grpc_counts_name_every_method_and_code() -> None:
+def test_grpc_counters_exist_for_every_method_and_code() -> None:
     paths = [*METHODS, "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"]
     routes = {path: Route(path) for path in paths}
     put = routes["/etcdserverpb.KV/Put"]
@@ -222,11 +222,11 @@ def test_grpc_counts_name_every_method_and_code() -> None:
         ("/grpc.health.v1.Health/Watch", "server_stream"),
     ],
 )
-def test_grpc_types(path: str, kind: str) -> None:
+def test_grpc_type_label_matches_method_streaming_kind(path: str, kind: str) -> None:
     assert grpc_type(path) == kind
 
 
-def test_the_member_as_labels() -> None:
+def test_member_id_and_versions_are_exported_as_labels() -> None:
     page = samples(
         render({}, [], member_metrics(member_id=0x8E9E05C52164694D, api_version="3.7.0", cluster_version="3.7"))
     )
@@ -239,14 +239,14 @@ def test_the_member_as_labels() -> None:
     assert b"etcd_cluster_version{" not in undecided
 
 
-def test_figures_of_this_process() -> None:
-    figures = process_metrics_of([os.getpid()])
-    assert {name for name in figures if name.startswith("process_")} == {
-        name for name in OWN if name.startswith("process_")
+def test_process_metrics_are_read_for_current_process() -> None:
+    metrics = process_metrics_of([os.getpid()])
+    assert {name for name in metrics if name.startswith("process_")} == {
+        name for name in KVORUM_SERIES if name.startswith("process_")
     }
-    assert figures["process_max_fds"] == figures["os_fd_limit"] == resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    assert figures["os_fd_used"] == figures["process_open_fds"] > 2
-    assert figures["process_resident_memory_bytes"] > 1 << 20
+    assert metrics["process_max_fds"] == metrics["os_fd_limit"] == resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    assert metrics["os_fd_used"] == metrics["process_open_fds"] > 2
+    assert metrics["process_resident_memory_bytes"] > 1 << 20
 
 
 def fake_proc(proc: Path, pid: int, *, start: int, resident_pages: int, fds: int, limit: str) -> None:
@@ -260,7 +260,7 @@ def fake_proc(proc: Path, pid: int, *, start: int, resident_pages: int, fds: int
     (at / "limits").write_text(f"Limit  Soft Limit  Hard Limit  Units\nMax open files  {limit}  {limit}  files\n")
 
 
-def test_cpu_and_memory_add_up_and_descriptors_are_of_the_fullest_process(tmp_path: Path) -> None:
+def test_cpu_and_memory_are_summed_and_fd_metrics_use_process_nearest_limit(tmp_path: Path) -> None:
     ticks_per_s, page_bytes = os.sysconf("SC_CLK_TCK"), os.sysconf("SC_PAGE_SIZE")
     fake_proc(tmp_path, 7, start=5 * ticks_per_s, resident_pages=1, fds=3, limit="10")
     fake_proc(tmp_path, 8, start=2 * ticks_per_s, resident_pages=2, fds=6, limit="100")
@@ -277,31 +277,31 @@ def test_cpu_and_memory_add_up_and_descriptors_are_of_the_fullest_process(tmp_pa
     }
 
 
-def test_processes_that_are_gone_have_no_figures(tmp_path: Path) -> None:
+def test_exited_process_has_no_metrics(tmp_path: Path) -> None:
     assert process_metrics_of([404], str(tmp_path)) == {}
 
 
 @pytest.mark.parametrize("missing", ["stat", "limits", "fd"])
-def test_a_process_that_goes_while_it_is_read_has_no_figures(tmp_path: Path, missing: str) -> None:
+def test_process_exiting_during_read_has_no_metrics(tmp_path: Path, missing: str) -> None:
     fake_proc(tmp_path, 7, start=1, resident_pages=1, fds=0, limit="10")
     (tmp_path / "7" / missing).rename(tmp_path / "gone")
     assert process_metrics_of([7], str(tmp_path)) == {}
 
 
-def test_a_limit_that_cannot_be_read_does_not_cost_the_page(tmp_path: Path) -> None:
+def test_unparsable_fd_limit_is_skipped_without_error(tmp_path: Path) -> None:
     fake_proc(tmp_path, 7, start=1, resident_pages=1, fds=1, limit="unlimited")
     assert process_metrics_of([7], str(tmp_path)) == {}
 
 
-def test_no_sample_beside_those_of_the_series() -> None:
-    page = render({1: every_figure()}, [1], {}).decode()
+def test_page_contains_only_declared_series() -> None:
+    page = render({1: sample_metrics()}, [1], {}).decode()
     names = {re.split("[{ ]", line)[0] for line in page.splitlines() if not line.startswith("#")}
     histograms = {name for name, series in SERIES.items() if series.type is SeriesType.HISTOGRAM}
     expected = {f"{name}_{part}" for name in histograms for part in ("bucket", "sum", "count")}
     assert names == expected | (SERIES.keys() - histograms) | {"python_info"}
 
 
-def test_a_counter_without_total_keeps_its_name_wherever_it_stands() -> None:
+def test_counter_without_total_suffix_keeps_its_name() -> None:
     page = render({1: {"etcd_server_health_success": 2}}, [], {}).decode()
     assert page.startswith(
         "# HELP etcd_server_health_success Successful /health checks.\n"
@@ -310,18 +310,18 @@ def test_a_counter_without_total_keeps_its_name_wherever_it_stands() -> None:
     )
 
 
-def test_neither_the_figures_nor_the_start_of_a_front_import_the_library() -> None:
+def test_front_process_does_not_import_prometheus_client() -> None:
     code = "import sys, kvorum.node.front.process; sys.exit('prometheus_client' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], timeout=60).returncode == 0
 
 
-def test_pages_leave_no_reference_cycles() -> None:
-    figures = every_figure()
-    render({1: figures}, [1], {})
+def test_rendering_creates_no_reference_cycles() -> None:
+    metrics = sample_metrics()
+    render({1: metrics}, [1], {})
     gc.collect()
     gc.disable()
     try:
-        render({1: figures}, [1], {})
+        render({1: metrics}, [1], {})
         assert gc.collect() == 0
     finally:
         gc.enable()

@@ -1,4 +1,4 @@
-"""Scrapes of /metrics that meet one another, a slow process, or the end of the member."""
+"""Scrapes of /metrics that overlap, or meet an unresponsive process or a disconnect."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.node.front.http.test_routes import FakeMember
 
 
 class SlowMember(FakeMember):
-    """Gatherings end when a test says so."""
+    """Metric collections complete only when the test completes them."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -25,8 +25,8 @@ class SlowMember(FakeMember):
     def gather_states(self, on_done: Callable[[States], None]) -> None:
         self.gathering.append(on_done)
 
-    def answer(self, puts: int) -> None:
-        """The processes answer the first gathering."""
+    def complete(self, puts: int) -> None:
+        """Completes the oldest collection."""
         self.gathering.pop(0)({Process.APPLY: {"metrics": {"etcd_mvcc_put_total": puts}}})
 
 
@@ -53,25 +53,25 @@ def puts(exchange: FakeExchange) -> int:
     return int(float(line.split()[1]))
 
 
-def test_a_scrape_waits_for_the_processes_and_for_its_page(world: World) -> None:
+def test_scrape_waits_for_metric_collection_and_rendering(world: World) -> None:
     scrape = world.scrape()
     assert (len(world.member.gathering), len(world.thread.held), scrape.status) == (1, 0, None)
-    world.member.answer(puts=3)
+    world.member.complete(puts=3)
     assert (len(world.thread.held), scrape.status) == (1, None)
     world.thread.release()
     assert (scrape.status, puts(scrape)) == (200, 3)
 
 
-def test_scrapes_that_come_meanwhile_share_the_next_page(world: World) -> None:
-    """None gets figures older than its request, and no more than one page is being made."""
+def test_scrapes_during_collection_share_the_next_page(world: World) -> None:
+    """No scrape gets metrics older than its request, and at most one page is built at a time."""
     first = world.scrape()
     while_gathering = world.scrape("gzip")
-    world.member.answer(puts=3)
+    world.member.complete(puts=3)
     while_writing = world.scrape()
     world.thread.release()
     assert (puts(first), while_gathering.status, while_writing.status) == (3, None, None)
     assert (len(world.member.gathering), len(world.thread.held)) == (1, 0)
-    world.member.answer(puts=4)
+    world.member.complete(puts=4)
     world.thread.release()
     assert (puts(while_gathering), puts(while_writing)) == (4, 4)
     assert while_gathering.reply_headers["content-encoding"] == "gzip"
@@ -79,9 +79,9 @@ def test_scrapes_that_come_meanwhile_share_the_next_page(world: World) -> None:
     assert not world.member.gathering
 
 
-def test_a_gathering_that_ran_out_of_time_gives_the_page_without_the_silent(world: World) -> None:
+def test_collection_timeout_yields_page_without_unresponsive_processes(world: World) -> None:
     scrape = world.scrape()
-    world.member.answer(puts=3)
+    world.member.complete(puts=3)
     world.thread.release()
     lines = scrape.reply.decode().splitlines()
     assert 'kvorum_process_up{process="apply"} 1' in lines
@@ -89,7 +89,7 @@ def test_a_gathering_that_ran_out_of_time_gives_the_page_without_the_silent(worl
     assert not any(line.startswith("etcd_server_has_leader") for line in lines)
 
 
-def test_no_process_answered(world: World) -> None:
+def test_scrape_succeeds_if_no_process_responds(world: World) -> None:
     scrape = world.scrape()
     world.member.gathering.pop()({})
     world.thread.release()
@@ -97,12 +97,12 @@ def test_no_process_answered(world: World) -> None:
     assert b'kvorum_process_up{process="apply"} 0\n' in scrape.reply
 
 
-def test_a_client_that_left_does_not_hold_the_others_up(world: World) -> None:
-    gone = world.scrape()
-    gone.disconnect()
+def test_disconnected_scraper_does_not_block_others(world: World) -> None:
+    disconnected = world.scrape()
+    disconnected.disconnect()
     other = world.scrape()
-    world.member.answer(puts=1)
+    world.member.complete(puts=1)
     world.thread.release()
-    world.member.answer(puts=2)
+    world.member.complete(puts=2)
     world.thread.release()
-    assert (gone.status, puts(other)) == (None, 2)
+    assert (disconnected.status, puts(other)) == (None, 2)

@@ -1,4 +1,4 @@
-"""Who calls, as the front finds it out, and the service that changes users and roles."""
+"""How the front identifies the caller, and the Auth service."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ ANN = pack_user("ann", 3, AuthMethod.LOGIN)
 
 
 class Tokens:
-    """One token is known, whatever else is asked for is the test's to answer."""
+    """Knows one token; the test resolves the lookups of any other."""
 
     def __init__(self) -> None:
         self.epoch = 0
-        self.asked: dict[str, Callable[[bytes | Status], None]] = {}
+        self.lookups: dict[str, Callable[[bytes | Status], None]] = {}
 
     def cached_user(self, token: str) -> bytes | None:
         return ANN if token == "hers" else None
 
     def resolve(self, token: str, on_done: Callable[[bytes | Status], None]) -> None:
-        self.asked[token] = on_done
+        self.lookups[token] = on_done
 
 
 class Passwords:
@@ -61,10 +61,10 @@ class ClientSink(Sink):
     def __init__(self, peer_common_name: str | None = None) -> None:
         super().__init__()
         self.peer_common_name = peer_common_name
-        self.gone: Callable[[], None] | None = None
+        self.on_closed: Callable[[], None] | None = None
 
     def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
-        self.gone = on_cancel
+        self.on_closed = on_cancel
 
 
 class Front:
@@ -81,8 +81,8 @@ class Front:
             **cluster.unary_handlers(self.member, max_learners=1, unix_s=lambda: 0.0),
         }
 
-    def turn_users(self, on: bool) -> None:
-        """Apply says so."""
+    def set_auth_enabled(self, on: bool) -> None:
+        """Delivers apply's notification that auth is enabled or disabled."""
         self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(ACCESS_SEQUENCE, 2, MORE) + bytes((on, 0)))
 
     def call(self, path: str, request: Message, **metadata: str) -> None:
@@ -102,8 +102,8 @@ class Front:
             at = batch.records_at + RECORD.size
         return op, payload[at : at + user_bytes], payload[at + user_bytes : at + length]
 
-    def answer(self, code: int = 0, text: str = "") -> None:
-        """Apply answers what was asked last."""
+    def reply(self, code: int = 0, text: str = "") -> None:
+        """Delivers apply's reply to the last request."""
         *_, sequence = self.calls._in_flight
         self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(sequence, len(text), code) + text.encode())
 
@@ -111,19 +111,19 @@ class Front:
 @pytest.fixture
 def front() -> Front:
     front = Front()
-    front.turn_users(True)
+    front.set_auth_enabled(True)
     return front
 
 
-def test_what_apply_told_of_users_is_newer_than_what_it_said_when_it_began_to_serve() -> None:
-    """The two come on links of their own, in any order."""
+def test_auth_change_notification_overrides_serving_message_in_any_order() -> None:
+    """The two messages arrive on separate links."""
     front = Front()
     front.calls.on_serving(True)
     assert front.calls.auth_enabled
     front = Front()
-    front.turn_users(False)
+    front.set_auth_enabled(False)
     front.calls.on_serving(True)
-    assert not front.calls.auth_enabled, "A18: a token would be refused that means nothing"
+    assert not front.calls.auth_enabled, "A18: otherwise an irrelevant token would be rejected"
 
 
 PUT = rpc.PutRequest(key=b"a")
@@ -139,43 +139,45 @@ PUT = rpc.PutRequest(key=b"a")
         ({"token": "hers", "authorization": "x"}, ANN),
     ],
 )
-def test_a15_where_the_token_stands(front: Front, metadata: dict[str, str], user: bytes) -> None:
+def test_a15_token_is_read_from_token_or_authorization_metadata(
+    front: Front, metadata: dict[str, str], user: bytes
+) -> None:
     front.call(methods.PUT, PUT, **metadata)
     assert front.take() == (Op.PUT, user, PUT.SerializeToString())
     front.call(methods.RANGE, rpc.RangeRequest(key=b"a"), **metadata)
     assert front.take()[:2] == (Op.RANGE, user)
 
 
-def test_a18_while_users_are_off_nobody_looks_at_tokens(front: Front) -> None:
-    front.turn_users(False)
+def test_a18_tokens_are_ignored_while_auth_is_disabled(front: Front) -> None:
+    front.set_auth_enabled(False)
     front.call(methods.PUT, PUT, token="unknown")
     assert front.take()[1] == b""
-    assert not front.tokens.asked
+    assert not front.tokens.lookups
 
 
-def test_a_call_waits_until_it_is_known_whose_token_it_has(front: Front) -> None:
+def test_call_waits_for_token_lookup(front: Front) -> None:
     front.call(methods.PUT, PUT, token="new")
     assert not front.sent
-    front.tokens.asked["new"](ANN)
+    front.tokens.lookups["new"](ANN)
     assert front.take()[:2] == (Op.PUT, ANN)
     front.call(methods.PUT, PUT, token="new")
-    front.tokens.asked["new"](errors.INVALID_AUTH_TOKEN)
-    assert not front.sent, "nobody logs what will be refused"
+    front.tokens.lookups["new"](errors.INVALID_AUTH_TOKEN)
+    assert not front.sent, "a write with an invalid token is not proposed"
     assert front.sink.take() == [(5, *errors.INVALID_AUTH_TOKEN)]
     front.call(methods.RANGE, rpc.RangeRequest(), token="new")
-    front.tokens.asked["new"](errors.INVALID_AUTH_TOKEN)
-    assert front.take()[1] == pack_rejected_user(*errors.INVALID_AUTH_TOKEN), "apply looks at the fields first (A59)"
+    front.tokens.lookups["new"](errors.INVALID_AUTH_TOKEN)
+    assert front.take()[1] == pack_rejected_user(*errors.INVALID_AUTH_TOKEN), "apply validates the fields first (A59)"
 
 
-def test_a_call_whose_client_has_gone_meanwhile_is_dropped(front: Front) -> None:
+def test_call_is_dropped_if_client_disconnects_during_token_lookup(front: Front) -> None:
     front.call(methods.PUT, PUT, token="new")
-    assert front.sink.gone is not None
-    front.sink.gone()
-    front.tokens.asked["new"](ANN)
+    assert front.sink.on_closed is not None
+    front.sink.on_closed()
+    front.tokens.lookups["new"](ANN)
     assert not front.sent
 
 
-def test_a55_the_name_in_a_certificate(front: Front) -> None:
+def test_a55_certificate_common_name_identifies_user(front: Front) -> None:
     front.sink = ClientSink("cert")
     front.call(methods.PUT, PUT)
     assert front.take()[1] == b""
@@ -189,35 +191,35 @@ def test_a55_the_name_in_a_certificate(front: Front) -> None:
     assert front.take()[1] == b""
 
 
-def test_each_keep_alive_says_who_asks_by_the_token_of_its_stream(front: Front) -> None:
+def test_each_keep_alive_is_authenticated_with_stream_token(front: Front) -> None:
     front.calls.leader_reads.on_leader(1)
     stream: Any = lease.keep_alive_opener(front.member)(Stream(), Head({"token": ("new",)}))
     for _ in range(2):
         stream.on_message(rpc.LeaseKeepAliveRequest(ID=7).SerializeToString())
-        front.tokens.asked.pop("new")(ANN)
+        front.tokens.lookups.pop("new")(ANN)
         assert front.take()[:2] == (Op.LEASE_KEEP_ALIVE, ANN)
 
 
-def test_a32_members_change_only_when_apply_says_that_it_is_root(front: Front) -> None:
+def test_a32_member_change_is_proposed_only_after_root_check(front: Front) -> None:
     remove = rpc.MemberRemoveRequest(ID=7)
     front.call("/etcdserverpb.Cluster/MemberRemove", remove, token="hers")
     assert front.take() == (Op.IS_ROOT, ANN, b"")
-    front.answer(*errors.PERMISSION_DENIED)
+    front.reply(*errors.PERMISSION_DENIED)
     assert front.sink.take() == [(5, *errors.PERMISSION_DENIED)]
     front.call("/etcdserverpb.Cluster/MemberRemove", remove, token="hers")
     front.sent.clear()
-    front.answer()
+    front.reply()
     assert front.take()[:2] == (Op.MEMBER_REMOVE, b"")
 
 
-def test_a51_passwords_are_hashed_before_they_are_logged_and_for_root_alone(front: Front) -> None:
+def test_a51_password_is_hashed_after_root_check_and_before_proposal(front: Front) -> None:
     for path, request in (
         ("/etcdserverpb.Auth/UserAdd", rpc.AuthUserAddRequest(name="bob", password="his", hashedPassword="x")),
         ("/etcdserverpb.Auth/UserChangePassword", rpc.AuthUserChangePasswordRequest(name="bob", password="his")),
     ):
         front.call(path, request, token="hers")
         assert front.take() == (Op.IS_ROOT, ANN, b"")
-        front.answer()
+        front.reply()
         _, user, body = front.take()
         logged = type(request).FromString(body)
         assert user == ANN
@@ -225,7 +227,7 @@ def test_a51_passwords_are_hashed_before_they_are_logged_and_for_root_alone(fron
         assert logged.hashedPassword == b64encode(b"hash of his").decode()
 
 
-def test_a52_a53_a54_what_is_logged_as_it_comes(front: Front) -> None:
+def test_a52_a53_a54_request_without_plaintext_password_is_proposed_unchanged(front: Front) -> None:
     for path, request in (
         ("/etcdserverpb.Auth/UserAdd", rpc.AuthUserAddRequest(name="c", options={"no_password": True})),
         ("/etcdserverpb.Auth/UserChangePassword", rpc.AuthUserChangePasswordRequest(name="c", hashedPassword="eA==")),
@@ -236,13 +238,13 @@ def test_a52_a53_a54_what_is_logged_as_it_comes(front: Front) -> None:
         assert front.take()[2] == request.SerializeToString()
 
 
-def test_names_have_a_limit(front: Front) -> None:
+def test_oversized_user_name_is_rejected(front: Front) -> None:
     front.call("/etcdserverpb.Auth/UserAdd", rpc.AuthUserAddRequest(name="ä" * MAX_NAME_BYTES))
     assert front.sink.take() == [(5, *errors.REQUEST_TOO_LARGE)]
 
 
-def test_a15_calls_with_the_same_metadata_are_known_again(front: Front) -> None:
-    """And are counted, end with the token, and want a leader like the first."""
+def test_a15_cached_caller_is_still_counted_and_checked_for_leader_and_token(front: Front) -> None:
+    """Calls with the same metadata reuse the caller's identity."""
     head = Head({"token": ("hers",), "client-api-version": ("3.7",), "hasleader": ("true",)})
     body = rpc.PutRequest(key=b"k").SerializeToString()
     put = front.unary[methods.PUT]
@@ -257,11 +259,11 @@ def test_a15_calls_with_the_same_metadata_are_known_again(front: Front) -> None:
     front.tokens.cached_user = lambda _text: None  # type: ignore[method-assign]
     front.tokens.epoch += 1
     put(front.sink, 5, head, body)
-    front.tokens.asked.pop("hers")(errors.INVALID_AUTH_TOKEN)
+    front.tokens.lookups.pop("hers")(errors.INVALID_AUTH_TOKEN)
     assert front.sink.take() == [(5, *errors.INVALID_AUTH_TOKEN)] and not front.sent
 
 
-def test_equal_metadata_does_not_confuse_the_users_of_certificates(front: Front) -> None:
+def test_caller_cache_distinguishes_certificate_users_with_equal_metadata(front: Front) -> None:
     front.member.client_cert_auth = True
     head = Head({})
     for name in ("ann", "bob", None) * 2:
@@ -269,7 +271,7 @@ def test_equal_metadata_does_not_confuse_the_users_of_certificates(front: Front)
         assert front.take()[1] == (pack_user(name, 0, AuthMethod.CERTIFICATE) if name else b"")
 
 
-def test_a_guarded_put_has_its_user_and_the_limits_of_any_txn(front: Front) -> None:
+def test_guarded_put_txn_carries_user_and_obeys_txn_limits(front: Front) -> None:
     request = rpc.TxnRequest(
         compare=[rpc.Compare(target=rpc.Compare.MOD, key=b"k", mod_revision=3)],
         success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"k", value=b"v" * 100))],
@@ -283,51 +285,51 @@ def test_a_guarded_put_has_its_user_and_the_limits_of_any_txn(front: Front) -> N
         assert front.sink.take() == [(5, *error)] and not front.sent
 
 
-def test_what_is_kept_of_metadata_has_a_bound(front: Front) -> None:
+def test_caller_metadata_cache_is_bounded(front: Front) -> None:
     for _ in range(MAX_CACHED_METADATA + 10):
         front.call(methods.PUT, rpc.PutRequest(key=b"k"), token="hers")
     assert len(front.member.metadata_cache) == 10
 
 
 @pytest.mark.parametrize("name", [None, "ann"])
-def test_a15_a_call_that_came_while_users_seemed_off_is_made_again_with_its_user(name: str | None) -> None:
-    """This member lagged behind: others have had users for long, and gave the token."""
+def test_a15_call_is_retried_with_user_if_front_learns_late_that_auth_is_enabled(name: str | None) -> None:
+    """This member lagged behind: the others enabled auth long ago, and issued the token."""
     front = Front()
     front.sink.peer_common_name = name
     front.member.client_cert_auth = name is not None
     metadata = {} if name else {"token": "hers"}
     for path, request, op in ((methods.PUT, PUT, Op.PUT), (methods.RANGE, rpc.RangeRequest(key=b"a"), Op.RANGE)):
-        front.turn_users(False)
+        front.set_auth_enabled(False)
         front.call(path, request, **metadata)
         assert front.take()[:2] == (op, b"")
-        front.answer(*errors.USER_EMPTY)
-        assert front.sink.take() == [(5, *errors.USER_EMPTY)], "users are off, as far as anybody knows"
+        front.reply(*errors.USER_EMPTY)
+        assert front.sink.take() == [(5, *errors.USER_EMPTY)], "no retry while auth appears disabled"
         front.call(path, request, **metadata)
         front.take()
-        front.turn_users(True)
-        front.answer(*errors.USER_EMPTY)
-        again = front.take()
-        assert again[0] == op and b"ann" in again[1]
+        front.set_auth_enabled(True)
+        front.reply(*errors.USER_EMPTY)
+        retried = front.take()
+        assert retried[0] == op and b"ann" in retried[1]
         assert not front.sink.take()
-        front.answer(*errors.PERMISSION_DENIED)
+        front.reply(*errors.PERMISSION_DENIED)
         assert front.sink.take() == [(5, *errors.PERMISSION_DENIED)]
 
 
-def test_a36_what_root_alone_may_do_is_asked_for_before_this_front_knows_that_users_are_on() -> None:
+def test_a36_root_check_is_made_even_if_front_believes_auth_is_disabled() -> None:
     front = Front()
     front.call("/etcdserverpb.Cluster/MemberRemove", rpc.MemberRemoveRequest(ID=1))
     assert front.take() == (Op.IS_ROOT, b"", b"")
-    front.answer(*errors.USER_EMPTY)
+    front.reply(*errors.USER_EMPTY)
     assert front.sink.take() == [(5, *errors.USER_EMPTY)] and not front.sent
 
 
-def test_a52_a_hash_that_would_take_too_long_is_refused(front: Front) -> None:
-    """Whoever tried to log in as that user would keep a core busy for hours."""
-    for cost, refused in ((16, False), (17, True), (31, True)):
+def test_a52_hashed_password_with_excessive_bcrypt_cost_is_rejected(front: Front) -> None:
+    """Any login attempt as that user would keep a core busy for hours."""
+    for cost, is_rejected in ((16, False), (17, True), (31, True)):
         hashed = b64encode(b"$2a$%d$" % cost + b"h" * 53).decode()
         request = rpc.AuthUserChangePasswordRequest(name="c", hashedPassword=hashed)
         front.call("/etcdserverpb.Auth/UserChangePassword", request, token="hers")
-        if refused:
+        if is_rejected:
             text = f"auth: hashedPassword has cost {cost}, above the maximum of 16"
             assert front.sink.take() == [(5, errors.Code.INVALID_ARGUMENT, text)] and not front.sent
         else:

@@ -1,4 +1,4 @@
-"""The Cluster service and MoveLeader: what the front refuses itself, and what it asks raft; what Status is made of."""
+"""The Cluster service, MoveLeader and Status: validation in the front, and the requests sent to raft."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ NOW_S = 1_700_000_000.9
 class Front:
     def __init__(self) -> None:
         self.sent: list[tuple[int, int, bytes]] = []
-        self.asks: list[tuple[int, bytes]] = []
+        self.queries: list[tuple[int, bytes]] = []
         self.clock = Clock()
         calls = self.calls = make_calls(
             member=MEMBER, send=lambda process, kind, payload: self.sent.append((process, kind, payload))
         )
         self.states = StateQueries(
-            lambda process, _kind, payload: self.asks.append((process, payload)), self.clock.call_later
+            lambda process, _kind, payload: self.queries.append((process, payload)), self.clock.call_later
         )
         member = self.member = Member(MEMBER, CLUSTER, Limits(1_572_864, 128, 2, 7.0), calls)
         self.sink = Sink()
@@ -58,12 +58,12 @@ class Front:
     def call(self, method: str, request: Message | bytes) -> list[tuple[object, ...]]:
         body = request if isinstance(request, bytes) else request.SerializeToString()
         self.unary[f"/etcdserverpb.{method}"](self.sink, 5, Head(), body)
-        said = self.sink.take()
-        assert all(token == 5 for token, *_ in said)
-        return [tuple(answer) for _, *answer in said]
+        results = self.sink.take()
+        assert all(token == 5 for token, *_ in results)
+        return [tuple(response) for _, *response in results]
 
     def change(self) -> tuple[int, bytes]:
-        """Op and body of the one change that is sent to raft once apply has said that its caller may."""
+        """Passes the root check, and returns the op and body of the single change sent to raft."""
         ((_, _, payload),) = self.sent
         _, op, _, _, sequence = READ.unpack_from(payload)
         assert op == Op.IS_ROOT
@@ -71,8 +71,8 @@ class Front:
         self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(sequence, 0, 0))
         ((process, kind, payload),) = self.sent
         assert (process, kind) == (Process.RAFT, Kind.CHANGES)
-        (ask,) = decode_requests(payload)
-        return ask.op, ask.body
+        (change_request,) = decode_requests(payload)
+        return change_request.op, change_request.body
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ class Front:
         ["http://a:b"],
     ],
 )
-def test_M1_M20_M21_urls_that_cannot_be_a_member_s_are_refused(urls: list[str]) -> None:
+def test_M1_M20_M21_invalid_peer_urls_are_rejected(urls: list[str]) -> None:
     front = Front()
     front.member.members = frozenset([7])
     for method, request in (
@@ -101,7 +101,7 @@ def test_M1_M20_M21_urls_that_cannot_be_a_member_s_are_refused(urls: list[str]) 
 
 
 @pytest.mark.parametrize("learner", [False, True])
-def test_M1_M3_an_added_member_is_named_by_its_sorted_urls_and_the_second(learner: bool) -> None:
+def test_M1_M3_new_member_id_is_hash_of_sorted_urls_and_unix_time(learner: bool) -> None:
     front = Front()
     assert front.call("Cluster/MemberAdd", MemberAddRequest(peerURLs=URLS, isLearner=learner)) == []
     text = "http://10.0.0.1:2380http://10.0.0.2:23801700000000"
@@ -115,7 +115,7 @@ def test_M1_M3_an_added_member_is_named_by_its_sorted_urls_and_the_second(learne
     )
 
 
-def test_the_other_changes_name_a_member() -> None:
+def test_member_remove_promote_and_update_are_sent_to_raft_with_member_id() -> None:
     requests: list[tuple[str, Message, Op, MemberChange]] = [
         ("MemberRemove", MemberRemoveRequest(ID=7), Op.MEMBER_REMOVE, MemberChange(ID=7)),
         ("MemberPromote", MemberPromoteRequest(ID=7), Op.MEMBER_PROMOTE, MemberChange(ID=7)),
@@ -133,7 +133,7 @@ def test_the_other_changes_name_a_member() -> None:
         assert (sent_op, MemberChange.FromString(body)) == (op, change)
 
 
-def test_P3_a_change_over_the_request_limit_is_refused() -> None:
+def test_P3_member_change_over_request_size_limit_is_rejected() -> None:
     front = Front()
     urls = [f"http://10.0.0.1:{port}" for port in range(1, 65_000)] * 2
     assert front.call("Cluster/MemberAdd", MemberAddRequest(peerURLs=urls)) == [tuple(errors.REQUEST_TOO_LARGE)]
@@ -145,7 +145,7 @@ def test_P3_a_change_over_the_request_limit_is_refused() -> None:
     [f"Cluster/Member{name}" for name in ("Add", "Remove", "Update", "Promote", "List")]
     + ["Maintenance/MoveLeader", "Maintenance/Status"],
 )
-def test_G8_what_is_no_protobuf_is_refused_and_nothing_is_sent(method: str) -> None:
+def test_G8_malformed_protobuf_is_rejected_in_front(method: str) -> None:
     front = Front()
     ((code, text),) = front.call(method, b"\xff\xff")
     assert code == Code.INTERNAL
@@ -154,7 +154,7 @@ def test_G8_what_is_no_protobuf_is_refused_and_nothing_is_sent(method: str) -> N
 
 
 @pytest.mark.parametrize(("linearizable", "flags"), [(True, LINEARIZABLE), (False, 0)])
-def test_M9_the_list_of_members_is_read(linearizable: bool, flags: int) -> None:
+def test_M9_member_list_is_read_with_requested_consistency(linearizable: bool, flags: int) -> None:
     front = Front()
     assert front.call("Cluster/MemberList", MemberListRequest(linearizable=linearizable)) == []
     ((process, kind, payload),) = front.sent
@@ -162,7 +162,7 @@ def test_M9_the_list_of_members_is_read(linearizable: bool, flags: int) -> None:
     assert READ.unpack_from(payload)[1:3] == (Op.MEMBER_LIST, flags)
 
 
-def test_MA24_raft_decides_about_a_transfer() -> None:
+def test_MA24_move_leader_is_sent_to_raft() -> None:
     front = Front()
     request = MoveLeaderRequest(targetID=7)
     assert front.call("Maintenance/MoveLeader", request) == []
@@ -188,7 +188,7 @@ def status(raft: dict[str, Any], apply: dict[str, Any]) -> StatusResponse:
     return StatusResponse.FromString(maintenance.status_response(raft, apply))
 
 
-def test_MA1_MA2_status_says_what_raft_and_apply_say() -> None:
+def test_MA1_MA2_status_combines_raft_and_apply_state() -> None:
     expected = StatusResponse(
         header=ResponseHeader(cluster_id=CLUSTER, member_id=MEMBER, revision=4, raft_term=3),
         version=API_VERSION,
@@ -211,32 +211,32 @@ def test_MA1_MA2_status_says_what_raft_and_apply_say() -> None:
     )
 
 
-def test_MA32_status_names_the_target_of_a_downgrade() -> None:
-    said = status(RAFT, APPLY | {"cluster_version": "3.6.0", "downgrade_target": "3.6.0"})
-    assert (said.version, said.storageVersion) == (API_VERSION, "3.6.0")
-    assert said.downgradeInfo == DowngradeInfo(enabled=True, targetVersion="3.6.0")
+def test_MA32_status_reports_downgrade_target() -> None:
+    results = status(RAFT, APPLY | {"cluster_version": "3.6.0", "downgrade_target": "3.6.0"})
+    assert (results.version, results.storageVersion) == (API_VERSION, "3.6.0")
+    assert results.downgradeInfo == DowngradeInfo(enabled=True, targetVersion="3.6.0")
 
 
-def test_MA6_status_has_no_storage_version_before_the_cluster_s_is_known() -> None:
+def test_MA6_status_has_no_storage_version_until_cluster_version_is_known() -> None:
     assert status(RAFT, APPLY | {"cluster_version": ""}).storageVersion == ""
 
 
-@pytest.mark.parametrize("answering", [{Process.RAFT, Process.APPLY}, {Process.RAFT}])
-def test_MA2_status_is_made_by_this_member_s_processes_alone(answering: set[int]) -> None:
-    """No log and no leader: it is answered while both of them live."""
+@pytest.mark.parametrize("responding", [{Process.RAFT, Process.APPLY}, {Process.RAFT}])
+def test_MA2_status_depends_only_on_local_raft_and_apply_processes(responding: set[int]) -> None:
+    """It needs neither the log nor a leader."""
     front = Front()
     assert front.call("Maintenance/Status", StatusRequest()) == []
     assert front.sent == []
-    assert {process for process, _ in front.asks} == {Process.RAFT, Process.APPLY}
+    assert {process for process, _ in front.queries} == {Process.RAFT, Process.APPLY}
     states: dict[int, dict[str, Any]] = {Process.RAFT: RAFT, Process.APPLY: APPLY}
-    for process, payload in front.asks:
-        if process in answering:
-            asking = unpack_frame(pack_frame(Process.FRONT, Kind.STATE_REQUEST, 0, payload))
+    for process, payload in front.queries:
+        if process in responding:
+            query = unpack_frame(pack_frame(Process.FRONT, Kind.STATE_REQUEST, 0, payload))
             front.states.on_state(
-                unpack_frame(pack_frame(process, Kind.STATE, 0, state_response(asking, states[process])))
+                unpack_frame(pack_frame(process, Kind.STATE, 0, state_response(query, states[process])))
             )
     front.clock.advance(TIMEOUT_S)
-    if len(answering) == 2:
+    if len(responding) == 2:
         assert front.sink.said == [(5, maintenance.status_response(RAFT, APPLY))]
     else:
         assert front.sink.said == [(5, *errors.TIMEOUT)]

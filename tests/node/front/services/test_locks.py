@@ -1,4 +1,4 @@
-"""Recipes carried out by a front: what it asks, what it waits for, and what is left when nobody waits any more."""
+"""Locks and elections served by a front: its requests, its waits, and cleanup when the caller leaves."""
 
 from __future__ import annotations
 
@@ -34,24 +34,24 @@ OWN, OLDER = b"n/1f", b"n/a"
 
 
 class Caller:
-    """A unary call, and what it was answered with."""
+    """A unary call and its responses."""
 
     def __init__(self) -> None:
-        self.gone: Callable[[], None] = lambda: None
-        self.answers: list[Any] = []
+        self.disconnect: Callable[[], None] = lambda: None
+        self.responses: list[Any] = []
 
     def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
-        self.gone = on_cancel
+        self.disconnect = on_cancel
 
     def reply(self, _token: int, message: bytes) -> None:
-        self.answers.append(message)
+        self.responses.append(message)
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        self.answers.append((code, text))
+        self.responses.append((code, text))
 
 
 class Front:
-    """The services on real watches. The requests for keys are answered by the test."""
+    """The lock services on real watches. The test replies to the KV requests."""
 
     def __init__(self) -> None:
         self.world = World()
@@ -59,25 +59,25 @@ class Front:
         self.service = front.service
         self.member = front.member
         self.locks = LockService(front.member, front.service, lambda: 0x1F)
-        self.asked: list[tuple[Sink, int, Message]] = []
+        self.requests: list[tuple[Sink, int, Message]] = []
         for path, kind in (
             (methods.TXN, TxnRequest),
             (methods.RANGE, RangeRequest),
             (methods.DELETE_RANGE, DeleteRangeRequest),
         ):
-            self.locks.handlers[path] = self._keeper(kind)
+            self.locks.handlers[path] = self._recording_handler(kind)
         self.unary = self.locks.unary_handlers()
 
-    def _keeper(self, kind: Any) -> Any:
-        return lambda sink, token, _caller, message: self.asked.append((sink, token, kind.FromString(message)))
+    def _recording_handler(self, kind: Any) -> Any:
+        return lambda sink, token, _caller, message: self.requests.append((sink, token, kind.FromString(message)))
 
     def take(self) -> Any:
-        """The one request that is under way, left unanswered."""
-        ((_, _, request),) = self.asked
+        """The single pending request, which stays pending."""
+        ((_, _, request),) = self.requests
         return request
 
-    def answer(self, reply: Message | errors.Status) -> None:
-        sink, token, _ = self.asked.pop(0)
+    def reply(self, reply: Message | errors.Status) -> None:
+        sink, token, _ = self.requests.pop(0)
         if isinstance(reply, errors.Status):
             sink.fail(token, *reply)
         else:
@@ -91,17 +91,17 @@ class Front:
         self.unary[methods.LOCK](caller, 1, head, LockRequest(name=b"n", lease=0x1F).SerializeToString())
         return caller
 
-    def waiting(self, **options: bool) -> Caller:
+    def start_waiting_lock(self, **options: bool) -> Caller:
         """A Lock call that waits for the older key."""
         caller = self.lock(**options)
         self.older = self.world.put(OLDER)
         self.own = self.world.put(OWN)
-        self.answer(self.entered(self.older))
-        self.answer(self.seen(OWN, OLDER))
-        assert self.watches == 2 and not self.asked
+        self.reply(self.enqueue_response(self.older))
+        self.reply(self.queue_response(OWN, OLDER))
+        assert self.watches == 2 and not self.requests
         return caller
 
-    def observing(self) -> tuple[ObserveStream, Stream]:
+    def start_observe(self) -> tuple[ObserveStream, Stream]:
         stream = Stream()
         call = self.locks.observe(stream, Head())
         assert call is not None
@@ -116,20 +116,22 @@ class Front:
     def header(self) -> ResponseHeader:
         return ResponseHeader(revision=self.world.store.revision)
 
-    def entered(self, oldest: int) -> TxnResponse:
+    def enqueue_response(self, oldest: int) -> TxnResponse:
         first = RangeResponse(kvs=[KeyValue(create_revision=oldest)])
         return TxnResponse(
             header=self.header(), succeeded=True, responses=[ResponseOp(), ResponseOp(response_range=first)]
         )
 
-    def seen(self, *keys: bytes) -> TxnResponse:
-        """The caller's own key and the one before it, as far as they are there."""
+    def queue_response(self, *keys: bytes) -> TxnResponse:
+        """The response that holds the caller's key and its predecessor, if they exist."""
         created = {OWN: self.own, OLDER: self.older}
         found = [
             RangeResponse(kvs=[KeyValue(key=key, create_revision=created[key])] if key in keys else [])
             for key in (OWN, OLDER)
         ]
-        return TxnResponse(header=self.header(), responses=[ResponseOp(response_range=one) for one in found])
+        return TxnResponse(
+            header=self.header(), responses=[ResponseOp(response_range=range_response) for range_response in found]
+        )
 
 
 @pytest.fixture
@@ -137,102 +139,102 @@ def front() -> Front:
     return Front()
 
 
-def leaves(request: Any) -> bool:
-    """Whether a request gives the caller's place back."""
+def deletes_own_key(request: Any) -> bool:
+    """Whether the request deletes the caller's key from the queue."""
     return bool(request.success[0].request_delete_range.key == OWN)
 
 
-def test_a_release_wakes_the_caller(front: Front) -> None:
-    caller = front.waiting()
+def test_lock_waiter_acquires_when_predecessor_key_is_deleted(front: Front) -> None:
+    caller = front.start_waiting_lock()
     front.world.put(OLDER)  # no release
     front.world.run()
-    assert not front.asked
+    assert not front.requests
     front.world.delete(OLDER)
     front.world.run()
     assert front.watches == 0
-    front.answer(front.seen(OWN))
-    assert caller.answers == [LockResponse(header=front.header(), key=OWN).SerializeToString()]
-    assert not front.asked and not front.service.deliveries.streams
+    front.reply(front.queue_response(OWN))
+    assert caller.responses == [LockResponse(header=front.header(), key=OWN).SerializeToString()]
+    assert not front.requests and not front.service.deliveries.streams
 
 
-def test_a_lost_lease_ends_the_wait(front: Front) -> None:
-    caller = front.waiting()
+def test_lock_wait_fails_with_session_expired_if_own_key_is_deleted(front: Front) -> None:
+    caller = front.start_waiting_lock()
     front.world.delete(OWN)
     front.world.run()
-    front.answer(front.seen(OLDER))
-    front.answer(TxnResponse())
-    assert caller.answers == [(Code.UNKNOWN, "mutex: session is expired")]
+    front.reply(front.queue_response(OLDER))
+    front.reply(TxnResponse())
+    assert caller.responses == [(Code.UNKNOWN, "mutex: session is expired")]
 
 
-def test_LE7_a_caller_that_goes_while_it_waits_leaves_its_place(front: Front) -> None:
-    caller = front.waiting()
-    caller.gone()
-    assert front.watches == 0 and leaves(front.take())
+def test_LE7_disconnect_while_waiting_deletes_lock_key(front: Front) -> None:
+    caller = front.start_waiting_lock()
+    caller.disconnect()
+    assert front.watches == 0 and deletes_own_key(front.take())
 
 
-def test_LE7_a_request_under_way_is_awaited_before_its_key_goes(front: Front) -> None:
+def test_LE7_disconnect_deletes_lock_key_only_after_in_flight_txn_completes(front: Front) -> None:
     caller = front.lock()
-    caller.gone()
-    assert not leaves(front.take())
+    caller.disconnect()
+    assert not deletes_own_key(front.take())
     front.world.put(OWN)
-    front.answer(front.entered(front.world.store.revision))
-    assert leaves(front.take())
-    front.answer(TxnResponse())
-    assert not front.asked and not any(isinstance(answer, bytes) for answer in caller.answers)
+    front.reply(front.enqueue_response(front.world.store.revision))
+    assert deletes_own_key(front.take())
+    front.reply(TxnResponse())
+    assert not front.requests and not any(isinstance(response, bytes) for response in caller.responses)
 
 
-def test_LE10_errors_of_keys_lose_their_code_and_ends_of_calls_keep_it(front: Front) -> None:
+def test_LE10_kv_errors_become_unknown_but_deadline_exceeded_keeps_code(front: Front) -> None:
     for status, code in ((errors.LEASE_NOT_FOUND, Code.UNKNOWN), (errors.DEADLINE_EXCEEDED, Code.DEADLINE_EXCEEDED)):
         caller = front.lock()
-        front.answer(status)
-        assert caller.answers == [(code, status.message)]
+        front.reply(status)
+        assert caller.responses == [(code, status.message)]
 
 
-def test_a_compaction_under_the_watch_makes_the_caller_look_again(front: Front) -> None:
+def test_compacted_watch_makes_lock_waiter_recheck_queue(front: Front) -> None:
     caller = front.lock()
     front.older, front.own = front.world.put(OLDER), front.world.put(OWN)
     front.world.run()
-    front.answer(front.entered(front.older))
-    look = front.seen(OWN, OLDER)
+    front.reply(front.enqueue_response(front.older))
+    stale_response = front.queue_response(OWN, OLDER)
     front.world.delete(OLDER)
     front.world.run()
     front.world.compact(front.world.put())
     front.world.run()
-    front.answer(look)
-    front.answer(front.seen(OWN))
-    assert len(caller.answers) == 1 and isinstance(caller.answers[0], bytes)
+    front.reply(stale_response)
+    front.reply(front.queue_response(OWN))
+    assert len(caller.responses) == 1 and isinstance(caller.responses[0], bytes)
 
 
-def test_a_stopping_member_ends_the_waits_and_gives_the_places_back(front: Front) -> None:
-    caller = front.waiting()
+def test_shutdown_deletes_waiters_lock_keys_and_fails_with_stopped(front: Front) -> None:
+    caller = front.start_waiting_lock()
     front.service.close_all()
-    assert leaves(front.take()) and not caller.answers
-    front.answer(TxnResponse())
-    assert caller.answers == [tuple(errors.STOPPED)]
+    assert deletes_own_key(front.take()) and not caller.responses
+    front.reply(TxnResponse())
+    assert caller.responses == [tuple(errors.STOPPED)]
 
 
-def test_WP11_a_wait_that_wants_a_leader_ends_without_one(front: Front) -> None:
-    caller = front.waiting(hasleader=True)
+def test_WP11_lock_wait_with_hasleader_fails_when_leader_is_lost(front: Front) -> None:
+    caller = front.start_waiting_lock(hasleader=True)
     other = front.lock()
-    front.answer(front.entered(front.older))
-    front.answer(front.seen(OWN, OLDER))
+    front.reply(front.enqueue_response(front.older))
+    front.reply(front.queue_response(OWN, OLDER))
     front.service.close_leaderless()
-    front.answer(errors.TIMEOUT)  # its place could not be given back
-    assert caller.answers == [tuple(errors.NO_LEADER)]
-    assert not other.answers and front.watches == 2
+    front.reply(errors.TIMEOUT)  # its key could not be deleted
+    assert caller.responses == [tuple(errors.NO_LEADER)]
+    assert not other.responses and front.watches == 2
 
 
-def test_G8_what_is_no_protobuf_is_refused(front: Front) -> None:
+def test_G8_malformed_unlock_request_is_rejected(front: Front) -> None:
     caller = Caller()
     front.unary[methods.UNLOCK](caller, 1, Head(), b"\xff")
-    assert caller.answers[0][0] == Code.INTERNAL and not front.asked
+    assert caller.responses[0][0] == Code.INTERNAL and not front.requests
 
 
-def test_an_observer_that_reads_slowly_is_told_when_it_takes_something_again(front: Front) -> None:
-    call, stream = front.observing()
+def test_slow_election_observer_catches_up_when_stream_is_writable(front: Front) -> None:
+    call, stream = front.start_observe()
     stream.writable = False
     leader = KeyValue(key=OLDER, create_revision=front.world.put(OLDER, b"1"))
-    front.answer(RangeResponse(header=front.header(), kvs=[leader]))
+    front.reply(RangeResponse(header=front.header(), kvs=[leader]))
     front.world.put(OLDER, b"2")
     front.world.run()
     assert len(stream.sent) == 1 and front.watches == 0
@@ -243,45 +245,45 @@ def test_an_observer_that_reads_slowly_is_told_when_it_takes_something_again(fro
 
 
 @pytest.mark.parametrize("writable", [True, False])
-def test_an_observation_ends_with_its_client_and_with_the_member(front: Front, writable: bool) -> None:
-    for ends in (lambda call: call.on_cancel(None), lambda call: call.stop(errors.STOPPED)):
-        call, stream = front.observing()
+def test_observe_stream_is_cleaned_up_on_cancel_and_on_shutdown(front: Front, writable: bool) -> None:
+    for close in (lambda call: call.on_cancel(None), lambda call: call.stop(errors.STOPPED)):
+        call, stream = front.start_observe()
         stream.writable = writable
-        front.answer(RangeResponse(header=front.header(), kvs=[KeyValue(key=OLDER)]))
+        front.reply(RangeResponse(header=front.header(), kvs=[KeyValue(key=OLDER)]))
         assert front.watches == writable and call in front.member.streams
-        ends(call)
-        assert front.watches == 0 and not front.member.streams and not front.asked
+        close(call)
+        assert front.watches == 0 and not front.member.streams and not front.requests
     assert stream.ended == tuple(errors.STOPPED)
 
 
 @pytest.mark.parametrize("waits", [True, False])
-def test_nothing_is_left_for_the_collector_of_cycles(front: Front, waits: bool) -> None:
-    """It is off in a member's processes."""
+def test_finished_lock_call_leaves_no_reference_cycle(front: Front, waits: bool) -> None:
+    """The cyclic garbage collector is disabled in a member's processes."""
     gc.disable()
     try:
-        caller = front.waiting() if waits else front.lock()
+        caller = front.start_waiting_lock() if waits else front.lock()
         if waits:
             front.service.close_all()
-        front.answer(errors.TIMEOUT)
-        assert len(caller.answers) == 1
-        ended = weakref.ref(caller)
-        caller.gone = lambda: None  # the wire forgets it with the call
+        front.reply(errors.TIMEOUT)
+        assert len(caller.responses) == 1
+        caller_ref = weakref.ref(caller)
+        caller.disconnect = lambda: None  # the wire forgets it with the call
         del caller
-        assert ended() is None
+        assert caller_ref() is None
     finally:
         gc.enable()
 
 
-def test_unlock_tells_the_revision_of_the_delete(front: Front) -> None:
+def test_unlock_deletes_key_and_reports_kv_error_as_unknown(front: Front) -> None:
     caller = Caller()
     front.unary[methods.UNLOCK](caller, 1, Head(), UnlockRequest(key=OWN).SerializeToString())
     assert front.take() == DeleteRangeRequest(key=OWN)
-    front.answer(errors.EMPTY_KEY)
-    assert caller.answers == [(Code.UNKNOWN, errors.EMPTY_KEY.message)]
+    front.reply(errors.EMPTY_KEY)
+    assert caller.responses == [(Code.UNKNOWN, errors.EMPTY_KEY.message)]
 
 
-def test_LE7_holds_while_the_times_of_calls_are_taken(front: Front) -> None:
+def test_LE7_disconnect_deletes_lock_key_with_latency_metrics_enabled(front: Front) -> None:
     front.unary = GrpcLatency(lambda: 0.0).timed(front.unary)
-    caller = front.waiting()
-    caller.gone()
-    assert leaves(front.take())
+    caller = front.start_waiting_lock()
+    caller.disconnect()
+    assert deletes_own_key(front.take())

@@ -1,4 +1,4 @@
-"""Maintenance.Downgrade at the front: which versions are read as one, and who answers."""
+"""Maintenance.Downgrade at the front: version parsing, and request routing."""
 
 import pytest
 
@@ -40,25 +40,25 @@ VALIDATE, ENABLE, CANCEL = DowngradeRequest.VALIDATE, DowngradeRequest.ENABLE, D
         ("9" * 5000 + ".6", None),
     ],
 )
-def test_MA26_what_is_read_as_a_version(version: str, target: str | None) -> None:
+def test_MA26_downgrade_target_is_normalized_to_major_minor(version: str, target: str | None) -> None:
     assert parse_target_version(version) == target
 
 
 @pytest.mark.parametrize("action", [VALIDATE, ENABLE])
-def test_MA26_anything_else_is_of_the_wrong_format(action: DowngradeRequest.DowngradeAction) -> None:
+def test_MA26_malformed_downgrade_version_is_rejected(action: DowngradeRequest.DowngradeAction) -> None:
     front = Front()
     request = DowngradeRequest(action=action, version="3")
     assert front.call("Maintenance/Downgrade", request) == [tuple(errors.WRONG_DOWNGRADE_VERSION_FORMAT)]
     assert front.sent == []
 
 
-def test_MA31_an_unknown_action_is_refused() -> None:
+def test_MA31_unknown_downgrade_action_is_rejected() -> None:
     front = Front()
     assert front.call("Maintenance/Downgrade", b"\x08\x09") == [tuple(UNKNOWN_METHOD)]
     assert front.sent == []
 
 
-def test_a_downgrade_is_logged_and_the_question_whether_it_is_possible_read() -> None:
+def test_downgrade_validate_is_read_but_enable_and_cancel_are_proposed() -> None:
     front = Front()
     assert front.call("Maintenance/Downgrade", DowngradeRequest(action=VALIDATE, version="3.6.4")) == []
     ((process, kind, payload),) = front.sent

@@ -14,7 +14,7 @@ from tests.kvorum.wire.test_http1 import connect, read_to_the_end, read_until
 
 class Site:
     def __init__(self):
-        self.bodies, self.shared, self.exchanges, self.gone = bodies.BodyTransfers(), bytes(20 * MIB), [], 0
+        self.bodies, self.shared, self.exchanges, self.disconnects = bodies.BodyTransfers(), bytes(20 * MIB), [], 0
 
     def handle(self, exchange):
         self.exchanges.append(exchange)
@@ -28,7 +28,7 @@ class Site:
             )
 
     def _count(self):
-        self.gone += 1
+        self.disconnects += 1
 
 
 @pytest.fixture
@@ -46,24 +46,24 @@ def world(monkeypatch):
         yield site, serving, send
 
 
-def test_the_longest_stalled_exchange_is_aborted_and_shared_data_counts_once(world):
+def test_body_memory_limit_aborts_longest_stalled_exchange_and_counts_shared_data_once(world):
     site, serving, send = world
     first, shared = send(b"/own"), [send(b"/shared") for _ in range(5)]
-    assert serving.call(lambda: (site.bodies.held_bytes, site.gone)) == (40 * MIB, 0)
+    assert serving.call(lambda: (site.bodies.held_bytes, site.disconnects)) == (40 * MIB, 0)
     upload = send(b"/read", 15 * MIB + 1, bytes(15 * MIB))
-    serving.wait(lambda: (site.bodies.held_bytes, site.gone) == (35 * MIB, 1))
+    serving.wait(lambda: (site.bodies.held_bytes, site.disconnects) == (35 * MIB, 1))
     assert not read_to_the_end(first).endswith(b"0\r\n\r\n")
     upload.sendall(b"!")
     read_until(upload, b"%d" % (15 * MIB + 1))
     for connection in shared:
         connection.close()
-    serving.wait(lambda: (site.bodies.held_bytes, site.gone) == (0, 6))
+    serving.wait(lambda: (site.bodies.held_bytes, site.disconnects) == (0, 6))
 
 
-def test_reading_after_a_disconnect_leaves_no_cycle(world):
+def test_body_read_after_disconnect_leaves_no_reference_cycle(world):
     site, serving, send = world
     send(b"/late").close()
-    serving.wait(lambda: site.gone)
+    serving.wait(lambda: site.disconnects)
 
     def done(_body):
         pytest.fail("the client has gone")
@@ -71,14 +71,14 @@ def test_reading_after_a_disconnect_leaves_no_cycle(world):
     gc.disable()
     try:
         site.bodies.read(site.exchanges[0], 10, done)
-        left = weakref.ref(done)
+        callback_ref = weakref.ref(done)
         del done
-        assert left() is None
+        assert callback_ref() is None
     finally:
         gc.enable()
 
 
-def test_a_stalled_reader_of_shared_data_keeps_little_in_its_connection(world):
+def test_stalled_reader_of_shared_data_has_small_write_buffer(world):
     site, serving, send = world
     send(b"/shared")
     (exchange,) = site.exchanges

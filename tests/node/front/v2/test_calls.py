@@ -36,7 +36,7 @@ class Front:
         self.calls.send(v2.Request(v2.Action.GET), credentials, lambda status, *_: self.statuses.append(status))
 
 
-def test_a_password_is_verified_once_for_each_hash():
+def test_password_verification_is_cached_until_hash_changes():
     front = Front()
     for login in (b"u:right", b"u:wrong", b"u:right", b"u:right"):
         front.get(login)
@@ -47,7 +47,7 @@ def test_a_password_is_verified_once_for_each_hash():
     assert front.checks == ["right", "wrong", "right", "new"]
 
 
-def test_the_password_cache_is_bounded(monkeypatch):
+def test_password_cache_is_bounded(monkeypatch):
     monkeypatch.setattr(calls, "MAX_VERIFIED", 2)
     front = Front()
     for user in b"abcca":
@@ -75,7 +75,7 @@ def test_watches_are_limited_and_a_disconnect_frees_one(monkeypatch):
     assert (table.count, front.member.streams, len(table._paths)) == (0, {}, 0)
 
 
-def test_values_that_wait_for_a_password_check_are_limited(monkeypatch):
+def test_request_bytes_awaiting_password_check_are_limited(monkeypatch):
     monkeypatch.setattr(calls, "MAX_UNVERIFIED_BYTES", 1000)
     front, waiting = Front(), []
     front.calls.passwords.verify = lambda _password, _hashed, done: waiting.append(done)

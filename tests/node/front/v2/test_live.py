@@ -29,7 +29,7 @@ def db(server):
         yield db
 
 
-def test_a_directory_gets_a_ttl_and_expires_in_one_event(db):
+def test_directory_gets_a_ttl_and_expires_in_one_event(db):
     index = db.set("/ttl/a/b").index
     with db.open("keys/ttl/a/b") as existing, db.open("keys/ttl/a/absent") as absent:
         updated = db.set("/ttl", prevExist="true", ttl=1).json
@@ -45,12 +45,12 @@ def test_a_directory_gets_a_ttl_and_expires_in_one_event(db):
 
 
 @pytest.mark.parametrize(("ttl", "year"), [(10**10, "23"), (2**64 - 1, "2554")])
-def test_a_huge_ttl_does_not_overflow(db, ttl, year):
+def test_huge_ttl_does_not_overflow(db, ttl, year):
     assert db.set("/huge", ttl=ttl).json["node"]["expiration"].startswith(year)
     assert db.get("/huge").json["node"]["ttl"] >= 10**10 - 60
 
 
-def test_the_history_hides_hidden_nodes_and_unrelated_directories(db):
+def test_watch_history_skips_hidden_nodes_and_unrelated_directories(db):
     start = db.set("/h/_hidden").index
     db.set("/h/o/k")
     db.delete("/h/o", recursive="true")
@@ -59,14 +59,14 @@ def test_the_history_hides_hidden_nodes_and_unrelated_directories(db):
     assert db.get("/h/other", wait="true", waitIndex=start).json["action"] == "set"
 
 
-def test_a_stream_continues_after_its_history(db):
+def test_streaming_watch_continues_from_history_to_live_events(db):
     indexes = [db.set("/s", number).index for number in range(3)]
     with db.open("keys/s", {"stream": "true", "waitIndex": indexes[0]}) as watch:
         indexes += [db.set("/s", number).index for number in range(50)]
         assert [watch.next()["node"]["modifiedIndex"] for _ in indexes] == indexes
 
 
-def test_a_slow_reader_catches_up_or_its_response_ends(db):
+def test_slow_streaming_watcher_catches_up_or_is_closed_without_gaps(db):
     with db.open("keys/slow", {"stream": "true"}) as late, db.open("keys/slow", {"stream": "true"}) as lost:
         indexes = [db.set("/slow", "v" * 500_000).index for _ in range(30)]
         assert [late.next()["node"]["modifiedIndex"] for _ in indexes] == indexes
@@ -77,7 +77,7 @@ def test_a_slow_reader_catches_up_or_its_response_ends(db):
         assert db.set("/slow").index == late.next()["node"]["modifiedIndex"]
 
 
-def test_a_large_listing(db):
+def test_recursive_listing_of_40_mb_is_complete(db):
     for number in range(600):
         db.set(f"/large/{number % 20}/{number}", "v" * (100_000 if number < 400 else 1))
     nodes = db.get("/large", recursive="true", quorum="true").json["node"]["nodes"]
@@ -86,7 +86,7 @@ def test_a_large_listing(db):
 
 
 @pytest.mark.full
-def test_the_disk_space_of_deleted_values_is_reclaimed():
+def test_disk_space_of_deleted_values_is_reclaimed():
     def blob_bytes():
         with suppress(FileNotFoundError):  # RocksDB has just deleted one
             return sum(file.stat().st_size for file in server.data_dir.glob("member/db/*.blob"))
@@ -102,7 +102,7 @@ def test_the_disk_space_of_deleted_values_is_reclaimed():
         wait_until(lambda: blob_bytes() < 70e6, "the reclaimer")
 
 
-def test_limits(db):
+def test_requests_over_depth_key_value_and_form_limits_are_rejected(db):
     deepest = "/d" * MAX_DEPTH
     assert db.set(deepest).status == db.set("/" + "k" * (MAX_PATH_BYTES - 1)).status == 201
     assert deepest.encode() + b'"' in db.get("/d", recursive="true").body
@@ -124,7 +124,7 @@ def test_limits(db):
     assert "72 bytes" in db.call("PUT", "auth/users/u", json={"user": "u", "password": "p" * 73}).json["message"]
 
 
-def test_raising_the_index_ends_the_waiting_watches(db):
+def test_raising_v2_index_closes_waiting_watches(db):
     with db.open("keys/raised") as watch:
         index = db.get("").index + 5000
         assert db.call("PUT", "kvorum/index", {"value": index}).index == index
@@ -134,7 +134,7 @@ def test_raising_the_index_ends_the_waiting_watches(db):
     assert db.call("POST", "keys/raised").json["node"]["key"] == f"/raised/{index + 1:020}"
 
 
-def test_three_members_with_mtls_and_both_kinds_of_authentication():
+def test_v2_password_and_certificate_auth_work_in_mtls_cluster():
     with running_fleet(1, 3, FLAGS | {"bcrypt-cost": "4"}) as fleet, ExitStack() as stack:
         (cluster,) = fleet.clusters
 
@@ -155,7 +155,7 @@ def test_three_members_with_mtls_and_both_kinds_of_authentication():
         by_password, by_certificate, guest = client(1, auth=("app", "a")), client(2, "app"), client(2, "stranger")
         assert by_password.set("/app/k", "1").status == 201
         assert by_certificate.get("/app/k", quorum="true").json["node"]["value"] == "1"
-        assert [guest.get("/app", recursive=one).status for one in ("false", "true")] == [200, 401]
+        assert [guest.get("/app", recursive=flag).status for flag in ("false", "true")] == [200, 401]
         assert guest.call("PUT", "kvorum/index", {"value": 99}).status == 401
         assert guest.call("GET", "keys/app", headers={"Authorization": "Basic ?"}).status == 401
 
@@ -172,7 +172,7 @@ def test_three_members_with_mtls_and_both_kinds_of_authentication():
         assert len(cluster.members[0].log_records("the v2 API is open")) == 1
 
 
-def test_kvorum_restores_the_tree_and_etcd_the_rest(tmp_path):
+def test_snapshot_restores_v2_data_in_kvorum_and_v3_data_in_etcd(tmp_path):
     with start_kvorum(FLAGS) as source, V2(source.address) as db:
         source.client().put("v3", "kept")
         db.set("/a/_b", "1", ttl=1000)

@@ -25,10 +25,13 @@ def server():
 
 def causes(db):
     responses = (db.set("/lock", "other"), db.delete("/lock"), db.get("/lock"), db.get("/", quorum="true"))
-    return {(one.status, one.json.get("cause")) for one in (*responses, db.get("/lock", wait="true", waitIndex=1))}
+    return {
+        (response.status, response.json.get("cause"))
+        for response in (*responses, db.get("/lock", wait="true", waitIndex=1))
+    }
 
 
-def test_frozen_or_retired_cluster_serves_keys_only_to_migrate(server, tmp_path):
+def test_frozen_or_retired_cluster_rejects_v2_requests_except_migration(server, tmp_path):
     with V2(server.address) as db, Api(server.address) as api:
         index = db.set("/lock", "owner", ttl=600).index
         with db.open("keys/lock") as watch:

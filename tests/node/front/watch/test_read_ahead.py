@@ -31,7 +31,7 @@ def read_revisions(world: World, peer: ServerPeer) -> list[int]:
     return [event.kv.mod_revision for response in read_all(world, peer) for event in response.events]
 
 
-def test_read_ahead_is_bounded_and_loses_nothing() -> None:
+def test_history_read_ahead_is_bounded_and_loses_no_events() -> None:
     world = World()
     revisions = [world.put(value=bytes(READ_AHEAD_BYTES // 50)) for _ in range(100)]
     world.run()
@@ -42,7 +42,7 @@ def test_read_ahead_is_bounded_and_loses_nothing() -> None:
     assert stalled_watch(world).core.queued_bytes >= READ_AHEAD_BYTES, "a drained stream frees its slot"
 
 
-def test_a_progress_request_is_answered_after_the_history() -> None:
+def test_progress_response_follows_queued_history() -> None:
     world = World()
     revisions = [world.put(value=bytes(READ_AHEAD_BYTES // 50)) for _ in range(45)]
     world.run()

@@ -33,7 +33,7 @@ def revisions(replies: list[WatchResponse]) -> list[int]:
     return [event.kv.mod_revision for reply in replies for event in reply.events]
 
 
-def created(world: World, client: Client, **fields: Any) -> WatchResponse:
+def create_watch(world: World, client: Client, **fields: Any) -> WatchResponse:
     client.create(**fields)
     world.run()
     (reply,) = client.take()
@@ -41,7 +41,7 @@ def created(world: World, client: Client, **fields: Any) -> WatchResponse:
     return reply
 
 
-def test_W1_created_has_the_current_revision_and_comes_before_any_event(world: World, client: Client) -> None:
+def test_W1_created_response_has_current_revision_and_precedes_events(world: World, client: Client) -> None:
     at = world.put()
     client.create(start_revision=at)
     world.run()
@@ -51,7 +51,7 @@ def test_W1_created_has_the_current_revision_and_comes_before_any_event(world: W
     assert revisions([second]) == [at]
 
 
-def test_W1_events_that_happen_meanwhile_follow_the_created_reply(world: World, client: Client) -> None:
+def test_W1_events_during_creation_follow_created_response(world: World, client: Client) -> None:
     client.create()
     world.step_front()
     world.step_watch()
@@ -64,7 +64,7 @@ def test_W1_events_that_happen_meanwhile_follow_the_created_reply(world: World, 
     assert revisions([second]) == [at + 1]
 
 
-def test_W2_every_reply_has_the_member_s_header(world: World, client: Client) -> None:
+def test_W2_every_watch_response_has_cluster_id_member_id_and_term(world: World, client: Client) -> None:
     client.create()
     world.run()
     world.put()
@@ -82,46 +82,46 @@ def test_W2_every_reply_has_the_member_s_header(world: World, client: Client) ->
 
 def test_W3_automatic_ids_count_per_stream_and_skip_those_in_use(world: World, client: Client) -> None:
     other = world.fronts[0].open()
-    given = [created(world, client, watch_id=wanted).watch_id for wanted in (0, 2, 0, 0, 7, 0)]
-    assert given == [0, 2, 1, 3, 7, 4]
-    assert created(world, other).watch_id == 0
+    assigned = [create_watch(world, client, watch_id=expected).watch_id for expected in (0, 2, 0, 0, 7, 0)]
+    assert assigned == [0, 2, 1, 3, 7, 4]
+    assert create_watch(world, other).watch_id == 0
 
 
 @pytest.mark.parametrize("watch_id", [1, 127, 128, 1 << 40, (1 << 63) - 1, -1, -2])
-def test_W4_a_client_s_id_is_taken_as_it_is(world: World, client: Client, watch_id: int) -> None:
-    assert created(world, client, watch_id=watch_id).watch_id == watch_id
+def test_W4_client_chosen_watch_id_is_used_unchanged(world: World, client: Client, watch_id: int) -> None:
+    assert create_watch(world, client, watch_id=watch_id).watch_id == watch_id
     at = world.put()
     world.run()
     (reply,) = client.take()
     assert (reply.watch_id, revisions([reply])) == (watch_id, [at])
 
 
-def test_W5_a_duplicate_id_is_refused_and_the_first_lives_on(world: World, client: Client) -> None:
-    created(world, client, watch_id=5)
+def test_W5_duplicate_watch_id_is_rejected_and_first_watch_continues(world: World, client: Client) -> None:
+    create_watch(world, client, watch_id=5)
     client.create(watch_id=5)
     world.put()
     world.run()
-    refused, reply = sorted(client.take(), key=lambda one: len(one.events))
-    assert (refused.created, refused.canceled, refused.watch_id) == (True, True, -1)
-    assert refused.cancel_reason == DUPLICATE
-    assert refused.header.revision == world.store.revision
+    rejected, reply = sorted(client.take(), key=lambda item: len(item.events))
+    assert (rejected.created, rejected.canceled, rejected.watch_id) == (True, True, -1)
+    assert rejected.cancel_reason == DUPLICATE
+    assert rejected.header.revision == world.store.revision
     assert reply.watch_id == 5
 
 
-def test_W6_an_id_is_free_again_after_its_cancel(world: World, client: Client) -> None:
-    created(world, client, watch_id=5)
+def test_W6_watch_id_is_reusable_after_cancel(world: World, client: Client) -> None:
+    create_watch(world, client, watch_id=5)
     client.cancel(5)
     client.create(watch_id=5)
     world.run()
-    canceled, again = client.take()
-    assert canceled.canceled and again.created and not again.canceled and again.watch_id == 5
+    canceled, recreated = client.take()
+    assert canceled.canceled and recreated.created and not recreated.canceled and recreated.watch_id == 5
     at = world.put()
     world.run()
     assert revisions(client.take()) == [at]
 
 
 @pytest.mark.parametrize(("key", "range_end"), [(b"b", b"a"), (b"b", b"b"), (b"ba", b"b"), (b"b", b"\0a")])
-def test_W7_an_empty_range_is_refused(world: World, client: Client, key: bytes, range_end: bytes) -> None:
+def test_W7_empty_key_range_is_rejected(world: World, client: Client, key: bytes, range_end: bytes) -> None:
     client.create(key, range_end)
     world.run()
     (reply,) = client.take()
@@ -130,7 +130,7 @@ def test_W7_an_empty_range_is_refused(world: World, client: Client, key: bytes, 
 
 
 @pytest.mark.parametrize(
-    ("key", "range_end", "wanted"),
+    ("key", "range_end", "expected"),
     [
         (b"", b"", [b"\0"]),
         (b"b", b"\0", [b"b", b"bb", b"c"]),
@@ -141,21 +141,23 @@ def test_W7_an_empty_range_is_refused(world: World, client: Client, key: bytes, 
     ],
 )
 @pytest.mark.parametrize("live", [True, False])
-def test_W8_ranges(world: World, client: Client, key: bytes, range_end: bytes, wanted: list[bytes], live: bool) -> None:
+def test_W8_watch_delivers_only_keys_in_its_range(
+    world: World, client: Client, key: bytes, range_end: bytes, expected: list[bytes], live: bool
+) -> None:
     start = world.store.revision + 1
     if live:
         client.create(key, range_end)
         world.run()
-    for one in (b"\0", b"a", b"b", b"bb", b"c"):
-        world.put(one)
+    for item in (b"\0", b"a", b"b", b"bb", b"c"):
+        world.put(item)
     world.run()
     if not live:
         client.create(key, range_end, start_revision=start)
         world.run()
-    assert [one for reply in client.take() for one in keys(reply)] == wanted
+    assert [item for reply in client.take() for item in keys(reply)] == expected
 
 
-def test_W9_a_negative_start_is_refused(world: World, client: Client) -> None:
+def test_W9_negative_start_revision_is_rejected(world: World, client: Client) -> None:
     client.create(start_revision=-1)
     world.run()
     (reply,) = client.take()
@@ -163,9 +165,9 @@ def test_W9_a_negative_start_is_refused(world: World, client: Client) -> None:
     assert reply.cancel_reason == errors.COMPACTED.message
 
 
-def test_W10_start_0_gets_what_comes_after_the_created_header(world: World, client: Client) -> None:
+def test_W10_start_revision_0_delivers_events_after_created_revision(world: World, client: Client) -> None:
     world.put()
-    at = created(world, client).header.revision
+    at = create_watch(world, client).header.revision
     assert at == world.store.revision
     world.put()
     world.run()
@@ -180,20 +182,20 @@ def test_W11_start_at_the_current_revision_replays_it(world: World, client: Clie
     assert revisions(client.take()) == [at]
 
 
-def test_W12_a_future_start_gets_nothing_older(world: World, client: Client) -> None:
+def test_W12_future_start_revision_skips_earlier_events(world: World, client: Client) -> None:
     at = world.put()
-    assert created(world, client, start_revision=at + 3).header.revision == at
+    assert create_watch(world, client, start_revision=at + 3).header.revision == at
     for _ in range(4):
         world.put()
         world.run()
     assert revisions(client.take()) == [at + 3, at + 4]
 
 
-def test_W12_X15_a_future_start_is_kept_through_a_gap_in_the_events() -> None:
+def test_W12_X15_future_start_revision_is_honoured_after_event_feed_gap() -> None:
     world = World(window_bytes=40)
     client = world.fronts[0].open()
     at = world.put()
-    created(world, client, start_revision=at + 4)
+    create_watch(world, client, start_revision=at + 4)
     world.events_link.granting = False
     for _ in range(6):
         world.put()
@@ -214,7 +216,7 @@ def test_W13_start_at_the_compacted_revision_is_allowed(world: World, client: Cl
     assert revisions(client.take()) == [at, at + 1]
 
 
-def test_W14_start_below_the_compacted_revision_ends_the_watch(world: World, client: Client) -> None:
+def test_W14_start_below_compacted_revision_cancels_watch(world: World, client: Client) -> None:
     at = world.put()
     world.put()
     world.compact(at + 1)
@@ -229,22 +231,22 @@ def test_W14_start_below_the_compacted_revision_ends_the_watch(world: World, cli
     assert client.take() == []
 
 
-def test_W15_the_id_of_a_compacted_watch_is_taken_until_it_is_canceled(world: World, client: Client) -> None:
+def test_W15_compacted_watch_id_stays_reserved_until_client_cancels(world: World, client: Client) -> None:
     world.put()
     world.compact(world.put())
     client.create(start_revision=2, watch_id=4)
     client.create(watch_id=4)
     world.run()
-    assert [(one.watch_id, one.canceled) for one in client.take()] == [(4, False), (4, True), (-1, True)]
+    assert [(item.watch_id, item.canceled) for item in client.take()] == [(4, False), (4, True), (-1, True)]
     client.cancel(4)
     world.run()
     (reply,) = client.take()
     assert (reply.watch_id, reply.canceled, reply.compact_revision) == (4, True, 0)
-    assert not created(world, client, watch_id=4).canceled
+    assert not create_watch(world, client, watch_id=4).canceled
 
 
-def test_W16_a_compacted_watch_stops_whole_stream_progress(world: World, client: Client) -> None:
-    created(world, client)
+def test_W16_compacted_watch_suppresses_stream_progress_until_cancelled(world: World, client: Client) -> None:
+    create_watch(world, client)
     world.put()
     world.compact(world.put())
     client.create(start_revision=2)
@@ -256,11 +258,11 @@ def test_W16_a_compacted_watch_stops_whole_stream_progress(world: World, client:
     client.cancel(1)
     client.progress()
     world.run()
-    assert [one.watch_id for one in client.take()] == [1, -1]
+    assert [item.watch_id for item in client.take()] == [1, -1]
 
 
-def test_W17_cancel(world: World, client: Client) -> None:
-    created(world, client)
+def test_W17_cancel_returns_canceled_response_with_current_revision(world: World, client: Client) -> None:
+    create_watch(world, client)
     at = world.put(b"other")
     client.cancel(0)
     world.put()
@@ -271,8 +273,8 @@ def test_W17_cancel(world: World, client: Client) -> None:
     assert reply.header.revision == at + 1
 
 
-def test_W17_no_event_follows_the_canceled_reply_even_when_it_was_on_its_way(world: World, client: Client) -> None:
-    created(world, client)
+def test_W17_in_flight_event_never_follows_canceled_response(world: World, client: Client) -> None:
+    create_watch(world, client)
     world.put()
     world.step_apply()
     world.step_watch()
@@ -282,22 +284,22 @@ def test_W17_no_event_follows_the_canceled_reply_even_when_it_was_on_its_way(wor
     assert replies[-1].canceled and not any(reply.canceled for reply in replies[:-1])
 
 
-def test_W18_cancel_of_an_unknown_id_is_not_answered(world: World, client: Client) -> None:
+def test_W18_cancel_of_unknown_watch_id_gets_no_response(world: World, client: Client) -> None:
     client.cancel(9)
     world.run()
     assert client.take() == []
-    assert created(world, client).watch_id == 0
+    assert create_watch(world, client).watch_id == 0
 
 
-def test_W19_a_request_with_nothing_in_it_is_ignored(world: World, client: Client) -> None:
+def test_W19_empty_watch_request_is_ignored(world: World, client: Client) -> None:
     client.request(WatchRequest())
     world.run()
     assert client.take() == [] and client.status is None
-    assert created(world, client).watch_id == 0
+    assert create_watch(world, client).watch_id == 0
 
 
-def test_G8_garbage_ends_the_stream(world: World, client: Client) -> None:
-    created(world, client)
+def test_G8_malformed_watch_request_closes_stream(world: World, client: Client) -> None:
+    create_watch(world, client)
     assert client.handler is not None
     client.handler.on_message(b"\xff\xff")
     assert client.status is not None
@@ -309,8 +311,8 @@ def test_G8_garbage_ends_the_stream(world: World, client: Client) -> None:
     assert world.registry.watchers == 0
 
 
-def test_W20_a_half_closed_stream_goes_on(world: World, client: Client) -> None:
-    created(world, client)
+def test_W20_half_closed_stream_still_receives_events(world: World, client: Client) -> None:
+    create_watch(world, client)
     assert client.handler is not None
     client.handler.on_half_close()
     at = world.put()
@@ -318,11 +320,11 @@ def test_W20_a_half_closed_stream_goes_on(world: World, client: Client) -> None:
     assert revisions(client.take()) == [at] and client.status is None
 
 
-def test_W21_the_end_of_a_stream_ends_its_watches(world: World, client: Client) -> None:
+def test_W21_closing_stream_removes_its_watches(world: World, client: Client) -> None:
     other = world.fronts[0].open()
-    created(world, client)
-    created(world, client)
-    created(world, other)
+    create_watch(world, client)
+    create_watch(world, client)
+    create_watch(world, other)
     assert client.handler is not None
     client.handler.on_cancel(None)
     world.put()
@@ -333,20 +335,20 @@ def test_W21_the_end_of_a_stream_ends_its_watches(world: World, client: Client) 
     assert world.fronts[0].deliveries.state() == {"watch_streams": 1, "watchers": 1, "watch_events": 1}
 
 
-def test_W22_many_watches_on_one_stream(world: World, client: Client) -> None:
+def test_W22_5000_identical_watches_share_one_registration_and_all_get_event(world: World, client: Client) -> None:
     for _ in range(50):
         for _ in range(100):
             client.create()
         world.run()
-    assert [one.watch_id for one in client.take()] == list(range(5000))
+    assert [item.watch_id for item in client.take()] == list(range(5000))
     world.put()
     world.run()
-    assert sorted(one.watch_id for one in client.take()) == list(range(5000))
-    assert world.registry.watchers == 1, "alike watches of a stream are one registration"
+    assert sorted(item.watch_id for item in client.take()) == list(range(5000))
+    assert world.registry.watchers == 1, "identical watches of a stream share one registration"
 
 
 @pytest.mark.parametrize(
-    ("filters", "wanted"),
+    ("filters", "expected"),
     [
         ([], [Event.PUT, Event.DELETE]),
         ([NOPUT], [Event.DELETE]),
@@ -355,28 +357,28 @@ def test_W22_many_watches_on_one_stream(world: World, client: Client) -> None:
         ([NOPUT, NOPUT], [Event.DELETE]),
     ],
 )
-@pytest.mark.parametrize("how", ["live", "ring", "history", "txn"])
-def test_W23_filters_and_no_empty_replies(
-    world: World, client: Client, filters: list[int], wanted: list[int], how: str
+@pytest.mark.parametrize("source", ["live", "ring", "history", "txn"])
+def test_W23_filters_drop_events_without_sending_empty_responses(
+    world: World, client: Client, filters: list[int], expected: list[int], source: str
 ) -> None:
-    if how in ("live", "txn"):
-        created(world, client, filters=filters)
-    elif how == "ring":
-        created(world, world.fronts[0].open())
+    if source in ("live", "txn"):
+        create_watch(world, client, filters=filters)
+    elif source == "ring":
+        create_watch(world, world.fronts[0].open())
     start = world.put()
-    if how == "txn":
+    if source == "txn":
         world.txn((b"k", None), (b"x", b""))
     else:
         world.delete()
     world.run()
-    if how in ("ring", "history"):
+    if source in ("ring", "history"):
         client.create(start_revision=start, filters=filters)
         world.run()
         client.read()
         assert client.replies.pop(0).created
     replies = client.take()
     assert all(reply.events for reply in replies)
-    assert [event.type for reply in replies for event in reply.events] == wanted
+    assert [event.type for reply in replies for event in reply.events] == expected
 
 
 def test_W23_unknown_filters_are_ignored(world: World, client: Client) -> None:
@@ -399,60 +401,60 @@ def test_K11_created_replies_keep_the_order_of_creates(world: World, client: Cli
     client.create(start_revision=-5)
     client.create(watch_id=0)
     world.run()
-    assert [one.watch_id for one in client.take() if one.created] == [0, -1, 7, -1, -1, 1]
+    assert [item.watch_id for item in client.take() if item.created] == [0, -1, 7, -1, -1, 1]
 
 
-def test_WP10_hasleader_without_a_leader_is_refused_at_once(world: World) -> None:
+def test_WP10_hasleader_watch_stream_is_rejected_without_leader(world: World) -> None:
     world.fronts[0].member.leader = 0
-    refused = world.fronts[0].open(metadata={"hasleader": ("true",)})
-    assert refused.status == errors.NO_LEADER
+    rejected = world.fronts[0].open(metadata={"hasleader": ("true",)})
+    assert rejected.status == errors.NO_LEADER
     for value in ("True", "1", "false"):
         assert world.fronts[0].open(metadata={"hasleader": (value,)}).status is None
-    assert created(world, world.fronts[0].open()).created, "WE19: without hasleader it is served"
+    assert create_watch(world, world.fronts[0].open()).created, "WE19: without hasleader it is served"
 
 
-def test_WP11_WP12_WP13_a_lost_leader_ends_the_streams_that_wanted_one(world: World) -> None:
+def test_WP11_WP12_WP13_leader_loss_closes_only_hasleader_streams(world: World) -> None:
     front = world.fronts[0]
-    wanting = front.open(metadata={"hasleader": ("true",)})
+    requiring_leader = front.open(metadata={"hasleader": ("true",)})
     others = [front.open(metadata={"hasleader": ("false", "true")}), front.open()]
-    for client in (wanting, *others):
-        created(world, client)
+    for client in (requiring_leader, *others):
+        create_watch(world, client)
     front.service.close_leaderless()
-    assert wanting.status == errors.NO_LEADER
+    assert requiring_leader.status == errors.NO_LEADER
     world.put()
     world.run()
-    assert [len(one.take()) for one in others] == [1, 1]
+    assert [len(item.take()) for item in others] == [1, 1]
 
 
-def test_P16_a_stopping_member_ends_every_stream(world: World) -> None:
+def test_P16_shutdown_closes_every_watch_stream(world: World) -> None:
     clients = [world.fronts[0].open() for _ in range(3)]
-    created(world, clients[0])
+    create_watch(world, clients[0])
     world.fronts[0].service.close_all()
     assert [client.status for client in clients] == [errors.STOPPED] * 3
     world.run()
     assert world.registry.watchers == 0 and not world.fronts[0].deliveries.streams
 
 
-def test_W25_requests_keep_their_order_while_apply_says_who_may_watch(
+def test_W25_watch_requests_keep_order_while_permission_checks_are_pending(
     world: World, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[Any] = []
+    checks: list[Any] = []
     calls = world.fronts[0].member.calls
     monkeypatch.setattr(calls, "auth_enabled", True)
-    monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: asked.append(sink))
+    monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: checks.append(sink))
     client.create(key=b"a")
     client.create(key=b"b")
     client.cancel(0)
     client.create(key=b"c")
-    asked[1].reply(0, b"")
-    asked[2].reply(0, b"")
+    checks[1].reply(0, b"")
+    checks[2].reply(0, b"")
     world.run()
     assert client.take() == []
-    asked[0].fail(0, *errors.PERMISSION_DENIED)
+    checks[0].fail(0, *errors.PERMISSION_DENIED)
     world.run()
-    refused, second, canceled, third = client.take()
-    assert (refused.created, refused.canceled, refused.watch_id) == (True, True, -1)
-    assert refused.cancel_reason == "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+    rejected, second, canceled, third = client.take()
+    assert (rejected.created, rejected.canceled, rejected.watch_id) == (True, True, -1)
+    assert rejected.cancel_reason == "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
     assert (second.created, second.canceled, second.watch_id) == (True, False, 0)
     assert (canceled.created, canceled.canceled, canceled.watch_id) == (False, True, 0)
     assert (third.created, third.watch_id) == (True, 1)

@@ -1,4 +1,4 @@
-"""Rows WE of the contract: what watches are told."""
+"""Rows WE of the contract: the events that watches receive."""
 
 from typing import Any
 
@@ -37,16 +37,16 @@ def shape(replies: list[WatchResponse]) -> list[tuple[int, list[tuple[bytes, int
     ]
 
 
-def test_WE1_a_live_reply_is_one_revision_and_has_its_revision(world: World, client: Client) -> None:
+def test_WE1_live_response_holds_one_revision_and_has_it_in_header(world: World, client: Client) -> None:
     watch(world, client, b"a", b"c")
-    one = world.txn((b"a", b"1"), (b"b", b"2"), (b"c", b"3"))
-    two = world.put(b"a")
+    first = world.txn((b"a", b"1"), (b"b", b"2"), (b"c", b"3"))
+    second = world.put(b"a")
     world.run()
-    assert shape(client.take()) == [(one, [(b"a", one), (b"b", one)]), (two, [(b"a", two)])]
+    assert shape(client.take()) == [(first, [(b"a", first), (b"b", first)]), (second, [(b"a", second)])]
 
 
 @pytest.mark.parametrize("ring", [True, False])
-def test_WE2_a_catch_up_reply_has_the_store_s_revision(world: World, client: Client, ring: bool) -> None:
+def test_WE2_catch_up_response_header_has_current_store_revision(world: World, client: Client, ring: bool) -> None:
     if ring:
         watch(world, world.fronts[0].open())
     revisions = [world.put(), world.put(b"other"), world.put()]
@@ -58,7 +58,7 @@ def test_WE2_a_catch_up_reply_has_the_store_s_revision(world: World, client: Cli
 
 
 @pytest.mark.parametrize("ring", [True, False])
-def test_WE3_a_catch_up_reply_has_at_most_1000_revisions(world: World, client: Client, ring: bool) -> None:
+def test_WE3_catch_up_reply_has_at_most_1000_revisions(world: World, client: Client, ring: bool) -> None:
     if ring:
         watch(world, world.fronts[0].open(mark_bytes=1 << 40))
     first = world.put()
@@ -77,7 +77,7 @@ def test_WE3_a_catch_up_reply_has_at_most_1000_revisions(world: World, client: C
     assert whole == sorted(whole) and len(whole) == 1 + 2 * 2499
 
 
-def test_WE3_2500_revisions_of_the_history_come_as_1000_1000_500(world: World, client: Client) -> None:
+def test_WE3_history_is_delivered_in_batches_of_1000_revisions(world: World, client: Client) -> None:
     first = world.put()
     for _ in range(2499):
         world.put()
@@ -85,7 +85,7 @@ def test_WE3_2500_revisions_of_the_history_come_as_1000_1000_500(world: World, c
     assert [len(reply.events) for reply in client.take()] == [1000, 1000, 500]
 
 
-def test_WE5_WE15_a_full_stream_loses_and_repeats_nothing(world: World) -> None:
+def test_WE5_WE15_backpressured_stream_neither_loses_nor_repeats_events(world: World) -> None:
     client = world.fronts[0].open(mark_bytes=200)
     watch(world, client)
     revisions = []
@@ -100,30 +100,32 @@ def test_WE5_WE15_a_full_stream_loses_and_repeats_nothing(world: World) -> None:
     assert got == revisions
 
 
-def test_WE7_WE9_a_put_event_has_the_whole_key_value_and_no_type(world: World, client: Client) -> None:
+def test_WE7_WE9_put_event_has_full_key_value_and_omits_type_field(world: World, client: Client) -> None:
     watch(world, client)
     created = world.put(value=b"1")
     updated = world.put(value=b"2")
     world.run()
-    one, two = (reply.events[0] for reply in client.take())
-    assert one.kv == KeyValue(key=b"k", value=b"1", create_revision=created, mod_revision=created, version=1)
-    assert two.kv == KeyValue(key=b"k", value=b"2", create_revision=created, mod_revision=updated, version=2)
-    assert one.type == Event.PUT
-    assert b"\x08" not in one.SerializeToString()[:1], "type 0 is not on the wire"
+    first, second = (reply.events[0] for reply in client.take())
+    assert first.kv == KeyValue(key=b"k", value=b"1", create_revision=created, mod_revision=created, version=1)
+    assert second.kv == KeyValue(key=b"k", value=b"2", create_revision=created, mod_revision=updated, version=2)
+    assert first.type == Event.PUT
+    assert b"\x08" not in first.SerializeToString()[:1], "type 0 is not on the wire"
 
 
 @pytest.mark.parametrize("prev_kv", [False, True])
-@pytest.mark.parametrize("how", ["live", "ring", "history"])
-def test_WE8_WE10_WE11_deletes_and_previous_values(world: World, client: Client, how: str, prev_kv: bool) -> None:
-    if how == "live":
+@pytest.mark.parametrize("source", ["live", "ring", "history"])
+def test_WE8_WE10_WE11_events_carry_prev_kv_only_if_requested(
+    world: World, client: Client, source: str, prev_kv: bool
+) -> None:
+    if source == "live":
         watch(world, client, prev_kv=prev_kv)
-    elif how == "ring":
+    elif source == "ring":
         watch(world, world.fronts[0].open(), prev_kv=True)
     first = world.put(value=b"1")
     second = world.put(value=b"2")
     third = world.delete()
     world.run()
-    if how != "live":
+    if source != "live":
         watch(world, client, start_revision=first, prev_kv=prev_kv)
     events = [event for reply in client.take() for event in reply.events]
     assert [event.type for event in events] == [Event.PUT, Event.PUT, Event.DELETE]
@@ -132,10 +134,10 @@ def test_WE8_WE10_WE11_deletes_and_previous_values(world: World, client: Client,
     if prev_kv:
         assert events[1].prev_kv == KeyValue(key=b"k", value=b"1", create_revision=first, mod_revision=first, version=1)
         assert (events[2].prev_kv.value, events[2].prev_kv.mod_revision) == (b"2", second)
-    assert (world.store.reads > 0) is (how == "history")
+    assert (world.store.reads > 0) is (source == "history")
 
 
-def test_WE10_the_ring_does_not_serve_previous_values_it_was_not_given(world: World, client: Client) -> None:
+def test_WE10_prev_kv_watch_reads_store_if_event_cache_lacks_prev_kv(world: World, client: Client) -> None:
     watch(world, world.fronts[0].open())
     first = world.put(value=b"1")
     world.put(value=b"2")
@@ -149,7 +151,7 @@ def test_WE10_the_ring_does_not_serve_previous_values_it_was_not_given(world: Wo
 
 
 @pytest.mark.parametrize("ring", [True, False])
-def test_WE10_a_compacted_previous_value_is_absent(world: World, client: Client, ring: bool) -> None:
+def test_WE10_compacted_prev_kv_is_omitted(world: World, client: Client, ring: bool) -> None:
     if ring:
         watch(world, world.fronts[0].open(), prev_kv=True)
     world.put(value=b"1")
@@ -173,7 +175,7 @@ def test_WE12_many_deletes_of_one_revision_keep_their_order(world: World, client
     assert shape(client.take()) == [(at, [(name, at) for name in names])]
 
 
-def test_WE13_put_then_delete_of_one_key_in_one_revision(world: World, client: Client) -> None:
+def test_WE13_put_and_delete_of_same_key_in_one_revision_yield_both_events(world: World, client: Client) -> None:
     watch(world, client)
     at = world.txn((b"k", b"1"), (b"k", None))
     world.run()
@@ -186,17 +188,19 @@ def big_txn(world: World, count: int, value_bytes: int) -> int:
     return world.txn(*((b"k%03d" % number, b"v" * value_bytes) for number in range(count)))
 
 
-@pytest.mark.parametrize("how", ["live", "catch-up"])
+@pytest.mark.parametrize("source", ["live", "catch-up"])
 @pytest.mark.parametrize("watches", [1, 3])
-def test_WE14_WE15_a_large_reply_is_cut_when_asked(world: World, client: Client, how: str, watches: int) -> None:
+def test_WE14_WE15_large_response_is_fragmented_if_requested(
+    world: World, client: Client, source: str, watches: int
+) -> None:
     start = world.store.revision + 1
-    if how == "live":
+    if source == "live":
         for _ in range(watches):
             watch(world, client, b"k", b"l", fragment=True)
     big_txn(world, 5, 1_000_000)
     world.put(b"k")
     world.run()
-    if how == "catch-up":
+    if source == "catch-up":
         for _ in range(watches):
             client.create(b"k", b"l", fragment=True, start_revision=start)
         world.run()
@@ -217,7 +221,7 @@ def test_WE14_WE15_a_large_reply_is_cut_when_asked(world: World, client: Client,
         assert names == [b"k%03d" % number for number in range(5)]
 
 
-def test_WE14_a_single_larger_event_goes_whole(world: World, client: Client) -> None:
+def test_WE14_single_oversized_event_is_not_fragmented(world: World, client: Client) -> None:
     watch(world, client, fragment=True)
     world.put(value=b"v" * (FRAGMENT_BYTES + 1))
     world.run()
@@ -225,7 +229,7 @@ def test_WE14_a_single_larger_event_goes_whole(world: World, client: Client) -> 
     assert not reply.fragment and reply.ByteSize() > FRAGMENT_BYTES
 
 
-def test_WE14_a_reply_below_the_limit_is_not_cut(world: World, client: Client) -> None:
+def test_WE14_response_below_limit_is_not_fragmented(world: World, client: Client) -> None:
     watch(world, client, b"k", b"l", fragment=True)
     big_txn(world, 2, FRAGMENT_BYTES // 2 - 200)
     world.run()
@@ -233,7 +237,7 @@ def test_WE14_a_reply_below_the_limit_is_not_cut(world: World, client: Client) -
     assert not reply.fragment and FRAGMENT_BYTES - 1000 < reply.ByteSize() < FRAGMENT_BYTES
 
 
-def test_WE16_without_fragment_a_reply_goes_whole(world: World, client: Client) -> None:
+def test_WE16_large_response_is_not_fragmented_without_fragment_flag(world: World, client: Client) -> None:
     watch(world, client, b"k", b"l")
     big_txn(world, 5, 1_000_000)
     world.run()
@@ -241,7 +245,7 @@ def test_WE16_without_fragment_a_reply_goes_whole(world: World, client: Client) 
     assert len(reply.events) == 5 and not reply.fragment and reply.ByteSize() > 5_000_000
 
 
-def test_WE20_WP14_a_resume_from_the_created_header_gets_events_of_that_revision(world: World, client: Client) -> None:
+def test_WE20_WP14_resume_from_created_revision_replays_that_revision(world: World, client: Client) -> None:
     world.put()
     client.create()
     world.run()
@@ -251,7 +255,9 @@ def test_WE20_WP14_a_resume_from_the_created_header_gets_events_of_that_revision
 
 
 @pytest.mark.parametrize("others", [0, 2])
-def test_K6_kubernetes_resumes_after_the_revision_it_read(world: World, client: Client, others: int) -> None:
+def test_K6_kubernetes_watch_from_next_revision_gets_missed_delete_with_prev_kv(
+    world: World, client: Client, others: int
+) -> None:
     for _ in range(others):
         watch(world, world.fronts[0].open(), b"/", b"0", prev_kv=True)
     read = world.put(b"/pods/a", b"1")
@@ -262,7 +268,7 @@ def test_K6_kubernetes_resumes_after_the_revision_it_read(world: World, client: 
     assert reply.events[0].kv.mod_revision == missed and reply.events[0].prev_kv.value == b"1"
 
 
-def test_watches_of_one_front_share_an_event_s_bytes_on_the_link() -> None:
+def test_event_is_sent_once_per_front_regardless_of_watch_count() -> None:
     world = World()
     clients = [world.fronts[0].open() for _ in range(50)]
     for client in clients:
@@ -276,7 +282,7 @@ def test_watches_of_one_front_share_an_event_s_bytes_on_the_link() -> None:
     assert [len(client.take()) for client in clients] == [2] * 50
 
 
-def test_two_fronts_and_different_flags_of_one_range() -> None:
+def test_watches_on_same_key_honour_own_prev_kv_and_filter_options() -> None:
     world = World(fronts=2)
     plain, full, other = world.fronts[0].open(), world.fronts[0].open(), world.fronts[1].open()
     watch(world, plain)

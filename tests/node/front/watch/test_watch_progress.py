@@ -30,13 +30,13 @@ def is_progress(reply: WatchResponse) -> bool:
     return not (reply.created or reply.canceled or reply.events or reply.fragment)
 
 
-def ask(world: World, client: Client) -> list[WatchResponse]:
+def request_progress(world: World, client: Client) -> list[WatchResponse]:
     client.progress()
     world.run()
     return client.take()
 
 
-def test_WP1_WP2_progress_comes_each_interval(world: World, client: Client) -> None:
+def test_WP1_WP2_progress_notification_is_sent_each_interval(world: World, client: Client) -> None:
     watch(world, client, progress_notify=True)
     watch(world, client)
     at = world.put(b"other")
@@ -49,14 +49,14 @@ def test_WP1_WP2_progress_comes_each_interval(world: World, client: Client) -> N
     assert len(client.take()) == 3
 
 
-def test_WP1_the_interval_counts_from_the_stream_s_opening(world: World, client: Client) -> None:
+def test_WP1_progress_interval_starts_when_stream_opens(world: World, client: Client) -> None:
     world.pass_time(2.5 * INTERVAL_S)
     watch(world, client, progress_notify=True)
     world.pass_time(0.5 * INTERVAL_S)
     assert len(client.take()) == 1
 
 
-def test_WP3_a_watch_that_got_an_event_is_left_out_once(world: World, client: Client) -> None:
+def test_WP3_watch_with_recent_event_skips_one_progress_notification(world: World, client: Client) -> None:
     watch(world, client, progress_notify=True)
     watch(world, client, b"l", progress_notify=True)
     world.put()
@@ -68,7 +68,7 @@ def test_WP3_a_watch_that_got_an_event_is_left_out_once(world: World, client: Cl
     assert [reply.watch_id for reply in client.take()] == [0, 1]
 
 
-def test_WP3_an_event_before_a_watch_was_created_does_not_count(world: World, client: Client) -> None:
+def test_WP3_event_before_watch_creation_does_not_suppress_progress(world: World, client: Client) -> None:
     watch(world, client, progress_notify=True)
     world.put()
     world.run()
@@ -78,7 +78,7 @@ def test_WP3_an_event_before_a_watch_was_created_does_not_count(world: World, cl
     assert [reply.watch_id for reply in client.take()] == [1]
 
 
-def test_WP3_pausing_the_stream_does_not_count_as_an_event(world: World) -> None:
+def test_WP3_stream_pause_does_not_suppress_progress(world: World) -> None:
     client = world.fronts[0].open(mark_bytes=100)
     watch(world, client, progress_notify=True)
     watch(world, client, b"l")
@@ -92,23 +92,23 @@ def test_WP3_pausing_the_stream_does_not_count_as_an_event(world: World) -> None
 
 def test_WP4_no_progress_before_the_start_revision(world: World, client: Client) -> None:
     watch(world, client, start_revision=world.store.revision + 2, progress_notify=True)
-    assert ask(world, client) == []
+    assert request_progress(world, client) == []
     world.put(b"other")
-    assert ask(world, client) == []
+    assert request_progress(world, client) == []
     world.pass_time(INTERVAL_S)
     assert client.take() == []
     at = world.put(b"other")
-    assert [reply.header.revision for reply in ask(world, client)] == [at]
+    assert [reply.header.revision for reply in request_progress(world, client)] == [at]
     world.pass_time(INTERVAL_S)
     assert [reply.header.revision for reply in client.take()] == [at]
 
 
-def test_K7_progress_for_a_watch_from_the_next_revision_waits_for_that_revision(world: World, client: Client) -> None:
+def test_K7_progress_is_withheld_until_store_reaches_watch_start_revision(world: World, client: Client) -> None:
     read = world.put()
     watch(world, client, start_revision=read + 1)
-    assert ask(world, client) == [], "silence is fine"
+    assert request_progress(world, client) == [], "no response is allowed"
     at = world.put(b"other")
-    assert [reply.header.revision for reply in ask(world, client)] == [at]
+    assert [reply.header.revision for reply in request_progress(world, client)] == [at]
 
 
 def test_WP4_WP6_no_progress_while_a_watch_catches_up(world: World, client: Client) -> None:
@@ -129,7 +129,7 @@ def test_WP4_WP6_no_progress_while_a_watch_catches_up(world: World, client: Clie
     assert not any(is_progress(reply) and not reply.created for reply in client.take())
     world.run()
     client.take()
-    assert len(ask(world, client)) == 1
+    assert len(request_progress(world, client)) == 1
 
 
 def test_WP5_WP8_progress_comes_after_the_events_up_to_its_revision(world: World, client: Client) -> None:
@@ -143,17 +143,17 @@ def test_WP5_WP8_progress_comes_after_the_events_up_to_its_revision(world: World
     assert replies[-1].header.revision == at + 1
 
 
-def test_WP6_one_reply_for_the_whole_stream(world: World, client: Client) -> None:
+def test_WP6_progress_request_gets_one_response_for_whole_stream(world: World, client: Client) -> None:
     for _ in range(3):
         watch(world, client)
-    (reply,) = ask(world, client)
+    (reply,) = request_progress(world, client)
     assert is_progress(reply) and (reply.watch_id, reply.header.revision) == (-1, world.store.revision)
     watch(world, client, start_revision=world.store.revision + 5)
-    assert ask(world, client) == [], "one of them begins later"
+    assert request_progress(world, client) == [], "one of them begins later"
 
 
-def test_WP7_no_watch_no_answer(world: World, client: Client) -> None:
-    assert ask(world, client) == []
+def test_WP7_progress_request_without_watches_gets_no_response(world: World, client: Client) -> None:
+    assert request_progress(world, client) == []
     watch(world, client)
     client.cancel(0)
     client.progress()
@@ -161,7 +161,7 @@ def test_WP7_no_watch_no_answer(world: World, client: Client) -> None:
     assert [reply.canceled for reply in client.take()] == [True]
 
 
-def test_WP9_a_full_stream_gets_no_periodic_progress(world: World) -> None:
+def test_WP9_backpressured_stream_gets_no_periodic_progress(world: World) -> None:
     client = world.fronts[0].open(mark_bytes=150)
     watch(world, client, progress_notify=True)
     watch(world, client, b"l")
@@ -176,7 +176,7 @@ def test_WP9_a_full_stream_gets_no_periodic_progress(world: World) -> None:
 
 
 @pytest.mark.parametrize("puts", [1, 3])
-def test_WP9_a_progress_request_on_a_full_stream_is_answered_after_the_events(world: World, puts: int) -> None:
+def test_WP9_progress_response_on_backpressured_stream_follows_events(world: World, puts: int) -> None:
     client = world.fronts[0].open(mark_bytes=150)
     watch(world, client)
     written = []
@@ -195,7 +195,7 @@ def test_WP9_a_progress_request_on_a_full_stream_is_answered_after_the_events(wo
     assert replies[-1].header.revision == written[-1]
 
 
-def test_a_paused_stream_gets_no_progress_before_it_has_gone_on(world: World) -> None:
+def test_paused_stream_gets_no_progress_until_resumed(world: World) -> None:
     client = world.fronts[0].open(mark_bytes=150)
     watch(world, client)
     client.progress()
@@ -205,14 +205,14 @@ def test_a_paused_stream_gets_no_progress_before_it_has_gone_on(world: World) ->
     world.step_watch()
     world.put()  # comes while the stream is paused
     world.step_front()
-    client.buffered_bytes = 0  # it takes something again, and has not been told yet
+    client.buffered_bytes = 0  # writable again, but not yet notified
     world.run()
     client.progress()
     world.run()
     assert not any(is_progress(reply) for reply in client.take() if not reply.created)
 
 
-def test_no_progress_is_asked_for_twice_at_a_time(world: World, client: Client) -> None:
+def test_at_most_one_periodic_progress_query_is_pending(world: World, client: Client) -> None:
     watch(world, client, progress_notify=True)
     world.fronts[0].deliveries_link.granting = False
     link = world.fronts[0].deliveries_link
@@ -221,10 +221,10 @@ def test_no_progress_is_asked_for_twice_at_a_time(world: World, client: Client) 
     assert len(world.fronts[0].deliveries._pending_markers) == 1
 
 
-def test_ended_streams_do_not_pile_up_in_the_timer(world: World) -> None:
+def test_closed_streams_do_not_accumulate_in_progress_timer(world: World) -> None:
     front = world.fronts[0]
-    kept = front.open()
-    watch(world, kept, progress_notify=True)
+    long_lived = front.open()
+    watch(world, long_lived, progress_notify=True)
     for _ in range(1000):
         client = front.open()
         client.create(progress_notify=True)
@@ -234,6 +234,6 @@ def test_ended_streams_do_not_pile_up_in_the_timer(world: World) -> None:
     assert len(front.deliveries._ticks) <= 130
     assert len(world.clock.running) == 1
     world.pass_time(INTERVAL_S)
-    assert len(kept.take()) == 1
+    assert len(long_lived.take()) == 1
     world.pass_time(INTERVAL_S)
-    assert len(kept.take()) == 1
+    assert len(long_lived.take()) == 1

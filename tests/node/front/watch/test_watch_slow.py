@@ -1,4 +1,4 @@
-"""Slow clients, and clients that ask too much: what is held for them is bounded, and nothing is lost."""
+"""Slow clients and request floods: buffering is bounded, and no event is lost."""
 
 import gc
 
@@ -30,7 +30,7 @@ def by_watch(replies: list[WatchResponse]) -> dict[int, list[int]]:
 
 @pytest.mark.parametrize("watches", [1, 40, 300])
 @pytest.mark.parametrize("value_bytes", [10, 5000])
-def test_a_stream_that_nobody_reads_holds_one_delivery_past_its_mark(watches: int, value_bytes: int) -> None:
+def test_unread_stream_buffers_at_most_one_delivery_past_high_water_mark(watches: int, value_bytes: int) -> None:
     world = World()
     client = world.fronts[0].open(mark_bytes=10_000)
     other = world.fronts[0].open(mark_bytes=1 << 40)
@@ -39,22 +39,22 @@ def test_a_stream_that_nobody_reads_holds_one_delivery_past_its_mark(watches: in
     other.create()
     world.run()
     read_all(world, client)
-    wanted = []
+    expected = []
     for _ in range(100):
-        wanted.append(world.put(value=b"v" * value_bytes))
+        expected.append(world.put(value=b"v" * value_bytes))
         world.run()
     one_delivery = max(CHUNK_BYTES, 200 + value_bytes)
-    assert client.most_buffered_bytes <= 10_000 + one_delivery
+    assert client.max_buffered_bytes <= 10_000 + one_delivery
     assert client.largest_send_bytes <= one_delivery
-    assert by_watch(other.take()[1:]) == {0: wanted}, "the other stream did not wait"
-    assert by_watch(read_all(world, client)) == dict.fromkeys(range(watches), wanted)
+    assert by_watch(other.take()[1:]) == {0: expected}, "the other stream did not wait"
+    assert by_watch(read_all(world, client)) == dict.fromkeys(range(watches), expected)
     at = world.put()
     assert by_watch(read_all(world, client)) == {number: [at] for number in range(watches)}
     assert world.registry.watchers == 2 and world.registry.unsynced_count == 0
 
 
 def slow_catch_up(world: World, streams: int, watches: int) -> list[Client]:
-    """Streams with watches that were all served a few revisions late, and took it for some of the watches only."""
+    """Opens streams that fall a few revisions behind, and then accept the catch-up for only some of their watches."""
     front = world.fronts[0]
     clients = [front.open(mark_bytes=10_000) for _ in range(streams)]
     for client in clients:
@@ -72,7 +72,7 @@ def slow_catch_up(world: World, streams: int, watches: int) -> list[Client]:
     return clients
 
 
-def test_a_reply_that_was_cut_short_is_kept_once_for_all_streams_and_not_asked_for_again() -> None:
+def test_partly_sent_catch_up_is_buffered_once_for_all_streams_and_not_refetched() -> None:
     world = World()
     clients = slow_catch_up(world, 5, 40)
     front = world.fronts[0]
@@ -81,22 +81,22 @@ def test_a_reply_that_was_cut_short_is_kept_once_for_all_streams_and_not_asked_f
     replies = [read_all(world, client) for client in clients]
     assert front.deliveries_link.outlet.position - position < 5 * 40 * 100, "nothing comes twice from watch"
     assert front.deliveries.retained_bytes == 0
-    for one in replies:
-        got = by_watch(one)
+    for reply in replies:
+        got = by_watch(reply)
         assert len(got) == 40 and all(revisions[-1] == 21 for revisions in got.values())
 
 
-@pytest.mark.parametrize("how", ["cancel", "end", "read"])
-def test_what_is_kept_is_let_go(how: str) -> None:
+@pytest.mark.parametrize("release_by", ["cancel", "end", "read"])
+def test_buffered_catch_up_is_freed_on_cancel_close_or_read(release_by: str) -> None:
     world = World()
     (client,) = slow_catch_up(world, 1, 40)
     deliveries = world.fronts[0].deliveries
     assert deliveries.retained_bytes
-    if how == "cancel":
+    if release_by == "cancel":
         for watch_id in range(40):
             client.cancel(watch_id)
         read_all(world, client)
-    elif how == "end":
+    elif release_by == "end":
         assert client.handler is not None
         client.handler.on_cancel(None)
     else:
@@ -104,7 +104,7 @@ def test_what_is_kept_is_let_go(how: str) -> None:
     assert deliveries.retained_bytes == 0
 
 
-def test_no_more_is_kept_than_allowed_and_nothing_is_lost_by_it() -> None:
+def test_catch_up_over_buffer_limit_is_dropped_without_losing_events() -> None:
     world = World()
     world.fronts[0].deliveries.max_retained_bytes = 10_000
     (client,) = slow_catch_up(world, 1, 40)
@@ -113,7 +113,7 @@ def test_no_more_is_kept_than_allowed_and_nothing_is_lost_by_it() -> None:
     assert all(revisions[-1] == 21 for revisions in got.values())
 
 
-def test_a_paused_stream_costs_the_watch_process_nothing() -> None:
+def test_paused_stream_is_unregistered_from_watch_process() -> None:
     world = World()
     client = world.fronts[0].open(mark_bytes=100)
     client.create()
@@ -130,7 +130,7 @@ def test_a_paused_stream_costs_the_watch_process_nothing() -> None:
     assert len(by_watch(read_all(world, client))[0]) == 51
 
 
-def test_a_paused_watch_may_be_canceled_and_its_id_used_again() -> None:
+def test_paused_watch_may_be_canceled_and_its_id_used_again() -> None:
     world = World()
     client = world.fronts[0].open(mark_bytes=100)
     for _ in range(3):
@@ -154,7 +154,7 @@ def test_a_paused_watch_may_be_canceled_and_its_id_used_again() -> None:
     assert by_watch(after) == {1: [revision for revision in (3, 4) if revision > controls[1].header.revision]}
 
 
-def test_a_paused_watch_that_is_overtaken_by_a_compaction_ends() -> None:
+def test_paused_watch_is_cancelled_if_its_revision_is_compacted() -> None:
     world = World()
     client = world.fronts[0].open(mark_bytes=100)
     client.create(watch_id=3)
@@ -169,7 +169,7 @@ def test_a_paused_watch_that_is_overtaken_by_a_compaction_ends() -> None:
     assert (replies[-1].watch_id, replies[-1].canceled, replies[-1].compact_revision) == (3, True, at + 2)
 
 
-def test_C9_a_live_watch_whose_key_rests_is_not_touched_by_a_compaction_though_its_stream_is_paused() -> None:
+def test_C9_watch_on_idle_key_survives_compaction_on_paused_stream() -> None:
     world = World()
     client = world.fronts[0].open(mark_bytes=100)
     client.create(b"rests")
@@ -187,7 +187,7 @@ def test_C9_a_live_watch_whose_key_rests_is_not_touched_by_a_compaction_though_i
     assert by_watch(read_all(world, client)) == {0: [at]}
 
 
-def test_a_stream_that_ends_while_it_is_written_to(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stream_closing_during_fan_out_does_not_affect_other_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     clients = [world.fronts[0].open() for _ in range(5)]
     for client in clients:
@@ -212,7 +212,7 @@ def test_a_stream_that_ends_while_it_is_written_to(monkeypatch: pytest.MonkeyPat
     assert world.registry.watchers == 3
 
 
-def test_requests_faster_than_their_answers_stop_the_reading() -> None:
+def test_stream_pauses_reading_at_pending_request_limit() -> None:
     world = World()
     client = world.fronts[0].open()
     for number in range(1000):
@@ -228,7 +228,7 @@ def test_requests_faster_than_their_answers_stop_the_reading() -> None:
     assert len([reply for reply in client.take() if reply.created]) == 666
 
 
-def test_large_requests_stop_the_reading_by_their_bytes() -> None:
+def test_stream_pauses_reading_at_pending_request_bytes_limit() -> None:
     world = World()
     client = world.fronts[0].open()
     for _ in range(10):
@@ -238,7 +238,7 @@ def test_large_requests_stop_the_reading_by_their_bytes() -> None:
     assert len([reply for reply in client.take() if reply.created]) == 10
 
 
-def test_a_stream_that_takes_nothing_is_not_read() -> None:
+def test_unwritable_stream_pauses_reading() -> None:
     world = World()
     client = world.fronts[0].open(mark_bytes=100)
     client.create()
@@ -256,10 +256,10 @@ def test_a_stream_that_takes_nothing_is_not_read() -> None:
 
 
 @pytest.mark.parametrize("mark_bytes", [1 << 20, 100])
-def test_no_reference_cycles_are_left_behind(mark_bytes: int) -> None:
+def test_closed_watch_streams_leave_no_reference_cycles(mark_bytes: int) -> None:
     world = World(ring_bytes=2000)
-    keeper = world.fronts[0].open(mark_bytes=1 << 40)
-    keeper.create()
+    long_lived = world.fronts[0].open(mark_bytes=1 << 40)
+    long_lived.create()
     world.run()
     gc.collect()
     gc.disable()

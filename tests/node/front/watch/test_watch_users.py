@@ -1,43 +1,43 @@
-"""Watches and users: what happens when these are turned on while a watch is created."""
+"""Watches and auth: enabling auth while a watch is being created."""
 
 import pytest
 
 from kvorum import errors
-from tests.node.front.watch.test_watch import client, created, revisions, world
+from tests.node.front.watch.test_watch import client, create_watch, revisions, world
 from tests.node.watch.assembly import Client, World
 
 __all__ = ["client", "world"]  # fixtures
 
 
-def test_A30_a_create_that_apply_answers_with_users_on_is_refused_when_nobody_looked_at_its_rights(
-    world: World, client: Client
-) -> None:
-    """Apply executes AuthEnable before it answers, and this front has not heard of it."""
-    before = created(world, client, key=b"a")
+def test_A30_unchecked_watch_create_racing_with_auth_enable_is_rejected(world: World, client: Client) -> None:
+    """Apply executes AuthEnable before it responds, and this front has not been notified yet."""
+    before = create_watch(world, client, key=b"a")
     client.create(key=b"b", start_revision=1, progress_notify=True)
     world.step_front()
     world.with_users = True
     world.put(b"b")
     at = world.put(b"a")
     world.run()
-    event, refused = client.take()
-    assert (refused.created, refused.canceled, refused.watch_id) == (True, True, -1)
-    assert refused.cancel_reason == "rpc error: code = InvalidArgument desc = etcdserver: revision of auth store is old"
-    assert (event.watch_id, revisions([event])) == (before.watch_id, [at]), "what was there before lives on"
+    event, rejected = client.take()
+    assert (rejected.created, rejected.canceled, rejected.watch_id) == (True, True, -1)
+    assert (
+        rejected.cancel_reason == "rpc error: code = InvalidArgument desc = etcdserver: revision of auth store is old"
+    )
+    assert (event.watch_id, revisions([event])) == (before.watch_id, [at]), "the existing watch continues"
     assert world.registry.watchers == world.fronts[0].deliveries.watches == 1
 
 
-def test_A30_a_create_that_may_be_is_answered_though_users_are_on(
+def test_A30_authorized_watch_create_succeeds_with_auth_enabled(
     world: World, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = world.fronts[0].member.calls
     monkeypatch.setattr(calls, "auth_enabled", True)
     monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: sink.reply(0, b""))
     world.with_users = True
-    assert not created(world, client, key=b"a").canceled
+    assert not create_watch(world, client, key=b"a").canceled
 
 
-def test_a_permission_check_that_cannot_be_made_closes_the_stream(
+def test_permission_check_failing_with_leader_changed_closes_stream(
     world: World, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = world.fronts[0].member.calls

@@ -1,4 +1,4 @@
-"""Authorities and certificates for members, made when a test asks."""
+"""CAs and member certificates, generated on demand."""
 
 import datetime
 import ipaddress
@@ -27,14 +27,14 @@ class Authority:
     """Signs certificates for members."""
 
     def __init__(
-        self, folder: Path, name: str, above: "Authority | None" = None, *, identifies_keys: bool = True
+        self, folder: Path, name: str, issuer: "Authority | None" = None, *, identifies_keys: bool = True
     ) -> None:
-        """`above` vouches for it; without one it is a root. Simple tools do not tell keys and their use."""
+        """`issuer` signs it; without one it is a root. Simple tools omit key identifiers and key usage."""
         self._identifies_keys = identifies_keys
         self._folder = folder
         self._name = name
         self._key: Any = ec.generate_private_key(ec.SECP256R1())
-        self.file = (above or self)._sign(name, self._key, (), is_authority=True).certificate
+        self.file = (issuer or self)._sign(name, self._key, (), is_authority=True).certificate
 
     def certificate(self, common_name: str, hosts: Sequence[str] = ("localhost", "127.0.0.1")) -> Files:
         """A certificate for these host names and addresses; it may be without a common name."""
@@ -115,7 +115,7 @@ NO_TLS = PeerTls(
 
 
 def settings(files: Files, authority: Authority, **changes: Any) -> PeerTls:
-    """What a member with this certificate is told; it trusts the authority."""
+    """The peer TLS settings of a member that has this certificate and trusts this CA."""
     tls = replace(
         NO_TLS,
         cert_file=str(files.certificate),

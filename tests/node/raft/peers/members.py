@@ -1,4 +1,4 @@
-"""Members' transports on loopback, in one loop, and what their handlers heard."""
+"""Members' transports on loopback in one event loop, and a recorder of their callbacks."""
 
 import asyncio
 import socket
@@ -24,7 +24,7 @@ CLUSTER = 0xC1
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
-    """Run a test on uvloop, as raft does; what the loop's exception handler hears fails the test."""
+    """Runs a test on uvloop, as raft does. An exception that reaches the loop's handler fails the test."""
     errors: list[dict[str, Any]] = []
 
     async def guarded() -> None:
@@ -60,7 +60,7 @@ def port_of(sock: socket.socket) -> int:
     return port
 
 
-class Place:
+class Endpoint:
     """Where a member listens."""
 
     def __init__(self, url: str, sock: socket.socket) -> None:
@@ -68,12 +68,12 @@ class Place:
         self.sock = sock
 
     @classmethod
-    def tcp(cls, scheme: str = "http", port: int = 0) -> "Place":
+    def tcp(cls, scheme: str = "http", port: int = 0) -> "Endpoint":
         sock = listen_tcp(port)
         return cls(f"{scheme}://127.0.0.1:{port_of(sock)}", sock)
 
     @classmethod
-    def unix(cls, path: Path, scheme: str = "unix") -> "Place":
+    def unix(cls, path: Path, scheme: str = "unix") -> "Endpoint":
         sock = socket.socket(socket.AF_UNIX)
         sock.bind(str(path))
         sock.listen(64)
@@ -88,8 +88,8 @@ class Place:
         return Listener(parse_url(self.url), ListenerKind.ALL, self.sock.detach())
 
 
-class Heard:
-    """What a transport's handlers were told, and the lines of its log."""
+class Recorder:
+    """Records a transport's callbacks and log lines."""
 
     def __init__(self) -> None:
         self.batches: list[tuple[int, list[Message]]] = []
@@ -123,7 +123,7 @@ class Heard:
     def logger(self) -> Logger:
         return Logger((lambda _level, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
 
-    def said(self, msg: str) -> list[dict[str, Any]]:
+    def logged(self, msg: str) -> list[dict[str, Any]]:
         """The lines with this text."""
         return [line for line in self.lines if line["msg"] == msg]
 
@@ -132,14 +132,14 @@ _open: list["TestMember"] = []
 
 
 class TestMember:
-    """One member: a transport and what it heard."""
+    """One member: a transport and its recorder."""
 
     __test__ = False
 
     def __init__(
         self,
         member_id: int,
-        places: Sequence[Place],
+        endpoints: Sequence[Endpoint],
         *,
         cluster_id: int = CLUSTER,
         version: str = "3.7.0",
@@ -148,37 +148,37 @@ class TestMember:
         members: Sequence[Member] = (),
     ) -> None:
         self.id = member_id
-        self.urls = [place.url for place in places]
-        self.heard = Heard()
+        self.urls = [endpoint.url for endpoint in endpoints]
+        self.recorder = Recorder()
         self.cluster_version = "3.7.0"
         self.transport = PeerTransport(
             identity=PeerIdentity(cluster_id, member_id, version),
-            listeners=[place.listener() for place in places],
+            listeners=[endpoint.listener() for endpoint in endpoints],
             tls=tls,
             members=lambda: members,
             cluster_version=lambda: self.cluster_version,
-            logger=self.heard.logger(),
+            logger=self.recorder.logger(),
             routes=routes,
         )
         _open.append(self)
 
     async def start(self) -> None:
-        await self.transport.start(self.heard)
+        await self.transport.start(self.recorder)
 
-    def knows(self, *others: "TestMember", removed: Collection[int] = ()) -> None:
+    def set_peers(self, *others: "TestMember", removed: Collection[int] = ()) -> None:
         self.transport.set_members({other.id: other.urls for other in others}, removed)
 
     def connected(self, other: "TestMember") -> bool:
         return self.transport.connected_since(other.id) is not None
 
 
-async def group(*members: TestMember) -> None:
+async def start_connected(*members: TestMember) -> None:
     """Start members that know each other, until all are connected."""
     for member in members:
         await member.start()
     for member in members:
-        member.knows(*[other for other in members if other is not member])
-    await until(lambda: all(one.connected(other) for one in members for other in members if one is not other))
+        member.set_peers(*[other for other in members if other is not member])
+    await until(lambda: all(first.connected(other) for first in members for other in members if first is not other))
 
 
 async def close(*members: TestMember) -> None:

@@ -1,4 +1,4 @@
-"""Batches of messages as bytes: what goes in comes out, and nothing else is read as a message."""
+"""The encoding of message batches: round trips, and rejection of anything else."""
 
 from dataclasses import replace
 
@@ -13,7 +13,7 @@ NUMBERS = st.integers(0, (1 << 62) - 1)
 IDS = st.integers(0, (1 << 64) - 1)
 ID_SETS = st.lists(IDS, max_size=4).map(tuple)
 ENTRY_TYPES = st.sampled_from(list(EntryType)).map(int)
-TRAVELLERS = [type_ for type_ in MessageType if type_ <= MessageType.PRE_VOTE_RESP]
+WIRE_TYPES = [type_ for type_ in MessageType if type_ <= MessageType.PRE_VOTE_RESP]
 
 snapshots = st.builds(
     Snapshot,
@@ -27,7 +27,7 @@ snapshots = st.builds(
 @st.composite
 def messages(draw: st.DrawFn) -> Message:
     message = Message(
-        draw(st.sampled_from(TRAVELLERS)),
+        draw(st.sampled_from(WIRE_TYPES)),
         draw(IDS),
         draw(IDS),
         draw(NUMBERS),
@@ -63,12 +63,12 @@ batches = st.lists(messages(), min_size=1, max_size=4)
 
 
 @given(batches)
-def test_what_was_encoded_is_decoded(sent: list[Message]) -> None:
+def test_message_batch_round_trips(sent: list[Message]) -> None:
     assert equal(decode(b"".join(encode(sent))), sent)
 
 
 @given(batches, st.data())
-def test_a_truncated_batch_is_a_shorter_batch_or_refused(sent: list[Message], data: st.DataObject) -> None:
+def test_truncated_batch_decodes_as_prefix_or_is_rejected(sent: list[Message], data: st.DataObject) -> None:
     encoded = b"".join(encode(sent))
     cut = data.draw(st.integers(0, len(encoded) - 1))
     ends = {len(b"".join(encode(sent[:count]))): count for count in range(1, len(sent))}
@@ -80,7 +80,7 @@ def test_a_truncated_batch_is_a_shorter_batch_or_refused(sent: list[Message], da
 
 
 @given(batches, st.data())
-def test_a_damaged_batch_is_some_batch_or_refused(sent: list[Message], data: st.DataObject) -> None:
+def test_corrupted_batch_decodes_consistently_or_is_rejected(sent: list[Message], data: st.DataObject) -> None:
     encoded = bytearray(b"".join(encode(sent)))
     for at, octet in data.draw(
         st.lists(st.tuples(st.integers(0, len(encoded) - 1), st.integers(0, 255)), min_size=1, max_size=6)
@@ -94,7 +94,7 @@ def test_a_damaged_batch_is_some_batch_or_refused(sent: list[Message], data: st.
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_are_a_batch_or_refused(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_value_error(data: bytes) -> None:
     try:
         got = decode(data)
     except ValueError:
@@ -106,7 +106,7 @@ APP = Message(MessageType.APP, 1, 2, 5, 4, 10, 9, entries=[(5, 11, 0, b"eleven")
 
 
 @pytest.mark.parametrize(
-    ("at", "octet", "fault"),
+    ("at", "octet", "error"),
     [
         (0, 14, "type 14"),
         (0, 255, "type 255"),
@@ -121,25 +121,25 @@ APP = Message(MessageType.APP, 1, 2, 5, 4, 10, 9, entries=[(5, 11, 0, b"eleven")
         (MESSAGE_BYTES + 20, 4, "type 4"),
     ],
 )
-def test_what_does_not_fit_is_refused(at: int, octet: int, fault: str) -> None:
+def test_invalid_message_field_is_rejected_with_reason(at: int, octet: int, error: str) -> None:
     encoded = bytearray(b"".join(encode([APP])))
     encoded[at] = octet
-    with pytest.raises(ValueError, match=fault):
+    with pytest.raises(ValueError, match=error):
         decode(bytes(encoded))
 
 
-def test_a_batch_without_messages_is_refused() -> None:
+def test_empty_batch_is_rejected() -> None:
     with pytest.raises(ValueError, match="empty message batch"):
         decode(b"")
 
 
-@pytest.mark.parametrize("type_", [type_ for type_ in MessageType if type_ not in TRAVELLERS])
-def test_what_is_between_core_and_storage_does_not_travel(type_: MessageType) -> None:
+@pytest.mark.parametrize("type_", [type_ for type_ in MessageType if type_ not in WIRE_TYPES])
+def test_local_storage_message_types_cannot_be_encoded(type_: MessageType) -> None:
     with pytest.raises(AssertionError, match="does not travel"):
         encode([Message(type_)])
 
 
-def test_the_data_of_entries_is_not_copied() -> None:
+def test_encoding_does_not_copy_entry_data() -> None:
     body = b"x" * 1000
     message = Message(MessageType.APP, 1, 2, 5, 4, 10, entries=[(5, 11, 0, body)])
     assert any(part is body for part in encode([message]))

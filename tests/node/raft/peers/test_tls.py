@@ -1,4 +1,4 @@
-"""TLS between members: who is let in, on both ends."""
+"""TLS between members: which certificates each end accepts."""
 
 import asyncio
 import http.client
@@ -14,182 +14,202 @@ from kvorum.node.raft.peers.tls import address_mismatch
 from kvorum.node.tls import client_context, server_context
 from kvorum.wire.tls.guard import Certificate, PeerPolicy
 from tests.node.raft.peers.certificates import Authority, Files, settings
-from tests.node.raft.peers.members import Place, TestMember, append, close, group, run, until
+from tests.node.raft.peers.members import Endpoint, TestMember, append, close, run, start_connected, until
 
 REJECTED = "rejected connection on peer endpoint"
 NOT_CONNECTED = "cannot connect to a peer"
 
 
 @pytest.fixture(scope="module")
-def ours(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+def trusted_ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("ours"), "ours")
 
 
 @pytest.fixture(scope="module")
-def theirs(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+def other_ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("theirs"), "theirs")
 
 
 @pytest.fixture(scope="module")
-def member(ours: Authority) -> Files:
-    return ours.certificate("member")
+def member(trusted_ca: Authority) -> Files:
+    return trusted_ca.certificate("member")
 
 
-async def speak(*places: tuple[Place, PeerTls]) -> None:
+async def assert_exchange_works(*endpoints: tuple[Endpoint, PeerTls]) -> None:
     """Members with these settings connect, and messages go both ways."""
-    members = [TestMember(id_, [place], tls=tls) for id_, (place, tls) in enumerate(places, 1)]
-    await group(*members)
-    one, two = members
-    one.transport.send([append(1, 2, 0, bytes(3_000_000))])
-    two.transport.send([append(2, 1, 0, b"x")])
-    await until(lambda: bool(one.heard.messages) and bool(two.heard.messages))
-    assert two.heard.messages == [append(1, 2, 0, bytes(3_000_000))]
+    members = [TestMember(id_, [endpoint], tls=tls) for id_, (endpoint, tls) in enumerate(endpoints, 1)]
+    await start_connected(*members)
+    m1, m2 = members
+    m1.transport.send([append(1, 2, 0, bytes(3_000_000))])
+    m2.transport.send([append(2, 1, 0, b"x")])
+    await until(lambda: bool(m1.recorder.messages) and bool(m2.recorder.messages))
+    assert m2.recorder.messages == [append(1, 2, 0, bytes(3_000_000))]
     await close(*members)
 
 
-async def kept_out(one_tls: PeerTls, two_tls: PeerTls) -> tuple[TestMember, TestMember]:
-    """Member 1 does not get to member 2; both are closed, and are returned for what they said."""
-    one, two = TestMember(1, [Place.tcp("https")], tls=one_tls), TestMember(2, [Place.tcp("https")], tls=two_tls)
-    await one.start()
-    await two.start()
-    one.knows(two)
-    await until(lambda: bool(one.heard.said(NOT_CONNECTED)))
-    assert not one.connected(two)
-    await close(one, two)
-    return one, two
+async def assert_cannot_connect(one_tls: PeerTls, two_tls: PeerTls) -> tuple[TestMember, TestMember]:
+    """Member 1 fails to connect to member 2. Both are closed and returned, for their logs."""
+    m1, m2 = TestMember(1, [Endpoint.tcp("https")], tls=one_tls), TestMember(2, [Endpoint.tcp("https")], tls=two_tls)
+    await m1.start()
+    await m2.start()
+    m1.set_peers(m2)
+    await until(lambda: bool(m1.recorder.logged(NOT_CONNECTED)))
+    assert not m1.connected(m2)
+    await close(m1, m2)
+    return m1, m2
 
 
-def test_members_of_one_authority_speak(member: Files, ours: Authority) -> None:
-    tls = settings(member, ours)
-    run(lambda: speak((Place.tcp("https"), tls), (Place.tcp("https"), tls)))
+def test_peers_with_certificates_from_same_ca_exchange_messages(member: Files, trusted_ca: Authority) -> None:
+    tls = settings(member, trusted_ca)
+    run(lambda: assert_exchange_works((Endpoint.tcp("https"), tls), (Endpoint.tcp("https"), tls)))
 
 
-def test_they_do_so_over_unix_sockets(member: Files, ours: Authority, tmp_path: Path) -> None:
-    tls = settings(member, ours)
-    run(lambda: speak((Place.unix(tmp_path / "1.sock", "unixs"), tls), (Place.unix(tmp_path / "2.sock", "unixs"), tls)))
+def test_peer_tls_works_over_unix_sockets(member: Files, trusted_ca: Authority, tmp_path: Path) -> None:
+    tls = settings(member, trusted_ca)
+    run(
+        lambda: assert_exchange_works(
+            (Endpoint.unix(tmp_path / "1.sock", "unixs"), tls), (Endpoint.unix(tmp_path / "2.sock", "unixs"), tls)
+        )
+    )
 
 
-def test_a_member_may_show_another_certificate_where_it_connects(member: Files, ours: Authority) -> None:
-    caller = ours.certificate("caller", ["127.0.0.1"])
+def test_separate_peer_client_certificate_is_accepted(member: Files, trusted_ca: Authority) -> None:
+    caller = trusted_ca.certificate("caller", ["127.0.0.1"])
     tls = settings(
         member,
-        ours,
+        trusted_ca,
         client_cert_file=str(caller.certificate),
         client_key_file=str(caller.key),
         allowed_cns=("caller", "member"),
     )
-    run(lambda: speak((Place.tcp("https"), tls), (Place.tcp("https"), tls)))
+    run(lambda: assert_exchange_works((Endpoint.tcp("https"), tls), (Endpoint.tcp("https"), tls)))
 
 
-def test_certificates_that_members_make_themselves_only_encrypt(ours: Authority, theirs: Authority) -> None:
-    one = settings(ours.certificate("elsewhere", ["192.0.2.1"]), ours)
-    two = settings(theirs.certificate("elsewhere", ["192.0.2.2"]), theirs)
-    one, two = (replace(tls, auto=True, trusted_ca_file="", client_cert_auth=False) for tls in (one, two))
-    run(lambda: speak((Place.tcp("https"), one), (Place.tcp("https"), two)))
+def test_peer_auto_tls_encrypts_without_verifying_certificates(trusted_ca: Authority, other_ca: Authority) -> None:
+    m1 = settings(trusted_ca.certificate("elsewhere", ["192.0.2.1"]), trusted_ca)
+    m2 = settings(other_ca.certificate("elsewhere", ["192.0.2.2"]), other_ca)
+    m1, m2 = (replace(tls, auto=True, trusted_ca_file="", client_cert_auth=False) for tls in (m1, m2))
+    run(lambda: assert_exchange_works((Endpoint.tcp("https"), m1), (Endpoint.tcp("https"), m2)))
 
 
-def test_the_versions_asked_for_are_kept(member: Files, ours: Authority) -> None:
+def test_disjoint_tls_version_ranges_fail_handshake(member: Files, trusted_ca: Authority) -> None:
     async def test() -> None:
         old, new = {"max_version": TlsVersion.TLS12}, {"min_version": TlsVersion.TLS13}
-        one, _ = await kept_out(settings(member, ours, **old), settings(member, ours, **new))
-        assert one.heard.said(NOT_CONNECTED)[0]["error"] == "connection error: tlsv1 alert protocol version"
+        m1, _ = await assert_cannot_connect(settings(member, trusted_ca, **old), settings(member, trusted_ca, **new))
+        assert m1.recorder.logged(NOT_CONNECTED)[0]["error"] == "connection error: tlsv1 alert protocol version"
 
     run(test)
 
 
-def test_a_listener_of_another_authority_is_not_spoken_to(member: Files, ours: Authority, theirs: Authority) -> None:
+def test_dialer_rejects_server_certificate_from_untrusted_ca(
+    member: Files, trusted_ca: Authority, other_ca: Authority
+) -> None:
     async def test() -> None:
-        stranger = theirs.certificate("member")
-        one, _ = await kept_out(settings(member, ours), settings(stranger, ours, client_cert_auth=False))
-        assert "certificate verify failed" in one.heard.said(NOT_CONNECTED)[0]["error"]
+        stranger = other_ca.certificate("member")
+        m1, _ = await assert_cannot_connect(
+            settings(member, trusted_ca), settings(stranger, trusted_ca, client_cert_auth=False)
+        )
+        assert "certificate verify failed" in m1.recorder.logged(NOT_CONNECTED)[0]["error"]
 
     run(test)
 
 
-def test_a_caller_of_another_authority_is_not_let_in(member: Files, ours: Authority, theirs: Authority) -> None:
+def test_listener_rejects_client_certificate_from_untrusted_ca(
+    member: Files, trusted_ca: Authority, other_ca: Authority
+) -> None:
     async def test() -> None:
-        stranger = theirs.certificate("member")
-        _, two = await kept_out(settings(stranger, theirs, trusted_ca_file=str(ours.file)), settings(member, ours))
-        assert two.heard.messages == []
+        stranger = other_ca.certificate("member")
+        _, m2 = await assert_cannot_connect(
+            settings(stranger, other_ca, trusted_ca_file=str(trusted_ca.file)), settings(member, trusted_ca)
+        )
+        assert m2.recorder.messages == []
 
     run(test)
 
 
-def test_a_caller_without_a_certificate_is_not_let_in(member: Files, ours: Authority) -> None:
+def test_listener_rejects_peer_without_client_certificate(member: Files, trusted_ca: Authority) -> None:
     async def test() -> None:
-        await kept_out(settings(member, ours, client_cert_file="", client_key_file=""), settings(member, ours))
+        await assert_cannot_connect(
+            settings(member, trusted_ca, client_cert_file="", client_key_file=""), settings(member, trusted_ca)
+        )
 
     run(test)
 
 
-def test_a_listener_whose_certificate_is_for_another_host_is_not_spoken_to(member: Files, ours: Authority) -> None:
+def test_dialer_rejects_server_certificate_for_other_host(member: Files, trusted_ca: Authority) -> None:
     async def test() -> None:
-        elsewhere = ours.certificate("elsewhere", ["192.0.2.1", "elsewhere.example"])
-        one, _ = await kept_out(settings(member, ours), settings(elsewhere, ours))
-        assert "IP address mismatch" in one.heard.said(NOT_CONNECTED)[0]["error"]
+        elsewhere = trusted_ca.certificate("elsewhere", ["192.0.2.1", "elsewhere.example"])
+        m1, _ = await assert_cannot_connect(settings(member, trusted_ca), settings(elsewhere, trusted_ca))
+        assert "IP address mismatch" in m1.recorder.logged(NOT_CONNECTED)[0]["error"]
 
     run(test)
 
 
-def test_a_caller_whose_certificate_is_for_another_host_is_not_let_in(member: Files, ours: Authority) -> None:
-    elsewhere = ours.certificate("elsewhere", ["192.0.2.1"])
+def test_listener_rejects_client_certificate_for_other_ip_unless_san_check_is_skipped(
+    member: Files, trusted_ca: Authority
+) -> None:
+    elsewhere = trusted_ca.certificate("elsewhere", ["192.0.2.1"])
 
     async def test() -> None:
-        _, two = await kept_out(settings(elsewhere, ours), settings(member, ours))
-        await until(lambda: bool(two.heard.said(REJECTED)))
-        assert two.heard.said(REJECTED)[0]["error"] == "the certificate is for 192.0.2.1, not for 127.0.0.1"
+        _, m2 = await assert_cannot_connect(settings(elsewhere, trusted_ca), settings(member, trusted_ca))
+        await until(lambda: bool(m2.recorder.logged(REJECTED)))
+        assert m2.recorder.logged(REJECTED)[0]["error"] == "the certificate is for 192.0.2.1, not for 127.0.0.1"
 
     async def skipped() -> None:
-        one = TestMember(1, [], tls=settings(elsewhere, ours))
-        two = TestMember(2, [Place.tcp("https")], tls=settings(member, ours, skip_client_san_verification=True))
-        await one.start()
-        await two.start()
-        one.knows(two)
-        await until(lambda: one.connected(two))
-        await close(one, two)
+        m1 = TestMember(1, [], tls=settings(elsewhere, trusted_ca))
+        m2 = TestMember(2, [Endpoint.tcp("https")], tls=settings(member, trusted_ca, skip_client_san_verification=True))
+        await m1.start()
+        await m2.start()
+        m1.set_peers(m2)
+        await until(lambda: m1.connected(m2))
+        await close(m1, m2)
 
     run(test)
     run(skipped)
 
 
-def test_a_certificate_for_localhost_is_looked_up(ours: Authority) -> None:
-    named = settings(ours.certificate("named", ["localhost"]), ours)
+def test_client_certificate_dns_name_is_resolved_to_match_peer_address(trusted_ca: Authority) -> None:
+    named = settings(trusted_ca.certificate("named", ["localhost"]), trusted_ca)
 
     async def test() -> None:
-        one, two = TestMember(1, [], tls=named), TestMember(2, [Place.tcp("https")], tls=named)
-        two.urls = [url.replace("127.0.0.1", "localhost") for url in two.urls]
-        await one.start()
-        await two.start()
-        one.knows(two)
-        await until(lambda: one.connected(two))
-        await close(one, two)
+        m1, m2 = TestMember(1, [], tls=named), TestMember(2, [Endpoint.tcp("https")], tls=named)
+        m2.urls = [url.replace("127.0.0.1", "localhost") for url in m2.urls]
+        await m1.start()
+        await m2.start()
+        m1.set_peers(m2)
+        await until(lambda: m1.connected(m2))
+        await close(m1, m2)
 
     run(test)
 
 
 @pytest.mark.parametrize("rule", ["allowed_cns", "allowed_hostnames"])
-def test_names_that_are_not_allowed_are_not_let_in(rule: str, member: Files, ours: Authority) -> None:
+def test_listener_rejects_certificate_outside_allowed_cn_or_hostname(
+    rule: str, member: Files, trusted_ca: Authority
+) -> None:
     async def test() -> None:
-        strict = settings(member, ours, **{rule: ("other.example",)})
-        _, two = await kept_out(settings(member, ours), strict)
-        await until(lambda: bool(two.heard.said(REJECTED)))
-        assert "which is not allowed" in two.heard.said(REJECTED)[0]["error"]
+        strict = settings(member, trusted_ca, **{rule: ("other.example",)})
+        _, m2 = await assert_cannot_connect(settings(member, trusted_ca), strict)
+        await until(lambda: bool(m2.recorder.logged(REJECTED)))
+        assert "which is not allowed" in m2.recorder.logged(REJECTED)[0]["error"]
 
     run(test)
 
 
 @pytest.mark.parametrize("rule", ["allowed_cns", "allowed_hostnames"])
-def test_names_that_are_not_allowed_are_not_spoken_to(rule: str, member: Files, ours: Authority) -> None:
+def test_dialer_rejects_certificate_outside_allowed_cn_or_hostname(
+    rule: str, member: Files, trusted_ca: Authority
+) -> None:
     async def test() -> None:
-        strict = settings(member, ours, **{rule: ("other.example",)})
-        one, _ = await kept_out(strict, settings(member, ours))
-        assert "which is not allowed" in one.heard.said(NOT_CONNECTED)[0]["error"]
+        strict = settings(member, trusted_ca, **{rule: ("other.example",)})
+        m1, _ = await assert_cannot_connect(strict, settings(member, trusted_ca))
+        assert "which is not allowed" in m1.recorder.logged(NOT_CONNECTED)[0]["error"]
 
     run(test)
 
 
-def test_the_pages_of_the_peer_port_want_a_certificate_too(member: Files, ours: Authority) -> None:
-    tls = settings(member, ours)
+def test_http_pages_on_peer_port_require_client_certificate(member: Files, trusted_ca: Authority) -> None:
+    tls = settings(member, trusted_ca)
 
     def get(port: int, context: ssl.SSLContext) -> int:
         connection = http.client.HTTPSConnection("127.0.0.1", port, context=context, timeout=10)
@@ -200,34 +220,36 @@ def test_the_pages_of_the_peer_port_want_a_certificate_too(member: Files, ours: 
             connection.close()
 
     async def test() -> None:
-        place = Place.tcp("https")
-        port = place.port
-        two = TestMember(2, [place], tls=tls)
-        await two.start()
+        endpoint = Endpoint.tcp("https")
+        port = endpoint.port
+        m2 = TestMember(2, [endpoint], tls=tls)
+        await m2.start()
         with_one, without = client_context(tls), client_context(replace(tls, client_cert_file="", client_key_file=""))
         for context in (with_one, without):
             context.set_alpn_protocols(["http/1.1"])
         assert await asyncio.to_thread(get, port, with_one) == 200
         with pytest.raises((ssl.SSLError, ConnectionError)):
             await asyncio.to_thread(get, port, without)
-        await close(two)
+        await close(m2)
 
     run(test)
 
 
-def test_files_that_cannot_be_used_are_told_at_the_start_and_at_each_attempt(member: Files, ours: Authority) -> None:
-    broken = settings(member, ours, cert_file="/nonexistent", client_cert_file="/nonexistent")
+def test_missing_certificate_file_fails_server_setup_and_is_logged_on_dial(
+    member: Files, trusted_ca: Authority
+) -> None:
+    broken = settings(member, trusted_ca, cert_file="/nonexistent", client_cert_file="/nonexistent")
     with pytest.raises(OSError):
         server_context(broken)
 
     async def test() -> None:
-        one, two = TestMember(1, [], tls=broken), TestMember(2, [Place.tcp("https")], tls=settings(member, ours))
-        await one.start()
-        await two.start()
-        one.knows(two)
-        await until(lambda: bool(one.heard.said(NOT_CONNECTED)))
-        assert "no such file" in one.heard.said(NOT_CONNECTED)[0]["error"]
-        await close(one, two)
+        m1, m2 = TestMember(1, [], tls=broken), TestMember(2, [Endpoint.tcp("https")], tls=settings(member, trusted_ca))
+        await m1.start()
+        await m2.start()
+        m1.set_peers(m2)
+        await until(lambda: bool(m1.recorder.logged(NOT_CONNECTED)))
+        assert "no such file" in m1.recorder.logged(NOT_CONNECTED)[0]["error"]
+        await close(m1, m2)
 
     run(test)
 
@@ -239,7 +261,7 @@ def certificate(common_name: str = "", dns: Sequence[str] = (), ip: Sequence[str
 
 
 @pytest.mark.parametrize(
-    ("dns", "ip", "allowed", "is_let_in"),
+    ("dns", "ip", "allowed", "is_accepted"),
     [
         (["a.example"], [], "a.example", True),
         (["A.Example."], [], "a.example", True),
@@ -252,12 +274,14 @@ def certificate(common_name: str = "", dns: Sequence[str] = (), ip: Sequence[str
         ([], [], "a.example", False),
     ],
 )
-def test_allowed_host_names(dns: list[str], ip: list[str], allowed: str, is_let_in: bool) -> None:
+def test_allowed_hostnames_match_dns_wildcard_and_ip_sans(
+    dns: list[str], ip: list[str], allowed: str, is_accepted: bool
+) -> None:
     guard = PeerPolicy(hosts=("z.other", allowed))
-    assert (guard.rejection_reason([certificate(dns=dns, ip=ip)]) is None) is is_let_in
+    assert (guard.rejection_reason([certificate(dns=dns, ip=ip)]) is None) is is_accepted
 
 
-def test_allowed_common_names() -> None:
+def test_allowed_cns_match_last_common_name_of_certificate() -> None:
     guard = PeerPolicy(common_names=("one", "two"))
     assert guard.rejection_reason([certificate("two")]) is None
     assert (
@@ -270,19 +294,19 @@ def test_allowed_common_names() -> None:
     assert guard.rejection_reason([several]) is not None, "the last is the one that counts"
 
 
-def asked(answers: dict[str, list[str]]) -> Callable[[str], Awaitable[Sequence[str]]]:
-    async def ask(name: str) -> Sequence[str]:
-        return answers.get(name, [])
+def fake_resolver(records: dict[str, list[str]]) -> Callable[[str], Awaitable[Sequence[str]]]:
+    async def resolve(name: str) -> Sequence[str]:
+        return records.get(name, [])
 
-    return ask
+    return resolve
 
 
-DNS = asked({"a.example": ["192.0.2.1", "2001:db8::1"]})
-REVERSE = asked({"192.0.2.9": ["nine.example"]})
+DNS = fake_resolver({"a.example": ["192.0.2.1", "2001:db8::1"]})
+REVERSE = fake_resolver({"192.0.2.9": ["nine.example"]})
 
 
 @pytest.mark.parametrize(
-    ("dns", "ip", "address", "is_let_in"),
+    ("dns", "ip", "address", "is_accepted"),
     [
         ([], [], "192.0.2.7", True),  # it names no host at all
         ([], ["192.0.2.7"], "192.0.2.7", True),
@@ -298,58 +322,66 @@ REVERSE = asked({"192.0.2.9": ["nine.example"]})
         (["*.example"], [], "192.0.2.1", False),
     ],
 )
-def test_a_certificate_and_the_address_it_comes_from(
-    dns: list[str], ip: list[str], address: str, is_let_in: bool
+def test_client_certificate_sans_must_match_remote_address(
+    dns: list[str], ip: list[str], address: str, is_accepted: bool
 ) -> None:
-    refusal = asyncio.run(address_mismatch(certificate(dns=dns, ip=ip), address, DNS, REVERSE))
-    assert (refusal is None) is is_let_in
+    rejection = asyncio.run(address_mismatch(certificate(dns=dns, ip=ip), address, DNS, REVERSE))
+    assert (rejection is None) is is_accepted
 
 
-def test_a_revoked_certificate_is_not_let_in_nor_spoken_to(member: Files, ours: Authority, tmp_path: Path) -> None:
+def test_revoked_certificate_is_rejected_by_listener_and_dialer(
+    member: Files, trusted_ca: Authority, tmp_path: Path
+) -> None:
     revoked = tmp_path / "revoked.pem"
-    gone = settings(ours.certificate("gone"), ours)
-    revoked.write_bytes(ours.revoked(Path(gone.cert_file)))
-    strict = settings(member, ours, crl_file=str(revoked))
+    revoked_tls = settings(trusted_ca.certificate("gone"), trusted_ca)
+    revoked.write_bytes(trusted_ca.revoked(Path(revoked_tls.cert_file)))
+    strict = settings(member, trusted_ca, crl_file=str(revoked))
 
     async def test() -> None:
-        _, two = await kept_out(gone, strict)
-        await until(lambda: bool(two.heard.said(REJECTED)))
-        [line] = two.heard.said(REJECTED)
+        _, m2 = await assert_cannot_connect(revoked_tls, strict)
+        await until(lambda: bool(m2.recorder.logged(REJECTED)))
+        [line] = m2.recorder.logged(REJECTED)
         assert line["remote-addr"].startswith("127.0.0.1:")
         assert line["error"].endswith(" is revoked")
-        one, _ = await kept_out(strict, gone)
-        assert one.heard.said(NOT_CONNECTED)[0]["error"].endswith(" is revoked")
+        m1, _ = await assert_cannot_connect(strict, revoked_tls)
+        assert m1.recorder.logged(NOT_CONNECTED)[0]["error"].endswith(" is revoked")
 
     run(test)
 
 
-def test_names_ask_for_a_certificate(member: Files, ours: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of the system's authorities, since no file says which."""
-    monkeypatch.setenv("SSL_CERT_FILE", str(ours.file))
+def test_allowed_cn_without_ca_file_verifies_against_system_cas(
+    member: Files, trusted_ca: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", str(trusted_ca.file))
     rules = {"allowed_cns": ("member",), "trusted_ca_file": "", "client_cert_auth": False}
 
     async def test() -> None:
-        await speak((Place.tcp("https"), settings(member, ours, **rules)), (Place.tcp("https"), settings(member, ours)))
+        await assert_exchange_works(
+            (Endpoint.tcp("https"), settings(member, trusted_ca, **rules)),
+            (Endpoint.tcp("https"), settings(member, trusted_ca)),
+        )
 
     run(test)
 
 
-def test_renewed_files_are_shown_without_a_restart(member: Files, ours: Authority, theirs: Authority) -> None:
-    """A member whose certificate nobody trusts gets another one, and connects."""
-    files = theirs.certificate("renewed")
+def test_rotated_peer_certificate_is_used_without_restart(
+    member: Files, trusted_ca: Authority, other_ca: Authority
+) -> None:
+    """A member with an untrusted certificate gets a trusted one, and connects."""
+    files = other_ca.certificate("renewed")
 
     async def test() -> None:
-        one = TestMember(1, [Place.tcp("https")], tls=settings(files, ours))
-        two = TestMember(2, [Place.tcp("https")], tls=settings(member, ours))
-        await one.start()
-        await two.start()
-        one.knows(two)
-        two.knows(one)
-        await until(lambda: bool(one.heard.said(NOT_CONNECTED)) and bool(two.heard.said(NOT_CONNECTED)))
-        good = ours.certificate("renewed")
+        m1 = TestMember(1, [Endpoint.tcp("https")], tls=settings(files, trusted_ca))
+        m2 = TestMember(2, [Endpoint.tcp("https")], tls=settings(member, trusted_ca))
+        await m1.start()
+        await m2.start()
+        m1.set_peers(m2)
+        m2.set_peers(m1)
+        await until(lambda: bool(m1.recorder.logged(NOT_CONNECTED)) and bool(m2.recorder.logged(NOT_CONNECTED)))
+        good = trusted_ca.certificate("renewed")
         files.key.write_bytes(good.key.read_bytes())
         files.certificate.write_bytes(good.certificate.read_bytes())
-        await until(lambda: one.connected(two) and two.connected(one))
-        await close(one, two)
+        await until(lambda: m1.connected(m2) and m2.connected(m1))
+        await close(m1, m2)
 
     run(test)

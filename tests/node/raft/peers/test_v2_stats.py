@@ -1,4 +1,4 @@
-"""The figures of /v2/stats/self and /v2/stats/leader."""
+"""The statistics of /v2/stats/self and /v2/stats/leader."""
 
 from statistics import pstdev
 
@@ -12,7 +12,7 @@ APPEND = Message(MessageType.APP, 2, 1, entries=[(1, 1, 0, b"data")])
 HEARTBEAT = Message(MessageType.HEARTBEAT, 2, 1)
 
 
-def test_appends_are_counted_and_their_rates_end_when_idle():
+def test_appends_are_counted_and_rates_are_omitted_when_idle():
     clock = [10.0]
     stats = V2Stats(lambda: clock[0], 5_000_000_000)
     stats.on_sent(2, [APPEND, HEARTBEAT, APPEND], dropped=False)
@@ -27,7 +27,7 @@ def test_appends_are_counted_and_their_rates_end_when_idle():
     assert stats.report([2], 0.0)["appends"] == counts
 
 
-def test_latency_is_that_of_the_probes():
+def test_follower_latency_is_computed_from_probe_round_trips():
     stats = V2Stats(lambda: 0.0, 0)
     for round_trip_ms in (4, 1, 7, 2):
         stats.on_round_trip(2, round_trip_ms / 1000)

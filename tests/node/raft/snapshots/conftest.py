@@ -1,4 +1,4 @@
-"""A snapshot, and who receives it."""
+"""Fixtures: a checkpoint, and a snapshot receiver."""
 
 from pathlib import Path
 

@@ -12,7 +12,7 @@ from kvorum.node.raft.snapshots.receiver import DoneCallback, LogPosition, Snaps
 from kvorum.node.raft.snapshots.sender import list_checkpoint_files
 from kvorum.node.raft.snapshots.transfer import encode_header
 from kvorum.node.snapshot_files import Files
-from tests.node.apply.shell import Lines, MonotonicClock
+from tests.node.apply.fakes import LogCapture, MonotonicClock
 
 CLUSTER = 0xC1
 LEADER, FOLLOWER, OTHER = 1, 2, 3
@@ -22,7 +22,7 @@ SIZES = {"CURRENT": 16, "MANIFEST-000005": 900, "OPTIONS-000007": 0, "000004.log
 
 
 def make_checkpoint(directory: Path, sizes: dict[str, int] | None = None, seed: int = 1) -> Path:
-    """Files of these sizes, and what lies beside them in a database and is not sent."""
+    """Creates files of these sizes, plus the database files that are not sent."""
     directory.mkdir()
     source = random.Random(seed)
     for name, size_bytes in (SIZES if sizes is None else sizes).items():
@@ -52,16 +52,16 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir() if path.name not in ("LOG", "LOCK")}
 
 
-class Aside:
+class ManualThread:
     """The receiver's thread. `run` does the work of the next job, or of all; the loop is told when it has ended."""
 
     def __init__(self) -> None:
         self.jobs: deque[tuple[Callable[[], None], DoneCallback]] = deque()
-        self.at_once = True
+        self.runs_immediately = True
 
     def __call__(self, work: Callable[[], None], done: DoneCallback) -> None:
         self.jobs.append((work, done))
-        if self.at_once:
+        if self.runs_immediately:
             self.run()
 
     def run(self, count: int = 1 << 30) -> None:
@@ -77,7 +77,7 @@ class Aside:
 
 
 class ReceiverUnderTest:
-    """A receiver in a directory; what it told the driver is in `received`."""
+    """A receiver in a directory; the messages that it passed to the driver are in `received`."""
 
     def __init__(
         self, directory: Path, run_in_thread: Callable[[Callable[[], None], DoneCallback], None] | None = None
@@ -85,23 +85,23 @@ class ReceiverUnderTest:
         self.snap = directory / "snap"
         self.snap.mkdir(parents=True, exist_ok=True)
         self.received: list[Message] = []
-        self.standing = LogPosition(TERM, 10)
+        self.position = LogPosition(TERM, 10)
         self.removed: set[int] = set()
         self.clock = MonotonicClock()
-        self.log = Lines()
-        self.aside = Aside()
+        self.log = LogCapture()
+        self.thread = ManualThread()
         self.receiver = SnapshotReceiver(
             identity=PeerIdentity(CLUSTER, FOLLOWER),
             snap_path=str(self.snap),
             removed=lambda: self.removed,
-            log_position=lambda: self.standing,
+            log_position=lambda: self.position,
             on_received=self.received.append,
-            run_in_thread=run_in_thread if run_in_thread is not None else self.aside,
+            run_in_thread=run_in_thread if run_in_thread is not None else self.thread,
             now=self.clock,
             logger=self.log.logger,
             files=Files(),
         )
 
     def names(self) -> list[str]:
-        """What lies in the snap directory."""
+        """The names in the snap directory."""
         return sorted(path.name for path in self.snap.iterdir())

@@ -40,40 +40,40 @@ class SenderUnderTest:
         self, under_test: ReceiverUnderTest, *, sender: int = LEADER, metadata: dict[str, str] | None = None
     ) -> None:
         self.stream = HeldStream()
-        given = PeerIdentity(CLUSTER, sender).metadata(FOLLOWER) if metadata is None else metadata
+        fields = PeerIdentity(CLUSTER, sender).metadata(FOLLOWER) if metadata is None else metadata
         head: Any = Head.__new__(Head)
-        head.metadata = {name: (value,) for name, value in given.items()}
+        head.metadata = {name: (value,) for name, value in fields.items()}
         open_stream: Callable[[Any, Head], StreamHandler | None] = under_test.receiver.routes["/kvorum.Peer/Snapshot"]
         self.stream.handler = open_stream(self.stream, head)
 
     @property
-    def ended(self) -> tuple[int, str] | None:
+    def status(self) -> tuple[int, str] | None:
         return self.stream.ended
 
     @property
     def code(self) -> int | None:
         return self.stream.ended[0] if self.stream.ended is not None else None
 
-    def say(self, message: bytes) -> None:
+    def send(self, message: bytes) -> None:
         self.stream.waiting.append(message)
         self.stream.deliver()
 
-    def place(self, checkpoint: Path) -> FilePosition:
-        """Where the receiver has told to begin."""
+    def resume_position(self, checkpoint: Path) -> FilePosition:
+        """The position at which the receiver asked the sender to start."""
         return decode_position(self.stream.sent[-1], list_checkpoint_files(str(checkpoint)))
 
-    def stream_files(self, checkpoint: Path, *, size: int = CHUNK_BYTES, until: int = 1 << 30) -> None:
-        """Chunks from where the receiver told, at most so many."""
-        begin = self.place(checkpoint)
+    def stream_files(self, checkpoint: Path, *, size: int = CHUNK_BYTES, max_chunks: int = 1 << 30) -> None:
+        """Sends at most `max_chunks` chunks, from the receiver's resume position."""
+        begin = self.resume_position(checkpoint)
         for number, file in enumerate(list_checkpoint_files(str(checkpoint))):
             data = (checkpoint / file.name).read_bytes()
             first = begin.offset if number == begin.file else 0
             if number >= begin.file:
                 for offset in range(first, len(data), size):
-                    if not until:
+                    if not max_chunks:
                         return
-                    until -= 1
-                    self.say(encode_chunk(FilePosition(number, offset), data[offset : offset + size]))
+                    max_chunks -= 1
+                    self.send(encode_chunk(FilePosition(number, offset), data[offset : offset + size]))
 
     def half_close(self) -> None:
         assert self.stream.handler is not None
@@ -84,8 +84,10 @@ class SenderUnderTest:
         self.stream.handler.on_cancel(reason)
 
 
-def whole(receiver: ReceiverUnderTest, checkpoint: Path, message: Message | None = None) -> SenderUnderTest:
+def send_whole_snapshot(
+    receiver: ReceiverUnderTest, checkpoint: Path, message: Message | None = None
+) -> SenderUnderTest:
     sender = SenderUnderTest(receiver)
-    sender.say(header_of(message or snap(), checkpoint))
+    sender.send(header_of(message or snap(), checkpoint))
     sender.stream_files(checkpoint)
     return sender

@@ -1,7 +1,7 @@
-"""Installing a snapshot, ended at every place: what was decided is there after the next starts, and nothing else is.
+"""Snapshot installation with a crash at every step: after a restart, exactly the accepted snapshot is installed.
 
 A member is two databases that hold a number (their index), a log that holds the index of its snapshot record, and the
-real steps on real directories. `Faults` ends it before any step on the file system.
+real steps on real directories. `CrashingFiles` crashes it before any file system step.
 """
 
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from kvorum.node import snapshot_files as places
+from kvorum.node import snapshot_files
 from kvorum.node.apply.host.snapshot_install import install_snapshot, remove_outgoing
 from kvorum.node.snapshot_files import (
     COMMITTED,
@@ -27,20 +27,20 @@ from kvorum.node.snapshot_files import (
 OLD, NEW, NEWER = 5, 100, 200
 
 
-class Ended(Exception):
-    """The member ended here."""
+class Crashed(Exception):
+    """A simulated crash."""
 
 
-class Faults(Files):
-    """The file system, until `left` steps are done. Syncs count, but are not waited for."""
+class CrashingFiles(Files):
+    """A file system that crashes after `steps_left` steps. Syncs count, but are not waited for."""
 
-    def __init__(self, left: int = 1 << 30) -> None:
-        self.left = left
+    def __init__(self, steps_left: int = 1 << 30) -> None:
+        self.steps_left = steps_left
 
     def _step(self) -> None:
-        if not self.left:
-            raise Ended
-        self.left -= 1
+        if not self.steps_left:
+            raise Crashed
+        self.steps_left -= 1
 
     def rename(self, old: str, new: str) -> None:
         self._step()
@@ -86,7 +86,7 @@ class Member:
         self.write(Path(snapshot_path(str(self.snap), index, RECEIVING)), index)
         mark_received(str(self.snap), index, files)
 
-    def commit(self, index: int, files: Faults) -> None:
+    def commit(self, index: int, files: CrashingFiles) -> None:
         files._step()
         self.recorded = index
         mark_committed(str(self.snap), index, files)
@@ -117,13 +117,13 @@ class Member:
 
     def start(self, *, apply_first: bool) -> int:
         for _ in range(2):
-            opened = self.generation(Faults(), apply_first=apply_first)
+            opened = self.generation(CrashingFiles(), apply_first=apply_first)
             if opened is not None:
                 return opened
         raise AssertionError("two generations, and the snapshot is not installed")
 
 
-def take_over(member: Member, files: Faults, *, apply_first: bool) -> None:
+def receive_and_install(member: Member, files: CrashingFiles, *, apply_first: bool) -> None:
     member.receive(NEW, files)
     member.commit(NEW, files)
     while member.generation(files, apply_first=apply_first) is None:
@@ -134,15 +134,15 @@ ORDERS: Final = pytest.mark.parametrize("apply_first", [False, True])
 
 
 @ORDERS
-def test_a_snapshot_takes_the_place_of_the_database(tmp_path: Path, apply_first: bool) -> None:
+def test_accepted_snapshot_replaces_database(tmp_path: Path, apply_first: bool) -> None:
     member = Member(tmp_path)
-    take_over(member, Faults(), apply_first=apply_first)
+    receive_and_install(member, CrashingFiles(), apply_first=apply_first)
     assert member.read(member.db) == NEW
     assert list(member.snap.iterdir()) == []
 
 
 @ORDERS
-def test_an_end_before_any_step_and_again_before_any_step_of_the_next_start(tmp_path: Path, apply_first: bool) -> None:
+def test_install_survives_crash_at_every_step_and_again_during_recovery(tmp_path: Path, apply_first: bool) -> None:
     pairs = 0
     decided_in = {False: 0, True: 0}
     first = 0
@@ -150,12 +150,12 @@ def test_an_end_before_any_step_and_again_before_any_step_of_the_next_start(tmp_
         second = 0
         while True:
             member = Member(tmp_path / f"{first}-{second}")
-            with pytest.raises(Ended):
-                take_over(member, Faults(first), apply_first=apply_first)
+            with pytest.raises(Crashed):
+                receive_and_install(member, CrashingFiles(first), apply_first=apply_first)
             try:
-                member.generation(Faults(second), apply_first=apply_first)
+                member.generation(CrashingFiles(second), apply_first=apply_first)
                 finished = True
-            except Ended:
+            except Crashed:
                 finished = False
             expected = NEW if member.recorded else OLD
             decided_in[bool(member.recorded)] += 1
@@ -167,8 +167,8 @@ def test_an_end_before_any_step_and_again_before_any_step_of_the_next_start(tmp_
             second += 1
         first += 1
         try:
-            take_over(Member(tmp_path / f"whole-{first}"), Faults(first), apply_first=apply_first)
-        except Ended:
+            receive_and_install(Member(tmp_path / f"whole-{first}"), CrashingFiles(first), apply_first=apply_first)
+        except Crashed:
             continue
         break
     assert first > 10
@@ -176,19 +176,19 @@ def test_an_end_before_any_step_and_again_before_any_step_of_the_next_start(tmp_
     assert all(decided_in.values())
 
 
-def test_the_old_database_serves_until_the_new_one_is_decided(tmp_path: Path) -> None:
+def test_received_snapshot_does_not_replace_database_until_restart_after_commit(tmp_path: Path) -> None:
     member = Member(tmp_path)
-    files = Faults()
+    files = CrashingFiles()
     member.receive(NEW, files)
     assert member.apply(files) == OLD
     member.commit(NEW, files)
     assert member.read(member.db) == OLD
 
 
-def test_an_old_generation_that_lives_on_does_not_meet_the_new_database(tmp_path: Path) -> None:
+def test_snapshot_accepted_after_apply_opened_old_database_installs_on_next_start(tmp_path: Path) -> None:
     """Apply may open the old database just before raft completes what it had decided: the next generation has it."""
     member = Member(tmp_path)
-    files = Faults()
+    files = CrashingFiles()
     member.receive(NEW, files)
     member.recorded = NEW
     assert member.generation(files, apply_first=True) is None
@@ -196,25 +196,25 @@ def test_an_old_generation_that_lives_on_does_not_meet_the_new_database(tmp_path
     assert member.generation(files, apply_first=True) == NEW
 
 
-def test_a_snapshot_without_a_record_is_removed_at_the_start(tmp_path: Path) -> None:
+def test_snapshot_without_wal_record_is_removed_at_startup(tmp_path: Path) -> None:
     member = Member(tmp_path)
-    member.receive(NEW, Faults())
+    member.receive(NEW, CrashingFiles())
     member.write(Path(snapshot_path(str(member.snap), NEWER, RECEIVING)), NEWER)
     member.recorded = 3  # of a compaction long ago
     assert member.start(apply_first=False) == OLD
     assert list(member.snap.iterdir()) == []
 
 
-def test_a_refused_snapshot_half_removed_is_never_whole(tmp_path: Path) -> None:
+def test_half_removed_rejected_snapshot_is_never_installed(tmp_path: Path) -> None:
     """The log may later have a record of the same index: that of a compaction."""
     steps = 0
     while True:
         member = Member(tmp_path / str(steps))
-        member.receive(NEW, Faults())
+        member.receive(NEW, CrashingFiles())
         try:
-            places.discard_received(str(member.snap), NEW, Faults(steps))
+            snapshot_files.discard_received(str(member.snap), NEW, CrashingFiles(steps))
             break
-        except Ended:
+        except Crashed:
             steps += 1
         catch_up(member.db, NEW)
         member.recorded = NEW
@@ -230,7 +230,7 @@ def catch_up(db: Path, index: int) -> None:
         file.write_text(str(index))
 
 
-def test_only_the_newest_of_several_is_installed(tmp_path: Path) -> None:
+def test_only_newest_accepted_snapshot_is_installed(tmp_path: Path) -> None:
     steps = 0
     while True:
         member = Member(tmp_path / str(steps))
@@ -238,16 +238,16 @@ def test_only_the_newest_of_several_is_installed(tmp_path: Path) -> None:
             member.write(Path(snapshot_path(str(member.snap), index, COMMITTED)), index)
         member.recorded = NEWER
         try:
-            install_snapshot(str(member.db), str(member.snap), Faults(steps))
+            install_snapshot(str(member.db), str(member.snap), CrashingFiles(steps))
             break
-        except Ended:
+        except Crashed:
             steps += 1
         assert member.start(apply_first=True) == NEWER
         assert list(member.snap.iterdir()) == []
     assert member.read(member.db) == NEWER
 
 
-def test_a_decided_snapshot_that_comes_twice_is_not_renamed_onto_itself(tmp_path: Path) -> None:
+def test_duplicate_of_accepted_snapshot_is_cleaned_up(tmp_path: Path) -> None:
     member = Member(tmp_path)
     for suffix in (RECEIVED, COMMITTED):
         member.write(Path(snapshot_path(str(member.snap), NEW, suffix)), NEW)
@@ -256,16 +256,16 @@ def test_a_decided_snapshot_that_comes_twice_is_not_renamed_onto_itself(tmp_path
     assert list(member.snap.iterdir()) == []
 
 
-def test_names_of_others_are_left_alone(tmp_path: Path) -> None:
+def test_unrelated_files_in_snap_directory_are_preserved(tmp_path: Path) -> None:
     member = Member(tmp_path)
-    kept = ["0000000000000064.DB", "64.db", "0000000000000064.db.bak", "x0000000000000064.receiving", "README"]
-    for name in kept:
+    unrelated = ["0000000000000064.DB", "64.db", "0000000000000064.db.bak", "x0000000000000064.receiving", "README"]
+    for name in unrelated:
         (member.snap / name).mkdir()
     assert member.start(apply_first=False) == OLD
-    assert sorted(path.name for path in member.snap.iterdir()) == sorted(kept)
+    assert sorted(path.name for path in member.snap.iterdir()) == sorted(unrelated)
 
 
-def test_checkpoints_of_the_last_generation_are_removed(tmp_path: Path) -> None:
+def test_outgoing_checkpoints_of_previous_run_are_removed(tmp_path: Path) -> None:
     member = Member(tmp_path)
     for name in ("outgoing-1", "outgoing-2.tmp"):
         member.write(member.snap / name, OLD)
@@ -274,16 +274,18 @@ def test_checkpoints_of_the_last_generation_are_removed(tmp_path: Path) -> None:
     assert [path.name for path in member.snap.iterdir()] == ["other"]
 
 
-def test_a_member_that_has_never_snapped_has_no_directory(tmp_path: Path) -> None:
+def test_missing_snap_directory_is_tolerated(tmp_path: Path) -> None:
     files = Files()
-    nowhere = str(tmp_path / "snap")
-    recover_snapshots(nowhere, 0, files)
-    remove_outgoing(nowhere, files)
-    assert pending_snapshot_index(nowhere, files) is None
-    assert install_snapshot(str(tmp_path / "db"), nowhere, files) is None
+    missing = str(tmp_path / "snap")
+    recover_snapshots(missing, 0, files)
+    remove_outgoing(missing, files)
+    assert pending_snapshot_index(missing, files) is None
+    assert install_snapshot(str(tmp_path / "db"), missing, files) is None
 
 
-@pytest.mark.parametrize("step", [mark_received, mark_committed, places.discard_received])
-def test_the_disk_s_refusal_is_raised(tmp_path: Path, step: Callable[[str, int, Files], None]) -> None:
+@pytest.mark.parametrize("step", [mark_received, mark_committed, snapshot_files.discard_received])
+def test_file_system_errors_propagate_from_snapshot_steps(
+    tmp_path: Path, step: Callable[[str, int, Files], None]
+) -> None:
     with pytest.raises(FileNotFoundError):
         step(str(tmp_path), NEW, Files())

@@ -11,7 +11,7 @@ STATE = MembershipState(
 ).SerializeToString()
 
 
-def answer(number: int, index: int, path: str = "", term: int = 7) -> bytes:
+def checkpoint_response(number: int, index: int, path: str = "", term: int = 7) -> bytes:
     name = (path or f"snap/outgoing-{number}").encode()
     return CHECKPOINT.pack(number, index, term, len(name)) + name + STATE
 
@@ -20,30 +20,30 @@ def with_checkpoint(index: int, now: float = 0.0) -> OutgoingCheckpoints:
     outgoing = OutgoingCheckpoints()
     assert outgoing.snapshot(now, 0) is None
     assert outgoing.take_request() == 1
-    outgoing.on_checkpoint(answer(1, index), now)
+    outgoing.on_checkpoint(checkpoint_response(1, index), now)
     return outgoing
 
 
-def test_nothing_is_made_before_it_is_needed() -> None:
+def test_no_checkpoint_is_requested_until_snapshot_is_needed() -> None:
     assert OutgoingCheckpoints().take_request() is None
     assert OutgoingCheckpoints().floor is None
 
 
-def test_the_first_wish_asks_apply_and_a_later_one_is_met() -> None:
+def test_first_snapshot_call_requests_checkpoint_and_later_call_returns_it() -> None:
     outgoing = OutgoingCheckpoints()
     assert outgoing.snapshot(0.0, 10) is None
     assert outgoing.take_request() == 1
     assert outgoing.snapshot(0.0, 10) is None
     assert outgoing.take_request() is None
-    made = outgoing.on_checkpoint(answer(1, 25), 1.0)
-    assert made is not None
-    assert (made.index, made.term, made.data) == (25, 7, STATE)
-    assert made.conf_state == ConfState(voters=(1, 2), learners=(3,))
-    assert outgoing.snapshot(2.0, 10) is made
+    snapshot = outgoing.on_checkpoint(checkpoint_response(1, 25), 1.0)
+    assert snapshot is not None
+    assert (snapshot.index, snapshot.term, snapshot.data) == (25, 7, STATE)
+    assert snapshot.conf_state == ConfState(voters=(1, 2), learners=(3,))
+    assert outgoing.snapshot(2.0, 10) is snapshot
     assert outgoing.take_request() is None
 
 
-def test_several_members_share_one() -> None:
+def test_followers_share_one_checkpoint_until_last_transfer_ends() -> None:
     outgoing = with_checkpoint(25)
     for member in (2, 3):
         snapshot = outgoing.snapshot(1.0, 0)
@@ -57,16 +57,16 @@ def test_several_members_share_one() -> None:
     assert outgoing.expire(2000.0) == []
 
 
-def test_one_older_than_the_last_change_of_members_is_made_anew() -> None:
+def test_checkpoint_older_than_last_membership_change_is_recreated() -> None:
     outgoing = with_checkpoint(25)
     old = outgoing.snapshot(1.0, 25)
     assert old is not None
     outgoing.begin_transfer(old, 2)
     assert outgoing.snapshot(1.0, 26) is None
-    assert outgoing.take_request() is None, "not as fast as the core asks"
+    assert outgoing.take_request() is None, "checkpoint requests are rate-limited"
     assert outgoing.snapshot(6.0, 26) is None
     assert outgoing.take_request() == 2
-    outgoing.on_checkpoint(answer(2, 30), 2.0)
+    outgoing.on_checkpoint(checkpoint_response(2, 30), 2.0)
     new = outgoing.snapshot(2.0, 26)
     assert new is not None
     assert new.index == 30
@@ -77,7 +77,7 @@ def test_one_older_than_the_last_change_of_members_is_made_anew() -> None:
     assert outgoing.floor == 30
 
 
-def test_the_log_keeps_what_is_behind_it_until_it_is_removed() -> None:
+def test_checkpoint_pins_log_until_it_expires() -> None:
     outgoing = with_checkpoint(25)
     assert outgoing.floor == 25
     outgoing.expire(IDLE_RETENTION_S - 1)
@@ -86,49 +86,49 @@ def test_the_log_keeps_what_is_behind_it_until_it_is_removed() -> None:
     assert outgoing.floor is None
 
 
-def test_one_that_is_about_to_be_removed_is_not_given_out() -> None:
+def test_expired_checkpoint_is_not_returned_for_new_transfer() -> None:
     outgoing = with_checkpoint(25)
     assert outgoing.snapshot(IDLE_RETENTION_S, 0) is None
     assert outgoing.expire(IDLE_RETENTION_S) == ["snap/outgoing-1"]
     assert outgoing.take_request() == 2
 
 
-def test_a_wish_keeps_it_alive() -> None:
-    """Between the core's wish and `begin_transfer` nothing may remove it."""
+def test_snapshot_call_extends_checkpoint_lifetime() -> None:
+    """Nothing may remove it between the core's request and `begin`."""
     outgoing = with_checkpoint(25)
     assert outgoing.snapshot(IDLE_RETENTION_S - 1, 0) is not None
     assert outgoing.expire(IDLE_RETENTION_S) == []
 
 
-def test_a_member_that_is_sent_another_does_not_hold_the_first() -> None:
+def test_starting_newer_transfer_releases_members_old_checkpoint() -> None:
     outgoing = with_checkpoint(25)
     old = outgoing.snapshot(0.0, 0)
     assert old is not None
     outgoing.begin_transfer(old, 2)
     outgoing.snapshot(6.0, 30)
     assert outgoing.take_request() == 2
-    outgoing.on_checkpoint(answer(2, 30), 0.0)
+    outgoing.on_checkpoint(checkpoint_response(2, 30), 0.0)
     new = outgoing.snapshot(0.0, 30)
     assert new is not None
     outgoing.begin_transfer(new, 2)
     assert outgoing.expire(IDLE_RETENTION_S) == ["snap/outgoing-1"]
 
 
-def test_after_a_failure_apply_is_asked_again_but_not_at_once() -> None:
+def test_failed_checkpoint_is_retried_after_delay() -> None:
     outgoing = OutgoingCheckpoints()
     assert outgoing.snapshot(0.0, 0) is None
     assert outgoing.take_request() == 1
-    assert outgoing.on_checkpoint(answer(1, 0, "the disk has 3 bytes left"), 1.0) is None
+    assert outgoing.on_checkpoint(checkpoint_response(1, 0, "the disk has 3 bytes left"), 1.0) is None
     assert outgoing.failure == "the disk has 3 bytes left"
     assert outgoing.snapshot(1.0 + RETRY_S - 0.1, 0) is None
     assert outgoing.take_request() is None
     assert outgoing.snapshot(1.0 + RETRY_S, 0) is None
     assert outgoing.take_request() == 2
-    assert outgoing.on_checkpoint(answer(2, 9), 7.0) is not None
+    assert outgoing.on_checkpoint(checkpoint_response(2, 9), 7.0) is not None
     assert outgoing.failure == ""
 
 
-def test_the_end_of_what_never_began_is_nothing() -> None:
+def test_ending_unknown_transfer_is_no_op() -> None:
     outgoing = with_checkpoint(25)
     outgoing.end_transfer(9, 5.0)
     assert outgoing.expire(IDLE_RETENTION_S) == ["snap/outgoing-1"]

@@ -1,4 +1,4 @@
-"""The receiving side, message by message: what it takes, what it refuses, and what then lies on the disk."""
+"""The snapshot receiver, message by message: what it accepts, what it rejects, and what remains on disk."""
 
 from pathlib import Path
 
@@ -32,18 +32,20 @@ from tests.node.raft.snapshots.snapshots import (
     make_checkpoint,
     snap,
 )
-from tests.node.raft.snapshots.streams import SenderUnderTest, whole
+from tests.node.raft.snapshots.streams import SenderUnderTest, send_whole_snapshot
 
 
-class TestWhole:
-    def test_a_snapshot_is_received_and_the_core_told(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+class TestCompleteTransfer:
+    def test_complete_snapshot_is_stored_and_passed_to_raft(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
-        assert sender.place(checkpoint) == FilePosition(1, 0), "the empty file before it has arrived"
+        sender.send(header_of(snap(), checkpoint))
+        assert sender.resume_position(checkpoint) == FilePosition(1, 0), "the empty file before it has arrived"
         assert receiver.names() == [f"{INDEX:016x}{RECEIVING}"]
         sender.stream_files(checkpoint)
         sender.half_close()
-        assert sender.ended == (Code.OK, "")
+        assert sender.status == (Code.OK, "")
         assert receiver.received == [snap()]
         assert receiver.names() == [f"{INDEX:016x}{RECEIVED}"]
         received = Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))
@@ -51,43 +53,47 @@ class TestWhole:
         assert received.stat().st_mode & 0o777 == 0o700
         assert {path.stat().st_mode & 0o777 for path in received.iterdir()} == {0o600}
 
-    def test_the_sender_hears_of_the_end_when_it_is_on_disk(
-        self, receiver: ReceiverUnderTest, checkpoint: Path
-    ) -> None:
+    def test_sender_gets_ok_only_after_snapshot_is_on_disk(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
-        receiver.aside.at_once = False
+        sender.send(header_of(snap(), checkpoint))
+        receiver.thread.runs_immediately = False
         sender.stream_files(checkpoint)
         sender.half_close()
-        receiver.aside.run(len(receiver.aside.jobs) - 1)
-        assert sender.ended is None
+        receiver.thread.run(len(receiver.thread.jobs) - 1)
+        assert sender.status is None
         assert receiver.received == []
-        receiver.aside.run()
+        receiver.thread.run()
         assert sender.code == Code.OK
         assert receiver.received == [snap()]
 
-    def test_decided_it_is_the_next_generation_s(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
-        whole(receiver, checkpoint)
+    def test_accepted_snapshot_is_renamed_for_install_on_restart(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
+        send_whole_snapshot(receiver, checkpoint)
         receiver.receiver.mark_for_install(INDEX)
         assert receiver.names() == [f"{INDEX:016x}{COMMITTED}", METRICS]
         assert receiver.receiver.metrics()["etcd_server_snapshot_apply_in_progress_total"] == 1
 
-    def test_refused_it_is_removed_and_another_may_come(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
-        whole(receiver, checkpoint)
+    def test_snapshot_rejected_by_raft_is_removed_and_next_one_is_received(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
+        send_whole_snapshot(receiver, checkpoint)
         receiver.receiver.reject(INDEX)
         assert receiver.names() == []
-        whole(receiver, checkpoint, snap(INDEX + 1))
+        send_whole_snapshot(receiver, checkpoint, snap(INDEX + 1))
         assert [message.snapshot.index for message in receiver.received if message.snapshot] == [INDEX, INDEX + 1]
 
-    def test_files_that_are_all_empty_arrive_without_data(self, receiver: ReceiverUnderTest, tmp_path: Path) -> None:
+    def test_snapshot_of_only_empty_files_completes_after_header(
+        self, receiver: ReceiverUnderTest, tmp_path: Path
+    ) -> None:
         empty = make_checkpoint(tmp_path / "empty", {"CURRENT": 0, "000001.log": 0})
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), empty))
+        sender.send(header_of(snap(), empty))
         assert sender.code == Code.OK
         assert contents(Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))) == {"CURRENT": b"", "000001.log": b""}
 
 
-class TestRefused:
+class TestRejected:
     @pytest.mark.parametrize(
         ("message", "code", "text"),
         [
@@ -96,14 +102,14 @@ class TestRefused:
             (snap(to=OTHER), Code.INVALID_ARGUMENT, "from 1 to 3 in a stream from 1"),
         ],
     )
-    def test_what_comes_from_the_wrong_place(
+    def test_snapshot_with_stale_term_or_wrong_sender_or_recipient_is_rejected(
         self, receiver: ReceiverUnderTest, checkpoint: Path, message: Message, code: Code, text: str
     ) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(message, checkpoint))
-        assert sender.ended is not None
-        assert sender.ended[0] == code
-        assert text in sender.ended[1]
+        sender.send(header_of(message, checkpoint))
+        assert sender.status is not None
+        assert sender.status[0] == code
+        assert text in sender.status[1]
         assert receiver.names() == []
         assert receiver.log.has("rejected a snapshot")
 
@@ -116,171 +122,185 @@ class TestRefused:
             (PeerIdentity(CLUSTER, OTHER).metadata(FOLLOWER), MEMBER_REMOVED),
         ],
     )
-    def test_strangers(self, receiver: ReceiverUnderTest, metadata: dict[str, str], text: str) -> None:
+    def test_stream_with_wrong_cluster_member_or_version_or_removed_sender_is_rejected(
+        self, receiver: ReceiverUnderTest, metadata: dict[str, str], text: str
+    ) -> None:
         receiver.removed = {OTHER}
         sender = SenderUnderTest(receiver, metadata=metadata)
-        assert sender.ended is not None
-        assert sender.ended[0] == Code.FAILED_PRECONDITION
-        assert text in sender.ended[1]
+        assert sender.status is not None
+        assert sender.status[0] == Code.FAILED_PRECONDITION
+        assert text in sender.status[1]
 
-    def test_what_is_not_needed_is_taken_as_done(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
-        receiver.standing = LogPosition(TERM, INDEX)
+    def test_snapshot_at_committed_index_is_acknowledged_without_transfer(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
+        receiver.position = LogPosition(TERM, INDEX)
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
-        assert sender.ended == (Code.OK, "")
+        sender.send(header_of(snap(), checkpoint))
+        assert sender.status == (Code.OK, "")
         assert receiver.received == []
         assert receiver.names() == []
 
-    def test_garbage(self, receiver: ReceiverUnderTest) -> None:
+    def test_malformed_snapshot_header_is_rejected(self, receiver: ReceiverUnderTest) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(b"garbage")
+        sender.send(b"garbage")
         assert sender.code == Code.INVALID_ARGUMENT
 
-    def test_a_path_out_of_the_directory(self, receiver: ReceiverUnderTest) -> None:
+    def test_path_traversal_in_snapshot_file_name_is_rejected(self, receiver: ReceiverUnderTest) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(encode_header(encoded(snap()), (CheckpointFile("../../db/CURRENT", 1, 1),)))
-        assert sender.ended == (Code.INVALID_ARGUMENT, "invalid snapshot file name '../../db/CURRENT'")
+        sender.send(encode_header(encoded(snap()), (CheckpointFile("../../db/CURRENT", 1, 1),)))
+        assert sender.status == (Code.INVALID_ARGUMENT, "invalid snapshot file name '../../db/CURRENT'")
         assert receiver.names() == []
 
-    def test_a_stream_without_a_header(self, receiver: ReceiverUnderTest) -> None:
+    def test_stream_closed_without_header_is_rejected(self, receiver: ReceiverUnderTest) -> None:
         sender = SenderUnderTest(receiver)
         sender.half_close()
         assert sender.code == Code.INVALID_ARGUMENT
 
-    def test_data_before_it_was_asked_for(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
-        receiver.aside.at_once = False
+    def test_chunk_before_resume_position_was_sent_is_rejected(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
+        receiver.thread.runs_immediately = False
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
-        sender.say(encode_chunk(FilePosition(1, 0), b"x"))
-        assert sender.ended == (Code.INVALID_ARGUMENT, "unexpected snapshot data")
-        receiver.aside.run()
+        sender.send(header_of(snap(), checkpoint))
+        sender.send(encode_chunk(FilePosition(1, 0), b"x"))
+        assert sender.status == (Code.INVALID_ARGUMENT, "unexpected snapshot data")
+        receiver.thread.run()
         assert receiver.names() == []
 
-    def test_a_chunk_that_is_not_the_next(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+    def test_out_of_order_chunk_is_rejected(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
-        sender.say(encode_chunk(FilePosition(1, 1), b"x"))
+        sender.send(header_of(snap(), checkpoint))
+        sender.send(encode_chunk(FilePosition(1, 1), b"x"))
         assert sender.code == Code.INVALID_ARGUMENT
         assert receiver.names() == []
 
-    def test_a_chunk_behind_the_last_one(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+    def test_chunk_after_last_chunk_is_rejected(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
-        receiver.aside.at_once = False
+        sender.send(header_of(snap(), checkpoint))
+        receiver.thread.runs_immediately = False
         sender.stream_files(checkpoint)
-        sender.say(encode_chunk(FilePosition(1, 0), b"more"))
+        sender.send(encode_chunk(FilePosition(1, 0), b"more"))
         assert sender.code == Code.INVALID_ARGUMENT
-        receiver.aside.run()
+        receiver.thread.run()
         assert receiver.received == [] and receiver.names() == []
 
-    def test_an_early_end(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+    def test_stream_closed_early_is_rejected_and_partial_files_are_removed(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
-        sender.stream_files(checkpoint, until=1)
+        sender.send(header_of(snap(), checkpoint))
+        sender.stream_files(checkpoint, max_chunks=1)
         sender.half_close()
-        assert sender.ended == (Code.INVALID_ARGUMENT, "the snapshot stream closed early")
+        assert sender.status == (Code.INVALID_ARGUMENT, "the snapshot stream closed early")
         assert receiver.names() == []
         assert receiver.received == []
 
 
 class TestResumed:
-    def test_a_stream_that_breaks_is_gone_on_with(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+    def test_broken_transfer_resumes_at_received_offset(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         first = SenderUnderTest(receiver)
-        first.say(header_of(snap(), checkpoint))
-        first.stream_files(checkpoint, until=2)
+        first.send(header_of(snap(), checkpoint))
+        first.stream_files(checkpoint, max_chunks=2)
         first.lose()
         second = SenderUnderTest(receiver)
-        second.say(header_of(snap(), checkpoint))
-        assert second.place(checkpoint) == FilePosition(1, 2 * CHUNK_BYTES)
+        second.send(header_of(snap(), checkpoint))
+        assert second.resume_position(checkpoint) == FilePosition(1, 2 * CHUNK_BYTES)
         second.stream_files(checkpoint)
         assert second.code == Code.OK
         assert contents(Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))) == contents(checkpoint)
         assert receiver.received == [snap()]
 
-    def test_what_still_waits_for_the_disk_has_arrived(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+    def test_resume_offset_includes_chunks_queued_for_disk(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         first = SenderUnderTest(receiver)
-        first.say(header_of(snap(), checkpoint))
-        receiver.aside.at_once = False
-        first.stream_files(checkpoint, until=2)
+        first.send(header_of(snap(), checkpoint))
+        receiver.thread.runs_immediately = False
+        first.stream_files(checkpoint, max_chunks=2)
         first.lose()
         second = SenderUnderTest(receiver)
-        second.say(header_of(snap(), checkpoint))
-        assert second.place(checkpoint) == FilePosition(1, 2 * CHUNK_BYTES)
-        receiver.aside.at_once = True
+        second.send(header_of(snap(), checkpoint))
+        assert second.resume_position(checkpoint) == FilePosition(1, 2 * CHUNK_BYTES)
+        receiver.thread.runs_immediately = True
         second.stream_files(checkpoint)
         assert contents(Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))) == contents(checkpoint)
 
-    def test_one_that_breaks_before_the_directory_is_there(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
-        receiver.aside.at_once = False
+    def test_transfer_broken_before_directory_creation_resumes(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
+        receiver.thread.runs_immediately = False
         first = SenderUnderTest(receiver)
-        first.say(header_of(snap(), checkpoint))
+        first.send(header_of(snap(), checkpoint))
         first.lose()
         second = SenderUnderTest(receiver)
-        second.say(header_of(snap(), checkpoint))
+        second.send(header_of(snap(), checkpoint))
         assert second.stream.sent == []
-        receiver.aside.at_once = True
-        receiver.aside.run()
+        receiver.thread.runs_immediately = True
+        receiver.thread.run()
         second.stream_files(checkpoint)
         assert second.code == Code.OK
 
-    def test_the_newer_of_two_streams_counts(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+    def test_new_stream_for_same_snapshot_aborts_old_stream(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
         first = SenderUnderTest(receiver)
-        first.say(header_of(snap(), checkpoint))
-        first.stream_files(checkpoint, until=1)
+        first.send(header_of(snap(), checkpoint))
+        first.stream_files(checkpoint, max_chunks=1)
         second = SenderUnderTest(receiver)
-        second.say(header_of(snap(), checkpoint))
+        second.send(header_of(snap(), checkpoint))
         assert first.code == Code.ABORTED
         second.stream_files(checkpoint)
         assert second.code == Code.OK
 
     @pytest.mark.parametrize("jobs_done", [0, 1, 2, 3])
-    def test_one_that_breaks_while_the_end_is_written(
+    def test_transfer_broken_during_final_writes_completes_on_reconnect(
         self, receiver: ReceiverUnderTest, checkpoint: Path, jobs_done: int
     ) -> None:
         first = SenderUnderTest(receiver)
-        first.say(header_of(snap(), checkpoint))
-        receiver.aside.at_once = False
+        first.send(header_of(snap(), checkpoint))
+        receiver.thread.runs_immediately = False
         first.stream_files(checkpoint)
-        receiver.aside.run(jobs_done)
+        receiver.thread.run(jobs_done)
         first.lose()
         second = SenderUnderTest(receiver)
-        second.say(header_of(snap(), checkpoint))
+        second.send(header_of(snap(), checkpoint))
         assert second.stream.sent == []
-        receiver.aside.run()
+        receiver.thread.run()
         assert second.code == Code.OK
         assert receiver.received == [snap()]
 
     @pytest.mark.parametrize("decided", [False, True])
-    def test_one_that_breaks_before_the_sender_heard_of_the_end(
+    def test_resend_of_completed_snapshot_is_acknowledged_without_duplicate(
         self, receiver: ReceiverUnderTest, checkpoint: Path, decided: bool
     ) -> None:
-        whole(receiver, checkpoint)
+        send_whole_snapshot(receiver, checkpoint)
         if decided:
             receiver.receiver.mark_for_install(INDEX)
-        again = SenderUnderTest(receiver)
-        again.say(header_of(snap(), checkpoint))
-        assert again.code == Code.OK
+        retry = SenderUnderTest(receiver)
+        retry.send(header_of(snap(), checkpoint))
+        assert retry.code == Code.OK
         assert receiver.received == [snap()]
 
-    def test_after_a_damaged_chunk_it_goes_on_there(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+    def test_transfer_resumes_at_corrupt_chunk(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         first = SenderUnderTest(receiver)
-        first.say(header_of(snap(), checkpoint))
-        first.stream_files(checkpoint, until=1)
+        first.send(header_of(snap(), checkpoint))
+        first.stream_files(checkpoint, max_chunks=1)
         damaged = bytearray(encode_chunk(FilePosition(1, CHUNK_BYTES), bytes(1000)))
         damaged[CHUNK_HEAD_BYTES] = 1
-        first.say(bytes(damaged))
+        first.send(bytes(damaged))
         assert first.code == Code.DATA_LOSS
         assert receiver.log.has("received a corrupt snapshot chunk")
         second = SenderUnderTest(receiver)
-        second.say(header_of(snap(), checkpoint))
-        assert second.place(checkpoint) == FilePosition(1, CHUNK_BYTES)
+        second.send(header_of(snap(), checkpoint))
+        assert second.resume_position(checkpoint) == FilePosition(1, CHUNK_BYTES)
         second.stream_files(checkpoint)
         assert second.code == Code.OK
 
-    def test_nobody_goes_on(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+    def test_abandoned_partial_snapshot_is_removed_after_timeout(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
-        sender.stream_files(checkpoint, until=1)
+        sender.send(header_of(snap(), checkpoint))
+        sender.stream_files(checkpoint, max_chunks=1)
         sender.lose()
         receiver.clock.now_s += RESUME_TIMEOUT_S
         receiver.receiver.tick()
@@ -290,30 +310,32 @@ class TestResumed:
         assert receiver.names() == []
         assert receiver.log.has("gave up receiving a snapshot")
 
-    def test_a_sender_that_says_nothing_more(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+    def test_idle_sender_times_out_with_deadline_exceeded(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
+        sender.send(header_of(snap(), checkpoint))
         receiver.clock.now_s += RESUME_TIMEOUT_S + 1
         receiver.receiver.tick()
         assert sender.code == Code.DEADLINE_EXCEEDED
 
-    def test_a_slow_disk_is_not_the_sender_s_silence(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+    def test_slow_disk_does_not_count_toward_sender_timeout(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
-        receiver.aside.at_once = False
-        sender.stream_files(checkpoint, until=1)
+        sender.send(header_of(snap(), checkpoint))
+        receiver.thread.runs_immediately = False
+        sender.stream_files(checkpoint, max_chunks=1)
         receiver.clock.now_s += 10 * RESUME_TIMEOUT_S
         receiver.receiver.tick()
-        assert sender.ended is None
-        receiver.aside.run()
+        assert sender.status is None
+        receiver.thread.run()
         receiver.receiver.tick()
-        assert sender.ended is None
+        assert sender.status is None
         receiver.clock.now_s += RESUME_TIMEOUT_S + 1
         receiver.receiver.tick()
         assert sender.code == Code.DEADLINE_EXCEEDED
 
     @pytest.mark.parametrize(
-        ("standing", "ended"),
+        ("position", "status"),
         [
             (LogPosition(TERM, INDEX), (Code.OK, "it is no longer needed")),
             (
@@ -322,36 +344,39 @@ class TestResumed:
             ),
         ],
     )
-    def test_what_the_core_would_refuse_is_not_waited_for(
-        self, receiver: ReceiverUnderTest, checkpoint: Path, standing: LogPosition, ended: tuple[Code, str]
+    def test_transfer_is_aborted_when_log_catches_up_or_term_changes(
+        self, receiver: ReceiverUnderTest, checkpoint: Path, position: LogPosition, status: tuple[Code, str]
     ) -> None:
-        """The entries came another way, or there is a new leader."""
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
-        sender.stream_files(checkpoint, until=1)
+        sender.send(header_of(snap(), checkpoint))
+        sender.stream_files(checkpoint, max_chunks=1)
         receiver.receiver.tick()
-        assert sender.ended is None
-        receiver.standing = standing
+        assert sender.status is None
+        receiver.position = position
         receiver.receiver.tick()
-        assert sender.ended == ended
+        assert sender.status == status
         assert receiver.names() == []
 
-    def test_nor_what_nobody_sends_any_more(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
+    def test_interrupted_snapshot_is_removed_when_log_catches_up(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
         sender = SenderUnderTest(receiver)
-        sender.say(header_of(snap(), checkpoint))
+        sender.send(header_of(snap(), checkpoint))
         sender.lose()
-        receiver.standing = LogPosition(TERM, INDEX)
+        receiver.position = LogPosition(TERM, INDEX)
         receiver.receiver.tick()
         assert receiver.names() == []
 
-    def test_one_that_waits_for_the_log_is_never_given_up(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
-        whole(receiver, checkpoint)
+    def test_complete_snapshot_awaiting_raft_never_times_out(
+        self, receiver: ReceiverUnderTest, checkpoint: Path
+    ) -> None:
+        send_whole_snapshot(receiver, checkpoint)
         receiver.clock.now_s += 10 * RESUME_TIMEOUT_S
         receiver.receiver.tick()
         assert receiver.names() == [f"{INDEX:016x}{RECEIVED}"]
 
 
-class TestAnother:
+class TestCompetingSnapshots:
     """A second snapshot comes while one is here."""
 
     @pytest.fixture
@@ -359,58 +384,62 @@ class TestAnother:
         return make_checkpoint(tmp_path / "other", seed=2)
 
     @pytest.mark.parametrize("message", [snap(INDEX + 1), snap(term=TERM + 1), snap(INDEX - 1, term=TERM + 1)])
-    def test_a_newer_one_takes_its_place(
+    def test_newer_snapshot_supersedes_transfer_in_progress(
         self, receiver: ReceiverUnderTest, checkpoint: Path, other: Path, message: Message
     ) -> None:
         first = SenderUnderTest(receiver)
-        first.say(header_of(snap(), checkpoint))
-        first.stream_files(checkpoint, until=1)
+        first.send(header_of(snap(), checkpoint))
+        first.stream_files(checkpoint, max_chunks=1)
         second = SenderUnderTest(receiver, sender=OTHER)
         message = snap(message.snapshot.index if message.snapshot else 0, term=message.term, sender=OTHER)
-        second.say(header_of(message, other))
-        assert first.ended == (Code.ABORTED, "superseded by another snapshot")
+        second.send(header_of(message, other))
+        assert first.status == (Code.ABORTED, "superseded by another snapshot")
         second.stream_files(other)
         assert receiver.received == [message]
         assert len(receiver.names()) == 1
 
-    def test_an_older_one_is_refused(self, receiver: ReceiverUnderTest, checkpoint: Path, other: Path) -> None:
+    def test_older_snapshot_is_rejected_during_transfer(
+        self, receiver: ReceiverUnderTest, checkpoint: Path, other: Path
+    ) -> None:
         first = SenderUnderTest(receiver)
-        first.say(header_of(snap(), checkpoint))
+        first.send(header_of(snap(), checkpoint))
         second = SenderUnderTest(receiver, sender=OTHER)
-        second.say(header_of(snap(INDEX - 1, sender=OTHER), other))
+        second.send(header_of(snap(INDEX - 1, sender=OTHER), other))
         assert second.code == Code.RESOURCE_EXHAUSTED
         first.stream_files(checkpoint)
         assert first.code == Code.OK
 
-    def test_a_leader_s_last_word_counts(self, receiver: ReceiverUnderTest, checkpoint: Path, other: Path) -> None:
-        """Of the same index, but other files: a checkpoint that was made anew."""
+    def test_same_index_snapshot_with_different_files_replaces_partial_one(
+        self, receiver: ReceiverUnderTest, checkpoint: Path, other: Path
+    ) -> None:
+        """The leader has recreated its checkpoint."""
         first = SenderUnderTest(receiver)
-        first.say(header_of(snap(), checkpoint))
-        first.stream_files(checkpoint, until=2)
+        first.send(header_of(snap(), checkpoint))
+        first.stream_files(checkpoint, max_chunks=2)
         second = SenderUnderTest(receiver)
-        second.say(header_of(snap(), other))
+        second.send(header_of(snap(), other))
         second.stream_files(other)
         assert contents(Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))) == contents(other)
 
-    def test_the_old_one_s_writes_may_still_be_on_their_way(
+    def test_queued_writes_of_superseded_snapshot_do_not_corrupt_new_one(
         self, receiver: ReceiverUnderTest, checkpoint: Path, other: Path
     ) -> None:
         first = SenderUnderTest(receiver)
-        first.say(header_of(snap(), checkpoint))
-        receiver.aside.at_once = False
-        first.stream_files(checkpoint, until=2)
+        first.send(header_of(snap(), checkpoint))
+        receiver.thread.runs_immediately = False
+        first.stream_files(checkpoint, max_chunks=2)
         second = SenderUnderTest(receiver)
-        second.say(header_of(snap(), other))
-        receiver.aside.at_once = True
-        receiver.aside.run()
+        second.send(header_of(snap(), other))
+        receiver.thread.runs_immediately = True
+        receiver.thread.run()
         second.stream_files(other)
         assert contents(Path(snapshot_path(str(receiver.snap), INDEX, RECEIVED))) == contents(other)
 
-    def test_none_takes_the_place_of_one_that_is_whole(
+    def test_complete_snapshot_is_not_superseded(
         self, receiver: ReceiverUnderTest, checkpoint: Path, other: Path
     ) -> None:
-        whole(receiver, checkpoint)
+        send_whole_snapshot(receiver, checkpoint)
         second = SenderUnderTest(receiver)
-        second.say(header_of(snap(INDEX + 1), other))
+        second.send(header_of(snap(INDEX + 1), other))
         assert second.code == Code.RESOURCE_EXHAUSTED
         receiver.receiver.mark_for_install(INDEX)

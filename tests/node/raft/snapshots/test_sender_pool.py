@@ -1,4 +1,4 @@
-"""Snapshots over real connections: cut, falsified, slow, and sent by processes of their own."""
+"""Snapshots over real connections: cut, corrupted, slow, and sent by subprocesses."""
 
 import asyncio
 import functools
@@ -28,10 +28,10 @@ from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, encode_position
 from kvorum.node.snapshot_files import RECEIVED, RECEIVING, snapshot_path
 from kvorum.telemetry.log import LogSettings
 from kvorum.wire.client import Channel
-from tests.node.apply.shell import Lines
+from tests.node.apply.fakes import LogCapture
 from tests.node.raft.peers.certificates import NO_TLS
-from tests.node.raft.peers.members import Place, TestMember, close, run, until
-from tests.node.raft.snapshots.cuts import Way
+from tests.node.raft.peers.members import Endpoint, TestMember, close, run, until
+from tests.node.raft.snapshots.faulty_proxy import FaultyProxy
 from tests.node.raft.snapshots.snapshots import (
     CLUSTER,
     FOLLOWER,
@@ -49,7 +49,7 @@ MIB = 1 << 20
 MARK = b"this mark is somewhere in the middle of the largest of the files"
 
 
-class Slow:
+class PausableThread:
     """A thread that can be made to wait."""
 
     def __init__(self, thread: WorkerThread) -> None:
@@ -62,35 +62,35 @@ class Slow:
         else:
             self.waiting.append((work, done))
 
-    def stop(self) -> None:
+    def pause(self) -> None:
         self.waiting = []
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         waiting, self.waiting = self.waiting or [], None
         for work, done in waiting:
             self.thread(work, done)
 
 
 class Follower:
-    """A member that can be sent snapshots, and the way to it."""
+    """A member that receives snapshots, and a proxy in front of it."""
 
     def __init__(self, directory: Path, tls: PeerTls | None = None) -> None:
         self.thread = WorkerThread(asyncio.get_running_loop(), "snapshots")
-        self.disk = Slow(self.thread)
+        self.disk = PausableThread(self.thread)
         self.under_test = ReceiverUnderTest(directory, self.disk)
-        where = Place.tcp("http" if tls is None else "https")
-        self.way = Way(where.port)
+        endpoint = Endpoint.tcp("http" if tls is None else "https")
+        self.proxy = FaultyProxy(endpoint.port)
         routes = self.under_test.receiver.routes
-        self.member = TestMember(FOLLOWER, [where], cluster_id=CLUSTER, routes=routes, tls=tls)
+        self.member = TestMember(FOLLOWER, [endpoint], cluster_id=CLUSTER, routes=routes, tls=tls)
 
     async def __aenter__(self) -> "Follower":
         await self.member.start()
-        await self.way.open()
+        await self.proxy.open()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self.disk.go_on()
-        await self.way.close()
+        self.disk.resume()
+        await self.proxy.close()
         await close(self.member)
         self.thread.close()
 
@@ -107,139 +107,139 @@ class Leader:
     """Sends one snapshot from this process."""
 
     def __init__(self, follower: Follower, checkpoint: Path, message: Message | None = None) -> None:
-        self.log = Lines()
+        self.log = LogCapture()
 
         def dial() -> Channel:
-            return peer_channel(follower.way.url, None, SNAPSHOT_CLIENT_LIMITS)
+            return peer_channel(follower.proxy.url, None, SNAPSHOT_CLIENT_LIMITS)
 
         metadata = PeerIdentity(CLUSTER, LEADER).metadata(FOLLOWER)
-        self.sending = SnapshotUpload(str(checkpoint), encoded(message or snap()), [dial], metadata, self.log.logger)
+        self.upload = SnapshotUpload(str(checkpoint), encoded(message or snap()), [dial], metadata, self.log.logger)
 
 
 @pytest.fixture
 def checkpoint(tmp_path: Path) -> Path:
-    made = make_checkpoint(tmp_path / "checkpoint", {"CURRENT": 16, "000001.sst": 9 * MIB, "000002.sst": 3 * MIB})
-    with (made / "000001.sst").open("r+b") as file:
+    directory = make_checkpoint(tmp_path / "checkpoint", {"CURRENT": 16, "000001.sst": 9 * MIB, "000002.sst": 3 * MIB})
+    with (directory / "000001.sst").open("r+b") as file:
         file.seek(5 * MIB + 1)
         file.write(MARK)
-    return made
+    return directory
 
 
-def test_all_arrives_once(tmp_path: Path, checkpoint: Path) -> None:
+def test_snapshot_is_sent_once_over_one_connection(tmp_path: Path, checkpoint: Path) -> None:
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
-            await leader.sending.run()
+            await leader.upload.run()
             assert contents(follower.received) == contents(checkpoint)
             assert follower.under_test.received == [snap()]
-            assert leader.sending.sent_bytes == leader.sending.size_bytes == 12 * MIB + 16
-            assert follower.way.connections == 1
+            assert leader.upload.sent_bytes == leader.upload.size_bytes == 12 * MIB + 16
+            assert follower.proxy.connections == 1
 
     run(test)
 
 
-def test_a_stream_that_is_cut_is_gone_on_with(tmp_path: Path, checkpoint: Path) -> None:
-    """Again comes only what was under way: what the stream's window holds, and the chunk it belongs to."""
+def test_cut_connection_resumes_without_resending_everything(tmp_path: Path, checkpoint: Path) -> None:
+    """Only in-flight data is resent: the stream's window, and the chunk that it belongs to."""
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
-            follower.way.cut_at = [100_000, 6 * MIB, 6 * MIB + 10_000, 9 * MIB]
-            await leader.sending.run()
-            assert follower.way.cut_at == []
-            assert follower.way.connections == 5
+            follower.proxy.cut_at = [100_000, 6 * MIB, 6 * MIB + 10_000, 9 * MIB]
+            await leader.upload.run()
+            assert follower.proxy.cut_at == []
+            assert follower.proxy.connections == 5
             assert contents(follower.received) == contents(checkpoint)
             assert follower.under_test.received == [snap()]
-            again = PEER_SERVER_LIMITS.stream_window_bytes + CHUNK_BYTES
-            assert follower.way.passed_bytes < 1.01 * leader.sending.size_bytes + 4 * again
+            resend_bytes = PEER_SERVER_LIMITS.stream_window_bytes + CHUNK_BYTES
+            assert follower.proxy.forwarded_bytes < 1.01 * leader.upload.size_bytes + 4 * resend_bytes
             assert leader.log.has("snapshot stream failed, trying again")
 
     run(test)
 
 
-def test_a_part_that_was_falsified_on_the_way_is_sent_again(tmp_path: Path, checkpoint: Path) -> None:
+def test_chunk_corrupted_in_transit_is_resent(tmp_path: Path, checkpoint: Path) -> None:
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
 
             def alter(data: bytes) -> bytes:
                 if MARK[:16] in data:
-                    follower.way.alter = lambda data: data
+                    follower.proxy.alter = lambda data: data
                 return data.replace(MARK[:16], b"0123456789abcdef")
 
-            follower.way.alter = alter
-            await leader.sending.run()
-            assert follower.way.connections == 2
+            follower.proxy.alter = alter
+            await leader.upload.run()
+            assert follower.proxy.connections == 2
             assert contents(follower.received) == contents(checkpoint)
             assert follower.under_test.log.has("received a corrupt snapshot chunk")
 
     run(test)
 
 
-def test_a_way_that_always_falsifies_is_given_up(tmp_path: Path, checkpoint: Path) -> None:
+def test_upload_fails_after_repeated_corruption(tmp_path: Path, checkpoint: Path) -> None:
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
-            follower.way.alter = lambda data: data.replace(MARK[:16], b"0123456789abcdef")
+            follower.proxy.alter = lambda data: data.replace(MARK[:16], b"0123456789abcdef")
             with pytest.raises(SendFailed, match="is corrupt"):
-                await leader.sending.run()
-            assert follower.way.connections == sender_module.MAX_CHECKSUM_FAILURES
+                await leader.upload.run()
+            assert follower.proxy.connections == sender_module.MAX_CHECKSUM_FAILURES
             assert follower.under_test.received == []
 
     run(test)
 
 
-def test_a_slow_disk_holds_the_sender_back(tmp_path: Path, checkpoint: Path) -> None:
+def test_slow_receiver_disk_applies_backpressure_to_sender(tmp_path: Path, checkpoint: Path) -> None:
     """In the follower's memory is what its queue and the stream's window hold, however much is to come."""
 
     async def test() -> None:
         big = make_checkpoint(tmp_path / "big", {"000001.sst": 40 * MIB})
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, big)
-            task = asyncio.create_task(leader.sending.run())
+            task = asyncio.create_task(leader.upload.run())
             await until(lambda: follower.under_test.names() != [] and follower.receiving.exists())
-            follower.disk.stop()
+            follower.disk.pause()
             limit = QUEUE_BYTES + CHUNK_BYTES + PEER_SERVER_LIMITS.stream_window_bytes
             settled = 0
             while settled < 20:  # until nothing more comes
-                before = follower.way.passed_bytes
+                before = follower.proxy.forwarded_bytes
                 await asyncio.sleep(0.01)
-                settled = settled + 1 if follower.way.passed_bytes == before else 0
+                settled = settled + 1 if follower.proxy.forwarded_bytes == before else 0
             assert follower.disk.waiting is not None
             assert len(follower.disk.waiting) <= QUEUE_BYTES // CHUNK_BYTES
             written = sum(path.stat().st_size for path in follower.receiving.iterdir())
-            assert follower.way.passed_bytes - written < limit + 2 * MIB  # what the kernel's buffers hold
+            assert follower.proxy.forwarded_bytes - written < limit + 2 * MIB  # what the kernel's buffers hold
             assert not task.done()
-            follower.disk.go_on()
+            follower.disk.resume()
             await task
             assert contents(follower.received) == contents(big)
 
     run(test)
 
 
-def test_a_refusal_is_the_last_word(tmp_path: Path, checkpoint: Path) -> None:
+def test_rejected_snapshot_is_not_retried(tmp_path: Path, checkpoint: Path) -> None:
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint, snap(term=1))
             with pytest.raises(SendFailed, match="term 1, but the current term is 5"):
-                await leader.sending.run()
-            assert follower.way.connections == 1
+                await leader.upload.run()
+            assert follower.proxy.connections == 1
 
     run(test)
 
 
-def test_one_that_is_not_needed_is_sent_at_once(tmp_path: Path, checkpoint: Path) -> None:
+def test_unneeded_snapshot_succeeds_without_sending_data(tmp_path: Path, checkpoint: Path) -> None:
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint, snap(index=10))
-            await leader.sending.run()
-            assert leader.sending.sent_bytes == 0
+            await leader.upload.run()
+            assert leader.upload.sent_bytes == 0
             assert follower.under_test.received == []
 
     run(test)
 
 
-def test_nobody_there_is_given_up_after_a_while(
+def test_upload_to_unreachable_member_fails_after_timeout(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sender_module, "NO_PROGRESS_TIMEOUT_S", 0.3)
@@ -247,22 +247,22 @@ def test_nobody_there_is_given_up_after_a_while(
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
-            follower.way._to = 1
+            follower.proxy._upstream_port = 1
             with pytest.raises(SendFailed, match=r"no progress for 0\.3 s"):
-                await leader.sending.run()
-            assert follower.way.connections > 1
+                await leader.upload.run()
+            assert follower.proxy.connections > 1
 
     run(test)
 
 
-class Loser:
-    """A channel to a receiver that asks for the data from its beginning, takes `chunks` in their time, and is gone."""
+class FailingChannel:
+    """A channel to a receiver that requests all data, slowly accepts `chunks` chunks, and then disconnects."""
 
     def __init__(self, chunks: int) -> None:
         self._chunks = chunks
         self._sent = 0
 
-    def stream(self, _path: str, _metadata: object) -> "Loser":
+    def stream(self, _path: str, _metadata: object) -> "FailingChannel":
         return self
 
     async def send(self, _message: bytes) -> None:
@@ -279,32 +279,32 @@ class Loser:
         pass
 
 
-def test_the_time_in_which_the_receiver_took_data_is_no_standstill(
+def test_time_spent_sending_data_does_not_count_toward_no_progress_timeout(
     checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The connection breaks at once, and then again when much was sent: how much has arrived the third one says."""
+    """The connection breaks at once, and again after much was sent; only the third would report how much arrived."""
     monkeypatch.setattr(sender_module, "NO_PROGRESS_TIMEOUT_S", 1.0)
-    channels = [Loser(0), Loser(40)]
+    channels = [FailingChannel(0), FailingChannel(40)]
 
     async def test() -> None:
         dial = cast(Callable[[], Channel], lambda: channels.pop(0))
-        sending = SnapshotUpload(str(checkpoint), encoded(snap()), [dial], {}, Lines().logger)
+        sending = SnapshotUpload(str(checkpoint), encoded(snap()), [dial], {}, LogCapture().logger)
         with pytest.raises(IndexError):  # it goes on as long as there are channels
             await sending.run()
 
     run(test)
 
 
-def test_a_member_without_a_url(checkpoint: Path) -> None:
+def test_upload_to_member_without_url_fails(checkpoint: Path) -> None:
     async def test() -> None:
-        sending = SnapshotUpload(str(checkpoint), encoded(snap()), [], {}, Lines().logger)
+        sending = SnapshotUpload(str(checkpoint), encoded(snap()), [], {}, LogCapture().logger)
         with pytest.raises(SendFailed, match="no URL"):
             await sending.run()
 
     run(test)
 
 
-def test_a_receiver_that_says_nothing_is_not_awaited_for_ever(
+def test_upload_to_stalled_receiver_times_out(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sender_module, "STALL_TIMEOUT_S", 0.2)
@@ -313,73 +313,73 @@ def test_a_receiver_that_says_nothing_is_not_awaited_for_ever(
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
-            follower.disk.stop()
+            follower.disk.pause()
             with pytest.raises(SendFailed, match="the peer is not reading"):
-                await leader.sending.run()
+                await leader.upload.run()
 
     run(test)
 
 
-def test_a_checkpoint_that_shrinks_is_an_error(tmp_path: Path, checkpoint: Path) -> None:
+def test_checkpoint_truncated_during_upload_fails(tmp_path: Path, checkpoint: Path) -> None:
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
             os.truncate(checkpoint / "000002.sst", 1000)
             with pytest.raises(SendFailed, match="was truncated"):
-                await leader.sending.run()
+                await leader.upload.run()
 
     run(test)
 
 
-class Processes:
-    """What raft's loop starts, and what it was told."""
+class SenderPoolUnderTest:
+    """A `SenderPool` as raft's loop starts it, and the results that it reported."""
 
     def __init__(self, follower: Follower, tls: PeerTls | None = None) -> None:
-        self.told: list[tuple[int, bool]] = []
-        self.log = Lines()
-        self.urls = {FOLLOWER: [follower.way.url]}
-        self.sending = SenderPool(
+        self.results: list[tuple[int, bool]] = []
+        self.log = LogCapture()
+        self.urls = {FOLLOWER: [follower.proxy.url]}
+        self.pool = SenderPool(
             identity=PeerIdentity(CLUSTER, LEADER),
             tls=tls,
-            urls=lambda member: self.urls.get(member, [follower.way.url]),
-            on_sent=lambda member, ok: self.told.append((member, ok)),
+            urls=lambda member: self.urls.get(member, [follower.proxy.url]),
+            on_sent=lambda member, ok: self.results.append((member, ok)),
             log=LogSettings(outputs=("/dev/null",)),
             logger=self.log.logger,
         )
 
-    def told_times(self, times: int) -> bool:
-        return len(self.told) == times
+    def has_results(self, times: int) -> bool:
+        return len(self.results) == times
 
     def pids(self) -> list[int]:
-        return [process.pid for process in self.sending._watched if process.pid is not None]
+        return [process.pid for process in self.pool._watched if process.pid is not None]
 
 
-def test_a_process_of_its_own_sends(tmp_path: Path, checkpoint: Path) -> None:
+def test_snapshot_is_sent_by_low_priority_subprocess_and_counted(tmp_path: Path, checkpoint: Path) -> None:
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
-            processes = Processes(follower)
-            processes.sending.send(snap(), str(checkpoint))
+            processes = SenderPoolUnderTest(follower)
+            processes.pool.send(snap(), str(checkpoint))
             (pid,) = processes.pids()
-            assert processes.sending.metrics()["etcd_network_snapshot_send_inflights_total"] == [[["2"], 1]]
-            await until(lambda: follower.receiving.exists() or bool(processes.told))
+            assert processes.pool.metrics()["etcd_network_snapshot_send_inflights_total"] == [[["2"], 1]]
+            await until(lambda: follower.receiving.exists() or bool(processes.results))
             own = os.getpriority(os.PRIO_PROCESS, 0)
-            assert os.getpriority(os.PRIO_PROCESS, pid) == min(own + sender_module.NICENESS, 19) or processes.told
-            await until(lambda: bool(processes.told))
-            assert processes.told == [(FOLLOWER, True)]
+            assert os.getpriority(os.PRIO_PROCESS, pid) == min(own + sender_module.NICENESS, 19) or processes.results
+            await until(lambda: bool(processes.results))
+            assert processes.results == [(FOLLOWER, True)]
             assert contents(follower.received) == contents(checkpoint)
             assert processes.pids() == []
-            figures = processes.sending.metrics()
-            assert figures["etcd_network_snapshot_send_inflights_total"] == [[["2"], 0]]
-            assert figures["etcd_network_snapshot_send_success"] == [[["2"], 1]]
-            assert figures["etcd_network_snapshot_send_failures"] == [[["2"], 0]]
-            ((_, duration),) = figures["etcd_network_snapshot_send_total_duration_seconds"]
+            metrics = processes.pool.metrics()
+            assert metrics["etcd_network_snapshot_send_inflights_total"] == [[["2"], 0]]
+            assert metrics["etcd_network_snapshot_send_success"] == [[["2"], 1]]
+            assert metrics["etcd_network_snapshot_send_failures"] == [[["2"], 0]]
+            ((_, duration),) = metrics["etcd_network_snapshot_send_total_duration_seconds"]
             assert duration["count"] == 1
-            processes.sending.close()
+            processes.pool.close()
 
     run(test)
 
 
-def test_with_tls_both_show_certificates(tmp_path: Path, checkpoint: Path) -> None:
+def test_snapshot_is_sent_over_mutual_tls(tmp_path: Path, checkpoint: Path) -> None:
     cert, key = str(tmp_path / "cert.pem"), str(tmp_path / "key.pem")
     write_certificate(cert, key, ["127.0.0.1"], 1)
     tls = replace(
@@ -394,114 +394,116 @@ def test_with_tls_both_show_certificates(tmp_path: Path, checkpoint: Path) -> No
 
     async def test() -> None:
         async with Follower(tmp_path / "follower", tls) as follower:
-            processes = Processes(follower, tls)
-            processes.urls[FOLLOWER] = [follower.way.url.replace("http:", "https:")]
-            processes.sending.send(snap(), str(checkpoint))
-            await until(lambda: bool(processes.told))
-            assert processes.told == [(FOLLOWER, True)]
+            processes = SenderPoolUnderTest(follower, tls)
+            processes.urls[FOLLOWER] = [follower.proxy.url.replace("http:", "https:")]
+            processes.pool.send(snap(), str(checkpoint))
+            await until(lambda: bool(processes.results))
+            assert processes.results == [(FOLLOWER, True)]
             assert contents(follower.received) == contents(checkpoint)
-            processes.sending.close()
+            processes.pool.close()
 
     run(test)
 
 
-def test_a_process_that_is_killed_counts_as_failed_and_the_next_goes_on(
+def test_killed_sender_process_reports_failure_and_next_attempt_resumes(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sending_module, "MIN_BACKOFF_S", 0.05)
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
-            processes = Processes(follower)
-            processes.sending.send(snap(), str(checkpoint))
-            await until(lambda: follower.receiving.exists() and follower.way.passed_bytes > MIB)
-            follower.disk.stop()
+            processes = SenderPoolUnderTest(follower)
+            processes.pool.send(snap(), str(checkpoint))
+            await until(lambda: follower.receiving.exists() and follower.proxy.forwarded_bytes > MIB)
+            follower.disk.pause()
             (pid,) = processes.pids()
             os.kill(pid, signal.SIGKILL)
-            await until(lambda: bool(processes.told))
-            assert processes.told == [(FOLLOWER, False)]
+            await until(lambda: bool(processes.results))
+            assert processes.results == [(FOLLOWER, False)]
             assert processes.log.has("a snapshot sender process was killed")
             await until(lambda: follower.under_test.log.has("snapshot stream failed"))
-            follower.disk.go_on()
-            before = follower.way.passed_bytes
-            processes.sending.send(snap(), str(checkpoint))
-            await until(lambda: len(processes.told) == 2)
-            assert processes.told[1] == (FOLLOWER, True)
+            follower.disk.resume()
+            before = follower.proxy.forwarded_bytes
+            processes.pool.send(snap(), str(checkpoint))
+            await until(lambda: len(processes.results) == 2)
+            assert processes.results[1] == (FOLLOWER, True)
             assert contents(follower.received) == contents(checkpoint)
-            assert follower.way.passed_bytes - before < 12 * MIB
-            processes.sending.close()
+            assert follower.proxy.forwarded_bytes - before < 12 * MIB
+            processes.pool.close()
 
     run(test)
 
 
-def test_the_pause_after_a_failure_grows_with_each_in_a_row() -> None:
+def test_retry_back_off_doubles_up_to_30_seconds() -> None:
     assert [backoff_after(failures) for failures in range(1, 8)] == [1, 2, 4, 8, 16, 30, 30]
     assert backoff_after(1000) == 30
 
 
-def test_failures_are_told_one_by_one_and_a_success_ends_the_row(
+def test_each_result_is_reported_and_success_resets_failure_streak(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sending_module, "MIN_BACKOFF_S", 0.01)
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
-            processes = Processes(follower)
+            processes = SenderPoolUnderTest(follower)
             for times, term in enumerate((1, 1, TERM, 1), 1):
-                processes.sending.send(snap(INDEX + times, term=term), str(checkpoint))
-                await until(functools.partial(processes.told_times, times))
+                processes.pool.send(snap(INDEX + times, term=term), str(checkpoint))
+                await until(functools.partial(processes.has_results, times))
                 if term == TERM:
                     follower.under_test.receiver.reject(INDEX + times)
-            assert [ok for _, ok in processes.told] == [False, False, True, False]
-            assert processes.sending._members[FOLLOWER].consecutive_failures == 1
-            processes.sending.close()
+            assert [ok for _, ok in processes.results] == [False, False, True, False]
+            assert processes.pool._members[FOLLOWER].consecutive_failures == 1
+            processes.pool.close()
 
     run(test)
 
 
-def test_one_that_is_stopped_is_not_told_of(tmp_path: Path, checkpoint: Path) -> None:
+def test_stopped_transfer_reports_no_result(tmp_path: Path, checkpoint: Path) -> None:
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
-            processes = Processes(follower)
-            processes.sending.send(snap(), str(checkpoint))
-            processes.sending.stop_all()
+            processes = SenderPoolUnderTest(follower)
+            processes.pool.send(snap(), str(checkpoint))
+            processes.pool.stop_all()
             await until(lambda: not processes.pids())
-            assert processes.told == []
-            processes.sending.stop(99)
-            processes.sending.close()
+            assert processes.results == []
+            processes.pool.stop(99)
+            processes.pool.close()
 
     run(test)
 
 
-def test_the_newer_of_two_for_one_member_counts(tmp_path: Path, checkpoint: Path) -> None:
+def test_second_snapshot_for_same_member_supersedes_first(tmp_path: Path, checkpoint: Path) -> None:
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
-            processes = Processes(follower)
-            processes.sending.send(snap(), str(checkpoint))
-            processes.sending.send(snap(INDEX + 1), str(checkpoint))
-            await until(lambda: bool(processes.told))
-            assert processes.told == [(FOLLOWER, True)]
+            processes = SenderPoolUnderTest(follower)
+            processes.pool.send(snap(), str(checkpoint))
+            processes.pool.send(snap(INDEX + 1), str(checkpoint))
+            await until(lambda: bool(processes.results))
+            assert processes.results == [(FOLLOWER, True)]
             assert follower.under_test.received[-1] == snap(INDEX + 1)
             await until(lambda: not processes.pids())
-            assert processes.told == [(FOLLOWER, True)]
-            processes.sending.close()
+            assert processes.results == [(FOLLOWER, True)]
+            processes.pool.close()
 
     run(test)
 
 
-def test_more_than_so_many_have_to_wait(tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_over_sender_process_limit_is_delayed(
+    tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sending_module, "MIN_BACKOFF_S", 0.01)
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
-            processes = Processes(follower)
-            follower.disk.stop()
+            processes = SenderPoolUnderTest(follower)
+            follower.disk.pause()
             for member in range(10, 10 + PROCESSES_MAX + 1):
-                processes.sending.send(snap(to=member), str(checkpoint))
+                processes.pool.send(snap(to=member), str(checkpoint))
             assert len(processes.pids()) == PROCESSES_MAX
-            await until(lambda: (10 + PROCESSES_MAX, False) in processes.told)
+            await until(lambda: (10 + PROCESSES_MAX, False) in processes.results)
             assert processes.log.has("snapshot delayed by other transfers")
-            processes.sending.close()
+            processes.pool.close()
             assert processes.pids() == []
 
     run(test)

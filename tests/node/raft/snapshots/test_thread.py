@@ -1,4 +1,4 @@
-"""The thread beside raft's loop."""
+"""The helper thread of raft's event loop."""
 
 import asyncio
 import threading
@@ -7,64 +7,64 @@ from functools import partial
 from kvorum.node.raft.snapshots.thread import WorkerThread
 from tests.node.raft.peers.members import run, until
 
-Told = list[tuple[int, BaseException | None]]
+Results = list[tuple[int, BaseException | None]]
 
 
-def tell(told: Told, number: int, error: BaseException | None) -> None:
-    told.append((number, error))
+def record(results: Results, number: int, error: BaseException | None) -> None:
+    results.append((number, error))
 
 
-def test_work_is_done_in_order_and_told_in_the_loop() -> None:
+def test_jobs_run_in_order_and_callbacks_run_on_event_loop() -> None:
     async def test() -> None:
         thread = WorkerThread(asyncio.get_running_loop(), "test")
         done: list[int] = []
-        told: Told = []
+        results: Results = []
         for number in range(5):
-            thread(partial(done.append, number), partial(tell, told, number))
-        assert told == []
-        await until(lambda: len(told) == 5)
+            thread(partial(done.append, number), partial(record, results, number))
+        assert results == []
+        await until(lambda: len(results) == 5)
         assert done == list(range(5))
-        assert told == [(number, None) for number in range(5)]
+        assert results == [(number, None) for number in range(5)]
         thread.close()
 
     run(test)
 
 
-def test_an_error_is_told_and_the_next_is_done() -> None:
+def test_job_error_is_reported_and_next_job_still_runs() -> None:
     async def test() -> None:
         thread = WorkerThread(asyncio.get_running_loop(), "test")
         error = OSError("broken")
-        told: Told = []
+        results: Results = []
 
         def fail() -> None:
             raise error
 
-        thread(fail, partial(tell, told, 1))
-        thread(lambda: None, partial(tell, told, 2))
-        await until(lambda: len(told) == 2)
-        assert told == [(1, error), (2, None)]
+        thread(fail, partial(record, results, 1))
+        thread(lambda: None, partial(record, results, 2))
+        await until(lambda: len(results) == 2)
+        assert results == [(1, error), (2, None)]
         thread.close()
 
     run(test)
 
 
-def test_what_has_not_begun_is_dropped_at_the_end() -> None:
+def test_close_drops_jobs_that_have_not_started() -> None:
     async def test() -> None:
         thread = WorkerThread(asyncio.get_running_loop(), "test")
-        begun, go_on = threading.Event(), threading.Event()
-        told: Told = []
+        started, resume = threading.Event(), threading.Event()
+        results: Results = []
 
         def wait() -> None:
-            begun.set()
-            go_on.wait()
+            started.set()
+            resume.wait()
 
-        thread(wait, partial(tell, told, 1))
-        thread(lambda: None, partial(tell, told, 2))
-        begun.wait()
-        threading.Timer(0.01, go_on.set).start()
+        thread(wait, partial(record, results, 1))
+        thread(lambda: None, partial(record, results, 2))
+        started.wait()
+        threading.Timer(0.01, resume.set).start()
         thread.close()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        assert told == [(1, None)]
+        assert results == [(1, None)]
 
     run(test)

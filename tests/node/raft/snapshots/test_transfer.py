@@ -1,4 +1,4 @@
-"""The messages in which a snapshot travels: what one side makes the other reads, and everything else is refused."""
+"""The messages of a snapshot transfer: round trips, and rejection of anything else."""
 
 from pathlib import Path
 
@@ -34,18 +34,18 @@ HEADER = Header(snap(), FILES)
 SNAP = encoded(snap())
 
 
-def test_crc_32c_is_castagnoli_s() -> None:
+def test_checksum_matches_crc32c_test_vector() -> None:
     """RFC 3720, appendix B.4."""
     assert checksum(bytes(32)) == 0x8A9136AA
     assert checksum(bytes(16), checksum(bytes(16))) == checksum(bytes(32))
 
 
-def test_a_header_says_what_will_come() -> None:
+def test_snapshot_header_round_trips_and_sums_file_sizes() -> None:
     assert decode_header(encode_header(SNAP, FILES)) == HEADER
     assert HEADER.size_bytes == 70_016
 
 
-def test_of_a_checkpoint_only_the_database_is_described(tmp_path: Path) -> None:
+def test_describe_lists_only_database_files_of_checkpoint(tmp_path: Path) -> None:
     checkpoint = make_checkpoint(tmp_path / "checkpoint")
     files = list_checkpoint_files(str(checkpoint))
     assert [(file.name, file.size_bytes) for file in files] == [
@@ -79,7 +79,7 @@ def test_of_a_checkpoint_only_the_database_is_described(tmp_path: Path) -> None:
         "1" * 21 + ".sst",
     ],
 )
-def test_a_file_of_another_name_is_refused(name: str) -> None:
+def test_header_with_invalid_file_name_is_rejected(name: str) -> None:
     data = encode_header(SNAP, (*FILES, CheckpointFile("X" * len(name.encode()), 1, 1)))
     with pytest.raises(Malformed, match="invalid snapshot file name"):
         decode_header(data.replace(b"X" * len(name.encode()), name.encode()) if name else data)
@@ -107,13 +107,13 @@ def test_a_file_of_another_name_is_refused(name: str) -> None:
         (encode_header(encoded(Message(MessageType.SNAP, 2, 1)), FILES), "unexpected Raft message"),
     ],
 )
-def test_any_other_header_is_refused(data: bytes, reason: str) -> None:
+def test_malformed_header_is_rejected_with_reason(data: bytes, reason: str) -> None:
     with pytest.raises(Malformed, match=reason):
         decode_header(data)
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_refused_and_nothing_else_happens(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_malformed(data: bytes) -> None:
     for read in (
         decode_header,
         lambda d: decode_chunk(d, FilePosition(0, 0), HEADER),
@@ -126,7 +126,7 @@ def test_garbage_is_refused_and_nothing_else_happens(data: bytes) -> None:
 
 
 @given(st.integers(0, 400), st.integers(0, 255))
-def test_a_header_with_one_other_byte_is_refused_or_means_something(at: int, byte: int) -> None:
+def test_corrupted_header_is_rejected_or_still_well_formed(at: int, byte: int) -> None:
     data = bytearray(encode_header(SNAP, FILES))
     data[at % len(data)] = byte
     try:
@@ -137,7 +137,7 @@ def test_a_header_with_one_other_byte_is_refused_or_means_something(at: int, byt
     assert header.message.type is MessageType.SNAP
 
 
-def test_a_chunk_arrives_where_it_belongs() -> None:
+def test_chunk_round_trips_with_its_position() -> None:
     data = bytes(range(256))
     message = encode_chunk(FilePosition(2, 1000), data)
     assert len(message) == CHUNK_HEAD_BYTES + len(data)
@@ -158,23 +158,23 @@ def test_a_chunk_arrives_where_it_belongs() -> None:
         (b"", FilePosition(0, 0), "malformed snapshot chunk"),
     ],
 )
-def test_a_chunk_that_is_not_the_next_is_refused(message: bytes, expected: FilePosition, reason: str) -> None:
+def test_out_of_order_or_malformed_chunk_is_rejected(message: bytes, expected: FilePosition, reason: str) -> None:
     with pytest.raises(Malformed, match=reason):
         decode_chunk(message, expected, HEADER)
 
 
 @given(st.integers(CHUNK_HEAD_BYTES, CHUNK_HEAD_BYTES + 99), st.integers(1, 255))
-def test_a_chunk_whose_data_changed_on_the_way_is_found(at: int, flip: int) -> None:
+def test_corrupted_chunk_data_is_detected(at: int, flip: int) -> None:
     message = bytearray(encode_chunk(FilePosition(2, 0), bytes(100)))
     message[at] ^= flip
     assert decode_chunk(bytes(message), FilePosition(2, 0), HEADER) is None
 
 
 @pytest.mark.parametrize(
-    "place", [FilePosition(0, 0), FilePosition(0, 16), FilePosition(2, 69_999), FilePosition(3, 0)]
+    "position", [FilePosition(0, 0), FilePosition(0, 16), FilePosition(2, 69_999), FilePosition(3, 0)]
 )
-def test_a_place_is_read_as_it_was_meant(place: FilePosition) -> None:
-    assert decode_position(encode_position(place), FILES) == place
+def test_resume_position_round_trips(position: FilePosition) -> None:
+    assert decode_position(encode_position(position), FILES) == position
 
 
 @pytest.mark.parametrize(
@@ -188,12 +188,12 @@ def test_a_place_is_read_as_it_was_meant(place: FilePosition) -> None:
         b"\3" * 15,
     ],
 )
-def test_a_place_outside_is_refused(message: bytes) -> None:
+def test_out_of_range_or_malformed_resume_position_is_rejected(message: bytes) -> None:
     with pytest.raises(Malformed):
         decode_position(message, FILES)
 
 
-def test_the_next_byte_is_behind_empty_files() -> None:
+def test_skip_empty_advances_past_finished_and_empty_files() -> None:
     assert HEADER.skip_empty(FilePosition(0, 0)) == FilePosition(0, 0)
     assert HEADER.skip_empty(FilePosition(0, 16)) == FilePosition(2, 0)
     assert HEADER.skip_empty(FilePosition(2, 70_000)) == HEADER.end == FilePosition(3, 0)

@@ -25,7 +25,7 @@ class Argument:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One command of a trace, the line where it stands, and what it must answer."""
+    """One command of a trace, its line number, and its expected output."""
 
     line: int
     name: str
@@ -42,58 +42,60 @@ def parse_line(text: str) -> tuple[str, tuple[Argument, ...]]:
     """A command and its arguments. Raises BadTrace."""
     name, _, rest = text.strip().partition(" ")
     arguments: list[Argument] = []
-    place = 0
+    position = 0
     rest = rest.strip()
-    while place < len(rest):
-        match = _ARGUMENT.match(rest, place)
+    while position < len(rest):
+        match = _ARGUMENT.match(rest, position)
         if match is None:
-            raise BadTrace(f"cannot parse the arguments: {rest[place:]}")
+            raise BadTrace(f"cannot parse the arguments: {rest[position:]}")
         values: tuple[str, ...] = ()
         if match["list"] is not None:
             values = tuple(value for value in re.split(r"[,\s]+", match["list"].strip()) if value)
         elif match["value"] is not None:
             values = (match["single"],)
         arguments.append(Argument(match["key"], values))
-        place = match.end()
-        while place < len(rest) and rest[place].isspace():
-            place += 1
+        position = match.end()
+        while position < len(rest) and rest[position].isspace():
+            position += 1
     return name, tuple(arguments)
 
 
 def parse(text: str) -> Iterator[Command]:
     """The commands of a file, in order. Raises BadTrace."""
     lines = text.split("\n")
-    place = 0
-    while place < len(lines):
-        begin = place
-        line = lines[place].strip()
-        place += 1
+    position = 0
+    while position < len(lines):
+        begin = position
+        line = lines[position].strip()
+        position += 1
         if not line or line.startswith("#"):
             continue
         while line.endswith("\\"):
-            line = line[:-1].rstrip() + " " + lines[place].strip()
-            place += 1
+            line = line[:-1].rstrip() + " " + lines[position].strip()
+            position += 1
         name, arguments = parse_line(line)
         if name == "subtest":
             continue
-        given: list[str] = []
-        while place < len(lines) and lines[place] != "----":
-            given.append(lines[place])
-            place += 1
-        if place == len(lines):
+        input_lines: list[str] = []
+        while position < len(lines) and lines[position] != "----":
+            input_lines.append(lines[position])
+            position += 1
+        if position == len(lines):
             raise BadTrace(f"line {begin + 1}: no ---- follows")
-        place += 1
+        position += 1
         expected: list[str] = []
-        if place < len(lines) and lines[place] == "----":
-            place += 1
-            while lines[place : place + 2] != ["----", "----"]:
-                if place >= len(lines):
+        if position < len(lines) and lines[position] == "----":
+            position += 1
+            while lines[position : position + 2] != ["----", "----"]:
+                if position >= len(lines):
                     raise BadTrace(f"line {begin + 1}: the output does not end")
-                expected.append(lines[place])
-                place += 1
-            place += 2
+                expected.append(lines[position])
+                position += 1
+            position += 2
         else:
-            while place < len(lines) and lines[place].strip():
-                expected.append(lines[place])
-                place += 1
-        yield Command(begin + 1, name, arguments, "\n".join(given).strip(), "".join(f"{out}\n" for out in expected))
+            while position < len(lines) and lines[position].strip():
+                expected.append(lines[position])
+                position += 1
+        yield Command(
+            begin + 1, name, arguments, "\n".join(input_lines).strip(), "".join(f"{out}\n" for out in expected)
+        )

@@ -146,7 +146,7 @@ class InteractionTrace:
         self._messages = [message for message in self._messages if id_ not in (message.to, message.sender)]
         self._member(id_).restart(self._output.log)
 
-    # What a member is told.
+    # Inputs to a member.
 
     def _campaign(self, command: Command) -> None:
         self._node(command).campaign()
@@ -262,22 +262,22 @@ class InteractionTrace:
 
     # What a member has to do.
 
-    def _each(self, command: Command, title: str, work: Callable[[int], None]) -> None:
+    def _for_each_member(self, command: Command, title: str, work: Callable[[int], None]) -> None:
         ids = self._ids(command)
         for id_ in ids:
             if len(ids) > 1:
-                self._titled(id_, title, work)
+                self._run_with_title(id_, title, work)
             else:
                 work(id_)
 
     def _process_ready(self, command: Command) -> None:
-        self._each(command, "handling Ready", self._handle_ready)
+        self._for_each_member(command, "handling Ready", self._handle_ready)
 
     def _process_append_thread(self, command: Command) -> None:
-        self._each(command, "processing append thread", self._append_one)
+        self._for_each_member(command, "processing append thread", self._append_one)
 
     def _process_apply_thread(self, command: Command) -> None:
-        self._each(command, "processing apply thread", self._apply_one)
+        self._for_each_member(command, "processing apply thread", self._apply_one)
 
     def _handle_ready(self, id_: int) -> None:
         member = self._member(id_)
@@ -352,18 +352,18 @@ class InteractionTrace:
             self._output.write("no messages\n")
 
     def _split(self, id_: int, type_: str | None, *, drop: bool) -> tuple[list[Message], list[Message]]:
-        """(those meant, the rest). What stays within a member cannot be dropped."""
-        meant: list[Message] = []
+        """(matching messages, the rest). Messages within a member cannot be dropped."""
+        matching: list[Message] = []
         rest: list[Message] = []
         for message in self._messages:
             local = message.sender == message.to or message.sender in _THREADS
             chosen = message.to == id_ and not (drop and local) and type_ in (None, MESSAGE_NAMES[message.type])
-            (meant if chosen else rest).append(message)
-        return meant, rest
+            (matching if chosen else rest).append(message)
+        return matching, rest
 
     def _deliver(self, id_: int, type_: str | None, *, drop: bool) -> int:
-        meant, self._messages = self._split(id_, type_, drop=drop)
-        for message in meant:
+        matching, self._messages = self._split(id_, type_, drop=drop)
+        for message in matching:
             self._output.write(f"{'dropped: ' if drop else ''}{describe_message(message)}\n")
             if drop:
                 continue
@@ -371,7 +371,7 @@ class InteractionTrace:
                 self._member(id_).node.step(message)
             except (ProposalDropped, PeerNotFound) as error:
                 self._output.write(f"{error}\n")
-        return len(meant)
+        return len(matching)
 
     def _stabilize(self, command: Command) -> None:
         before = self._output.level
@@ -391,24 +391,24 @@ class InteractionTrace:
         for id_ in ids:
             if self._member(id_).node.has_ready():
                 busy = True
-                self._titled(id_, "handling Ready", self._handle_ready)
+                self._run_with_title(id_, "handling Ready", self._handle_ready)
         for id_ in ids:
             if self._split(id_, None, drop=False)[0]:
                 busy = True
-                self._titled(id_, "receiving messages", self._deliver_all)
+                self._run_with_title(id_, "receiving messages", self._deliver_all)
         for id_ in ids:
             member = self._member(id_)
             if member.append_work:
                 busy = True
-                self._titled(id_, "processing append thread", self._append_all)
+                self._run_with_title(id_, "processing append thread", self._append_all)
         for id_ in ids:
             member = self._member(id_)
             if member.apply_work:
                 busy = True
-                self._titled(id_, "processing apply thread", self._apply_all)
+                self._run_with_title(id_, "processing apply thread", self._apply_all)
         return busy
 
-    def _titled(self, id_: int, title: str, work: Callable[[int], None]) -> None:
+    def _run_with_title(self, id_: int, title: str, work: Callable[[int], None]) -> None:
         self._output.write(f"> {id_} {title}\n")
         with self._output.indented():
             work(id_)

@@ -7,22 +7,22 @@ from kvorum.node.raft.core import LogLevel
 
 LEVELS = ("DEBUG", "INFO", "WARN", "ERROR", "FATAL", "NONE")
 QUIET = LEVELS.index("NONE")
-"""Above every log level: not even the commands answer, unless they fail."""
+"""Above every log level: commands print nothing unless they fail."""
 
 
 class CommandFailed(Exception):
-    """A command answers with an error: part of the output."""
+    """A command's error, which becomes part of the output."""
 
 
 class Output:
-    """What a command writes, as loud as `level` allows."""
+    """A command's output, filtered by `level`."""
 
     def __init__(self) -> None:
         self.level = 0
         self._parts: list[str] = []
 
     def write(self, text: str) -> None:
-        """What a command answers."""
+        """Writes a command's result."""
         if self.level < QUIET:
             self._parts.append(text)
 

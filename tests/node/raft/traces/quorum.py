@@ -35,7 +35,7 @@ def run(command: Command) -> str:
     """Execute a command; returns its output."""
     first: list[int] = []
     second: list[int] = []
-    given: list[int] = []
+    values: list[int] = []
     joint = False
     for argument in command.arguments:
         match argument.key:
@@ -46,15 +46,15 @@ def run(command: Command) -> str:
                 if argument.values != ("zero",):
                     second += map(int, argument.values)
             case "idx":
-                given += [0 if value == "_" else int(value) for value in argument.values]
+                values += [0 if value == "_" else int(value) for value in argument.values]
             case "votes":
-                given += [_VOTES[value] for value in argument.values]
+                values += [_VOTES[value] for value in argument.values]
             case _:
                 raise BadTrace(f"unknown argument {argument.key}")
     incoming, outgoing = set(first), set(second)
-    if len(incoming | outgoing) != len(given):
-        return f"error: mismatched input (explicit or _) for voters {sorted(incoming | outgoing)}: {given}"
-    known = {id_: value for id_, value in zip(dict.fromkeys(first + second), given, strict=True) if value}
+    if len(incoming | outgoing) != len(values):
+        return f"error: mismatched input (explicit or _) for voters {sorted(incoming | outgoing)}: {values}"
+    known = {id_: value for id_, value in zip(dict.fromkeys(first + second), values, strict=True) if value}
     match command.name:
         case "committed":
             return _committed(incoming, outgoing, known, joint=joint)

@@ -1,4 +1,4 @@
-"""What roles grant together, beside a look at every single key."""
+"""The merged permissions of roles, compared with a key-by-key check."""
 
 from itertools import product
 
@@ -22,16 +22,16 @@ ALL = sorted({key[:length] for key in LONG for length in range(1, 5)})
 
 
 @given(st.lists(RANGES, max_size=5), RANGES)
-def test_a_range_is_held_when_all_its_keys_are(granted, asked):
-    inside = all(any(covers(*grant, key) for grant in granted) for key in ALL if covers(*asked, key))
-    if asked[1] == FROM_KEY:  # keys beyond these letters count too
+def test_range_is_permitted_iff_all_its_keys_are(granted, requested):
+    inside = all(any(covers(*grant, key) for grant in granted) for key in ALL if covers(*requested, key))
+    if requested[1] == FROM_KEY:  # keys beyond these letters count too
         inside = inside and any(end == FROM_KEY for _, end in granted)
-    assert Intervals(granted).covers(*asked) == inside
-    assert Intervals(granted).bounds_before(asked[0]) % 2 == any(covers(*grant, asked[0]) for grant in granted)
+    assert Intervals(granted).covers(*requested) == inside
+    assert Intervals(granted).bounds_before(requested[0]) % 2 == any(covers(*grant, requested[0]) for grant in granted)
 
 
 @given(st.lists(RANGES, max_size=5), st.sets(KEYS, max_size=6))
-def test_keys_are_held_together_when_each_is(granted, keys):
+def test_key_set_is_permitted_iff_each_key_is(granted, keys):
     intervals = Intervals(granted)
     assert intervals.covers_all(keys) == all(intervals.covers(key, b"") for key in keys)
 
@@ -40,41 +40,41 @@ def test_keys_are_held_together_when_each_is(granted, keys):
     st.lists(st.lists(RANGES, max_size=3), min_size=2, max_size=2),
     st.lists(st.tuples(st.booleans(), KEYS, st.integers(0, 2)), max_size=30),
 )
-def test_the_keys_of_a_lease_are_known_to_be_held_until_another_is_attached(granted, changes):
-    """Whoever asks, and whatever was asked before."""
+def test_cached_lease_key_permission_check_stays_correct_across_attach_and_detach(granted, changes):
+    """For any user, and after any sequence of earlier checks."""
     users = [Intervals(ranges) for ranges in granted]
     lessor, attached = Lessor(), set()
     lessor.grant(1, 5)
-    for is_there, key, who in changes:
-        if is_there and key not in attached:
+    for should_attach, key, user_index in changes:
+        if should_attach and key not in attached:
             lessor.attach(key, 1)
             attached.add(key)
-        elif not is_there and key in attached:
+        elif not should_attach and key in attached:
             lessor.detach(key, 1)
             attached.remove(key)
-        if who < 2:
-            assert lessor.has_keys_within(1, users[who]) == users[who].covers_all(attached)
+        if user_index < 2:
+            assert lessor.has_keys_within(1, users[user_index]) == users[user_index].covers_all(attached)
 
 
-def test_the_keys_of_a_lease_are_not_looked_at_again():
-    looks = []
+def test_lease_keys_are_not_rescanned_after_permitted_attach():
+    checks = []
 
-    class Watched(Intervals):
+    class CountingIntervals(Intervals):
         def covers_all(self, keys):
-            looks.append(len(keys))
+            checks.append(len(keys))
             return super().covers_all(keys)
 
-    everything = Watched([(b"a", b"z")])
+    everything = CountingIntervals([(b"a", b"z")])
     lessor = Lessor()
     lessor.grant(1, 5)
     for key in (b"b", b"c", b"d"):
         lessor.attach(key, 1)
         assert lessor.has_keys_within(1, everything)
-    assert looks == [1]
+    assert checks == [1]
 
 
-def test_kinds_of_permissions():
-    rights = Permissions(
+def test_read_write_and_readwrite_permissions_grant_matching_access():
+    permissions = Permissions(
         False,
         [
             Permission(permType=Permission.READ, key=b"r"),
@@ -82,19 +82,19 @@ def test_kinds_of_permissions():
             Permission(permType=Permission.READWRITE, key=b"x", range_end=b"z"),
         ],
     )
-    assert [rights.may_read(key) for key in (b"r", b"w", b"x", b"y", b"z")] == [True, False, True, True, False]
-    assert [rights.may_write(key) for key in (b"r", b"w", b"x", b"y", b"z")] == [False, True, True, True, False]
-    assert rights.may_read(b"x", b"z")
-    assert not rights.may_read(b"x", FROM_KEY)
+    assert [permissions.may_read(key) for key in (b"r", b"w", b"x", b"y", b"z")] == [True, False, True, True, False]
+    assert [permissions.may_write(key) for key in (b"r", b"w", b"x", b"y", b"z")] == [False, True, True, True, False]
+    assert permissions.may_read(b"x", b"z")
+    assert not permissions.may_read(b"x", FROM_KEY)
 
 
 @pytest.mark.parametrize("end", [b"", b"m", FROM_KEY])
-def test_a_permission_without_a_key_allows_nothing(end):
+def test_permission_without_a_key_allows_nothing(end):
     """X27."""
-    rights = Permissions(False, [Permission(permType=Permission.READWRITE, range_end=end)])
-    assert not rights.may_read(b"a")
-    assert not rights.may_write(b"a")
+    permissions = Permissions(False, [Permission(permType=Permission.READWRITE, range_end=end)])
+    assert not permissions.may_read(b"a")
+    assert not permissions.may_write(b"a")
 
 
-def test_root_may_do_everything():
+def test_root_has_all_permissions():
     assert Permissions(True, []).may_write(b"\0", FROM_KEY)

@@ -1,25 +1,25 @@
-"""Users and roles as the reference's files have them."""
+"""Users and roles in etcd's backend format."""
 
 from kvorum.node.apply.machine.auth.rows import from_backend, to_backend
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.links.requests import AuthMethod
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
-from tests.node.apply.machine.auth.test_users import H1, Kept, asks, grant
+from tests.node.apply.machine.auth.test_users import H1, PersistedAuth, caller_of, grant
 
 
-def filled():
-    kept = Kept()
-    kept(rpc.AuthUserAddRequest(name="root", hashedPassword=H1))
-    kept(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
-    kept(rpc.AuthRoleAddRequest(name="r"))
-    kept(grant("r", Permission.WRITE, b"a"))
-    kept(rpc.AuthEnableRequest())
-    return kept
+def populated_store():
+    auth = PersistedAuth()
+    auth(rpc.AuthUserAddRequest(name="root", hashedPassword=H1))
+    auth(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+    auth(rpc.AuthRoleAddRequest(name="r"))
+    auth(grant("r", Permission.WRITE, b"a"))
+    auth(rpc.AuthEnableRequest())
+    return auth
 
 
-def test_the_buckets_are_those_of_the_format():
-    buckets = to_backend(sorted(filled().rows.items()))
+def test_auth_rows_export_to_etcd_bucket_format():
+    buckets = to_backend(sorted(populated_store().rows.items()))
     assert buckets == {
         b"auth": [(b"authEnabled", b"\1"), (b"authRevision", b"\0\0\0\0\0\0\0\5")],
         b"authRoles": [(b"r", b"\x0a\x01r\x12\x05\x08\x01\x12\x01a")],
@@ -27,18 +27,18 @@ def test_the_buckets_are_those_of_the_format():
     }
 
 
-def test_there_and_back_only_tokens_are_lost():
-    kept = filled()
-    buckets = to_backend(sorted(kept.rows.items()))
-    again = AuthStore(from_backend(buckets[b"auth"], buckets[b"authUsers"], buckets[b"authRoles"]))
-    assert (again.enabled, again.revision) == (True, 5)
-    assert again.user_names() == kept.users.user_names()
-    assert again.role_permissions("r") == kept.users.role_permissions("r")
-    again.check_login("root", b"h1")
-    again.check_root(asks("root", 5, AuthMethod.LOGIN))
+def test_etcd_bucket_round_trip_preserves_users_and_roles():
+    auth = populated_store()
+    buckets = to_backend(sorted(auth.rows.items()))
+    restored = AuthStore(from_backend(buckets[b"auth"], buckets[b"authUsers"], buckets[b"authRoles"]))
+    assert (restored.enabled, restored.revision) == (True, 5)
+    assert restored.user_names() == auth.users.user_names()
+    assert restored.role_permissions("r") == auth.users.role_permissions("r")
+    restored.check_login("root", b"h1")
+    restored.check_root(caller_of("root", 5, AuthMethod.LOGIN))
 
 
-def test_a_file_without_users():
+def test_empty_auth_buckets_give_disabled_auth_at_revision_1():
     assert to_backend([]) == {b"auth": [], b"authRoles": [], b"authUsers": []}
-    nobody = AuthStore(from_backend([], [], []))
-    assert (nobody.enabled, nobody.revision) == (False, 1)
+    empty = AuthStore(from_backend([], [], []))
+    assert (empty.enabled, empty.revision) == (False, 1)

@@ -1,4 +1,4 @@
-"""Users and roles: what each change does, refuses and stores (A1 to A54)."""
+"""Users and roles: the effect, errors and stored rows of each change (A1 to A54)."""
 
 import pytest
 
@@ -11,8 +11,8 @@ from kvorum.pb.auth_pb2 import Permission, UserAddOptions
 from kvorum.ranges import FROM_KEY
 
 
-class Kept:
-    """Users whose rows are kept as the database would."""
+class PersistedAuth:
+    """An `AuthStore` whose rows are saved in a dict, in place of the database."""
 
     def __init__(self):
         self.rows = {}
@@ -25,7 +25,7 @@ class Kept:
             else:
                 self.rows[key] = value
 
-    def refusal(self, request):
+    def rejection(self, request):
         before = dict(self.rows), self.users.revision
         with pytest.raises(ApiError) as caught:
             self(request)
@@ -41,8 +41,8 @@ H1, H2 = "aDE=", "aDI="
 """Hashes as requests have them: of h1 and h2."""
 
 
-def asks(name, revision=0, known=AuthMethod.CERTIFICATE):
-    return pack_user(name, revision, known)
+def caller_of(name, revision=0, method=AuthMethod.CERTIFICATE):
+    return pack_user(name, revision, method)
 
 
 def grant(role, type_, key, end=b""):
@@ -50,40 +50,40 @@ def grant(role, type_, key, end=b""):
 
 
 @pytest.fixture
-def kept():
+def auth():
     """root with its role, and ann who may read a to c."""
-    kept = Kept()
-    kept(rpc.AuthUserAddRequest(name="root", hashedPassword=H1))
-    kept(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
-    kept(rpc.AuthUserAddRequest(name="ann", hashedPassword=H1))
-    kept(rpc.AuthRoleAddRequest(name="reader"))
-    kept(grant("reader", READ, b"a", b"c"))
-    kept(rpc.AuthUserGrantRoleRequest(user="ann", role="reader"))
-    return kept
+    auth = PersistedAuth()
+    auth(rpc.AuthUserAddRequest(name="root", hashedPassword=H1))
+    auth(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+    auth(rpc.AuthUserAddRequest(name="ann", hashedPassword=H1))
+    auth(rpc.AuthRoleAddRequest(name="reader"))
+    auth(grant("reader", READ, b"a", b"c"))
+    auth(rpc.AuthUserGrantRoleRequest(user="ann", role="reader"))
+    return auth
 
 
-def test_enable_needs_root_with_its_role():
-    kept = Kept()
-    assert kept.refusal(rpc.AuthEnableRequest()) == errors.ROOT_USER_NOT_EXIST
-    kept(rpc.AuthUserAddRequest(name="root"))
-    assert kept.refusal(rpc.AuthEnableRequest()) == errors.ROOT_ROLE_NOT_EXIST
-    kept(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
-    kept(rpc.AuthEnableRequest())
-    kept(rpc.AuthEnableRequest())
-    assert kept.users.enabled
+def test_auth_enable_requires_root_user_with_root_role():
+    auth = PersistedAuth()
+    assert auth.rejection(rpc.AuthEnableRequest()) == errors.ROOT_USER_NOT_EXIST
+    auth(rpc.AuthUserAddRequest(name="root"))
+    assert auth.rejection(rpc.AuthEnableRequest()) == errors.ROOT_ROLE_NOT_EXIST
+    auth(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+    auth(rpc.AuthEnableRequest())
+    auth(rpc.AuthEnableRequest())
+    assert auth.users.enabled
 
 
-def test_the_revision_counts_changes_and_disable_alone(kept):
-    assert kept.users.revision == 7
-    kept(rpc.AuthUserGrantRoleRequest(user="ann", role="reader"))
-    kept(rpc.AuthEnableRequest())
-    assert kept.users.revision == 7
-    kept(rpc.AuthDisableRequest())
-    assert kept.users.revision == 8
-    kept(rpc.AuthDisableRequest())
-    assert kept.users.revision == 8
-    kept(grant("reader", READ, b"a", b"c"))
-    assert kept.users.revision == 9, "a permission that is there already counts all the same"
+def test_auth_revision_rises_on_changes_and_disable_but_not_enable(auth):
+    assert auth.users.revision == 7
+    auth(rpc.AuthUserGrantRoleRequest(user="ann", role="reader"))
+    auth(rpc.AuthEnableRequest())
+    assert auth.users.revision == 7
+    auth(rpc.AuthDisableRequest())
+    assert auth.users.revision == 8
+    auth(rpc.AuthDisableRequest())
+    assert auth.users.revision == 8
+    auth(grant("reader", READ, b"a", b"c"))
+    assert auth.users.revision == 9, "granting an existing permission still raises the revision"
 
 
 @pytest.mark.parametrize(
@@ -108,8 +108,8 @@ def test_the_revision_counts_changes_and_disable_alone(kept):
         (rpc.AuthRoleRevokePermissionRequest(role="reader", key=b"a"), errors.PERMISSION_NOT_GRANTED),
     ],
 )
-def test_what_is_refused_changes_nothing(kept, request_, status):
-    assert kept.refusal(request_) == status
+def test_rejected_user_or_role_change_leaves_state_unchanged(auth, request_, status):
+    assert auth.rejection(request_) == status
 
 
 @pytest.mark.parametrize(
@@ -120,61 +120,61 @@ def test_what_is_refused_changes_nothing(kept, request_, status):
         rpc.AuthUserRevokeRoleRequest(name="root", role="root"),
     ],
 )
-def test_root_is_protected_while_users_are_asked_for(kept, request_):
-    kept(rpc.AuthEnableRequest())
-    assert kept.refusal(request_) == errors.INVALID_AUTH_MGMT
+def test_root_user_and_role_cannot_be_removed_while_auth_is_enabled(auth, request_):
+    auth(rpc.AuthEnableRequest())
+    assert auth.rejection(request_) == errors.INVALID_AUTH_MGMT
 
 
-def test_rights_follow_every_change(kept):
-    users = kept.users
-    assert users.permissions_for(asks("ann")).may_read(b"b")
-    kept(grant("reader", WRITE, b"a", b"c"))
-    assert users.permissions_for(asks("ann")).may_write(b"b")
-    assert not users.permissions_for(asks("ann")).may_read(b"b"), "the same range is replaced"
-    kept(rpc.AuthRoleDeleteRequest(role="reader"))
-    assert not users.permissions_for(asks("ann")).may_write(b"b")
+def test_permissions_reflect_every_role_and_user_change(auth):
+    users = auth.users
+    assert users.permissions_for(caller_of("ann")).may_read(b"b")
+    auth(grant("reader", WRITE, b"a", b"c"))
+    assert users.permissions_for(caller_of("ann")).may_write(b"b")
+    assert not users.permissions_for(caller_of("ann")).may_read(b"b"), "the same range is replaced"
+    auth(rpc.AuthRoleDeleteRequest(role="reader"))
+    assert not users.permissions_for(caller_of("ann")).may_write(b"b")
     assert list(users.roles_of("ann").roles) == []
-    kept(rpc.AuthUserGrantRoleRequest(user="ann", role="root"))
-    assert users.permissions_for(asks("ann")).may_write(b"\0", FROM_KEY)
-    kept(rpc.AuthUserDeleteRequest(name="ann"))
+    auth(rpc.AuthUserGrantRoleRequest(user="ann", role="root"))
+    assert users.permissions_for(caller_of("ann")).may_write(b"\0", FROM_KEY)
+    auth(rpc.AuthUserDeleteRequest(name="ann"))
     with pytest.raises(ApiError):
-        users.permissions_for(asks("ann"))
+        users.permissions_for(caller_of("ann"))
 
 
-def test_passwords(kept):
-    users = kept.users
+def test_login_accepts_only_current_password_of_existing_user(auth):
+    users = auth.users
     with pytest.raises(ApiError, match=errors.AUTH_NOT_ENABLED.message):
         users.password_hash("ann")
-    kept(rpc.AuthEnableRequest())
+    auth(rpc.AuthEnableRequest())
     assert users.password_hash("ann") == b"h1"
     assert users.password_hash("nobody") == b""
     users.check_login("ann", b"h1")
-    kept(rpc.AuthUserChangePasswordRequest(name="ann", hashedPassword=H2))
+    auth(rpc.AuthUserChangePasswordRequest(name="ann", hashedPassword=H2))
     assert users.password_hash("ann") == b"h2"
     for name, hashed in (("ann", b"h1"), ("nobody", b""), ("nobody", b"h1")):
         with pytest.raises(ApiError, match=errors.AUTH_FAILED.message):
             users.check_login(name, hashed)
-    kept(rpc.AuthUserAddRequest(name="cert", hashedPassword=H2, options=UserAddOptions(no_password=True)))
+    auth(rpc.AuthUserAddRequest(name="cert", hashedPassword=H2, options=UserAddOptions(no_password=True)))
     with pytest.raises(ApiError, match="given for no password user"):
         users.password_hash("cert")
-    assert kept.refusal(rpc.AuthUserAddRequest(name="new", hashedPassword="no base64")).code == errors.Code.UNKNOWN
+    assert auth.rejection(rpc.AuthUserAddRequest(name="new", hashedPassword="no base64")).code == errors.Code.UNKNOWN
 
 
-def outcome(users, who):
-    """What somebody who may read b meets: nothing, or an error."""
+def read_status(users, caller):
+    """The error for a read of `b` by the caller, or None."""
     try:
-        assert users.permissions_for(who).may_read(b"b")
+        assert users.permissions_for(caller).may_read(b"b")
     except ApiError as error:
         return error.status
     return None
 
 
-def test_a_token_ends_with_the_password_the_user_or_the_time_of_users(kept):
-    """A11, whatever happened since, and on every member alike: what decides lies in the rows."""
-    kept(rpc.AuthEnableRequest())
-    token = asks("ann", kept.users.revision, AuthMethod.LOGIN)
-    kept(rpc.AuthRoleAddRequest(name="more"))
-    assert outcome(kept.users, token) is None, "changes of roles leave it"
+def test_password_change_user_deletion_or_auth_disable_invalidates_token(auth):
+    """A11. The rows alone decide, so all members agree whatever happened since."""
+    auth(rpc.AuthEnableRequest())
+    token = caller_of("ann", auth.users.revision, AuthMethod.LOGIN)
+    auth(rpc.AuthRoleAddRequest(name="more"))
+    assert read_status(auth.users, token) is None, "role changes do not invalidate the token"
     for change in (
         (rpc.AuthUserChangePasswordRequest(name="ann", hashedPassword=H2),),
         (
@@ -185,63 +185,63 @@ def test_a_token_ends_with_the_password_the_user_or_the_time_of_users(kept):
         (rpc.AuthDisableRequest(), rpc.AuthEnableRequest()),
     ):
         for request in change:
-            kept(request)
-        assert outcome(kept.users, token) == outcome(kept.reopened(), token) == errors.INVALID_AUTH_TOKEN
-        token = asks("ann", kept.users.revision, AuthMethod.LOGIN)
-        assert outcome(kept.users, token) is outcome(kept.reopened(), token) is None
-    kept(rpc.AuthUserDeleteRequest(name="ann"))
-    assert outcome(kept.users, token) == errors.INVALID_AUTH_TOKEN
+            auth(request)
+        assert read_status(auth.users, token) == read_status(auth.reopened(), token) == errors.INVALID_AUTH_TOKEN
+        token = caller_of("ann", auth.users.revision, AuthMethod.LOGIN)
+        assert read_status(auth.users, token) is read_status(auth.reopened(), token) is None
+    auth(rpc.AuthUserDeleteRequest(name="ann"))
+    assert read_status(auth.users, token) == errors.INVALID_AUTH_TOKEN
 
 
-def test_a_signed_token_is_good_for_one_revision(kept):
-    kept(rpc.AuthEnableRequest())
-    ann, root = (asks(name, kept.users.revision, AuthMethod.CLAIM) for name in ("ann", "root"))
-    assert outcome(kept.users, ann) is None
-    kept(rpc.AuthRoleAddRequest(name="more"))
-    assert outcome(kept.users, ann) == outcome(kept.users, root) == errors.AUTH_OLD_REVISION
-    kept.users.check_root(root)
+def test_jwt_is_rejected_after_auth_revision_changes(auth):
+    auth(rpc.AuthEnableRequest())
+    ann, root = (caller_of(name, auth.users.revision, AuthMethod.CLAIM) for name in ("ann", "root"))
+    assert read_status(auth.users, ann) is None
+    auth(rpc.AuthRoleAddRequest(name="more"))
+    assert read_status(auth.users, ann) == read_status(auth.users, root) == errors.AUTH_OLD_REVISION
+    auth.users.check_root(root)
 
 
 @pytest.mark.parametrize(
-    ("who", "for_keys", "for_root"),
+    ("caller", "for_keys", "for_root"),
     [
         (b"", errors.USER_EMPTY, errors.USER_EMPTY),
         (INTERNAL_USER, None, None),
-        (asks("root"), None, None),
-        (asks("ann"), None, errors.PERMISSION_DENIED),
-        (asks("nobody"), errors.PERMISSION_DENIED, errors.USER_NOT_FOUND),
+        (caller_of("root"), None, None),
+        (caller_of("ann"), None, errors.PERMISSION_DENIED),
+        (caller_of("nobody"), errors.PERMISSION_DENIED, errors.USER_NOT_FOUND),
         (pack_rejected_user(*errors.INVALID_AUTH_TOKEN), errors.INVALID_AUTH_TOKEN, errors.INVALID_AUTH_TOKEN),
     ],
 )
-def test_who_may_read_and_who_is_root(kept, who, for_keys, for_root):
-    assert outcome(kept.users, who) == for_keys
+def test_read_and_root_checks_return_expected_error_per_caller(auth, caller, for_keys, for_root):
+    assert read_status(auth.users, caller) == for_keys
     if for_root is None:
-        kept.users.check_root(who)
+        auth.users.check_root(caller)
     else:
         with pytest.raises(ApiError) as caught:
-            kept.users.check_root(who)
+            auth.users.check_root(caller)
         assert caught.value.status == for_root
 
 
-def test_answers_are_sorted(kept):
-    kept(rpc.AuthRoleAddRequest(name="Z"))
-    kept(rpc.AuthUserGrantRoleRequest(user="ann", role="Z"))
-    kept(grant("reader", READ, b"Z"))
-    assert list(kept.users.user_names().users) == ["ann", "root"]
-    assert list(kept.users.role_names().roles) == ["Z", "reader"]
-    assert list(kept.users.roles_of("ann").roles) == ["Z", "reader"]
-    assert [p.key for p in kept.users.role_permissions("reader").perm] == [b"Z", b"a"]
-    kept(rpc.AuthRoleAddRequest(name="root"))
-    assert [(p.key, p.range_end) for p in kept.users.role_permissions("root").perm] == [(b"", FROM_KEY)]
+def test_user_role_and_permission_lists_are_sorted(auth):
+    auth(rpc.AuthRoleAddRequest(name="Z"))
+    auth(rpc.AuthUserGrantRoleRequest(user="ann", role="Z"))
+    auth(grant("reader", READ, b"Z"))
+    assert list(auth.users.user_names().users) == ["ann", "root"]
+    assert list(auth.users.role_names().roles) == ["Z", "reader"]
+    assert list(auth.users.roles_of("ann").roles) == ["Z", "reader"]
+    assert [p.key for p in auth.users.role_permissions("reader").perm] == [b"Z", b"a"]
+    auth(rpc.AuthRoleAddRequest(name="root"))
+    assert [(p.key, p.range_end) for p in auth.users.role_permissions("root").perm] == [(b"", FROM_KEY)]
 
 
-def test_all_of_it_lies_in_the_rows(kept):
-    kept(rpc.AuthEnableRequest())
-    again = kept.reopened()
-    assert (again.enabled, again.revision) == (True, 7)
-    assert again.user_names() == kept.users.user_names()
-    assert again.role_permissions("reader") == kept.users.role_permissions("reader")
-    assert again.password_hash("ann") == b"h1"
-    assert again.permissions_for(asks("ann")).may_read(b"a", b"c")
-    again.execute(rpc.AuthDisableRequest())
-    assert not again.enabled
+def test_auth_state_is_fully_restored_from_rows(auth):
+    auth(rpc.AuthEnableRequest())
+    reopened = auth.reopened()
+    assert (reopened.enabled, reopened.revision) == (True, 7)
+    assert reopened.user_names() == auth.users.user_names()
+    assert reopened.role_permissions("reader") == auth.users.role_permissions("reader")
+    assert reopened.password_hash("ann") == b"h1"
+    assert reopened.permissions_for(caller_of("ann")).may_read(b"a", b"c")
+    reopened.execute(rpc.AuthDisableRequest())
+    assert not reopened.enabled

@@ -1,4 +1,4 @@
-"""The shell of apply, with a real store on a real disk, and turns that a test makes."""
+"""The apply process with a real store on disk, stepped by the test."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -11,16 +11,16 @@ from kvorum.node.links.frames import HEADER_BYTES, LEADERSHIP, Frame, Kind, Proc
 from kvorum.node.links.link_zmq import Arrivals
 from kvorum.node.links.requests import RECORD, iter_batches
 from kvorum.node.processes.child import Role
-from tests.node.apply.entries import MEMBER, Entry, founding, frame, normal
-from tests.node.apply.shell import FRONT, FakeLinks, Lines, answers, child_context
+from tests.node.apply.entries import MEMBER, Entry, bootstrap_entry, frame, normal_entry
+from tests.node.apply.fakes import FRONT, FakeLinks, LogCapture, child_context, parse_replies
 
 
 class ApplyUnderTest:
-    """An apply process whose turns the test makes."""
+    """An apply process whose loop iterations the test drives."""
 
     def __init__(self, directory: Path, *flags: str, now: Callable[[], float] | None = None) -> None:
         self.links = FakeLinks(Process.APPLY)
-        self.log = Lines()
+        self.log = LogCapture()
         self.child = child_context(directory, Role.APPLY, *flags)
         config = self.child.config
         host = ProcessHost(config.db_path, config.snap_path, self.child.lifeline, self.log.logger)
@@ -30,20 +30,20 @@ class ApplyUnderTest:
         self.sent_entries = 0
 
     def state(self) -> dict[str, Any]:
-        """What it tells of itself."""
+        """The state that the process reports."""
         apply = self.apply
         return build_state_report(self.child, apply._machine, apply._reads, apply._metrics, apply._timer, apply._health)
 
-    def turn(self, *data: Frame, control: tuple[Frame, ...] = ()) -> None:
+    def run_once(self, *data: Frame, control: tuple[Frame, ...] = ()) -> None:
         self.apply.run_once(Arrivals(list(control), list(data)))
 
-    def tell(self, kind: int, payload: bytes, *data: Frame) -> None:
-        """Raft says something apart from the streams, and a turn takes it in."""
-        self.turn(*data, control=(unpack_frame(pack_frame(Process.RAFT, kind, 0, payload)),))
+    def send_control(self, kind: int, payload: bytes, *data: Frame) -> None:
+        """Delivers a control message from raft in one loop iteration."""
+        self.run_once(*data, control=(unpack_frame(pack_frame(Process.RAFT, kind, 0, payload)),))
 
-    def lead(self, term: int = 2) -> None:
+    def become_leader(self, term: int = 2) -> None:
         leadership = LEADERSHIP.pack(term, MEMBER, 0, True)
-        self.tell(Kind.LEADERSHIP, leadership, self.entries(founding(), normal(term=term)))
+        self.send_control(Kind.LEADERSHIP, leadership, self.entries(bootstrap_entry(), normal_entry(term=term)))
         assert self.links.take(FRONT, Kind.SERVING)
 
     def entries(self, *entries: Entry) -> Frame:
@@ -52,7 +52,7 @@ class ApplyUnderTest:
         return unpack_frame(frame(first, *entries))
 
     def proposals(self) -> list[tuple[int, bytes]]:
-        """(op, body) of what it has proposed since the last call."""
+        """(op, body) of the proposals since the last call."""
         found = []
         for data in self.links.take(Process.RAFT, Kind.PROPOSALS):
             for proposed in iter_batches(data, HEADER_BYTES):
@@ -61,8 +61,8 @@ class ApplyUnderTest:
                 found.append((op, data[at : at + length]))
         return found
 
-    def answered(self) -> list[tuple[int, int, bytes]]:
-        return answers(self.links.take(FRONT, Kind.REPLIES))
+    def take_replies(self) -> list[tuple[int, int, bytes]]:
+        return parse_replies(self.links.take(FRONT, Kind.REPLIES))
 
     def close(self) -> None:
         self.apply.close()

@@ -1,4 +1,4 @@
-"""The shells of apply and raft with their real cores and disk, but links that a test holds in its hands."""
+"""Fake links, clock and log for running the apply and raft processes with their real cores and disk."""
 
 import socket
 from collections import deque
@@ -21,12 +21,12 @@ WINDOW_BYTES = 32 << 20
 
 
 class MonotonicClock:
-    """Monotonic seconds that stand still until told otherwise."""
+    """A fake monotonic clock that moves only when the test moves it."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0
         self.step_s = 0.0
-        """How far each look at it moves it."""
+        """Seconds added by each reading."""
 
     def __call__(self) -> float:
         self.now_s += self.step_s
@@ -95,7 +95,7 @@ def child_context(directory: Path, role: Role, *flags: str) -> ChildContext:
     assert isinstance(parsed, Start), parsed
     (directory / "member").mkdir(parents=True, exist_ok=True)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    ours.detach()  # nobody listens, and what is said fits into the socket
+    ours.detach()  # never read; the messages fit in the socket buffer
     lifeline = Lifeline(theirs.detach(), 1000.0)
     return ChildContext(role, 0, parsed.config, "", INCARNATION, 0, MEMBER, 7, (), lifeline, InheritedFd(-1))
 
@@ -104,8 +104,8 @@ def _no_file(path: str) -> NoReturn:
     raise FileNotFoundError(path)
 
 
-class Lines:
-    """What was logged."""
+class LogCapture:
+    """Captures log lines."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -118,7 +118,7 @@ class Lines:
         return any(text in line for line in self.lines)
 
 
-def reads(*requests: tuple[int, bytes], first: int = 0, front: int = FRONT, user: bytes = b"") -> Frame:
+def reads_frame(*requests: tuple[int, bytes], first: int = 0, front: int = FRONT, user: bytes = b"") -> Frame:
     """A READS frame of (op, body)."""
     parts = [pack_read(op, FIRST_READ_SEQUENCE + first + i, body, 0, user) for i, (op, body) in enumerate(requests)]
     return unpack_frame(pack_frame(front, Kind.READS, 0, b"".join(parts)))
@@ -128,7 +128,7 @@ def get(key: bytes, range_end: bytes = b"", **options: Any) -> tuple[int, bytes]
     return Op.RANGE, RangeRequest(key=key, range_end=range_end, **options).SerializeToString()
 
 
-def answers(frames: list[bytes]) -> list[tuple[int, int, bytes]]:
+def parse_replies(frames: list[bytes]) -> list[tuple[int, int, bytes]]:
     """(read number or proposal sequence, code, body) of every reply, in order; parts have MORE in their code."""
     found = []
     for data in frames:

@@ -1,21 +1,21 @@
-"""A way between sender and receiver that a test can cut, narrow, or falsify."""
+"""A TCP proxy between sender and receiver that a test can use to cut connections or corrupt data."""
 
 import asyncio
 from collections.abc import Callable
 
 
-class Way:
-    """Listens on a port of its own and passes connections on to `port`; counts what goes to the receiver."""
+class FaultyProxy:
+    """Listens on its own port and forwards connections to `port`; counts the bytes sent to the receiver."""
 
     def __init__(self, port: int) -> None:
-        self._to = port
+        self._upstream_port = port
         self.port = 0
-        self.passed_bytes = 0
+        self.forwarded_bytes = 0
         self.connections = 0
         self.cut_at: list[int] = []
-        """Positions in what passed, in all, at which connections are cut."""
+        """The totals of forwarded bytes at which connections are cut."""
         self.alter: Callable[[bytes], bytes] = lambda data: data
-        """What becomes of each read of the sender's bytes."""
+        """Transforms each read of the sender's bytes."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._writers: set[asyncio.StreamWriter] = set()
         self._server: asyncio.Server | None = None
@@ -33,7 +33,7 @@ class Way:
             await asyncio.wait(self._tasks)
 
     def cut(self) -> None:
-        """All connections, now, without a word."""
+        """Aborts all connections."""
         for writer in list(self._writers):
             writer.transport.abort()
 
@@ -44,23 +44,23 @@ class Way:
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
         try:
-            there_reader, there_writer = await asyncio.open_connection("127.0.0.1", self._to)
+            upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", self._upstream_port)
         except ConnectionRefusedError:
             writer.transport.abort()
             return
-        self._writers |= {writer, there_writer}
-        for source, target, forth in ((reader, there_writer, True), (there_reader, writer, False)):
-            task = asyncio.create_task(self._pass(source, target, forth))
+        self._writers |= {writer, upstream_writer}
+        for source, target, is_to_receiver in ((reader, upstream_writer, True), (upstream_reader, writer, False)):
+            task = asyncio.create_task(self._forward(source, target, is_to_receiver))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _pass(self, source: asyncio.StreamReader, target: asyncio.StreamWriter, forth: bool) -> None:
+    async def _forward(self, source: asyncio.StreamReader, target: asyncio.StreamWriter, is_to_receiver: bool) -> None:
         try:
             while data := await source.read(1 << 14):
-                if forth:
+                if is_to_receiver:
                     data = self.alter(data)
-                    self.passed_bytes += len(data)
-                    if self.cut_at and self.passed_bytes > self.cut_at[0]:
+                    self.forwarded_bytes += len(data)
+                    if self.cut_at and self.forwarded_bytes > self.cut_at[0]:
                         del self.cut_at[0]
                         self.cut()
                         return

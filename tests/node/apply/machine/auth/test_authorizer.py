@@ -1,4 +1,4 @@
-"""What each request wants of whoever asks (A21 to A38, A59)."""
+"""The permissions that each request requires (A21 to A38, A59)."""
 
 import pytest
 
@@ -32,7 +32,7 @@ class Leases:
 
 
 @pytest.fixture(scope="module")
-def guard():
+def authorizer():
     """ann may read r to s and write w to x."""
     users = AuthStore([])
     for request in (
@@ -48,10 +48,10 @@ def guard():
     return Authorizer(users, Leases())
 
 
-def answer(guard, op, request, name="ann"):
-    asks = pack_user(name, 0, AuthMethod.CERTIFICATE) if name else b""
+def check_status(authorizer, op, request, name="ann"):
+    caller = pack_user(name, 0, AuthMethod.CERTIFICATE) if name else b""
     try:
-        guard.check(op, asks, request.SerializeToString())
+        authorizer.check(op, caller, request.SerializeToString())
     except ApiError as error:
         return error.status
     return None
@@ -61,7 +61,7 @@ def compare(key, end=b""):
     return rpc.Compare(key=key, range_end=end, target=rpc.Compare.VERSION)
 
 
-YES = [
+ALLOWED = [
     (Op.RANGE, rpc.RangeRequest(key=b"r")),
     (Op.RANGE, rpc.RangeRequest(key=b"r1", range_end=b"s", limit=1)),
     (Op.MAY_READ, rpc.RangeRequest(key=b"r", range_end=b"s")),
@@ -82,7 +82,7 @@ YES = [
     (Op.USER_GET, rpc.AuthUserGetRequest(name="ann")),
     (Op.ROLE_GET, rpc.AuthRoleGetRequest(role="mine")),
 ]
-NO = [
+DENIED = [
     (Op.RANGE, rpc.RangeRequest(key=b"w")),
     (Op.RANGE, rpc.RangeRequest(key=b"r", range_end=b"t")),
     (Op.RANGE, rpc.RangeRequest(key=b"r", range_end=FROM_KEY)),
@@ -117,50 +117,53 @@ NO = [
 ]
 
 
-def names(rows):
+def case_ids(rows):
     return [f"{op.name} {' '.join(str(request).split())}" for op, request in rows]
 
 
-@pytest.mark.parametrize(("op", "request_"), YES, ids=names(YES))
-def test_what_ann_may_do_but_not_somebody_without_a_user(guard, op, request_):
-    assert answer(guard, op, request_) is None
-    assert answer(guard, op, request_, name="root") is None
-    assert answer(guard, op, request_, name="") == errors.USER_EMPTY
+@pytest.mark.parametrize(("op", "request_"), ALLOWED, ids=case_ids(ALLOWED))
+def test_permitted_request_passes_for_user_and_root_but_not_anonymous(authorizer, op, request_):
+    assert check_status(authorizer, op, request_) is None
+    assert check_status(authorizer, op, request_, name="root") is None
+    assert check_status(authorizer, op, request_, name="") == errors.USER_EMPTY
 
 
-@pytest.mark.parametrize(("op", "request_"), NO, ids=names(NO))
-def test_what_ann_may_not_do_but_root_may(guard, op, request_):
-    assert answer(guard, op, request_) == errors.PERMISSION_DENIED
-    assert answer(guard, op, request_, name="root") is None
-    assert answer(guard, op, request_, name="") == errors.USER_EMPTY
+@pytest.mark.parametrize(("op", "request_"), DENIED, ids=case_ids(DENIED))
+def test_unpermitted_request_is_denied_to_user_and_anonymous_but_not_root(authorizer, op, request_):
+    assert check_status(authorizer, op, request_) == errors.PERMISSION_DENIED
+    assert check_status(authorizer, op, request_, name="root") is None
+    assert check_status(authorizer, op, request_, name="") == errors.USER_EMPTY
 
 
 @pytest.mark.parametrize(
     ("op", "request_"),
     [(Op.TXN_READ, rpc.TxnRequest()), (Op.AUTH_STATUS, rpc.AuthStatusRequest()), (Op.PUBLISH, rpc.StatusRequest())],
 )
-def test_what_needs_no_user(guard, op, request_):
+def test_empty_txn_auth_status_and_publish_need_no_user(authorizer, op, request_):
     """A36, A58."""
-    assert answer(guard, op, request_, name="") is None
+    assert check_status(authorizer, op, request_, name="") is None
 
 
-def test_a_request_that_nobody_has_thought_of_is_for_root(guard):
+def test_unknown_op_requires_root(authorizer):
     unknown = max(Op) + 1
-    assert answer(guard, unknown, rpc.StatusRequest()) == errors.PERMISSION_DENIED
-    assert answer(guard, unknown, rpc.StatusRequest(), name="") == errors.USER_EMPTY
-    assert answer(guard, unknown, rpc.StatusRequest(), name="root") is None
+    assert check_status(authorizer, unknown, rpc.StatusRequest()) == errors.PERMISSION_DENIED
+    assert check_status(authorizer, unknown, rpc.StatusRequest(), name="") == errors.USER_EMPTY
+    assert check_status(authorizer, unknown, rpc.StatusRequest(), name="root") is None
 
 
-def test_the_fields_come_first(guard):
+def test_request_validation_precedes_auth_check(authorizer):
     """A59."""
-    assert answer(guard, Op.RANGE, rpc.RangeRequest(), name="") == errors.EMPTY_KEY
-    assert answer(guard, Op.RANGE, rpc.RangeRequest(key=b"x", sort_order=7), name="") == errors.INVALID_SORT_OPTION
+    assert check_status(authorizer, Op.RANGE, rpc.RangeRequest(), name="") == errors.EMPTY_KEY
+    assert (
+        check_status(authorizer, Op.RANGE, rpc.RangeRequest(key=b"x", sort_order=7), name="")
+        == errors.INVALID_SORT_OPTION
+    )
 
 
-def test_a_signed_token_of_a_later_revision_does_for_writes_alone(guard):
+def test_jwt_with_newer_auth_revision_allows_writes_but_not_reads(authorizer):
     """A14."""
-    asks = pack_user("ann", 1 << 40, AuthMethod.CLAIM)
-    guard.check(Op.PUT, asks, rpc.PutRequest(key=b"w").SerializeToString())
+    caller = pack_user("ann", 1 << 40, AuthMethod.CLAIM)
+    authorizer.check(Op.PUT, caller, rpc.PutRequest(key=b"w").SerializeToString())
     for op, request in ((Op.RANGE, rpc.RangeRequest(key=b"r")), (Op.TXN_READ, txn_op([range_op(b"r")]).request_txn)):
         with pytest.raises(ApiError, match=errors.AUTH_OLD_REVISION.message):
-            guard.check(op, asks, request.SerializeToString())
+            authorizer.check(op, caller, request.SerializeToString())

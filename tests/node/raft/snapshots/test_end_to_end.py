@@ -1,4 +1,5 @@
-"""From a leader's store to a follower's: checkpoint, transfer, decision, installation; while the leader goes on."""
+"""A snapshot from a leader's store to a follower's (checkpoint, transfer, acceptance, installation) while the leader
+keeps writing."""
 
 import asyncio
 from pathlib import Path
@@ -14,13 +15,13 @@ from kvorum.node.raft.snapshots.outgoing import OutgoingCheckpoints
 from kvorum.node.snapshot_files import METRICS, Files, recover_snapshots
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse, PutRequest
-from tests.node.apply.entries import MachineUnderTest, batch, founding, normal
+from tests.node.apply.entries import MachineUnderTest, batch, bootstrap_entry, normal_entry
+from tests.node.apply.fakes import LogCapture, child_context
 from tests.node.apply.mvcc.store import IDENTITY, finish
-from tests.node.apply.shell import Lines, child_context
-from tests.node.apply.snapshots.test_checkpoint import aside
+from tests.node.apply.snapshots.test_checkpoint import run_in_thread
 from tests.node.raft.peers.members import run, until
 from tests.node.raft.snapshots.snapshots import FOLLOWER, LEADER, TERM
-from tests.node.raft.snapshots.test_sender_pool import Follower, Processes
+from tests.node.raft.snapshots.test_sender_pool import Follower, SenderPoolUnderTest
 
 MIB = 1 << 20
 
@@ -31,7 +32,7 @@ def hash_kv(store: Store) -> tuple[int, int]:
     return reply.hash, reply.hash_revision
 
 
-def test_the_follower_has_the_leader_s_store(tmp_path: Path) -> None:
+def test_follower_store_matches_leader_after_interrupted_snapshot_transfer(tmp_path: Path) -> None:
     async def test() -> None:
         (tmp_path / "leader").mkdir()
         leader = MachineUnderTest(tmp_path / "leader" / "db")
@@ -39,8 +40,8 @@ def test_the_follower_has_the_leader_s_store(tmp_path: Path) -> None:
         checkpoints = Checkpoints(
             leader.database,
             str(tmp_path / "leader" / "snap"),
-            Lines().logger,
-            run_in_thread=aside,
+            LogCapture().logger,
+            run_in_thread=run_in_thread,
             read_checkpoint=read_in_subprocess,
             now=asyncio.get_running_loop().time,
             free_bytes=lambda: 1 << 40,
@@ -51,10 +52,10 @@ def test_the_follower_has_the_leader_s_store(tmp_path: Path) -> None:
         def write() -> None:
             index = leader.machine.applied_index + 1
             requests = [PutRequest(key=b"k%d-%d" % (index, i), value=b"v" * 50_000) for i in range(20)]
-            leader.execute(normal(batch(*requests)))
+            leader.execute(normal_entry(batch(*requests)))
             hashes[index] = hash_kv(leader.store)
 
-        leader.execute(founding())
+        leader.execute(bootstrap_entry())
         for _ in range(20):
             write()
 
@@ -68,31 +69,31 @@ def test_the_follower_has_the_leader_s_store(tmp_path: Path) -> None:
             write()
             payload = checkpoints.poll()
             await asyncio.sleep(0)
-        made = outgoing.on_checkpoint(payload, 0.0)
-        assert made is not None
+        created = outgoing.on_checkpoint(payload, 0.0)
+        assert created is not None
         snapshot = outgoing.snapshot(0.0, 0)
-        assert snapshot is made
+        assert snapshot is created
         message = Message(MessageType.SNAP, FOLLOWER, LEADER, TERM, snapshot=snapshot)
 
         async with Follower(tmp_path / "follower" / "data" / "member") as follower:
-            processes = Processes(follower)
-            follower.way.cut_at = [10 * MIB]
-            processes.sending.send(message, outgoing.begin_transfer(snapshot, FOLLOWER))
+            processes = SenderPoolUnderTest(follower)
+            follower.proxy.cut_at = [10 * MIB]
+            processes.pool.send(message, outgoing.begin_transfer(snapshot, FOLLOWER))
             write()
-            await until(lambda: bool(processes.told))
-            assert processes.told == [(FOLLOWER, True)]
+            await until(lambda: bool(processes.results))
+            assert processes.results == [(FOLLOWER, True)]
             outgoing.end_transfer(FOLLOWER, 0.0)
             (received,) = follower.under_test.received
             assert received == message
             follower.under_test.receiver.mark_for_install(snapshot.index)
-            processes.sending.close()
+            processes.pool.close()
 
         for path in outgoing.expire(1e9):
             Files().remove_tree(path)
         assert list((tmp_path / "leader" / "snap").iterdir()) == []
 
         child = child_context(tmp_path / "follower" / "data", Role.APPLY)
-        log = Lines()
+        log = LogCapture()
         host = ProcessHost(child.config.db_path, child.config.snap_path, child.lifeline, log.logger)
         recover_snapshots(child.config.snap_path, snapshot.index, Files())
         store = host.open_store(Lessor(), IDENTITY)

@@ -1,4 +1,4 @@
-"""`parse` as the tests of this folder call it: what came of a command line, an environment and files."""
+"""Wrappers around `parse` that take a command line, an environment and fake files."""
 
 from collections.abc import Mapping
 
@@ -30,7 +30,7 @@ def config(
 def error(
     *arguments: str, environ: Mapping[str, str] | None = None, files: Mapping[str, bytes] | None = None
 ) -> tuple[str, str]:
-    """What the log says last, and its field `error`, of a command line that exits with 1."""
+    """The last log message and its `error` field, for a command line that exits with status 1."""
     result = run(*arguments, environ=environ, files=files)
     assert isinstance(result, Exit)
     assert (result.code, result.stdout, result.stderr) == (1, "", "")

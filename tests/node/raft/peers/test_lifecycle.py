@@ -1,4 +1,4 @@
-"""Starting, further routes of the peer port, and a clean end."""
+"""Starting the peer transport, extra routes on the peer port, and clean shutdown."""
 
 import socket
 from pathlib import Path
@@ -15,39 +15,49 @@ from kvorum.wire.head import Head
 from kvorum.wire.server_calls import ServerStream
 from tests.fakes import Replies
 from tests.kvorum.wire.serving import Echo
-from tests.node.raft.peers.members import Heard, Place, TestMember, close, group, heartbeat, port_of, run, until
+from tests.node.raft.peers.members import (
+    Endpoint,
+    Recorder,
+    TestMember,
+    close,
+    heartbeat,
+    port_of,
+    run,
+    start_connected,
+    until,
+)
 
 
-def test_members_may_be_known_before_the_start_and_nobody_is_called_until_then() -> None:
+def test_peers_set_before_start_are_dialed_only_after_start() -> None:
     async def test() -> None:
-        one, two = TestMember(1, [Place.tcp()]), TestMember(2, [Place.tcp()])
-        await two.start()
-        one.knows(two)
-        two.knows(one)
-        assert one.transport.connected_since(2) is None
-        await one.start()
-        await until(lambda: one.connected(two) and two.connected(one))
-        assert [line["address"] for line in one.heard.said("serving peer traffic")] == one.urls
-        await close(one, two)
+        m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [Endpoint.tcp()])
+        await m2.start()
+        m1.set_peers(m2)
+        m2.set_peers(m1)
+        assert m1.transport.connected_since(2) is None
+        await m1.start()
+        await until(lambda: m1.connected(m2) and m2.connected(m1))
+        assert [line["address"] for line in m1.recorder.logged("serving peer traffic")] == m1.urls
+        await close(m1, m2)
 
     run(test)
 
 
-def test_several_listeners_serve_alike() -> None:
+def test_peer_is_reachable_on_each_of_its_listeners() -> None:
     async def test() -> None:
-        one, two = TestMember(1, []), TestMember(2, [Place.tcp(), Place.tcp()])
-        await one.start()
-        await two.start()
-        for url in two.urls:
-            one.transport.set_members({2: [url]}, [])
-            await until(lambda: one.connected(two))
-        assert {line["url"] for line in one.heard.said("connected to a peer")} <= set(two.urls)
-        await close(one, two)
+        m1, m2 = TestMember(1, []), TestMember(2, [Endpoint.tcp(), Endpoint.tcp()])
+        await m1.start()
+        await m2.start()
+        for url in m2.urls:
+            m1.transport.set_members({2: [url]}, [])
+            await until(lambda: m1.connected(m2))
+        assert {line["url"] for line in m1.recorder.logged("connected to a peer")} <= set(m2.urls)
+        await close(m1, m2)
 
     run(test)
 
 
-def test_a_port_where_another_process_has_begun_to_listen() -> None:
+def test_start_fails_if_another_process_listens_on_bound_port() -> None:
     """Both could bind it, as neither listened."""
 
     async def test() -> None:
@@ -59,15 +69,15 @@ def test_a_port_where_another_process_has_begun_to_listen() -> None:
         with theirs:
             theirs.bind(mine.getsockname())
             theirs.listen()
-            one = TestMember(1, [Place(f"http://{address}", mine)])
+            m1 = TestMember(1, [Endpoint(f"http://{address}", mine)])
             with pytest.raises(ListenFailed, match=f"listen tcp {address}: bind: address already in use"):
-                await one.start()
-            await close(one)
+                await m1.start()
+            await close(m1)
 
     run(test)
 
 
-def test_further_routes_are_served_on_the_peer_port() -> None:
+def test_extra_grpc_routes_are_served_on_peer_port() -> None:
     """As a snapshot's sender uses it: a channel of its own to the peer URL, the same metadata."""
 
     def opened(stream: ServerStream, head: Head) -> Echo:
@@ -75,9 +85,9 @@ def test_further_routes_are_served_on_the_peer_port() -> None:
         return Echo(stream, head)
 
     async def test() -> None:
-        two = TestMember(2, [Place.tcp()], routes={"/kvorum.Peer/Snapshot": opened})
-        await two.start()
-        channel = peer_channel(two.urls[0], None)
+        m2 = TestMember(2, [Endpoint.tcp()], routes={"/kvorum.Peer/Snapshot": opened})
+        await m2.start()
+        channel = peer_channel(m2.urls[0], None)
         replies = Replies()
         stream: ClientStream = channel.open("/kvorum.Peer/Snapshot", replies, PeerIdentity(0xC1, 1).metadata(2))
         stream.send(b"chunk")
@@ -85,25 +95,25 @@ def test_further_routes_are_served_on_the_peer_port() -> None:
         await until(lambda: replies.ended is not None)
         assert (replies.messages, replies.ended) == ([b"chunk"], (0, ""))
         await channel.close()
-        await close(two)
+        await close(m2)
 
     run(test)
 
 
-def test_snapshots_go_where_they_were_said_to_go() -> None:
+def test_send_snapshot_delegates_to_configured_sender() -> None:
     async def test() -> None:
         sent: list[tuple[Message, str]] = []
-        heard = Heard()
+        recorder = Recorder()
         transport = PeerTransport(
             identity=PeerIdentity(0xC1, 1),
             listeners=[],
             tls=None,
             members=list,
             cluster_version=lambda: "",
-            logger=heard.logger(),
+            logger=recorder.logger(),
             send_snapshot=lambda message, path: sent.append((message, path)),
         )
-        await transport.start(heard)
+        await transport.start(recorder)
         message = Message(MessageType.SNAP, 2, 1, 1, snapshot=Snapshot(5, 1, ConfState((1, 2))))
         transport.send_snapshot(message, "/checkpoint")
         assert sent == [(message, "/checkpoint")]
@@ -113,7 +123,7 @@ def test_snapshots_go_where_they_were_said_to_go() -> None:
 
 
 @pytest.mark.parametrize("url", ["127.0.0.1:2380", "ftp://127.0.0.1:2380", "http://127.0.0.1:2380/x", "https://a:1"])
-def test_what_is_no_peer_url_has_no_channel(url: str) -> None:
+def test_peer_channel_rejects_invalid_url(url: str) -> None:
     async def test() -> None:
         with pytest.raises(ValueError):
             peer_channel(url, None)
@@ -125,47 +135,47 @@ def open_files() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
-def test_a_clean_end_is_told_to_the_others_and_leaves_nothing_open() -> None:
+def test_close_notifies_peers_and_leaks_no_file_descriptors() -> None:
     async def test() -> None:
-        first = TestMember(1, [Place.tcp()])  # the loop keeps a file open once it has a listener
+        first = TestMember(1, [Endpoint.tcp()])  # the loop keeps a file open once it has a listener
         await first.start()
         await close(first)
         before = open_files()
-        one, two, three = (TestMember(id_, [Place.tcp()]) for id_ in (1, 2, 3))
-        await group(one, two, three)
-        await close(three)
-        await until(lambda: not one.connected(three) and not two.connected(three))
-        assert one.heard.said("lost the connection to a peer")[0]["error"] == "the member is shutting down"
-        assert one.connected(two)
-        await close(one, two)
+        m1, m2, m3 = (TestMember(id_, [Endpoint.tcp()]) for id_ in (1, 2, 3))
+        await start_connected(m1, m2, m3)
+        await close(m3)
+        await until(lambda: not m1.connected(m3) and not m2.connected(m3))
+        assert m1.recorder.logged("lost the connection to a peer")[0]["error"] == "the member is shutting down"
+        assert m1.connected(m2)
+        await close(m1, m2)
         await until(lambda: open_files() == before)
 
     run(test)
 
 
-def test_an_end_before_the_start_closes_the_listeners() -> None:
+def test_close_before_start_closes_listeners() -> None:
     async def test() -> None:
         before = open_files()
-        one = TestMember(1, [Place.tcp()])
+        m1 = TestMember(1, [Endpoint.tcp()])
         assert open_files() == before + 1
-        await close(one)
+        await close(m1)
         assert open_files() == before
 
     run(test)
 
 
-def test_nothing_is_heard_or_sent_after_the_end() -> None:
+def test_closed_transport_neither_sends_nor_calls_back() -> None:
     async def test() -> None:
-        one, two = TestMember(1, [Place.tcp()]), TestMember(2, [Place.tcp()])
-        await group(one, two)
-        one.transport.send([heartbeat(1, 2)])
-        await until(lambda: len(two.heard.messages) == 1)
-        await close(one)
-        told = list(one.heard.unreachable)
-        one.transport.send([heartbeat(1, 2)])
-        one.transport.forward(2, b"x")
-        await close(two)
-        assert one.heard.unreachable == told
-        assert len(two.heard.messages) == 1
+        m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [Endpoint.tcp()])
+        await start_connected(m1, m2)
+        m1.transport.send([heartbeat(1, 2)])
+        await until(lambda: len(m2.recorder.messages) == 1)
+        await close(m1)
+        unreachable = list(m1.recorder.unreachable)
+        m1.transport.send([heartbeat(1, 2)])
+        m1.transport.forward(2, b"x")
+        await close(m2)
+        assert m1.recorder.unreachable == unreachable
+        assert len(m2.recorder.messages) == 1
 
     run(test)

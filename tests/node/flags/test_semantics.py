@@ -1,4 +1,4 @@
-"""What values of flags mean: none, negative and huge ones, retention, quota, TLS (behaviour 22)."""
+"""How flag values are interpreted: zero, negative and huge values, retention, quota, TLS (behaviour 22)."""
 
 from math import inf
 
@@ -8,13 +8,13 @@ from kvorum.node.config import AutoCompaction, CompactionMode, MetricsDetail
 from kvorum.node.flags import Start
 from kvorum.telemetry.log import Level
 from kvorum.urls import Url
-from tests.node.flags.parsed import config, run
+from tests.node.flags.parsing import config, run
 
 CLIENTS = ("--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://127.0.0.1:1")
 HUGE_UINT, HUGE_INT = str(2**64 - 1), str(2**63 - 1)
 
 
-class TestMeaning:
+class TestFlagSemantics:
     @pytest.mark.parametrize(
         ("flag", "field", "meanings"),
         [
@@ -35,23 +35,25 @@ class TestMeaning:
             ("max-learners", "max_learners", {"-1": 0, "0": 0, HUGE_INT: 2**31 - 1}),
         ],
     )
-    def test_none_negative_and_huge(self, flag: str, field: str, meanings: dict[str, float]) -> None:
+    def test_zero_negative_and_huge_values_are_defaulted_or_clamped(
+        self, flag: str, field: str, meanings: dict[str, float]
+    ) -> None:
         for text, meaning in meanings.items():
             assert getattr(config(f"--{flag}={text}"), field) == meaning, text
 
     @pytest.mark.parametrize(
         ("text", "level"), [("", Level.INFO), ("warning", Level.WARN), ("WARNING", Level.WARN), ("Error", Level.ERROR)]
     )
-    def test_names_of_levels(self, text: str, level: Level) -> None:
+    def test_log_level_accepts_aliases_in_any_case(self, text: str, level: Level) -> None:
         assert config(f"--log-level={text}").log.level == level
 
     @pytest.mark.parametrize(
         "flag", ["listen-peer-urls", "listen-client-urls", "advertise-client-urls", "log-format", "host-whitelist"]
     )
-    def test_an_empty_value_is_the_default(self, flag: str) -> None:
+    def test_empty_flag_value_gives_default(self, flag: str) -> None:
         assert config(f"--{flag}=", "--advertise-client-urls=") == config()
 
-    def test_unknown_metrics_are_the_basic_ones(self) -> None:
+    def test_unknown_metrics_value_falls_back_to_basic(self) -> None:
         result = run("--metrics=foo")
         assert isinstance(result, Start)
         assert (result.config.metrics, result.log_records[-1].fields) == (MetricsDetail.BASIC, {"metrics": "foo"})
@@ -67,30 +69,32 @@ class TestMeaning:
             ("revision", "1000", (0.0, 1000)),
         ],
     )
-    def test_retention(self, mode: str, text: str, retention: tuple[float, int]) -> None:
+    def test_auto_compaction_retention_is_parsed_per_mode(
+        self, mode: str, text: str, retention: tuple[float, int]
+    ) -> None:
         """C12-C14."""
         read = config("--auto-compaction-mode", mode, "--auto-compaction-retention", text).auto_compaction
         assert read == AutoCompaction(CompactionMode(mode), *retention)
         assert read.enabled == (text not in ("", "0"))
 
     @pytest.mark.parametrize(("text", "quota"), [("0", 2 * 1024**3), ("-1", None), ("1", 1)])
-    def test_quota(self, text: str, quota: int | None) -> None:
+    def test_zero_quota_is_default_and_negative_quota_is_unlimited(self, text: str, quota: int | None) -> None:
         assert config(f"--quota-backend-bytes={text}").quota_backend_bytes == quota
 
-    def test_a_large_quota_is_warned_of(self) -> None:
+    def test_quota_above_8_gib_logs_warning(self) -> None:
         """SL18."""
         result = run(f"--quota-backend-bytes={8 * 1024**3 + 1}")
         assert isinstance(result, Start)
         assert result.log_records[-1].msg == "quota exceeds the recommended maximum"
 
-    def test_tls_files_beside_a_plain_url_are_warned_of(self) -> None:
+    def test_tls_files_with_http_url_log_warning(self) -> None:
         """S35."""
         result = run("--cert-file=c", "--key-file=k")
         assert isinstance(result, Start)
         assert result.config.client_tls is None
         assert result.log_records[-1].fields == {"client_url": "http://localhost:2379"}
 
-    def test_ciphers_get_openssls_names(self) -> None:
+    def test_cipher_suites_are_converted_to_openssl_names(self) -> None:
         suites = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_AES_128_GCM_SHA256"
         tls = config(*CLIENTS, "--cert-file=c", "--key-file=k", f"--cipher-suites={suites}").client_tls
         assert tls is not None
@@ -99,30 +103,30 @@ class TestMeaning:
     @pytest.mark.parametrize(
         ("flag", "required"), [("--trusted-ca-file=ca", True), ("--client-cert-auth", True), ("--auto-tls", False)]
     )
-    def test_who_needs_a_certificate(self, flag: str, required: bool) -> None:
+    def test_trusted_ca_or_client_cert_auth_requires_client_certificate(self, flag: str, required: bool) -> None:
         tls = config(*CLIENTS, "--cert-file=c", "--key-file=k", flag).client_tls
         assert tls is not None
         assert tls.requires_client_cert == required
 
-    def test_who_is_let_in(self) -> None:
+    def test_client_crl_and_allowed_hostnames_are_parsed(self) -> None:
         secure = (*CLIENTS, "--cert-file=c", "--key-file=k", "--client-crl-file=crl")
         tls = config(*secure, "--client-cert-allowed-hostname=a,b").client_tls
         assert tls is not None
         assert (tls.crl_file, tls.allowed_hostnames, tls.allowed_cns) == ("crl", ("a", "b"), ())
 
-    def test_auto_tls_names_files_in_the_data_directory(self) -> None:
-        made = config(*CLIENTS, "--auto-tls", "--data-dir=d")
-        assert made.auto_tls
-        assert made.client_tls is not None
-        assert made.client_tls.cert_file == "d/fixtures/client/cert.pem"
+    def test_auto_tls_uses_certificate_in_data_directory(self) -> None:
+        settings = config(*CLIENTS, "--auto-tls", "--data-dir=d")
+        assert settings.auto_tls
+        assert settings.client_tls is not None
+        assert settings.client_tls.cert_file == "d/fixtures/client/cert.pem"
 
-    def test_given_files_win_over_auto_tls(self) -> None:
+    def test_explicit_certificate_overrides_auto_tls(self) -> None:
         result = run(*CLIENTS, "--auto-tls", "--cert-file=c", "--key-file=k")
         assert isinstance(result, Start)
         assert not result.config.auto_tls
         assert "ignoring client auto TLS since certs given" in [note.msg for note in result.log_records]
 
-    def test_http_listeners_of_their_own(self) -> None:
+    def test_listen_client_http_urls_is_parsed(self) -> None:
         """HT22."""
         read = config("--listen-client-http-urls=http://127.0.0.1:8080")
         assert read.listen_client_http_urls == (Url("http", "127.0.0.1:8080"),)

@@ -1,4 +1,4 @@
-"""Whom a member lets in, by flags and by the reference's configuration file: real members, certificates and lists."""
+"""Which client certificates a real member accepts, configured by flags or by etcd's configuration file."""
 
 import http.client
 import ssl
@@ -13,7 +13,7 @@ from tests.servers import start_kvorum
 
 
 def status(port: int, authority: Authority, client: Files) -> int | None:
-    """What /health answers this client; None when it is not let in."""
+    """The status of /health for this client; None if it is rejected."""
     context = ssl.create_default_context(cafile=str(authority.file))
     context.load_cert_chain(client.certificate, client.key)
     connection = http.client.HTTPSConnection("127.0.0.1", port, context=context, timeout=10)
@@ -58,13 +58,13 @@ def by_host_name(_folder: Path, url: str, server: Files, authority: Authority, _
     return {**by_flags(url, server, authority), "client-cert-allowed-hostname": "good.example"}
 
 
-def by_list(folder: Path, url: str, server: Files, authority: Authority, bad: Files) -> dict[str, str]:
+def by_crl(folder: Path, url: str, server: Files, authority: Authority, bad: Files) -> dict[str, str]:
     (folder / "revoked.pem").write_bytes(authority.revoked(bad.certificate))
     return {**by_flags(url, server, authority), "client-crl-file": str(folder / "revoked.pem")}
 
 
-@pytest.mark.parametrize("settings", [by_file, by_host_name, by_list])
-def test_one_client_is_let_in_and_another_is_not(
+@pytest.mark.parametrize("settings", [by_file, by_host_name, by_crl])
+def test_allowed_cn_allowed_hostname_and_crl_admit_only_permitted_client(
     tmp_path: Path, settings: Callable[[Path, str, Files, Authority, Files], dict[str, str]]
 ) -> None:
     authority = Authority(tmp_path, "authority")

@@ -1,4 +1,4 @@
-"""What every start of a member loads."""
+"""The modules that a member imports at every start."""
 
 import subprocess
 import sys
@@ -6,10 +6,10 @@ import sys
 from kvorum.node.processes.supervisor import ENTRY_POINTS
 
 LARGE = ("wsproto", "http.client", "email", "html", "cryptography", "jwt", "bcrypt", "dns")
-"""What few members need, and loads or is loaded by much."""
+"""Heavy modules that few members need."""
 
 
-def test_what_few_members_need_is_not_loaded_at_each_start() -> None:
+def test_heavy_optional_modules_are_not_imported_at_startup() -> None:
     modules = ["kvorum.node.__main__", *(entry.partition(":")[0] for entry in ENTRY_POINTS.values())]
     code = f"import importlib, sys; [importlib.import_module(name) for name in {modules}]; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()

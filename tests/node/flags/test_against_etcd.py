@@ -1,4 +1,4 @@
-"""The same command lines to the reference server: its words, ours (behaviour 22, where both versions agree)."""
+"""The same command lines must give the same error text in etcd and kvorum (behaviour 22, where both versions agree)."""
 
 import os
 import subprocess
@@ -11,13 +11,13 @@ import pytest
 from kvorum.node.flags import Exit, parse
 from loadtest.harness.launcher import etcd_tool
 
-WORDS = {"failed to verify flags", "discovery failed"}
+ERROR_MESSAGES = {"failed to verify flags", "discovery failed"}
 
 
-def asked(arguments: tuple[str, ...], environ: Mapping[str, str], directory: Path) -> tuple[int, str]:
-    """The reference's exit code, and its error: the first line of a usage error, else the field of the last line."""
+def run_etcd(arguments: tuple[str, ...], environ: Mapping[str, str], directory: Path) -> tuple[int, str]:
+    """etcd's exit code and error: the first line of a usage error, else the `error` field of the last log line."""
     clean = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
-    done = subprocess.run(
+    result = subprocess.run(
         [str(etcd_tool("etcd")), *arguments],
         env={**clean, **environ},
         cwd=directory,
@@ -26,22 +26,22 @@ def asked(arguments: tuple[str, ...], environ: Mapping[str, str], directory: Pat
         timeout=20,
         check=False,
     )
-    lines = done.stderr.decode().splitlines()
-    if done.returncode == 2:
+    lines = result.stderr.decode().splitlines()
+    if result.returncode == 2:
         return 2, lines[0]
     logged = [orjson.loads(line) for line in lines if line.startswith("{")]
-    errors = [line["error"] for line in logged if line["msg"] in WORDS]
-    return done.returncode, errors[-1] if errors else lines[-1] if not logged else logged[-1]["msg"]
+    errors = [line["error"] for line in logged if line["msg"] in ERROR_MESSAGES]
+    return result.returncode, errors[-1] if errors else lines[-1] if not logged else logged[-1]["msg"]
 
 
-def answered(arguments: tuple[str, ...], environ: Mapping[str, str]) -> tuple[int, str]:
-    """The same of kvorum."""
+def run_kvorum(arguments: tuple[str, ...], environ: Mapping[str, str]) -> tuple[int, str]:
+    """kvorum's exit code and error, as in `run_etcd`."""
     result = parse(["kvorum", *arguments], environ, lambda path: Path(path).read_bytes())
     assert isinstance(result, Exit)
     if result.stderr:
         return result.code, result.stderr.splitlines()[0]
     note = result.log_records[-1]
-    return result.code, str(note.fields["error"]) if note.msg in WORDS else note.msg
+    return result.code, str(note.fields["error"]) if note.msg in ERROR_MESSAGES else note.msg
 
 
 @pytest.mark.parametrize(
@@ -85,8 +85,8 @@ def answered(arguments: tuple[str, ...], environ: Mapping[str, str]) -> tuple[in
         ("--config-file=none.yml",),
     ],
 )
-def test_same_words_same_exit_code(arguments: tuple[str, ...], tmp_path: Path) -> None:
-    assert answered(arguments, {}) == asked(arguments, {}, tmp_path)
+def test_invalid_flag_gives_same_error_and_exit_code_as_etcd(arguments: tuple[str, ...], tmp_path: Path) -> None:
+    assert run_kvorum(arguments, {}) == run_etcd(arguments, {}, tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -98,13 +98,15 @@ def test_same_words_same_exit_code(arguments: tuple[str, ...], tmp_path: Path) -
         (("--name=y",), {"ETCD_NAME": ""}),
     ],
 )
-def test_same_words_about_variables(arguments: tuple[str, ...], environ: Mapping[str, str], tmp_path: Path) -> None:
-    assert answered(arguments, environ) == asked(arguments, environ, tmp_path)
+def test_invalid_environment_variable_gives_same_error_as_etcd(
+    arguments: tuple[str, ...], environ: Mapping[str, str], tmp_path: Path
+) -> None:
+    assert run_kvorum(arguments, environ) == run_etcd(arguments, environ, tmp_path)
 
 
 @pytest.mark.parametrize("text", ["listen-client-urls: foo://x\n", "initial-cluster-state: x\n"])
-def test_same_words_about_a_file(text: str, tmp_path: Path) -> None:
+def test_invalid_config_file_gives_same_error_as_etcd(text: str, tmp_path: Path) -> None:
     path = tmp_path / "f.yml"
     path.write_text(text)
     arguments = (f"--config-file={path}",)
-    assert answered(arguments, {}) == asked(arguments, {}, tmp_path)
+    assert run_kvorum(arguments, {}) == run_etcd(arguments, {}, tmp_path)

@@ -1,4 +1,4 @@
-"""A member whose data is not the cluster's does not serve, when that is asked for (MA34, `InitialCorruptCheck`)."""
+"""With `InitialCorruptCheck`, a member whose data differs from the cluster's does not serve (MA34)."""
 
 import orjson
 
@@ -11,12 +11,12 @@ PASSED = "initial corruption checking passed; no corruption"
 GATE = {"feature-gates": "InitialCorruptCheck=true", "corrupt-check-time": "500ms"}
 
 
-def said(server: Server, msg: str) -> int:
+def log_count(server: Server, msg: str) -> int:
     return sum(line["msg"] == msg for line in server.log_records())
 
 
-def change_a_value(server: Server) -> None:
-    """As a faulty disk might, of a member that does not run."""
+def corrupt_a_value(server: Server) -> None:
+    """Changes a value in a stopped member's store, as a faulty disk might."""
     database = Database(str(server.data_dir / "member" / "db"))
     row, kv = next(database.scan(HISTORY, HISTORY_END))
     database.write_unbatched([(row, kv.replace(b"value", b"VALUE"))])
@@ -28,20 +28,20 @@ def alarms(server: Server) -> list[dict[str, str]]:
     return list(call_json(server.address, "/v3/maintenance/alarm", {"action": "GET"}, timeout_s=15.0).get("alarms", ()))
 
 
-def test_a_member_compares_its_data_before_it_serves() -> None:
+def test_initial_corrupt_check_stops_member_with_diverged_data() -> None:
     with running_cluster(Kind.KVORUM, 2, GATE) as cluster:
         first, second = cluster.members
-        assert said(first, PASSED) == said(second, PASSED) == 0  # there was nothing to compare
+        assert log_count(first, PASSED) == log_count(second, PASSED) == 0  # there was nothing to compare
         call_json(first.address, "/v3/kv/put", {"key": "aw==", "value": "dmFsdWU="}, timeout_s=15.0)
         wait_until(lambda: status(second).revision == 2, "the other member to have it")
         first.stop()
         second.stop()
-        cluster.start()  # nobody answers at first, and that stops nobody
-        assert said(first, PASSED) == said(second, PASSED) == 1
+        cluster.start()  # no peer responds at first, which must not stop a member
+        assert log_count(first, PASSED) == log_count(second, PASSED) == 1
         second.restart()
-        assert said(second, PASSED) == 2
+        assert log_count(second, PASSED) == 2
         second.stop()
-        change_a_value(second)
+        corrupt_a_value(second)
         second.launch()
         assert second.wait_exited() == 1
         *_, found, failed, last = [orjson.loads(line) for line in second.log_tail(5).splitlines()]

@@ -1,12 +1,12 @@
-"""What happens to a simulated group, one step after another; and that it gets on with its work in the end."""
+"""Random events and faults for a simulated group, and a liveness check once the faults stop."""
 
 from kvorum.node.raft.core import ChangeType, ConfChange, RawNode, Role, Transition
 from tests.node.raft.core_group import POOL, Group
 from tests.node.raft.core_member import CALM, Member
 
 
-class TroubledGroup(Group):
-    """A group to which anything may happen: `step`; and then nothing bad any more: `settle`."""
+class ChaosGroup(Group):
+    """`step` injects a random event or fault; `settle` stops the faults and checks for progress."""
 
     def step(self) -> None:
         """One thing happens."""
@@ -26,33 +26,33 @@ class TroubledGroup(Group):
         if chance() < chaos.partition:
             self.partition()
         if chance() < chaos.change:
-            self.propose_change(self.busiest(member))
+            self.propose_change(self.pick_target(member))
         draw = chance()
         if draw < 0.45 and self.network:
             self.deliver()
         elif draw < 0.8:
             self.work(member)
         elif draw < 0.88:
-            self.say(f"tick {member.id}")
-            self.act(member, RawNode.tick)
+            self.record(f"tick {member.id}")
+            self.call_node(member, RawNode.tick)
         elif draw < 0.93:
-            self.propose(self.busiest(member))
+            self.propose(self.pick_target(member))
         elif draw < 0.97:
-            self.read(self.busiest(member))
+            self.read(self.pick_target(member))
         else:
-            self.rarely(member)
+            self.rare_event(member)
         if member.node is not None and member.node.has_ready() and chance() < 0.7:
             self.handle_ready(member)
 
-    def busiest(self, member: Member) -> Member:
-        """Whom a client or operator turns to: mostly the newest leader, else anybody."""
+    def pick_target(self, member: Member) -> Member:
+        """The member that a client or operator contacts: usually the newest leader, otherwise the given one."""
         leaders = [other for other in self.running() if other.raft.role is Role.LEADER]
         if not leaders or self.random.random() < 0.2:
             return member
         return max(leaders, key=lambda leader: leader.raft.term)
 
     def work(self, member: Member) -> None:
-        """A member gets on with what it has to do itself."""
+        """Runs one piece of a member's pending local work."""
         assert member.node is not None
         if member.local:
             self.deliver_local(member)
@@ -67,15 +67,15 @@ class TroubledGroup(Group):
         """A client writes."""
         self.proposed += 1
         data = b"%d" % self.proposed
-        self.say(f"propose {member.id} {data!r}")
-        self.act(member, lambda node: node.propose(data))
+        self.record(f"propose {member.id} {data!r}")
+        self.call_node(member, lambda node: node.propose(data))
 
     def read(self, member: Member) -> None:
         """A client reads."""
         context = b"read %d" % len(self.history)
         self.reads[context] = max(self.committed)
-        self.say(f"read {member.id}")
-        self.act(member, lambda node: node.read_index(context))
+        self.record(f"read {member.id}")
+        self.call_node(member, lambda node: node.read_index(context))
 
     def propose_change(self, member: Member) -> None:
         """The operator changes the group."""
@@ -85,9 +85,9 @@ class TroubledGroup(Group):
         changes = tuple((random.choice(kinds), random.choice(POOL)) for _ in range(count))
         transition = random.choice(tuple(Transition)) if changes else Transition.AUTO
         change = ConfChange(changes, transition)
-        self.say(f"propose {member.id} {change}")
+        self.record(f"propose {member.id} {change}")
         single = count == 1 and transition is Transition.AUTO and random.random() < 0.5
-        self.act(member, lambda node: node.propose_conf_change(change, single=single))
+        self.call_node(member, lambda node: node.propose_conf_change(change, single=single))
 
     def partition(self) -> None:
         """Some links, one-way, some halves of the group, or none are cut off from now on."""
@@ -104,10 +104,10 @@ class TroubledGroup(Group):
                 self.blocked = {link for link in links if link[0] in half and link[1] not in half}
             case _:
                 self.blocked = set(random.sample(links, 6))
-        self.say(f"blocked {sorted(self.blocked)}")
+        self.record(f"blocked {sorted(self.blocked)}")
 
-    def rarely(self, member: Member) -> None:
-        """What the shell does now and then."""
+    def rare_event(self, member: Member) -> None:
+        """An infrequent action of the raft process."""
         random = self.random
         disk = member.disk
         match random.choice(("flush", "compact", "busy", "transfer", "campaign", "forget", "report")):
@@ -117,34 +117,34 @@ class TroubledGroup(Group):
                 if disk.first_index <= member.flushed:
                     index = random.randint(disk.first_index, member.flushed)
                     disk.compact(index)
-                    self.say(f"compact {member.id} {index}")
+                    self.record(f"compact {member.id} {index}")
             case "busy":
                 disk.busy = not disk.busy
             case "transfer":
                 to = random.choice(POOL)
-                self.say(f"transfer {member.id} {to}")
-                self.act(member, lambda node: node.transfer_leader(to))
+                self.record(f"transfer {member.id} {to}")
+                self.call_node(member, lambda node: node.transfer_leader(to))
             case "campaign":
-                self.say(f"campaign {member.id}")
-                self.act(member, RawNode.campaign)
+                self.record(f"campaign {member.id}")
+                self.call_node(member, RawNode.campaign)
             case "forget":
-                self.act(member, RawNode.forget_leader)
+                self.call_node(member, RawNode.forget_leader)
             case _:
                 self.report()
 
     def report(self) -> None:
-        """A leader hears what became of a snapshot."""
+        """Reports the outcome of a snapshot to its sender."""
         if self.reports:
             by, to, failed = self.reports.pop(0)
             if self.members[by].node is not None:
-                self.act(self.members[by], lambda node: node.report_snapshot(to, failed=failed))
+                self.call_node(self.members[by], lambda node: node.report_snapshot(to, failed=failed))
 
     def settle(self, rounds: int = 300) -> bool:
-        """Everything works again: a new write is applied by every member of the group. False if that cannot be.
+        """Stops all faults and checks that every member applies a new write. Returns False if that is impossible.
 
-        It cannot when nobody is able to win an election, see `electable`. And in a group that has changed it need not
-        without both PreVote and quorum checks: a member that was removed and does not know it, or that was added with a
-        higher term than its leader's, then disturbs the others for as long as it likes.
+        It is impossible if no member can win an election, see `electable`. After membership changes it is not required
+        without both PreVote and quorum checks: a member that does not know of its removal, or that was added with a
+        higher term than its leader's, can then disrupt the others indefinitely.
         """
         base = self.members[1].config
         if self.changes and not (base.check_quorum or base.pre_vote):
@@ -153,14 +153,14 @@ class TroubledGroup(Group):
         self.blocked = set()
         target: int | None = None
         for _ in range(rounds):
-            self.run_who_belongs()
+            self.run_only_members()
             for member in self.members.values():
                 member.disk.busy = False
             while self.reports:
                 self.report()
             for member in self.running():
-                self.say(f"tick {member.id}")
-                self.act(member, RawNode.tick)
+                self.record(f"tick {member.id}")
+                self.call_node(member, RawNode.tick)
             self.drain()
             leaders = [member for member in self.running() if member.raft.role is Role.LEADER]
             if target is None:
@@ -171,23 +171,23 @@ class TroubledGroup(Group):
                     self.drain()
                     if max(self.committed) > before:
                         target = max(self.committed)
-            elif all(member.applied >= target for member in self.awaited()):
+            elif all(member.applied >= target for member in self.current_members()):
                 return True
         assert target is None and not leaders, f"no progress within {rounds} rounds: target {target}"
         assert not self.electable(), f"no leader within {rounds} rounds, but these could: {self.electable()}"
         return False
 
-    def awaited(self) -> list[Member]:
-        """Who must catch up."""
+    def current_members(self) -> list[Member]:
+        """The members that must catch up."""
         newest = self.states[max(self.states)]
         return [self.members[id_] for id_ in sorted({*newest.voters, *newest.voters_outgoing, *newest.learners})]
 
     def electable(self) -> list[int]:
-        """Who could win an election: a quorum, as they know it, has no better logs than they.
+        """The members that could win an election: a quorum of their configuration has no newer log.
 
-        There may be nobody. A member that was removed or made a learner, and knows it, does not campaign; if its log is
-        the longest, and somebody who does not know yet needs its vote, neither gets on. So a leader should hand on
-        leadership before its own removal, and whoever is removed should stay until the others know.
+        There may be none. A member that knows it was removed or made a learner does not campaign; if its log is the
+        longest, and a member that does not know yet needs its vote, neither makes progress. So a leader should transfer
+        leadership before its own removal, and a removed member should keep running until the others know.
         """
         electable: list[int] = []
         for member in self.running():
@@ -207,24 +207,24 @@ class TroubledGroup(Group):
         member = self.members[voter]
         return member.node is not None and last >= member.raft.raft_log.last_term_and_index()
 
-    def run_who_belongs(self) -> None:
-        """Start who is in the group, or in what one of those takes for the group. Stop the others."""
-        belongs: set[int] = set()
+    def run_only_members(self) -> None:
+        """Starts the members of the group and any member that one of them believes to be in it. Stops the others."""
+        member_ids: set[int] = set()
         state = self.states[max(self.states)]
         found = {*state.voters, *state.voters_outgoing, *state.learners}
-        while found - belongs:
-            belongs |= found
-            for id_ in sorted(belongs):
+        while found - member_ids:
+            member_ids |= found
+            for id_ in sorted(member_ids):
                 member = self.members[id_]
                 if member.node is None:
                     self.start(member)
                 found |= member.raft.tracker.progress.keys()
         for member in self.running():
-            if member.id not in belongs:
+            if member.id not in member_ids:
                 self.crash(member)
 
     def drain(self) -> None:
-        """Until nobody has anything to do."""
+        """Runs until no member has work left."""
         busy = True
         while busy:
             busy = False

@@ -1,4 +1,4 @@
-"""Whoever else finds the peer port: nothing that comes in reaches raft or the connections of members."""
+"""Invalid traffic on the peer port reaches neither raft nor the connections between members."""
 
 import asyncio
 import random
@@ -17,7 +17,17 @@ from kvorum.wire import frames
 from kvorum.wire.calls import ClientStream
 from kvorum.wire.client import Channel
 from tests.fakes import Replies
-from tests.node.raft.peers.members import CLUSTER, Place, TestMember, append, close, group, heartbeat, run, until
+from tests.node.raft.peers.members import (
+    CLUSTER,
+    Endpoint,
+    TestMember,
+    append,
+    close,
+    heartbeat,
+    run,
+    start_connected,
+    until,
+)
 
 NO_MESSAGE = "received a malformed message from a peer"
 
@@ -33,45 +43,45 @@ class OpenedStream(Replies):
 Attack = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
-async def between_members(attack: Attack) -> None:
+async def assert_peers_unaffected(attack: Attack) -> None:
     """Two members speak with each other before, during and after what a stranger does to one of them."""
-    place = Place.tcp()
-    port = place.port
-    one, two = TestMember(1, [Place.tcp()]), TestMember(2, [place])
-    await group(one, two)
-    one.transport.send([heartbeat(1, 2, 1)])
+    endpoint = Endpoint.tcp()
+    port = endpoint.port
+    m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [endpoint])
+    await start_connected(m1, m2)
+    m1.transport.send([heartbeat(1, 2, 1)])
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     await attack(reader, writer)
     assert await reader.read() == b""  # the stranger's connection was closed
     writer.close()
-    one.transport.send([heartbeat(1, 2, 2)])
-    await until(lambda: len(two.heard.messages) == 2)
-    assert two.heard.messages == [heartbeat(1, 2, 1), heartbeat(1, 2, 2)]
-    assert one.heard.unreachable == two.heard.unreachable == []
-    await close(one, two)
+    m1.transport.send([heartbeat(1, 2, 2)])
+    await until(lambda: len(m2.recorder.messages) == 2)
+    assert m2.recorder.messages == [heartbeat(1, 2, 1), heartbeat(1, 2, 2)]
+    assert m1.recorder.unreachable == m2.recorder.unreachable == []
+    await close(m1, m2)
 
 
-def test_garbage_octets() -> None:
+def test_garbage_bytes_close_only_that_connection() -> None:
     async def attack(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"\x16\x03\x01" + random.Random(1).randbytes(4000))
         await reader.readuntil(b"\r\n\r\n")
         await reader.read()
 
-    run(lambda: between_members(attack))
+    run(lambda: assert_peers_unaffected(attack))
 
 
-def test_garbage_behind_a_preface() -> None:
+def test_garbage_after_http2_preface_closes_only_that_connection() -> None:
     async def attack(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(frames.PREFACE + random.Random(2).randbytes(4000))
         await reader.read()
 
-    run(lambda: between_members(attack))
+    run(lambda: assert_peers_unaffected(attack))
 
 
 @pytest.mark.parametrize(
     "flood", [frames.settings({}), frames.frame(0x77, 0, 0, b"")], ids=["SETTINGS", "frames of an unknown type"]
 )
-def test_floods(flood: bytes) -> None:
+def test_http2_frame_flood_closes_only_that_connection(flood: bytes) -> None:
     async def send(writer: asyncio.StreamWriter) -> None:
         try:
             while True:
@@ -81,10 +91,10 @@ def test_floods(flood: bytes) -> None:
             return
 
     async def test() -> None:
-        place = Place.tcp()
-        port = place.port
-        one, two = TestMember(1, [Place.tcp()]), TestMember(2, [place])
-        await group(one, two)
+        endpoint = Endpoint.tcp()
+        port = endpoint.port
+        m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [endpoint])
+        await start_connected(m1, m2)
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(frames.PREFACE + frames.settings({}))
         sending = asyncio.create_task(send(writer))
@@ -95,32 +105,32 @@ def test_floods(flood: bytes) -> None:
             pass  # what was sent after the end makes the kernel say so
         await sending
         writer.close()
-        one.transport.send([heartbeat(1, 2)])
-        await until(lambda: two.heard.messages == [heartbeat(1, 2)])
-        assert one.heard.unreachable == two.heard.unreachable == []
-        await close(one, two)
+        m1.transport.send([heartbeat(1, 2)])
+        await until(lambda: m2.recorder.messages == [heartbeat(1, 2)])
+        assert m1.recorder.unreachable == m2.recorder.unreachable == []
+        await close(m1, m2)
 
     run(test)
 
 
-async def open_and_end(stream: OpenedStream) -> None:
+async def open_and_close(stream: OpenedStream) -> None:
     await until(lambda: bool(stream.messages))
     stream.stream.half_close()
     await until(lambda: stream.ended is not None)
 
 
-def test_strangers_cannot_make_labels_without_end() -> None:
+def test_unknown_senders_cannot_grow_metric_labels_without_bound() -> None:
     async def test() -> None:
-        one, two = TestMember(1, [Place.tcp()]), TestMember(2, [Place.tcp()])
-        await group(one, two)
-        channel = Channel(two.urls[0].removeprefix("http://"))
+        m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [Endpoint.tcp()])
+        await start_connected(m1, m2)
+        channel = Channel(m2.urls[0].removeprefix("http://"))
         for sender in range(100, 100 + COUNTS_MAX + 5):
-            await open_and_end(OpenedStream(channel, FORWARD, sender=sender, to=2))
-        counted = [name for (name,), _ in two.transport.metrics()["etcd_network_peer_received_bytes_total"]]
+            await open_and_close(OpenedStream(channel, FORWARD, sender=sender, to=2))
+        counted = [name for (name,), _ in m2.transport.metrics()["etcd_network_peer_received_bytes_total"]]
         assert "1" in counted and f"{100 + COUNTS_MAX + 4:x}" in counted
         assert len(counted) <= COUNTS_MAX
         await channel.close()
-        await close(one, two)
+        await close(m1, m2)
 
     run(test)
 
@@ -143,73 +153,73 @@ def bad_batches() -> dict[str, bytes]:
 
 @pytest.mark.parametrize("path", [MESSAGES, ENTRIES])
 @pytest.mark.parametrize("name", bad_batches())
-def test_a_batch_that_is_none_ends_its_connection_and_nothing_else(name: str, path: str) -> None:
+def test_malformed_message_batch_closes_only_its_connection(name: str, path: str) -> None:
     async def test() -> None:
-        one, two = TestMember(1, [Place.tcp()]), TestMember(2, [Place.tcp()])
-        await group(one, two)
-        channel = Channel(two.urls[0].removeprefix("http://"))
+        m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [Endpoint.tcp()])
+        await start_connected(m1, m2)
+        channel = Channel(m2.urls[0].removeprefix("http://"))
         stream = OpenedStream(channel, path, sender=9, to=2)
         other = OpenedStream(channel, FORWARD, sender=9, to=2)
         await until(lambda: bool(stream.messages and other.messages))
         batch = bad_batches()[name]
         stream.stream.send(batch.replace(struct.pack("<Q", 1), struct.pack("<Q", 9)))
         await until(lambda: stream.ended is not None and other.ended is not None)
-        (line,) = two.heard.said(NO_MESSAGE)
+        (line,) = m2.recorder.logged(NO_MESSAGE)
         assert (line["level"], line["remote-peer-id"]) == ("warn", "9")
-        assert two.heard.messages == []
-        assert two.transport.metrics()["etcd_network_peer_received_failures_total"] == [[["1"], 0], [["9"], 1]]
-        assert one.connected(two)
-        assert two.connected(one)
-        assert one.heard.unreachable == two.heard.unreachable == []
+        assert m2.recorder.messages == []
+        assert m2.transport.metrics()["etcd_network_peer_received_failures_total"] == [[["1"], 0], [["9"], 1]]
+        assert m1.connected(m2)
+        assert m2.connected(m1)
+        assert m1.recorder.unreachable == m2.recorder.unreachable == []
         await channel.close()
-        await close(one, two)
+        await close(m1, m2)
 
     run(test)
 
 
-def test_one_connection_has_only_so_many_streams() -> None:
+def test_repeated_streams_from_one_sender_leave_only_one_registered() -> None:
     async def test() -> None:
-        two = TestMember(2, [Place.tcp()])
-        await two.start()
-        channel = Channel(two.urls[0].removeprefix("http://"))
+        m2 = TestMember(2, [Endpoint.tcp()])
+        await m2.start()
+        channel = Channel(m2.urls[0].removeprefix("http://"))
         streams = [OpenedStream(channel, FORWARD, sender=9, to=2) for _ in range(200)]
         # Each takes the place of the one before; those above the limit wait for their turn.
         await until(lambda: all(stream.ended is not None for stream in streams[:-1]) and bool(streams[-1].messages))
-        assert len(two.transport._incoming._streams) == 1
+        assert len(m2.transport._incoming._streams) == 1
         await channel.close()
-        await close(two)
+        await close(m2)
 
     run(test)
 
 
-def test_what_ends_is_forgotten() -> None:
+def test_closed_cancelled_and_lost_streams_are_unregistered() -> None:
     async def test() -> None:
-        two = TestMember(2, [Place.tcp()])
-        await two.start()
-        channel = Channel(two.urls[0].removeprefix("http://"))
+        m2 = TestMember(2, [Endpoint.tcp()])
+        await m2.start()
+        channel = Channel(m2.urls[0].removeprefix("http://"))
         half_closed = OpenedStream(channel, FORWARD, sender=7, to=2)
         cancelled = OpenedStream(channel, MESSAGES, sender=8, to=2)
         lost = OpenedStream(channel, ENTRIES, sender=9, to=2)
         await until(lambda: bool(half_closed.messages and cancelled.messages and lost.messages))
         half_closed.stream.half_close()
         cancelled.stream.cancel()
-        await until(lambda: half_closed.ended == (0, "") and len(two.transport._incoming._streams) == 1)
+        await until(lambda: half_closed.ended == (0, "") and len(m2.transport._incoming._streams) == 1)
         await channel.close()
-        await until(lambda: not two.transport._incoming._streams)
-        await close(two)
+        await until(lambda: not m2.transport._incoming._streams)
+        await close(m2)
 
     run(test)
 
 
-def test_a_method_that_is_none_is_refused() -> None:
+def test_client_api_method_on_peer_port_is_unimplemented() -> None:
     async def test() -> None:
-        two = TestMember(2, [Place.tcp()])
-        await two.start()
-        channel = Channel(two.urls[0].removeprefix("http://"))
+        m2 = TestMember(2, [Endpoint.tcp()])
+        await m2.start()
+        channel = Channel(m2.urls[0].removeprefix("http://"))
         stream = OpenedStream(channel, "/etcdserverpb.KV/Put", sender=1, to=2)
         await until(lambda: stream.ended is not None)
         assert stream.ended == (12, "unknown service etcdserverpb.KV")
         await channel.close()
-        await close(two)
+        await close(m2)
 
     run(test)
