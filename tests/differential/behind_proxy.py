@@ -1,4 +1,5 @@
-"""Which rows hold behind a gateway and a proxy too: all but those of HTTP, and what a proxy answers of itself."""
+"""Selects the rule tests that also run through a gateway and a proxy: all except HTTP tests and calls that a proxy
+serves itself."""
 
 import inspect
 import os
@@ -28,71 +29,71 @@ MODULES: Final = frozenset(
 )
 
 
-class Elsewhere(NamedTuple):
-    """A proxy that is there already, and that somebody else uses at the same time."""
+class ExternalProxy(NamedTuple):
+    """An already running proxy that another test run uses concurrently."""
 
     address: str
     member: str
-    """The member behind it, if this run compacts there and no other does; else empty."""
+    """Address of the member behind it if this run, and no other, may compact there; otherwise empty."""
 
 
-def _elsewhere() -> Elsewhere | None:
+def _external_proxy() -> ExternalProxy | None:
     address = os.environ.get("KVORUM_PROXY", "")
-    return Elsewhere(address, os.environ.get("KVORUM_MEMBER", "")) if address else None
+    return ExternalProxy(address, os.environ.get("KVORUM_MEMBER", "")) if address else None
 
 
-ELSEWHERE: Final = _elsewhere()
+EXTERNAL_PROXY: Final = _external_proxy()
 
 SECOND_KEYSPACE: Final = os.environ.get("KVORUM_SECOND_KEYSPACE", "")
 """If set, KVORUM_PROXY leads to a keyspace, and this address to another for the rows that enable authentication."""
 
-_CONCERNS_THE_CLUSTER: Final = re.compile(r"\b(Hash|Defragment|MoveLeader|Downgrade|Member[A-Z]\w+)Request")
+_CLUSTER_LEVEL_CALL: Final = re.compile(r"\b(Hash|Defragment|MoveLeader|Downgrade|Member[A-Z]\w+)Request")
 
-_COMPACTS: Final = "api.compact("
-"""What the source of a row says that holds while others write, but not while they compact."""
+_COMPACT_CALL: Final = "api.compact("
+"""Source text that marks a test that tolerates concurrent writes, but not concurrent compactions."""
 
-_NEEDS_THE_STORE_ALONE: Final = re.compile("revision|compact|progress|T9|two_changes|too_large", re.IGNORECASE)
-"""What the source of a row of keys and watches says that counts revisions, compacts, or is among the proxy's own rows:
-a namespace ends what is open-ended (T9), and its prefix counts in the size of a request."""
+_NEEDS_EXCLUSIVE_STORE: Final = re.compile("revision|compact|progress|T9|two_changes|too_large", re.IGNORECASE)
+"""Source text that marks a key or watch test that counts revisions, compacts, or is covered by the proxy's own tests: a
+namespace bounds open-ended ranges (T9), and its prefix counts towards the request size."""
 
-_BY_EVENTS_ALONE: Final = frozenset({"test_WE12_a_revoke_deletes_all_keys_of_the_lease_at_one_revision_in_order"})
-"""Rows that say `revision` and count none."""
+_CHECK_ONLY_EVENTS: Final = frozenset({"test_WE12_revoke_deletes_all_lease_keys_at_one_revision_in_key_order"})
+"""Tests whose source mentions `revision` but that do not count revisions."""
 
-_COUNTS: Final = "counts revisions, which are the cluster's"
-_HASHES: Final = "hashes the whole store, which is no tenant's call and has the others' keys in it"
-NEED_THE_STORE_ALONE: Final = {
-    "test_L20_revoke_deletes_the_keys_in_one_revision": f"{_COUNTS}; WE12 tells of the deletes by their events",
-    "test_C1_C3_borders_and_header": f"{_COUNTS}; and Compact itself is no tenant's call",
-    "test_H6_revisions": _HASHES,
-    "test_H6_H8_the_compacted_revision_has_the_hash_of_its_compaction": _HASHES,
-    "test_H7_the_revision_hashed_is_told": _HASHES,
-    "test_H12_hash_changes_with_the_store": _HASHES,
+_COUNTS_REVISIONS: Final = "counts revisions, which are cluster-wide"
+_HASHES_STORE: Final = "hashes the whole store, which tenants may not do and which holds other tenants' keys"
+EXCLUSIVE_STORE_TESTS: Final = {
+    "test_L20_revoke_deletes_the_keys_in_one_revision": f"{_COUNTS_REVISIONS}; WE12 checks the deletes through their events",
+    "test_C1_C3_compact_rejects_future_and_compacted_revisions_and_returns_current": f"{_COUNTS_REVISIONS}; and tenants may not call Compact",
+    "test_H6_hashkv_rejects_future_and_compacted_revisions": _HASHES_STORE,
+    "test_H6_H8_hashkv_at_compacted_revision_returns_hash_stored_by_compaction": _HASHES_STORE,
+    "test_H7_hashkv_reports_the_hashed_revision": _HASHES_STORE,
+    "test_H12_hash_changes_with_the_store": _HASHES_STORE,
 }
-"""The rows of leases and compaction that do not hold beside others, and why. Those that restart a server, list all
-leases, or begin with an empty store have a server of their own, and are asked behind no proxy."""
+"""Lease and compaction tests that fail with concurrent tenants, with the reason. Tests that restart a server, list all
+leases or need an empty store have a dedicated server and never run through a proxy."""
 
-_ANSWERED_BY_THE_PROXY: Final = re.compile(r"MemberListRequest|\bmembers\(|member_id\(|/version|/v3/")
-"""What the source of a row says that asks for what a proxy answers of itself (PX1), or does not serve."""
+_SERVED_BY_PROXY: Final = re.compile(r"MemberListRequest|\bmembers\(|member_id\(|/version|/v3/")
+"""Source text that marks a test of a call that a proxy serves itself (PX1) or does not serve."""
 
 
-def applies(metafunc: pytest.Metafunc) -> bool:
-    """Whether the row is asked through a proxy as well; at a shared one, if it holds while others write, too."""
+def runs_through_proxy(metafunc: pytest.Metafunc) -> bool:
+    """Whether the test also runs through a proxy. At a shared proxy it must tolerate concurrent writes."""
     if metafunc.module.__name__ not in MODULES:
         return False
     source = inspect.getsource(metafunc.function)
-    if _ANSWERED_BY_THE_PROXY.search(source) is not None:
+    if _SERVED_BY_PROXY.search(source) is not None:
         return False
     if SECOND_KEYSPACE:
-        return _CONCERNS_THE_CLUSTER.search(source) is None
-    if {"realm_off", "world"} & set(metafunc.fixturenames) and ELSEWHERE is not None:
-        return False  # the others would be shut out
-    return ELSEWHERE is None or _holds_beside_others(metafunc, source, ELSEWHERE)
+        return _CLUSTER_LEVEL_CALL.search(source) is None
+    if {"realm_off", "auth_server"} & set(metafunc.fixturenames) and EXTERNAL_PROXY is not None:
+        return False  # enabling authentication would lock out the other tenants
+    return EXTERNAL_PROXY is None or _tolerates_other_tenants(metafunc, source, EXTERNAL_PROXY)
 
 
-def _holds_beside_others(metafunc: pytest.Metafunc, source: str, shared: Elsewhere) -> bool:
+def _tolerates_other_tenants(metafunc: pytest.Metafunc, source: str, shared: ExternalProxy) -> bool:
     name = metafunc.function.__name__
-    if _COMPACTS in source:
+    if _COMPACT_CALL in source:
         return shared.member != ""
     if metafunc.module.__name__.endswith(("_lease", "_compact_hash")):
-        return name not in NEED_THE_STORE_ALONE
-    return name in _BY_EVENTS_ALONE or _NEEDS_THE_STORE_ALONE.search(source) is None
+        return name not in EXCLUSIVE_STORE_TESTS
+    return name in _CHECK_ONLY_EVENTS or _NEEDS_EXCLUSIVE_STORE.search(source) is None

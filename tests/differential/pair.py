@@ -1,10 +1,10 @@
-"""Two servers in lockstep: each step goes to both, and what they answer must be equal.
+"""Two servers in lockstep: each step goes to both, and their responses must be equal.
 
-Revisions are part of nearly every answer, so both stores live through the same calls from their first one on, over all
-examples: no call goes to one alone but reads. An example begins with a reset that itself is a few calls to both: all
-leases revoked, all keys deleted, everything compacted. Steps name revisions relative to the current and the compacted
-one, so an example means the same whatever came before it, and shrinks and replays. After a difference the two may no
-longer agree on anything: the next example then begins on two new servers.
+Nearly every response contains a revision, so both stores receive the same calls from the start, across all examples;
+only reads may go to one server. An example starts with a reset sent to both: revoke all leases, delete all keys,
+compact. Steps give revisions relative to the current and the compacted one, so an example does not depend on earlier
+ones and can be shrunk and replayed. After a mismatch the stores may have diverged, so the next example starts on two
+new servers.
 """
 
 import contextlib
@@ -39,113 +39,112 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Kind
 from tests.calls import KeepAliveStream, WatchStream
 from tests.differential import exceptions
-from tests.differential.spread import Spread
-from tests.differential.steps import STREAMS, Ask, Cancel, KeepAlive, Progress, Step, Watch
-from tests.differential.watching import Watcher, watchers
+from tests.differential.round_robin import RoundRobinApi
+from tests.differential.steps import STREAMS, Cancel, KeepAlive, Progress, RequestTemplate, Step, Watch
+from tests.differential.watching import Watcher, group_by_watcher
 from tests.servers import SUBJECT
 
 NOPUT, NODELETE = WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE
 BARRIER_VALUE = b"barrier"
 
 
-class Difference(AssertionError):
-    """The two servers answered one step differently."""
+class ResponseMismatch(AssertionError):
+    """The two servers responded differently to one step."""
 
 
 @dataclass
-class Watching:
+class WatchStreamPair:
     """One watch stream open at both servers, and the creates sent on it."""
 
     subject: WatchStream
-    reference: WatchStream
+    etcd: WatchStream
     creates: list[WatchCreateRequest] = field(default_factory=list)
-    hidden: list[int] = field(default_factory=list)  # X6: per create, the revision whose events are left out
+    ignored_revisions: list[int] = field(default_factory=list)  # X6: per create, the revision whose events are left out
     canceled: set[int] = field(default_factory=set)  # creates that the client canceled
 
     def watchers(self) -> tuple[list[Watcher], list[Watcher]]:
-        return self.of_subject(), watchers(self.reference.replies, progress_is_a_promise=False)
+        return self.subject_watchers(), group_by_watcher(self.etcd.replies, check_progress=False)
 
-    def of_subject(self) -> list[Watcher]:
-        return watchers(self.subject.replies, progress_is_a_promise=SUBJECT is Kind.KVORUM)
+    def subject_watchers(self) -> list[Watcher]:
+        return group_by_watcher(self.subject.replies, check_progress=SUBJECT is Kind.KVORUM)
 
     def wait(self, condition: Callable[[list[Watcher]], bool]) -> None:
         """Until `condition` holds at both."""
-        self.subject.wait(lambda _: condition(self.of_subject()))
-        self.reference.wait(lambda replies: condition(watchers(replies, progress_is_a_promise=False)))
+        self.subject.wait(lambda _: condition(self.subject_watchers()))
+        self.etcd.wait(lambda replies: condition(group_by_watcher(replies, check_progress=False)))
 
-    def live(self) -> list[int]:
-        """The creates whose watchers run, as the subject tells."""
-        found = self.of_subject()
-        return [at for at, watcher in enumerate(found) if not watcher.refused and watcher.canceled is None]
+    def active_indexes(self) -> list[int]:
+        """Indexes of the create requests whose watchers are active at the server under test."""
+        found = self.subject_watchers()
+        return [index for index, watcher in enumerate(found) if not watcher.is_rejected and watcher.canceled is None]
 
 
 class Pair:
-    """The two servers and what the steps so far have made of them."""
+    """The two servers, and their current and compacted revisions."""
 
-    def __init__(self, subject: Sequence[str], reference: Sequence[str]) -> None:
-        """Each side by the client addresses of its members."""
-        self.subject = Spread(subject)
-        self.reference = Spread(reference)
+    def __init__(self, subject: Sequence[str], etcd: Sequence[str]) -> None:
+        """Each side is given as the client addresses of its members."""
+        self.subject = RoundRobinApi(subject)
+        self.etcd = RoundRobinApi(etcd)
         self._has_several_members = len(subject) > 1
-        self.now = 1
+        self.revision = 1
         self.compacted = -1
         self.compactions: set[int] = set()
         self.lazily_compacted = False
-        self._watching: list[Watching | None] = [None] * STREAMS
+        self._watch_streams: list[WatchStreamPair | None] = [None] * STREAMS
         self._keep_alive: tuple[KeepAliveStream, KeepAliveStream] | None = None
 
     def close(self) -> None:
         self.subject.close()
-        self.reference.close()
+        self.etcd.close()
 
     def reset(self) -> None:
-        """Back to a store without keys and leases, with nothing but the last revision left."""
-        for lease in self.both(LeaseLeasesRequest()).leases:
-            self.both(LeaseRevokeRequest(ID=lease.ID))
-        self.both(PutRequest(key=b"reset"))
-        self.both(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
-        self.both(CompactionRequest(revision=self.now, physical=True))
+        """Revokes all leases, deletes all keys and compacts to the current revision."""
+        for lease in self.call_both(LeaseLeasesRequest()).leases:
+            self.call_both(LeaseRevokeRequest(ID=lease.ID))
+        self.call_both(PutRequest(key=b"reset"))
+        self.call_both(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
+        self.call_both(CompactionRequest(revision=self.revision, physical=True))
 
     def run(self, steps: list[Step]) -> None:
-        """One example."""
         self.reset()
         try:
             for step in steps:
                 self.step(step)
-            self.barrier(leave_keys=False)
-            for stream in filter(None, self._watching):
+            self.wait_for_watchers(leave_keys=False)
+            for stream in filter(None, self._watch_streams):
                 self._compare_watchers(stream)
-            self._hash(HashKVRequest())
+            self._compare_hash(HashKVRequest())
         finally:
             self._close_streams()
 
     def step(self, step: Step) -> None:
-        base = {"now": self.now, "compacted": max(self.compacted, 0)}
+        base = {"now": self.revision, "compacted": max(self.compacted, 0)}
         match step:
-            case Ask(kind=kind) if kind is HashKVRequest:
-                self._hash(step.resolve(base))
-            case Ask(kind=kind) if kind is CompactionRequest:
-                self.barrier(leave_keys=True)
-                self.both(step.resolve(base | {"now": self.now}))
-            case Ask():
-                self.both(step.resolve(base))
+            case RequestTemplate(kind=kind) if kind is HashKVRequest:
+                self._compare_hash(step.resolve(base))
+            case RequestTemplate(kind=kind) if kind is CompactionRequest:
+                self.wait_for_watchers(leave_keys=True)
+                self.call_both(step.resolve(base | {"now": self.revision}))
+            case RequestTemplate():
+                self.call_both(step.resolve(base))
             case KeepAlive():
-                self._renew(step.lease)
+                self._compare_keep_alive(step.lease)
             case Watch():
-                self._create(self._stream(step.stream), step.create.resolve(base))
+                self._create_watch(self._watch_stream(step.stream), step.create.resolve(base))
             case Cancel():
-                self._cancel(self._stream(step.stream), step.watch_id)
+                self._cancel_watch(self._watch_stream(step.stream), step.watch_id)
             case Progress():
                 request = WatchRequest(progress_request=WatchProgressRequest())
-                stream = self._stream(step.stream)
-                stream.subject.send(request)  # X12, X13, X14: sent to the subject alone, whose promise is checked
+                stream = self._watch_stream(step.stream)
+                stream.subject.send(request)  # X12, X13, X14: only the subject's progress guarantee is checked
 
-    def both(self, request: Message) -> Any:
-        """The one outcome of both servers, which may be a Status."""
-        ours, theirs = self.subject.outcome(request), self.reference.outcome(request)
-        self._follow(request, theirs)
+    def call_both(self, request: Message) -> Any:
+        """Sends the request to both servers and returns their common outcome, which may be a Status."""
+        ours, theirs = self.subject.outcome(request), self.etcd.outcome(request)
+        self._track_revisions(request, theirs)
         if isinstance(request, RangeRequest) and SUBJECT is Kind.KVORUM:
-            self._range_stream(request, theirs)
+            self._compare_range_stream(request, theirs)
         if isinstance(request, TxnRequest) and (ours, theirs) == exceptions.LEASE_BEFORE_KEY:
             return ours
         for outcome in (ours, theirs):
@@ -153,24 +152,23 @@ class Pair:
                 normalise(request, outcome)
         if isinstance(ours, LeaseTimeToLiveResponse) and isinstance(theirs, LeaseTimeToLiveResponse):
             if abs(ours.TTL - theirs.TTL) > 1:
-                raise Difference(f"{request!r}\nsubject:   TTL {ours.TTL}\nreference: TTL {theirs.TTL}")
-            ours.TTL = theirs.TTL  # a clock of its own runs at each server
-        compare(request, ours, theirs)
+                raise ResponseMismatch(f"{request!r}\nsubject:   TTL {ours.TTL}\netcd:      TTL {theirs.TTL}")
+            ours.TTL = theirs.TTL  # each server has its own clock
+        assert_same(request, ours, theirs)
         return theirs
 
-    def _follow(self, request: Message, outcome: Any) -> None:
-        """Keeps track of the current and the compacted revision."""
+    def _track_revisions(self, request: Message, outcome: Any) -> None:
         if isinstance(outcome, Status):
             return
-        self.now = max(self.now, outcome.header.revision)
+        self.revision = max(self.revision, outcome.header.revision)
         if isinstance(request, CompactionRequest):
             self.compacted = request.revision
             self.compactions.add(request.revision)
-            # only the member that is asked waits until the rows are gone
+            # only the member that received the request waits until the rows are gone
             self.lazily_compacted = not request.physical or self._has_several_members
 
-    def _range_stream(self, request: RangeRequest, reply: RangeResponse | Status) -> None:
-        """X3: the subject's RangeStream, joined, must be the reference's Range."""
+    def _compare_range_stream(self, request: RangeRequest, reply: RangeResponse | Status) -> None:
+        """X3: the merged RangeStream of the server under test must equal etcd's Range."""
         filters = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
         if request.sort_order or request.sort_target or any(getattr(request, name) for name in filters):
             return
@@ -187,92 +185,92 @@ class Pair:
             expected.CopyFrom(reply)
             normalise(request, expected)
             normalise(request, joined)
-        compare(request, joined, expected)
+        assert_same(request, joined, expected)
 
-    def _hash(self, request: HashKVRequest) -> None:
-        revision = request.revision or self.now
+    def _compare_hash(self, request: HashKVRequest) -> None:
+        revision = request.revision or self.revision
         if revision in self.compactions:
             return  # X4, X5, Q1: the hash stored at that compaction, for the newest ones also below the last
         if self.lazily_compacted and revision > 0:
-            count = self.reference.outcome(
+            count = self.etcd.outcome(
                 RangeRequest(key=b"\0", range_end=b"\0", revision=request.revision, count_only=True)
             )
             if isinstance(count, RangeResponse) and not count.count:
                 return  # nothing is kept, so what is hashed depends on how far a compaction is (H5)
-        self.both(request)
+        self.call_both(request)
 
-    def _renew(self, lease: int) -> None:
+    def _compare_keep_alive(self, lease: int) -> None:
         if self._keep_alive is None:
-            self._keep_alive = self.subject.keep_alive(), self.reference.keep_alive()
+            self._keep_alive = self.subject.keep_alive(), self.etcd.keep_alive()
         self.subject.catch_up()
-        self.reference.catch_up()
-        answers: list[LeaseKeepAliveResponse] = []
+        self.etcd.catch_up()
+        responses: list[LeaseKeepAliveResponse] = []
         for stream in self._keep_alive:
             seen = len(stream.replies)
             stream.send(LeaseKeepAliveRequest(ID=lease))
-            answers.append(stream.wait(lambda replies, seen=seen: replies[seen:])[0])  # type: ignore[misc]
+            responses.append(stream.wait(lambda replies, seen=seen: replies[seen:])[0])  # type: ignore[misc]
         request = LeaseKeepAliveRequest(ID=lease)
-        for answer in answers:
-            normalise(request, answer)
-        compare(request, *answers)
+        for response in responses:
+            normalise(request, response)
+        assert_same(request, *responses)
 
-    def _stream(self, number: int) -> Watching:
-        stream = self._watching[number]
+    def _watch_stream(self, number: int) -> WatchStreamPair:
+        stream = self._watch_streams[number]
         if stream is None:
-            stream = self._watching[number] = Watching(self.subject.watch(), self.reference.watch())
+            stream = self._watch_streams[number] = WatchStreamPair(self.subject.watch(), self.etcd.watch())
         self.subject.catch_up()
-        self.reference.catch_up()
+        self.etcd.catch_up()
         return stream
 
-    def _create(self, stream: Watching, create: WatchCreateRequest) -> None:
-        create.start_revision = max(create.start_revision, 0)  # the reference serves a negative one (X9)
+    def _create_watch(self, stream: WatchStreamPair, create: WatchCreateRequest) -> None:
+        create.start_revision = max(create.start_revision, 0)  # etcd accepts a negative one (X9)
         index = len(stream.creates)
         stream.creates.append(create)
-        stream.hidden.append(self.compacted if create.start_revision == self.compacted else 0)
+        stream.ignored_revisions.append(self.compacted if create.start_revision == self.compacted else 0)
         request = WatchRequest(create_request=create)
         stream.subject.send(request)
-        stream.reference.send(request)
+        stream.etcd.send(request)
         stream.wait(lambda found: len(found) > index)
         ours, theirs = (found[index] for found in stream.watchers())
-        compare(create, ours.created, theirs.created)
-        if not ours.refused and 0 < create.start_revision < self.compacted:
+        assert_same(create, ours.created, theirs.created)
+        if not ours.is_rejected and 0 < create.start_revision < self.compacted:
             stream.wait(lambda found: found[index].canceled is not None)
             # Q4: frees the id for later creates; whether that is answered is left open
             cancel = WatchRequest(cancel_request=WatchCancelRequest(watch_id=ours.created.watch_id))
             stream.subject.send(cancel)
-            stream.reference.send(cancel)
+            stream.etcd.send(cancel)
 
-    def _cancel(self, stream: Watching, watch_id: int) -> None:
+    def _cancel_watch(self, stream: WatchStreamPair, watch_id: int) -> None:
         request = WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch_id))
         stream.subject.send(request)
-        stream.reference.send(request)
-        before = stream.of_subject()
-        index = next((at for at in stream.live() if before[at].created.watch_id == watch_id), None)
+        stream.etcd.send(request)
+        before = stream.subject_watchers()
+        index = next((at for at in stream.active_indexes() if before[at].created.watch_id == watch_id), None)
         if index is not None:
             stream.wait(lambda found: found[index].canceled is not None)
             stream.canceled.add(index)
 
-    def barrier(self, *, leave_keys: bool) -> None:
+    def wait_for_watchers(self, *, leave_keys: bool) -> None:
         """Waits until every live watcher at both servers has had all its events, and compares none.
 
         A put, a delete and (with `leave_keys`) again a put of each watched key: the last of them that a watcher's
         filters let through is the last event it can have.
         """
-        streams = [stream for stream in self._watching if stream is not None and stream.live()]
-        keys = sorted({stream.creates[at].key or b"\0" for stream in streams for at in stream.live()})
+        streams = [stream for stream in self._watch_streams if stream is not None and stream.active_indexes()]
+        keys = sorted({stream.creates[at].key or b"\0" for stream in streams for at in stream.active_indexes()})
         if not keys:
             return
         put = [RequestOp(request_put=PutRequest(key=key, value=BARRIER_VALUE)) for key in keys]
         delete = [RequestOp(request_delete_range=DeleteRangeRequest(key=key)) for key in keys]
-        self.both(TxnRequest(success=put))
-        put_at = self.now
-        self.both(TxnRequest(success=delete))
-        delete_at = self.now
+        self.call_both(TxnRequest(success=put))
+        put_at = self.revision
+        self.call_both(TxnRequest(success=delete))
+        delete_at = self.revision
         if leave_keys:
-            self.both(TxnRequest(success=put))
-            put_at = self.now
+            self.call_both(TxnRequest(success=put))
+            put_at = self.revision
         for stream in streams:
-            for index in stream.live():
+            for index in stream.active_indexes():
                 create = stream.creates[index]
                 last = max(
                     0 if NOPUT in create.filters else put_at,
@@ -281,33 +279,37 @@ class Pair:
                 if create.start_revision <= last:
                     stream.wait(lambda found, index=index, last=last: found[index].revision >= last)  # type: ignore[misc]
 
-    def _compare_watchers(self, stream: Watching) -> None:
+    def _compare_watchers(self, stream: WatchStreamPair) -> None:
         for index, (ours, theirs) in enumerate(zip(*stream.watchers(), strict=True)):
-            create, hidden = stream.creates[index], stream.hidden[index]
-            mine = [event for event in ours.events if event.kv.mod_revision != hidden or not hidden]
-            other = [event for event in theirs.events if event.kv.mod_revision != hidden or not hidden]
+            create, ignored_revision = stream.creates[index], stream.ignored_revisions[index]
+            our_events = [
+                event for event in ours.events if event.kv.mod_revision != ignored_revision or not ignored_revision
+            ]
+            their_events = [
+                event for event in theirs.events if event.kv.mod_revision != ignored_revision or not ignored_revision
+            ]
             if index in stream.canceled:  # W17: what was queued at the cancel may come or not
-                shared = min(len(mine), len(other))
-                mine, other = mine[:shared], other[:shared]
-            if mine != other:
-                raise Difference(f"events of {create!r}\nsubject:\n{mine}\nreference:\n{other}")
+                shared = min(len(our_events), len(their_events))
+                our_events, their_events = our_events[:shared], their_events[:shared]
+            if our_events != their_events:
+                raise ResponseMismatch(f"events of {create!r}\nsubject:\n{our_events}\netcd:\n{their_events}")
             if (ours.canceled is None) != (theirs.canceled is None):
-                raise Difference(f"cancel of {create!r}\nsubject: {ours.canceled}\nreference: {theirs.canceled}")
+                raise ResponseMismatch(f"cancel of {create!r}\nsubject: {ours.canceled}\netcd:      {theirs.canceled}")
             if ours.canceled is not None and theirs.canceled is not None:
-                compare(create, ours.canceled, theirs.canceled)
+                assert_same(create, ours.canceled, theirs.canceled)
 
     def _close_streams(self) -> None:
-        for stream in filter(None, self._watching):
+        for stream in filter(None, self._watch_streams):
             stream.subject.close()
-            stream.reference.close()
+            stream.etcd.close()
         for keep_alive in self._keep_alive or ():
             keep_alive.close()
-        self._watching = [None] * STREAMS
+        self._watch_streams = [None] * STREAMS
         self._keep_alive = None
 
 
 def normalise(request: Message, reply: Any) -> None:
-    """Clears in place what belongs to one server or is an exception."""
+    """Clears, in place, per-server fields and allowed differences."""
     for name in ("cluster_id", "member_id", "raft_term"):
         reply.header.ClearField(name)
     if isinstance(request, RangeRequest):
@@ -322,32 +324,32 @@ def normalise(request: Message, reply: Any) -> None:
         reply.keys.extend(keys)  # L16: a set
 
 
-def compare(request: Message, ours: Any, theirs: Any) -> None:
+def assert_same(request: Message, ours: Any, theirs: Any) -> None:
     if ours != theirs:
-        raise Difference(f"{type(request).__name__} {request!r}\nsubject:   {ours!r}\nreference: {theirs!r}")
+        raise ResponseMismatch(f"{type(request).__name__} {request!r}\nsubject:   {ours!r}\netcd:      {theirs!r}")
 
 
-Start = Callable[[], AbstractContextManager[Sequence[str]]]
+StartServers = Callable[[], AbstractContextManager[Sequence[str]]]
 """Starts one side and gives the client addresses of its members."""
 
 
-class Closing(Protocol):
-    """A pair of some kind."""
+class Closable(Protocol):
+    """Any pair of servers."""
 
     def close(self) -> None:
         """Ends its connections."""
 
 
-P = TypeVar("P", bound=Closing)
+P = TypeVar("P", bound=Closable)
 
 
-class Pairs(Generic[P]):
-    """Gives the pair in use, or a new one on new servers when an example has broken the last."""
+class PairProvider(Generic[P]):
+    """Provides the current pair, or a new one on new servers after a failed example."""
 
     def __init__(
-        self, start_subject: Start, start_reference: Start, make: Callable[[Sequence[str], Sequence[str]], P]
+        self, start_subject: StartServers, start_etcd: StartServers, make: Callable[[Sequence[str], Sequence[str]], P]
     ) -> None:
-        self._starts = start_subject, start_reference
+        self._starts = start_subject, start_etcd
         self._make = make
         self._stack = contextlib.ExitStack()
         self._pair: P | None = None
@@ -355,8 +357,8 @@ class Pairs(Generic[P]):
     @contextlib.contextmanager
     def example(self) -> Iterator[P]:
         if self._pair is None:
-            subject, reference = (self._stack.enter_context(start()) for start in self._starts)
-            self._pair = self._make(subject, reference)
+            subject, etcd = (self._stack.enter_context(start()) for start in self._starts)
+            self._pair = self._make(subject, etcd)
             self._stack.callback(self._pair.close)
         try:
             yield self._pair

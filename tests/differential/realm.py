@@ -1,4 +1,5 @@
-"""A server with users on, as the row tests of users and roles see it: root, and whoever a test makes."""
+"""A server with authentication, for the tests of users and roles: clients for root and for the users that a test
+adds."""
 
 from __future__ import annotations
 
@@ -40,74 +41,72 @@ def write(key: bytes, range_end: bytes = b"") -> Permission:
     return Permission(permType=Permission.WRITE, key=key, range_end=range_end)
 
 
-def both(key: bytes, range_end: bytes = b"") -> Permission:
+def read_write(key: bytes, range_end: bytes = b"") -> Permission:
     return Permission(permType=Permission.READWRITE, key=key, range_end=range_end)
 
 
 class Realm:
-    """The server. `nobody` calls without a token, `root` with root's once users are on."""
+    """A server with clients. `anonymous` sends no token; `root` sends root's once authentication is enabled."""
 
     def __init__(self, kind: Kind, address: str) -> None:
         self.kind = kind
         self.address = address
-        self.nobody = Api(address)
-        self.root = self.nobody
-        self._apis = [self.nobody]
+        self.anonymous = Api(address)
+        self.root = self.anonymous
+        self._apis = [self.anonymous]
 
     def __call__(self, request: Message) -> Any:
-        """As root."""
+        """Sends the request as root."""
         return self.root(request)
 
     def close(self) -> None:
         for api in self._apis:
             api.close()
 
-    def empty(self) -> None:
-        """Users are off, and neither they nor roles, keys and leases are there."""
-        self.root = self.nobody
+    def reset(self) -> None:
+        """Disables authentication and deletes all users, roles, keys and leases."""
+        self.root = self.anonymous
         with contextlib.suppress(ApiError):
-            self.nobody(AuthDisableRequest())  # refused when a test has left users on
+            self.anonymous(AuthDisableRequest())  # rejected if a test left authentication enabled
             self._remove_all()
             return
         self.log_in_as_root()
         self.root(AuthDisableRequest())
-        self.root = self.nobody
+        self.root = self.anonymous
         self._remove_all()
 
     def _remove_all(self) -> None:
-        for user in self.nobody(AuthUserListRequest()).users:
-            self.nobody(AuthUserDeleteRequest(name=user))
-        for role in self.nobody(AuthRoleListRequest()).roles:
-            self.nobody(AuthRoleDeleteRequest(role=role))
-        for lease in self.nobody(LeaseLeasesRequest()).leases:
-            self.nobody(LeaseRevokeRequest(ID=lease.ID))
-        self.nobody(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
+        for new_user_client in self.anonymous(AuthUserListRequest()).users:
+            self.anonymous(AuthUserDeleteRequest(name=new_user_client))
+        for role in self.anonymous(AuthRoleListRequest()).roles:
+            self.anonymous(AuthRoleDeleteRequest(role=role))
+        for lease in self.anonymous(LeaseLeasesRequest()).leases:
+            self.anonymous(LeaseRevokeRequest(ID=lease.ID))
+        self.anonymous(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
 
-    def turn_on(self) -> None:
-        """Users are on, and there is root."""
-        self.nobody(AuthUserAddRequest(name=ROOT, password=ROOT))
-        self.nobody(AuthUserGrantRoleRequest(user=ROOT, role=ROOT))
-        self.nobody(AuthEnableRequest())
+    def enable_auth(self) -> None:
+        """Adds the user root and enables authentication."""
+        self.anonymous(AuthUserAddRequest(name=ROOT, password=ROOT))
+        self.anonymous(AuthUserGrantRoleRequest(user=ROOT, role=ROOT))
+        self.anonymous(AuthEnableRequest())
         self.log_in_as_root()
 
     def log_in_as_root(self) -> None:
         self.root = self.log_in(ROOT, ROOT)
 
     def token(self, name: str, password: str) -> str:
-        return self.nobody(AuthenticateRequest(name=name, password=password)).token  # type: ignore[no-any-return]
+        return self.anonymous(AuthenticateRequest(name=name, password=password)).token  # type: ignore[no-any-return]
 
     def log_in(self, name: str, password: str = "secret") -> Api:
-        """Calls of that user."""
-        return self.bearing(self.token(name, password))
+        return self.client_with_token(self.token(name, password))
 
-    def bearing(self, token: str, name: str = "token") -> Api:
-        """Calls with that token."""
+    def client_with_token(self, token: str, name: str = "token") -> Api:
         api = Api(self.address, metadata=[(name, token)])
         self._apis.append(api)
         return api
 
     def add_user(self, name: str, *permissions: Permission, roles: Sequence[str] = ()) -> None:
-        """With the password `secret`, and a role of the same name that has the permissions."""
+        """Adds a user with the password `secret`, and a role of the same name that has the permissions."""
         self.root(AuthUserAddRequest(name=name, password="secret"))
         if permissions:
             self.add_role(name, *permissions)
@@ -120,7 +119,6 @@ class Realm:
         for permission in permissions:
             self.root(AuthRoleGrantPermissionRequest(name=name, perm=permission))
 
-    def user(self, name: str, *permissions: Permission, roles: Sequence[str] = ()) -> Api:
-        """Calls of a new user."""
+    def new_user_client(self, name: str, *permissions: Permission, roles: Sequence[str] = ()) -> Api:
         self.add_user(name, *permissions, roles=roles)
         return self.log_in(name)

@@ -1,4 +1,4 @@
-"""One server as the row tests see it: calls on keys of their own, and which rows a server has to keep to."""
+"""A client for one server with a key prefix per test, and the `differs` marker for known differences from etcd."""
 
 import itertools
 import os
@@ -28,19 +28,19 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.ranges import end_of_prefix
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import OK, Api, WatchStream
-from tests.differential.behind_proxy import Elsewhere
+from tests.differential.behind_proxy import ExternalProxy
 from tests.differential.exceptions import EXCEPTIONS
 
 Test = TypeVar("Test", bound=Callable[..., None])
 _prefixes = itertools.count()
 
 
-def differs(row: str) -> Callable[[Test], Test]:
-    """The reference does otherwise, by that row of the exceptions: the test runs against kvorum alone."""
-    assert row in EXCEPTIONS, row
+def differs(code: str) -> Callable[[Test], Test]:
+    """Marks a test in which etcd behaves differently, as that entry of EXCEPTIONS says. It runs against kvorum only."""
+    assert code in EXCEPTIONS, code
 
     def mark(test: Test) -> Test:
-        test.differs = row  # type: ignore[attr-defined]  # read by the folder's conftest
+        test.differs = code  # type: ignore[attr-defined]  # read by the folder's conftest
         return test
 
     return mark
@@ -49,8 +49,8 @@ def differs(row: str) -> Callable[[Test], Test]:
 class Side(Api):
     """An Api whose keys lie under a prefix that no other test uses."""
 
-    def __init__(self, kind: Kind, server: Server, shared: Elsewhere | None = None) -> None:
-        """`shared`: what the server is when others use it, too."""
+    def __init__(self, kind: Kind, server: Server, shared: ExternalProxy | None = None) -> None:
+        """`shared`: the external proxy, if other test runs use the server too."""
         super().__init__(server.address)
         self.kind = kind
         self.server = server
@@ -63,7 +63,7 @@ class Side(Api):
         return self.prefix + name if name else b""
 
     @property
-    def end(self) -> bytes:
+    def prefix_end(self) -> bytes:
         """The end of the range of all this test's keys."""
         return end_of_prefix(self.prefix)
 
@@ -73,9 +73,8 @@ class Side(Api):
     def get(self, name: bytes | str, **fields: Any) -> RangeResponse:
         return self(RangeRequest(key=self.key(name), **fields))  # type: ignore[no-any-return]
 
-    def all(self, **fields: Any) -> RangeResponse:
-        """A range over all this test's keys."""
-        return self(RangeRequest(key=self.prefix, range_end=self.end, **fields))  # type: ignore[no-any-return]
+    def get_all(self, **fields: Any) -> RangeResponse:
+        return self(RangeRequest(key=self.prefix, range_end=self.prefix_end, **fields))  # type: ignore[no-any-return]
 
     def delete(self, name: bytes | str, **fields: Any) -> DeleteRangeResponse:
         return self(DeleteRangeRequest(key=self.key(name), **fields))  # type: ignore[no-any-return]
@@ -88,13 +87,13 @@ class Side(Api):
         for lease in self(LeaseLeasesRequest()).leases:
             assert self.status(LeaseRevokeRequest(ID=lease.ID)) in (OK, errors.LEASE_NOT_FOUND)
 
-    def lease_id(self, chosen: int) -> int:
-        """The id that a row chooses for a lease; beside others one that they do not choose, since ids are the
-        cluster's. Its sign and its low 16 bits stay, so it becomes none that a row takes for unknown."""
+    def unique_lease_id(self, chosen: int) -> int:
+        """Makes a test's chosen lease id unique among concurrent runs, because ids are cluster-wide. The sign and the
+        low 16 bits are preserved, so it never becomes an id that a test treats as unknown."""
         return chosen if self.shared is None else chosen ^ os.getpid() << 16
 
     def compact(self, revision: int, **fields: Any) -> CompactionResponse:
-        """Compacts; for a tenant, who may not, at the member."""
+        """Compacts. Tenants may not, so at a shared proxy the request goes directly to the member."""
         request = CompactionRequest(revision=revision, **fields)
         if self.shared is not None:
             with Api(self.shared.member) as administrator:
@@ -103,19 +102,18 @@ class Side(Api):
 
     @property
     def revision(self) -> int:
-        """The store's current revision."""
         return self.get("any").header.revision
 
-    def names(self, kvs: Sequence[KeyValue]) -> str:
-        """The names of the keys, joined by blanks."""
+    def key_names(self, kvs: Sequence[KeyValue]) -> str:
+        """The key names without the prefix, joined by spaces."""
         return " ".join(kv.key.removeprefix(self.prefix).decode() for kv in kvs)
 
-    def create(self, stream: WatchStream, name: bytes | str = b"", **fields: Any) -> WatchResponse:
+    def create_watch(self, stream: WatchStream, name: bytes | str = b"", **fields: Any) -> WatchResponse:
         """Creates a watcher (of all this test's keys without a name) and returns its created reply."""
         if name:
             fields["key"] = self.key(name)
         elif "key" not in fields:
-            fields |= {"key": self.prefix, "range_end": self.end}
+            fields |= {"key": self.prefix, "range_end": self.prefix_end}
         seen = sum(reply.created for reply in stream.replies)
         stream.send(WatchRequest(create_request=WatchCreateRequest(**fields)))
         return stream.wait(lambda replies: [reply for reply in replies if reply.created][seen:])[0]
@@ -139,7 +137,7 @@ def txn_op(
     return RequestOp(request_txn=TxnRequest(compare=compare, success=success, failure=failure))
 
 
-def events(stream: WatchStream, count: int, watch_id: int = 0) -> list[Event]:
+def wait_events(stream: WatchStream, count: int, watch_id: int = 0) -> list[Event]:
     """The first `count` events of a watcher."""
 
     def found(replies: list[WatchResponse]) -> list[Event]:
@@ -149,13 +147,13 @@ def events(stream: WatchStream, count: int, watch_id: int = 0) -> list[Event]:
     return stream.wait(found)[:count] if count else []
 
 
-def batches(stream: WatchStream, watch_id: int = 0) -> list[WatchResponse]:
-    """The replies with events so far of a watcher."""
+def event_batches(stream: WatchStream, watch_id: int = 0) -> list[WatchResponse]:
+    """The watcher's responses with events received so far."""
     return [reply for reply in stream.replies if reply.watch_id == watch_id and reply.events]
 
 
-def canceled(stream: WatchStream, watch_id: int = 0) -> WatchResponse:
-    """The cancel of a watcher that was created."""
+def wait_canceled(stream: WatchStream, watch_id: int = 0) -> WatchResponse:
+    """Waits for the cancel response of a watcher that was created successfully."""
     return stream.wait(lambda replies: [r for r in replies if r.canceled and not r.created and r.watch_id == watch_id])[
         0
     ]

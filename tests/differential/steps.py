@@ -1,4 +1,4 @@
-"""Random steps: what clients may send, from small alphabets so that requests meet, with the values at each border."""
+"""Hypothesis strategies for random client steps: small alphabets so that requests overlap, and boundary values."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -25,7 +25,7 @@ from kvorum.pb.rpc_pb2 import (
 
 
 @dataclass(frozen=True)
-class Rev:
+class RelativeRevision:
     """A revision relative to the store's current or compacted one when the step runs."""
 
     base: str
@@ -35,8 +35,8 @@ class Rev:
         return f"{self.base}{self.offset:+d}"
 
 
-class Ask:
-    """A message whose fields may hold `Rev`s; `resolve` makes the message."""
+class RequestTemplate:
+    """A message whose fields may hold relative revisions; `resolve` builds the message."""
 
     def __init__(self, kind: type[Message], fields: Mapping[str, Any]) -> None:
         self.kind = kind
@@ -50,9 +50,9 @@ class Ask:
 
 
 def _resolve(value: Any, base: Mapping[str, int]) -> Any:
-    if isinstance(value, Rev):
+    if isinstance(value, RelativeRevision):
         return base[value.base] + value.offset
-    if isinstance(value, Ask):
+    if isinstance(value, RequestTemplate):
         return value.resolve(base)
     if isinstance(value, list):
         return [_resolve(item, base) for item in value]
@@ -71,7 +71,7 @@ class Watch:
     """A create request on watch stream `stream`."""
 
     stream: int
-    create: Ask
+    create: RequestTemplate
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ class Progress:
     stream: int
 
 
-Step = Ask | KeepAlive | Watch | Cancel | Progress
+Step = RequestTemplate | KeepAlive | Watch | Cancel | Progress
 
 KEYS = (b"a", b"a\0", b"aa", b"b", b"c", b"\0", b"\xff")
 STREAMS = 2
@@ -97,38 +97,38 @@ LEASES = (1, 2, -5, 1 << 62)
 UNKNOWN_LEASE = 99
 
 keys = st.sampled_from((*KEYS, b"a", b"a", b"b", *KEYS, b""))
-ends = st.sampled_from((b"", b"", b"", b"\0", b"\0", b"c", b"\0\0", b"a", b"b", b"d", b"\xff\xff"))
+range_ends = st.sampled_from((b"", b"", b"", b"\0", b"\0", b"c", b"\0\0", b"a", b"b", b"d", b"\xff\xff"))
 values = st.sampled_from((b"", b"1", b"2", b"\xff" * 300))
 lease_ids = st.sampled_from((*LEASES, UNKNOWN_LEASE, 0))
 flags = st.just(True)  # every flag is optional, so false is drawn by leaving it out
-past = st.builds(Rev, st.just("now"), st.integers(-8, 0))
+past_revisions = st.builds(RelativeRevision, st.just("now"), st.integers(-8, 0))
 revisions = st.one_of(
-    past,
-    past,
-    past,
-    st.builds(Rev, st.just("now"), st.integers(1, 2)),
-    st.builds(Rev, st.just("compacted"), st.integers(-1, 1)),
+    past_revisions,
+    past_revisions,
+    past_revisions,
+    st.builds(RelativeRevision, st.just("now"), st.integers(1, 2)),
+    st.builds(RelativeRevision, st.just("compacted"), st.integers(-1, 1)),
     st.sampled_from((-1, -2, 1, 1 << 62)),
 )
 
 
-def _ask(
+def _templates(
     kind: type[Message], required: dict[str, Any], optional: dict[str, Any] | None = None
-) -> st.SearchStrategy[Ask]:
+) -> st.SearchStrategy[RequestTemplate]:
     """The required fields and mostly few of the optional ones, so that most calls succeed."""
 
     @st.composite
-    def ask(draw: st.DrawFn) -> Ask:  # without arguments, which hypothesis would print at any length
+    def template(draw: st.DrawFn) -> RequestTemplate:  # without arguments, which hypothesis would print at any length
         names = draw(st.lists(st.sampled_from(sorted(optional)), unique=True, max_size=3)) if optional else []
         chosen = required | {name: optional[name] for name in names if optional}
-        return Ask(kind, {name: draw(value) for name, value in chosen.items()})
+        return RequestTemplate(kind, {name: draw(value) for name, value in chosen.items()})
 
-    return ask()
+    return template()
 
 
-ranges = _ask(
+ranges = _templates(
     RangeRequest,
-    {"key": keys, "range_end": ends},
+    {"key": keys, "range_end": range_ends},
     {
         "limit": st.sampled_from((-1, 1, 2, 3, 100)),
         "revision": revisions,
@@ -143,12 +143,12 @@ ranges = _ask(
         "max_create_revision": revisions,
     },
 )
-plain_ranges = _ask(
+plain_ranges = _templates(
     RangeRequest,
-    {"key": keys, "range_end": ends},
+    {"key": keys, "range_end": range_ends},
     {"limit": st.sampled_from((1, 2, 3, 100)), "revision": revisions, "keys_only": flags},
 )
-puts = _ask(
+puts = _templates(
     PutRequest,
     {"key": keys},
     {
@@ -159,36 +159,36 @@ puts = _ask(
         "ignore_lease": flags,
     },
 )
-plain_puts = _ask(PutRequest, {"key": st.sampled_from(KEYS), "value": values})
-leased_puts = _ask(PutRequest, {"key": st.sampled_from(KEYS), "value": values, "lease": st.sampled_from(LEASES)})
-deletes = _ask(DeleteRangeRequest, {"key": keys, "range_end": ends}, {"prev_kv": flags})
+plain_puts = _templates(PutRequest, {"key": st.sampled_from(KEYS), "value": values})
+leased_puts = _templates(PutRequest, {"key": st.sampled_from(KEYS), "value": values, "lease": st.sampled_from(LEASES)})
+deletes = _templates(DeleteRangeRequest, {"key": keys, "range_end": range_ends}, {"prev_kv": flags})
 
 _targets: dict[str, st.SearchStrategy[Any]] = {
     "version": st.integers(0, 2),
-    "create_revision": st.one_of(st.just(0), past),
-    "mod_revision": st.one_of(st.just(0), past),
+    "create_revision": st.one_of(st.just(0), past_revisions),
+    "mod_revision": st.one_of(st.just(0), past_revisions),
     "value": values,
     "lease": st.sampled_from((0, *LEASES)),
 }
 
 
 @st.composite
-def compares(draw: st.DrawFn) -> Ask:
+def compares(draw: st.DrawFn) -> RequestTemplate:
     name = draw(st.sampled_from((*_targets, None)))
     fields: dict[str, Any] = {
         "key": draw(keys),
-        "range_end": draw(ends),
+        "range_end": draw(range_ends),
         "result": draw(st.sampled_from((0, 1, 2, 3, 7))),
     }
     if name is not None:
         fields[name] = draw(_targets[name])
     # mostly the target of the value given; now and then another or an unknown one
-    own = list(_targets).index(name) if name is not None else 0
-    fields["target"] = draw(st.sampled_from((own, own, own, 0, 1, 2, 3, 4, 9)))
-    return Ask(Compare, fields)
+    matching_target = list(_targets).index(name) if name is not None else 0
+    fields["target"] = draw(st.sampled_from((matching_target, matching_target, matching_target, 0, 1, 2, 3, 4, 9)))
+    return RequestTemplate(Compare, fields)
 
 
-def _operations(txns_inside: st.SearchStrategy[Ask] | None) -> st.SearchStrategy[Ask]:
+def _operations(txns_inside: st.SearchStrategy[RequestTemplate] | None) -> st.SearchStrategy[RequestTemplate]:
     kinds = [
         ("request_range", ranges),
         ("request_range", plain_ranges),
@@ -199,57 +199,64 @@ def _operations(txns_inside: st.SearchStrategy[Ask] | None) -> st.SearchStrategy
     ]
     if txns_inside is not None:
         kinds += [("request_txn", txns_inside)] * 2
-    named = [st.builds(lambda ask, name=name: Ask(RequestOp, {name: ask}), ask) for name, ask in kinds]
-    return st.one_of(*named, *named, *named, st.just(Ask(RequestOp, {})))
+    named = [
+        st.builds(lambda template, name=name: RequestTemplate(RequestOp, {name: template}), template)
+        for name, template in kinds
+    ]
+    return st.one_of(*named, *named, *named, st.just(RequestTemplate(RequestOp, {})))
 
 
-def _txns(depth: int) -> st.SearchStrategy[Ask]:
+def _txns(depth: int) -> st.SearchStrategy[RequestTemplate]:
     operations = st.lists(_operations(_txns(depth - 1) if depth else None), max_size=3)
-    return _ask(TxnRequest, {"compare": st.lists(compares(), max_size=2), "success": operations, "failure": operations})
+    return _templates(
+        TxnRequest, {"compare": st.lists(compares(), max_size=2), "success": operations, "failure": operations}
+    )
 
 
-def _operations_of(txn: Ask) -> list[Ask]:
+def _operations_of(txn: RequestTemplate) -> list[RequestTemplate]:
     """All operations below `txn`, at every depth and in both branches."""
-    found: list[Ask] = []
+    found: list[RequestTemplate] = []
     for operation in (*txn.fields["success"], *txn.fields["failure"]):
-        for ask in operation.fields.values():
-            found += _operations_of(ask) if ask.kind is TxnRequest else [ask]
+        for template in operation.fields.values():
+            found += _operations_of(template) if template.kind is TxnRequest else [template]
     return found
 
 
-def _cannot_fail_halfway(txn: Ask) -> Ask:
-    """Z4: only a delete from a key on passes the check for duplicates beside a put of a key that it deletes."""
+def _avoid_partial_failure(txn: RequestTemplate) -> RequestTemplate:
+    """Z4: an open-ended delete is the only one that passes the duplicate check together with a put of a deleted key."""
     operations = _operations_of(txn)
-    if any(ask.kind is DeleteRangeRequest and ask.fields["range_end"] == b"\0" for ask in operations):
-        for ask in operations:
-            if ask.kind is PutRequest:
-                ask.fields.pop("ignore_value", None)
-                ask.fields.pop("ignore_lease", None)
+    if any(template.kind is DeleteRangeRequest and template.fields["range_end"] == b"\0" for template in operations):
+        for template in operations:
+            if template.kind is PutRequest:
+                template.fields.pop("ignore_value", None)
+                template.fields.pop("ignore_lease", None)
     return txn
 
 
-def _cannot_fail_at_one_member_alone(step: Step) -> Step:
-    """Z5: a range at a revision is all in a transaction that can fail when it is executed."""
-    if isinstance(step, Ask) and step.kind is TxnRequest:
-        for ask in _operations_of(step):
-            if ask.kind is RangeRequest:
-                ask.fields.pop("revision", None)
+def _avoid_single_member_failure(step: Step) -> Step:
+    """Z5: a range at a given revision is the only operation of a transaction that can fail during execution."""
+    if isinstance(step, RequestTemplate) and step.kind is TxnRequest:
+        for template in _operations_of(step):
+            if template.kind is RangeRequest:
+                template.fields.pop("revision", None)
     return step
 
 
-txns = _txns(2).map(_cannot_fail_halfway)
-compactions = _ask(CompactionRequest, {"revision": st.one_of(past, past, revisions)}, {"physical": flags})
-hashes = _ask(HashKVRequest, {}, {"revision": revisions})
-grants = _ask(
+txns = _txns(2).map(_avoid_partial_failure)
+compactions = _templates(
+    CompactionRequest, {"revision": st.one_of(past_revisions, past_revisions, revisions)}, {"physical": flags}
+)
+hashes = _templates(HashKVRequest, {}, {"revision": revisions})
+grants = _templates(
     LeaseGrantRequest,
     {"ID": st.sampled_from(LEASES), "TTL": st.sampled_from((600, 1000, 5000, 9_000_000_000, 9_000_000_001))},
 )
 leases = st.one_of(
     grants,
     grants,
-    _ask(LeaseRevokeRequest, {"ID": lease_ids}),
-    _ask(LeaseTimeToLiveRequest, {"ID": lease_ids}, {"keys": flags}),
-    st.just(Ask(LeaseLeasesRequest, {})),
+    _templates(LeaseRevokeRequest, {"ID": lease_ids}),
+    _templates(LeaseTimeToLiveRequest, {"ID": lease_ids}, {"keys": flags}),
+    st.just(RequestTemplate(LeaseLeasesRequest, {})),
 )
 _streams = st.integers(0, STREAMS - 1)
 _watch_fields = {
@@ -262,15 +269,17 @@ watches = st.builds(
     Watch,
     _streams,
     st.one_of(
-        _ask(WatchCreateRequest, _watch_fields, _watch_options | {"filters": st.lists(st.sampled_from((0, 1, 5)))}),
-        _ask(
+        _templates(
+            WatchCreateRequest, _watch_fields, _watch_options | {"filters": st.lists(st.sampled_from((0, 1, 5)))}
+        ),
+        _templates(
             WatchCreateRequest,
             _watch_fields
             | {
                 "start_revision": st.one_of(  # X9: nothing negative
-                    past,
-                    st.builds(Rev, st.just("now"), st.integers(1, 6)),
-                    st.builds(Rev, st.just("compacted"), st.integers(-1, 1)),
+                    past_revisions,
+                    st.builds(RelativeRevision, st.just("now"), st.integers(1, 6)),
+                    st.builds(RelativeRevision, st.just("compacted"), st.integers(-1, 1)),
                     st.sampled_from((1, 1 << 62)),
                 )
             },
@@ -306,13 +315,13 @@ steps: st.SearchStrategy[Step] = st.one_of(
 
 @st.composite
 def sequences(draw: st.DrawFn) -> list[Step]:
-    """A few writes, so that there is something to ask for, then any steps."""
+    """A few writes to fill the store, then arbitrary steps."""
     writes = st.one_of(plain_puts, plain_puts, grants, leased_puts)
     # the length is drawn and not left to `lists`, whose mean length from zero on is five
-    before = [draw(writes) for _ in range(draw(st.integers(0, 12)))]
-    return before + [draw(steps) for _ in range(draw(st.integers(0, 45)))]
+    initial_writes = [draw(writes) for _ in range(draw(st.integers(0, 12)))]
+    return initial_writes + [draw(steps) for _ in range(draw(st.integers(0, 45)))]
 
 
-def at_clusters() -> st.SearchStrategy[list[Step]]:
-    """The same, but for what does not do the same at every member of a cluster of the reference."""
-    return sequences().map(lambda steps: [_cannot_fail_at_one_member_alone(step) for step in steps])
+def cluster_sequences() -> st.SearchStrategy[list[Step]]:
+    """Like `sequences`, without the steps on which the members of an etcd cluster diverge."""
+    return sequences().map(lambda steps: [_avoid_single_member_failure(step) for step in steps])

@@ -1,4 +1,4 @@
-"""Rows A: users, roles and what they allow; with them the rows of other services that need users."""
+"""Rules A: users, roles and permissions, and the rules of other services that need authentication."""
 
 import itertools
 from collections.abc import Callable, Iterator
@@ -18,12 +18,12 @@ from tests.calls import OK, Api
 from tests.differential.side import Side, delete_op, differs, put_op, range_op, txn_op
 from tests.servers import start, start_behind
 
-READ, WRITE, BOTH = Permission.READ, Permission.WRITE, Permission.READWRITE
+READ, WRITE, READWRITE = Permission.READ, Permission.WRITE, Permission.READWRITE
 _names = itertools.count()
 
 
 def new_name() -> str:
-    """Of a user or role that no other test uses."""
+    """A user or role name that no other test uses."""
     return f"n{next(_names)}"
 
 
@@ -38,12 +38,12 @@ def logged_in(address: str, name: str, password: str) -> Api:
     return Api(address, metadata=[("token", token)])
 
 
-class World:
-    """A server with users on: root, and ann who may read r to s, write w to x, and do both with b."""
+class AuthServer:
+    """A server with authentication enabled: root, and ann, who may read [r, s), write [w, x), and read and write b."""
 
     def __init__(self, server_address: str) -> None:
         self.address = server_address
-        self.nobody = Api(server_address)
+        self.anonymous = Api(server_address)
         for request in (
             rpc.AuthUserAddRequest(name="root", password="secret"),
             rpc.AuthUserGrantRoleRequest(user="root", role="root"),
@@ -53,22 +53,22 @@ class World:
             rpc.AuthRoleAddRequest(name="other"),
             grant("some", READ, b"r", b"s"),
             grant("some", WRITE, b"w", b"x"),
-            grant("some", BOTH, b"b"),
+            grant("some", READWRITE, b"b"),
             rpc.AuthUserGrantRoleRequest(user="ann", role="some"),
             rpc.PutRequest(key=b"b", value=b"1"),
             *(rpc.LeaseGrantRequest(ID=lease, TTL=3600) for lease in (1, 2, 3)),
             rpc.AuthEnableRequest(),
         ):
-            self.nobody(request)
+            self.anonymous(request)
         self.root = logged_in(server_address, "root", "secret")
         self.ann = logged_in(server_address, "ann", "hers")
 
     def close(self) -> None:
-        for api in (self.nobody, self.root, self.ann):
+        for api in (self.anonymous, self.root, self.ann):
             api.close()
 
     def new_user(self, *permissions: tuple["Permission.Type", bytes, bytes]) -> Api:
-        """A user with a role of each permission."""
+        """Adds a user with one role per permission and returns a logged-in client."""
         name = new_name()
         self.root(rpc.AuthUserAddRequest(name=name, password="p"))
         for permission in permissions:
@@ -80,31 +80,31 @@ class World:
 
 
 @pytest.fixture(scope="module")
-def worlds() -> Iterator[Callable[[Kind, str], World]]:
-    """By kind and route: a server of its own each, for while users are on nobody else gets in."""
+def auth_server_factory() -> Iterator[Callable[[Kind, str], AuthServer]]:
+    """One dedicated server per kind and route, because enabling authentication locks out other tests."""
     with ExitStack() as stack:
 
         @cache
-        def of(kind: Kind, route: str) -> World:
+        def get_server(kind: Kind, route: str) -> AuthServer:
             server = stack.enter_context(start(kind))
             if route == "proxied_server":
                 server = stack.enter_context(start_behind(server))
-            made = World(server.address)
-            stack.callback(made.close)
-            return made
+            created = AuthServer(server.address)
+            stack.callback(created.close)
+            return created
 
-        yield of
+        yield get_server
 
 
 @pytest.fixture
-def world(kind: Kind, route: str, worlds: Callable[[Kind, str], World]) -> World:
-    world = worlds(kind, route)
+def auth_server(kind: Kind, route: str, auth_server_factory: Callable[[Kind, str], AuthServer]) -> AuthServer:
+    auth_server = auth_server_factory(kind, route)
     for key, lease in ((b"w", 1), (b"x", 2)):  # lease 3 has no keys
-        world.root(rpc.PutRequest(key=key, lease=lease))
-    return world
+        auth_server.root(rpc.PutRequest(key=key, lease=lease))
+    return auth_server
 
 
-def test_A1_A2_A3_A4_turning_users_on_and_off(fresh: Side) -> None:
+def test_A1_A2_A3_A4_auth_enable_requires_root_and_status_tracks_enable_and_disable(fresh: Side) -> None:
     def state() -> tuple[bool, int]:
         reply = api(rpc.AuthStatusRequest())
         return reply.enabled, reply.authRevision
@@ -130,9 +130,9 @@ def test_A1_A2_A3_A4_turning_users_on_and_off(fresh: Side) -> None:
         assert state() == (False, 4)
 
 
-def test_A4_each_change_counts_but_not_one_that_changes_nothing(fresh: Side) -> None:
+def test_A4_auth_revision_increments_on_each_change_but_not_on_repeated_role_grant(fresh: Side) -> None:
     revision = 1
-    for request, counts in (
+    for request, increments in (
         (rpc.AuthUserAddRequest(name="u", password="x"), True),
         (rpc.AuthUserChangePasswordRequest(name="u", password="x"), True),
         (rpc.AuthRoleAddRequest(name="r"), True),
@@ -147,30 +147,30 @@ def test_A4_each_change_counts_but_not_one_that_changes_nothing(fresh: Side) -> 
         (rpc.AuthUserDeleteRequest(name="u"), True),
     ):
         fresh(request)
-        revision += counts
+        revision += increments
         assert fresh(rpc.AuthStatusRequest()).authRevision == revision, request
 
 
 @differs("X23")
-def test_A5_A36_anybody_may_ask_for_the_status(world: World) -> None:
-    assert world.nobody(rpc.AuthStatusRequest()).enabled
+def test_A5_A36_auth_status_needs_no_token(auth_server: AuthServer) -> None:
+    assert auth_server.anonymous(rpc.AuthStatusRequest()).enabled
 
 
-def test_A6_A7_A8_logging_in(world: World, fresh: Side) -> None:
+def test_A6_A7_A8_authenticate_needs_auth_enabled_and_correct_password(auth_server: AuthServer, fresh: Side) -> None:
     assert fresh.status(rpc.AuthenticateRequest(name="root", password="x")) == errors.AUTH_NOT_ENABLED
-    log_in = world.nobody.status
+    log_in = auth_server.anonymous.status
     assert log_in(rpc.AuthenticateRequest(name="ann", password="hers")) == OK
     assert log_in(rpc.AuthenticateRequest(name="ann", password="his")) == errors.AUTH_FAILED
     assert log_in(rpc.AuthenticateRequest(name="nobody", password="hers")) == errors.AUTH_FAILED
-    refused = Status(Code.UNKNOWN, "auth: authentication failed, password was given for no password user")
-    assert log_in(rpc.AuthenticateRequest(name="cert", password="x")) == refused
+    rejection = Status(Code.UNKNOWN, "auth: authentication failed, password was given for no password user")
+    assert log_in(rpc.AuthenticateRequest(name="cert", password="x")) == rejection
 
 
-def test_A9_an_empty_password_is_one(world: World) -> None:
+def test_A9_empty_password_is_a_valid_password(auth_server: AuthServer) -> None:
     name = new_name()
-    world.root(rpc.AuthUserAddRequest(name=name))
-    assert world.nobody.status(rpc.AuthenticateRequest(name=name)) == OK
-    assert world.nobody.status(rpc.AuthenticateRequest(name=name, password="x")) == errors.AUTH_FAILED
+    auth_server.root(rpc.AuthUserAddRequest(name=name))
+    assert auth_server.anonymous.status(rpc.AuthenticateRequest(name=name)) == OK
+    assert auth_server.anonymous.status(rpc.AuthenticateRequest(name=name, password="x")) == errors.AUTH_FAILED
 
 
 def compare(key: bytes, end: bytes = b"") -> rpc.Compare:
@@ -193,7 +193,7 @@ ALLOWED = [
     pytest.param(txn([put_op(b"w")], [range_op(b"r")], compares=(compare(b"r"),)), id="A24-txn"),
     pytest.param(txn([range_op(b"r")], [txn_op([put_op(b"w")])]), id="A24-nested"),
 ]
-REFUSED = [
+DENIED = [
     pytest.param(rpc.RangeRequest(key=b"w"), id="A21-one"),
     pytest.param(rpc.RangeRequest(key=b"r", range_end=b"t"), id="A21-range"),
     pytest.param(rpc.RangeRequest(key=b"r", range_end=FROM_KEY), id="A40-from-key"),
@@ -210,27 +210,29 @@ REFUSED = [
 
 
 @pytest.mark.parametrize("request_", ALLOWED)
-def test_keys_that_ann_may_have_and_somebody_without_a_user_not(world: World, request_: Message) -> None:
+def test_key_access_within_permissions_is_allowed_for_user_but_not_anonymous(
+    auth_server: AuthServer, request_: Message
+) -> None:
     """A17, A21 to A24, A39."""
-    assert world.ann.status(request_) == OK
-    assert world.nobody.status(request_) == errors.USER_EMPTY
+    assert auth_server.ann.status(request_) == OK
+    assert auth_server.anonymous.status(request_) == errors.USER_EMPTY
 
 
-@pytest.mark.parametrize("request_", REFUSED)
-def test_keys_that_only_root_may_have(world: World, request_: Message) -> None:
-    assert world.ann.status(request_) == errors.PERMISSION_DENIED
-    assert world.nobody.status(request_) == errors.USER_EMPTY
-    assert world.root.status(request_) == OK
+@pytest.mark.parametrize("request_", DENIED)
+def test_key_access_outside_permissions_is_allowed_only_for_root(auth_server: AuthServer, request_: Message) -> None:
+    assert auth_server.ann.status(request_) == errors.PERMISSION_DENIED
+    assert auth_server.anonymous.status(request_) == errors.USER_EMPTY
+    assert auth_server.root.status(request_) == OK
 
 
 @differs("X26")
-def test_A24_T36_nested_transactions_count(world: World) -> None:
-    assert world.ann.status(txn([txn_op([delete_op(b"r")])])) == errors.PERMISSION_DENIED
-    assert world.ann.status(txn([], [txn_op([], [], [compare(b"x")])])) == errors.PERMISSION_DENIED
+def test_A24_T36_permissions_are_checked_in_nested_transactions(auth_server: AuthServer) -> None:
+    assert auth_server.ann.status(txn([txn_op([delete_op(b"r")])])) == errors.PERMISSION_DENIED
+    assert auth_server.ann.status(txn([], [txn_op([], [], [compare(b"x")])])) == errors.PERMISSION_DENIED
 
 
-def test_A17_A24_A36_a_transaction_without_operations_needs_no_user(world: World) -> None:
-    assert world.nobody.status(rpc.TxnRequest()) == OK
+def test_A17_A24_A36_empty_transaction_needs_no_token(auth_server: AuthServer) -> None:
+    assert auth_server.anonymous.status(rpc.TxnRequest()) == OK
 
 
 @differs("X20")
@@ -245,9 +247,11 @@ def test_A17_A24_A36_a_transaction_without_operations_needs_no_user(world: World
         pytest.param(rpc.AlarmRequest(), id="MA33-alarms"),
     ],
 )
-def test_what_any_user_may_have(world: World, request_: Message) -> None:
-    assert world.ann.status(request_) == OK
-    assert world.nobody.status(request_) == errors.USER_EMPTY
+def test_status_and_lease_calls_are_allowed_for_any_user_but_not_anonymous(
+    auth_server: AuthServer, request_: Message
+) -> None:
+    assert auth_server.ann.status(request_) == OK
+    assert auth_server.anonymous.status(request_) == errors.USER_EMPTY
 
 
 @differs("X21")
@@ -264,31 +268,33 @@ def test_what_any_user_may_have(world: World, request_: Message) -> None:
         pytest.param(rpc.LeaseRevokeRequest(ID=2), id="A25-revoke"),
     ],
 )
-def test_what_ann_may_not_have_but_root(world: World, request_: Message) -> None:
-    assert world.ann.status(request_) == errors.PERMISSION_DENIED
-    assert world.nobody.status(request_) == errors.USER_EMPTY
-    assert world.root.status(request_) == OK
+def test_maintenance_and_foreign_lease_calls_are_allowed_only_for_root(
+    auth_server: AuthServer, request_: Message
+) -> None:
+    assert auth_server.ann.status(request_) == errors.PERMISSION_DENIED
+    assert auth_server.anonymous.status(request_) == errors.USER_EMPTY
+    assert auth_server.root.status(request_) == OK
     if isinstance(request_, rpc.LeaseRevokeRequest):
-        world.root(rpc.LeaseGrantRequest(ID=2, TTL=3600))
+        auth_server.root(rpc.LeaseGrantRequest(ID=2, TTL=3600))
 
 
-def test_A25_revoking_wants_the_right_to_write_all_its_keys(world: World) -> None:
-    lease = world.root(rpc.LeaseGrantRequest(TTL=60)).ID
-    world.root(rpc.PutRequest(key=b"w5", lease=lease))
-    assert world.ann.status(rpc.LeaseRevokeRequest(ID=lease)) == OK
-    assert world.ann.status(rpc.LeaseRevokeRequest(ID=lease)) == errors.LEASE_NOT_FOUND
+def test_A25_lease_revoke_succeeds_with_write_permission_on_all_attached_keys(auth_server: AuthServer) -> None:
+    lease = auth_server.root(rpc.LeaseGrantRequest(TTL=60)).ID
+    auth_server.root(rpc.PutRequest(key=b"w5", lease=lease))
+    assert auth_server.ann.status(rpc.LeaseRevokeRequest(ID=lease)) == OK
+    assert auth_server.ann.status(rpc.LeaseRevokeRequest(ID=lease)) == errors.LEASE_NOT_FOUND
 
 
 @differs("X21")
-def test_A28_keeping_a_lease_wants_the_right_to_write_all_its_keys(world: World) -> None:
+def test_A28_lease_keep_alive_needs_write_permission_on_all_attached_keys(auth_server: AuthServer) -> None:
     for api, lease, status in (
-        (world.ann, 2, errors.PERMISSION_DENIED),
-        (world.nobody, 1, errors.USER_EMPTY),
+        (auth_server.ann, 2, errors.PERMISSION_DENIED),
+        (auth_server.anonymous, 1, errors.USER_EMPTY),
     ):
         with api.keep_alive(api.metadata) as stream:
             stream.send(rpc.LeaseKeepAliveRequest(ID=lease))
             assert stream.ended() == status
-    with world.ann.keep_alive(world.ann.metadata) as stream:
+    with auth_server.ann.keep_alive(auth_server.ann.metadata) as stream:
         stream.send(rpc.LeaseKeepAliveRequest(ID=1))
         assert stream.wait(lambda replies: replies)[0].TTL == 3600
 
@@ -303,9 +309,9 @@ def test_A28_keeping_a_lease_wants_the_right_to_write_all_its_keys(world: World)
     ],
     ids=lambda request: type(request).__name__,
 )
-def test_A32_M5_members_are_root_s_business(world: World, request_: Message) -> None:
-    assert world.ann.status(request_) == errors.PERMISSION_DENIED
-    assert world.nobody.status(request_) == errors.USER_EMPTY
+def test_A32_M5_membership_changes_require_root(auth_server: AuthServer, request_: Message) -> None:
+    assert auth_server.ann.status(request_) == errors.PERMISSION_DENIED
+    assert auth_server.anonymous.status(request_) == errors.USER_EMPTY
 
 
 @pytest.mark.parametrize(
@@ -321,80 +327,82 @@ def test_A32_M5_members_are_root_s_business(world: World, request_: Message) -> 
         rpc.AuthUserListRequest(),
         rpc.AuthRoleAddRequest(name="x"),
         rpc.AuthRoleDeleteRequest(role="x"),
-        grant("some", BOTH, b"\0", FROM_KEY),
+        grant("some", READWRITE, b"\0", FROM_KEY),
         rpc.AuthRoleRevokePermissionRequest(role="some", key=b"b"),
         rpc.AuthRoleListRequest(),
     ],
     ids=lambda request: type(request).__name__,
 )
-def test_A33_users_and_roles_are_root_s_business(world: World, request_: Message) -> None:
-    assert world.ann.status(request_) == errors.PERMISSION_DENIED
-    assert world.nobody.status(request_) == errors.USER_EMPTY
+def test_A33_user_and_role_management_requires_root(auth_server: AuthServer, request_: Message) -> None:
+    assert auth_server.ann.status(request_) == errors.PERMISSION_DENIED
+    assert auth_server.anonymous.status(request_) == errors.USER_EMPTY
 
 
-def test_A34_A35_everybody_may_ask_for_what_is_his(world: World) -> None:
-    assert list(world.ann(rpc.AuthUserGetRequest(name="ann")).roles) == ["some"]
-    assert len(world.ann(rpc.AuthRoleGetRequest(role="some")).perm) == 3
+def test_A34_A35_user_can_get_only_own_user_and_roles(auth_server: AuthServer) -> None:
+    assert list(auth_server.ann(rpc.AuthUserGetRequest(name="ann")).roles) == ["some"]
+    assert len(auth_server.ann(rpc.AuthRoleGetRequest(role="some")).perm) == 3
     for request in (
         rpc.AuthUserGetRequest(name="root"),
         rpc.AuthUserGetRequest(name="none"),
         rpc.AuthRoleGetRequest(role="other"),
         rpc.AuthRoleGetRequest(role="none"),
     ):
-        assert world.ann.status(request) == errors.PERMISSION_DENIED
-        assert world.nobody.status(request) == errors.USER_EMPTY
+        assert auth_server.ann.status(request) == errors.PERMISSION_DENIED
+        assert auth_server.anonymous.status(request) == errors.USER_EMPTY
 
 
-def test_A37_A38_whoever_has_the_role_root_is_one(world: World) -> None:
+def test_A37_A38_any_user_with_root_role_has_full_access(auth_server: AuthServer) -> None:
     name = new_name()
-    world.root(rpc.AuthUserAddRequest(name=name, password="p"))
-    with logged_in(world.address, name, "p") as api:
+    auth_server.root(rpc.AuthUserAddRequest(name=name, password="p"))
+    with logged_in(auth_server.address, name, "p") as api:
         assert api.status(rpc.AuthUserListRequest()) == errors.PERMISSION_DENIED
-        world.root(rpc.AuthUserGrantRoleRequest(user=name, role="root"))
+        auth_server.root(rpc.AuthUserGrantRoleRequest(user=name, role="root"))
         assert name in api(rpc.AuthUserListRequest()).users
         assert api.status(rpc.RangeRequest(key=b"\0", range_end=FROM_KEY)) == OK
 
 
-def test_A39_ranges_that_touch_or_overlap_are_one(world: World) -> None:
-    with world.new_user((READ, b"m", b"n"), (BOTH, b"n", b"o"), (READ, b"nn", b"p"), (WRITE, b"p", b"q")) as api:
+def test_A39_adjacent_or_overlapping_permission_ranges_are_merged(auth_server: AuthServer) -> None:
+    with auth_server.new_user(
+        (READ, b"m", b"n"), (READWRITE, b"n", b"o"), (READ, b"nn", b"p"), (WRITE, b"p", b"q")
+    ) as api:
         assert api.status(rpc.RangeRequest(key=b"m", range_end=b"p")) == OK
         assert api.status(rpc.RangeRequest(key=b"m", range_end=b"q")) == errors.PERMISSION_DENIED
         assert api.status(rpc.DeleteRangeRequest(key=b"n", range_end=b"o")) == OK
         assert api.status(rpc.DeleteRangeRequest(key=b"n", range_end=b"q")) == errors.PERMISSION_DENIED
 
 
-def test_A40_from_a_key_on(world: World) -> None:
-    with world.new_user((READ, b"m", FROM_KEY)) as api:
+def test_A40_open_ended_permission_covers_all_keys_from_its_start(auth_server: AuthServer) -> None:
+    with auth_server.new_user((READ, b"m", FROM_KEY)) as api:
         assert api.status(rpc.RangeRequest(key=b"z", range_end=FROM_KEY)) == OK
         assert api.status(rpc.RangeRequest(key=b"m", range_end=b"zz")) == OK
         assert api.status(rpc.RangeRequest(key=b"l", range_end=FROM_KEY)) == errors.PERMISSION_DENIED
 
 
-def test_A41_A42_A43_permissions_of_a_role(world: World) -> None:
+def test_A41_A42_A43_role_permissions_are_sorted_replaced_and_revoked_by_exact_range(auth_server: AuthServer) -> None:
     role = new_name()
-    world.root(rpc.AuthRoleAddRequest(name=role))
-    assert world.root.status(rpc.AuthRoleGrantPermissionRequest(name=role)) == errors.PERMISSION_NOT_GIVEN
+    auth_server.root(rpc.AuthRoleAddRequest(name=role))
+    assert auth_server.root.status(rpc.AuthRoleGrantPermissionRequest(name=role)) == errors.PERMISSION_NOT_GIVEN
     for permission in ((READ, b"c"), (READ, b"a", b"b"), (WRITE, b"b"), (WRITE, b"c")):
-        world.root(grant(role, *permission))
-    found = world.root(rpc.AuthRoleGetRequest(role=role)).perm
-    assert [(one.permType, one.key, one.range_end) for one in found] == [
+        auth_server.root(grant(role, *permission))
+    found = auth_server.root(rpc.AuthRoleGetRequest(role=role)).perm
+    assert [(permission.permType, permission.key, permission.range_end) for permission in found] == [
         (READ, b"a", b"b"),
         (WRITE, b"b", b""),
         (WRITE, b"c", b""),
     ]
     wrong = rpc.AuthRoleRevokePermissionRequest(role=role, key=b"a", range_end=b"c")
-    assert world.root.status(wrong) == errors.PERMISSION_NOT_GRANTED
-    world.root(rpc.AuthRoleRevokePermissionRequest(role=role, key=b"a", range_end=b"b"))
-    assert len(world.root(rpc.AuthRoleGetRequest(role=role)).perm) == 2
+    assert auth_server.root.status(wrong) == errors.PERMISSION_NOT_GRANTED
+    auth_server.root(rpc.AuthRoleRevokePermissionRequest(role=role, key=b"a", range_end=b"b"))
+    assert len(auth_server.root(rpc.AuthRoleGetRequest(role=role)).perm) == 2
 
 
 @differs("X27")
-def test_A41_a_permission_for_nothing(world: World) -> None:
-    assert world.root.status(grant("other", READ, b"")) == errors.INVALID_AUTH_MGMT
-    assert world.root.status(grant("other", READ, b"b", b"a")) == errors.INVALID_AUTH_MGMT
+def test_A41_permission_with_empty_key_or_inverted_range_is_rejected(auth_server: AuthServer) -> None:
+    assert auth_server.root.status(grant("other", READ, b"")) == errors.INVALID_AUTH_MGMT
+    assert auth_server.root.status(grant("other", READ, b"b", b"a")) == errors.INVALID_AUTH_MGMT
 
 
-def test_A44_a_role_that_goes_takes_its_rights_along(world: World) -> None:
+def test_A44_deleting_role_revokes_its_permissions_from_users(auth_server: AuthServer) -> None:
     name, role = new_name(), new_name()
     for request in (
         rpc.AuthUserAddRequest(name=name, password="p"),
@@ -402,32 +410,32 @@ def test_A44_a_role_that_goes_takes_its_rights_along(world: World) -> None:
         grant(role, READ, b"a"),
         rpc.AuthUserGrantRoleRequest(user=name, role=role),
     ):
-        world.root(request)
-    with logged_in(world.address, name, "p") as api:
+        auth_server.root(request)
+    with logged_in(auth_server.address, name, "p") as api:
         assert api.status(rpc.RangeRequest(key=b"a")) == OK
-        world.root(rpc.AuthRoleDeleteRequest(role=role))
+        auth_server.root(rpc.AuthRoleDeleteRequest(role=role))
         assert api.status(rpc.RangeRequest(key=b"a")) == errors.PERMISSION_DENIED
         assert not api(rpc.AuthUserGetRequest(name=name)).roles
 
 
 @differs("A45")
-def test_A45_the_role_root(world: World) -> None:
-    assert world.root.status(rpc.AuthRoleGetRequest(role="root")) == errors.ROLE_NOT_FOUND
-    world.root(rpc.AuthRoleAddRequest(name="root"))
-    (one,) = world.root(rpc.AuthRoleGetRequest(role="root")).perm
-    assert (one.permType, one.key, one.range_end) == (BOTH, b"", FROM_KEY)
+def test_A45_root_role_reports_read_write_on_all_keys_once_added(auth_server: AuthServer) -> None:
+    assert auth_server.root.status(rpc.AuthRoleGetRequest(role="root")) == errors.ROLE_NOT_FOUND
+    auth_server.root(rpc.AuthRoleAddRequest(name="root"))
+    (permission,) = auth_server.root(rpc.AuthRoleGetRequest(role="root")).perm
+    assert (permission.permType, permission.key, permission.range_end) == (READWRITE, b"", FROM_KEY)
 
 
-def test_A46_root_is_protected(world: World) -> None:
+def test_A46_root_user_and_role_cannot_be_removed_while_auth_is_enabled(auth_server: AuthServer) -> None:
     for request in (
         rpc.AuthUserDeleteRequest(name="root"),
         rpc.AuthRoleDeleteRequest(role="root"),
         rpc.AuthUserRevokeRoleRequest(name="root", role="root"),
     ):
-        assert world.root.status(request) == errors.INVALID_AUTH_MGMT
+        assert auth_server.root.status(request) == errors.INVALID_AUTH_MGMT
 
 
-def test_A47_A48_A49_names(world: World) -> None:
+def test_A47_A48_A49_empty_duplicate_and_unknown_user_or_role_names_are_rejected(auth_server: AuthServer) -> None:
     for request, status in (
         (rpc.AuthUserAddRequest(password="x"), errors.USER_EMPTY),
         (rpc.AuthRoleAddRequest(), errors.ROLE_EMPTY),
@@ -445,36 +453,36 @@ def test_A47_A48_A49_names(world: World) -> None:
         (grant("none", READ, b"a"), errors.ROLE_NOT_FOUND),
         (rpc.AuthRoleRevokePermissionRequest(role="none", key=b"a"), errors.ROLE_NOT_FOUND),
     ):
-        assert world.root.status(request) == status, request
-    for odd in ("a b", "ä/\n", "x" * 300):
-        name = new_name() + odd
-        world.root(rpc.AuthUserAddRequest(name=name, password="p"))
-        logged_in(world.address, name, "p").close()
+        assert auth_server.root.status(request) == status, request
+    for unusual in ("a b", "ä/\n", "x" * 300):
+        name = new_name() + unusual
+        auth_server.root(rpc.AuthUserAddRequest(name=name, password="p"))
+        logged_in(auth_server.address, name, "p").close()
 
 
-def test_A50_lists_are_sorted(world: World) -> None:
+def test_A50_user_and_role_lists_are_sorted(auth_server: AuthServer) -> None:
     for name in ("zz", "B", "a"):
-        world.root(rpc.AuthUserAddRequest(name=name, password="x"))
-        world.root(rpc.AuthRoleAddRequest(name=name))
-        world.root(rpc.AuthUserGrantRoleRequest(user="zz", role=name))
-    users, roles = world.root(rpc.AuthUserListRequest()).users, world.root(rpc.AuthRoleListRequest()).roles
+        auth_server.root(rpc.AuthUserAddRequest(name=name, password="x"))
+        auth_server.root(rpc.AuthRoleAddRequest(name=name))
+        auth_server.root(rpc.AuthUserGrantRoleRequest(user="zz", role=name))
+    users, roles = auth_server.root(rpc.AuthUserListRequest()).users, auth_server.root(rpc.AuthRoleListRequest()).roles
     assert list(users) == sorted(users) and list(roles) == sorted(roles)
-    assert list(world.root(rpc.AuthUserGetRequest(name="zz")).roles) == ["B", "a", "zz"]
+    assert list(auth_server.root(rpc.AuthUserGetRequest(name="zz")).roles) == ["B", "a", "zz"]
 
 
-def test_A57_replies_have_the_store_s_revision(world: World) -> None:
-    revision = world.root(rpc.RangeRequest(key=b"b")).header.revision
+def test_A57_auth_response_headers_have_the_store_revision(auth_server: AuthServer) -> None:
+    revision = auth_server.root(rpc.RangeRequest(key=b"b")).header.revision
     for request in (rpc.AuthUserListRequest(), rpc.AuthRoleGetRequest(role="some"), rpc.AuthEnableRequest()):
-        header = world.root(request).header
+        header = auth_server.root(request).header
         assert (header.revision, header.member_id != 0, header.raft_term > 0) == (revision, True, True)
 
 
-def test_A59_the_fields_come_first(world: World) -> None:
+def test_A59_empty_key_is_rejected_before_the_auth_check(auth_server: AuthServer) -> None:
     for request in (rpc.RangeRequest(), rpc.PutRequest(), rpc.DeleteRangeRequest()):
-        assert world.nobody.status(request) == errors.EMPTY_KEY
+        assert auth_server.anonymous.status(request) == errors.EMPTY_KEY
 
 
-def test_A30_W24_a_watch_is_looked_at_when_it_is_created(world: World) -> None:
+def test_A30_W24_watch_permission_is_checked_only_at_creation(auth_server: AuthServer) -> None:
     name, role = new_name(), new_name()
     for request in (
         rpc.AuthUserAddRequest(name=name, password="p"),
@@ -482,32 +490,32 @@ def test_A30_W24_a_watch_is_looked_at_when_it_is_created(world: World) -> None:
         grant(role, READ, b"watched"),
         rpc.AuthUserGrantRoleRequest(user=name, role=role),
     ):
-        world.root(request)
+        auth_server.root(request)
     create = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"watched"))
-    with logged_in(world.address, name, "p") as api, api.watch(api.metadata) as stream:
+    with logged_in(auth_server.address, name, "p") as api, api.watch(api.metadata) as stream:
         stream.send(create)
         stream.wait(lambda replies: replies and replies[0].created)
-        world.root(rpc.AuthRoleRevokePermissionRequest(role=role, key=b"watched"))
-        world.root(rpc.PutRequest(key=b"watched", value=b"1"))
+        auth_server.root(rpc.AuthRoleRevokePermissionRequest(role=role, key=b"watched"))
+        auth_server.root(rpc.PutRequest(key=b"watched", value=b"1"))
         assert stream.wait(lambda replies: [r for r in replies if r.events])[0].events[0].kv.value == b"1"
         stream.send(create)
-        refused = stream.wait(lambda replies: [r for r in replies if r.canceled])[0]
-        assert "permission denied" in refused.cancel_reason
+        rejection = stream.wait(lambda replies: [r for r in replies if r.canceled])[0]
+        assert "permission denied" in rejection.cancel_reason
 
 
 @differs("X10")
-def test_W25_W26_W27_refused_watches(world: World) -> None:
+def test_W25_W26_W27_unauthorized_watch_is_canceled_with_reason_and_stream_stays_open(auth_server: AuthServer) -> None:
     denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
     empty = "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
     invalid = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
     for metadata, create, reason in (
-        (world.ann.metadata, rpc.WatchCreateRequest(key=b"w", watch_id=7), denied),
-        (world.ann.metadata, rpc.WatchCreateRequest(key=b"b", range_end=FROM_KEY), denied),
-        (world.ann.metadata, rpc.WatchCreateRequest(key=b"w", start_revision=-1), denied),
+        (auth_server.ann.metadata, rpc.WatchCreateRequest(key=b"w", watch_id=7), denied),
+        (auth_server.ann.metadata, rpc.WatchCreateRequest(key=b"b", range_end=FROM_KEY), denied),
+        (auth_server.ann.metadata, rpc.WatchCreateRequest(key=b"w", start_revision=-1), denied),
         ((), rpc.WatchCreateRequest(key=b"b"), empty),
         ([("token", "no.1")], rpc.WatchCreateRequest(key=b"b"), invalid),
     ):
-        with world.nobody.watch(metadata) as stream:
+        with auth_server.anonymous.watch(metadata) as stream:
             for count in (1, 2):  # the stream goes on, and the id was not taken
                 stream.send(rpc.WatchRequest(create_request=create))
                 stream.wait(lambda replies, count=count: len(replies) == count)  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""Rows M and MA that need several members: how a cluster grows, shrinks, learns and hands its leadership on."""
+"""Rules M and MA that need several members: adding and removing members, learners, and leadership transfer."""
 
 import contextlib
 import tempfile
@@ -34,18 +34,18 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
-from tests.differential.changes import ask_for_change
+from tests.differential.member_changes import request_member_change
 from tests.differential.side import differs
 from tests.servers import SUBJECT, start_kvorum_cluster, start_reference_cluster
 
-GROWING_S = 60.0
-"""A change may have to wait until every connection has stood for five seconds, on a busy machine."""
+RECONFIG_TIMEOUT_S = 60.0
+"""A change may have to wait until every peer connection has been up for five seconds, on a busy machine."""
 
-ELSEWHERE = "http://127.0.0.1:1"
+UNUSED_URL = "http://127.0.0.1:1"
 
 
 class Members:
-    """A cluster, a connection to each of its members, and those that joined it since it was founded."""
+    """A cluster, a connection to each of its members, and the members that joined after bootstrap."""
 
     def __init__(self, kind: Kind, cluster: Cluster) -> None:
         self.kind = kind
@@ -66,19 +66,18 @@ class Members:
     def id_of(self, server: Server) -> int:
         return int(self.status(server).header.member_id)
 
-    def listed(self, server: Server) -> list[Member]:
+    def list_members(self, server: Server) -> list[Member]:
         return list(self.api(server)(MemberListRequest(linearizable=True)).members)
 
     def leader_and_followers(self) -> tuple[Server, list[Server]]:
         leader = self.cluster.wait_for_leader()
         return leader, [member for member in self.cluster.members if member is not leader]
 
-    def ask(self, server: Server, request: Message) -> Any:
-        """See `ask_for_change`."""
-        return ask_for_change(self.api(server), self.kind, request)
+    def request_change(self, server: Server, request: Message) -> Any:
+        return request_member_change(self.api(server), self.kind, request)
 
-    def ask_until_healthy(self, server: Server, request: Message) -> Any:
-        """The reply to a change, once the strict rules find the cluster connected for long enough."""
+    def change_when_healthy(self, server: Server, request: Message) -> Any:
+        """Retries a change until the strict reconfiguration check passes, and asserts that it succeeds."""
         outcome = self.outcome_when_healthy(server, request)
         assert not isinstance(outcome, Status), outcome
         return outcome
@@ -87,31 +86,31 @@ class Members:
         """The reply or the status; each member has its own view of how long the others have been connected."""
         outcomes: list[Any] = []
 
-        def accepted() -> bool:
-            outcomes.append(self.ask(server, request))
+        def is_accepted() -> bool:
+            outcomes.append(self.request_change(server, request))
             return outcomes[-1] not in (errors.UNHEALTHY, errors.MEMBER_NOT_ENOUGH_STARTED)
 
-        wait_until(accepted, f"the cluster to be healthy for {request}", GROWING_S)
+        wait_until(is_accepted, f"the cluster to be healthy for {request}", RECONFIG_TIMEOUT_S)
         return outcomes[-1]
 
-    def ask_until_ready(self, server: Server, learner: int) -> Any:
+    def promote_when_ready(self, server: Server, learner: int) -> Any:
         """The reply to a promotion, once the learner has caught up."""
         outcomes: list[Any] = []
 
-        def accepted() -> bool:
-            outcomes.append(self.ask(server, MemberPromoteRequest(ID=learner)))
+        def is_accepted() -> bool:
+            outcomes.append(self.request_change(server, MemberPromoteRequest(ID=learner)))
             return outcomes[-1] != errors.LEARNER_NOT_READY  # type: ignore[no-any-return]
 
-        wait_until(accepted, "the learner to be ready", GROWING_S)
+        wait_until(is_accepted, "the learner to be ready", RECONFIG_TIMEOUT_S)
         return outcomes[-1]
 
     def join(self, via: Server, name: str, directory: Path, *, learner: bool = False) -> tuple[Server, Any]:
-        """Adds a member that does not run yet, and what the cluster answered."""
+        """Adds a member without starting it. Returns the server and the MemberAdd response."""
         (directory / name).mkdir()
         server = Server(SUBJECT if self.kind is Kind.KVORUM else Kind.ETCD, directory / name, {}, name)
         self._stack.callback(server.close)
         url = f"http://{server.peer_address}"
-        reply = self.ask_until_healthy(via, MemberAddRequest(peerURLs=[url], isLearner=learner))
+        reply = self.change_when_healthy(via, MemberAddRequest(peerURLs=[url], isLearner=learner))
         others = [(member.name, url) for member in reply.members if member.name for url in member.peerURLs]
         server.flags = {
             "initial-cluster": ",".join(f"{name}={url}" for name, url in [*others, (name, url)]),
@@ -124,8 +123,8 @@ class Members:
 
 
 @pytest.fixture
-def founded(kind: Kind) -> Iterator[Callable[[int], Members]]:
-    """Makes a cluster of so many members, all started."""
+def make_cluster(kind: Kind) -> Iterator[Callable[[int], Members]]:
+    """Starts a cluster of the given size."""
     with contextlib.ExitStack() as stack:
 
         def make(size: int) -> Members:
@@ -143,18 +142,20 @@ def directory() -> Iterator[Path]:
         yield Path(path)
 
 
-def test_M8_M12_M13_M14_growing_from_one_to_three(founded: Callable[[int], Members], directory: Path) -> None:
-    members = founded(1)
+def test_M8_M12_M13_M14_cluster_grows_from_one_to_three_members_one_at_a_time(
+    make_cluster: Callable[[int], Members], directory: Path
+) -> None:
+    members = make_cluster(1)
     (first,) = members.cluster.members
     second, reply = members.join(first, "m2", directory)
     assert reply.member.name == ""
-    third = MemberAddRequest(peerURLs=[ELSEWHERE])
-    assert members.ask(first, third) == errors.MEMBER_NOT_ENOUGH_STARTED
+    third = MemberAddRequest(peerURLs=[UNUSED_URL])
+    assert members.request_change(first, third) == errors.MEMBER_NOT_ENOUGH_STARTED
     second.start()
-    assert members.ask(first, third) == errors.UNHEALTHY
-    (published,) = [member for member in members.listed(first) if member.ID == reply.member.ID]
+    assert members.request_change(first, third) == errors.UNHEALTHY
+    (published,) = [member for member in members.list_members(first) if member.ID == reply.member.ID]
     assert (published.name, list(published.clientURLs)) == ("m2", [f"http://{second.address}"])
-    assert members.listed(second) == members.listed(first)
+    assert members.list_members(second) == members.list_members(first)
     members.api(second)(PutRequest(key=b"a", value=b"1"))
     third_server, _ = members.join(second, "m3", directory)
     third_server.start()
@@ -163,46 +164,51 @@ def test_M8_M12_M13_M14_growing_from_one_to_three(founded: Callable[[int], Membe
 
 
 @differs("X19")
-def test_M13_adding_while_a_minority_is_down(founded: Callable[[int], Members], directory: Path) -> None:
-    """Four voters of which three are here: with a fifth as down too there is still a quorum of five."""
-    members = founded(3)
+def test_M13_member_add_succeeds_while_a_minority_is_down(
+    make_cluster: Callable[[int], Members], directory: Path
+) -> None:
+    """Three of four voters are up, which is still a quorum of five if the fifth is down too."""
+    members = make_cluster(3)
     first, second, third = members.cluster.members
     fourth, _ = members.join(first, "m4", directory)
     fourth.start()
-    members.ask_until_healthy(first, MemberAddRequest(peerURLs=[ELSEWHERE], isLearner=True))
+    members.change_when_healthy(first, MemberAddRequest(peerURLs=[UNUSED_URL], isLearner=True))
     third.kill()
     assert second.running
-    members.ask_until_healthy(first, MemberAddRequest(peerURLs=["http://127.0.0.1:2"]))
+    members.change_when_healthy(first, MemberAddRequest(peerURLs=["http://127.0.0.1:2"]))
 
 
-def test_M15_M16_M17_removing_what_is_down_and_what_is_needed(founded: Callable[[int], Members]) -> None:
-    members = founded(3)
+def test_M15_M16_M17_down_member_can_be_removed_but_not_member_needed_for_quorum(
+    make_cluster: Callable[[int], Members],
+) -> None:
+    members = make_cluster(3)
     leader, (other, down) = members.leader_and_followers()
     down_id, other_id = members.id_of(down), members.id_of(other)
-    before = members.listed(leader)
+    before = members.list_members(leader)
     down.kill()
 
-    def refused_as_unhealthy() -> bool:
-        """The lost connection may be noticed a moment later; five seconds of the other one may be to come."""
-        return bool(members.ask(leader, MemberRemoveRequest(ID=other_id)) == errors.UNHEALTHY)
+    def is_rejected_as_unhealthy() -> bool:
+        """The lost connection may be noticed a moment later, and the other one may not have been up for five seconds
+        yet."""
+        return bool(members.request_change(leader, MemberRemoveRequest(ID=other_id)) == errors.UNHEALTHY)
 
-    assert refused_as_unhealthy()
-    reply = members.ask_until_healthy(leader, MemberRemoveRequest(ID=down_id))
-    left = [member for member in before if member.ID != down_id]
-    assert list(reply.members) == left
-    assert members.ask(leader, MemberRemoveRequest(ID=down_id)) == errors.MEMBER_NOT_FOUND
+    assert is_rejected_as_unhealthy()
+    reply = members.change_when_healthy(leader, MemberRemoveRequest(ID=down_id))
+    remaining = [member for member in before if member.ID != down_id]
+    assert list(reply.members) == remaining
+    assert members.request_change(leader, MemberRemoveRequest(ID=down_id)) == errors.MEMBER_NOT_FOUND
     members.api(other)(PutRequest(key=b"a"))
-    assert members.listed(other) == left
+    assert members.list_members(other) == remaining
 
 
-def test_M18_M19_a_removed_leader_answers_and_ends(founded: Callable[[int], Members]) -> None:
-    members = founded(3)
+def test_M18_M19_removed_leader_responds_and_exits(make_cluster: Callable[[int], Members]) -> None:
+    members = make_cluster(3)
     leader, others = members.leader_and_followers()
     leader_id = members.id_of(leader)
-    left = [member for member in members.listed(leader) if member.ID != leader_id]
+    remaining = [member for member in members.list_members(leader) if member.ID != leader_id]
     outcome = members.outcome_when_healthy(leader, MemberRemoveRequest(ID=leader_id))
-    if members.kind is Kind.KVORUM or outcome != errors.STOPPED:  # now and then 3.5.1 ends before it answers
-        assert list(outcome.members) == left
+    if members.kind is Kind.KVORUM or outcome != errors.STOPPED:  # now and then 3.5.1 exits before it responds
+        assert list(outcome.members) == remaining
     assert leader.wait_exited() == 0
     log = leader.log_path.read_text()
     assert "the member has been permanently removed from the cluster" in log
@@ -210,19 +216,19 @@ def test_M18_M19_a_removed_leader_answers_and_ends(founded: Callable[[int], Memb
     members.cluster.wait_for_leader()
     for other in others:
         members.api(other)(PutRequest(key=b"a"))
-        assert members.listed(other) == left
+        assert members.list_members(other) == remaining
 
 
-def test_M17_M18_a_removed_follower_ends_and_cannot_come_back(founded: Callable[[int], Members]) -> None:
-    members = founded(3)
+def test_M17_M18_removed_follower_exits_and_cannot_rejoin(make_cluster: Callable[[int], Members]) -> None:
+    members = make_cluster(3)
     leader, (follower, _) = members.leader_and_followers()
-    members.ask_until_healthy(leader, MemberRemoveRequest(ID=members.id_of(follower)))
+    members.change_when_healthy(leader, MemberRemoveRequest(ID=members.id_of(follower)))
     assert follower.wait_exited() == 0
     members.api(leader)(PutRequest(key=b"a"))
-    left = members.listed(leader)
+    remaining = members.list_members(leader)
     follower.launch()
-    assert follower.wait_exited(GROWING_S) == 0
-    assert members.listed(leader) == left
+    assert follower.wait_exited(RECONFIG_TIMEOUT_S) == 0
+    assert members.list_members(leader) == remaining
 
 
 NOT_FOR_LEARNERS: list[Message] = [
@@ -232,58 +238,60 @@ NOT_FOR_LEARNERS: list[Message] = [
     CompactionRequest(revision=1),
     LeaseGrantRequest(TTL=60),
     MemberListRequest(),
-    MemberAddRequest(peerURLs=[ELSEWHERE]),
+    MemberAddRequest(peerURLs=[UNUSED_URL]),
     AlarmRequest(),
     HashKVRequest(),
     DefragmentRequest(),
 ]
 
 
-def test_M11_M23_M24_M25_M26_M27_a_learner_is_added_serves_little_and_is_promoted(
-    founded: Callable[[int], Members], directory: Path
+def test_M11_M23_M24_M25_M26_M27_learner_serves_only_local_reads_until_promoted(
+    make_cluster: Callable[[int], Members], directory: Path
 ) -> None:
-    members = founded(3)
+    members = make_cluster(3)
     leader, (follower, _) = members.leader_and_followers()
     members.api(leader)(PutRequest(key=b"a", value=b"1"))
     learner, reply = members.join(follower, "m4", directory, learner=True)
     added = reply.member
-    another = MemberAddRequest(peerURLs=[ELSEWHERE], isLearner=True)
+    another = MemberAddRequest(peerURLs=[UNUSED_URL], isLearner=True)
     assert members.outcome_when_healthy(leader, another) == errors.TOO_MANY_LEARNERS
-    assert members.ask(leader, MemberPromoteRequest(ID=added.ID)) == errors.LEARNER_NOT_READY
-    assert members.ask(follower, MemberPromoteRequest(ID=added.ID)) == errors.LEARNER_NOT_READY
+    assert members.request_change(leader, MemberPromoteRequest(ID=added.ID)) == errors.LEARNER_NOT_READY
+    assert members.request_change(follower, MemberPromoteRequest(ID=added.ID)) == errors.LEARNER_NOT_READY
     learner.start()
     api = members.api(learner)
     status = members.status(learner)
     assert (status.isLearner, status.leader, status.header.member_id) == (True, members.id_of(leader), added.ID)
     local = RangeRequest(key=b"a", serializable=True)
     wait_until(lambda: bool(api(local).kvs), "the learner to have what was put before it joined")
-    refused = errors.NOT_SUPPORTED_FOR_LEARNER
+    rejection = errors.NOT_SUPPORTED_FOR_LEARNER
     if members.kind is SUBJECT is Kind.KVORUM:
         assert api(HealthCheckRequest()).status == HealthCheckResponse.SERVING
-    else:  # the reference uses another code (X18)
-        refused = refused._replace(code=Code.UNAVAILABLE)
-        assert api.status(HealthCheckRequest()) == refused
+    else:  # etcd uses another code (X18)
+        rejection = rejection._replace(code=Code.UNAVAILABLE)
+        assert api.status(HealthCheckRequest()) == rejection
     for request in NOT_FOR_LEARNERS:
-        assert api.status(request) == refused, request
+        assert api.status(request) == rejection, request
     assert members.api(leader).status(MoveLeaderRequest(targetID=added.ID)) == errors.BAD_LEADER_TRANSFEREE
-    promoted = members.ask_until_ready(follower, added.ID)
+    promoted = members.promote_when_ready(follower, added.ID)
     assert [member.ID for member in promoted.members if member.isLearner] == []
-    assert members.ask(leader, MemberPromoteRequest(ID=added.ID)) == errors.MEMBER_NOT_LEARNER
+    assert members.request_change(leader, MemberPromoteRequest(ID=added.ID)) == errors.MEMBER_NOT_LEARNER
     wait_until(lambda: not members.status(learner).isLearner, "the learner to know that it votes")
     members.api(learner)(PutRequest(key=b"a", value=b"2"))
 
 
-def test_M15_a_learner_that_is_down_may_go(founded: Callable[[int], Members], directory: Path) -> None:
-    members = founded(3)
+def test_M15_stopped_learner_can_be_removed_while_a_voter_is_down(
+    make_cluster: Callable[[int], Members], directory: Path
+) -> None:
+    members = make_cluster(3)
     leader, (follower, _) = members.leader_and_followers()
     _, reply = members.join(leader, "m4", directory, learner=True)
     follower.kill()
-    removed = members.ask(leader, MemberRemoveRequest(ID=reply.member.ID))
+    removed = members.request_change(leader, MemberRemoveRequest(ID=reply.member.ID))
     assert reply.member not in removed.members
 
 
-def test_MA24_moving_the_leader(founded: Callable[[int], Members]) -> None:
-    members = founded(3)
+def test_MA24_move_leader_works_only_at_leader_with_known_target(make_cluster: Callable[[int], Members]) -> None:
+    members = make_cluster(3)
     leader, (follower, other) = members.leader_and_followers()
     leader_id, follower_id, other_id = (members.id_of(server) for server in (leader, follower, other))
     for target in (leader_id, follower_id, other_id, 7):
@@ -300,8 +308,8 @@ def test_MA24_moving_the_leader(founded: Callable[[int], Members]) -> None:
 
 
 @differs("MA25")
-def test_MA25_moving_the_leader_to_a_member_that_is_down(founded: Callable[[int], Members]) -> None:
-    members = founded(3)
+def test_MA25_move_leader_to_stopped_member_times_out(make_cluster: Callable[[int], Members]) -> None:
+    members = make_cluster(3)
     leader, (follower, _) = members.leader_and_followers()
     target = members.id_of(follower)
     follower.kill()
@@ -309,10 +317,12 @@ def test_MA25_moving_the_leader_to_a_member_that_is_down(founded: Callable[[int]
     members.api(leader)(PutRequest(key=b"a"))
 
 
-def test_M9_MA2_what_a_member_without_a_leader_answers(founded: Callable[[int], Members]) -> None:
-    members = founded(3)
+def test_M9_MA2_member_without_leader_serves_only_status_and_local_member_list(
+    make_cluster: Callable[[int], Members],
+) -> None:
+    members = make_cluster(3)
     first, *others = members.cluster.members
-    before = members.listed(first)
+    before = members.list_members(first)
     for other in others:
         other.kill()
     wait_until(lambda: members.status(first).leader == 0, "the member to have lost its leader")
@@ -321,5 +331,5 @@ def test_M9_MA2_what_a_member_without_a_leader_answers(founded: Callable[[int], 
     assert list(members.api(first)(MemberListRequest()).members) == before
     linearizable = members.api(first).status(MemberListRequest(linearizable=True), timeout_s=12.0)
     assert linearizable.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
-    assert members.api(first).status(MemberAddRequest(peerURLs=[ELSEWHERE])) == errors.UNHEALTHY
+    assert members.api(first).status(MemberAddRequest(peerURLs=[UNUSED_URL])) == errors.UNHEALTHY
     assert members.api(first).status(MoveLeaderRequest(targetID=before[0].ID)) == errors.NOT_LEADER

@@ -1,4 +1,4 @@
-"""Rows C and H: Compact, HashKV and Hash."""
+"""Rules C and H: Compact, HashKV and Hash."""
 
 import random
 
@@ -17,18 +17,18 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
 )
 from loadtest.harness.launcher import wait_until
-from tests.differential.side import Side, canceled, delete_op, differs, events, put_op
+from tests.differential.side import Side, delete_op, differs, put_op, wait_canceled, wait_events
 
 EMPTY_HASH = 1_084_519_789
 
 
-def row(main: int, sub: int, kv: KeyValue, *, tombstone: bool = False) -> bytes:
+def encode_row(main: int, sub: int, kv: KeyValue, *, tombstone: bool = False) -> bytes:
     """H2, H3: one row of the key table."""
     key = main.to_bytes(8, "big") + b"_" + sub.to_bytes(8, "big") + (b"t" if tombstone else b"")
     return key + kv.SerializeToString(deterministic=True)
 
 
-def test_C1_C3_borders_and_header(api: Side) -> None:
+def test_C1_C3_compact_rejects_future_and_compacted_revisions_and_returns_current(api: Side) -> None:
     at = api.put("a").header.revision
     assert api.status(CompactionRequest(revision=at + 1)) == errors.FUTURE_REV
     last = api.put("a").header.revision
@@ -38,7 +38,7 @@ def test_C1_C3_borders_and_header(api: Side) -> None:
     assert api(CompactionRequest(revision=last, physical=True)).header.revision == last
 
 
-def test_C2_revision_0_succeeds_once_on_a_store_never_compacted(fresh: Side) -> None:
+def test_C2_compact_at_revision_0_succeeds_once_on_never_compacted_store(fresh: Side) -> None:
     assert fresh.status(CompactionRequest(revision=-1)) == errors.COMPACTED
     assert fresh(HashKVRequest()).compact_revision == -1
     fresh(CompactionRequest())
@@ -47,7 +47,7 @@ def test_C2_revision_0_succeeds_once_on_a_store_never_compacted(fresh: Side) -> 
     assert fresh(HashKVRequest()).compact_revision == 0
 
 
-def test_C4_every_key_readable_at_the_compacted_revision_stays(api: Side) -> None:
+def test_C4_compaction_keeps_keys_readable_at_the_compacted_revision(api: Side) -> None:
     api.put("a", b"1")
     api.put("b", b"1")
     api.delete("b")
@@ -55,56 +55,56 @@ def test_C4_every_key_readable_at_the_compacted_revision_stays(api: Side) -> Non
     at = api.put("c", b"1").header.revision
     api.put("a", b"3")
     api.compact(at, physical=True)
-    assert [(api.names([kv]), kv.value) for kv in api.all(revision=at).kvs] == [("a", b"2"), ("c", b"1")]
+    assert [(api.key_names([kv]), kv.value) for kv in api.get_all(revision=at).kvs] == [("a", b"2"), ("c", b"1")]
     assert api.status(RangeRequest(key=api.key("a"), revision=at - 1)) == errors.COMPACTED
     with api.watch() as stream:
-        api.create(stream, start_revision=at)
-        assert [event.kv.value for event in events(stream, 2)] == [b"1", b"3"]
+        api.create_watch(stream, start_revision=at)
+        assert [event.kv.value for event in wait_events(stream, 2)] == [b"1", b"3"]
 
 
 @differs("X6")
-def test_C5_the_tombstone_at_the_compacted_revision_is_watched(api: Side) -> None:
+def test_C5_watch_from_compacted_revision_gets_its_delete_event(api: Side) -> None:
     api.put("a")
     at = api.delete("a").header.revision
     api.put("b")
     api.compact(at, physical=True)
     with api.watch() as stream:
-        api.create(stream, start_revision=at)
-        assert [event.type for event in events(stream, 2)] == [Event.DELETE, Event.PUT]
+        api.create_watch(stream, start_revision=at)
+        assert [event.type for event in wait_events(stream, 2)] == [Event.DELETE, Event.PUT]
 
 
-def test_C6_C7_both_ways_of_compacting_hide_the_old_at_once(api: Side) -> None:
+def test_C6_C7_physical_and_lazy_compaction_hide_old_revisions_immediately(api: Side) -> None:
     for physical in (False, True):
         at = api.put("a").header.revision
         api.compact(api.put("a").header.revision, physical=physical)
         assert api.status(RangeRequest(key=api.key("a"), revision=at)) == errors.COMPACTED
 
 
-def test_C9_a_synced_watcher_does_not_notice_and_an_old_start_is_canceled(api: Side) -> None:
+def test_C9_compaction_spares_synced_watcher_and_cancels_watch_from_older_revision(api: Side) -> None:
     old = api.put("a").header.revision
     at = api.put("a").header.revision
     with api.watch() as stream:
-        api.create(stream, watch_id=7)
+        api.create_watch(stream, watch_id=7)
         api.compact(at)
-        api.create(stream, watch_id=8, start_revision=old)
-        assert canceled(stream, 8).compact_revision == at
+        api.create_watch(stream, watch_id=8, start_revision=old)
+        assert wait_canceled(stream, 8).compact_revision == at
         api.put("a", b"after")
-        assert events(stream, 1, 7)[0].kv.value == b"after"
+        assert wait_events(stream, 1, 7)[0].kv.value == b"after"
 
 
-def test_C8_a_restart_keeps_the_compaction(fresh: Side) -> None:
+def test_C8_compacted_revision_survives_restart(fresh: Side) -> None:
     for _ in range(5):
         at = fresh.put("a").header.revision
     fresh(CompactionRequest(revision=at - 1))
     fresh.server.restart()
-    with Side(fresh.kind, fresh.server) as again:
-        again.prefix = fresh.prefix
-        assert again.status(RangeRequest(key=again.key("a"), revision=at - 2)) == errors.COMPACTED
-        assert again.get("a", revision=at - 1).kvs[0].version == 4
-        assert again(HashKVRequest()).compact_revision == at - 1
+    with Side(fresh.kind, fresh.server) as restarted:
+        restarted.prefix = fresh.prefix
+        assert restarted.status(RangeRequest(key=restarted.key("a"), revision=at - 2)) == errors.COMPACTED
+        assert restarted.get("a", revision=at - 1).kvs[0].version == 4
+        assert restarted(HashKVRequest()).compact_revision == at - 1
 
 
-def test_C10_defragment_gives_the_space_back(fresh: Side) -> None:
+def test_C10_defragment_after_compaction_shrinks_the_database(fresh: Side) -> None:
     for _ in range(60):
         at = fresh.put("a", random.randbytes(100_000)).header.revision
     wait_until(lambda: fresh(StatusRequest()).dbSize > 5_000_000, "dbSize to count what was written")
@@ -115,7 +115,7 @@ def test_C10_defragment_gives_the_space_back(fresh: Side) -> None:
     assert 0 < status.dbSizeInUse <= status.dbSize
 
 
-def test_H1_H2_H3_H7_the_hash_is_over_the_rows_of_the_reference_s_layout(fresh: Side) -> None:
+def test_H1_H2_H3_H7_hashkv_is_crc32c_over_rows_in_etcd_key_bucket_layout(fresh: Side) -> None:
     lease = fresh.grant(lease=77)
     a, b = fresh.key("a"), fresh.key("b")
     assert fresh(HashKVRequest()).hash == EMPTY_HASH
@@ -123,10 +123,10 @@ def test_H1_H2_H3_H7_the_hash_is_over_the_rows_of_the_reference_s_layout(fresh: 
     fresh(TxnRequest(success=[put_op(b, b""), delete_op(a)]))
     fresh.put("b", b"2")
     rows = [
-        row(2, 0, KeyValue(key=a, value=b"1", create_revision=2, mod_revision=2, version=1, lease=lease)),
-        row(3, 0, KeyValue(key=b, create_revision=3, mod_revision=3, version=1)),
-        row(3, 1, KeyValue(key=a), tombstone=True),
-        row(4, 0, KeyValue(key=b, value=b"2", create_revision=3, mod_revision=4, version=2)),
+        encode_row(2, 0, KeyValue(key=a, value=b"1", create_revision=2, mod_revision=2, version=1, lease=lease)),
+        encode_row(3, 0, KeyValue(key=b, create_revision=3, mod_revision=3, version=1)),
+        encode_row(3, 1, KeyValue(key=a), tombstone=True),
+        encode_row(4, 0, KeyValue(key=b, value=b"2", create_revision=3, mod_revision=4, version=2)),
     ]
     reply = fresh(HashKVRequest())
     assert reply.hash == crc32c(b"key" + b"".join(rows))
@@ -135,7 +135,7 @@ def test_H1_H2_H3_H7_the_hash_is_over_the_rows_of_the_reference_s_layout(fresh: 
     assert fresh(HashKVRequest(revision=1)).hash == fresh(HashKVRequest(revision=-1)).hash == EMPTY_HASH
 
 
-def test_H4_H5_rows_at_or_below_the_compaction_count_only_when_kept(fresh: Side) -> None:
+def test_H4_H5_hashkv_skips_superseded_rows_at_or_below_compacted_revision(fresh: Side) -> None:
     a = fresh.key("a")
     fresh.put("a", b"1")
     fresh.put("a", b"2")
@@ -143,16 +143,16 @@ def test_H4_H5_rows_at_or_below_the_compaction_count_only_when_kept(fresh: Side)
     fresh.delete("b")
     fresh.put("a", b"3")
     fresh(CompactionRequest(revision=5))
-    kept = row(3, 0, KeyValue(key=a, value=b"2", create_revision=2, mod_revision=3, version=2))
-    last = row(6, 0, KeyValue(key=a, value=b"3", create_revision=2, mod_revision=6, version=3))
+    retained = encode_row(3, 0, KeyValue(key=a, value=b"2", create_revision=2, mod_revision=3, version=2))
+    last = encode_row(6, 0, KeyValue(key=a, value=b"3", create_revision=2, mod_revision=6, version=3))
     # at 6 the latest version of a is the one at 6, so the one kept for revision 5 does not count
     assert fresh(HashKVRequest(revision=6)).hash == crc32c(b"key" + last)
     fresh.put("c", b"1")
     assert fresh(HashKVRequest()).compact_revision == 5
-    assert crc32c(b"key" + kept + last) != fresh(HashKVRequest(revision=6)).hash
+    assert crc32c(b"key" + retained + last) != fresh(HashKVRequest(revision=6)).hash
 
 
-def test_H6_revisions(api: Side) -> None:
+def test_H6_hashkv_rejects_future_and_compacted_revisions(api: Side) -> None:
     old = api.put("a").header.revision
     at = api.put("a").header.revision
     now = api.put("a").header.revision
@@ -164,7 +164,7 @@ def test_H6_revisions(api: Side) -> None:
 
 
 @differs("X4")
-def test_H6_H8_the_compacted_revision_has_the_hash_of_its_compaction(api: Side) -> None:
+def test_H6_H8_hashkv_at_compacted_revision_returns_hash_stored_by_compaction(api: Side) -> None:
     first = api.put("a", b"1").header.revision
     api(CompactionRequest(revision=first, physical=True))
     api.put("a", b"2")
@@ -178,7 +178,7 @@ def test_H6_H8_the_compacted_revision_has_the_hash_of_its_compaction(api: Side) 
 
 
 @differs("X5")
-def test_H7_the_revision_hashed_is_told(api: Side) -> None:
+def test_H7_hashkv_reports_the_hashed_revision(api: Side) -> None:
     at = api.put("a").header.revision
     now = api.put("a").header.revision
     reply = api(HashKVRequest(revision=at))

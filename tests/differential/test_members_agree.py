@@ -1,4 +1,4 @@
-"""What every member of a cluster must make the same of, shown by their hashes."""
+"""All members of a cluster must reach the same state, as shown by their hashes."""
 
 import pytest
 
@@ -11,13 +11,13 @@ from tests.servers import SUBJECT, start_kvorum_cluster
 
 
 @pytest.mark.skipif(SUBJECT is Kind.ETCD, reason="Z5")
-def test_a_transaction_that_fails_changes_no_member() -> None:
+def test_failed_transaction_leaves_all_members_unchanged() -> None:
     with start_kvorum_cluster() as cluster, Api(cluster.addresses[0]) as first:
         for _ in range(3):
             revision = first(PutRequest(key=b"a")).header.revision
         first(CompactionRequest(revision=revision))
-        for asked, error in ((1, errors.COMPACTED), (revision + 9, errors.FUTURE_REV)):
-            txn = TxnRequest(success=[put_op(b"b"), range_op(b"a", revision=asked)])
+        for bad_revision, error in ((1, errors.COMPACTED), (revision + 9, errors.FUTURE_REV)):
+            txn = TxnRequest(success=[put_op(b"b"), range_op(b"a", revision=bad_revision)])
             for address in cluster.addresses:
                 with Api(address) as api:
                     assert api.outcome(txn) == error

@@ -1,4 +1,4 @@
-"""G12: which client URLs count a client's pings. The reference's ones with TLS do not."""
+"""G12: which client URLs enforce the ping limit. etcd's TLS listeners do not."""
 
 import socket
 import ssl
@@ -12,8 +12,8 @@ PINGS = 40
 TIMEOUT_S = 10.0
 
 
-def answered(connection: socket.socket) -> int:
-    """How many pings, each sent when the last was answered, an idle connection survives."""
+def count_acked_pings(connection: socket.socket) -> int:
+    """Sends pings one at a time on an idle connection, and returns how many are acknowledged before it is closed."""
     with connection, suppress(ConnectionError), connection.makefile("rb") as stream:
         connection.settimeout(TIMEOUT_S)
         connection.sendall(PREFACE + frame(SETTINGS, 0, 0, b""))
@@ -30,18 +30,18 @@ def answered(connection: socket.socket) -> int:
     return 0
 
 
-def test_G12_pings_are_counted_without_tls_alone(kind: Kind) -> None:
+def test_G12_ping_limit_is_enforced_only_on_plaintext_listeners(kind: Kind) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
-    with closing(Places()) as places, start(kind, places.flags):
-        assert answered(socket.create_connection(places.plain, TIMEOUT_S)) < 5
-        secure = context.wrap_socket(socket.create_connection(places.secure, TIMEOUT_S))
-        assert answered(secure) == PINGS
+    with closing(ClientUrls()) as urls, start(kind, urls.flags):
+        assert count_acked_pings(socket.create_connection(urls.plain, TIMEOUT_S)) < 5
+        secure = context.wrap_socket(socket.create_connection(urls.secure, TIMEOUT_S))
+        assert count_acked_pings(secure) == PINGS
 
 
-class Places:
+class ClientUrls:
     """A client URL without TLS and one with it."""
 
     def __init__(self) -> None:

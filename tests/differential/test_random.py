@@ -1,9 +1,8 @@
-"""Random sequences of calls at kvorum and the reference, side by side: one member each, also behind a gateway and a
-proxy.
+"""Random call sequences sent to kvorum and etcd in lockstep: one member each, also through a gateway and a proxy.
 
-`KVORUM_DIFFERENTIAL_EXAMPLES=N` sets how many sequences are run (each of some 30 steps), through a proxy
-`KVORUM_DIFFERENTIAL_PROXY_EXAMPLES=N`. A failing one is printed, shrunk, with the line that replays it; it is also kept
-in .hypothesis and tried first in the next run.
+`KVORUM_DIFFERENTIAL_EXAMPLES=N` sets the number of sequences (about 30 steps each), and
+`KVORUM_DIFFERENTIAL_PROXY_EXAMPLES=N` the number through a proxy. A failing sequence is shrunk and printed with the
+line that replays it. It is also saved in .hypothesis and tried first in the next run.
 """
 
 import contextlib
@@ -12,7 +11,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 from hypothesis import HealthCheck, Phase, given, note, settings
 
-from tests.differential.pair import Pair, Pairs
+from tests.differential.pair import Pair, PairProvider
 from tests.differential.steps import Step, sequences
 from tests.seeds import rounds
 from tests.servers import start_behind, start_kvorum, start_reference
@@ -22,38 +21,38 @@ PROXY_EXAMPLES = rounds(60, "KVORUM_DIFFERENTIAL_PROXY_EXAMPLES")
 
 
 @contextlib.contextmanager
-def one_kvorum() -> Iterator[Sequence[str]]:
+def single_kvorum() -> Iterator[Sequence[str]]:
     with start_kvorum() as server:
         yield [server.address]
 
 
 @contextlib.contextmanager
-def one_kvorum_behind_a_gateway_and_a_proxy() -> Iterator[Sequence[str]]:
+def proxied_kvorum() -> Iterator[Sequence[str]]:
     with start_kvorum() as server, start_behind(server) as proxy:
         yield [proxy.address]
 
 
 @contextlib.contextmanager
-def one_reference() -> Iterator[Sequence[str]]:
+def single_etcd() -> Iterator[Sequence[str]]:
     with start_reference() as server:
         yield [server.address]
 
 
 @pytest.fixture(scope="module")
-def pairs() -> Iterator[Pairs[Pair]]:
-    pairs = Pairs(one_kvorum, one_reference, Pair)
+def pairs() -> Iterator[PairProvider[Pair]]:
+    pairs = PairProvider(single_kvorum, single_etcd, Pair)
     yield pairs
     pairs.close()
 
 
 @pytest.fixture(scope="module")
-def pairs_behind_a_proxy() -> Iterator[Pairs[Pair]]:
-    pairs = Pairs(one_kvorum_behind_a_gateway_and_a_proxy, one_reference, Pair)
+def proxied_pairs() -> Iterator[PairProvider[Pair]]:
+    pairs = PairProvider(proxied_kvorum, single_etcd, Pair)
     yield pairs
     pairs.close()
 
 
-def many(examples: int) -> settings:
+def example_settings(examples: int) -> settings:
     return settings(
         max_examples=examples,
         deadline=None,
@@ -63,18 +62,22 @@ def many(examples: int) -> settings:
     )
 
 
-@many(EXAMPLES)
+@example_settings(EXAMPLES)
 @given(sequence=sequences())
-def test_every_answer_and_event_is_the_reference_s(pairs: Pairs[Pair], sequence: list[Step]) -> None:
+def test_random_requests_get_same_responses_and_events_as_from_etcd(
+    pairs: PairProvider[Pair], sequence: list[Step]
+) -> None:
     with pairs.example() as pair:
         pair.run(sequence)
-        note(f"subject at revision {pair.now}")
+        note(f"subject at revision {pair.revision}")
 
 
 @pytest.mark.full
-@many(PROXY_EXAMPLES)
+@example_settings(PROXY_EXAMPLES)
 @given(sequence=sequences())
-def test_a_gateway_and_a_proxy_change_no_answer(pairs_behind_a_proxy: Pairs[Pair], sequence: list[Step]) -> None:
-    with pairs_behind_a_proxy.example() as pair:
+def test_random_requests_through_gateway_and_proxy_match_etcd(
+    proxied_pairs: PairProvider[Pair], sequence: list[Step]
+) -> None:
+    with proxied_pairs.example() as pair:
         pair.run(sequence)
-        note(f"subject at revision {pair.now}")
+        note(f"subject at revision {pair.revision}")

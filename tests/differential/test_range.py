@@ -1,4 +1,4 @@
-"""Rows R and RS: Range and RangeStream."""
+"""Rules R and RS: Range and RangeStream."""
 
 from typing import Any
 
@@ -20,8 +20,9 @@ KEY, VERSION, CREATE, MOD, VALUE = (
 
 
 @pytest.fixture
-def five(api: Side) -> int:
-    """Keys a to e, made in the order c a e b d, values 5 to 1, c put three times, a twice; from the revision given."""
+def five_keys(api: Side) -> int:
+    """Creates keys a to e in the order c a e b d with values 5 to 1; puts c three times and a twice. Returns the first
+    revision."""
     values = {"a": b"5", "b": b"4", "c": b"3", "d": b"2", "e": b"1"}
     first = api.revision + 1
     for name in ("c", "a", "e", "b", "d", "c", "a", "c"):
@@ -29,15 +30,15 @@ def five(api: Side) -> int:
     return first
 
 
-@pytest.mark.usefixtures("five")
+@pytest.mark.usefixtures("five_keys")
 @differs("X1")
 @pytest.mark.parametrize("fields", [{"sort_order": 3}, {"sort_target": 5}, {"sort_order": -1}, {"sort_target": -1}])
-def test_R1_R2_an_unknown_sort_option_is_refused_after_an_empty_key(api: Side, fields: dict[str, int]) -> None:
+def test_R1_R2_unknown_sort_option_is_rejected_after_the_empty_key_check(api: Side, fields: dict[str, int]) -> None:
     assert api.status(RangeRequest(key=api.key("a"), **fields)) == errors.INVALID_SORT_OPTION  # type: ignore[arg-type]
     assert api.status(RangeRequest(**fields)) == errors.EMPTY_KEY  # type: ignore[arg-type]
 
 
-@pytest.mark.usefixtures("five")
+@pytest.mark.usefixtures("five_keys")
 @pytest.mark.parametrize(
     ("fields", "names", "more"),
     [
@@ -63,52 +64,54 @@ def test_R1_R2_an_unknown_sort_option_is_refused_after_an_empty_key(api: Side, f
         ),
     ],
 )
-def test_range(api: Side, fields: dict[str, Any], names: str, more: bool) -> None:
-    reply = api.all(**fields)
-    assert (api.names(reply.kvs), reply.more, reply.count) == (names, more, 5)
+def test_range_limit_sort_and_filter_options_return_expected_keys(
+    api: Side, fields: dict[str, Any], names: str, more: bool
+) -> None:
+    reply = api.get_all(**fields)
+    assert (api.key_names(reply.kvs), reply.more, reply.count) == (names, more, 5)
 
 
-def test_R4_R5_revisions(api: Side, five: int) -> None:
+def test_R4_R5_range_reads_past_revisions_and_rejects_future_ones(api: Side, five_keys: int) -> None:
     now = api.revision
-    assert api.names(api.all(revision=five + 1).kvs) == "a c"
-    assert api.all(revision=-1).count == api.all(revision=now).count == 5
+    assert api.key_names(api.get_all(revision=five_keys + 1).kvs) == "a c"
+    assert api.get_all(revision=-1).count == api.get_all(revision=now).count == 5
     for fields in ({}, {"count_only": True}, {"keys_only": True}):
-        future = RangeRequest(key=api.prefix, range_end=api.end, revision=now + 1, **fields)  # type: ignore[arg-type]
+        future = RangeRequest(key=api.prefix, range_end=api.prefix_end, revision=now + 1, **fields)  # type: ignore[arg-type]
         assert api.status(future) == errors.FUTURE_REV
     nothing = RangeRequest(key=api.key("y"), range_end=api.key("z"), revision=now + 1)
     assert api.status(nothing) == errors.FUTURE_REV
 
 
-def test_R4_the_compacted_revision_is_readable_and_nothing_below(api: Side, five: int) -> None:
-    api(CompactionRequest(revision=five + 2, physical=True))
-    assert api.names(api.all(revision=five + 2).kvs) == "a c e"
+def test_R4_compacted_revision_is_readable_but_older_ones_are_not(api: Side, five_keys: int) -> None:
+    api(CompactionRequest(revision=five_keys + 2, physical=True))
+    assert api.key_names(api.get_all(revision=five_keys + 2).kvs) == "a c e"
     for fields in ({}, {"count_only": True}, {"keys_only": True}):
-        below = RangeRequest(key=api.prefix, range_end=api.end, revision=five + 1, **fields)  # type: ignore[arg-type]
+        below = RangeRequest(key=api.prefix, range_end=api.prefix_end, revision=five_keys + 1, **fields)  # type: ignore[arg-type]
         assert api.status(below) == errors.COMPACTED
 
 
-def test_R11_filters_are_inclusive_and_leave_count_alone(api: Side, five: int) -> None:
+def test_R11_revision_filters_are_inclusive_and_do_not_affect_count(api: Side, five_keys: int) -> None:
     # creates: c+0 a+1 e+2 b+3 d+4; last changes: e+2 b+3 d+4 a+6 c+7
     for fields, names in (
-        ({"min_mod_revision": five + 4}, "a c d"),
-        ({"max_mod_revision": five + 4}, "b d e"),
-        ({"min_create_revision": five + 2}, "b d e"),
-        ({"max_create_revision": five + 2}, "a c e"),
-        ({"min_mod_revision": five + 3, "max_create_revision": five + 1}, "a c"),
+        ({"min_mod_revision": five_keys + 4}, "a c d"),
+        ({"max_mod_revision": five_keys + 4}, "b d e"),
+        ({"min_create_revision": five_keys + 2}, "b d e"),
+        ({"max_create_revision": five_keys + 2}, "a c e"),
+        ({"min_mod_revision": five_keys + 3, "max_create_revision": five_keys + 1}, "a c"),
     ):
-        reply = api.all(**fields)
-        assert (api.names(reply.kvs), reply.count, reply.more) == (names, 5, False), fields
-    reply = api.all(min_mod_revision=five + 4, limit=2)
-    assert (api.names(reply.kvs), reply.count, reply.more) == ("a c", 5, True)
-    reply = api.all(min_mod_revision=five + 4, limit=3)
-    assert (api.names(reply.kvs), reply.more) == ("a c d", False)
+        reply = api.get_all(**fields)
+        assert (api.key_names(reply.kvs), reply.count, reply.more) == (names, 5, False), fields
+    reply = api.get_all(min_mod_revision=five_keys + 4, limit=2)
+    assert (api.key_names(reply.kvs), reply.count, reply.more) == ("a c", 5, True)
+    reply = api.get_all(min_mod_revision=five_keys + 4, limit=3)
+    assert (api.key_names(reply.kvs), reply.more) == ("a c d", False)
 
 
-@pytest.mark.usefixtures("five")
-def test_R15_equal_sort_values_come_in_some_order(api: Side) -> None:
-    kvs = api.all(sort_target=VERSION, sort_order=ASCEND).kvs
+@pytest.mark.usefixtures("five_keys")
+def test_R15_keys_with_equal_sort_values_are_grouped_in_any_order(api: Side) -> None:
+    kvs = api.get_all(sort_target=VERSION, sort_order=ASCEND).kvs
     assert [kv.version for kv in kvs] == [1, 1, 1, 2, 3]
-    assert sorted(api.names(kvs[:3]).split()) == ["b", "d", "e"]
+    assert sorted(api.key_names(kvs[:3]).split()) == ["b", "d", "e"]
 
 
 def test_R17_keys_only_keeps_the_revisions(api: Side) -> None:
@@ -128,21 +131,21 @@ def test_R17_keys_only_drops_the_lease_unless_sorted_by_value(api: Side) -> None
 
 
 @pytest.mark.parametrize("fields", [{"limit": 1}, {"sort_order": DESCEND}, {"count_only": True}, {"sort_target": MOD}])
-def test_R18_options_on_a_single_key(api: Side, fields: dict[str, Any]) -> None:
+def test_R18_limit_sort_and_count_options_work_on_a_single_key(api: Side, fields: dict[str, Any]) -> None:
     api.put("a")
     assert (api.get("a", **fields).count, api.get("b", **fields).count) == (1, 0)
     assert not api.get("a", **fields).more
 
 
-def test_R19_a_deleted_key_is_gone_at_the_revision_of_its_delete(api: Side) -> None:
+def test_R19_deleted_key_is_absent_at_its_delete_revision(api: Side) -> None:
     api.put("a")
     deleted = api.delete("a").header.revision
     assert api.get("a", revision=deleted).count == 0
     assert api.get("a", revision=deleted - 1).count == 1
 
 
-def stream(api: Side, **fields: Any) -> list[RangeResponse]:
-    fields = {"key": api.prefix, "range_end": api.end} | fields
+def range_stream(api: Side, **fields: Any) -> list[RangeResponse]:
+    fields = {"key": api.prefix, "range_end": api.prefix_end} | fields
     return [part.range_response for part in api.stream(RangeRequest(**fields))]
 
 
@@ -152,7 +155,7 @@ def fill(api: Side, count: int, size: int = 1) -> None:
 
 
 @differs("X3")
-@pytest.mark.usefixtures("five")
+@pytest.mark.usefixtures("five_keys")
 @pytest.mark.parametrize(
     ("fields", "status"),
     [
@@ -170,29 +173,31 @@ def fill(api: Side, count: int, size: int = 1) -> None:
         ({"max_create_revision": -1}, Status(Code.UNIMPLEMENTED, "RangeStream does not support revision filters")),
     ],
 )
-def test_RS2_what_range_stream_refuses(api: Side, fields: dict[str, Any], status: Status) -> None:
-    with pytest.raises(ApiError) as refused:
-        stream(api, **fields)
-    assert refused.value.status == status
+def test_RS2_range_stream_rejects_custom_sorting_filters_and_invalid_requests(
+    api: Side, fields: dict[str, Any], status: Status
+) -> None:
+    with pytest.raises(ApiError) as rejected:
+        range_stream(api, **fields)
+    assert rejected.value.status == status
 
 
 @differs("X3")
-def test_RS1_RS5_RS6_RS7_the_parts_join_to_the_range(api: Side) -> None:
+def test_RS1_RS5_RS6_RS7_range_stream_chunks_merge_into_the_range_response(api: Side) -> None:
     fill(api, 25)
     old = api.revision
     api.put("0003", b"new")
     for fields in ({}, {"revision": old}, {"keys_only": True}, {"serializable": True}):
-        parts = stream(api, **fields)
-        whole = api.all(**fields)
+        parts = range_stream(api, **fields)
+        whole = api.get_all(**fields)
         assert [kv for part in parts for kv in part.kvs] == list(whole.kvs)
         assert not any(part.HasField("header") or part.count or part.more for part in parts[:-1])
         assert (parts[-1].header, parts[-1].count, parts[-1].more) == (whole.header, 25, False)
 
 
 @differs("X3")
-def test_RS3_count_only_is_one_message(api: Side) -> None:
+def test_RS3_count_only_range_stream_is_one_message(api: Side) -> None:
     fill(api, 15)
-    (part,) = stream(api, count_only=True)
+    (part,) = range_stream(api, count_only=True)
     assert (part.count, len(part.kvs), part.header.revision) == (15, 0, api.revision)
 
 
@@ -207,33 +212,35 @@ def test_RS3_count_only_is_one_message(api: Side) -> None:
         pytest.param(25, 400_000, {}, [10, 5, 5, 5], id="chunks of twice the request limit are halved"),
     ],
 )
-def test_RS4_the_size_of_chunks(api: Side, count: int, size: int, fields: dict[str, Any], sizes: list[int]) -> None:
+def test_RS4_range_stream_chunk_size_adapts_to_value_size_and_limit(
+    api: Side, count: int, size: int, fields: dict[str, Any], sizes: list[int]
+) -> None:
     fill(api, count, size)
-    assert [len(part.kvs) for part in stream(api, **fields)] == sizes
+    assert [len(part.kvs) for part in range_stream(api, **fields)] == sizes
 
 
 @differs("X3")
-def test_RS8_RS9_limits(api: Side) -> None:
+def test_RS8_RS9_range_stream_honours_limit_and_sets_more(api: Side) -> None:
     fill(api, 30)
-    parts = stream(api, limit=12)
+    parts = range_stream(api, limit=12)
     assert (sum(len(part.kvs) for part in parts), parts[-1].more, parts[-1].count) == (12, True, 30)
-    parts = stream(api, limit=30)
+    parts = range_stream(api, limit=30)
     assert (sum(len(part.kvs) for part in parts), parts[-1].more) == (30, False)
-    (whole,) = stream(api, limit=-1)
+    (whole,) = range_stream(api, limit=-1)
     assert (len(whole.kvs), whole.more) == (30, False)
-    assert len(stream(api)) > 1
+    assert len(range_stream(api)) > 1
 
 
 @differs("X3")
-def test_RS10_an_empty_range_is_one_message(api: Side) -> None:
-    (part,) = stream(api)
+def test_RS10_empty_range_stream_is_one_message(api: Side) -> None:
+    (part,) = range_stream(api)
     assert (part.count, len(part.kvs), part.header.revision) == (0, 0, api.revision)
 
 
 @differs("X3")
-def test_RS5_RS11_a_stream_is_one_snapshot_or_fails_as_compacted(api: Side) -> None:
+def test_RS5_RS11_range_stream_reads_one_revision_or_fails_as_compacted(api: Side) -> None:
     fill(api, 40, 500_000)  # more than flow control lets pass at once
-    parts = api.stream(RangeRequest(key=api.prefix, range_end=api.end))
+    parts = api.stream(RangeRequest(key=api.prefix, range_end=api.prefix_end))
     seen = list(next(parts).range_response.kvs)
     changed = api.put("0039", b"new").header.revision
     try:
@@ -246,7 +253,7 @@ def test_RS5_RS11_a_stream_is_one_snapshot_or_fails_as_compacted(api: Side) -> N
     api(CompactionRequest(revision=changed))
 
 
-def test_R20_a_prefix_is_a_range_that_clients_compute(api: Side) -> None:
+def test_R20_prefix_range_returns_all_keys_with_the_prefix(api: Side) -> None:
     for name in (b"p", b"p\xff", b"p1", b"q"):
         api.put(name)
     assert api.get("p", range_end=api.key("q")).count == 3

@@ -1,4 +1,4 @@
-"""Tokens and certificates at servers of their own, since flags decide about them: rows of behaviour.md, section 16."""
+"""Tokens and certificates, on dedicated servers because they depend on flags: the rules of behaviour.md, section 16."""
 
 from __future__ import annotations
 
@@ -34,42 +34,42 @@ from tests.servers import ALWAYS, start
 
 GET = RangeRequest(key=b"a")
 TIMEOUT_S = 30.0
-OLD = (errors.AUTH_OLD_REVISION.message, "auth: revision in header is old")
+OLD_REVISION_MESSAGES = (errors.AUTH_OLD_REVISION.message, "auth: revision in header is old")
 """X39: the second is what 3.5.1 says."""
 
-Begin = Callable[..., tuple[Server, Realm]]
+StartWithAuth = Callable[..., tuple[Server, Realm]]
 
 
 @pytest.fixture
-def begin(kind: Kind) -> Iterator[Begin]:
-    """Starts a server with these flags, its users on."""
+def start_with_auth(kind: Kind) -> Iterator[StartWithAuth]:
+    """Starts a server with these flags and enables authentication."""
     with ExitStack() as stack:
 
-        def begin(**flags: str) -> tuple[Server, Realm]:
-            given = {name.replace("_", "-"): value for name, value in flags.items()}
-            server = stack.enter_context(start(kind, given))
+        def start_with_auth(**flags: str) -> tuple[Server, Realm]:
+            server_flags = {name.replace("_", "-"): value for name, value in flags.items()}
+            server = stack.enter_context(start(kind, server_flags))
             realm = Realm(kind, server.address)
             stack.callback(realm.close)
-            realm.turn_on()
+            realm.enable_auth()
             return server, realm
 
-        yield begin
+        yield start_with_auth
 
 
-def test_A11_A13_a_token_ends_some_time_after_its_last_use_and_with_the_server(begin: Begin) -> None:
-    server, realm = begin(auth_token_ttl="2")
+def test_A11_A13_simple_token_expires_when_unused_and_on_restart(start_with_auth: StartWithAuth) -> None:
+    server, realm = start_with_auth(auth_token_ttl="2")
     realm.add_user("alice", read(b"a"))
     used = realm.log_in("alice")
     unused = [realm.log_in("alice") for _ in range(40)]
-    began = time.monotonic()
+    started_at = time.monotonic()
 
-    def has_one_ended() -> bool:
-        """Each is used once at most: a use would let it live on."""
+    def has_token_expired() -> bool:
+        """Each token is used at most once, because a use extends its lifetime."""
         assert used.status(GET) == OK
-        passed = int((time.monotonic() - began) / 0.25)
+        passed = int((time.monotonic() - started_at) / 0.25)
         return unused[passed].status(GET) == errors.INVALID_AUTH_TOKEN
 
-    wait_until(has_one_ended, "a token to end", 9.0)
+    wait_until(has_token_expired, "a token to expire", 9.0)
     assert used.status(GET) == OK
     server.restart()
     assert used.status(GET, wait_for_ready=True) == errors.INVALID_AUTH_TOKEN
@@ -77,38 +77,40 @@ def test_A11_A13_a_token_ends_some_time_after_its_last_use_and_with_the_server(b
 
 
 @pytest.fixture(scope="module")
-def signing() -> Any:
+def signing_key() -> Any:
     return rsa.generate_private_key(65537, 2048)
 
 
 @pytest.fixture(scope="module")
-def key_files(signing: Any, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """Of the private key, and of the public one."""
+def key_files(signing_key: Any, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
+    """Paths of the private and the public key."""
     folder = tmp_path_factory.mktemp("keys")
     private, public = folder / "private.pem", folder / "public.pem"
-    private.write_bytes(signing.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
-    public.write_bytes(signing.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
+    private.write_bytes(signing_key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
+    public.write_bytes(signing_key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
     return private, public
 
 
-def test_A14_json_web_tokens(begin: Begin, signing: Any, key_files: tuple[Path, Path]) -> None:
+def test_A14_jwt_claims_and_signature_are_verified_and_token_survives_restart(
+    start_with_auth: StartWithAuth, signing_key: Any, key_files: tuple[Path, Path]
+) -> None:
     private, public = key_files
-    server, realm = begin(auth_token=f"jwt,sign-method=RS256,priv-key={private},pub-key={public},ttl=1m")
+    server, realm = start_with_auth(auth_token=f"jwt,sign-method=RS256,priv-key={private},pub-key={public},ttl=1m")
     realm.add_user("alice", read(b"a"))
     realm.log_in_as_root()  # the token from before is old
     text = realm.token("alice", "secret")
-    claims = jwt.decode(text, signing.public_key(), ["RS256"])
+    claims = jwt.decode(text, signing_key.public_key(), ["RS256"])
     assert set(claims) == {"username", "revision", "exp"}
     assert claims["username"] == "alice"
     assert claims["revision"] == realm(AuthStatusRequest()).authRevision
     assert 50 < claims["exp"] - time.time() <= 60
 
-    def outcome(changes: Mapping[str, Any], method: str = "RS256", key: Any = signing) -> Status:
-        return realm.bearing(jwt.encode(claims | changes, key, method)).status(GET)
+    def outcome(changes: Mapping[str, Any], method: str = "RS256", key: Any = signing_key) -> Status:
+        return realm.client_with_token(jwt.encode(claims | changes, key, method)).status(GET)
 
     assert outcome({}) == OK
     for other in (-1, 10**6):
-        assert outcome({"revision": claims["revision"] + other}).message in OLD, other
+        assert outcome({"revision": claims["revision"] + other}).message in OLD_REVISION_MESSAGES, other
     assert outcome({"username": "absent"}) == errors.PERMISSION_DENIED
     for changes in ({"exp": int(time.time()) - 1}, {"nbf": int(time.time()) + 60}):  # Z6: no claims of other types
         assert outcome(changes) == errors.INVALID_AUTH_TOKEN, changes
@@ -116,31 +118,31 @@ def test_A14_json_web_tokens(begin: Begin, signing: Any, key_files: tuple[Path, 
     assert outcome({}, "none", None) == errors.INVALID_AUTH_TOKEN
     assert outcome({}, key=rsa.generate_private_key(65537, 2048)) == errors.INVALID_AUTH_TOKEN
     server.restart()
-    assert realm.bearing(text).status(GET, wait_for_ready=True) == OK
+    assert realm.client_with_token(text).status(GET, wait_for_ready=True) == OK
     realm(AuthRoleAddRequest(name="new"))
-    assert realm.bearing(text).status(GET).message in OLD
+    assert realm.client_with_token(text).status(GET).message in OLD_REVISION_MESSAGES
 
 
 # certificates
 
 
 @pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("authority"), "ours")
 
 
-class Secure:
-    """A server that asks for certificates and takes their names for users; alice and bob have no password."""
+class MtlsServer:
+    """A server that requires client certificates and takes the user from their common name."""
 
-    def __init__(self, server: Server, authority: Authority) -> None:
+    def __init__(self, server: Server, ca: Authority) -> None:
         self.server = server
-        self.authority = authority
+        self.ca = ca
 
     def get(self, files: Files, *options: str) -> str:
-        """What etcdctl says when it reads a key: its value or the error."""
-        shown = (f"--cert={files.certificate}", f"--key={files.key}", f"--cacert={self.authority.file}")
-        command = [str(etcd_tool("etcdctl")), f"--endpoints=https://{self.server.address}", *shown, *options]
-        done = subprocess.run(
+        """Reads a key with etcdctl and returns the value or the error output."""
+        tls_flags = (f"--cert={files.certificate}", f"--key={files.key}", f"--cacert={self.ca.file}")
+        command = [str(etcd_tool("etcdctl")), f"--endpoints=https://{self.server.address}", *tls_flags, *options]
+        result = subprocess.run(
             [*command, "get", "a", "--print-value-only"],
             capture_output=True,
             text=True,
@@ -148,21 +150,21 @@ class Secure:
             env=environment(),
             check=False,
         )
-        return done.stdout.strip() or done.stderr
+        return result.stdout.strip() or result.stderr
 
     def post(self, files: Files) -> str:
-        """Status and body of the same as JSON."""
-        shown = ["--cert", str(files.certificate), "--key", str(files.key), "--cacert", str(self.authority.file)]
+        """Reads the key through the JSON gateway and returns status and body."""
+        tls_flags = ["--cert", str(files.certificate), "--key", str(files.key), "--cacert", str(self.ca.file)]
         url = f"https://{self.server.address}/v3/kv/range"
-        command = ["curl", "-s", "-w", "%{http_code}", *shown, "-d", '{"key": "YQ=="}', url]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-        return done.stdout[-3:] + " " + done.stdout[:-3]
+        command = ["curl", "-s", "-w", "%{http_code}", *tls_flags, "-d", '{"key": "YQ=="}', url]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+        return result.stdout[-3:] + " " + result.stdout[:-3]
 
 
 @pytest.fixture
-def secure(kind: Kind, authority: Authority, tmp_path: Path) -> Iterator[Secure]:
-    """Serves http too, where nobody is asked for a certificate: by that it is set up."""
-    shown = authority.certificate("member")
+def secure(kind: Kind, ca: Authority, tmp_path: Path) -> Iterator[MtlsServer]:
+    """Also serves plain HTTP, without client certificates, for the set-up."""
+    server_cert = ca.certificate("member")
     with ExitStack() as stack:
         port = Port()
         stack.callback(port.release)
@@ -171,31 +173,33 @@ def secure(kind: Kind, authority: Authority, tmp_path: Path) -> Iterator[Secure]
         server.flags |= ALWAYS | {
             "listen-client-urls": f"https://{server.address},http://{plain}",
             "advertise-client-urls": f"https://{server.address}",
-            "cert-file": str(shown.certificate),
-            "key-file": str(shown.key),
+            "cert-file": str(server_cert.certificate),
+            "key-file": str(server_cert.key),
             "client-cert-auth": "true",
-            "trusted-ca-file": str(authority.file),
+            "trusted-ca-file": str(ca.file),
         }
         stack.callback(server.close)
         server.start()
         realm = Realm(kind, plain)
         stack.callback(realm.close)
-        realm.turn_on()
+        realm.enable_auth()
         realm(PutRequest(key=b"a", value=b"seen"))
         realm.add_role("reader", read(b"a"))
         realm(AuthUserAddRequest(name="alice", options=UserAddOptions(no_password=True)))
         realm(AuthUserGrantRoleRequest(user="alice", role="reader"))
         realm.add_user("bob")
-        yield Secure(server, authority)
+        yield MtlsServer(server, ca)
 
 
-def test_A54_A55_A56_users_by_the_name_in_their_certificate(secure: Secure, authority: Authority) -> None:
-    alice, bob, nobody = (authority.certificate(name) for name in ("alice", "bob", ""))
+def test_A54_A55_A56_certificate_common_name_is_the_user_except_at_json_gateway(
+    secure: MtlsServer, ca: Authority
+) -> None:
+    alice, bob, nameless = (ca.certificate(name) for name in ("alice", "bob", ""))
     assert secure.get(alice) == "seen"
     assert "etcdserver: permission denied" in secure.get(bob)
-    assert "etcdserver: permission denied" in secure.get(authority.certificate("absent"))
+    assert "etcdserver: permission denied" in secure.get(ca.certificate("absent"))
     assert "etcdserver: permission denied" in secure.get(alice, "--user=bob:secret"), "a token wins"
     ignored = "CommonName of client sending a request against gateway will be ignored and not used as expected\n"
     assert secure.post(alice) == f"400 {ignored}"
-    assert secure.post(nobody).startswith("400 ")
-    assert errors.USER_EMPTY.message in secure.post(nobody)
+    assert secure.post(nameless).startswith("400 ")
+    assert errors.USER_EMPTY.message in secure.post(nameless)

@@ -1,4 +1,4 @@
-"""Rows T: transactions."""
+"""Rules T: transactions."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -19,7 +19,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnResponse,
 )
 from tests.calls import OK
-from tests.differential.side import Side, batches, delete_op, events, put_op, range_op, txn_op
+from tests.differential.side import Side, delete_op, event_batches, put_op, range_op, txn_op, wait_events
 
 EQUAL, GREATER, LESS, NOT_EQUAL = Compare.EQUAL, Compare.GREATER, Compare.LESS, Compare.NOT_EQUAL
 UNKNOWN_LEASE = 4711
@@ -45,7 +45,7 @@ TWICE = [put_op(b"twice"), put_op(b"twice")]
 
 
 @pytest.mark.parametrize(
-    ("request_of", "expected"),
+    ("txn_request", "expected"),
     [
         (TxnRequest(compare=[Compare()], success=[NO_KEY] * 129), errors.TOO_MANY_OPS),
         (TxnRequest(compare=[Compare()], success=[EMPTY]), errors.EMPTY_KEY),
@@ -59,11 +59,11 @@ TWICE = [put_op(b"twice"), put_op(b"twice")]
     ],
     ids=range(9),
 )
-def test_T1_order_of_checks(api: Side, request_of: TxnRequest, expected: Status) -> None:
-    assert api.status(request_of) == expected
+def test_T1_invalid_txn_returns_the_first_failing_check(api: Side, txn_request: TxnRequest, expected: Status) -> None:
+    assert api.status(txn_request) == expected
 
 
-def test_T2_each_list_may_reach_128(api: Side) -> None:
+def test_T2_compare_success_and_failure_lists_are_each_limited_to_128(api: Side) -> None:
     ops = [range_op(api.key("a"))] * 129
     compares = [Compare(key=api.key("a"), version=0)] * 129
     assert api.status(TxnRequest(compare=compares[:128], success=ops[:128], failure=ops[:128])) == OK
@@ -74,16 +74,18 @@ def test_T2_each_list_may_reach_128(api: Side) -> None:
 @pytest.mark.parametrize(
     ("operations", "passes"),
     [
-        pytest.param(lambda some: [txn_op(some(127))], True, id="one nested with 127"),
-        pytest.param(lambda some: [txn_op(some(128))], False, id="one nested with 128"),
-        pytest.param(lambda some: [txn_op(some(126)), txn_op(some(126))], True, id="two nested with 126"),
-        pytest.param(lambda some: [txn_op(some(127)), txn_op(some(1))], False, id="two nested, one with 127"),
-        pytest.param(lambda some: [*some(126), txn_op(some(1))], True, id="126 and one nested with one"),
-        pytest.param(lambda some: [*some(127), txn_op(some(1))], False, id="127 and one nested with one"),
-        pytest.param(lambda some: [txn_op()] * 128, True, id="128 empty nested"),
+        pytest.param(lambda make_ops: [txn_op(make_ops(127))], True, id="one nested with 127"),
+        pytest.param(lambda make_ops: [txn_op(make_ops(128))], False, id="one nested with 128"),
+        pytest.param(lambda make_ops: [txn_op(make_ops(126)), txn_op(make_ops(126))], True, id="two nested with 126"),
+        pytest.param(
+            lambda make_ops: [txn_op(make_ops(127)), txn_op(make_ops(1))], False, id="two nested, one with 127"
+        ),
+        pytest.param(lambda make_ops: [*make_ops(126), txn_op(make_ops(1))], True, id="126 and one nested with one"),
+        pytest.param(lambda make_ops: [*make_ops(127), txn_op(make_ops(1))], False, id="127 and one nested with one"),
+        pytest.param(lambda make_ops: [txn_op()] * 128, True, id="128 empty nested"),
     ],
 )
-def test_T3_a_nested_txn_has_what_its_parent_leaves(
+def test_T3_nested_txn_op_limit_is_reduced_by_the_ops_of_its_parent(
     api: Side, operations: Callable[[Callable[[int], list[RequestOp]]], list[RequestOp]], passes: bool
 ) -> None:
     ops = operations(lambda count: [range_op(api.key("a"))] * count)
@@ -104,7 +106,9 @@ def test_T3_a_nested_txn_has_what_its_parent_leaves(
         pytest.param(txn_op(compare=[Compare()]), errors.EMPTY_KEY, id="T5-nested-compare"),
     ],
 )
-def test_T5_rules_hold_in_both_branches(api: Side, branch: str, operation: RequestOp, expected: Status) -> None:
+def test_T5_invalid_operation_is_rejected_in_either_branch(
+    api: Side, branch: str, operation: RequestOp, expected: Status
+) -> None:
     assert api.status(TxnRequest(**{branch: [operation]})) == expected  # type: ignore[arg-type]
 
 
@@ -151,33 +155,35 @@ def case_ops(api: Side, case: str) -> list[RequestOp]:
     ],
 )
 @pytest.mark.parametrize("branch", ["success", "failure"])
-def test_duplicate_keys(fresh_keys: Side, case: str, passes: bool, branch: str) -> None:
-    ops = case_ops(fresh_keys, case)
+def test_txn_with_overlapping_writes_is_rejected_as_duplicate_key(
+    top_keys: Side, case: str, passes: bool, branch: str
+) -> None:
+    ops = case_ops(top_keys, case)
     request = TxnRequest(compare=[] if branch == "success" else [FAILS], **{branch: ops})
-    assert fresh_keys.status(request) == (OK if passes else errors.DUPLICATE_KEY)
+    assert top_keys.status(request) == (OK if passes else errors.DUPLICATE_KEY)
 
 
 @pytest.fixture
-def fresh_keys(api: Side) -> Side:
-    """Keys above those of all other tests, so that a delete from a key on harms nobody."""
+def top_keys(api: Side) -> Side:
+    """Uses a prefix above those of all other tests, so that an open-ended delete does not affect them."""
     api.prefix = b"\xf0" + api.prefix
     return api
 
 
-def test_T6_success_and_failure_are_checked_apart(api: Side) -> None:
+def test_T6_same_key_may_be_put_in_both_success_and_failure_branch(api: Side) -> None:
     assert status(api, put_op(api.key("a")), failure=[put_op(api.key("a"))]) == OK
 
 
-def test_T9_WE13_put_then_delete_from_key_are_two_events_of_one_revision(fresh_keys: Side) -> None:
-    api = fresh_keys
+def test_T9_WE13_put_then_open_ended_delete_emit_two_events_at_one_revision(top_keys: Side) -> None:
+    api = top_keys
     with api.watch() as stream:
-        api.create(stream)
+        api.create_watch(stream)
         at = txn(api, [put_op(api.key("a"), b"1"), delete_op(api.key("a"), b"\0")]).header.revision
-        found = events(stream, 2)
+        found = wait_events(stream, 2)
     assert [(event.type, event.kv.mod_revision) for event in found] == [(Event.PUT, at), (Event.DELETE, at)]
 
 
-def test_T10_compares_see_the_state_before_the_whole_txn(api: Side) -> None:
+def test_T10_nested_compares_see_the_state_before_the_whole_txn(api: Side) -> None:
     nested = txn_op(
         [put_op(api.key("b"), b"existed")], [put_op(api.key("b"), b"absent")], [absent(api, "a", NOT_EQUAL)]
     )
@@ -190,7 +196,7 @@ def absent(api: Side, name: str, result: Compare.CompareResult = EQUAL) -> Compa
     return Compare(key=api.key(name), target=Compare.CREATE, result=result, create_revision=0)
 
 
-def test_T11_T12_no_compare_succeeds_and_empty_branches_change_nothing(api: Side) -> None:
+def test_T11_T12_empty_compare_list_succeeds_and_empty_branches_change_nothing(api: Side) -> None:
     at = api.revision
     for compare, succeeded in (([], True), ([FAILS], False)):
         reply = txn(api, compare=compare)
@@ -206,7 +212,7 @@ TARGETS = {
 
 
 @pytest.mark.parametrize("field", TARGETS)
-def test_T13_T14_T15_numbers_of_no_key_compare_as_0(api: Side, field: str) -> None:
+def test_T13_T14_T15_numeric_fields_of_missing_key_compare_as_0(api: Side, field: str) -> None:
     inverted = {"key": api.key("b"), "range_end": api.key("a")}
     empty = {"key": api.key("a"), "range_end": api.key("b")}
     for where in ({"key": api.key("a")}, empty, inverted):
@@ -218,34 +224,36 @@ def test_T13_T14_T15_numbers_of_no_key_compare_as_0(api: Side, field: str) -> No
 
 @pytest.mark.parametrize("range_end", ["", "b"])
 @pytest.mark.parametrize("result", [EQUAL, GREATER, LESS, NOT_EQUAL])
-def test_T13_T15_the_value_of_no_key_compares_false(api: Side, range_end: str, result: Compare.CompareResult) -> None:
+def test_T13_T15_value_compare_on_missing_key_is_always_false(
+    api: Side, range_end: str, result: Compare.CompareResult
+) -> None:
     compare = Compare(key=api.key("a"), range_end=api.key(range_end), target=Compare.VALUE, result=result, value=b"1")
     assert not txn(api, compare=[compare]).succeeded
 
 
-def test_T15_a_compare_over_a_range_wants_every_key(api: Side) -> None:
+def test_T15_range_compare_must_hold_for_every_key(api: Side) -> None:
     api.put("a", b"1")
     api.put("b", b"1")
     api.put("b", b"1")
 
     def holds(**fields: Any) -> bool:
-        return txn(api, compare=[Compare(key=api.prefix, range_end=api.end, **fields)]).succeeded
+        return txn(api, compare=[Compare(key=api.prefix, range_end=api.prefix_end, **fields)]).succeeded
 
     assert holds(target=Compare.VALUE, value=b"1")
     assert not holds(target=Compare.VERSION, version=1)
     assert holds(target=Compare.VERSION, result=LESS, version=3)
 
 
-@pytest.mark.parametrize("given", [{}, {"mod_revision": 1}])
-def test_T16_a_missing_or_foreign_union_member_is_zero(api: Side, given: dict[str, int]) -> None:
+@pytest.mark.parametrize("union_fields", [{}, {"mod_revision": 1}])
+def test_T16_compare_with_missing_or_mismatched_target_value_uses_zero(api: Side, union_fields: dict[str, int]) -> None:
     key = api.key("a")
-    assert txn(api, compare=[Compare(key=key, target=Compare.VERSION, **given)]).succeeded  # type: ignore[arg-type]
+    assert txn(api, compare=[Compare(key=key, target=Compare.VERSION, **union_fields)]).succeeded  # type: ignore[arg-type]
     api.put("a", b"")
-    assert not txn(api, compare=[Compare(key=key, target=Compare.VERSION, **given)]).succeeded  # type: ignore[arg-type]
-    assert txn(api, compare=[Compare(key=key, target=Compare.VALUE, **given)]).succeeded  # type: ignore[arg-type]
+    assert not txn(api, compare=[Compare(key=key, target=Compare.VERSION, **union_fields)]).succeeded  # type: ignore[arg-type]
+    assert txn(api, compare=[Compare(key=key, target=Compare.VALUE, **union_fields)]).succeeded  # type: ignore[arg-type]
 
 
-def test_T17_unknown_enums(api: Side) -> None:
+def test_T17_unknown_compare_result_is_true_and_unknown_target_compares_equal(api: Side) -> None:
     api.put("a", b"1")
     unknown_result = Compare(key=api.key("a"), target=Compare.VERSION, result=9, version=77)  # type: ignore[arg-type]
     assert txn(api, compare=[unknown_result]).succeeded
@@ -264,7 +272,7 @@ def test_T18_values_compare_in_byte_order(api: Side, value: bytes, holds: str) -
         assert txn(api, compare=[compare]).succeeded == (letter in holds)
 
 
-FAULTS: dict[str, tuple[Callable[[Side], RequestOp], Status]] = {
+FAILING_OPS: dict[str, tuple[Callable[[Side], RequestOp], Status]] = {
     "lease": (lambda api: put_op(api.key("x"), lease=UNKNOWN_LEASE), errors.LEASE_NOT_FOUND),
     "ignore_value": (lambda api: put_op(api.key("x"), ignore_value=True), errors.KEY_NOT_FOUND),
     "ignore_lease": (lambda api: put_op(api.key("x"), ignore_lease=True), errors.KEY_NOT_FOUND),
@@ -272,9 +280,9 @@ FAULTS: dict[str, tuple[Callable[[Side], RequestOp], Status]] = {
 }
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-def test_T19_T20_a_fault_of_the_taken_path_fails_the_whole_txn_and_no_other(api: Side, fault: str) -> None:
-    operation, expected = FAULTS[fault][0](api), FAULTS[fault][1]
+@pytest.mark.parametrize("error_case", FAILING_OPS)
+def test_T19_T20_failing_op_aborts_whole_txn_only_if_its_branch_is_executed(api: Side, error_case: str) -> None:
+    operation, expected = FAILING_OPS[error_case][0](api), FAILING_OPS[error_case][1]
     at = api.revision
     first = put_op(api.key("first"))
     assert status(api, first, operation) == expected
@@ -283,28 +291,28 @@ def test_T19_T20_a_fault_of_the_taken_path_fails_the_whole_txn_and_no_other(api:
     assert status(api, first, txn_op(failure=[operation]), failure=[operation]) == OK
 
 
-def test_T21_ignore_value_after_a_put_in_the_same_txn(api: Side) -> None:
+def test_T21_nested_ignore_value_put_on_missing_key_fails_the_txn(api: Side) -> None:
     nested = txn_op([put_op(api.key("b"), ignore_value=True)])
     assert status(api, put_op(api.key("b1")), nested) == errors.KEY_NOT_FOUND
 
 
-def test_T22_the_revision_of_a_range_inside(fresh: Side) -> None:
+def test_T22_range_in_write_txn_rejects_future_and_compacted_revisions(fresh: Side) -> None:
     at = fresh.put("a").header.revision
     fresh.put("a")
 
-    def inside(revision: int) -> Status:
+    def status_at(revision: int) -> Status:
         return status(fresh, put_op(fresh.key("b")), range_op(fresh.key("a"), revision=revision))
 
-    assert inside(0) == inside(at) == inside(-1) == OK
-    assert inside(fresh.revision + 1) == errors.FUTURE_REV
-    assert inside(-2) == errors.COMPACTED
+    assert status_at(0) == status_at(at) == status_at(-1) == OK
+    assert status_at(fresh.revision + 1) == errors.FUTURE_REV
+    assert status_at(-2) == errors.COMPACTED
     fresh(CompactionRequest(revision=at))
-    assert inside(at) == OK
-    assert [inside(revision) for revision in (-1, -2, at - 1)] == [errors.COMPACTED] * 3
+    assert status_at(at) == OK
+    assert [status_at(revision) for revision in (-1, -2, at - 1)] == [errors.COMPACTED] * 3
     assert fresh.status(RangeRequest(key=fresh.key("a"), revision=-1)) == OK
 
 
-def test_T23_T25_T34_reads_and_headers_inside(api: Side) -> None:
+def test_T23_T25_T34_txn_reads_and_op_headers_reflect_earlier_writes_in_the_txn(api: Side) -> None:
     api.put("a", b"old")
     at = api.revision
     key, other = api.key("a"), api.key("b")
@@ -333,7 +341,7 @@ def test_T23_T25_T34_reads_and_headers_inside(api: Side) -> None:
     assert reply.header.revision == at + 1
 
 
-def test_T24_T26_T27_replies_follow_the_operations_of_the_taken_branch(api: Side) -> None:
+def test_T24_T26_T27_txn_responses_mirror_the_ops_of_the_executed_branch(api: Side) -> None:
     a = api.key("a")
     nested = txn_op([range_op(a)], [put_op(a), delete_op(api.key("b"))], [FAILS])
     reply = txn(api, failure=[range_op(a), nested, txn_op()], compare=[FAILS])
@@ -353,7 +361,7 @@ def test_T24_T26_T27_replies_follow_the_operations_of_the_taken_branch(api: Side
     assert reply.header.cluster_id and reply.header.member_id and reply.header.raft_term
 
 
-def test_T28_T29_T30_T31_reads_and_empty_deletes_change_nothing(api: Side) -> None:
+def test_T28_T29_T30_T31_txn_of_reads_and_empty_deletes_keeps_the_revision(api: Side) -> None:
     a = api.key("a")
     api.put("a", b"1")
     at = api.revision
@@ -367,19 +375,19 @@ def test_T28_T29_T30_T31_reads_and_empty_deletes_change_nothing(api: Side) -> No
     assert api.revision == at
 
 
-def test_T32_T33_events_come_in_one_reply_in_order(api: Side) -> None:
+def test_T32_T33_txn_events_arrive_in_one_watch_response_in_op_order(api: Side) -> None:
     for name in "ab":
         api.put(name)
     with api.watch() as stream:
-        api.create(stream)
+        api.create_watch(stream)
         ops = [
             txn_op([delete_op(api.key("a")), put_op(api.key("z"), b"1")]),
             txn_op([delete_op(api.key("b")), put_op(api.key("c"), b"2")]),
         ]
         at = txn(api, ops).header.revision
-        events(stream, 4)
-        (reply,) = batches(stream)
-    assert [(event.type, api.names([event.kv])) for event in reply.events] == [
+        wait_events(stream, 4)
+        (reply,) = event_batches(stream)
+    assert [(event.type, api.key_names([event.kv])) for event in reply.events] == [
         (Event.DELETE, "a"),
         (Event.PUT, "z"),
         (Event.DELETE, "b"),
@@ -388,7 +396,7 @@ def test_T32_T33_events_come_in_one_reply_in_order(api: Side) -> None:
     assert {event.kv.mod_revision for event in reply.events} == {at}
 
 
-def test_T13_T14_create_if_absent_as_clients_write_it(api: Side) -> None:
+def test_T13_T14_create_if_absent_txn_succeeds_only_once(api: Side) -> None:
     for field in ("version", "create_revision", "mod_revision"):
         compare = Compare(key=api.key(field), target=TARGETS[field], **{field: 0})  # type: ignore[arg-type]
         put = put_op(api.key(field), b"mine")
@@ -396,7 +404,7 @@ def test_T13_T14_create_if_absent_as_clients_write_it(api: Side) -> None:
         assert not txn(api, [put], [range_op(api.key(field))], compare=[compare]).succeeded
 
 
-def test_T15_a_compare_from_key_and_an_exact_lease(api: Side) -> None:
+def test_T15_lease_compare_matches_only_the_exact_lease(api: Side) -> None:
     lease = api.grant()
     api(PutRequest(key=api.key("a"), lease=lease))
     assert txn(api, compare=[Compare(key=api.key("a"), target=Compare.LEASE, lease=lease)]).succeeded

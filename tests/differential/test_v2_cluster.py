@@ -60,7 +60,7 @@ def metrics(server):
     }
 
 
-def test_bad_requests_get_the_same_response(clusters, peer_urls):
+def test_bad_v2_member_and_stats_requests_get_same_response_as_from_etcd(clusters, peer_urls):
     paths = ["machines/", "members/x", "members/leader/", "membersx", "stats", "stats/", "stats/self/"]
     rows = [("GET", path, {}) for path in paths]
     rows += [("PATCH", path, {}) for path in ("machines", "members", "stats/self", "stats/leader", "stats/store")]
@@ -73,13 +73,13 @@ def test_bad_requests_get_the_same_response(clusters, peer_urls):
         bad_urls = (None, [], ["a"], ["http://127.0.0.1"], [peer_urls[0] + "/a"])
         rows += [(method, path, {"json": {"peerURLs": urls}}) for urls in bad_urls]
 
-    def seen(cluster, method, path, options):
+    def summarize(cluster, method, path, options):
         response = call(cluster.members[0], method, path, **options)
         headers = [response.headers[name] for name in HEADERS]
         return response.status, headers, "X-Etcd-Cluster-Id" in response.headers, response.body
 
     for row in rows:
-        assert seen(clusters[Kind.KVORUM], *row) == seen(clusters[Kind.ETCD], *row), row
+        assert summarize(clusters[Kind.KVORUM], *row) == summarize(clusters[Kind.ETCD], *row), row
 
 
 @pytest.mark.parametrize("body", ["", "{", "[]", '{"peerURLs": "a"}', '{"peerURLs": [1]}', b"\xff"])
@@ -88,7 +88,7 @@ def test_malformed_json_is_rejected(cluster, body):
     assert response.status == 400 and response.json["message"]
 
 
-def test_members_machines_and_the_leader(cluster):
+def test_v2_members_and_machines_list_all_members_and_the_leader(cluster):
     leader = cluster.wait_for_leader()
     for server in cluster.members:
         wait_until(lambda server=server: all(one["clientURLs"] for one in members(server).values()), "all to publish")
@@ -111,7 +111,7 @@ def test_members_machines_and_the_leader(cluster):
         assert machines.headers["Content-Type"] == "text/plain; charset=utf-8"
 
 
-def test_a_member_is_added_updated_and_removed(cluster, peer_urls):
+def test_v2_member_is_added_updated_and_removed(cluster, peer_urls):
     leader = cluster.wait_for_leader()
     server = next(member for member in cluster.members if member is not leader)
     taken = {"peerURLs": [leader.peer_url]}
@@ -128,21 +128,24 @@ def test_a_member_is_added_updated_and_removed(cluster, peer_urls):
     assert members(server)[""]["peerURLs"] == peer_urls[:1]
     assert call(server, "DELETE", path)[::2] == (204, b"")
     assert "" not in members(server)
-    gone = call(server, "DELETE", path)
-    assert (gone.status, gone.json) == (410, {"message": f"Member permanently removed: {member_id}"})
+    removed_again = call(server, "DELETE", path)
+    assert (removed_again.status, removed_again.json) == (410, {"message": f"Member permanently removed: {member_id}"})
     wait_until(lambda: member_id not in call(leader, "GET", "stats/leader").json["followers"], "the removal")
 
 
-def test_self_and_leader_statistics(cluster):
+def test_v2_self_and_leader_stats_report_state_rates_and_latencies(cluster):
     leader = cluster.wait_for_leader()
     ids = {name: member["id"] for name, member in members(leader).items()}
     before = {server: call(server, "GET", "stats/self").json for server in cluster.members}
 
-    def has_rates(server, way):
+    def has_rates(server, direction):
         assert call(leader, "PUT", "keys/traffic").status in (200, 201)
         stats = call(server, "GET", "stats/self").json
-        count = f"{way}AppendRequestCnt"
-        return stats[count] > before[server][count] and 0 < stats.get(f"{way}PkgRate", 0) < stats[f"{way}BandwidthRate"]
+        count = f"{direction}AppendRequestCnt"
+        return (
+            stats[count] > before[server][count]
+            and 0 < stats.get(f"{direction}PkgRate", 0) < stats[f"{direction}BandwidthRate"]
+        )
 
     for server, stats in before.items():
         wait_until(lambda server=server: has_rates(server, "send" if server is leader else "recv"), "append rates")
@@ -171,7 +174,7 @@ def test_self_and_leader_statistics(cluster):
         assert follower["counts"].keys() == {"fail", "success"} and follower["counts"]["success"] > 0
 
 
-def test_store_counters_and_metrics(clusters, cluster):
+def test_v2_store_stats_and_metrics_count_each_operation(clusters, cluster):
     server = cluster.members[0]
     with V2(server.address) as v2, contextlib.ExitStack() as watches:
 
@@ -210,7 +213,7 @@ def test_store_counters_and_metrics(clusters, cluster):
         wait_until(lambda: store()["watchers"] == 0, "the watches to end")
 
 
-def test_changes_need_the_v2_role_root(kind):
+def test_v2_member_changes_require_the_v2_root_role(kind):
     with start(kind, FLAGS) as server, V2(server.address) as guest:
         for name in ("root", "ann"):
             assert guest.call("PUT", f"auth/users/{name}", json={"user": name, "password": "p"}).status == 201
@@ -226,7 +229,7 @@ def test_changes_need_the_v2_role_root(kind):
             assert root.call("PUT", path, json=body).status == 204
 
 
-def test_v3_authentication_rejects_changes_and_no_leader_is_reported(kind, peer_urls):
+def test_v2_member_changes_fail_under_v3_auth_and_lost_leader_returns_503(kind, peer_urls):
     with running_secure_cluster(ALWAYS | LENIENT, kind=kind) as cluster:
         server = cluster.members[0]
         with cluster.client([server.address]) as client:

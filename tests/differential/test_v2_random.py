@@ -64,27 +64,27 @@ def random_key(rng):
 
 
 def random_fields(rng, method, node):
-    def some(chance, valid):
+    def maybe(chance, valid):
         return None if rng.random() > chance else rng.choice(INVALID if rng.random() < 0.04 else valid)
 
     writes = method in ("PUT", "POST")
     fields = {
-        "prevIndex": some(0.15, [0, 5, node.get("modifiedIndex", 1), node.get("modifiedIndex", 1)]),
-        "prevValue": some(0.15, [*VALUES[1:4], node.get("value", "1")]),
-        "prevExist": some(0.25 if writes else 0.02, BOOLEANS),
-        "ttl": some(0.3, ["1000", "02000", ""]),
-        "refresh": some(0.15 if writes else 0.02, BOOLEANS),
-        "recursive": some(0.15 if method == "DELETE" else 0.4, BOOLEANS),
-        "dir": some(0.25, BOOLEANS),
-        "sorted": some(0.3, BOOLEANS),
-        "quorum": some(0.2, BOOLEANS),
-        "stream": some(0.02, BOOLEANS),
-        "waitIndex": some(0.02, [1]),
-        "wait": some(0.02, BOOLEANS[4:] if method == "GET" else BOOLEANS),
-        "noValueOnSuccess": some(0.1, BOOLEANS),
-        "unknown": some(0.02, ["x"]),
+        "prevIndex": maybe(0.15, [0, 5, node.get("modifiedIndex", 1), node.get("modifiedIndex", 1)]),
+        "prevValue": maybe(0.15, [*VALUES[1:4], node.get("value", "1")]),
+        "prevExist": maybe(0.25 if writes else 0.02, BOOLEANS),
+        "ttl": maybe(0.3, ["1000", "02000", ""]),
+        "refresh": maybe(0.15 if writes else 0.02, BOOLEANS),
+        "recursive": maybe(0.15 if method == "DELETE" else 0.4, BOOLEANS),
+        "dir": maybe(0.25, BOOLEANS),
+        "sorted": maybe(0.3, BOOLEANS),
+        "quorum": maybe(0.2, BOOLEANS),
+        "stream": maybe(0.02, BOOLEANS),
+        "waitIndex": maybe(0.02, [1]),
+        "wait": maybe(0.02, BOOLEANS[4:] if method == "GET" else BOOLEANS),
+        "noValueOnSuccess": maybe(0.1, BOOLEANS),
+        "unknown": maybe(0.02, ["x"]),
     }
-    fields["value"] = some(0.1 if fields["refresh"] else 0.9, VALUES)
+    fields["value"] = maybe(0.1 if fields["refresh"] else 0.9, VALUES)
     if node.get("dir") and not fields["value"] and fields["prevExist"] in BOOLEANS[:4]:
         fields["value"] = b"1"  # etcd 3.5 cannot update a directory
     return [(name, value) for name, value in fields.items() if value is not None]
@@ -107,7 +107,7 @@ def random_call(rng, ours):
 
 
 @pytest.mark.parametrize("number", range(rounds(3, "KVORUM_V2_ROUNDS")))
-def test_keys(pair, number):
+def test_random_v2_key_requests_match_etcd(pair, number):
     rng = random.Random(f"{SEED} {number}")
     statuses = set()
     for step in range(rounds(2400)):
@@ -121,7 +121,7 @@ def test_keys(pair, number):
 
 
 @pytest.mark.parametrize("number", range(rounds(3, "KVORUM_V2_ROUNDS")))
-def test_watches(pair, number):
+def test_random_v2_watches_get_same_events_as_from_etcd(pair, number):
     """Waiting watches get the same events. Each round ends with a write that every watch gets, if none came before."""
     rng = random.Random(f"{SEED} {number}")
     keys = ["/a", "/a/b", "/a/b/c", "/a/_h", "/a/_h/b", "/b", "/b/a"]
@@ -170,7 +170,7 @@ def test_watches(pair, number):
                         break
 
 
-def test_the_window_has_1000_indexes(pair):
+def test_v2_watch_history_keeps_the_last_1000_indexes(pair):
     for number in range(1010):
         for side in pair:
             side.set("/k", **({"refresh": "true", "ttl": 1000} if number % 10 == 9 else {"value": number}))
@@ -184,11 +184,11 @@ def random_auth_call(rng):
     users, roles = ["root", "u", "v"], ["root", "guest", "r", "s"]
     patterns = ["/*", "/a", "/a*", "/a/*", "/b/"]
 
-    def some(options):
+    def sample(options):
         return rng.sample(options, rng.randint(1, 2))
 
     def permissions():
-        return {"kv": {access: some(patterns) for access in some(["read", "write"])}}
+        return {"kv": {access: sample(patterns) for access in sample(["read", "write"])}}
 
     kind = rng.choices(["keys", "users", "roles", "enable"], [5, 4, 3, 1])[0]
     method = rng.choices(["GET", "PUT", "DELETE", "POST"], [6, 12, 2, 0.3])[0]
@@ -201,7 +201,7 @@ def random_auth_call(rng):
     if rng.random() < 0.15:
         return {"method": method, "path": f"auth/{kind}" + rng.choice(["", "/", "/a/b"])}
     if kind == "users":
-        choices = {"password": "p", "roles": some(roles), "grant": some(roles), "revoke": some(roles[1:])}
+        choices = {"password": "p", "roles": sample(roles), "grant": sample(roles), "revoke": sample(roles[1:])}
     else:
         choices = {"permissions": permissions(), "grant": permissions(), "revoke": permissions()}
     body = {kind[:-1]: name if rng.random() < 0.97 else "other"}
@@ -212,7 +212,7 @@ def random_auth_call(rng):
 
 
 @pytest.mark.parametrize("number", range(rounds(3, "KVORUM_V2_ROUNDS")))
-def test_users_and_roles(pair, number):
+def test_random_v2_user_and_role_requests_match_etcd(pair, number):
     """etcd keeps its users in the tree, so the indexes differ. It needs 60 ms for each password."""
     rng = random.Random(f"{SEED} {number}")
     for step in range(rounds(600)):

@@ -1,4 +1,4 @@
-"""What one watch stream said, sorted by watcher, with the rules that hold on every server checked on the way."""
+"""Groups the responses of one watch stream by watcher, and checks the invariants that hold on every server."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -9,14 +9,14 @@ from kvorum.pb.rpc_pb2 import WatchResponse
 
 @dataclass
 class Watcher:
-    """One create request's answers. A watch id that is used again is a new Watcher."""
+    """The responses to one create request. A reused watch id is a new Watcher."""
 
     created: WatchResponse
     events: list[Event] = field(default_factory=list)
     canceled: WatchResponse | None = None
 
     @property
-    def refused(self) -> bool:
+    def is_rejected(self) -> bool:
         return self.created.canceled
 
     @property
@@ -25,7 +25,7 @@ class Watcher:
         return self.events[-1].kv.mod_revision if self.events else 0
 
 
-def watchers(replies: Sequence[WatchResponse], *, progress_is_a_promise: bool = True) -> list[Watcher]:
+def group_by_watcher(replies: Sequence[WatchResponse], *, check_progress: bool = True) -> list[Watcher]:
     """The watchers of one stream in the order of their creates.
 
     Asserts what every stream keeps to: no event before `created` or after the cancel, revisions rise and are never
@@ -33,7 +33,7 @@ def watchers(replies: Sequence[WatchResponse], *, progress_is_a_promise: bool = 
     """
     found: list[Watcher] = []
     by_id: dict[int, Watcher] = {}
-    promised_to: dict[int, int] = {}
+    progress_revisions: dict[int, int] = {}
     for reply in replies:
         header = reply.header
         if reply.created:
@@ -43,11 +43,13 @@ def watchers(replies: Sequence[WatchResponse], *, progress_is_a_promise: bool = 
             if not reply.canceled:
                 assert reply.watch_id not in by_id or by_id[reply.watch_id].canceled is not None, reply
                 by_id[reply.watch_id] = watcher
-                promised_to[reply.watch_id] = 0
+                progress_revisions[reply.watch_id] = 0
             continue
         if reply.watch_id == -1 and not reply.canceled and not reply.events:
-            # for the watchers there are: one created later may start anywhere
-            promised_to = {watch_id: max(known, header.revision) for watch_id, known in promised_to.items()}
+            # covers existing watchers only: a later one may start at any revision
+            progress_revisions = {
+                watch_id: max(known, header.revision) for watch_id, known in progress_revisions.items()
+            }
             continue
         assert reply.watch_id in by_id, f"a reply for a watcher never created: {reply}"
         watcher = by_id[reply.watch_id]
@@ -57,20 +59,20 @@ def watchers(replies: Sequence[WatchResponse], *, progress_is_a_promise: bool = 
                 watcher.canceled = _without_ids(reply)
             continue
         if not reply.events:
-            promised_to[reply.watch_id] = header.revision
+            progress_revisions[reply.watch_id] = header.revision
             continue
         assert watcher.canceled is None, f"events after the cancel: {reply}"
         revisions = [event.kv.mod_revision for event in reply.events]
         assert revisions == sorted(revisions) and revisions[0] > watcher.revision, f"out of order: {reply}"
         assert header.revision >= revisions[-1], f"an event above its header: {reply}"
-        if progress_is_a_promise:
-            assert revisions[0] > promised_to[reply.watch_id], f"an event after its progress: {reply}"
+        if check_progress:
+            assert revisions[0] > progress_revisions[reply.watch_id], f"an event after its progress: {reply}"
         watcher.events.extend(reply.events)
     return found
 
 
 def _without_ids(reply: WatchResponse) -> WatchResponse:
-    """The reply as both servers send it: the header's ids and term are a server's own."""
+    """A copy of the response without the per-server header fields: ids and term."""
     copy = WatchResponse()
     copy.CopyFrom(reply)
     for name in ("cluster_id", "member_id", "raft_term"):

@@ -1,4 +1,4 @@
-"""The v3 wire API as facts: what every client was compiled against. Written down apart from proto/, to compare with."""
+"""The v3 wire API that clients were compiled against, written down independently of proto/ for comparison."""
 
 from typing import Final
 

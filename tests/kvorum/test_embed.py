@@ -37,19 +37,19 @@ sys.stdin.read()
 """
 
 
-def test_the_documented_tests_pass_and_the_plugin_loads_nothing_before(tmp_path):
+def test_pytest_examples_in_docs_pass_and_plugin_imports_no_server_code(tmp_path):
     code = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "testing.md").read_text(), re.DOTALL)
     (tmp_path / "test_app.py").write_text("\n".join([UNUSED, *code]))
     (temporary := tmp_path / "tmp").mkdir()
     plugin = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]["pytest11"]["kvorum"]
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TMPDIR": str(temporary), "ETCD_NAME": "other"}
     command = [sys.executable, "-m", "pytest", "-Werror", "-p", plugin]
-    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0 and "3 passed" in done.stdout, done.stdout + done.stderr
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert result.returncode == 0 and "3 passed" in result.stdout, result.stdout + result.stderr
     assert not list(temporary.iterdir())
 
 
-def test_nothing_outlives_a_killed_parent_even_if_its_forked_child_does(tmp_path):
+def test_embedded_server_exits_when_parent_is_killed_despite_a_forked_child(tmp_path):
     command = [sys.executable, "-c", PARENT, tmp_path]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
         supervisor = int(parent.stdout.readline())
@@ -63,7 +63,7 @@ def test_nothing_outlives_a_killed_parent_even_if_its_forked_child_does(tmp_path
 
 
 @pytest.mark.parametrize("kind", [Server, Cluster])
-def test_a_failed_start_names_the_cause_and_leaves_nothing(kind, tmp_path, monkeypatch):
+def test_failed_embedded_start_reports_cause_and_leaves_no_files_or_processes(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     before = set(processes.children(os.getpid()))
     with pytest.raises(StartError, match="no-such-flag"), kind(flags={"no-such-flag": 1}):
@@ -75,7 +75,7 @@ def test_a_failed_start_names_the_cause_and_leaves_nothing(kind, tmp_path, monke
 
 
 @pytest.mark.parametrize("program", [[], [str(etcd_tool("etcd"))]], ids=["kvorum", "etcd"])
-def test_tls_and_a_quiet_log(program):
+def test_embedded_server_starts_with_auto_tls_and_error_log_level(program):
     with Server(
         flags={"auto-tls": True, "--log-level": "error", "cors": ["http://a:1", "http://b:1"]}, program=program
     ) as server:

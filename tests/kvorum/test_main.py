@@ -27,30 +27,30 @@ def kvorum(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("name", sorted(command.COMMANDS))
-def test_a_command_has_a_page_of_help(name: str) -> None:
-    done = kvorum(name, "start", "--help")
-    assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.startswith(f"Usage: kvorum {name} start")
-    assert "--listen-addr" in done.stdout
+def test_each_kvorum_subcommand_prints_help(name: str) -> None:
+    result = kvorum(name, "start", "--help")
+    assert (result.returncode, result.stderr) == (0, "")
+    assert result.stdout.startswith(f"Usage: kvorum {name} start")
+    assert "--listen-addr" in result.stdout
 
 
-def test_without_a_command_it_is_a_member() -> None:
-    done = kvorum("--version")
-    assert done.returncode == 0
-    assert done.stdout.startswith("etcd Version: ")
+def test_kvorum_without_subcommand_runs_the_member() -> None:
+    result = kvorum("--version")
+    assert result.returncode == 0
+    assert result.stdout.startswith("etcd Version: ")
 
 
-def test_a_command_is_only_the_first_argument() -> None:
-    done = kvorum("--name", "gateway", "--nope")
-    assert done.returncode == 2
-    assert done.stderr.startswith("flag provided but not defined: -nope\n")
+def test_subcommand_is_recognised_only_as_the_first_argument() -> None:
+    result = kvorum("--name", "gateway", "--nope")
+    assert result.returncode == 2
+    assert result.stderr.startswith("flag provided but not defined: -nope\n")
 
 
 @pytest.mark.parametrize("name", sorted(command.COMMANDS))
-def test_the_members_help_names_every_command(name: str) -> None:
+def test_member_help_lists_every_subcommand(name: str) -> None:
     assert f"  kvorum {name}\n" in USAGE
 
 
-def test_the_installed_script_is_this_command() -> None:
+def test_console_script_entry_point_is_kvorum_main() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert project["scripts"]["kvorum"] == f"{command.__name__}:{command.main.__name__}"

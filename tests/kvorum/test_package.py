@@ -15,16 +15,16 @@ from loadtest.harness.launcher import Kind, Server
 
 ROOT = Path(__file__).parents[2]
 SOURCES = [line[1:] for line in ROOT.joinpath(".dockerignore").read_text().splitlines() if line.startswith("!")]
-"""What a container is built from: so the package must need no more."""
+"""The files that the container is built from. The package must not need any others."""
 
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory):
-    return build(copied(tmp_path_factory.mktemp("sources")), tmp_path_factory.mktemp("wheel"))
+    return build(copy_sources(tmp_path_factory.mktemp("sources")), tmp_path_factory.mktemp("wheel"))
 
 
-def copied(copy):
-    """The sources: setuptools leaves folders beside what it builds."""
+def copy_sources(copy):
+    """Copies the sources, because setuptools leaves build folders next to them."""
     copy.mkdir(exist_ok=True)
     for name in SOURCES:
         copy.joinpath(name).parent.mkdir(parents=True, exist_ok=True)
@@ -36,22 +36,22 @@ def copied(copy):
     return copy
 
 
-def build(copy, built):
-    pip(["wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", str(built), str(copy)])
-    return next(built.glob("*.whl"))
+def build(copy, wheel_dir):
+    pip(["wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", str(wheel_dir), str(copy)])
+    return next(wheel_dir.glob("*.whl"))
 
 
 def pip(arguments):
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", *arguments],
         capture_output=True,
         check=False,
         text=True,
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
 
 
-def test_it_holds_one_name_to_import(wheel):
+def test_wheel_has_kvorum_as_its_only_top_level_package(wheel):
     names = zipfile.ZipFile(wheel).namelist()
     tops = {name.partition("/")[0] for name in names}
     assert {top for top in tops if not top.endswith(".dist-info")} == {"kvorum"}
@@ -59,14 +59,14 @@ def test_it_holds_one_name_to_import(wheel):
     assert "kvorum/console/static/index.html" in names
 
 
-def test_the_container_is_built_from_what_it_is_given(tmp_path):
-    given = copied(tmp_path / "src")
+def test_containerfile_uses_only_files_allowed_by_dockerignore(tmp_path):
+    sources = copy_sources(tmp_path / "src")
     used = re.findall(r"/src/([\w./-]+)", ROOT.joinpath("ops/container/Containerfile").read_text())
-    assert used and [name for name in used if not given.joinpath(name).is_file()] == []
+    assert used and [name for name in used if not sources.joinpath(name).is_file()] == []
 
 
-def test_links_that_an_archive_holds_as_texts(wheel, tmp_path):
-    copy = copied(tmp_path / "sources")
+def test_wheel_is_complete_when_symlinks_were_extracted_as_text_files(wheel, tmp_path):
+    copy = copy_sources(tmp_path / "sources")
     for link in filter(Path.is_symlink, copy.joinpath("kvorum").iterdir()):
         target = os.fspath(link.readlink())
         link.unlink()
@@ -84,11 +84,11 @@ class Installed(Server):
         return [python, "-P", *rest]
 
 
-def test_a_member_runs_without_the_checkout(wheel, tmp_path, monkeypatch):
+def test_member_runs_from_installed_wheel_without_the_checkout(wheel, tmp_path, monkeypatch):
     installed = tmp_path / "installed"
     pip(["install", "--no-deps", "--no-index", "--target", str(installed), str(wheel)])
     monkeypatch.setenv("PYTHONPATH", str(installed))
-    where = [sys.executable, "-P", "-c", "import kvorum; print(kvorum.__file__)"]
-    assert subprocess.check_output(where, text=True).startswith(os.fspath(installed))
+    print_location = [sys.executable, "-P", "-c", "import kvorum; print(kvorum.__file__)"]
+    assert subprocess.check_output(print_location, text=True).startswith(os.fspath(installed))
     with closing(Installed(Kind.KVORUM, tmp_path)) as member:
         member.start()

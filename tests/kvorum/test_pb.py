@@ -71,7 +71,7 @@ def expected_methods() -> Iterator[tuple[str, list[str]]]:
             service = line
 
 
-def test_every_method_and_no_other() -> None:
+def test_generated_rpc_methods_match_the_etcd_v3_api() -> None:
     expected = {}
     for service, (method, request, reply, kind, *_) in expected_methods():
         expected[service, method] = (request, reply, STREAMING[kind])
@@ -88,7 +88,7 @@ def test_every_method_and_no_other() -> None:
     }
 
 
-def test_every_http_path_of_the_gateway() -> None:
+def test_json_gateway_paths_match_the_etcd_v3_api() -> None:
     expected = {}
     for service, (method, _, _, _, *http_paths) in expected_methods():
         for http_path in http_paths:
@@ -96,18 +96,18 @@ def test_every_http_path_of_the_gateway() -> None:
     assert expected == methods.JSON_PATHS
 
 
-def test_the_rpc_table_has_every_method() -> None:
+def test_rpc_table_lists_every_unary_and_streaming_method() -> None:
     kinds = {f"/{service}/{method}": kind for service, (method, _, _, kind, *_) in expected_methods()}
     assert sorted(methods.UNARY) == sorted(path for path, kind in kinds.items() if kind == "unary")
     assert sorted(methods.STREAMING) == sorted(path for path, kind in kinds.items() if kind != "unary")
 
 
-def test_every_message_and_no_other() -> None:
+def test_generated_message_names_match_the_etcd_v3_api() -> None:
     assert {message.full_name for message in messages()} == expected_fields().keys()
 
 
 @pytest.mark.parametrize(("name", "fields"), expected_fields().items(), ids=expected_fields())
-def test_fields(name: str, fields: list[str]) -> None:
+def test_message_field_numbers_names_and_types_match_the_etcd_v3_api(name: str, fields: list[str]) -> None:
     (message,) = [message for message in messages() if message.full_name == name]
     assert sorted(fields) == sorted(
         f"{field.number} {field.name} {type_name(field)}"
@@ -117,7 +117,7 @@ def test_fields(name: str, fields: list[str]) -> None:
     assert not message.extension_ranges
 
 
-def test_every_enum_value_and_no_other() -> None:
+def test_generated_enum_values_match_the_etcd_v3_api() -> None:
     expected = {line.split()[0]: line.split()[1:] for line in ENUMS.strip().splitlines()}
     found = {enum.full_name: [f"{value.name}={value.number}" for value in enum.values] for enum in enums()}
     assert {name: sorted(values) for name, values in found.items()} == {
@@ -125,19 +125,19 @@ def test_every_enum_value_and_no_other() -> None:
     }
 
 
-def test_short_names_of_types_are_unique() -> None:
+def test_unqualified_message_and_enum_names_are_unique() -> None:
     names = [kind.name for kind in (*messages(), *enums())]
     assert len(names) == len(set(names))
 
 
-def test_json_names_are_the_usual_camel_case() -> None:
+def test_protobuf_json_names_are_default_camel_case() -> None:
     for message in messages():
         for field in message.fields:
             head, *rest = field.name.split("_")
             assert field.json_name == head + "".join(word[:1].upper() + word[1:] for word in rest)
 
 
-def test_committed_code_is_what_proto_generates(tmp_path: Path) -> None:
+def test_committed_protobuf_code_is_up_to_date(tmp_path: Path) -> None:
     assert PROTO_FILES
     (tmp_path / "kvorum" / "pb").mkdir(parents=True)
     generate(tmp_path)

@@ -1,4 +1,4 @@
-"""The messages without protobuf against protobuf's."""
+"""Compares the pure-Python messages with those of the protobuf library."""
 
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
@@ -12,7 +12,7 @@ from kvorum.pb.pool import is_repeated
 from kvorum.pb.varint import varint
 
 NAMES = list(plain.TYPES)
-THEIRS = {name: getattr(rpc_pb2, name, None) or getattr(mvcc_pb2, name) for name in NAMES}
+PROTOBUF_TYPES = {name: getattr(rpc_pb2, name, None) or getattr(mvcc_pb2, name) for name in NAMES}
 
 KINDS = {
     FieldDescriptor.TYPE_BYTES: (bytes, st.binary(max_size=300)),
@@ -24,27 +24,27 @@ KINDS = {
 }
 
 
-def filled(name):
-    """Any message of protobuf's, with some of its fields."""
+def messages_of_type(name):
+    """A strategy for protobuf messages of this type, with a random subset of fields set."""
 
     def value(field):
         if field.message_type is not None:
-            one = filled(field.message_type.name)
+            strategy = messages_of_type(field.message_type.name)
         elif field.enum_type is not None:
-            one = st.sampled_from([value.number for value in field.enum_type.values])
+            strategy = st.sampled_from([value.number for value in field.enum_type.values])
         else:
-            one = KINDS[field.type][1]
-        return st.lists(one, max_size=3) if is_repeated(field) else one
+            strategy = KINDS[field.type][1]
+        return st.lists(strategy, max_size=3) if is_repeated(field) else strategy
 
-    fields = THEIRS[name].DESCRIPTOR.fields
+    fields = PROTOBUF_TYPES[name].DESCRIPTOR.fields
     return st.fixed_dictionaries({}, optional={field.name: value(field) for field in fields}).map(
-        lambda given: THEIRS[name](**given)
+        lambda values: PROTOBUF_TYPES[name](**values)
     )
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_fields_are_those_of_the_api(name):
-    ours, theirs = getattr(plain, name), THEIRS[name].DESCRIPTOR
+def test_pure_python_messages_have_the_same_fields_as_protobuf(name):
+    ours, theirs = getattr(plain, name), PROTOBUF_TYPES[name].DESCRIPTOR
     assert sorted(ours.FIELDS) == [field.number for field in theirs.fields]
     for field in theirs.fields:
         found = ours.FIELDS[field.number]
@@ -57,8 +57,8 @@ def test_fields_are_those_of_the_api(name):
         assert all(getattr(ours, value.name) == value.number for value in enum.values)
 
 
-@given(st.sampled_from(NAMES).flatmap(filled))
-def test_written_and_read_as_protobuf_does(theirs):
+@given(st.sampled_from(NAMES).flatmap(messages_of_type))
+def test_pure_python_messages_parse_and_serialize_like_protobuf(theirs):
     data = theirs.SerializeToString(deterministic=True)
     ours = getattr(plain, type(theirs).__name__).FromString(data)
     assert ours.SerializeToString() == data
@@ -81,7 +81,7 @@ PARTS = st.one_of(
         lambda number, data: varint(number << 3 | 5) + data, st.integers(1, 20), st.binary(min_size=4, max_size=4)
     ),
 )
-"""A field of any number."""
+"""A strategy for an encoded field with any number."""
 
 
 def nested(parts):
@@ -93,16 +93,16 @@ def nested(parts):
 
 
 @given(st.lists(PARTS | nested(PARTS), max_size=8).map(b"".join))
-def test_fields_that_are_not_known(data):
-    """As a later version may have them, in any order, and more than once."""
+def test_unknown_fields_are_skipped_like_protobuf(data):
+    """A later version may send them in any order, and more than once."""
     theirs, ours = rpc_pb2.RangeResponse.FromString(data), plain.RangeResponse()
     ours.ParseFromString(data)
     theirs.DiscardUnknownFields()
     assert dumps(ours) == dumps(theirs)
 
 
-@given(filled("RangeResponse"), st.data())
-def test_a_message_that_is_cut_off(theirs, data):
+@given(messages_of_type("RangeResponse"), st.data())
+def test_truncated_message_raises_decode_error_like_protobuf(theirs, data):
     whole = theirs.SerializeToString()
     part = whole[: data.draw(st.integers(0, len(whole)))]
     try:
@@ -112,7 +112,7 @@ def test_a_message_that_is_cut_off(theirs, data):
             plain.RangeResponse().ParseFromString(part)
 
 
-def test_many_keys_are_left_to_protobuf():
+def test_range_response_with_many_keys_is_parsed_by_protobuf():
     pairs = [mvcc_pb2.KeyValue(key=b"%d" % number, version=number) for number in range(plain.MAX_PLAIN_ITEMS + 10)]
     theirs = rpc_pb2.RangeResponse(kvs=pairs, count=len(pairs))
     ours = plain.RangeResponse()
@@ -122,7 +122,7 @@ def test_many_keys_are_left_to_protobuf():
     assert ours.SerializeToString() == theirs.SerializeToString()
 
 
-def test_texts_are_utf_8():
+def test_invalid_utf8_in_string_field_raises_decode_error():
     data = mvcc_pb2.KeyValue(key=b"\xff").SerializeToString()
     with pytest.raises(DecodeError):
         plain.DowngradeInfo.FromString(b"\x12" + data[1:])

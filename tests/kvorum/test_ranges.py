@@ -1,4 +1,4 @@
-"""Ranges of keys: which keys they hold, and where they end (P8, R20)."""
+"""Key ranges: containment, overlap and prefix ends (P8, R20)."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from kvorum.ranges import FROM_KEY, covers, end_of_prefix, overlap
 
 
 @pytest.mark.parametrize(
-    ("start", "end", "held", "others"),
+    ("start", "end", "inside", "outside"),
     [
         (b"b", b"", [b"b"], [b"a", b"b\0", b"c"]),
         (b"b", b"d", [b"b", b"b\0", b"c"], [b"a", b"d", b"d\0"]),
@@ -16,12 +16,14 @@ from kvorum.ranges import FROM_KEY, covers, end_of_prefix, overlap
         (b"b", b"a", [], [b"a", b"b", b"c"]),
     ],
 )
-def test_covers(start: bytes, end: bytes, held: list[bytes], others: list[bytes]) -> None:
-    assert [key for key in held + others if covers(start, end, key)] == held
+def test_key_range_covers_single_bounded_and_open_ended_keys(
+    start: bytes, end: bytes, inside: list[bytes], outside: list[bytes]
+) -> None:
+    assert [key for key in inside + outside if covers(start, end, key)] == inside
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "common"),
+    ("one", "other", "overlaps"),
     [
         ((b"a", b""), (b"a", b""), True),
         ((b"a", b""), (b"b", b""), False),
@@ -35,8 +37,10 @@ def test_covers(start: bytes, end: bytes, held: list[bytes], others: list[bytes]
         ((b"x", b"\0"), (b"a", b"\0"), True),
     ],
 )
-def test_overlap(one: tuple[bytes, bytes], other: tuple[bytes, bytes], common: bool) -> None:
-    assert overlap(*one, *other) is overlap(*other, *one) is common
+def test_key_range_overlap_is_correct_and_symmetric(
+    one: tuple[bytes, bytes], other: tuple[bytes, bytes], overlaps: bool
+) -> None:
+    assert overlap(*one, *other) is overlap(*other, *one) is overlaps
 
 
 @pytest.mark.parametrize(
@@ -50,5 +54,5 @@ def test_overlap(one: tuple[bytes, bytes], other: tuple[bytes, bytes], common: b
         (b"\xff\xff", FROM_KEY),
     ],
 )
-def test_the_end_of_a_prefix(prefix: bytes, end: bytes) -> None:
+def test_prefix_end_increments_last_byte_below_0xff_or_is_open_ended(prefix: bytes, end: bytes) -> None:
     assert end_of_prefix(prefix) == end

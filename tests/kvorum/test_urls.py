@@ -17,7 +17,7 @@ from kvorum.urls import Url, is_ip, parse_url, parse_urls, quote, split_host_por
         ("unix://dir/k.sock", Url("unix", "dir", "/k.sock")),
     ],
 )
-def test_a_good_url(text: str, url: Url) -> None:
+def test_valid_url_is_parsed_and_round_trips(text: str, url: Url) -> None:
     assert parse_url(text) == url
     assert parse_url(str(url)) == url
 
@@ -39,19 +39,19 @@ def test_a_good_url(text: str, url: Url) -> None:
         ("http://a\x01:1", 'parse "http://a\\x01:1": net/url: invalid control character in URL'),
     ],
 )
-def test_a_bad_url(text: str, reason: str) -> None:
+def test_invalid_url_is_rejected_with_etcd_error_text(text: str, reason: str) -> None:
     with pytest.raises(ValueError) as raised:
         parse_url(text)
     assert str(raised.value) == reason
 
 
-def test_a_list_is_sorted_and_holds_each_url_once() -> None:
+def test_url_list_is_sorted_and_deduplicated() -> None:
     urls = parse_urls("http://b:1,http://a:1,http://b:1")
     assert [str(url) for url in urls] == ["http://a:1", "http://b:1"]
     assert parse_urls("") == ()
 
 
-def test_a_unix_url_names_a_file_by_host_and_path() -> None:
+def test_unix_url_socket_path_is_host_plus_path() -> None:
     assert parse_url("unix://localhost:1234").socket_path == "localhost:1234"
     assert parse_url("unixs://dir/k.sock").socket_path == "dir/k.sock"
     assert parse_url("unixs://dir/k.sock").is_secure
@@ -72,11 +72,11 @@ def test_a_unix_url_names_a_file_by_host_and_path() -> None:
         ("a]:1", None),
     ],
 )
-def test_host_and_port(text: str, parts: tuple[str, str] | None) -> None:
+def test_split_host_port_handles_ipv6_and_rejects_malformed_input(text: str, parts: tuple[str, str] | None) -> None:
     assert split_host_port(text) == parts
 
 
-def test_an_ip_is_an_address_and_not_a_name() -> None:
+def test_is_ip_accepts_only_literal_addresses() -> None:
     assert is_ip("127.0.0.1")
     assert is_ip("::")
     assert not is_ip("localhost")
@@ -85,5 +85,5 @@ def test_an_ip_is_an_address_and_not_a_name() -> None:
     assert not is_ip("a\0")
 
 
-def test_quoted_text_is_one_line() -> None:
+def test_quote_escapes_quotes_and_control_characters() -> None:
     assert quote('a"b\\c\n\x7f') == '"a\\"b\\\\c\\n\\x7f"'

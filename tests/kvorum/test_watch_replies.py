@@ -1,4 +1,4 @@
-"""The framing of replies, read back with protobuf."""
+"""Hand-encoded watch responses, read back with protobuf."""
 
 import struct
 from itertools import pairwise
@@ -44,12 +44,14 @@ def event(size_bytes: int, name: bytes = b"k") -> Event:
 
 
 @given(UINT64, UINT64, st.integers(0, 2**63 - 1), UINT64, INT64)
-def test_fields_are_what_protobuf_writes(cluster: int, member: int, revision: int, term: int, watch_id: int) -> None:
+def test_hand_encoded_watch_responses_equal_protobuf_serialization(
+    cluster: int, member: int, revision: int, term: int, watch_id: int
+) -> None:
     header = ResponseHeader(cluster_id=cluster, member_id=member, revision=revision, raft_term=term)
     headers = HeaderEncoder(cluster, member)
     ours = headers.encode(revision, term)
     assert ours == WatchResponse(header=header).SerializeToString()
-    assert headers.encode(revision, term) == ours, "the second time from what was kept"
+    assert headers.encode(revision, term) == ours, "served from the cache the second time"
     id_field = watch_id_field(watch_id)
     created = WatchResponse(header=header, watch_id=watch_id, created=True)
     assert ours + id_field + CREATED == created.SerializeToString()
@@ -57,13 +59,13 @@ def test_fields_are_what_protobuf_writes(cluster: int, member: int, revision: in
     assert ours + id_field + CANCELED == canceled.SerializeToString()
     compacted = WatchResponse(header=header, watch_id=watch_id, canceled=True, compact_revision=300)
     assert encode_compacted(ours, id_field, 300) == compacted.SerializeToString()
-    no = WatchResponse(header=header, watch_id=-1, created=True, canceled=True, cancel_reason="é" * 100)
-    assert encode_rejected(ours, "é" * 100) == no.SerializeToString()
+    rejected = WatchResponse(header=header, watch_id=-1, created=True, canceled=True, cancel_reason="é" * 100)
+    assert encode_rejected(ours, "é" * 100) == rejected.SerializeToString()
 
 
 @pytest.mark.parametrize("count", [1, 2, 500])
 @pytest.mark.parametrize("value_bytes", [0, 256, CHUNK_BYTES])
-def test_a_chunk_holds_a_whole_message_for_each_watch(count: int, value_bytes: int) -> None:
+def test_fan_out_chunks_hold_one_complete_response_per_watcher(count: int, value_bytes: int) -> None:
     header = HeaderEncoder(1, 2).encode(9, 3)
     body = WatchResponse(events=[event(value_bytes)]).SerializeToString()
     reply = Reply(header, (body,), 1)
@@ -71,11 +73,11 @@ def test_a_chunk_holds_a_whole_message_for_each_watch(count: int, value_bytes: i
     chunks = list(reply.chunks(ids))
     assert sum(number for _, number in chunks) == count
     assert all(len(framed) <= max(CHUNK_BYTES, len(body) + 100) for framed, _ in chunks)
-    replies = [one for framed, _ in chunks for one in messages(framed)]
-    assert [one.watch_id for one in replies] == [200 + number for number in range(count)]
-    for one in replies:
-        assert one.header == ResponseHeader(cluster_id=1, member_id=2, revision=9, raft_term=3)
-        assert list(one.events) == [event(value_bytes)]
+    replies = [response for framed, _ in chunks for response in messages(framed)]
+    assert [response.watch_id for response in replies] == [200 + number for number in range(count)]
+    for response in replies:
+        assert response.header == ResponseHeader(cluster_id=1, member_id=2, revision=9, raft_term=3)
+        assert list(response.events) == [event(value_bytes)]
     assert reply.framed(ids[0]) == messages_of(reply, ids[0])
 
 
@@ -84,7 +86,7 @@ def messages_of(reply: Reply, id_field: bytes) -> bytes:
     return struct.pack(">BI", 0, len(message)) + message
 
 
-def test_lone_watches_with_the_same_id_share_their_bytes_and_few_are_kept() -> None:
+def test_framed_response_is_cached_per_watch_id_in_a_bounded_cache() -> None:
     reply = Reply(b"", (b"",), 1)
     assert reply.framed(b"") is reply.framed(b"")
     for number in range(100):
@@ -103,26 +105,26 @@ def test_fragments_hold_all_events_in_order_and_stay_below_the_limit(
     tails = split_events(body, len(header) + 11, limit_bytes)
     reply = Reply(header, tails, len(events))
     replies = messages(reply.framed(watch_id_field(watch_id)))
-    assert [one for reply in replies for one in reply.events] == events
-    assert [one.fragment for one in replies] == [True] * (len(replies) - 1) + [False]
-    assert {one.watch_id for one in replies} == {watch_id}
-    for one in replies:
-        assert len(one.events) == 1 or one.ByteSize() < limit_bytes
-    for one, after in pairwise(replies):
+    assert [response for reply in replies for response in reply.events] == events
+    assert [response.fragment for response in replies] == [True] * (len(replies) - 1) + [False]
+    assert {response.watch_id for response in replies} == {watch_id}
+    for response in replies:
+        assert len(response.events) == 1 or response.ByteSize() < limit_bytes
+    for response, after in pairwise(replies):
         grown = WatchResponse()
-        grown.CopyFrom(one)
+        grown.CopyFrom(response)
         grown.events.append(after.events[0])
-        assert grown.ByteSize() + 12 >= limit_bytes, "a piece is as large as it may be"
+        assert grown.ByteSize() + 12 >= limit_bytes, "each fragment is as large as the limit allows"
     if len(header) + 11 + len(body) < limit_bytes:
         assert len(replies) == 1
 
 
-def test_the_pieces_of_a_reply_follow_each_other_for_each_watch() -> None:
+def test_fragments_of_a_response_are_contiguous_for_each_watcher() -> None:
     body = WatchResponse(events=[event(100), event(100), event(100)]).SerializeToString()
     reply = Reply(b"", split_events(body, 0, 150), 3)
     ids = [watch_id_field(1), watch_id_field(2)]
-    replies = [one for framed, _ in reply.chunks(ids) for one in messages(framed)]
-    assert [(one.watch_id, one.fragment) for one in replies] == [
+    replies = [response for framed, _ in reply.chunks(ids) for response in messages(framed)]
+    assert [(response.watch_id, response.fragment) for response in replies] == [
         (1, True),
         (1, True),
         (1, False),
@@ -133,7 +135,7 @@ def test_the_pieces_of_a_reply_follow_each_other_for_each_watch() -> None:
 
 
 @pytest.mark.parametrize("first", [0, 2**14 - 200, 2**21 - 200, 2**63 - 400])
-def test_headers_of_consecutive_revisions(first: int) -> None:
+def test_cached_headers_are_correct_across_varint_size_boundaries(first: int) -> None:
     headers = HeaderEncoder(1, 2**63)
     for number in range(first, first + 400):
         for revision, term in ((number, number // 50), (number % 2, 1)):

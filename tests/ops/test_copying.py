@@ -205,7 +205,7 @@ def test_migrations_from_etcd_carry_v3_data_and_name_v2_data(tmp_path):
             assert "v2 keys under 1 top-level" in ctl(replica, f"replica cutover --source={etcd.address} --dry-run", 1)
         etcd.stop()
         with closing(Server(Kind.KVORUM, tmp_path, FLAGS)) as server:
-            done = utl.tool(Kind.KVORUM, "migrate", "--from", etcd.data_dir, *utl.new_member(server))
+            done = utl.tool(Kind.KVORUM, "migrate", "--from", etcd.data_dir, *utl.new_member_flags(server))
             assert "v2 keys are not migrated" in done.stderr and "v2 users" in done.stderr
             server.start()
             assert contents(server) == DEFAULT

@@ -22,7 +22,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import OK, Api
-from tests.differential.realm import Realm, both, read
+from tests.differential.realm import Realm, read, read_write
 from tests.servers import start_kvorum, start_proxy
 
 Proxy = Callable[..., Server]
@@ -32,7 +32,7 @@ Proxy = Callable[..., Server]
 def realm() -> Iterator[Realm]:
     with start_kvorum() as server:
         realm = Realm(Kind.KVORUM, server.address)
-        realm.turn_on()
+        realm.enable_auth()
         yield realm
         realm.close()
 
@@ -60,8 +60,8 @@ def test_what_is_taken_away_at_a_member_is_not_read_from_the_cache(realm: Realm,
 def test_a_namespace_is_part_of_rights(realm: Realm, proxy: Proxy) -> None:
     """Whoever grants through the proxy names keys as clients there see them."""
     address = proxy(namespace="team/").address
-    realm.add_user("alice", both(b"team/a"))
-    realm.add_user("bob", both(b"a"))
+    realm.add_user("alice", read_write(b"team/a"))
+    realm.add_user("bob", read_write(b"a"))
     with (
         Api(address, metadata=realm.root.metadata) as root,
         Api(address, metadata=[("token", realm.token("alice", "secret"))]) as alice,
@@ -71,7 +71,7 @@ def test_a_namespace_is_part_of_rights(realm: Realm, proxy: Proxy) -> None:
         assert alice.status(PutRequest(key=b"a", lease=lease)) == OK
         assert bob.status(RangeRequest(key=b"a")) == errors.PERMISSION_DENIED
         assert realm(RangeRequest(key=b"team/a")).count == 1
-        assert root(AuthRoleGetRequest(role="alice")).perm == [both(b"a")]
+        assert root(AuthRoleGetRequest(role="alice")).perm == [read_write(b"a")]
         root(AuthRoleGrantPermissionRequest(name="bob", perm=read(b"\0", b"\0")))
         assert bob(RangeRequest(key=b"\0", range_end=b"\0")).count == 1
         assert realm.log_in("bob").status(RangeRequest(key=b"team/", range_end=b"z")) == errors.PERMISSION_DENIED

@@ -75,7 +75,7 @@ def advance(peer, seconds):
     peer.now += seconds
     for call, core in peer.shared.deadlines.expire(peer.now):
         core.expire(call)
-    return [peer.status(frame) for frame in peer.taken()]
+    return [peer.status(frame) for frame in peer.drain()]
 
 
 @pytest.mark.parametrize("path", [*sorted(AT_MOST_ONCE), path_prefix(7, 1) + PUT])

@@ -1,4 +1,4 @@
-"""Commands found in their tree, refused, and described."""
+"""Command lookup, errors, help and completion."""
 
 import sys
 
@@ -39,14 +39,14 @@ def refused(call):
     raise CommandFailed("not today", 7)
 
 
-def said(capsys, *arguments):
+def run_cli(capsys, *arguments):
     code = run(ROOT, arguments)
     out, error = capsys.readouterr()
     return code, out, error
 
 
 @pytest.mark.parametrize(
-    ("arguments", "names", "left"),
+    ("arguments", "names", "remaining"),
     [
         (["get", "a"], ["tool", "get"], ["a"]),
         (["-w", "get", "get", "a"], ["tool", "get"], ["-w", "get", "a"]),
@@ -58,59 +58,59 @@ def said(capsys, *arguments):
         ([], ["tool"], []),
     ],
 )
-def test_a_command_is_found(arguments, names, left):
+def test_find_resolves_command_path_and_returns_remaining_arguments(arguments, names, remaining):
     path, rest = find_command(ROOT, arguments)
-    assert ([command.name for command in path], rest) == (names, left)
+    assert ([command.name for command in path], rest) == (names, remaining)
 
 
 @pytest.mark.parametrize("word", ["nothing", "comp", "s"])
-def test_unknown_and_ambiguous_names(word):
+def test_unknown_or_ambiguous_command_name_raises(word):
     with pytest.raises(UnknownCommand):
         find_command(ROOT, [word])
 
 
-def test_a_command_runs(capsys):
-    assert said(capsys, "get", "-w", "json", "a") == (0, "tool get ['a'] json\n", "")
+def test_command_receives_its_arguments_and_inherited_flags(capsys):
+    assert run_cli(capsys, "get", "-w", "json", "a") == (0, "tool get ['a'] json\n", "")
 
 
-def test_a_command_that_fails_says_why_and_ends_with_its_code(capsys):
-    assert said(capsys, "compaction") == (7, "", "Error: not today\n")
+def test_failing_command_prints_error_and_returns_its_exit_code(capsys):
+    assert run_cli(capsys, "compaction") == (7, "", "Error: not today\n")
 
 
-def test_a_command_that_lacks_a_package_names_it(capsys):
-    code, out, error = said(capsys, "vacuum")
+def test_command_with_missing_dependency_names_the_package(capsys):
+    code, out, error = run_cli(capsys, "vacuum")
     assert (code, out) == (1, "")
     assert error.startswith("Error: the required package no_such_package is not installed")
 
 
-def test_a_name_with_a_mistake_in_it(capsys):
-    code, out, error = said(capsys, "gte")
+def test_misspelled_command_gets_a_suggestion(capsys):
+    code, out, error = run_cli(capsys, "gte")
     assert (code, out) == (1, "")
     assert error.startswith('Error: unknown command "gte" for "tool"\n\nDid you mean this?\n\tget\n')
 
 
-def test_a_group_without_a_command_shows_what_there_is(capsys):
+def test_command_group_without_subcommand_prints_its_help(capsys):
     for arguments in (["lease"], ["lease", "nothing"], ["lease", "--help"]):
-        code, out, error = said(capsys, *arguments)
+        code, out, error = run_cli(capsys, *arguments)
         assert (code, error) == (0, "")
         assert "grant" in out
 
 
-def test_a_wrong_flag_is_told_with_the_usage(capsys):
-    code, out, error = said(capsys, "get", "--prefx")
+def test_unknown_flag_prints_error_and_usage(capsys):
+    code, out, error = run_cli(capsys, "get", "--prefx")
     assert (code, out) == (1, "")
     assert error.startswith("Error: unknown flag: --prefx\nUsage: tool get [flags] KEY\n")
     assert "--prefix" in error
 
 
-def test_help_has_all_but_what_is_hidden():
+def test_help_omits_hidden_commands():
     text = help_page((ROOT,))
     assert "compaction" in text
     assert "secret" not in text
 
 
 @pytest.mark.parametrize(
-    ("words", "found"),
+    ("words", "expected"),
     [
         (["g"], ["get"]),
         (["co"], ["compaction", "completion"]),
@@ -126,11 +126,11 @@ def test_help_has_all_but_what_is_hidden():
         (["nothing", ""], []),
     ],
 )
-def test_completion(words, found):
-    assert [word for word, _ in candidates(ROOT, words)] == found
+def test_completion_offers_commands_flags_and_flag_values(words, expected):
+    assert [word for word, _ in candidates(ROOT, words)] == expected
 
 
-def test_completion_has_scripts_for_three_shells(capsys):
+def test_completion_scripts_exist_for_bash_zsh_and_fish(capsys):
     root = ROOT._replace(commands=(completion_command("kvorum.cli.completion:completion"),))
     for shell in ("bash", "zsh", "fish"):
         assert run(root, ["completion", shell]) == 0
@@ -148,5 +148,5 @@ def test_completion_has_scripts_for_three_shells(capsys):
         (OSError("not what it should be"), "not what it should be"),
     ],
 )
-def test_errors_of_the_system(error, text):
+def test_os_errors_are_formatted_as_path_and_lowercase_reason(error, text):
     assert format_os_error(error) == text

@@ -19,8 +19,8 @@ ROOT = Command("daemon", "A daemon.", commands=(Command("start", "Print.", f"{__
 
 
 def start(call: Invocation) -> int:
-    given = call.flags
-    print(*(given[flag.name] for flag in FLAGS[:-1]), ",".join(strip_items(given["list"])), *given.arguments)
+    args = call.flags
+    print(*(args[flag.name] for flag in FLAGS[:-1]), ",".join(strip_items(args["list"])), *args.arguments)
     return 7
 
 
@@ -29,12 +29,12 @@ def printed(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     return capsys.readouterr().out.rstrip("\n")
 
 
-def test_defaults(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unset_flags_have_their_default_values(capsys: pytest.CaptureFixture[str]) -> None:
     assert printed(capsys) == "False none 60000000000 0 1 4294967295 a,b"
 
 
 @pytest.mark.parametrize(
-    ("arguments", "start"),
+    ("arguments", "expected_prefix"),
     [
         (["--switch"], "True none"),
         (["--switch=false"], "False none"),
@@ -49,11 +49,13 @@ def test_defaults(capsys: pytest.CaptureFixture[str]) -> None:
         (["--list="], "False none 60000000000 0 1 4294967295 "),
     ],
 )
-def test_values(capsys: pytest.CaptureFixture[str], arguments: list[str], start: str) -> None:
-    assert printed(capsys, *arguments).startswith(start)
+def test_flag_values_are_parsed_like_pflag(
+    capsys: pytest.CaptureFixture[str], arguments: list[str], expected_prefix: str
+) -> None:
+    assert printed(capsys, *arguments).startswith(expected_prefix)
 
 
-def test_a_boolean_takes_no_argument(capsys: pytest.CaptureFixture[str]) -> None:
+def test_boolean_flag_does_not_consume_the_next_argument(capsys: pytest.CaptureFixture[str]) -> None:
     assert printed(capsys, "--switch", "false").endswith("a,b false")
 
 
@@ -83,13 +85,15 @@ def test_a_boolean_takes_no_argument(capsys: pytest.CaptureFixture[str]) -> None
         ("--text", "flag needs an argument: --text"),
     ],
 )
-def test_what_cannot_be_read(capsys: pytest.CaptureFixture[str], argument: str, reason: str) -> None:
+def test_invalid_flag_prints_pflag_error_and_usage(
+    capsys: pytest.CaptureFixture[str], argument: str, reason: str
+) -> None:
     assert run(ROOT, ["start", argument], "prog") == 1
-    written = capsys.readouterr()
-    assert written.out == ""
-    assert written.err.startswith(f"Error: {reason}\nUsage: prog start [flags]")
+    output = capsys.readouterr()
+    assert output.out == ""
+    assert output.err.startswith(f"Error: {reason}\nUsage: prog start [flags]")
 
 
-def test_help_is_no_error(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_flag_prints_usage_and_exits_0(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(ROOT, ["start", "--help"], "prog") == 0
     assert capsys.readouterr().out.startswith("Usage: prog start [flags]")

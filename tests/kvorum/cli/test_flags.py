@@ -1,4 +1,4 @@
-"""Command lines as Go's tools read them."""
+"""Command lines are parsed as by Go's pflag."""
 
 import pytest
 
@@ -14,7 +14,7 @@ FLAGS = (
 )
 
 
-def given(*arguments):
+def parse_args(*arguments):
     return parse(FLAGS, arguments)
 
 
@@ -42,15 +42,15 @@ def given(*arguments):
         ([], "endpoints", ("localhost",)),
     ],
 )
-def test_a_value(arguments, name, value):
-    assert given(*arguments)[name] == value
+def test_long_short_and_list_flag_syntax_is_parsed_like_pflag(arguments, name, value):
+    assert parse_args(*arguments)[name] == value
 
 
-def test_flags_stand_anywhere_up_to_two_dashes():
-    read = given("a", "--prefix", "-", "--", "--rev", "b")
-    assert read.arguments == ["a", "-", "--rev", "b"]
-    assert read.args_before_dashes == 2
-    assert read.changed == {"prefix"}
+def test_flags_and_arguments_interleave_until_double_dash():
+    parsed = parse_args("a", "--prefix", "-", "--", "--rev", "b")
+    assert parsed.arguments == ["a", "-", "--rev", "b"]
+    assert parsed.args_before_dashes == 2
+    assert parsed.changed == {"prefix"}
 
 
 @pytest.mark.parametrize(
@@ -77,13 +77,13 @@ def test_flags_stand_anywhere_up_to_two_dashes():
         (["--timeout=x"], 'invalid argument "x" for "--timeout" flag: time: invalid duration "x"'),
     ],
 )
-def test_what_cannot_be_read(arguments, problem):
+def test_invalid_flag_raises_with_pflag_error_text(arguments, problem):
     with pytest.raises(BadFlag) as caught:
-        given(*arguments)
+        parse_args(*arguments)
     assert str(caught.value) == problem
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["-h"], ["a", "-ih"]])
-def test_help_is_a_flag_of_its_own(arguments):
+def test_help_flag_raises_help_requested(arguments):
     with pytest.raises(HelpRequested):
-        given(*arguments)
+        parse_args(*arguments)

@@ -1,4 +1,4 @@
-"""Texts, tables, sizes and JSON as Go's tools write them."""
+"""Strings, tables, sizes and JSON are formatted as by Go's tools."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from kvorum.pb.rpc_pb2 import PutResponse, RangeResponse, ResponseHeader, Respon
 
 
 @pytest.mark.parametrize(
-    ("text", "written"),
+    ("text", "expected"),
     [
         ("k1", '"k1"'),
         (b'a\nb\x01\xff"q', r'"a\nb\x01\xff\"q"'),
@@ -19,12 +19,12 @@ from kvorum.pb.rpc_pb2 import PutResponse, RangeResponse, ResponseHeader, Respon
         (b"", '""'),
     ],
 )
-def test_quoted(text, written):
-    assert quoted(text) == written
+def test_strings_are_quoted_like_go(text, expected):
+    assert quoted(text) == expected
 
 
 @pytest.mark.parametrize(
-    ("size_bytes", "written"),
+    ("size_bytes", "expected"),
     [
         (0, "0 B"),
         (9, "9 B"),
@@ -39,11 +39,11 @@ def test_quoted(text, written):
         (10**19, "10 EB"),
     ],
 )
-def test_sizes(size_bytes, written):
-    assert format_size(size_bytes) == written
+def test_byte_sizes_are_formatted_in_si_units(size_bytes, expected):
+    assert format_size(size_bytes) == expected
 
 
-def test_a_table():
+def test_table_has_borders_uppercase_headings_and_right_aligned_cells():
     assert format_table(("endpoint", "took_ms"), [("127.0.0.1:2379", "5"), ("b", "12")]) == (
         "┌────────────────┬─────────┐\n"
         "│    ENDPOINT    │ TOOK MS │\n"
@@ -58,7 +58,7 @@ HEADER = ResponseHeader(cluster_id=11308265108327003722, member_id=1797469298872
 HEADER_JSON = '"header":{"cluster_id":11308265108327003722,"member_id":17974692988723674062,"revision":5,"raft_term":2}'
 
 
-def test_messages_as_json():
+def test_protobuf_messages_are_dumped_as_etcdctl_json():
     pair = KeyValue(key=b"k1", create_revision=2, mod_revision=5, version=4, value=b"v3")
     assert dumps(RangeResponse(header=HEADER, kvs=[pair], count=1)) == (
         f'{{{HEADER_JSON},"kvs":[{{"key":"azE=","create_revision":2,"mod_revision":5,"version":4,"value":"djM="}}],"count":1}}'
@@ -72,6 +72,6 @@ def test_messages_as_json():
     assert dumps(status) == '{"version":"3.7.1","downgradeInfo":{}}'
 
 
-def test_other_values_as_json():
+def test_plain_values_are_dumped_with_go_json_escaping():
     value = {"Events": None, "Canceled": False, "took": "5µs <&>\n", "keys": [b"\xff", 7]}
     assert dumps(value) == (r'{"Events":null,"Canceled":false,"took":"5µs \u003c\u0026\u003e\n","keys":["/w==",7]}')

@@ -1,4 +1,4 @@
-"""A bar that comes late, only where somebody looks, and goes away."""
+"""The progress bar appears after a delay, only on a terminal, and is erased at the end."""
 
 import io
 
@@ -13,7 +13,7 @@ class Terminal(io.StringIO):
 
 
 @pytest.mark.parametrize("file", [Terminal(), io.StringIO()], ids=["terminal", "file"])
-def test_a_bar_on_a_terminal_after_a_second(file: io.StringIO) -> None:
+def test_progress_bar_is_drawn_only_on_a_terminal_and_after_one_second(file: io.StringIO) -> None:
     seconds = iter([0.0, 0.9, 1.0, 1.05, 65.0])
     with ProgressBar("restoring", 200, file=file, now=lambda: next(seconds)) as progress:
         progress.advance(50)
@@ -28,7 +28,7 @@ def test_a_bar_on_a_terminal_after_a_second(file: io.StringIO) -> None:
     assert file.getvalue().endswith("\r\x1b[K" if file.isatty() else "")
 
 
-def test_a_total_that_nobody_knows() -> None:
+def test_progress_bar_with_unknown_total_shows_only_elapsed_time() -> None:
     file = Terminal()
     seconds = iter([0.0, 61.0])
     ProgressBar("saving", 0, file=file, now=lambda: next(seconds)).advance(1)

@@ -13,7 +13,7 @@ def test_empty_columns_are_left_out():
     )
 
 
-def test_what_is_too_wide_is_turned():
+def test_table_wider_than_terminal_is_transposed():
     wide = [("a" * 9, "x" * 9, "true"), ("b:1", "y", "false")]
     assert format_columns(HEADINGS, wide, 27, False) == (
         "endpoint  aaaaaaaaa  b:1\nerrors    xxxxxxxxx  y\nleader    true       false\n"
@@ -23,6 +23,6 @@ def test_what_is_too_wide_is_turned():
     )
 
 
-def test_colours_take_no_width():
+def test_colour_codes_do_not_count_towards_column_width():
     assert format_columns(("a",), [("x",)], 80, True) == "\x1b[1mA\x1b[m\nx\n"
     assert format_columns(("a",), [], 80, False) == "\n"

@@ -1,4 +1,4 @@
-"""Both servers in turn: the client must not need kvorum, and the reference shows that the test itself is right."""
+"""Runs client tests against both servers: the client must not depend on kvorum, and etcd validates the test itself."""
 
 import pytest
 
@@ -11,7 +11,7 @@ __all__ = ["kvorum_server", "reference_server"]
 
 @pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)
 def server(request):
-    return request.getfixturevalue(f"{request.param.value}_server")
+    return request.getfixturevalue(f"{request.param.name.lower()}_server")
 
 
 @pytest.fixture

@@ -1,4 +1,5 @@
-"""Runs a module as on macOS or Windows, without what their Python lacks: `other_platform.py PLATFORM MODULE ARGS…`."""
+"""Runs a module without the features that Python lacks on macOS or Windows: `other_platform.py PLATFORM MODULE
+ARGS…`."""
 
 import asyncio
 import os

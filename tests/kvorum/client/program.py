@@ -1,4 +1,4 @@
-"""What a user writes, with types. A test has mypy read it; nothing runs it."""
+"""A typed user program. A test checks it with mypy; it is never run."""
 
 import asyncio
 

@@ -28,11 +28,11 @@ RELEASED = {
 
 
 @pytest.mark.parametrize(("module", "names"), RELEASED.items())
-def test_an_old_path_gives_the_same_class(module, names):
+def test_module_paths_of_release_0_1_still_export_the_same_classes(module, names):
     for name in names.split():
         assert getattr(import_module(f"kvorum.client.{module}"), name) is getattr(kvorum, name)
 
 
-def test_an_unknown_module_is_not_found():
+def test_unknown_client_submodule_raises_module_not_found():
     with pytest.raises(ModuleNotFoundError):
         import_module("kvorum.client.nothing")

@@ -12,7 +12,7 @@ from kvorum.pb.rpc_pb2 import Member, MemberListResponse
 from loadtest.harness.launcher import Port, wait_until
 
 
-def test_calls_and_watches_survive_the_only_configured_member():
+def test_auto_sync_lets_calls_and_watches_survive_loss_of_only_configured_endpoint():
     with Cluster(3) as cluster:
         first = cluster.members[0]
         fixed, writer, watcher = (first.client(timeout=20, auto_sync=interval) for interval in (None, 0.2, 0.2))
@@ -40,7 +40,7 @@ def test_advertised_urls_are_adopted_only_if_they_reach_the_same_cluster(kvorum_
         wait_until(lambda: db.endpoints == (kvorum_server.address,), "the advertised URL")
 
 
-def test_errors_learners_and_urls_without_tls_change_nothing():
+def test_auto_sync_ignores_errors_learners_and_plaintext_urls():
     members = [
         Member(name="plain", clientURLs=["http://a:1"]),
         Member(name="learner", isLearner=True, clientURLs=["https://b:1"]),
@@ -55,6 +55,6 @@ def test_errors_learners_and_urls_without_tls_change_nothing():
 
 
 @pytest.mark.parametrize("interval", [0, -1, True, float("nan")])
-def test_an_invalid_interval_is_rejected(interval):
+def test_invalid_auto_sync_interval_is_rejected(interval):
     with pytest.raises(ValueError, match="auto_sync"):
         Client(auto_sync=interval)

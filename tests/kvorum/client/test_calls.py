@@ -1,4 +1,4 @@
-"""The client's calls, by both faces, against both servers."""
+"""The calls of the blocking and the asyncio client, against both servers."""
 
 import asyncio
 import json
@@ -25,7 +25,7 @@ from kvorum.client import api
 from kvorum.pb.rpc_pb2 import RangeRequest, SnapshotRequest, StatusRequest
 
 
-def test_a_key_comes_back_as_it_was_put(db):
+def test_get_returns_value_and_revisions_of_the_put(db):
     assert db.get("a") is None
     first = db.put("a", "x")
     second = db.put(b"a", b"y")
@@ -38,16 +38,16 @@ def test_a_key_comes_back_as_it_was_put(db):
     assert db.get("a").json() == {"n": 1}
 
 
-def test_what_a_write_replaced(db):
+def test_put_and_delete_return_previous_value_on_request(db):
     db.put("a", "x")
     assert db.put("a", "y", previous=True).previous.text == "x"
     assert db.put("a", "z").previous is None
-    gone = db.delete("a", previous=True)
-    assert (gone.count, gone.previous[0].text) == (1, "z")
+    deleted = db.delete("a", previous=True)
+    assert (deleted.count, deleted.previous[0].text) == (1, "z")
     assert not db.delete("a")
 
 
-def test_ranges(db):
+def test_range_count_and_delete_support_prefix_bounds_sort_and_limit(db):
     for name in ("a", "b/1", "b/2", "b/3", "c"):
         db.put(name, name)
     assert [item.name for item in db.range(prefix="b/")] == ["b/1", "b/2", "b/3"]
@@ -61,7 +61,7 @@ def test_ranges(db):
     assert db.delete(start="b").count == 1
 
 
-def test_a_range_must_be_named(db):
+def test_missing_or_conflicting_key_arguments_raise_type_error(db):
     for call in (db.delete, db.range, db.watch, db.count):
         with pytest.raises(TypeError, match="prefix="):
             call()
@@ -71,13 +71,13 @@ def test_a_range_must_be_named(db):
         db.put("a", 1)
 
 
-def test_wrong_arguments_are_named(db):
-    for wrong, call in {
+def test_invalid_arguments_raise_descriptive_errors(db):
+    for message, call in {
         "a lease must be an ID": lambda: db.put("a", "x", lease="x"),
         "an operation must be Put": lambda: db.txn(then=["a"]),
         "a condition must be built with Key": lambda: db.txn(when=[True]),
     }.items():
-        with pytest.raises(TypeError, match=wrong):
+        with pytest.raises(TypeError, match=message):
             call()
     with pytest.raises(ValueError, match="sort must be one of key"):
         db.range(prefix="", sort="name")
@@ -85,7 +85,7 @@ def test_wrong_arguments_are_named(db):
         db.put("a", "x" * 3_000_000)
 
 
-def test_a_scan_reads_all_pages_at_one_revision(db, monkeypatch):
+def test_scan_reads_all_pages_at_one_revision(db, monkeypatch):
     monkeypatch.setattr("kvorum.client.calls.kv.SCAN_PAGE_KEYS", 3)
     for number in range(10):
         db.put(f"k{number}", "old")
@@ -98,12 +98,12 @@ def test_a_scan_reads_all_pages_at_one_revision(db, monkeypatch):
     assert found == [(f"k{number}", "old") for number in range(10)]
 
 
-def test_guards(db):
-    made = db.put("a", "x", if_revision=0)
+def test_conditional_put_and_delete_raise_conflict_with_current_value(db):
+    created = db.put("a", "x", if_revision=0)
     with pytest.raises(Conflict) as raised:
         db.put("a", "y", if_revision=0)
     assert raised.value.current.text == "x"
-    changed = db.put("a", "y", if_revision=made.revision, previous=True)
+    changed = db.put("a", "y", if_revision=created.revision, previous=True)
     assert changed.previous.text == "x"
     assert db.get("a").mod_revision == changed.revision
     db.put("a", "z", if_value="y")
@@ -117,7 +117,7 @@ def test_guards(db):
         db.delete(prefix="a", if_value="z")
 
 
-def test_transactions(db):
+def test_txn_evaluates_conditions_and_returns_branch_results(db):
     taken = db.txn([missing("job")], [Put("job", "me"), Get("job")], [Get("job")])
     assert taken
     assert taken[1].text == "me"
@@ -131,7 +131,7 @@ def test_transactions(db):
     assert db.txn([Key("job").mod_revision == 0, Key("job").create_revision != 1, Key("job").lease > -1])
 
 
-def test_compaction(db):
+def test_read_at_compacted_revision_raises_compacted(db):
     old = db.put("a", "x").revision
     new = db.put("a", "y").revision
     db.compact(new, physical=True)
@@ -140,7 +140,7 @@ def test_compaction(db):
     assert raised.value.message == "etcdserver: mvcc: required revision has been compacted"
 
 
-def test_errors_have_the_servers_text_and_who_said_so(db, server):
+def test_errors_carry_server_message_code_and_endpoint(db, server):
     with pytest.raises(InvalidRequest) as raised:
         db.put("", "x")
     assert (raised.value.message, raised.value.code) == ("etcdserver: key is not provided", 3)
@@ -149,7 +149,7 @@ def test_errors_have_the_servers_text_and_who_said_so(db, server):
     assert isinstance(raised.value, ValueError)
 
 
-def test_leases_by_number(db):
+def test_lease_is_granted_inspected_renewed_and_revoked_by_id(db):
     lease = db.grant_lease(600)
     db.put("a", "x", lease=lease)
     info = db.lease_info(lease, keys=True)
@@ -167,7 +167,7 @@ def test_leases_by_number(db):
     db.revoke_lease(4711)
 
 
-def test_the_cluster(db, server):
+def test_members_status_and_alarms_describe_a_single_member_cluster(db, server):
     (member,) = db.members()
     assert member.client_urls == (f"http://{server.address}",)
     status = db.status()
@@ -177,16 +177,19 @@ def test_the_cluster(db, server):
     assert db.alarms() == ()
 
 
-def test_messages_of_the_api(db, server):
+def test_raw_protobuf_unary_and_streaming_calls_work(db, server):
     db.put("a", "x")
     assert db.call(api.RANGE, RangeRequest(key=b"a")).kvs[0].value == b"x"
     assert db.call(api.STATUS, StatusRequest(), endpoint=server.address).version
     assert sum(len(part.blob) for part in db.replies(api.SNAPSHOT, SnapshotRequest())) % 512 == 32
 
 
-def test_a_client_closes_once_and_for_all(db, server):
-    with pytest.raises(Unavailable, match="connection refused"), db.__class__("127.0.0.1:1", timeout=0.5) as lost:
-        lost.get("a")
+def test_close_is_idempotent_and_later_calls_raise_closed(db, server):
+    with (
+        pytest.raises(Unavailable, match="connection refused"),
+        db.__class__("127.0.0.1:1", timeout=0.5) as unreachable,
+    ):
+        unreachable.get("a")
     other = db.__class__(server.address)
     other.close()
     other.close()
@@ -194,7 +197,7 @@ def test_a_client_closes_once_and_for_all(db, server):
         other.get("a")
 
 
-def test_the_same_with_asyncio(server):
+def test_async_client_supports_put_scan_watch_lease_and_close(server):
     async def scenario():
         async with AsyncClient(f"http://{server.address}", timeout=15) as db:
             await db.delete(prefix="")
@@ -215,7 +218,7 @@ def test_the_same_with_asyncio(server):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "wrong"),
+    ("arguments", "message"),
     [
         ({"endpoints": []}, "no endpoints"),
         ({"endpoints": "ftp://a"}, "unknown scheme"),
@@ -223,6 +226,6 @@ def test_the_same_with_asyncio(server):
         ({"user": "a"}, "must be given together"),
     ],
 )
-def test_what_does_not_fit_together(arguments, wrong):
-    with pytest.raises(ValueError, match=wrong):
+def test_invalid_constructor_arguments_raise_value_error(arguments, message):
+    with pytest.raises(ValueError, match=message):
         AsyncClient(**arguments)

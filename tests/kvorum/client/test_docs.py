@@ -1,4 +1,4 @@
-"""Every example of docs/client.md, run as it stands there but for the server's address."""
+"""Runs every example of docs/client.md unchanged, except for the server's address."""
 
 import re
 from pathlib import Path
@@ -13,11 +13,11 @@ EXAMPLE = re.compile(r"^```python( title=.mTLS.)?\n(.*?)^```", re.MULTILINE | re
 
 
 def examples(tls):
-    """The code, on the lines where it stands."""
+    """Yields each example's code, padded so that line numbers match the page."""
     text = PAGE.read_text()
-    for found in EXAMPLE.finditer(text):
-        if bool(found[1]) is tls:
-            yield "\n" * text.count("\n", 0, found.start(2)) + found[2]
+    for match in EXAMPLE.finditer(text):
+        if bool(match[1]) is tls:
+            yield "\n" * text.count("\n", 0, match.start(2)) + match[2]
 
 
 def run(codes, address):
@@ -28,19 +28,19 @@ def run(codes, address):
     return names
 
 
-def test_examples(tmp_path, monkeypatch, capsys):
+def test_client_manual_examples_run(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     with running(SUBJECT) as server:
         names = run(examples(tls=False), server.address)
         names["db"].close()
         names["client"].close()
     assert tmp_path.joinpath("backup.db").stat().st_size % 512 == 32
-    said = capsys.readouterr().out
-    assert "put cfg/mode slow" in said
-    assert "host-1, busy" in said
+    output = capsys.readouterr().out
+    assert "put cfg/mode slow" in output
+    assert "host-1, busy" in output
 
 
-def test_the_example_with_tls(tmp_path, monkeypatch, capsys):
+def test_client_manual_mtls_example_runs(tmp_path, monkeypatch, capsys):
     authority = Authority(tmp_path, "ca")
     member, client = authority.certificate("member"), authority.certificate("client")
     authority.file.rename(tmp_path / "ca.pem")

@@ -23,7 +23,7 @@ def etcd(db, server):
         yield client
 
 
-def test_keys(etcd):
+def test_etcd3_get_put_replace_and_delete_match_python_etcd3(etcd):
     assert etcd.get("a") == (None, None)
     etcd.put("a", "x")
     value, meta = etcd.get("a")
@@ -39,7 +39,7 @@ def test_keys(etcd):
     assert etcd.delete("b", return_response=True).deleted == 1
 
 
-def test_ranges(etcd):
+def test_etcd3_prefix_and_range_calls_match_python_etcd3(etcd):
     for name in ("k1", "k2", "k3", "l"):
         etcd.put(name, name)
     assert [value for value, _ in etcd.get_prefix("k", sort_order="descend")] == [b"k3", b"k2", b"k1"]
@@ -51,15 +51,15 @@ def test_ranges(etcd):
     assert etcd.delete_prefix("k").deleted == 3
 
 
-def test_transactions(etcd):
+def test_etcd3_transaction_returns_success_flag_and_results(etcd):
     etcd.put("a", "x")
     t = etcd.transactions
-    done, results = etcd.transaction(
+    succeeded, results = etcd.transaction(
         compare=[t.value("a") == "x", t.version("a") > 0, t.mod("a") != "0", t.create("none") == "0"],
         success=[t.get("a"), t.put("a", "y"), t.txn([], [t.delete("b")], [])],
         failure=[],
     )
-    assert done is True
+    assert succeeded is True
     ((value, meta),) = results[0]
     assert (value, meta.key) == (b"x", b"a")
     assert results[2].response_txn.responses[0].response_delete_range.deleted == 0
@@ -67,7 +67,7 @@ def test_transactions(etcd):
         etcd.transaction(compare=[t.value("a")])
 
 
-def test_watches(etcd):
+def test_etcd3_watch_iterators_callbacks_and_watch_once_get_events(etcd):
     events, cancel = etcd.watch_prefix("w")
     etcd.put("w1", "x")
     etcd.delete("w1")
@@ -92,7 +92,7 @@ def test_watches(etcd):
     writer.join()
 
 
-def test_history_that_is_gone(etcd):
+def test_etcd3_watch_from_compacted_revision_raises_revision_compacted(etcd):
     etcd.put("a", "x")
     at = etcd.put("a", "y").header.revision
     etcd.compact(at)
@@ -102,7 +102,7 @@ def test_history_that_is_gone(etcd):
     assert raised.value.compacted_revision == at
 
 
-def test_leases(etcd):
+def test_etcd3_lease_reports_ttl_and_keys_and_can_be_refreshed_and_revoked(etcd):
     lease = etcd.lease(600)
     etcd.put("a", "x", lease=lease)
     assert (lease.ttl, lease.granted_ttl, lease.keys) == (600, 600, [b"a"])
@@ -113,7 +113,7 @@ def test_leases(etcd):
     assert etcd.get("a") == (None, None)
 
 
-def test_locks_keep_their_format_and_never_let_two_in(etcd, monkeypatch):
+def test_etcd3_lock_keeps_python_etcd3_key_format_and_is_exclusive(etcd, monkeypatch):
     monkeypatch.setattr("kvorum.etcd3.locks.ENTER_TIMEOUT_S", 0.2)
     with etcd.lock("x", ttl=60) as lock:
         assert lock.is_acquired()
@@ -124,16 +124,16 @@ def test_locks_keep_their_format_and_never_let_two_in(etcd, monkeypatch):
         with pytest.raises(exceptions.LockNotAcquired), other:
             raise AssertionError
         assert len(etcd.db.leases()) == leases
-        taking = threading.Thread(target=other.acquire, args=(20,))
-        taking.start()
-        until(lambda: len(etcd.db.leases()) > leases)  # it has begun to ask for the lock
-    taking.join(20)
+        acquirer = threading.Thread(target=other.acquire, args=(20,))
+        acquirer.start()
+        until(lambda: len(etcd.db.leases()) > leases)  # it has started to acquire the lock
+    acquirer.join(20)
     assert other.is_acquired()
     assert other.release() is True
     assert other.release() is False
 
 
-def test_the_cluster(etcd):
+def test_etcd3_status_members_alarms_hash_and_snapshot_work(etcd):
     status = etcd.status()
     assert status.leader.id == next(etcd.members).id
     assert list(etcd.list_alarms()) == []
@@ -143,22 +143,22 @@ def test_the_cluster(etcd):
     assert len(file.getvalue()) % 512 == 32
 
 
-def test_errors():
-    with etcd3.client(port=1, timeout=0.2) as lost, pytest.raises(exceptions.ConnectionFailedError):
-        lost.get("a")
+def test_etcd3_unreachable_server_and_cert_without_key_raise():
+    with etcd3.client(port=1, timeout=0.2) as unreachable, pytest.raises(exceptions.ConnectionFailedError):
+        unreachable.get("a")
     with pytest.raises(ValueError, match="cert_key"):
         etcd3.client(cert_cert="a")
 
 
 @pytest.mark.parametrize("empty", ["", b""])
-def test_an_empty_prefix_deletes_nothing(etcd, empty):
+def test_etcd3_delete_prefix_rejects_an_empty_prefix(etcd, empty):
     etcd.put("a", "x")
     with pytest.raises(InvalidRequest, match="key is not provided"):
         etcd.delete_prefix(empty)
     assert etcd.get("a")[0] == b"x"
 
 
-def test_an_empty_prefix_can_be_watched_but_an_empty_key_cannot(etcd):
+def test_etcd3_empty_prefix_can_be_watched_but_empty_key_cannot(etcd):
     events, _ = etcd.watch_prefix("")
     etcd.put("a", "x")
     assert next(events).key == b"a"
@@ -166,7 +166,7 @@ def test_an_empty_prefix_can_be_watched_but_an_empty_key_cannot(etcd):
         etcd.watch("")
 
 
-def test_the_credentials_of_endpoints(tmp_path):
+def test_etcd3_clients_connect_with_tls_credentials_and_name_override(tmp_path):
     ca = Authority(tmp_path, "ca")
     files = ca.certificate("both", ["member.test"])
     options = [("grpc.ssl_target_name_override", "member.test")]
@@ -182,7 +182,7 @@ def test_the_credentials_of_endpoints(tmp_path):
             assert client.get("a")[0] == b"x"
 
 
-def test_a_wrong_password_fails_the_constructor():
+def test_etcd3_wrong_password_fails_the_constructor():
     with start_kvorum() as server, etcd3.client(*server.address.split(":"), timeout=15) as client:
         client.db.add_user("root", "right")
         client.db.grant_role("root", "root")
@@ -192,7 +192,7 @@ def test_a_wrong_password_fails_the_constructor():
 
 
 @pytest.mark.parametrize("expires", [False, True])
-def test_a_lock_gets_its_whole_ttl_after_the_wait(etcd, monkeypatch, expires):
+def test_etcd3_lock_gets_its_full_ttl_after_waiting(etcd, monkeypatch, expires):
     holder, waiter = etcd.lock("x"), etcd.lock("x")
     assert holder.acquire()
     others = set(etcd.db.leases())
@@ -212,7 +212,7 @@ def test_a_lock_gets_its_whole_ttl_after_the_wait(etcd, monkeypatch, expires):
     assert waiter.lease.keys == [b"/locks/x"]
 
 
-def test_lock_attributes(etcd):
+def test_etcd3_lock_subclass_can_override_prefix_and_exposes_revision(etcd):
     class Mine(etcd3.Lock):
         lock_prefix = "/mine/"
 
@@ -221,7 +221,7 @@ def test_lock_attributes(etcd):
     assert lock.lease.keys == []
 
 
-def test_less_common_arguments(etcd):
+def test_etcd3_accepts_positional_and_uncommon_arguments_and_rejects_unknown(etcd):
     lease = etcd.lease(600)
     first = etcd.put("a", "1", lease=str(lease.id)).header.revision
     etcd.put("b", "2", lease=etcd3.Lease(lease.id, 600))

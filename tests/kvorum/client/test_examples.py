@@ -26,7 +26,7 @@ def example(server, name, *arguments):
             process.kill()
 
 
-def test_an_instance_registers_again_after_losing_its_lease(kvorum_server):
+def test_service_registry_example_registers_again_after_losing_its_lease(kvorum_server):
     with Client(kvorum_server.address) as db, example(kvorum_server, "service_registry") as discovered:
         db.delete(prefix="web/")
         discovered("{}")
@@ -37,7 +37,7 @@ def test_an_instance_registers_again_after_losing_its_lease(kvorum_server):
         discovered("{'one': 'a:80'}\n{}\n" * 2)
 
 
-def test_a_deposed_leader_is_replaced_and_campaigns_again(kvorum_server):
+def test_leader_election_example_replaces_deposed_leader_which_campaigns_again(kvorum_server):
     with Client(kvorum_server.address) as db:
         db.delete(prefix="scheduler/")
         db.put("jobs/last-run-by", "")
@@ -50,7 +50,7 @@ def test_a_deposed_leader_is_replaced_and_campaigns_again(kvorum_server):
             wait_until(lambda: db.get("jobs/last-run-by").text == "a", "the first one again")
 
 
-def test_the_configuration_follows_puts_and_deletes(kvorum_server):
+def test_live_configuration_example_follows_puts_and_deletes(kvorum_server):
     with Client(kvorum_server.address) as db, example(kvorum_server, "live_configuration") as printed:
         printed("safe")
         db.put("config/mode", "fast")

@@ -1,4 +1,4 @@
-"""Members that refuse or are gone, beside one that serves: renewals, logins and long replies find it."""
+"""Failover with scripted members: lease renewals, logins and server streams move to a member that can serve them."""
 
 import asyncio
 import time
@@ -16,19 +16,19 @@ from kvorum.wire.server import Server
 
 
 class Member:
-    """One whose answers a test scripts."""
+    """A member whose responses the test scripts."""
 
     def __init__(self):
         self.has_leader = True
-        self.stands_still = False
+        self.is_hung = False
         self.renewals = []
-        """The streams of renewals that were opened."""
+        """The keep-alive streams that were opened."""
         self.logins = []
-        """Those that wait for an answer."""
-        self.logged_in = 0
+        """Callbacks that respond to the pending logins."""
+        self.login_count = 0
         self.snapshots = 0
-        self.breaks_after = None
-        """So many replies of a snapshot come before the member is gone."""
+        self.fails_after = None
+        """The number of snapshot responses after which the stream fails."""
 
     def grant(self, connection, stream_id, _head, message):
         request = rpc.LeaseGrantRequest.FromString(message)
@@ -38,24 +38,24 @@ class Member:
         connection.reply(stream_id, rpc.LeaseRevokeResponse().SerializeToString())
 
     def read(self, connection, stream_id, _head, _message):
-        if not self.stands_still:
+        if not self.is_hung:
             connection.reply(stream_id, rpc.RangeResponse().SerializeToString())
 
     def authenticate(self, connection, stream_id, _head, _message):
-        self.logged_in += 1
+        self.login_count += 1
         self.logins.append(
             partial(connection.reply, stream_id, rpc.AuthenticateResponse(token="t").SerializeToString())
         )
 
     def snapshot(self, stream, _head):
         self.snapshots += 1
-        return Snapshot(self, stream)
+        return SnapshotHandler(self, stream)
 
     def renew(self, stream, _head):
         self.renewals.append(stream)
         if not self.has_leader:
             stream.end(*errors.NO_LEADER)
-        return Renewing(self, stream)
+        return KeepAliveHandler(self, stream)
 
     def lose_leader(self):
         self.has_leader = False
@@ -81,15 +81,15 @@ class Member:
         await self.server.shutdown(0)
 
 
-class Renewing:
-    """A stream of renewals."""
+class KeepAliveHandler:
+    """A keep-alive stream."""
 
     def __init__(self, member, stream):
         self.member = member
         self.stream = stream
 
     def on_message(self, message):
-        if not self.member.stands_still:
+        if not self.member.is_hung:
             lease = rpc.LeaseKeepAliveRequest.FromString(message).ID
             self.stream.send(rpc.LeaseKeepAliveResponse(ID=lease, TTL=60).SerializeToString())
 
@@ -101,8 +101,8 @@ class Renewing:
     def on_writable(self): ...
 
 
-class Snapshot:
-    """A stream of two replies."""
+class SnapshotHandler:
+    """A snapshot stream of two responses."""
 
     def __init__(self, member, stream):
         self.member = member
@@ -110,7 +110,7 @@ class Snapshot:
 
     def on_message(self, _message):
         for number in range(2):
-            if self.member.breaks_after == number:
+            if self.member.fails_after == number:
                 self.stream.end(Code.UNAVAILABLE, "going")
                 return
             self.stream.send(rpc.SnapshotResponse(blob=b"%d" % number).SerializeToString())
@@ -137,46 +137,46 @@ async def members(count):
 
 
 async def until(condition):
-    """The deadline of `members` bounds it."""
+    """Polls the condition; the timeout in `members` bounds the wait."""
     while not condition():
         await asyncio.sleep(0.005)
 
 
-def in_use(db, started):
-    """The member that the client uses now, and the other."""
+def current_first(db, started):
+    """The members, starting with the one that the client currently uses."""
     return sorted(started, key=lambda member: member.address != db._core.current_endpoint)
 
 
-def test_a_lease_is_renewed_where_there_is_a_leader():
+def test_lease_keep_alive_moves_away_from_member_that_lost_its_leader():
     async def scenario():
         async with (
             members(2) as started,
             AsyncClient([one.address for one in started]) as db,
             db.lease(60) as lease,
         ):
-            left, other = in_use(db, started)
-            await until(lambda: left.renewals)
-            left.lose_leader()
+            current, other = current_first(db, started)
+            await until(lambda: current.renewals)
+            current.lose_leader()
             await until(lambda: other.renewals)
-            assert len(left.renewals) == 1
+            assert len(current.renewals) == 1
             assert lease.alive
 
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("trouble", [{"has_leader": False}, {"stands_still": True}])
-def test_one_renewal_goes_where_a_member_serves(trouble):
+@pytest.mark.parametrize("failure", [{"has_leader": False}, {"is_hung": True}])
+def test_single_lease_renewal_fails_over_from_leaderless_or_hung_member(failure):
     async def scenario():
         async with members(2) as started, AsyncClient([one.address for one in started], timeout=20) as db:
-            left, other = in_use(db, started)
-            vars(left).update(trouble)
+            current, other = current_first(db, started)
+            vars(current).update(failure)
             assert await db.renew_lease(7) == 60
-            assert (len(left.renewals), len(other.renewals)) == (1, 1)
+            assert (len(current.renewals), len(other.renewals)) == (1, 1)
 
     asyncio.run(scenario())
 
 
-def test_renewals_pause_while_nobody_has_a_leader():
+def test_lease_keep_alive_backs_off_while_no_member_has_a_leader():
     async def scenario():
         async with members(2) as started, AsyncClient([one.address for one in started]) as db:
             for member in started:
@@ -189,20 +189,20 @@ def test_renewals_pause_while_nobody_has_a_leader():
     asyncio.run(scenario())
 
 
-async def watched(db):
+async def open_watch(db):
     async with db.watch("a"):
         raise AssertionError
 
 
-async def scanned(db):
+async def scan_all(db):
     return [item async for item in db.scan(prefix="a")]
 
 
 CALLS = {
     "get": lambda db: db.get("a"),
     "put": lambda db: db.put("a", "x", if_revision=0),
-    "scan": scanned,
-    "watch": watched,
+    "scan": scan_all,
+    "watch": open_watch,
     "lease": lambda db: db.lease(60).open(),
     "renew": lambda db: db.renew_lease(7),
     "queue": lambda db: db.queue("a").take_now(),
@@ -213,67 +213,67 @@ CALLS = {
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-def test_a_deadline_holds_while_another_caller_logs_in(call):
-    """The client's own, which every call has that says nothing."""
+def test_call_times_out_while_another_callers_login_is_pending(call):
+    """The deadline is the client's default, which applies to every call without its own timeout."""
 
     async def scenario():
         async with members(1) as [member], AsyncClient(member.address, user="u", password="p", timeout=0.05) as db:
-            patient = asyncio.create_task(db.get("a", timeout=20))
+            long_call = asyncio.create_task(db.get("a", timeout=20))
             await until(lambda: member.logins)
             with pytest.raises((Timeout, Unavailable)):
                 await call(db)
-            assert not patient.done()
+            assert not long_call.done()
             member.logins[0]()
-            await patient
-            assert member.logged_in == 1
+            await long_call
+            assert member.login_count == 1
 
     asyncio.run(scenario())
 
 
-def test_the_deadline_of_a_blocking_call_holds_while_another_thread_logs_in():
+def test_blocking_call_times_out_while_another_threads_login_is_pending():
     async def scenario():
         async with members(1) as [member]:
             with Client(member.address, user="u", password="p", timeout=0.05) as db:
-                patient = asyncio.create_task(asyncio.to_thread(db.get, "a", timeout=20))
+                long_call = asyncio.create_task(asyncio.to_thread(db.get, "a", timeout=20))
                 await until(lambda: member.logins)
                 with pytest.raises((Timeout, Unavailable)):
                     await asyncio.to_thread(db.get, "a")
-                assert not patient.done()
-                for answer in member.logins:
-                    answer()
-                await patient
+                assert not long_call.done()
+                for respond in member.logins:
+                    respond()
+                await long_call
 
     asyncio.run(scenario())
 
 
-def test_without_a_deadline_a_call_waits_for_its_login(monkeypatch):
+def test_call_without_deadline_retries_a_timed_out_login(monkeypatch):
     async def scenario():
         monkeypatch.setattr("kvorum.client.core.DEFAULT_TIMEOUT_S", 0.05)
         async with members(1) as [member], AsyncClient(member.address, user="u", password="p") as db:
-            patient = asyncio.create_task(db.get("a", timeout=None))
+            long_call = asyncio.create_task(db.get("a", timeout=None))
             await until(lambda: len(member.logins) > 1)
             member.logins[-1]()
-            await patient
+            await long_call
 
     asyncio.run(scenario())
 
 
-def test_a_login_outlives_the_deadline_of_who_began_it():
+def test_shared_login_survives_timeout_of_the_call_that_started_it():
     async def scenario():
         async with members(1) as [member], AsyncClient(member.address, user="u", password="p") as db:
-            hasty = asyncio.create_task(db.get("a", timeout=0.2))
+            short_call = asyncio.create_task(db.get("a", timeout=0.2))
             await until(lambda: member.logins)
-            patient = asyncio.create_task(db.get("a", timeout=20))
-            with pytest.raises((Timeout, Unavailable)):  # the latter if it was over before there was a connection
-                await hasty
+            long_call = asyncio.create_task(db.get("a", timeout=20))
+            with pytest.raises((Timeout, Unavailable)):  # the latter if it timed out while connecting
+                await short_call
             member.logins[0]()
-            await patient
-            assert member.logged_in == 1
+            await long_call
+            assert member.login_count == 1
 
     asyncio.run(scenario())
 
 
-def test_closing_ends_the_wait_for_a_login():
+def test_close_fails_calls_waiting_for_a_login():
     async def scenario():
         async with members(1) as [member]:
             db = AsyncClient(member.address, user="u", password="p")
@@ -290,28 +290,28 @@ async def blobs(db):
     return [reply.blob async for reply in db.replies(api.SNAPSHOT, rpc.SnapshotRequest())]
 
 
-def test_long_replies_begin_where_a_member_serves():
+def test_snapshot_stream_fails_over_before_its_first_response():
     async def scenario():
         async with members(3) as started, AsyncClient([one.address for one in started]) as db:
-            left, *others = in_use(db, started)
-            await left.stop()
-            others[0].breaks_after = 0
+            current, *others = current_first(db, started)
+            await current.stop()
+            others[0].fails_after = 0
             for _ in range(2):
                 assert await blobs(db) == [b"0", b"1"]
-            others[1].breaks_after = 0
+            others[1].fails_after = 0
             with pytest.raises(Unavailable):
                 await blobs(db)
 
     asyncio.run(scenario())
 
 
-def test_long_replies_that_have_begun_are_not_begun_again():
+def test_snapshot_stream_is_not_retried_after_its_first_response():
     async def scenario():
         async with members(2) as started, AsyncClient([one.address for one in started]) as db:
-            left, other = in_use(db, started)
-            left.breaks_after = 1
+            current, other = current_first(db, started)
+            current.fails_after = 1
             with pytest.raises(Unavailable):
                 await blobs(db)
-            assert (left.snapshots, other.snapshots) == (1, 0)
+            assert (current.snapshots, other.snapshots) == (1, 0)
 
     asyncio.run(scenario())

@@ -63,25 +63,25 @@ Client(sys.argv[1], timeout=30).lock("open at exit").acquire()
 
 def output(program, server):
     command = [sys.executable, "-c", program, server.address]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
-    return done.stdout.splitlines()
+    result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
+    return result.stdout.splitlines()
 
 
 @pytest.mark.parametrize("setup", [TIMER, GEVENT], ids=["timer", "gevent"])
-def test_timeouts_fire(kvorum_server, setup):
+def test_client_timeouts_fire_under_interval_timer_and_gevent(kvorum_server, setup):
     if setup == GEVENT:
         pytest.importorskip("gevent")
     assert output(setup + TIMEOUTS, kvorum_server) == ["Timeout", "Unavailable"]
 
 
-def test_many_clients_under_gevent():
+def test_concurrent_clients_lock_and_close_cleanly_under_gevent():
     pytest.importorskip("gevent")
     with start_kvorum() as server:
         assert output(GEVENT + LOCKS, server) == ["15", "closed", "15", "closed", "no loop is left"]
 
 
-def test_lease_ids_do_not_depend_on_the_global_seed(db):
+def test_lease_ids_do_not_depend_on_the_global_random_seed(db):
     state = random.getstate()
     first = db.grant_lease(60)
     random.setstate(state)

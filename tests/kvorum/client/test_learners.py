@@ -43,35 +43,35 @@ def db(endpoints):
         yield client
 
 
-def test_login(endpoints, voter):
+def test_login_fails_over_from_learner_to_voter(endpoints, voter):
     with Client(endpoints, user="u", password="p", timeout=30) as db:
         assert db.put("k", "v").revision == voter.get("k").mod_revision
 
 
-@pytest.mark.parametrize("own_connections", [16, 0])
-def test_watch(db, voter, monkeypatch, own_connections):
-    monkeypatch.setattr("kvorum.client.blocking.watch_connection.MAX_CONNECTIONS", own_connections)
+@pytest.mark.parametrize("max_dedicated_connections", [16, 0])
+def test_watch_fails_over_from_learner_to_voter(db, voter, monkeypatch, max_dedicated_connections):
+    monkeypatch.setattr("kvorum.client.blocking.watch_connection.MAX_CONNECTIONS", max_dedicated_connections)
     revision = voter.put("k", "v").revision
     with db.watch("k", after=revision - 1) as watch:
         assert watch.next(30).revision == revision
 
 
-def test_single_renewal(db, voter):
+def test_keep_alive_once_fails_over_from_learner_to_voter(db, voter):
     assert db.keep_alive_once(voter.grant_lease(60)).TTL == 60
 
 
-def test_streamed_range(db, voter):
+def test_range_stream_fails_over_from_learner_to_voter(db, voter):
     voter.put("streamed", "v")
     replies = db.replies(api.RANGE_STREAM, RangeRequest(key=b"streamed"))
     assert [kv.value for reply in replies for kv in reply.range_response.kvs] == [b"v"]
 
 
-def test_leasing(db, voter):
+def test_leasing_client_fails_over_from_learner_to_voter(db, voter):
     with db.leasing("owners/") as leasing:
         assert leasing.put("leased", "v").revision == voter.get("leased").mod_revision
 
 
-def test_background_renewal_after_a_failover_to_the_learner(endpoints):
+def test_background_lease_renewal_continues_after_failover_to_a_learner(endpoints):
     async def main():
         async with AsyncClient(endpoints, timeout=30) as db, db.lease(4) as lease:
             db._core.avoid(endpoints[1])
@@ -83,6 +83,6 @@ def test_background_renewal_after_a_failover_to_the_learner(endpoints):
     asyncio.run(main())
 
 
-def test_a_learner_that_is_the_only_endpoint_is_reported(endpoints):
+def test_watch_raises_if_the_only_endpoint_is_a_learner(endpoints):
     with Client(endpoints[0], timeout=30) as db, pytest.raises(Refused, match="learner"):
         db.watch("k", after=1).next(30)

@@ -30,12 +30,12 @@ def command(platform, *arguments):
 
 
 def run(platform, *arguments, status=0, **options):
-    done = subprocess.run(command(platform, *arguments), capture_output=True, text=True, timeout=60, **options)
-    assert done.returncode == status and "Traceback" not in done.stderr, done.stderr
-    return done.stdout + done.stderr
+    result = subprocess.run(command(platform, *arguments), capture_output=True, text=True, timeout=60, **options)
+    assert result.returncode == status and "Traceback" not in result.stderr, result.stderr
+    return result.stdout + result.stderr
 
 
-def test_every_module_imports_and_the_manuals_examples_run(platform, kvorum_server, tmp_path):
+def test_client_modules_import_and_manual_examples_run_on_macos_and_windows(platform, kvorum_server, tmp_path):
     with Client(kvorum_server.address) as db:
         db.delete(prefix="")
     code = "".join(examples(tls=False)).replace("2379", kvorum_server.address.rpartition(":")[2])
@@ -43,7 +43,7 @@ def test_every_module_imports_and_the_manuals_examples_run(platform, kvorum_serv
     assert "host-1, busy" in run(platform, "program", cwd=tmp_path)
 
 
-def test_kvorumctl(platform, kvorum_server):
+def test_kvorumctl_lock_elect_and_benchmark_work_on_macos_and_windows(platform, kvorum_server):
     ctl = (platform, "kvorum.ctl.command", f"--endpoints={kvorum_server.address}")
     assert run(*ctl, "lock", "--terminate-on-loss", "name", "echo", "inside") == "inside\n"
     assert "P99" in run(*ctl, "benchmark", "put", "--total=10")
@@ -55,12 +55,16 @@ def test_kvorumctl(platform, kvorum_server):
         assert "not supported" in run(*ctl[:2], "--endpoints=unix:socket", "get", "a", status=128)
 
 
-def test_servers_exit_with_a_message(platform):
+def test_server_exits_with_linux_required_message_on_macos_and_windows(platform):
     assert "require Linux" in run(platform, "kvorum", "--version", status=1)
 
 
-def test_the_servers_dependencies_are_not_installed(platform):
+def test_server_dependencies_are_not_installed_on_macos_and_windows(platform):
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
     requirements = map(Requirement, project["dependencies"])
-    names = {one.name for one in requirements if not one.marker or one.marker.evaluate({"sys_platform": platform})}
+    names = {
+        requirement.name
+        for requirement in requirements
+        if not requirement.marker or requirement.marker.evaluate({"sys_platform": platform})
+    }
     assert "protobuf" in names and not names & {"uvloop", "rocksdict", "pyzmq"}

@@ -10,10 +10,12 @@ from loadtest.harness.launcher import wait_until
 from tests.servers import start_gateway
 
 
-@pytest.mark.parametrize("own_connections", [16, 0])
-def test_resuming_after_a_compaction(db, server, monkeypatch, own_connections):
+@pytest.mark.parametrize("max_dedicated_connections", [16, 0])
+def test_idle_watch_resumes_after_compaction_thanks_to_progress_requests(
+    db, server, monkeypatch, max_dedicated_connections
+):
     monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.05)
-    monkeypatch.setattr("kvorum.client.blocking.watch_connection.MAX_CONNECTIONS", own_connections)
+    monkeypatch.setattr("kvorum.client.blocking.watch_connection.MAX_CONNECTIONS", max_dedicated_connections)
     with (
         start_gateway([server.address]) as balancer,
         Client(balancer.address, timeout=30) as client,
@@ -34,7 +36,7 @@ def test_resuming_after_a_compaction(db, server, monkeypatch, own_connections):
         assert watch.next(30).events[0].kv.value == b"v"
 
 
-def test_progress_that_overtakes_an_event_does_not_drop_it(db):
+def test_progress_response_overtaking_an_event_does_not_drop_it(db):
     """etcd before 3.5.8 may respond in this order."""
     with db.watch_replies(rpc.WatchCreateRequest(key=b"k")) as watch:
         revision = db.put("k", "v").revision
@@ -43,7 +45,7 @@ def test_progress_that_overtakes_an_event_does_not_drop_it(db):
         assert watch.next(10).events[0].kv.mod_revision == revision
 
 
-def test_an_uninterrupted_wait_requests_progress(server, monkeypatch):
+def test_idle_async_watch_requests_progress_during_one_long_wait(server, monkeypatch):
     monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.05)
 
     async def main():

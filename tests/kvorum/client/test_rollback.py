@@ -21,7 +21,7 @@ def advance(db):
 
 
 @pytest.mark.parametrize("kind", list(Kind))
-def test_recipes_reload_and_watches_raise(kind):
+def test_recipes_reload_and_watches_raise_after_server_revision_rollback(kind):
     async def main(server):
         async with AsyncClient(server.address, timeout=30) as db, asyncio.timeout(30):
             await db.put("cfg/old", "1")
@@ -67,7 +67,7 @@ def test_recipes_reload_and_watches_raise(kind):
         asyncio.run(main(server))
 
 
-def test_behind_a_proxy_that_keeps_the_stream_open(monkeypatch):
+def test_watch_detects_revision_rollback_behind_proxy_that_keeps_stream_open(monkeypatch):
     monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.2)
     monkeypatch.setattr("kvorum.client.blocking.watch_connection.TICK_S", 0.05)
     with start(Kind.KVORUM) as server, start_proxy([server.address]) as proxy, Client(proxy.address, timeout=30) as db:
@@ -80,7 +80,7 @@ def test_behind_a_proxy_that_keeps_the_stream_open(monkeypatch):
                 assert db.put("k", "new").revision == again.next(30).revision
 
 
-def test_a_start_in_the_future_is_no_rollback(db, monkeypatch):
+def test_watch_from_future_revision_is_not_mistaken_for_a_rollback(db, monkeypatch):
     monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.05)
     monkeypatch.setattr("kvorum.client.blocking.watch_connection.TICK_S", 0.01)
     with db.watch("k", after=db.put("other", "").revision + 20) as watch:

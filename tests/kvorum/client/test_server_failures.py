@@ -11,7 +11,7 @@ from tests.node.raft.peers.certificates import Authority
 from tests.servers import start_reference
 
 
-def test_a_write_that_gets_no_space_may_have_been_applied():
+def test_nospace_error_is_marked_maybe_applied():
     with start_reference({"quota-backend-bytes": "1"}) as server, Client(server.address, timeout=30) as db:
         for write in (lambda: db.put("k", "v"), lambda: db.namespace("n/").put("k", "v"), lambda: db.grant_lease(60)):
             with pytest.raises(NoSpace) as raised:
@@ -19,7 +19,7 @@ def test_a_write_that_gets_no_space_may_have_been_applied():
             assert raised.value.maybe_applied
 
 
-def test_closing_a_tls_client_whose_server_hangs(tmp_path):
+def test_tls_client_closes_promptly_when_the_server_hangs(tmp_path):
     ca = Authority(tmp_path, "ca")
     files = ca.certificate("both")
 

@@ -1,4 +1,4 @@
-"""Users who check their types strictly find nothing to complain of in the library."""
+"""User programs that use the client pass strict type checking."""
 
 import os
 import subprocess
@@ -10,7 +10,7 @@ from tests.kvorum.client.test_docs import examples
 ROOT = Path(__file__).parents[3]
 
 
-def test_users_programs(tmp_path):
+def test_user_programs_and_manual_examples_pass_strict_mypy(tmp_path):
     programs = {
         "program.py": Path(__file__).with_name("program.py").read_text(),
         "docs.py": "".join(code.lstrip("\n") for code in examples(tls=False)),
@@ -19,7 +19,7 @@ def test_users_programs(tmp_path):
     programs |= {path.name: path.read_text() for path in ROOT.glob("docs/examples/*.py")}
     for name, code in programs.items():
         tmp_path.joinpath(name).write_text(code)
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "mypy", "--strict", "--config-file=", f"--cache-dir={tmp_path}", *programs],
         cwd=tmp_path,
         env={**os.environ, "MYPYPATH": str(ROOT)},
@@ -27,4 +27,4 @@ def test_users_programs(tmp_path):
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr

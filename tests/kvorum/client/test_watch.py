@@ -1,4 +1,4 @@
-"""Watches: whole revisions, in order, each once, and honest about what is gone."""
+"""Watches deliver whole revisions, in order and once, and report compaction."""
 
 import threading
 
@@ -8,22 +8,22 @@ from kvorum import Compacted, Delete, Put
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 
 
-def told(change):
+def summarize(change):
     return change.revision, [(event.kind, event.name, event.text) for event in change]
 
 
-def test_changes_come_by_revision(db):
+def test_watch_groups_events_into_one_change_per_revision(db):
     with db.watch(prefix="a") as changes:
         first = db.put("a1", "x").revision
         both = db.txn(then=[Put("a1", "y"), Put("a2", "z"), Put("b", "-")]).revision
-        gone = db.txn(then=[Delete("a1"), Delete("a2")]).revision
-        assert told(next(changes)) == (first, [("put", "a1", "x")])
-        assert told(next(changes)) == (both, [("put", "a1", "y"), ("put", "a2", "z")])
+        deleted_at = db.txn(then=[Delete("a1"), Delete("a2")]).revision
+        assert summarize(next(changes)) == (first, [("put", "a1", "x")])
+        assert summarize(next(changes)) == (both, [("put", "a1", "y"), ("put", "a2", "z")])
         assert changes.revision == both
-        assert told(next(changes)) == (gone, [("delete", "a1", ""), ("delete", "a2", "")])
+        assert summarize(next(changes)) == (deleted_at, [("delete", "a1", ""), ("delete", "a2", "")])
 
 
-def test_history(db):
+def test_watch_replays_history_with_previous_values(db):
     start = db.put("a", "0").revision
     for number in range(1, 50):
         db.put("a", str(number))
@@ -33,17 +33,17 @@ def test_history(db):
     assert [change.events[0].previous.text for change in found] == [str(number) for number in range(49)]
 
 
-def test_one_kind_only(db):
+def test_watch_can_filter_out_puts_or_deletes(db):
     with db.watch("a", puts=False) as deletes, db.watch("a", deletes=False) as puts:
         db.put("a", "x")
-        gone = db.delete("a").revision
+        deleted_at = db.delete("a").revision
         last = db.put("a", "y").revision
-        assert next(deletes).revision == gone
+        assert next(deletes).revision == deleted_at
         assert next(puts).events[0].text == "x"
         assert next(puts).revision == last
 
 
-def test_history_that_is_gone(db):
+def test_watch_from_compacted_revision_raises_compacted(db):
     old = db.put("a", "x").revision
     now = db.put("a", "y").revision
     db.compact(now)
@@ -53,7 +53,7 @@ def test_history_that_is_gone(db):
     assert raised.value.watched == "a"
 
 
-def test_closing_ends_the_loop(db):
+def test_closing_a_watch_ends_iteration_in_another_thread(db):
     watch = db.watch("a")
     seen = []
     reader = threading.Thread(target=lambda: seen.extend(watch))
@@ -67,7 +67,7 @@ def test_closing_ends_the_loop(db):
     assert len(seen) == 1
 
 
-def test_the_apis_own_replies(db):
+def test_watch_replies_yields_raw_events_and_progress_responses(db):
     with db.watch_replies(WatchCreateRequest(key=b"a"), progress=True) as replies:
         at = db.put("a", "x").revision
         reply = replies.next()

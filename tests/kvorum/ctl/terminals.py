@@ -1,11 +1,11 @@
-"""Terminals that tests hold the other end of."""
+"""Helpers for pseudo-terminals."""
 
 import os
 import select
 
 
 def read(main: int) -> bytes:
-    """What a terminal has got; fails after a while without anything."""
+    """Reads from the master side of a pseudo-terminal; fails after 30 s without output."""
     ready, _, _ = select.select([main], [], [], 30)
     assert ready
     return os.read(main, 65536)

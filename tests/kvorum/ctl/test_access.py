@@ -1,4 +1,4 @@
-"""How the cluster is reached: certificates, users, several endpoints, and none that answers. Beside etcdctl."""
+"""Connecting to a cluster, compared with etcdctl: certificates, users, several endpoints, unresponsive endpoints."""
 
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -6,14 +6,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from loadtest.harness.launcher import Port
-from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run
+from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import start_reference
 
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory):
-    """(authority, certificate, key, a stranger's authority)"""
+    """(CA file, certificate, key, file of an unrelated CA)"""
     folder = tmp_path_factory.mktemp("certificates")
     authority = Authority(folder, "ours")
     pair = authority.certificate("member")
@@ -32,7 +32,7 @@ def flags_for(port, certificate, key):
 
 @pytest.fixture(scope="module")
 def server(files):
-    """With TLS, and users: root (password rp) and u (up), who may read `open`."""
+    """A server with TLS and the users root (password rp) and u (password up), who may access the key `open`."""
     authority, certificate, key, _ = files
     with Port() as port, start_reference(flags_for(port, certificate, key)) as server:
         address = f"--endpoints=https://127.0.0.1:{port.number} --cacert={authority}"
@@ -45,13 +45,13 @@ def server(files):
             "auth enable",
             "put open 1 --user=root:rp",
         ):
-            assert run(THEIRS, server, f"{address} {line}").status == 0
+            assert run(ETCDCTL, server, f"{address} {line}").status == 0
         yield server, f"127.0.0.1:{port.number}"
 
 
 @pytest.fixture
-def nowhere():
-    """Where nobody listens."""
+def unused_address():
+    """An address where nothing listens."""
     with Port() as port:
         yield f"127.0.0.1:{port.number}"
 
@@ -83,18 +83,18 @@ def nowhere():
         "--endpoints=NOWHERE,HERE --cacert=CA endpoint health --user=u:up --command-timeout=500ms",
     ],
 )
-def test_the_same_as_etcdctl(server, files, nowhere, line):
-    server, here = server
+def test_tls_auth_and_endpoint_flags_give_same_result_as_etcdctl(server, files, unused_address, line):
+    server, address = server
     names = dict(zip(("CA", "CERT", "KEY", "STRANGER"), map(str, files), strict=True))
-    names |= {"HERE": here, "NOWHERE": nowhere}
+    names |= {"HERE": address, "NOWHERE": unused_address}
     words = []
     for word in line.split():
         flag, mark, value = word.partition("=")
         for name in sorted(names, key=len, reverse=True):
             value = value.replace(name, names[name]) if mark else value
         words.append(flag + mark + value)
-    with ThreadPoolExecutor() as both:  # most wait for a time to be over
-        ours, theirs = both.map(lambda program: run(program, server, " ".join(words)), (OURS, THEIRS))
+    with ThreadPoolExecutor() as pool:  # most cases wait for a timeout
+        ours, theirs = pool.map(lambda program: run(program, server, " ".join(words)), (KVORUMCTL, ETCDCTL))
     assert ours.status == theirs.status, (ours, theirs)
     if "health" not in line:
         assert ours.out == theirs.out
@@ -102,35 +102,35 @@ def test_the_same_as_etcdctl(server, files, nowhere, line):
 
 
 @pytest.fixture(scope="module")
-def silent():
-    """Where connections are taken, and nothing is ever said."""
+def unresponsive():
+    """An address that accepts connections but never responds."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-def test_how_long_a_login_may_take(server, silent):
-    """Else the command would wait for half a minute."""
-    line = f"--endpoints={silent} --user=u:up --dial-timeout=300ms --command-timeout=100s get open"
-    ours, theirs = (run(program, server[0], line) for program in (OURS, THEIRS))
+def test_dial_timeout_limits_the_login_at_an_unresponsive_endpoint(server, unresponsive):
+    """Otherwise the command would wait for half a minute."""
+    line = f"--endpoints={unresponsive} --user=u:up --dial-timeout=300ms --command-timeout=100s get open"
+    ours, theirs = (run(program, server[0], line) for program in (KVORUMCTL, ETCDCTL))
     assert (ours.status, ours.error) == (theirs.status, theirs.error) == (2, "Error: context deadline exceeded")
 
 
 @pytest.mark.parametrize("limit", ["0s", "-1s"])
-def test_no_time_at_all(server, silent, limit):
-    said = run(OURS, server[0], f"--endpoints={silent} --command-timeout={limit} get open")
-    assert (said.status, said.error) == (1, "Error: context deadline exceeded")
+def test_zero_or_negative_command_timeout_fails_immediately(server, unresponsive, limit):
+    result = run(KVORUMCTL, server[0], f"--endpoints={unresponsive} --command-timeout={limit} get open")
+    assert (result.status, result.error) == (1, "Error: context deadline exceeded")
 
 
-def test_sizes_of_messages():
-    refused = "Error: rpc error: code = ResourceExhausted desc = "
+def test_max_request_and_receive_bytes_flags_limit_message_size():
+    error_prefix = "Error: rpc error: code = ResourceExhausted desc = "
     with start_reference() as server:
-        assert run(OURS, server, "put a 0123456789").status == 0
-        assert run(OURS, server, "get a --max-recv-bytes=10").error.startswith(
-            f"{refused}grpc: received message larger"
+        assert run(KVORUMCTL, server, "put a 0123456789").status == 0
+        assert run(KVORUMCTL, server, "get a --max-recv-bytes=10").error.startswith(
+            f"{error_prefix}grpc: received message larger"
         )
-        sent = run(OURS, server, "get a --max-request-bytes=2")
-        assert (sent.status, sent.error) == (1, f"{refused}trying to send message larger than max (3 vs. 2)")
-        ours, theirs = (run(program, server, "put a", stdin="x" * 2_200_000) for program in (OURS, THEIRS))
+        sent = run(KVORUMCTL, server, "get a --max-request-bytes=2")
+        assert (sent.status, sent.error) == (1, f"{error_prefix}trying to send message larger than max (3 vs. 2)")
+        ours, theirs = (run(program, server, "put a", stdin="x" * 2_200_000) for program in (KVORUMCTL, ETCDCTL))
         assert (ours.status, ours.error) == (theirs.status, theirs.error)

@@ -1,4 +1,4 @@
-"""`benchmark`: its figures, its requests, and that it leaves a cluster's data unchanged."""
+"""`benchmark`: its results, its requests, and that it leaves a cluster's data unchanged."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ from kvorum.errors import Code
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.clients.etcdctl import Running
-from tests.kvorum.ctl.side_by_side import OURS
+from tests.kvorum.ctl.side_by_side import KVORUMCTL
 from tests.servers import ALWAYS, start_kvorum
 
 PREFIX = "/kvorumctl-benchmark/"
@@ -53,7 +53,7 @@ def counts(out):
     return {name: result["count"] for name, result in json.loads(out)["results"].items()}
 
 
-def test_percentiles():
+def test_latency_percentiles_are_exact_for_known_samples():
     latencies = Latencies()
     assert latencies.percentiles_ms() == {}
     for ms in range(1000, 0, -1):
@@ -70,7 +70,7 @@ def test_percentiles():
         ("watch", {"put": 30, "event": 300}, 30),
     ],
 )
-def test_writes_and_batched_cleanup(benchmark, db, monkeypatch, name, expected, writes):
+def test_benchmark_issues_expected_writes_and_cleans_up_in_batches(benchmark, db, monkeypatch, name, expected, writes):
     monkeypatch.setattr(scratch, "BATCH_BYTES", 400)
     first = db.status().revision
     status, out, _ = benchmark(name, "-wjson", "--value-size=100", "--connections=2")
@@ -81,7 +81,7 @@ def test_writes_and_batched_cleanup(benchmark, db, monkeypatch, name, expected, 
     assert Counter(len(item.value) for item in db.range(prefix=PREFIX, revision=first + writes).items)[100] == 10
 
 
-def test_range_flags(benchmark, monkeypatch):
+def test_benchmark_range_honours_limit_and_consistency_flags(benchmark, monkeypatch):
     reads, read = Counter(), AsyncClient.range
 
     async def recorded(self, **options):
@@ -94,11 +94,11 @@ def test_range_flags(benchmark, monkeypatch):
     assert reads[7, True] == 30
 
 
-@pytest.mark.parametrize("form", ["simple", "table"])
-def test_text_output_and_rate_limit(benchmark, form):
-    began = time.monotonic()
-    status, out, _ = benchmark("put", "--rate=145", f"-w{form}")
-    assert time.monotonic() - began >= 29 / 145
+@pytest.mark.parametrize("output_format", ["simple", "table"])
+def test_benchmark_prints_text_results_and_honours_rate_limit(benchmark, output_format):
+    started_at = time.monotonic()
+    status, out, _ = benchmark("put", "--rate=145", f"-w{output_format}")
+    assert time.monotonic() - started_at >= 29 / 145
     assert status == 0 and "P99.9 MS" in out
     assert ["put", "30"] in [line.replace("│", "").split()[:2] for line in out.splitlines()]
 
@@ -119,21 +119,21 @@ def test_text_output_and_rate_limit(benchmark, form):
         ("put --value-size=1700000", 1, "request is too large"),
     ],
 )
-def test_rejected_runs_write_nothing(benchmark, db, line, status, error):
+def test_benchmark_with_invalid_flags_fails_and_writes_nothing(benchmark, db, line, status, error):
     revision = db.status().revision
-    found, out, errors = benchmark(*line.split())
-    assert (found, out, db.status().revision) == (status, "", revision)
+    exit_code, out, errors = benchmark(*line.split())
+    assert (exit_code, out, db.status().revision) == (status, "", revision)
     assert error in errors
 
 
-def test_missing_events_time_out(benchmark, monkeypatch):
+def test_benchmark_watch_fails_when_events_do_not_arrive(benchmark, monkeypatch):
     monkeypatch.setattr(AsyncWatchReplies, "next", lambda self: asyncio.Event().wait())
-    monkeypatch.setattr("kvorum.ctl.subcommands.benchmark.Benchmark", lambda *given: Benchmark(*given[:-1], 0.0))
+    monkeypatch.setattr("kvorum.ctl.subcommands.benchmark.Benchmark", lambda *args: Benchmark(*args[:-1], 0.0))
     status, _, errors = benchmark("watch")
     assert status == 1 and "10 watchers timed out" in errors
 
 
-def test_a_failed_cleanup_names_the_prefix(benchmark, db, monkeypatch):
+def test_failed_benchmark_cleanup_prints_the_prefix_to_delete(benchmark, db, monkeypatch):
     async def unavailable(self, **_):
         raise Unavailable("no leader", Code.UNAVAILABLE)
 
@@ -144,15 +144,15 @@ def test_a_failed_cleanup_names_the_prefix(benchmark, db, monkeypatch):
     assert db.delete(prefix=errors.split("del --prefix ")[1].strip()).count == 10
 
 
-def test_ctrl_c_reports_and_cleans_up(server, db):
-    with Running(server, "benchmark", "watch", "--rate=50", "-wjson", program=OURS) as running:
+def test_interrupted_benchmark_reports_results_and_cleans_up(server, db):
+    with Running(server, "benchmark", "watch", "--rate=50", "-wjson", program=KVORUMCTL) as running:
         wait_until(lambda: db.count(prefix="") > 2, "the first write")
         assert running.interrupt() == 130
         out = running.wait_lines(1)
     assert json.loads(out)["error"] == "interrupted" and counts(out)["put"] > 0
 
 
-def test_mtls_and_a_user_with_one_prefix(capfd):
+def test_benchmark_works_with_mtls_and_a_user_limited_to_one_prefix(capfd):
     with running_secure_cluster(ALWAYS, ["app"]) as cluster:
         line = [*cluster.etcdctl(cluster.addresses, "benchmark", "watch")[1:], *SMALL, f"--user=app:{PASSWORD}"]
         line.append("--command-timeout=30s")

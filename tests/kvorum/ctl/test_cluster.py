@@ -1,8 +1,8 @@
-"""Commands about a cluster of three, of which one is lost, and then the majority."""
+"""Commands against a three-member cluster that loses one member, and then its quorum."""
 
 import pytest
 
-from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run
+from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.servers import start_reference_cluster
 
 
@@ -12,7 +12,7 @@ def cluster():
         yield cluster
 
 
-def everywhere(cluster, line, program=OURS):
+def run_at_all_members(cluster, line, program=KVORUMCTL):
     """Runs a command with the endpoints of all members."""
     return run(program, cluster.members[0], f"--endpoints={','.join(cluster.addresses)} {line}")
 
@@ -25,14 +25,14 @@ def everywhere(cluster, line, program=OURS):
         "member update 7 --peer-urls=http://127.0.0.1:1,m4",
     ],
 )
-def test_urls_that_cannot_be(cluster, line):
-    ours, theirs = (everywhere(cluster, line, program) for program in (OURS, THEIRS))
+def test_member_add_and_update_reject_invalid_peer_urls_like_etcdctl(cluster, line):
+    ours, theirs = (run_at_all_members(cluster, line, program) for program in (KVORUMCTL, ETCDCTL))
     assert ours == theirs
     assert ours.status == 1
 
 
-def test_users(cluster):
-    """Who is refused is told once; who may read nothing still sees what the members do."""
+def test_wrong_password_fails_cluster_commands_like_etcdctl_and_top_needs_no_role(cluster):
+    """A failed login is reported once. A user without permissions can still run `top`."""
     for line in (
         "user add root:rp",
         "user add u:up",
@@ -40,44 +40,49 @@ def test_users(cluster):
         "user grant-role root root",
         "auth enable",
     ):
-        assert everywhere(cluster, line, THEIRS).status == 0
+        assert run_at_all_members(cluster, line, ETCDCTL).status == 0
     for line in ("defrag", "endpoint status", "endpoint hashkv", "endpoint health", "alarm disarm", "member list"):
-        ours, theirs = (everywhere(cluster, f"{line} --user=root:wrong", program) for program in (OURS, THEIRS))
+        ours, theirs = (
+            run_at_all_members(cluster, f"{line} --user=root:wrong", program) for program in (KVORUMCTL, ETCDCTL)
+        )
         assert (ours.status, ours.out, ours.error) == (theirs.status, theirs.out, theirs.error), line
-    roles = [line.split()[2] for line in everywhere(cluster, "top --interval=10ms --user=u:up").out.splitlines()[1:]]
+    roles = [
+        line.split()[2] for line in run_at_all_members(cluster, "top --interval=10ms --user=u:up").out.splitlines()[1:]
+    ]
     assert sorted(roles) == ["follower", "follower", "leader"]
-    assert everywhere(cluster, "auth disable --user=root:rp").status == 0
+    assert run_at_all_members(cluster, "auth disable --user=root:rp").status == 0
 
 
-def test_one_member_is_lost(cluster):
+def test_endpoint_commands_report_live_members_and_exit_1_when_one_is_down(cluster):
     cluster.members[0].stop()
     leader = cluster.wait_for_leader()
-    (follower,) = (said.member_id for name, said in cluster.statuses().items() if name != leader.name)
-    said = everywhere(cluster, f"move-leader {follower:x}")
-    assert said[::2] == (0, ""), said
-    assert said.out.endswith(f" to {follower:x}\n")
+    (follower,) = (result.member_id for name, result in cluster.statuses().items() if name != leader.name)
+    result = run_at_all_members(cluster, f"move-leader {follower:x}")
+    assert result[::2] == (0, ""), result
+    assert result.out.endswith(f" to {follower:x}\n")
     for line in ("defrag", "endpoint status", "endpoint hashkv"):
-        said = everywhere(cluster, line)
-        assert (said.status, said.out.count("\n")) == (1, 2), line
-    roles = [line.split()[2] for line in everywhere(cluster, "top --interval=10ms").out.splitlines()[1:]]
+        result = run_at_all_members(cluster, line)
+        assert (result.status, result.out.count("\n")) == (1, 2), line
+    roles = [line.split()[2] for line in run_at_all_members(cluster, "top --interval=10ms").out.splitlines()[1:]]
     assert sorted(roles) == ["follower", "leader", "lost"]
 
 
-def test_the_majority_is_lost(cluster):
-    """What one member can tell is still told, and what it refuses.
+def test_without_quorum_member_list_and_top_work_but_put_fails(cluster):
+    """The survivor's local information is still shown, and so is its rejection.
 
-    The others are killed: a leader that ends in order hands on to the member that is left.
+    The others are killed, because a leader that stops gracefully transfers leadership to the survivor.
     """
     leader = cluster.wait_for_leader()
     survivor = next(member for member in cluster.running if member is not leader)
     for member in cluster.running:
         if member is not survivor:
             member.kill()
-    assert everywhere(cluster, "member list --consistency=s").out.count("started") == 3
+    assert run_at_all_members(cluster, "member list --consistency=s").out.count("started") == 3
     roles = [
-        line.split()[2] for line in everywhere(cluster, "top --interval=10ms --command-timeout=1s").out.splitlines()[1:]
+        line.split()[2]
+        for line in run_at_all_members(cluster, "top --interval=10ms --command-timeout=1s").out.splitlines()[1:]
     ]
     assert sorted(roles) == ["follower", "lost", "lost"]
-    said = everywhere(cluster, "put a 1 --command-timeout=1s")
-    assert (said.status, said.out) == (1, "")
-    assert "no leader" in said.error or "deadline" in said.error
+    result = run_at_all_members(cluster, "put a 1 --command-timeout=1s")
+    assert (result.status, result.out) == (1, "")
+    assert "no leader" in result.error or "deadline" in result.error

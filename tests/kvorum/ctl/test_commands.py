@@ -6,15 +6,17 @@ from kvorum.cli.commands import flags_of, load_handler, run
 from kvorum.ctl.commands import ALL_FORMATS, ROOT
 
 
-def every(path=(ROOT,)):
-    """All commands with their groups."""
+def all_command_paths(path=(ROOT,)):
+    """Yields the path of every command and command group."""
     for command in path[-1].commands:
         yield (*path, command)
-        yield from every((*path, command))
+        yield from all_command_paths((*path, command))
 
 
-@pytest.mark.parametrize("path", list(every()), ids=lambda path: " ".join(command.name for command in path[1:]))
-def test_a_command_has_a_function_and_flags_that_do_not_collide(path):
+@pytest.mark.parametrize(
+    "path", list(all_command_paths()), ids=lambda path: " ".join(command.name for command in path[1:])
+)
+def test_every_command_has_a_handler_and_unique_flag_names(path):
     command = path[-1]
     assert bool(command.run) != bool(command.commands)
     if command.run:
@@ -25,7 +27,7 @@ def test_a_command_has_a_function_and_flags_that_do_not_collide(path):
 
 
 @pytest.mark.parametrize("command", ["", "get", "lease grant"])
-def test_help_has_two_names(command, capsys):
+def test_help_command_and_help_flag_print_the_same_page(command, capsys):
     pages = []
     for line in (f"help {command}", f"{command} --help", f"--endpoints a -w json help {command}"):
         assert run(ROOT, line.split()) == 0
@@ -44,6 +46,6 @@ def test_help_has_two_names(command, capsys):
         ("top -w json", 4, "json not supported as output format"),
     ],
 )
-def test_what_is_refused_before_anybody_is_asked(line, status, error, capsys):
+def test_unsupported_commands_and_flags_are_rejected_before_connecting(line, status, error, capsys):
     assert run(ROOT, ["--endpoints=unix:/does/not/exist", *line.split()]) == status
     assert error in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""Shells that complete what is typed: those that are on this machine."""
+"""Shell completion, in each shell that is installed on this machine."""
 
 import os
 import pty
@@ -12,11 +12,11 @@ from kvorum.cli.completion import candidates
 from kvorum.ctl.commands import ROOT
 from loadtest.harness.launcher import wait_until
 from tests.clients.etcdctl import environment
-from tests.kvorum.ctl.side_by_side import OURS
+from tests.kvorum.ctl.side_by_side import KVORUMCTL
 from tests.kvorum.ctl.terminals import read
 
 PROMPT = "type> "
-AT_START = {
+RC_LINES = {
     "bash": "source <(kvorumctl completion bash)",
     "zsh": "autoload -U compinit; compinit -D -u; source <(kvorumctl completion zsh)",
 }
@@ -26,7 +26,7 @@ TYPED = [
     ("--cacert=cert\tcompl\tb\t", "--cacert=certificate completion bash"),
     ("snapshot save --cert cert\tcert\t", "snapshot save --cert certificate certificate"),
 ]
-"""What is typed, and what it becomes."""
+"""Pairs of typed keys and the completed command line."""
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ TYPED = [
         ("nothing ", ""),
     ],
 )
-def test_candidates(line, words):
+def test_completion_offers_commands_flags_and_values(line, words):
     found = [word for word, _ in candidates(ROOT, line.split(" "))]
     assert set(words.split()) <= set(found)
     assert line == "" or " ".join(found) == words
@@ -55,12 +55,13 @@ def test_candidates(line, words):
 
 @pytest.fixture
 def folder(tmp_path):
-    """Where the shells work: with a file, and a program that completes as ours, and otherwise writes its arguments."""
+    """The shells' working directory: a file, and a kvorumctl stub that completes like the real one and otherwise logs
+    its arguments."""
     program = tmp_path / "bin" / "kvorumctl"
     program.parent.mkdir()
     program.write_text(
         f"""#!/bin/sh
-        case "$1" in completion | __complete) exec {" ".join(OURS)} "$@" ;; esac
+        case "$1" in completion | __complete) exec {" ".join(KVORUMCTL)} "$@" ;; esac
         echo "$@" >> {tmp_path}/called
         """
     )
@@ -69,8 +70,8 @@ def folder(tmp_path):
     return tmp_path
 
 
-def shell(name):
-    """Its program; skips the test where there is none."""
+def find_shell(name):
+    """The path of the shell. Skips the test if it is not installed."""
     found = shutil.which(name)
     return found or pytest.skip(f"no {name} here")
 
@@ -86,11 +87,11 @@ def variables(folder):
     }
 
 
-@pytest.mark.parametrize("name", AT_START)
-def test_what_is_typed(folder, name):
-    program = shell(name)
+@pytest.mark.parametrize("name", RC_LINES)
+def test_tab_completion_works_in_interactive_bash_and_zsh(folder, name):
+    program = find_shell(name)
     for file in (".bashrc", ".zshrc"):
-        (folder / file).write_text(f"{AT_START[name]}\nPS1='{PROMPT}'\n")
+        (folder / file).write_text(f"{RC_LINES[name]}\nPS1='{PROMPT}'\n")
     called = folder / "called"
     called.touch()
     main, side = pty.openpty()
@@ -112,24 +113,24 @@ def test_what_is_typed(folder, name):
         os.close(side)
 
 
-def test_fish(folder):
+def test_completion_script_works_in_fish(folder):
     lines = ["endpoint he", "get a --write-out=j", "--cacert=cert", "snapshot save cert"]
     script = "kvorumctl completion fish | source\n" + "".join(f"complete -C 'kvorumctl {line}'\n" for line in lines)
-    command = [shell("fish"), "-c", script]
-    said = subprocess.check_output(command, text=True, cwd=folder, env=variables(folder))
-    assert [line.partition("\t")[0] for line in said.splitlines()] == [
+    command = [find_shell("fish"), "-c", script]
+    output = subprocess.check_output(command, text=True, cwd=folder, env=variables(folder))
+    assert [line.partition("\t")[0] for line in output.splitlines()] == [
         *("health", "--write-out=json", "--cacert=certificate", "certificate")
     ]
 
 
-def test_powershell(folder):
+def test_completion_script_works_in_powershell(folder):
     lines = ["endpoint he", "get a --write-out=j", "completion "]
     script = "kvorumctl completion powershell | Out-String | Invoke-Expression\n" + "".join(
         f"(TabExpansion2 'kvorumctl {line}' {len(line) + 10}).CompletionMatches.CompletionText -join ' '\n"
         for line in lines
     )
-    command = [shell("pwsh"), "-NoProfile", "-NonInteractive", "-Command", script]
-    said = subprocess.check_output(
+    command = [find_shell("pwsh"), "-NoProfile", "-NonInteractive", "-Command", script]
+    output = subprocess.check_output(
         command, text=True, cwd=folder, env=variables(folder) | {"DOTNET_SYSTEM_GLOBALIZATION_INVARIANT": "1"}
     )
-    assert said.splitlines() == ["health", "--write-out=json", "bash fish powershell zsh"]
+    assert output.splitlines() == ["health", "--write-out=json", "bash fish powershell zsh"]

@@ -17,12 +17,12 @@ from tests.kvorum.ctl.sessions import BACKGROUND, Shell, sessions
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import SUBJECT, start_kvorum
 
-TOP = Path(__file__).parents[3]
-PAGE = TOP / "docs" / "tools.md"
-PAGES = (TOP / "README.md", *sorted((TOP / "docs").rglob("*.md")))
+REPOSITORY = Path(__file__).parents[3]
+PAGE = REPOSITORY / "docs" / "tools.md"
+PAGES = (REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("*.md")))
 
 KEYS = ("cfg/mode", "cfg/limits/cpu", "cfg/limits/disk", "cfg/limits/memory", *(f"jobs/{n:04}" for n in range(1, 1201)))
-"""What is there in the examples."""
+"""The keys that the examples assume."""
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def servers():
 
 
 @pytest.mark.parametrize("session", sessions(PAGE), ids=lambda session: session.split()[2])
-def test_sessions(servers, tmp_path, session):
+def test_shell_sessions_in_tools_manual_print_the_documented_output(servers, tmp_path, session):
     server, other = servers
     with Client(server.address) as db, Client(other.address) as mirror:
         mirror.delete(prefix="")
@@ -40,12 +40,12 @@ def test_sessions(servers, tmp_path, session):
         for start in range(0, len(KEYS), 100):
             db.txn(then=[Put(key, "1") for key in KEYS[start : start + 100]])
     shell = Shell(server, tmp_path, {"10.1.0.10:2379": other.address, "/usr/local/bin": str(tmp_path)})
-    shell.program("report", 'test "$ETCD_LOCK_REV" -gt 1')
-    shell.play(session)
+    shell.add_program("report", 'test "$ETCD_LOCK_REV" -gt 1')
+    shell.replay(session)
 
 
-def test_the_variables(tmp_path):
-    """At a server with TLS and users."""
+def test_documented_environment_variables_connect_with_tls_and_auth(tmp_path):
+    """The server has TLS and authentication enabled."""
     (script,) = re.findall(r"^```\n(export .*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     authority = Authority(tmp_path, "ca")
     member = authority.certificate("member")
@@ -55,18 +55,18 @@ def test_the_variables(tmp_path):
     server.flags |= {"listen-client-urls": url, "advertise-client-urls": url}
     with closing(server):
         server.start()
-        replaced = {
+        replacements = {
             "https://10.0.0.10:2379,https://10.0.0.11:2379": url,
             "/etc/kvorum/pki/ca.pem": str(authority.file),
         }
-        shell = Shell(server, tmp_path, replaced)
+        shell = Shell(server, tmp_path, replacements)
         settings = "".join(re.findall("export .*\n", script))
         shell.run(f"{settings} kvorumctl user add root:secret; kvorumctl auth enable")
         assert url in shell.run(script, stdin="secret\n")
 
 
 def command_lines(page):
-    """What the page has us type: lines of its examples, and commands within the text."""
+    """The command lines of a page, from its code blocks and its inline code."""
     text = re.sub(r"(?m)^ +", "", page.read_text()).replace("\\\n", " ")
     blocks = re.findall(r"^```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     found = [
@@ -79,18 +79,18 @@ def command_lines(page):
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_command_line_can_be_read(page):
+def test_every_command_line_in_the_docs_parses(page):
     for line in command_lines(page):
         name, *arguments = shlex.split(BACKGROUND.sub("", line), comments=True)
         try:
-            made = parse_command_line(CTL if name.endswith("ctl") else UTL, arguments)
+            invocation = parse_command_line(CTL if name.endswith("ctl") else UTL, arguments)
         except HelpRequested:
             continue
-        assert made.command.run or not made.flags.arguments, line
+        assert invocation.command.run or not invocation.flags.arguments, line
 
 
-def test_every_flag_is_there():
-    """Those that docs/tools.md names without a command."""
+def test_every_flag_named_in_tools_manual_exists():
+    """Covers the flags that docs/tools.md mentions without a command."""
 
     def flags(command):
         return {flag.name for flag in command.flags}.union(*map(flags, command.commands))

@@ -1,4 +1,4 @@
-"""README's first session, as it is printed there, at a member of kvorum."""
+"""Runs the first session of the README against a kvorum member."""
 
 import re
 from pathlib import Path
@@ -9,10 +9,10 @@ from tests.servers import start_kvorum
 README = Path(__file__).parents[3] / "README.md"
 
 
-def test_it_goes_as_it_is_printed(tmp_path, capsys):
+def test_readme_quick_start_prints_the_documented_output(tmp_path, capsys):
     (session,) = sessions(README)
     (program,) = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)
     with start_kvorum() as server:
-        Shell(server, tmp_path).play(session)
+        Shell(server, tmp_path).replay(session)
         exec(compile(program.replace("localhost:2379", server.address), README.name, "exec"), {})
     assert capsys.readouterr().out == "goodbye\n"

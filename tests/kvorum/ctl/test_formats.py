@@ -1,5 +1,5 @@
-"""Every command that both tools have, in every format of --write-out that it has, side by side with etcdctl; and in no
-other. Ours runs within the test: starting it for each call would take a minute."""
+"""Compares every command that kvorumctl shares with etcdctl in each `--write-out` format that it supports, and checks
+that other formats are rejected. kvorumctl runs in-process: starting it for each call would take a minute."""
 
 import io
 import re
@@ -17,7 +17,7 @@ from kvorum.ctl.commands import ALL_FORMATS, ROOT
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeResponse, ResponseHeader
 from tests.clients.etcdctl import Said
-from tests.kvorum.ctl.side_by_side import NOWHERE, NOWHERE_ELSE, THEIRS, comparable, run
+from tests.kvorum.ctl.side_by_side import ETCDCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS, comparable, run
 from tests.servers import start_reference
 
 LINES = (
@@ -36,9 +36,9 @@ LINES = (
     "endpoint status",
     "endpoint health",
     "endpoint hashkv",
-    f"member add m2 --learner --peer-urls=http://{NOWHERE}",
+    f"member add m2 --learner --peer-urls=http://{UNUSED_ADDRESS}",
     "member list",
-    f"member update MEMBER --peer-urls=http://{NOWHERE_ELSE}",
+    f"member update MEMBER --peer-urls=http://{OTHER_UNUSED_ADDRESS}",
     "member promote MEMBER",
     "member remove MEMBER",
     "alarm list",
@@ -61,16 +61,16 @@ LINES = (
     "role delete r-FORMAT",
     "auth status",
 )
-"""Words in capitals stand for what belongs to a format or a server."""
+"""Words in capitals are placeholders for format- or server-specific values."""
 
-OTHERWISE = {
+KNOWN_DIFFERENCES = {
     ("endpoint status", "simple"),  # has more columns in 3.7
     ("endpoint status", "table"),
     ("alarm disarm", "fields"),  # etcdctl 3.5 crashes
 }
 
-FIRST = ("put k-FORMAT 1", f"member update MEMBER --peer-urls=http://{NOWHERE_ELSE}")
-"""Before these it is seen what there is."""
+LOOKUP_BEFORE = ("put k-FORMAT 1", f"member update MEMBER --peer-urls=http://{OTHER_UNUSED_ADDRESS}")
+"""The server-specific values are looked up before these lines."""
 
 
 @pytest.fixture(scope="module")
@@ -79,111 +79,114 @@ def servers():
         yield stack.enter_context(start_reference()), stack.enter_context(start_reference())
 
 
-def ours(address, line, stdin, monkeypatch):
-    """Runs a command line within this process."""
+def run_in_process(address, line, stdin, monkeypatch):
+    """Runs a kvorumctl command line in this process."""
     out, errors = io.BytesIO(), io.StringIO()
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin.encode())))
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(out))
     monkeypatch.setattr(sys, "stderr", errors)
-    clients = []  # which a process of its own would take with it
+    clients = []  # closed below, since no process exit does it
 
-    def connect(kind, given):
-        clients.append(kind(**given))
+    def connect(kind, options):
+        clients.append(kind(**options))
         return clients[-1]
 
     monkeypatch.setattr(session, "create_client", connect)
     status = commands.run(ROOT, [f"--endpoints={address}", *shlex.split(line)])
     sys.stdout.flush()
-    said = Said(status, out.getvalue().decode("utf-8", "surrogateescape"), errors.getvalue().strip())
+    result = Said(status, out.getvalue().decode("utf-8", "surrogateescape"), errors.getvalue().strip())
     monkeypatch.undo()
     for client in clients:
         client.close()
-    return said
+    return result
 
 
-def own(server):
-    """What a server calls its parts; a lease is made."""
-    listed = run(THEIRS, server, "member list").out
+def placeholder_values(server):
+    """The server's values for the placeholders. Grants a lease."""
+    listed = run(ETCDCTL, server, "member list").out
     learner = re.search(r"(\w+), unstarted", listed)
     return {
-        "LEASE": run(THEIRS, server, "lease grant 100").out.split()[1],
+        "LEASE": run(ETCDCTL, server, "lease grant 100").out.split()[1],
         "LEADER": re.search(r"(\w+), started", listed)[1],
         "MEMBER": learner[1] if learner else "0",
     }
 
 
-def filled(text, names):
+def fill_placeholders(text, names):
     return re.sub("|".join(names), lambda found: names[found[0]], text)
 
 
-def anywhere(text, server):
-    """The output without the server's addresses, as long as it was."""
+def mask_addresses(text, server):
+    """Replaces the server's addresses with placeholders of the same length."""
     return text.replace(server.address, "CLIENT".ljust(15)).replace(server.peer_address, "PEER".ljust(15))
 
 
-def fields(message):
-    """(number, value) of each field of a message of any kind, without numbers that a server has drawn."""
+def decode_fields(message):
+    """Decodes any protobuf message into (number, value) pairs, masking the server's random ids."""
     found = []
-    place = 0
-    while place < len(message):
-        tag, place = varint(message, place)
-        value, place = varint(message, place)
+    offset = 0
+    while offset < len(message):
+        tag, offset = read_varint(message, offset)
+        value, offset = read_varint(message, offset)
         if tag & 7 == 2:
-            part, place = message[place : place + value], place + value
+            part, offset = message[offset : offset + value], offset + value
             try:
-                value = fields(part) if place <= len(message) else 1 / 0
+                value = decode_fields(part) if offset <= len(message) else 1 / 0
             except (ArithmeticError, IndexError):
                 value = part
         elif tag & 7:
             raise ArithmeticError("no message of ours has such a field")
         found.append((tag >> 3, "#" if isinstance(value, int) and value > 1 << 32 else value))
-    return sorted(found, key=repr)  # members are in the order of their numbers
+    return sorted(found, key=repr)  # members are ordered by their random ids
 
 
-def varint(message, place):
-    """The number that begins there, and where it ends."""
-    end = place
+def read_varint(message, offset):
+    """Returns the varint at `offset` and the offset after it."""
+    end = offset
     while message[end] > 127:
         end += 1
-    digits = enumerate(message[place : end + 1])
+    digits = enumerate(message[offset : end + 1])
     return sum((byte & 127) << 7 * number for number, byte in digits), end + 1
 
 
-def test_numbers_of_fields():
+def test_protobuf_decoding_helper_masks_random_ids():
     reply = RangeResponse(header=ResponseHeader(cluster_id=2**63, revision=300), kvs=[KeyValue(key=b"a")], count=1)
-    assert fields(reply.SerializeToString()) == [(1, [(1, "#"), (3, 300)]), (2, [(1, b"a")]), (4, 1)]
+    assert decode_fields(reply.SerializeToString()) == [(1, [(1, "#"), (3, 300)]), (2, [(1, b"a")]), (4, 1)]
 
 
-@pytest.mark.parametrize("form", ALL_FORMATS)
-def test_the_same_as_etcdctl(servers, monkeypatch, form):
-    common = {"FORMAT": form, "NUMBER": str(2 + ALL_FORMATS.index(form))}
+@pytest.mark.parametrize("output_format", ALL_FORMATS)
+def test_every_output_format_matches_etcdctl(servers, monkeypatch, output_format):
+    common = {"FORMAT": output_format, "NUMBER": str(2 + ALL_FORMATS.index(output_format))}
     with ThreadPoolExecutor(1) as pool:
         for item in LINES:
-            line, stdin = (filled(text, common) for text in ((item, "") if isinstance(item, str) else item))
+            line, stdin = (fill_placeholders(text, common) for text in ((item, "") if isinstance(item, str) else item))
             formats = parse_command_line(ROOT, shlex.split(line)).command.formats
-            if item in FIRST:
-                names = [own(server) for server in servers]
-            if (formats and form not in formats) or (item, form) in OTHERWISE:
+            if item in LOOKUP_BEFORE:
+                names = [placeholder_values(server) for server in servers]
+            if (formats and output_format not in formats) or (item, output_format) in KNOWN_DIFFERENCES:
                 continue
-            mine, other = (f"-w {form} {filled(line, found)}" for found in names)
-            theirs = pool.submit(run, THEIRS, servers[1], other, stdin)
-            both = (ours(servers[0].address, mine, stdin, monkeypatch), theirs.result())
-            if form == "protobuf" and formats:
-                one, two = (
-                    (said.status, fields(anywhere(said.out, server).encode("utf-8", "surrogateescape")))
-                    for said, server in zip(both, servers, strict=True)
+            our_line, their_line = (f"-w {output_format} {fill_placeholders(line, found)}" for found in names)
+            theirs = pool.submit(run, ETCDCTL, servers[1], their_line, stdin)
+            results = (run_in_process(servers[0].address, our_line, stdin, monkeypatch), theirs.result())
+            if output_format == "protobuf" and formats:
+                actual, expected = (
+                    (
+                        result.status,
+                        decode_fields(mask_addresses(result.out, server).encode("utf-8", "surrogateescape")),
+                    )
+                    for result, server in zip(results, servers, strict=True)
                 )
             else:
-                one, two = (comparable(said, server) for said, server in zip(both, servers, strict=True))
-            assert one == two, line
+                actual, expected = (comparable(result, server) for result, server in zip(results, servers, strict=True))
+            assert actual == expected, line
 
 
 @pytest.mark.parametrize("item", LINES, ids=lambda item: str(item).partition("=http")[0])
-def test_another_format_is_refused_before_anybody_is_asked(monkeypatch, item):
-    line = filled(
+def test_unsupported_output_format_is_rejected_before_connecting(monkeypatch, item):
+    line = fill_placeholders(
         item if isinstance(item, str) else item[0], {"LEASE": "1", "LEADER": "1", "MEMBER": "1", "NUMBER": "1"}
     )
     formats = parse_command_line(ROOT, shlex.split(line)).command.formats
-    for form in set(ALL_FORMATS) - set(formats) if formats else ():
-        said = ours("unix:/does/not/exist", f"-w {form} {line}", "a\n", monkeypatch)
-        assert (said.status, said.error) == (4, f"Error: {form} not supported as output format"), line
+    for output_format in set(ALL_FORMATS) - set(formats) if formats else ():
+        result = run_in_process("unix:/does/not/exist", f"-w {output_format} {line}", "a\n", monkeypatch)
+        assert (result.status, result.error) == (4, f"Error: {output_format} not supported as output format"), line

@@ -1,4 +1,4 @@
-"""What version 3.7 prints otherwise than the one that the session is held against, and what it cannot show."""
+"""Output that differs between etcdctl 3.7 and 3.5, or that the comparison with etcdctl 3.5 cannot cover."""
 
 import pytest
 
@@ -41,15 +41,15 @@ MEMBERS = [
 
 @pytest.fixture
 def printed(monkeypatch, capfdbinary):
-    """What a command line prints when the server gives these replies."""
+    """Returns a function that runs a command line with these server responses and returns its output."""
     monkeypatch.setattr("os.environ", {})
 
     def run(line, *replies):
-        left = list(replies)
-        monkeypatch.setattr(Session, "call", lambda self, *_, **__: (self.check_format(), left.pop(0))[1])
-        made = parse_command_line(ROOT, line.split())
-        module, _, name = made.command.run.partition(":")
-        getattr(__import__(module, fromlist=[name]), name)(made)
+        pending = list(replies)
+        monkeypatch.setattr(Session, "call", lambda self, *_, **__: (self.check_format(), pending.pop(0))[1])
+        invocation = parse_command_line(ROOT, line.split())
+        module, _, name = invocation.command.run.partition(":")
+        getattr(__import__(module, fromlist=[name]), name)(invocation)
         import sys
 
         sys.stdout.flush()
@@ -58,7 +58,7 @@ def printed(monkeypatch, capfdbinary):
     return run
 
 
-def test_status(printed):
+def test_endpoint_status_prints_the_columns_and_fields_of_3_7(printed):
     assert printed("endpoint status --endpoints=h:1", STATUS) == (
         "h:1, f972f00a0b943bce, 3.7.1, 3.7.0, 25 kB, 20 kB, 17%, 2.1 GB, true, false, 2, 48, 48, , , false\n"
     )
@@ -71,7 +71,7 @@ def test_status(printed):
     )
 
 
-def test_hash(printed):
+def test_endpoint_hashkv_prints_the_hash_revision(printed):
     reply = HashKVResponse(header=HEADER, hash=680746847, compact_revision=-1, hash_revision=23)
     assert printed("endpoint hashkv --endpoints=h:1", reply) == "h:1, 680746847, 23\n"
     assert printed("endpoint hashkv --endpoints=h:1 -w json", reply).endswith(
@@ -79,20 +79,20 @@ def test_hash(printed):
     )
 
 
-def test_health_with_an_alarm(printed):
+def test_endpoint_health_fails_while_an_alarm_is_active(printed):
     alarms = AlarmResponse(alarms=[AlarmMember(memberID=7, alarm=AlarmType.NOSPACE)])
     with pytest.raises(CommandFailed, match="unhealthy cluster"):
         printed("endpoint health --endpoints=h:1", RangeResponse(), alarms)
 
 
-def test_alarms(printed):
+def test_alarm_list_and_disarm_print_the_alarms(printed):
     alarms = AlarmResponse(header=HEADER, alarms=[AlarmMember(memberID=7, alarm=AlarmType.NOSPACE)])
     assert printed("alarm list", alarms) == "memberID:7 alarm:NOSPACE\n"
     assert printed("alarm disarm -w json", alarms, alarms) == '{"alarms":[{"memberID":7,"alarm":1}]}\n'
     assert printed("alarm disarm -w json", AlarmResponse(header=HEADER)) == "{}\n"
 
 
-def test_members(printed):
+def test_member_list_prints_status_and_hex_ids(printed):
     reply = MemberListResponse(header=HEADER, members=MEMBERS)
     assert printed("member list", reply) == (
         "f972f00a0b943bce, started, a, http://a:1, http://a:2,http://a:3, false\n"
@@ -104,7 +104,7 @@ def test_members(printed):
     )
 
 
-def test_a_new_member(printed):
+def test_member_add_prints_environment_for_the_new_member(printed):
     reply = MemberAddResponse(header=HEADER, member=MEMBERS[1], members=MEMBERS)
     assert printed("member add new --peer-urls=http://b:1 --learner", reply) == (
         "Member b65ccd0fa77acdba added as learner to cluster b5653608fdae86f1\n\n"
@@ -115,7 +115,7 @@ def test_a_new_member(printed):
     )
 
 
-def test_hex(printed):
+def test_hex_flag_encodes_keys_values_and_ids(printed):
     reply = RangeResponse(header=HEADER, kvs=[KeyValue(key=b"k1", value=b"\xff", lease=0x4D2)], count=1)
     assert printed("get k1 --hex", reply) == "\\x6b\\x31\n\\xff\n"
     fields = printed("get k1 --hex -w fields", reply)
@@ -124,13 +124,13 @@ def test_hex(printed):
     assert '"Lease" : 00000000000004d2\n' in fields
 
 
-def test_protobuf(printed):
+def test_protobuf_output_is_the_serialized_response(printed):
     reply = RangeResponse(header=HEADER, kvs=[KeyValue(key=b"k1", value=b"1")], count=1)
     out = printed("get k1 -w protobuf", reply).encode("utf-8", "surrogateescape")
     assert RangeResponse.FromString(out) == reply
 
 
-def test_of_a_lease_protobuf_has_the_header_alone(printed):
+def test_protobuf_output_of_lease_grant_is_only_the_header(printed):
     reply = LeaseGrantResponse(header=ResponseHeader(revision=5), ID=7, TTL=10)
     assert printed("lease grant 10 -w protobuf", reply).encode() == reply.header.SerializeToString()
 
@@ -138,7 +138,7 @@ def test_of_a_lease_protobuf_has_the_header_alone(printed):
 @pytest.mark.parametrize(
     "line", ["put a 1 -w table", "move-leader 7 -w fields", "lease revoke 7 -w protobuf", "endpoint status -w protobuf"]
 )
-def test_a_format_that_a_command_lacks_is_refused_before_anything_is_done(printed, line):
+def test_unsupported_output_format_is_rejected_before_any_request(printed, line):
     with pytest.raises(CommandFailed, match="not supported as output format") as caught:
         printed(line)
     assert caught.value.code == 4

@@ -1,4 +1,4 @@
-"""What `get`, `put`, `del` and `txn` ask of the API."""
+"""The requests that `get`, `put`, `del` and `txn` build from their arguments."""
 
 import pytest
 
@@ -47,11 +47,11 @@ def delete(*arguments):
         (["k\udcff"], RangeRequest(key=b"k\xff")),
     ],
 )
-def test_get(arguments, request_):
+def test_get_arguments_map_to_range_request(arguments, request_):
     assert get(*arguments) == request_
 
 
-def test_put():
+def test_put_arguments_map_to_put_request():
     assert put("a", "1") == PutRequest(key=b"a", value=b"1")
     assert put("a", "") == PutRequest(key=b"a")
     assert put("a", value=b"line\n") == PutRequest(key=b"a", value=b"line\n")
@@ -60,7 +60,7 @@ def test_put():
     assert put("a", "--", "-v") == PutRequest(key=b"a", value=b"-v")
 
 
-def test_delete():
+def test_del_arguments_map_to_delete_range_request():
     assert delete("a") == DeleteRangeRequest(key=b"a")
     assert delete("a", "c", "--range") == DeleteRangeRequest(key=b"a", range_end=b"c")
     assert delete("a\udcff", "--prefix", "--prev-kv") == DeleteRangeRequest(key=b"a\xff", range_end=b"b", prev_kv=True)
@@ -87,7 +87,7 @@ def test_delete():
         (delete, ["a", "b", "--from-key"], 128),
     ],
 )
-def test_refused(make, arguments, code):
+def test_invalid_get_put_and_del_arguments_fail_with_etcdctl_exit_codes(make, arguments, code):
     with pytest.raises(CommandFailed) as caught:
         make(*arguments)
     assert caught.value.code == code
@@ -105,7 +105,7 @@ def test_refused(make, arguments, code):
         ('lease("a") = "4d2"', Compare(key=b"a", lease=1234, target=Compare.LEASE)),
     ],
 )
-def test_comparisons(line, compare):
+def test_txn_comparison_lines_are_parsed(line, compare):
     assert parse_comparison(line) == compare
 
 
@@ -125,14 +125,14 @@ def test_comparisons(line, compare):
         'val("\\q") = "1"',
     ],
 )
-def test_comparisons_that_cannot_be_read(line):
+def test_malformed_txn_comparison_is_rejected(line):
     with pytest.raises(CommandFailed) as caught:
         parse_comparison(line)
     assert caught.value.code == 3
 
 
 @pytest.mark.parametrize(
-    ("line", "found"),
+    ("line", "expected"),
     [
         ("put a b", ["put", "a", "b"]),
         (r'put "a b" "\x6b\153\u00fc\n"', ["put", "a b", "kkü\n"]),
@@ -143,20 +143,20 @@ def test_comparisons_that_cannot_be_read(line):
         ("", []),
     ],
 )
-def test_words(line, found):
-    assert split_words(line) == found
+def test_txn_request_line_is_split_into_words_with_go_quoting(line, expected):
+    assert split_words(line) == expected
 
 
 @pytest.mark.parametrize("line", [r'"\8"', r'"\x4"', r'"\ud800"', r'"\400"', r"""'ok' "\'" """])
-def test_escapes_that_there_are_not(line):
+def test_invalid_escape_in_txn_request_line_is_rejected(line):
     with pytest.raises(ValueError, match="invalid syntax"):
         split_words(line)
 
 
-def test_a_transaction():
-    said = []
+def test_txn_input_is_read_as_compare_success_and_failure_blocks():
+    prompts = []
     lines = ['ver("a") = "0"\r\n', "\n", "put a 1\n", "  get b --prefix \n", "\n", "del a\n", "\n", "never read"]
-    assert parse_txn(iter(lines), said.append) == TxnRequest(
+    assert parse_txn(iter(lines), prompts.append) == TxnRequest(
         compare=[Compare(key=b"a", version=0)],
         success=[
             RequestOp(request_put=PutRequest(key=b"a", value=b"1")),
@@ -164,18 +164,18 @@ def test_a_transaction():
         ],
         failure=[RequestOp(request_delete_range=DeleteRangeRequest(key=b"a"))],
     )
-    assert said == ["compares:", "success requests (get, put, del):", "failure requests (get, put, del):"]
+    assert prompts == ["compares:", "success requests (get, put, del):", "failure requests (get, put, del):"]
 
 
 @pytest.mark.parametrize("lines", [[], ["\n", "\n"], ["\n", "put a 1\n", "\n", "del a"]])
-def test_a_transaction_that_ends_early(lines):
+def test_truncated_txn_input_fails_with_eof(lines):
     with pytest.raises(CommandFailed) as caught:
         parse_txn(iter(lines), lambda _: None)
     assert (caught.value.text, caught.value.code) == ("EOF", 3)
 
 
 @pytest.mark.parametrize(("line", "code"), [("put", 3), ("watch a", 3), ("get --nothing a", 3), ("put a", 128)])
-def test_requests_that_cannot_be_read(line, code):
+def test_invalid_txn_request_line_is_rejected(line, code):
     with pytest.raises(CommandFailed) as caught:
         parse_operation(line)
     assert caught.value.code == code

@@ -1,4 +1,4 @@
-"""Flags for all commands, and the variables that stand in for them."""
+"""Global flags, and the environment variables that set them."""
 
 import pytest
 
@@ -10,8 +10,8 @@ from kvorum.ctl.settings import Tls, User, apply_environment, tls_of, user_of
 
 
 def settings(*arguments, **environment):
-    given = parse(GLOBAL_FLAGS, arguments)
-    return given, apply_environment(given, GLOBAL_FLAGS, environment)
+    flags = parse(GLOBAL_FLAGS, arguments)
+    return flags, apply_environment(flags, GLOBAL_FLAGS, environment)
 
 
 @pytest.mark.parametrize(
@@ -24,20 +24,20 @@ def settings(*arguments, **environment):
         ([], {"ETCDCTL_ENDPOINTS": ""}, ("127.0.0.1:2379",)),
     ],
 )
-def test_endpoints(arguments, environment, endpoints):
-    given, warnings = settings(*arguments, **environment)
-    assert (given["endpoints"], warnings) == (endpoints, [])
+def test_endpoints_precedence_is_flag_then_kvorumctl_then_etcdctl_variable(arguments, environment, endpoints):
+    flags, warnings = settings(*arguments, **environment)
+    assert (flags["endpoints"], warnings) == (endpoints, [])
 
 
-def test_a_flag_beside_the_variable_of_etcdctl_is_refused():
+def test_flag_conflicting_with_etcdctl_variable_is_rejected():
     with pytest.raises(CommandFailed, match="ETCDCTL_HEX") as caught:
         settings("--hex", ETCDCTL_HEX="true")
     assert caught.value.code == 1
 
 
-def test_variables_that_say_nothing_are_told():
-    given, warnings = settings(ETCDCTL_DIAL_TIMEOUT="5", ETCDCTL_COLOUR="blue", ETCDCTL_API="3", HOME="/")
-    assert given["dial-timeout"] == 2 * 10**9
+def test_invalid_and_unknown_etcdctl_variables_produce_warnings():
+    flags, warnings = settings(ETCDCTL_DIAL_TIMEOUT="5", ETCDCTL_COLOUR="blue", ETCDCTL_API="3", HOME="/")
+    assert flags["dial-timeout"] == 2 * 10**9
     assert [warning.split()[2] for warning in warnings] == ["ETCDCTL_DIAL_TIMEOUT", "ETCDCTL_COLOUR"]
 
 
@@ -51,12 +51,12 @@ def test_variables_that_say_nothing_are_told():
         (["--insecure-skip-tls-verify"], Tls("", "", "", False)),
     ],
 )
-def test_tls(arguments, tls):
+def test_tls_flags_map_to_tls_settings(arguments, tls):
     assert tls_of(parse(GLOBAL_FLAGS, arguments)) == tls
 
 
 @pytest.mark.parametrize("arguments", [["--cert=c"], ["--key=k"], ["--cacert="]])
-def test_half_of_a_certificate(arguments):
+def test_cert_without_key_or_empty_cacert_is_rejected(arguments):
     with pytest.raises(CommandFailed) as caught:
         tls_of(parse(GLOBAL_FLAGS, arguments))
     assert caught.value.code == 128
@@ -72,28 +72,28 @@ def test_half_of_a_certificate(arguments):
         (["--user=u:p", "--auth-jwt-token=t"], None),
     ],
 )
-def test_user(arguments, user):
+def test_user_and_password_flags_map_to_credentials(arguments, user):
     assert user_of(parse(GLOBAL_FLAGS, arguments)) == user
 
 
 @pytest.mark.parametrize(
-    ("arguments", "pings"),
+    ("arguments", "keepalive"),
     [
         ([], (10, 6)),
         (["--keepalive-time=1m", "--keepalive-timeout=3s"], (60, 3)),
         (["--keepalive-time=-1s", "--keepalive-timeout=0s"], (10, 20)),
     ],
 )
-def test_pings(arguments, pings):
+def test_keepalive_flags_set_ping_interval_and_timeout(arguments, keepalive):
     limits = Session(Invocation((ROOT, GET), parse(GLOBAL_FLAGS, arguments))).limits
-    assert (limits.keepalive_interval_s, limits.keepalive_timeout_s) == pings
+    assert (limits.keepalive_interval_s, limits.keepalive_timeout_s) == keepalive
 
 
 @pytest.mark.parametrize(("name", "cluster"), [("ETCDCTL_CLUSTER", True), ("KVORUMCTL_CLUSTER", True), ("HOME", False)])
-def test_a_flag_of_a_group_has_a_variable(monkeypatch, capsys, name, cluster):
+def test_cluster_variable_applies_only_to_the_endpoint_commands(monkeypatch, capsys, name, cluster):
     monkeypatch.setenv(name, "true")
     for line, expected in (("endpoint health", cluster), ("defrag", False)):
-        made = parse_command_line(ROOT, line.split())
-        Session(made)
-        assert made.flags["cluster"] is expected
+        invocation = parse_command_line(ROOT, line.split())
+        Session(invocation)
+        assert invocation.flags["cluster"] is expected
         assert bool(capsys.readouterr().err) == (cluster and not expected)

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.ctl.subcommands.txn import BLOCK_PROMPTS
 from tests.clients.etcdctl import environment
-from tests.kvorum.ctl.side_by_side import OURS, run
+from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.kvorum.ctl.terminals import read
 from tests.servers import start_reference
 
@@ -17,17 +17,17 @@ from tests.servers import start_reference
 @pytest.fixture(scope="module")
 def server():
     with start_reference() as server:
-        assert run(OURS, server, "put a 1").status == 0
+        assert run(KVORUMCTL, server, "put a 1").status == 0
         yield server
 
 
-def shown(server, *arguments, **variables):
-    """What a terminal of the usual width gets."""
+def terminal_output(server, *arguments, **variables):
+    """The output of a command on an 80-column terminal."""
     main, side = pty.openpty()
     try:
         variables = {**environment(), "TERM": "xterm", "COLUMNS": "80", **variables}
         variables = {name: value for name, value in variables.items() if value is not None}
-        command = [*OURS, f"--endpoints={server.address}", *arguments]
+        command = [*KVORUMCTL, f"--endpoints={server.address}", *arguments]
         subprocess.run(command, stdin=side, stdout=side, stderr=side, env=variables, check=False, timeout=30)
         return read(main).decode().replace("\r\n", "\n")
     finally:
@@ -35,16 +35,16 @@ def shown(server, *arguments, **variables):
         os.close(side)
 
 
-def typed(server, *arguments, lines):
-    """The lines that a terminal shows, on which these are typed at once."""
+def type_on_terminal(server, *arguments, lines):
+    """Types `lines` on a terminal all at once, and returns the lines that it shows."""
     main, side = pty.openpty()
-    command = [*OURS, f"--endpoints={server.address}", *arguments]
+    command = [*KVORUMCTL, f"--endpoints={server.address}", *arguments]
     process = subprocess.Popen(command, stdin=side, stdout=side, stderr=side, env=environment())
     os.close(side)
     out = b""
     for line in lines:
         os.write(main, line)
-    with contextlib.suppress(OSError):  # the terminal's last user has ended
+    with contextlib.suppress(OSError):  # the process has closed the terminal
         while True:
             out += read(main)
     assert process.wait(30) == 0
@@ -52,42 +52,42 @@ def typed(server, *arguments, lines):
     return out.decode().replace("\r", "").split("\n")
 
 
-def test_colours(server):
-    assert shown(server, "get", "a") == "\x1b[36ma\x1b[m\n1\n"
-    assert shown(server, "get", "a", NO_COLOR="1") == "a\n1\n"
-    assert shown(server, "get", "a", "-w", "simple") == "a\n1\n"
-    assert shown(server, "get").startswith("\x1b[31mError:\x1b[m get command needs")
+def test_terminal_output_is_coloured_unless_no_color_or_explicit_format(server):
+    assert terminal_output(server, "get", "a") == "\x1b[36ma\x1b[m\n1\n"
+    assert terminal_output(server, "get", "a", NO_COLOR="1") == "a\n1\n"
+    assert terminal_output(server, "get", "a", "-w", "simple") == "a\n1\n"
+    assert terminal_output(server, "get").startswith("\x1b[31mError:\x1b[m get command needs")
 
 
 @pytest.mark.parametrize("term", [None, "dumb"])
 def test_no_escape_sequences_without_a_capable_terminal(server, term):
-    assert shown(server, "get", "a", TERM=term) == "a\n1\n"
-    assert shown(server, "get", TERM=term).startswith("Error: get command needs")
-    top = shown(server, "top", "--count=1", "--interval=10ms", TERM=term)
+    assert terminal_output(server, "get", "a", TERM=term) == "a\n1\n"
+    assert terminal_output(server, "get", TERM=term).startswith("Error: get command needs")
+    top = terminal_output(server, "top", "--count=1", "--interval=10ms", TERM=term)
     assert server.name in top
     assert "\x1b" not in top
 
 
-def test_columns(server):
-    head, row = shown(server, "member", "list", NO_COLOR="1", COLUMNS="200").splitlines()
+def test_terminal_output_uses_aligned_columns_unless_format_is_explicit(server):
+    head, row = terminal_output(server, "member", "list", NO_COLOR="1", COLUMNS="200").splitlines()
     assert head.split() == ["ID", "STATUS", "NAME", "PEER", "ADDRS", "CLIENT", "ADDRS", "IS", "LEARNER"]
     assert row.split()[1:3] == ["started", "m1"]
-    assert "\nis leader" in shown(server, "endpoint", "status")
-    assert shown(server, "member", "list", "-w", "simple").count(", ") == 5
+    assert "\nis leader" in terminal_output(server, "endpoint", "status")
+    assert terminal_output(server, "member", "list", "-w", "simple").count(", ") == 5
 
 
-def test_who_types_is_told_what(server):
-    lines = typed(server, "put", "t", lines=[b"a value\n", b"\x04"])
+def test_put_and_txn_prompt_for_input_on_a_terminal(server):
+    lines = type_on_terminal(server, "put", "t", lines=[b"a value\n", b"\x04"])
     assert "Type the value, then press Ctrl-D on an empty line." in lines
-    assert run(OURS, server, "get t --print-value-only").out == "a value\n\n"
-    lines = typed(server, "txn", lines=[b"\n", b"get t\n", b"\n", b"\n"])
+    assert run(KVORUMCTL, server, "get t --print-value-only").out == "a value\n\n"
+    lines = type_on_terminal(server, "txn", lines=[b"\n", b"get t\n", b"\n", b"\n"])
     assert [line for line in lines if line.endswith(":")] == list(BLOCK_PROMPTS)
     assert "SUCCESS" in lines
 
 
-def test_a_password_is_not_shown(server):
+def test_typed_password_is_not_echoed(server):
     main, side = pty.openpty()
-    command = [*OURS, f"--endpoints={server.address}", "user", "add", "u"]
+    command = [*KVORUMCTL, f"--endpoints={server.address}", "user", "add", "u"]
     process = subprocess.Popen(command, stdin=side, stdout=side, stderr=side, env=environment())
     out = b""
     for prompt in (b"Password of u: ", b"confirmation: "):

@@ -31,8 +31,8 @@ def names():
         ("--endpoints={tls} snapshot save {ca}.db", "pass --cacert"),
     ],
 )
-def test_error_names_the_missing_flag(names, line, flag):
-    done = subprocess.run(
+def test_connection_error_names_the_missing_tls_flag(names, line, flag):
+    result = subprocess.run(
         [tool_path("kvorumctl"), *line.format(**names).split()], capture_output=True, text=True, timeout=60
     )
-    assert done.returncode and flag in done.stderr
+    assert result.returncode and flag in result.stderr

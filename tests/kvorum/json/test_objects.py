@@ -1,4 +1,4 @@
-"""The objects of a streaming body, however it is split."""
+"""Splitting a streamed request body into JSON objects, wherever its chunks end."""
 
 import orjson
 import pytest
@@ -19,7 +19,7 @@ def drain(objects: JsonObjectSplitter) -> list[bytes]:
     return found
 
 
-def test_objects_of_a_body_fed_at_once() -> None:
+def test_body_fed_at_once_is_split_into_json_objects() -> None:
     objects = JsonObjectSplitter(100)
     objects.feed(BODY)
     assert drain(objects) == OBJECTS
@@ -27,7 +27,7 @@ def test_objects_of_a_body_fed_at_once() -> None:
 
 
 @pytest.mark.parametrize("at", range(len(BODY) + 1))
-def test_objects_of_a_body_split_anywhere(at: int) -> None:
+def test_json_objects_are_found_wherever_the_body_is_split(at: int) -> None:
     objects = JsonObjectSplitter(100)
     objects.feed(BODY[:at])
     found = drain(objects)
@@ -35,7 +35,7 @@ def test_objects_of_a_body_split_anywhere(at: int) -> None:
     assert found + drain(objects) == OBJECTS
 
 
-def test_objects_of_a_body_fed_byte_by_byte() -> None:
+def test_json_objects_are_found_in_body_fed_byte_by_byte() -> None:
     objects = JsonObjectSplitter(100)
     found = []
     for octet in BODY:
@@ -45,7 +45,7 @@ def test_objects_of_a_body_fed_byte_by_byte() -> None:
 
 
 @pytest.mark.parametrize("text", [b"null", b"[]", b"1", b'"x"', b"x", b"}", b"\xff"])
-def test_what_is_no_object_is_refused(text: bytes) -> None:
+def test_top_level_non_object_is_rejected(text: bytes) -> None:
     objects = JsonObjectSplitter(100)
     objects.feed(b"{} " + text)
     assert objects.next() == b"{}"
@@ -53,7 +53,7 @@ def test_what_is_no_object_is_refused(text: bytes) -> None:
         objects.next()
 
 
-def test_an_object_that_never_ends_is_pending() -> None:
+def test_incomplete_json_object_stays_pending() -> None:
     objects = JsonObjectSplitter(100)
     objects.feed(b'{"a":')
     assert objects.next() is None
@@ -61,7 +61,7 @@ def test_an_object_that_never_ends_is_pending() -> None:
 
 
 @pytest.mark.parametrize("body", [b'{"a":"' + b"x" * 100, b'{"a":"' + b"x" * 100 + b'"}'])
-def test_an_object_over_the_limit_is_refused(body: bytes) -> None:
+def test_json_object_over_the_size_limit_is_rejected(body: bytes) -> None:
     objects = JsonObjectSplitter(100)
     objects.feed(body)
     with pytest.raises(OverflowError):
@@ -76,7 +76,7 @@ json_values = st.recursive(
 
 
 @given(st.lists(st.dictionaries(st.text(), json_values, max_size=3), max_size=4), st.integers(1, 9))
-def test_any_objects_come_back_whole(values: list[object], step: int) -> None:
+def test_random_json_objects_survive_chunking(values: list[object], step: int) -> None:
     body = b"\n".join(orjson.dumps(value) for value in values)
     objects = JsonObjectSplitter(1 << 20)
     found = []

@@ -1,4 +1,4 @@
-"""WebSockets on /v3 paths (J27, RFC 6455), spoken to with wsproto's client."""
+"""WebSockets on /v3 paths (J27, RFC 6455), tested with wsproto's client."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ HANDSHAKE = {
 CREATE = '{"create_request":{"key":"Zm9v"}}'
 
 
-class World:
+class GatewayHarness:
     """A gateway with a watch, a keep-alive and a range behind it."""
 
     def __init__(self) -> None:
@@ -59,12 +59,12 @@ class World:
             message_bytes=MESSAGE_BYTES,
         )
 
-    def ask(
+    def handshake(
         self, path: str = "/v3/watch", headers: Headers | None = None, *, method: str = "GET", has_body: bool = False
     ) -> FakeExchange:
-        """A handshake with some headers changed, or left out where they are None."""
-        kept = {name: value for name, value in {**HANDSHAKE, **(headers or {})}.items() if value is not None}
-        exchange = FakeExchange(method, path, kept)
+        """Sends a handshake with some headers overridden, or omitted where they are None."""
+        merged = {name: value for name, value in {**HANDSHAKE, **(headers or {})}.items() if value is not None}
+        exchange = FakeExchange(method, path, merged)
         exchange.has_body = has_body
         request = HttpAccess().admit(exchange)
         assert request is not None
@@ -72,11 +72,11 @@ class World:
         return exchange
 
     def open(self, path: str = "/v3/watch", headers: Headers | None = None) -> Client:
-        return Client(self.ask(path, headers))
+        return Client(self.handshake(path, headers))
 
 
 class Client:
-    """The other end of a connection that was switched."""
+    """The client side of an upgraded connection."""
 
     def __init__(self, exchange: FakeExchange) -> None:
         assert exchange.status == 101
@@ -86,12 +86,12 @@ class Client:
         self._socket = Connection(ConnectionType.CLIENT)
 
     def send(self, *events: Event) -> None:
-        self.receive(b"".join(self._socket.send(event) for event in events))
+        self.send_raw(b"".join(self._socket.send(event) for event in events))
 
-    def receive(self, data: bytes) -> None:
+    def send_raw(self, data: bytes) -> None:
         self.server.data_received(data)
 
-    def say(self, text: str) -> None:
+    def send_text(self, text: str) -> None:
         self.send(TextMessage(data=text))
 
     def frames(self, *events: Event) -> bytes:
@@ -99,7 +99,7 @@ class Client:
 
     @property
     def events(self) -> list[Event]:
-        """What the server has sent since the last look."""
+        """The events that the server has sent since the last access."""
         self._socket.receive_data(bytes(self.transport.written))
         self.transport.written.clear()
         return list(self._socket.events())
@@ -110,13 +110,13 @@ class Client:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def harness() -> GatewayHarness:
+    return GatewayHarness()
 
 
-def test_the_handshake_is_answered_as_the_rfc_has_it(world: World) -> None:
-    """RFC 6455, section 1.3, has this key and this answer."""
-    exchange = world.ask()
+def test_websocket_handshake_response_matches_rfc_6455(harness: GatewayHarness) -> None:
+    """The key and the accept value are from RFC 6455, section 1.3."""
+    exchange = harness.handshake()
     assert exchange.status == 101
     assert exchange.reply_headers == {
         "upgrade": "websocket",
@@ -134,72 +134,72 @@ def test_the_handshake_is_answered_as_the_rfc_has_it(world: World) -> None:
         {"Sec-WebSocket-Version": "8"},
     ],
 )
-def test_a_bad_handshake(world: World, headers: Headers) -> None:
-    exchange = world.ask("/v3/watch", headers)
+def test_handshake_with_missing_key_or_wrong_version_returns_400(harness: GatewayHarness, headers: Headers) -> None:
+    exchange = harness.handshake("/v3/watch", headers)
     assert (exchange.status, exchange.reply) == (400, b"Bad Request\n")
     assert exchange.reply_headers["sec-websocket-version"] == "13"
     assert exchange.reply_headers["access-control-allow-origin"] == "*"
-    assert exchange.switched is None and world.watch.stream is None
+    assert exchange.switched is None and harness.watch.stream is None
 
 
-def test_a_handshake_with_a_body(world: World) -> None:
-    assert world.ask(has_body=True).status == 400
-    assert world.watch.stream is None
+def test_websocket_handshake_with_a_body_returns_400(harness: GatewayHarness) -> None:
+    assert harness.handshake(has_body=True).status == 400
+    assert harness.watch.stream is None
 
 
-def test_a_handshake_is_a_get(world: World) -> None:
-    exchange = world.ask(method="POST")
+def test_websocket_handshake_with_post_returns_405(harness: GatewayHarness) -> None:
+    exchange = harness.handshake(method="POST")
     assert (exchange.status, exchange.reply) == (405, b"Method Not Allowed\n")
 
 
 @pytest.mark.parametrize("headers", [{"Connection": None}, {"Upgrade": None}, {"Upgrade": "h2c"}])
-def test_what_asks_for_no_websocket_is_a_plain_request(world: World, headers: Headers) -> None:
-    assert world.ask("/v3/watch", headers).status == 501
-    plain = world.ask("/v3/watch", headers, method="POST")
+def test_request_without_websocket_upgrade_headers_is_plain_http(harness: GatewayHarness, headers: Headers) -> None:
+    assert harness.handshake("/v3/watch", headers).status == 501
+    plain = harness.handshake("/v3/watch", headers, method="POST")
     plain.body(CREATE.encode())
-    assert len(world.watch.requests) == 1
+    assert len(harness.watch.requests) == 1
 
 
-def test_an_unknown_path_is_not_switched(world: World) -> None:
-    assert world.ask("/v3/nowhere").status == 404
+def test_websocket_handshake_on_unknown_path_returns_404(harness: GatewayHarness) -> None:
+    assert harness.handshake("/v3/nowhere").status == 404
 
 
 @pytest.mark.parametrize("path", ["/v3/watch", "/v3beta/watch"])
-def test_a_watch(world: World, path: str) -> None:
-    client = world.open(path)
-    client.say(CREATE)
-    assert [request.create_request.key for request in world.watch.requests] == [b"foo"]
-    world.watch.stream.send(WatchResponse(created=True).SerializeToString())
-    world.watch.stream.send(WatchResponse(watch_id=7).SerializeToString())
+def test_watch_requests_and_responses_flow_over_websocket(harness: GatewayHarness, path: str) -> None:
+    client = harness.open(path)
+    client.send_text(CREATE)
+    assert [request.create_request.key for request in harness.watch.requests] == [b"foo"]
+    harness.watch.stream.send(WatchResponse(created=True).SerializeToString())
+    harness.watch.stream.send(WatchResponse(watch_id=7).SerializeToString())
     assert client.messages == [{"result": {"created": True}}, {"result": {"watch_id": "7"}}]
-    client.say('{"progress_request":{}}')
-    assert len(world.watch.requests) == 2
-    assert world.watch.told[-1][0] == "message"
+    client.send_text('{"progress_request":{}}')
+    assert len(harness.watch.requests) == 2
+    assert harness.watch.told[-1][0] == "message"
 
 
-def test_messages_sent_together_are_messages_of_their_own(world: World) -> None:
-    client = world.open()
-    client.say(CREATE)
+def test_batched_responses_are_sent_as_separate_websocket_messages(harness: GatewayHarness) -> None:
+    client = harness.open()
+    client.send_text(CREATE)
     one, two = (WatchResponse(watch_id=number).SerializeToString() for number in (1, 2))
     framed = b"".join(b"\0" + len(message).to_bytes(4, "big") + message for message in (one, two))
-    world.watch.stream.send_framed(framed, 2)
+    harness.watch.stream.send_framed(framed, 2)
     assert client.messages == [{"result": {"watch_id": "1"}}, {"result": {"watch_id": "2"}}]
 
 
-def test_a_keep_alive(world: World) -> None:
-    client = world.open("/v3/lease/keepalive")
+def test_lease_keep_alive_works_over_websocket(harness: GatewayHarness) -> None:
+    client = harness.open("/v3/lease/keepalive")
     for lease in ("5", "6"):
-        client.say(f'{{"ID":"{lease}"}}')
-    assert [request.ID for request in world.keep_alive.requests] == [5, 6]
-    world.keep_alive.stream.send(LeaseKeepAliveResponse(ID=5, TTL=9).SerializeToString())
+        client.send_text(f'{{"ID":"{lease}"}}')
+    assert [request.ID for request in harness.keep_alive.requests] == [5, 6]
+    harness.keep_alive.stream.send(LeaseKeepAliveResponse(ID=5, TTL=9).SerializeToString())
     assert client.messages == [{"result": {"ID": "5", "TTL": "9"}}]
 
 
-def test_a_call_that_does_not_stream_answers_the_first_message(world: World) -> None:
-    """The reference waits for the end of the client's messages, after which it can answer no more."""
-    client = world.open("/v3/kv/range")
+def test_unary_call_over_websocket_responds_to_first_message_and_closes(harness: GatewayHarness) -> None:
+    """etcd waits for the end of the client's messages, after which it can no longer respond."""
+    client = harness.open("/v3/kv/range")
     client.send(TextMessage(data='{"key":"Zm9v"}'), TextMessage(data='{"key":"YmFy"}'))
-    assert world.range.asked == RangeRequest(key=b"foo")
+    assert harness.range.asked == RangeRequest(key=b"foo")
     message, close = client.events
     assert isinstance(message, TextMessage) and orjson.loads(message.data) == {"count": "1"}
     assert isinstance(close, CloseConnection) and close.code == 1000
@@ -207,29 +207,29 @@ def test_a_call_that_does_not_stream_answers_the_first_message(world: World) -> 
 
 @pytest.mark.parametrize("event", [TextMessage, BytesMessage])
 @pytest.mark.parametrize("at", [1, 10, len(CREATE) - 1])
-def test_fragments_make_one_message(world: World, event: Any, at: int) -> None:
-    client = world.open()
+def test_websocket_fragments_are_joined_into_one_request(harness: GatewayHarness, event: Any, at: int) -> None:
+    client = harness.open()
     data: Any = CREATE if event is TextMessage else CREATE.encode()
     client.send(event(data=data[:at], message_finished=False), Ping(b"between"))
-    assert not world.watch.requests
+    assert not harness.watch.requests
     assert client.events == [Pong(b"between")]
     client.send(event(data=data[at:], message_finished=True))
-    assert len(world.watch.requests) == 1
+    assert len(harness.watch.requests) == 1
 
 
-def test_any_split_of_the_bytes_gives_the_same(world: World) -> None:
-    client = world.open()
+def test_websocket_frames_are_parsed_when_received_byte_by_byte(harness: GatewayHarness) -> None:
+    client = harness.open()
     octets = client.frames(Ping(b"x"), TextMessage(data=CREATE), TextMessage(data='{"progress_request":{}}'))
     for at in range(len(octets)):
-        client.receive(octets[at : at + 1])
-    assert len(world.watch.requests) == 2
+        client.send_raw(octets[at : at + 1])
+    assert len(harness.watch.requests) == 2
     assert client.events == [Pong(b"x")]
 
 
-def test_two_messages_are_never_one_value(world: World) -> None:
-    client = world.open("/v3/lease/keepalive")
-    client.say('{"ID":1')
-    client.say("2}")
+def test_json_value_cannot_span_two_websocket_messages(harness: GatewayHarness) -> None:
+    client = harness.open("/v3/lease/keepalive")
+    client.send_text('{"ID":1')
+    client.send_text("2}")
     assert client.messages[0]["code"] == Code.INVALID_ARGUMENT
 
 
@@ -246,100 +246,104 @@ def test_two_messages_are_never_one_value(world: World) -> None:
         ({"Sec-WebSocket-Protocol": "chat, x"}, None),
     ],
 )
-def test_the_token_becomes_metadata(world: World, headers: Headers, token: str | None) -> None:
-    world.open("/v3/watch", headers)
-    assert world.watch.head.metadata.get("authorization") == (None if token is None else (token,))
+def test_token_from_cookie_subprotocol_or_header_becomes_authorization_metadata(
+    harness: GatewayHarness, headers: Headers, token: str | None
+) -> None:
+    harness.open("/v3/watch", headers)
+    assert harness.watch.head.metadata.get("authorization") == (None if token is None else (token,))
 
 
 @pytest.mark.parametrize(
     ("offered", "chosen"), [("Bearer, t", "Bearer"), ("Bearer", "Bearer"), ("chat", None), ("chat, Bearer", None)]
 )
-def test_the_subprotocol(world: World, offered: str, chosen: str | None) -> None:
-    exchange = world.ask("/v3/watch", {"Sec-WebSocket-Protocol": offered})
+def test_bearer_subprotocol_is_selected_only_if_offered_first(
+    harness: GatewayHarness, offered: str, chosen: str | None
+) -> None:
+    exchange = harness.handshake("/v3/watch", {"Sec-WebSocket-Protocol": offered})
     assert exchange.reply_headers.get("sec-websocket-protocol") == chosen
 
 
-def test_j22_other_headers_are_metadata_and_deadline(world: World) -> None:
-    client = world.open("/v3/watch", {"Grpc-Metadata-hasleader": "true", "Grpc-Timeout": "3S"})
-    assert world.watch.head.metadata == {"hasleader": ("true",)}
-    (timer,) = world.clock.running
+def test_j22_handshake_headers_set_metadata_and_deadline(harness: GatewayHarness) -> None:
+    client = harness.open("/v3/watch", {"Grpc-Metadata-hasleader": "true", "Grpc-Timeout": "3S"})
+    assert harness.watch.head.metadata == {"hasleader": ("true",)}
+    (timer,) = harness.clock.running
     assert timer.delay_s == 3.0
-    client.say(CREATE)
+    client.send_text(CREATE)
     timer.fire()
     assert client.messages == [{"error": {"code": 4, "message": "context deadline exceeded"}}]
 
 
-def test_pings_are_answered(world: World) -> None:
-    client = world.open()
+def test_websocket_ping_gets_a_pong(harness: GatewayHarness) -> None:
+    client = harness.open()
     client.send(Ping(b"hi"), Pong(b"unasked"))
     assert client.events == [Pong(b"hi")]
 
 
-def test_the_client_closes(world: World) -> None:
-    client = world.open()
-    client.say(CREATE)
+def test_client_close_frame_is_echoed_and_cancels_the_call(harness: GatewayHarness) -> None:
+    client = harness.open()
+    client.send_text(CREATE)
     client.send(CloseConnection(code=1001, reason="bye"))
     assert client.events == [CloseConnection(code=1001, reason="bye")]
     assert client.transport.closed
-    assert world.watch.told[-1] == ("cancel", CancelReason.LOST)
-    client.receive(b"anything")
+    assert harness.watch.told[-1] == ("cancel", CancelReason.LOST)
+    client.send_raw(b"anything")
     client.server.connection_lost(None)
-    assert [told[0] for told in world.watch.told].count("cancel") == 1
+    assert [call[0] for call in harness.watch.told].count("cancel") == 1
 
 
-def test_the_connection_is_lost(world: World) -> None:
-    client = world.open()
-    client.say(CREATE)
+def test_lost_websocket_connection_cancels_the_call(harness: GatewayHarness) -> None:
+    client = harness.open()
+    client.send_text(CREATE)
     client.server.connection_lost(None)
-    assert world.watch.told[-1] == ("cancel", CancelReason.LOST)
-    world.watch.stream.send(WatchResponse().SerializeToString())
+    assert harness.watch.told[-1] == ("cancel", CancelReason.LOST)
+    harness.watch.stream.send(WatchResponse().SerializeToString())
     assert not client.transport.written
 
 
-def test_the_service_ends_the_call(world: World) -> None:
-    client = world.open()
-    client.say(CREATE)
+def test_service_error_is_sent_before_close_and_later_frames_are_ignored(harness: GatewayHarness) -> None:
+    client = harness.open()
+    client.send_text(CREATE)
     crossing = client.frames(TextMessage(data=CREATE), Ping(b"x"))
-    world.watch.stream.end(Code.UNAVAILABLE, "etcdserver: no leader")
+    harness.watch.stream.end(Code.UNAVAILABLE, "etcdserver: no leader")
     message, close = client.events
     assert isinstance(message, TextMessage) and isinstance(close, CloseConnection)
     assert orjson.loads(message.data) == {"error": {"code": 14, "message": "etcdserver: no leader"}}
     assert close.code == 1000
     assert not client.transport.closed
-    client.receive(crossing)
-    assert len(world.watch.requests) == 1
+    client.send_raw(crossing)
+    assert len(harness.watch.requests) == 1
     assert not client.transport.written
     client.send(CloseConnection(code=1000))
     assert client.transport.closed
     client.server.connection_lost(None)
-    assert not world.clock.running
+    assert not harness.clock.running
 
 
-def test_a_client_that_does_not_answer_the_close_is_cut_off(world: World) -> None:
-    client = world.open()
-    client.say(CREATE)
-    world.watch.stream.end(0, "")
-    (timer,) = world.clock.running
+def test_connection_is_aborted_if_client_never_acknowledges_the_close(harness: GatewayHarness) -> None:
+    client = harness.open()
+    client.send_text(CREATE)
+    harness.watch.stream.end(0, "")
+    (timer,) = harness.clock.running
     assert timer.delay_s == CLOSE_WAIT_S
     timer.fire()
     assert client.transport.aborted
 
 
-def test_bad_json_at_first(world: World) -> None:
-    client = world.open()
-    client.say("nope")
+def test_invalid_json_in_first_message_sends_error_and_closes(harness: GatewayHarness) -> None:
+    client = harness.open()
+    client.send_text("nope")
     message, close = client.events
     assert isinstance(message, TextMessage) and isinstance(close, CloseConnection)
     assert orjson.loads(message.data)["code"] == Code.INVALID_ARGUMENT
 
 
-def test_bad_json_after_good_ends_only_the_clients_side(world: World) -> None:
+def test_invalid_json_in_later_message_only_half_closes_the_call(harness: GatewayHarness) -> None:
     """As seen on 3.5.1."""
-    client = world.open()
-    client.say(CREATE)
-    client.say("nope")
-    assert world.watch.told[-1] == ("half_close",)
-    world.watch.stream.send(WatchResponse(watch_id=7).SerializeToString())
+    client = harness.open()
+    client.send_text(CREATE)
+    client.send_text("nope")
+    assert harness.watch.told[-1] == ("half_close",)
+    harness.watch.stream.send(WatchResponse(watch_id=7).SerializeToString())
     assert client.messages == [{"result": {"watch_id": "7"}}]
 
 
@@ -353,85 +357,87 @@ def test_bad_json_after_good_ends_only_the_clients_side(world: World) -> None:
         (b"\x89\xfe\x01\0\0\0\0\0", 1002),  # a ping of 256 octets
     ],
 )
-def test_frames_that_are_none(world: World, octets: bytes, code: int) -> None:
-    client = world.open()
-    client.say(CREATE)
-    client.receive(octets)
+def test_invalid_websocket_frame_closes_with_protocol_error_code(
+    harness: GatewayHarness, octets: bytes, code: int
+) -> None:
+    client = harness.open()
+    client.send_text(CREATE)
+    client.send_raw(octets)
     (close,) = client.events
     assert isinstance(close, CloseConnection) and close.code == code
-    assert world.watch.told[-1] == ("cancel", CancelReason.LOST)
-    assert [timer.delay_s for timer in world.clock.running] == [CLOSE_WAIT_S]
+    assert harness.watch.told[-1] == ("cancel", CancelReason.LOST)
+    assert [timer.delay_s for timer in harness.clock.running] == [CLOSE_WAIT_S]
 
 
 @pytest.mark.parametrize("fragments", [1, 100])
-def test_a_message_over_the_limit(world: World, fragments: int) -> None:
-    client = world.open()
+def test_oversized_websocket_message_closes_with_1009(harness: GatewayHarness, fragments: int) -> None:
+    client = harness.open()
     limit = 2 * MESSAGE_BYTES + 65_536
     client.send(TextMessage(data='{"x":"', message_finished=False))
     for number in range(fragments):
-        assert not world.watch.told
+        assert not harness.watch.told
         client.send(TextMessage(data="x" * (limit // fragments + 1), message_finished=number == fragments - 1))
     (close,) = client.events
     assert isinstance(close, CloseConnection) and close.code == 1009
-    assert world.watch.told == [("cancel", CancelReason.LOST)]
+    assert harness.watch.told == [("cancel", CancelReason.LOST)]
 
 
-def test_a_message_over_the_limit_of_requests(world: World) -> None:
-    client = world.open()
-    client.say('{"create_request":{"key":"%s"}}' % ("eHh4" * MESSAGE_BYTES))
+def test_request_over_grpc_size_limit_returns_resource_exhausted(harness: GatewayHarness) -> None:
+    client = harness.open()
+    client.send_text('{"create_request":{"key":"%s"}}' % ("eHh4" * MESSAGE_BYTES))
     assert client.messages[0]["code"] == Code.RESOURCE_EXHAUSTED
-    assert not world.watch.requests
+    assert not harness.watch.requests
 
 
-def test_a_stream_that_pauses_stops_the_socket(world: World) -> None:
-    client = world.open()
-    world.watch.on_message_do = lambda _request: world.watch.stream.pause_reading()
+def test_pausing_the_stream_pauses_reading_from_the_websocket(harness: GatewayHarness) -> None:
+    client = harness.open()
+    harness.watch.on_message_do = lambda _request: harness.watch.stream.pause_reading()
     client.send(TextMessage(data=CREATE), TextMessage(data=CREATE))
-    assert (len(world.watch.requests), client.transport.paused) == (1, True)
-    world.watch.on_message_do = lambda _request: None
-    world.watch.stream.resume_reading()
-    assert (len(world.watch.requests), client.transport.paused) == (2, False)
+    assert (len(harness.watch.requests), client.transport.paused) == (1, True)
+    harness.watch.on_message_do = lambda _request: None
+    harness.watch.stream.resume_reading()
+    assert (len(harness.watch.requests), client.transport.paused) == (2, False)
 
 
-def test_a_paused_socket_still_sees_the_close_frame_of_a_call_that_ended(world: World) -> None:
-    client = world.open()
-    world.watch.on_message_do = lambda _request: world.watch.stream.pause_reading()
-    client.say(CREATE)
-    world.watch.stream.end(0, "")
+def test_paused_websocket_resumes_reading_when_the_call_ends(harness: GatewayHarness) -> None:
+    client = harness.open()
+    harness.watch.on_message_do = lambda _request: harness.watch.stream.pause_reading()
+    client.send_text(CREATE)
+    harness.watch.stream.end(0, "")
     assert not client.transport.paused
 
 
-def test_a_client_that_does_not_read(world: World) -> None:
-    client = world.open()
-    client.say(CREATE)
+def test_websocket_write_backpressure_makes_the_stream_unwritable(harness: GatewayHarness) -> None:
+    client = harness.open()
+    client.send_text(CREATE)
     client.server.pause_writing()
-    assert not world.watch.stream.writable
+    assert not harness.watch.stream.writable
     client.server.resume_writing()
-    assert world.watch.stream.writable
-    assert world.watch.told[-1] == ("writable",)
+    assert harness.watch.stream.writable
+    assert harness.watch.told[-1] == ("writable",)
 
 
-def test_a_service_that_does_not_heed_writable(world: World) -> None:
-    client = world.open()
-    client.say(CREATE)
+def test_connection_is_aborted_when_unsent_responses_exceed_the_limit(harness: GatewayHarness) -> None:
+    client = harness.open()
+    client.send_text(CREATE)
     client.transport.unsent_bytes = MAX_UNSENT_BYTES
-    world.watch.stream.send(WatchResponse(created=True).SerializeToString())
+    harness.watch.stream.send(WatchResponse(created=True).SerializeToString())
     assert not client.transport.aborted
     client.transport.unsent_bytes += 1
-    world.watch.stream.send(WatchResponse(created=True).SerializeToString())
+    harness.watch.stream.send(WatchResponse(created=True).SerializeToString())
     assert client.transport.aborted
 
 
-def test_pings_of_a_client_that_reads_no_pong(world: World) -> None:
-    client = world.open()
+def test_connection_is_aborted_when_client_pings_but_does_not_read(harness: GatewayHarness) -> None:
+    client = harness.open()
     client.transport.unsent_bytes = MAX_UNSENT_BYTES + 1
     client.send(Ping(b"x"))
     assert client.transport.aborted
 
 
-def test_nothing_of_an_ended_call_refers_to_its_service(world: World) -> None:
-    client = world.open()
-    client.say(CREATE)
-    world.watch.stream.end(0, "")
-    kept = vars(client.server)
-    assert [kept[name] for name in ("on_disconnect", "on_writable", "_on_chunk", "_on_end")] == [None] * 4
+def test_finished_websocket_call_drops_its_callbacks(harness: GatewayHarness) -> None:
+    client = harness.open()
+    client.send_text(CREATE)
+    harness.watch.stream.end(0, "")
+    attributes = vars(client.server)
+    assert [attributes[name] for name in ("on_disconnect", "on_writable", "_on_chunk", "_on_end")] == [None] * 4

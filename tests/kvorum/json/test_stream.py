@@ -40,8 +40,8 @@ JSON_REPLY = {"content-type": "application/json", "grpc-metadata-content-type": 
 CREATE_FOO = WatchRequest(create_request=WatchCreateRequest(key=b"foo"))
 
 
-class World:
-    """One stream of a gateway, opened at a recording service."""
+class StreamHarness:
+    """One gateway stream, served by a recording fake."""
 
     def __init__(
         self, path: str, headers: dict[str, str] | None = None, run_in_thread: RunInThread = run_inline
@@ -65,26 +65,26 @@ class World:
         return self.service.stream
 
     @property
-    def told(self) -> list[str]:
-        return [told[0] for told in self.service.told]
+    def callbacks(self) -> list[str]:
+        return [call[0] for call in self.service.told]
 
 
 @pytest.fixture
-def watch() -> World:
-    return World("/etcdserverpb.Watch/Watch")
+def watch() -> StreamHarness:
+    return StreamHarness("/etcdserverpb.Watch/Watch")
 
 
 @pytest.fixture
-def keep_alive() -> World:
-    return World("/etcdserverpb.Lease/LeaseKeepAlive")
+def keep_alive() -> StreamHarness:
+    return StreamHarness("/etcdserverpb.Lease/LeaseKeepAlive")
 
 
 @pytest.fixture
-def snapshot() -> World:
-    return World("/etcdserverpb.Maintenance/Snapshot")
+def snapshot() -> StreamHarness:
+    return StreamHarness("/etcdserverpb.Maintenance/Snapshot")
 
 
-def test_j23_one_result_per_line_sent_at_once(watch: World) -> None:
+def test_j23_each_stream_response_is_sent_immediately_as_one_line(watch: StreamHarness) -> None:
     watch.exchange.body(b'{"create_request":{"key":"Zm9v"}}', end=False)
     assert not watch.exchange.chunks
     watch.stream.send(WatchResponse(created=True).SerializeToString())
@@ -95,13 +95,13 @@ def test_j23_one_result_per_line_sent_at_once(watch: World) -> None:
     assert watch.exchange.chunked and not watch.exchange.finished
 
 
-def test_j23_framed_messages_leave_as_one_chunk(watch: World) -> None:
+def test_j23_batched_responses_are_sent_as_one_chunk(watch: StreamHarness) -> None:
     replies = [WatchResponse(created=True), WatchResponse(), WatchResponse(watch_id=1)]
     watch.stream.send_framed(b"".join(grpc.frame(reply.SerializeToString()) for reply in replies))
     assert watch.exchange.chunks == [b'{"result":{"created":true}}\n{"result":{}}\n{"result":{"watch_id":"1"}}\n']
 
 
-def test_j24_an_error_after_a_reply_is_a_line(watch: World) -> None:
+def test_j24_error_after_first_response_is_sent_as_a_line(watch: StreamHarness) -> None:
     watch.exchange.body(b'{"create_request":{}}', end=False)
     watch.stream.send(WatchResponse(created=True).SerializeToString())
     watch.stream.end(*errors.NO_LEADER)
@@ -110,15 +110,15 @@ def test_j24_an_error_after_a_reply_is_a_line(watch: World) -> None:
     assert watch.exchange.finished
 
 
-def test_j24_an_error_before_any_reply_has_its_http_status(watch: World) -> None:
+def test_j24_error_before_first_response_sets_the_http_status(watch: StreamHarness) -> None:
     watch.stream.end(*errors.NO_LEADER)
     assert (watch.exchange.status, watch.exchange.reply_headers) == (503, {"content-type": "application/json"})
     assert watch.exchange.lines == [{"error": {"code": 14, "message": "etcdserver: no leader"}}]
     watch.exchange.body(b'{"create_request":{}}')
-    assert watch.told == []
+    assert watch.callbacks == []
 
 
-def test_j25_a_watch_with_several_objects(watch: World) -> None:
+def test_j25_each_json_object_in_the_body_is_one_watch_request(watch: StreamHarness) -> None:
     watch.exchange.body(
         b'{"create_request":{"key":"Zm9v"}} {"create_re',
         b'quest":{"key":"Zm9v","watch_id":"5"}}\n{"cancelRequest":{"watch_id":5}}',
@@ -133,9 +133,9 @@ def test_j25_a_watch_with_several_objects(watch: World) -> None:
     ]
 
 
-def test_j25_the_reply_stays_open_after_the_body(watch: World) -> None:
+def test_j25_watch_response_stays_open_after_the_request_body_ends(watch: StreamHarness) -> None:
     watch.exchange.body(b'{"create_request":{"key":"Zm9v"}}')
-    assert watch.told == ["message", "half_close"]
+    assert watch.callbacks == ["message", "half_close"]
     watch.stream.send(WatchResponse(created=True).SerializeToString())
     watch.stream.send(WatchResponse(events=[{"type": "DELETE", "kv": {"key": b"foo"}}]).SerializeToString())
     watch.stream.send(WatchResponse(events=[{"kv": {"key": b"foo"}}]).SerializeToString())
@@ -146,7 +146,7 @@ def test_j25_the_reply_stays_open_after_the_body(watch: World) -> None:
     ]
 
 
-def test_j25_a_disconnect_cancels(watch: World) -> None:
+def test_j25_client_disconnect_cancels_the_watch(watch: StreamHarness) -> None:
     watch.exchange.body(b'{"create_request":{"key":"Zm9v"}}')
     watch.exchange.disconnect()
     assert watch.service.told[2] == ("cancel", CancelReason.LOST)
@@ -155,100 +155,100 @@ def test_j25_a_disconnect_cancels(watch: World) -> None:
     assert watch.exchange.status is None
 
 
-def test_j26_keep_alives_answer_and_end(keep_alive: World) -> None:
+def test_j26_keep_alive_stream_sends_one_line_per_request(keep_alive: StreamHarness) -> None:
     keep_alive.service.on_message_do = lambda request: keep_alive.stream.send(
         LeaseKeepAliveResponse(ID=request.ID, TTL=100 if request.ID == 5 else 0).SerializeToString()
     )
     keep_alive.exchange.body(b'{"ID":"5"}{"ID":6}')
     assert keep_alive.exchange.lines == [{"result": {"ID": "5", "TTL": "100"}}, {"result": {"ID": "6"}}]
-    assert keep_alive.told == ["message", "message", "half_close"]
+    assert keep_alive.callbacks == ["message", "message", "half_close"]
     keep_alive.stream.end(0, "")
     assert keep_alive.exchange.finished
 
 
-def test_j26_an_empty_body_has_an_empty_reply(keep_alive: World) -> None:
+def test_j26_keep_alive_with_empty_body_gets_empty_response(keep_alive: StreamHarness) -> None:
     keep_alive.exchange.body(b"")
-    assert keep_alive.told == ["half_close"]
+    assert keep_alive.callbacks == ["half_close"]
     keep_alive.stream.end(0, "")
     assert (keep_alive.exchange.status, keep_alive.exchange.reply) == (200, b"")
     assert keep_alive.exchange.reply_headers == {"content-type": "application/json"}
 
 
 @pytest.mark.parametrize("body", [b"x", b"null", b'{"ID":', b'{"ID":"x"}', b"{,}"])
-def test_a_bad_first_object_is_an_invalid_argument(keep_alive: World, body: bytes) -> None:
+def test_invalid_first_json_object_returns_invalid_argument(keep_alive: StreamHarness, body: bytes) -> None:
     keep_alive.exchange.body(body)
     assert (keep_alive.exchange.status, keep_alive.exchange.json["code"]) == (400, 3)
-    assert keep_alive.told == ["cancel"]
+    assert keep_alive.callbacks == ["cancel"]
 
 
 @pytest.mark.parametrize("rest", [b"x", b"null", b'{"ID":', b'{"ID":"x"}', b"{,}{}"])
-def test_a_bad_later_object_is_where_the_body_ends(keep_alive: World, rest: bytes) -> None:
+def test_invalid_later_json_object_half_closes_the_stream(keep_alive: StreamHarness, rest: bytes) -> None:
     keep_alive.exchange.body(b'{"ID":"5"}' + rest)
-    assert keep_alive.told == ["message", "half_close"]
+    assert keep_alive.callbacks == ["message", "half_close"]
     keep_alive.stream.end(0, "")
     assert keep_alive.exchange.status == 200
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b"{} trailing"])
-def test_ma23_a_snapshot(snapshot: World, body: bytes) -> None:
+def test_ma23_snapshot_chunks_are_streamed_as_json_lines(snapshot: StreamHarness, body: bytes) -> None:
     snapshot.exchange.body(body)
-    assert snapshot.told == ["message", "half_close"]
+    assert snapshot.callbacks == ["message", "half_close"]
     snapshot.stream.send(SnapshotResponse(remaining_bytes=7, blob=b"abc", version="3.7.0").SerializeToString())
     snapshot.stream.end(0, "")
     assert snapshot.exchange.reply == b'{"result":{"remaining_bytes":"7","blob":"YWJj","version":"3.7.0"}}\n'
     assert snapshot.exchange.finished
 
 
-def test_a_server_stream_takes_one_request_whose_size_is_bounded(snapshot: World) -> None:
+def test_oversized_server_stream_request_returns_429(snapshot: StreamHarness) -> None:
     snapshot.exchange.body(b'{"x":"' + b"x" * 100_000, end=False)
     assert (snapshot.exchange.status, snapshot.exchange.json["code"]) == (429, 8)
-    assert snapshot.told == ["cancel"]
+    assert snapshot.callbacks == ["cancel"]
     snapshot.exchange.body(b"x")
-    assert snapshot.told == ["cancel"]
+    assert snapshot.callbacks == ["cancel"]
 
 
-def test_a_bad_request_of_a_server_stream(snapshot: World) -> None:
+def test_invalid_server_stream_request_returns_400(snapshot: StreamHarness) -> None:
     snapshot.exchange.body(b"[]")
     assert (snapshot.exchange.status, snapshot.exchange.json["code"]) == (400, 3)
 
 
-def test_observe() -> None:
-    observe = World("/v3electionpb.Election/Observe")
+def test_election_observe_request_is_decoded_and_dispatched() -> None:
+    observe = StreamHarness("/v3electionpb.Election/Observe")
     observe.exchange.body(b'{"name":"Zm9v"}')
     assert observe.service.requests == [LeaderRequest(name=b"foo")]
 
 
-def test_a_pause_keeps_messages_back_until_resumed(watch: World) -> None:
+def test_paused_stream_holds_back_requests_until_resumed(watch: StreamHarness) -> None:
     watch.service.on_message_do = lambda _request: watch.stream.pause_reading()
     watch.exchange.body(b'{"create_request":{}}' * 3)
     assert watch.exchange.paused
-    assert watch.told == ["message"]
+    assert watch.callbacks == ["message"]
     watch.stream.resume_reading()
-    assert watch.told == ["message", "message"]
+    assert watch.callbacks == ["message", "message"]
     watch.stream.resume_reading()
     watch.stream.resume_reading()
-    assert watch.told == ["message", "message", "message", "half_close"]
+    assert watch.callbacks == ["message", "message", "message", "half_close"]
     assert not watch.exchange.paused
 
 
-def test_a_service_may_pause_and_resume_within_one_message(watch: World) -> None:
-    def both(_request: object) -> None:
+def test_service_can_pause_and_resume_inside_its_message_callback(watch: StreamHarness) -> None:
+    def pause_and_resume(_request: object) -> None:
         watch.stream.pause_reading()
         watch.stream.resume_reading()
 
-    watch.service.on_message_do = both
+    watch.service.on_message_do = pause_and_resume
     watch.exchange.body(b'{"create_request":{}}' * 3)
-    assert watch.told == ["message", "message", "message", "half_close"]
+    assert watch.callbacks == ["message", "message", "message", "half_close"]
 
 
-def test_a_service_may_end_the_call_within_a_message(watch: World) -> None:
+def test_service_can_end_the_call_inside_its_message_callback(watch: StreamHarness) -> None:
     watch.service.on_message_do = lambda _request: watch.stream.end(Code.INVALID_ARGUMENT, "no")
     watch.exchange.body(b'{"create_request":{}}' * 3)
-    assert watch.told == ["message"]
+    assert watch.callbacks == ["message"]
     assert watch.exchange.lines == [{"error": {"code": 3, "message": "no"}}]
 
 
-def test_writable_is_that_of_the_connection(watch: World) -> None:
+def test_stream_writability_follows_the_http_connection(watch: StreamHarness) -> None:
     assert watch.stream.writable
     watch.exchange.writable = False
     assert not watch.stream.writable
@@ -256,26 +256,26 @@ def test_writable_is_that_of_the_connection(watch: World) -> None:
     watch.exchange.writable = True
     assert watch.exchange.on_writable is not None
     watch.exchange.on_writable()
-    assert watch.told == ["writable"]
+    assert watch.callbacks == ["writable"]
 
 
-def test_p4_an_object_over_the_limit_ends_the_call(watch: World) -> None:
+def test_p4_oversized_stream_request_fails_the_call_with_resource_exhausted(watch: StreamHarness) -> None:
     key = "Zm9v" * (MESSAGE_BYTES // 2)
     watch.exchange.body(b'{"create_request":{}}', f'{{"create_request":{{"key":"{key}"}}}}'.encode())
-    assert watch.told == ["message", "cancel"]
+    assert watch.callbacks == ["message", "cancel"]
     (line,) = watch.exchange.lines
     assert line["error"]["code"] == 8
     assert f"vs. {MESSAGE_BYTES}" in line["error"]["message"]
 
 
-def test_an_object_that_does_not_end_is_bounded(watch: World) -> None:
+def test_unterminated_json_object_is_rejected_at_the_size_limit(watch: StreamHarness) -> None:
     watch.exchange.body(b'{"create_request":{"key":"' + b"x" * 100_000, end=False)
     assert (watch.exchange.status, watch.exchange.json["code"]) == (429, 8)
-    assert watch.told == ["cancel"]
+    assert watch.callbacks == ["cancel"]
 
 
-def test_j22_a_deadline_ends_a_stream() -> None:
-    watch = World("/etcdserverpb.Watch/Watch", {"Grpc-Timeout": "1S", "Grpc-Metadata-hasleader": "true"})
+def test_j22_grpc_timeout_cancels_a_stream_with_deadline_exceeded() -> None:
+    watch = StreamHarness("/etcdserverpb.Watch/Watch", {"Grpc-Timeout": "1S", "Grpc-Metadata-hasleader": "true"})
     assert watch.stream.head.metadata == {"hasleader": ("true",)}
     assert watch.service.head is watch.stream.head
     watch.exchange.body(b'{"create_request":{}}')
@@ -287,13 +287,13 @@ def test_j22_a_deadline_ends_a_stream() -> None:
     assert watch.service.told[2] == ("cancel", CancelReason.DEADLINE)
 
 
-def test_j22_the_end_of_a_stream_ends_its_timer() -> None:
-    watch = World("/etcdserverpb.Watch/Watch", {"Grpc-Timeout": "1S"})
+def test_j22_finishing_a_stream_cancels_its_deadline_timer() -> None:
+    watch = StreamHarness("/etcdserverpb.Watch/Watch", {"Grpc-Timeout": "1S"})
     watch.stream.end(0, "")
     assert watch.clock.made and not watch.clock.running
 
 
-def test_a_service_may_refuse_at_its_opening() -> None:
+def test_service_can_reject_a_stream_when_it_is_opened() -> None:
     clock = Clock()
     exchange = FakeExchange("POST", "/v3/watch")
     service = FakeStreams(WatchRequest)
@@ -313,7 +313,7 @@ def test_a_service_may_refuse_at_its_opening() -> None:
     assert (exchange.status, exchange.finished, service.told) == (503, True, [])
 
 
-def test_an_ended_stream_leaves_no_cycle_with_its_service(watch: World) -> None:
+def test_finished_stream_drops_its_reference_to_the_handler(watch: StreamHarness) -> None:
     def holds_its_service() -> bool:
         return vars(watch.stream)["_handler"] is watch.service
 
@@ -326,8 +326,8 @@ def event(number: int, size: int = 1) -> bytes:
     return WatchResponse(watch_id=number, events=[{"kv": {"value": b"v" * size}}]).SerializeToString()
 
 
-class LargeWatch(World):
-    """A watch whose large messages wait for the test."""
+class LargeWatch(StreamHarness):
+    """A watch whose large messages are encoded only when the test releases the thread."""
 
     def __init__(self) -> None:
         self.thread = HeldThread()
@@ -339,7 +339,7 @@ class LargeWatch(World):
         return [int(line["result"]["watch_id"]) for line in self.exchange.lines if "result" in line]
 
 
-def test_what_is_sent_after_a_large_message_waits_for_it() -> None:
+def test_responses_stay_in_order_while_a_large_one_is_encoded_in_a_thread() -> None:
     watch = LargeWatch()
     watch.stream.send(event(1))
     watch.stream.send(event(2, THREAD_THRESHOLD_BYTES))
@@ -351,15 +351,15 @@ def test_what_is_sent_after_a_large_message_waits_for_it() -> None:
         map(len, (event(2, THREAD_THRESHOLD_BYTES), event(3), event(4, THREAD_THRESHOLD_BYTES)))
     )
     for expected in ([1, 2], [1, 2, 3], [1, 2, 3, 4]):
-        assert (watch.stream.writable, "writable" in watch.told) == (False, False)
+        assert (watch.stream.writable, "writable" in watch.callbacks) == (False, False)
         watch.thread.release()
         assert watch.received == expected
-    assert (watch.stream.writable, watch.stream.buffered_bytes, watch.told[-1]) == (True, 0, "writable")
+    assert (watch.stream.writable, watch.stream.buffered_bytes, watch.callbacks[-1]) == (True, 0, "writable")
     watch.stream.send(event(5))
     assert watch.received == [1, 2, 3, 4, 5]
 
 
-def test_the_end_of_a_stream_waits_for_its_large_message() -> None:
+def test_stream_ends_only_after_its_large_response_is_encoded() -> None:
     watch = LargeWatch()
     watch.stream.send(event(1, THREAD_THRESHOLD_BYTES))
     watch.stream.end(*errors.NO_LEADER)
@@ -371,7 +371,7 @@ def test_the_end_of_a_stream_waits_for_its_large_message() -> None:
     assert not watch.thread.held
 
 
-def test_a_client_that_leaves_while_a_large_message_is_made() -> None:
+def test_disconnect_during_large_response_encoding_drops_queued_responses() -> None:
     watch = LargeWatch()
     watch.stream.send(event(1, THREAD_THRESHOLD_BYTES))
     watch.stream.send(event(2))
@@ -381,7 +381,7 @@ def test_a_client_that_leaves_while_a_large_message_is_made() -> None:
     assert (watch.exchange.reply, watch.thread.held) == (b"", [])
 
 
-def test_a_service_that_does_not_heed_writable_is_ended() -> None:
+def test_stream_fails_when_service_ignores_backpressure_and_fills_the_queue() -> None:
     watch = LargeWatch()
     size = QUEUE_BYTES // 8
     sent = 0
@@ -396,8 +396,8 @@ def test_a_service_that_does_not_heed_writable_is_ended() -> None:
     assert watch.exchange.lines[-1]["error"]["message"] == "grpc: stream queue is full"
 
 
-def test_streams_count_as_grpc_calls() -> None:
-    watch = World("/etcdserverpb.Watch/Watch")
+def test_json_streams_are_counted_in_grpc_metrics() -> None:
+    watch = StreamHarness("/etcdserverpb.Watch/Watch")
     watch.exchange.body(b'{"create_request":{}}{"progress_request":{}}', end=False)
     watch.stream.send(event(1))
     counts = watch.counts
@@ -406,14 +406,14 @@ def test_streams_count_as_grpc_calls() -> None:
     assert counts.failed == {Code.CANCELLED: 1}
 
 
-def test_a_stream_that_ends_well_or_never_began_counts_so() -> None:
-    keep_alive = World("/etcdserverpb.Lease/LeaseKeepAlive")
+def test_grpc_metrics_count_successful_and_undecodable_json_streams() -> None:
+    keep_alive = StreamHarness("/etcdserverpb.Lease/LeaseKeepAlive")
     keep_alive.exchange.body(b'{"ID":"5"}')
     keep_alive.stream.end(0, "")
     assert (keep_alive.counts.started, keep_alive.counts.ok, keep_alive.counts.failed) == (1, 1, {})
-    snapshot = World("/etcdserverpb.Maintenance/Snapshot")
+    snapshot = StreamHarness("/etcdserverpb.Maintenance/Snapshot")
     snapshot.exchange.body(b"nope")
     assert (snapshot.counts.started, snapshot.counts.failed) == (0, {})
-    watch = World("/etcdserverpb.Watch/Watch")
+    watch = StreamHarness("/etcdserverpb.Watch/Watch")
     watch.exchange.body(b"nope")
     assert (watch.counts.started, watch.counts.failed) == (1, {Code.CANCELLED: 1})

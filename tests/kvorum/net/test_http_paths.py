@@ -1,4 +1,4 @@
-"""Which requests are sent to another spelling of their path, as Go's ServeMux does it."""
+"""Redirects to the cleaned path, as by Go's ServeMux."""
 
 import pytest
 
@@ -28,7 +28,7 @@ from kvorum.net.http_paths import redirect
         ("//v3?a", "/v3/?a"),
     ],
 )
-def test_a_path_that_is_not_clean_is_sent_to_the_one_that_is(target: str, location: str) -> None:
+def test_unclean_path_is_redirected_to_its_clean_form(target: str, location: str) -> None:
     reply = redirect("GET", target, ("/v3",))
     assert reply is not None
     assert (reply.status, dict(reply.headers)[b"Location"]) == (307, location.encode())
@@ -41,14 +41,14 @@ def test_a_path_that_is_not_clean_is_sent_to_the_one_that_is(target: str, locati
         *("/v3/", "http://other.example/health", "http://[::1/health"),
     ],
 )
-def test_a_clean_one_is_served(target: str) -> None:
+def test_clean_path_is_not_redirected(target: str) -> None:
     assert redirect("GET", target, ("/v3",)) is None
 
 
-def test_what_is_said_depends_on_the_method() -> None:
-    got = redirect("GET", "//health?a&b")
-    assert got is not None
-    assert got.body == b'<a href="/health?a&amp;b">Temporary Redirect</a>.\n\n'
-    assert redirect("HEAD", "//health?a&b") == got
+def test_redirect_has_html_body_only_for_get_and_head() -> None:
+    get_redirect = redirect("GET", "//health?a&b")
+    assert get_redirect is not None
+    assert get_redirect.body == b'<a href="/health?a&amp;b">Temporary Redirect</a>.\n\n'
+    assert redirect("HEAD", "//health?a&b") == get_redirect
     assert redirect("POST", "//health?a&b") == (307, ((b"Location", b"/health?a&b"),), b"")
     assert redirect("CONNECT", "//health") is None

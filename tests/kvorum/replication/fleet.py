@@ -19,7 +19,7 @@ from kvorum.replication.importing import Importer
 from kvorum.replication.interfaces import ReplicationError
 from kvorum.replication.move import Move
 from kvorum.replication.snapshot_file import SnapshotFile
-from tests.kvorum.replication.world import Process, Wire
+from tests.kvorum.replication.world import Process, SimulatedConnection
 from tests.node.apply.entries import normal_entry
 from tests.node.apply.test_keyspaces import Member
 
@@ -45,31 +45,33 @@ def response_type(request):
 
 
 class Cluster(Member):
-    """It serves many runs, because opening a store is slow."""
+    """A one-member cluster, reused across runs because opening a store is slow."""
 
     def __init__(self, path, cluster_id):
         super().__init__(path)
         self.id = cluster_id
-        self._began = self.time
+        self._start_time = self.time
 
     def reset(self):
-        self._began = self.time
+        self._start_time = self.time
         for entry in self.entries():
             for action in ("RETIRE", "DELETE"):
                 self.change(ADDRESS.pack(entry.id, ANY_EPOCH), action)
 
     def entries(self, name=None):
-        return [one.replica.entry for one in self.machine.named.by_id.values() if name in (None, one.name)]
+        return [
+            keyspace.replica.entry for keyspace in self.machine.named.by_id.values() if name in (None, keyspace.name)
+        ]
 
-    def wait(self, _seconds=0):
+    def advance(self, _seconds=0):
         """Only the event loop advances the clock, so that each call takes effect at one instant."""
-        self.time = self._began + now()
+        self.time = self._start_time + now()
         self.shell.run_once()
         for data in self.shell.links.take(frames.Process.RAFT, frames.Kind.PROPOSALS):
             self.shell.run_once(self.shell.entries(normal_entry(data[frames.HEADER_BYTES :], term=self.term)))
 
     def call(self, address, request):
-        self.time = self._began + now()
+        self.time = self._start_time + now()
         op = READS.get(type(request))
         outcome = self.read(address, op, request) if op else self.outcome(address, request)
         if isinstance(outcome, Status):
@@ -92,7 +94,7 @@ class Cluster(Member):
 
 
 class Scope(NamedTuple):
-    """Where an operator's call goes."""
+    """The target of an operator's call: a cluster and a keyspace id."""
 
     cluster: Cluster
     id: int = 0
@@ -102,7 +104,7 @@ class Scope(NamedTuple):
         return ADDRESS.pack(self.id, ANY_EPOCH) if self.id else b""
 
 
-class KeyspaceWire(Wire):
+class KeyspaceWire(SimulatedConnection):
     """A connection to a `Scope`."""
 
     def in_keyspace(self, keyspace_id):
@@ -141,9 +143,11 @@ class Mover(Process):
 
     def __init__(self, world, source, target, faults=None):
         super().__init__(world, faults, target)
-        here, there = (CatalogClient(self.connect(one), self.host) for one in (source, target))
+        source_keyspaces, target_keyspaces = (
+            CatalogClient(self.connect(cluster), self.host) for cluster in (source, target)
+        )
         meter = nullcontext(SimpleNamespace(advance=lambda _: None))
-        self._move = Move(here, Importer(there, NAME, 1 << 20, lambda *_: meter, self.host), 2.0)
+        self._move = Move(source_keyspaces, Importer(target_keyspaces, NAME, 1 << 20, lambda *_: meter, self.host), 2.0)
 
     def connect(self, cluster):
         return KeyspaceWire(self, Scope(cluster))

@@ -27,8 +27,8 @@ LEASES = (1, 2, 3)
 class Client:
     """Writes, reads, watches and locks through a proxy of its own, which polls a catalog with this probability."""
 
-    def __init__(self, world, lease, polls):
-        self.world, self.lease, self.polls = world, lease, polls
+    def __init__(self, world, lease, poll_probability):
+        self.world, self.lease, self.poll_probability = world, lease, poll_probability
         self.views = dict.fromkeys(world.catalogs, 0)
         self.route = None
         self.rejected = None
@@ -40,8 +40,8 @@ class Client:
         """Retries the rejected operation, if any, before these."""
         world, draw = self.world, self.world.random
         for cluster_id, versions in world.catalogs.items():
-            if draw.random() < self.polls:  # a lagging member may return any earlier catalog
-                is_current = draw.random() < max(0.7, self.polls)
+            if draw.random() < self.poll_probability:  # a lagging member may return any earlier catalog
+                is_current = draw.random() < max(0.7, self.poll_probability)
                 self.views[cluster_id] = len(versions) - 1 if is_current else draw.randrange(len(versions))
         copies = [copy for cluster_id, at in self.views.items() for copy in world.catalogs[cluster_id][at]]
         route = choose_route(NAME, copies, self.route, all_responded=True)
@@ -102,7 +102,7 @@ class Client:
             request = rpc.TxnRequest(compare=[rpc.Compare(key=LOCK, target="CREATE", create_revision=0)])
             request.success.add(request_put=rpc.PutRequest(key=LOCK, lease=self.lease))
             if self.call(request).succeeded:
-                world.check(all(one.holds_until <= now() for one in world.clients), "the lock is held twice")
+                world.check(all(client.holds_until <= now() for client in world.clients), "the lock is held twice")
                 self.holds_until = now() + TTL_S
 
 
@@ -115,7 +115,7 @@ class Tenants:
         self.source, *self.targets = clusters
         self.violations, self.delayed, self.writes = set(), [], []
         self.revision = 1
-        self.is_disturbed = True
+        self.has_background_changes = True
         """Whether compactions and updates occur, either of which may fail a move."""
         self._neighbours = {}
         for cluster in clusters:
@@ -124,7 +124,7 @@ class Tenants:
             for lease, key in zip(LEASES, (KEY, LOCK, b"other"), strict=True):
                 cluster.call(address, rpc.LeaseGrantRequest(ID=lease, TTL=9000))
                 cluster.call(address, rpc.PutRequest(key=key, value=b"%d" % cluster.id, lease=lease))
-        self._neighbours_before = self._neighbours_now()
+        self._neighbours_before = self._neighbour_state()
         self.source.create(NAME)
         self.catalogs = {cluster.id: [] for cluster in clusters}
         """Every version so far."""
@@ -164,12 +164,12 @@ class Tenants:
             raise ReplicationError(error.status.message, error.status) from None
         finally:
             if name in ("Create", "Change"):
-                scope.cluster.wait()
+                scope.cluster.advance()
                 self._observe()
             for client in self.clients:
                 if name == "Change" or self.random.random() < 0.05:
                     client.step(self.random.choice((client.write, client.read, client.watch, client.lock)))
-            if self.is_disturbed and (name == "Create" or self.random.random() < 0.02):
+            if self.has_background_changes and (name == "Create" or self.random.random() < 0.02):
                 self.random.choice((self.update, self._compact))()
 
     def deliver_delayed(self):
@@ -181,7 +181,7 @@ class Tenants:
         while True:
             await asyncio.sleep(TICK_S)
             for cluster in self.clusters:
-                cluster.wait()
+                cluster.advance()
             for client in self.clients:
                 client.step(self.random.choice((client.lock, client.lock, client.read, client.write)))
 
@@ -189,13 +189,15 @@ class Tenants:
         self.check(len(self.active()) <= 1, "two copies are active")
         for cluster in self.clusters:
             copies = [
-                Copy(Route(str(cluster.id), cluster.id, one.id, one.lineage, one.epoch), one.state, one.version)
-                for one in cluster.entries(NAME)
+                Copy(
+                    Route(str(cluster.id), cluster.id, entry.id, entry.lineage, entry.epoch), entry.state, entry.version
+                )
+                for entry in cluster.entries(NAME)
             ]
             if self.catalogs[cluster.id][-1:] != [copies]:
                 self.catalogs[cluster.id].append(copies)
 
-    def _neighbours_now(self):
+    def _neighbour_state(self):
         found = []
         for cluster, address in self._neighbours.items():
             described = cluster.call(address, DescribeRequest(leases=True))
@@ -208,7 +210,7 @@ class Tenants:
     def verify_only_at(self, home):
         states = [(cluster, entry.state) for cluster in self.clusters for entry in cluster.entries(NAME)]
         self.check(states == [(home, CatalogEntry.ACTIVE)], "an unfinished copy remains")
-        self.check(all(one.settings == self.settings for one in home.entries(NAME)), "an update was lost")
+        self.check(all(entry.settings == self.settings for entry in home.entries(NAME)), "an update was lost")
         self.verify()
 
     async def finish(self, home):
@@ -216,7 +218,7 @@ class Tenants:
         await asyncio.sleep(TTL_S + TICK_S)
         assert self._ticking.cancel(), self._ticking.exception()
         for client in self.clients:
-            client.polls = 1
+            client.poll_probability = 1
             client.step(client.write, client.read)
             self.check(client.cluster is home and not client.rejected, "a client is not served")
         for client in self.clients:
@@ -224,5 +226,5 @@ class Tenants:
             writes = [(event.kv.mod_revision, event.kv.value) for event in client.watched if event.kv.key == KEY]
             is_complete = (writes, client.watched) == (self.writes, self.clients[0].watched)
             self.check(is_complete and client.revision == self.revision, "an event was lost or repeated")
-        self.check(self._neighbours_now() == self._neighbours_before, "a neighbour has changed")
+        self.check(self._neighbour_state() == self._neighbours_before, "a neighbour has changed")
         self.verify_only_at(home)

@@ -11,7 +11,7 @@ value_sizes = st.lists(st.integers(0, 300), min_size=1, max_size=4)
 
 
 @given(st.lists(value_sizes, min_size=1, max_size=8), st.integers(0, 9), st.integers(1, 2000))
-def test_batches_hold_whole_revisions_within_the_limit(revisions, after, max_bytes):
+def test_replication_batches_hold_whole_revisions_within_the_size_limit(revisions, after, max_bytes):
     response = WatchResponse(header=ResponseHeader(revision=90), watch_id=300)
     for revision, sizes in enumerate(revisions, 2):
         for size in sizes:
@@ -19,8 +19,8 @@ def test_batches_hold_whole_revisions_within_the_limit(revisions, after, max_byt
     copied = []
     for batch in RawWatchResponse(response.SerializeToString()).batches(after, max_bytes):
         events = list(Changes.FromString(batch.data).events)
-        assert events == [one for one in response.events if batch.first <= one.kv.mod_revision <= batch.last]
+        assert events == [event for event in response.events if batch.first <= event.kv.mod_revision <= batch.last]
         assert batch.events == len(events)
         assert len(batch.data) <= max_bytes or batch.first == batch.last
         copied += events
-    assert copied == [one for one in response.events if one.kv.mod_revision > after]
+    assert copied == [event for event in response.events if event.kv.mod_revision > after]

@@ -22,30 +22,30 @@ def simulated(test):
 
 def quiet_world(kind):
     world = World(kind)
-    world.busy = False
+    world.has_client_load = False
     return world
 
 
-def writes(process):
+def write_calls(process):
     return [name for _, name, request in process.calls if name == "Replicate" or getattr(request, "action", 0)]
 
 
-def other_history(world, compacted=-1):
+def diverge_history(world, compacted=-1):
     world.source.history.pop()
     world.source.put(b"other")
     world.source.compacted = compacted
 
 
-def overtake(world):
+def compact_past_replica(world):
     world.source.put(keys=2)
     world.source.compacted = world.source.revision
 
 
 BAD_INPUT = [
-    ("HashKV at revision 3", other_history),
-    ("revisions 3 to 3 differ", lambda world: other_history(world, 2)),
-    ("not seeded from this source", lambda world: other_history(world, 3)),
-    ("past the replica", overtake),
+    ("HashKV at revision 3", diverge_history),
+    ("revisions 3 to 3 differ", lambda world: diverge_history(world, 2)),
+    ("not seeded from this source", lambda world: diverge_history(world, 3)),
+    ("past the replica", compact_past_replica),
     ("revision 2 is below the replica's 3", lambda world: world.source.history.pop()),
     ("active, not a replica", lambda world: world.replica.entry.Clear()),
     ("quota of 1 bytes", lambda world: setattr(world.replica, "quota_bytes", 1)),
@@ -71,37 +71,37 @@ BAD_ETCD = [
     [(Kvorum, *case) for case in BAD_INPUT + BAD_KVORUM] + [(Etcd, *case) for case in BAD_INPUT + BAD_ETCD],
 )
 @simulated
-async def test_bad_input_changes_neither_side(kind, text, prepare):
+async def test_failed_precheck_of_follow_or_cutover_writes_to_neither_cluster(kind, text, prepare):
     world = quiet_world(kind)
     prepare(world)
     process = Process(world)
-    for command in [process.cutover, process.mover().dry_run] + [process.follow] * (text not in dict(BAD_ETCD)):
+    for command in [process.cutover, process.make_cutover().dry_run] + [process.follow] * (text not in dict(BAD_ETCD)):
         with pytest.raises(ReplicationError, match=text):
             await command()
-    assert not writes(process)
+    assert not write_calls(process)
 
 
 @both_sources
 @simulated
-async def test_a_second_follower_takes_over_only_from_a_dead_one(kind):
+async def test_second_replicator_takes_over_only_after_the_first_has_died(kind):
     world = World(kind)
     first, second = Process(world), Process(world)
     first.follow()
     await asyncio.sleep(1)
     with pytest.raises(ReplicationError, match="another replicator is running: follow on host"):
         await second.follow()
-    await second.mover().dry_run()
-    assert not writes(second)
+    await second.make_cutover().dry_run()
+    assert not write_calls(second)
     first.crash()
     second.follow()
     await asyncio.sleep(4)
-    world.busy = False
+    world.has_client_load = False
     await asyncio.sleep(11)
     assert (world.replica.history, world.replica.auth_revision) == (world.source.history, world.source.auth_revision)
 
 
 @simulated
-async def test_a_follower_resumes_after_an_abort_and_ends_after_the_promotion():
+async def test_replicator_resumes_after_aborted_cutover_and_exits_after_promotion():
     world = quiet_world(Etcd)
     follower, careless = Process(world).follow(), Process(world)
     await asyncio.sleep(1)
@@ -121,7 +121,7 @@ async def test_a_follower_resumes_after_an_abort_and_ends_after_the_promotion():
 
 @both_sources
 @simulated
-async def test_lag_grows_during_an_outage_and_a_large_backlog_is_copied(kind):
+async def test_replica_lag_grows_during_source_outage_and_backlog_is_copied_afterwards(kind):
     world = quiet_world(kind)
     Process(world).follow()
     await asyncio.sleep(1)
@@ -139,11 +139,11 @@ async def test_lag_grows_during_an_outage_and_a_large_backlog_is_copied(kind):
 
 @both_sources
 @simulated
-async def test_an_event_omitted_at_the_compact_revision_stops_replication_for_good(kind):
+async def test_event_missed_at_compact_revision_stops_replication_as_diverged(kind):
     world = quiet_world(kind)
     follower = Process(world).follow()
     await asyncio.sleep(1)
-    overtake(world)
+    compact_past_replica(world)
     with pytest.raises(Diverged, match="HashKV at revision 4"):
         await follower
     assert "HashKV at revision 4" in world.replica.entry.progress.error
@@ -152,25 +152,25 @@ async def test_an_event_omitted_at_the_compact_revision_stops_replication_for_go
 def before_freeze(world, action):
     change = world.source.Change
 
-    def changed(request):
+    def hooked_change(request):
         if request.action == ChangeRequest.FREEZE:
             action()
         return change(request)
 
-    world.source.Change = changed
+    world.source.Change = hooked_change
 
 
 @simulated
-async def test_an_event_omitted_just_before_the_freeze_aborts_the_cutover():
+async def test_event_missed_just_before_the_freeze_aborts_the_cutover():
     world = quiet_world(Kvorum)
-    before_freeze(world, lambda: overtake(world))
+    before_freeze(world, lambda: compact_past_replica(world))
     with pytest.raises(Diverged):
         await Process(world).cutover()
     assert world.source.active and not world.replica.active
 
 
 @simulated
-async def test_a_slow_final_copy_is_aborted():
+async def test_final_copy_exceeding_freeze_timeout_aborts_the_cutover():
     world = quiet_world(Kvorum)
     before_freeze(world, lambda: world.source.put(b"x" * 200_000))
     with pytest.raises(ReplicationError, match="--freeze-timeout"):
@@ -179,7 +179,7 @@ async def test_a_slow_final_copy_is_aborted():
 
 
 @simulated
-async def test_an_alarm_that_is_disarmed_at_the_prompt_prevents_the_promotion():
+async def test_disarming_etcd_freeze_alarm_before_it_is_stopped_aborts_the_cutover():
     world = quiet_world(Etcd)
     process = Process(world)
     process.stop_source = lambda _: asyncio.sleep(60)
@@ -193,7 +193,7 @@ async def test_an_alarm_that_is_disarmed_at_the_prompt_prevents_the_promotion():
 
 @both_sources
 @simulated
-async def test_a_sealed_replica_is_not_promoted_after_a_forced_thaw(kind):
+async def test_replica_is_not_promoted_after_source_was_forcibly_unfrozen(kind):
     world = quiet_world(kind)
     process = Process(world)
     process.cutover()
@@ -210,7 +210,7 @@ async def test_a_sealed_replica_is_not_promoted_after_a_forced_thaw(kind):
 
 
 @simulated
-async def test_etcd_stops_just_after_a_change_was_detected(monkeypatch):
+async def test_cutover_aborts_if_etcd_stops_right_after_a_change_was_detected(monkeypatch):
     world = quiet_world(Etcd)
     process = Process(world)
     described, describe = asyncio.Event(), etcd.EtcdSource.describe
@@ -233,7 +233,7 @@ async def test_etcd_stops_just_after_a_change_was_detected(monkeypatch):
 
 
 @simulated
-async def test_a_forced_thaw_is_rejected_after_a_forced_promotion():
+async def test_forced_unfreeze_of_source_is_rejected_after_forced_replica_promotion():
     world = quiet_world(Kvorum)
     world.replica.entry.state = CatalogEntry.ACTIVE
     with pytest.raises(CommandFailed, match="was promoted"):
@@ -242,19 +242,19 @@ async def test_a_forced_thaw_is_rejected_after_a_forced_promotion():
 
 @both_sources
 @simulated
-async def test_a_foreign_source_with_the_same_compact_revision(kind):
+async def test_unrelated_source_with_same_compact_revision_is_detected_as_diverged(kind):
     world = quiet_world(kind)
     world.replica.compacted = world.replica.revision
-    other_history(world, compacted=world.replica.revision)
+    diverge_history(world, compacted=world.replica.revision)
     world.source.put()
     process = Process(world)
     with pytest.raises(Diverged):
         await process.follow()
-    assert not writes(process)
+    assert not write_calls(process)
 
 
 @simulated
-async def test_a_forced_thaw_leaves_alarms_about_real_corruption():
+async def test_forced_unfreeze_selects_only_freeze_alarms_not_real_corruption_alarms():
     world = quiet_world(Etcd)
     world.source.alarms = {0, 1, 77}
     assert await recovery.freezing_attempts(etcd.EtcdSource(Process(world).source)) == [Attempt(id=77)]

@@ -9,10 +9,10 @@ from kvorum.pb.operator_pb2 import Attempt
 from kvorum.replication.cutover import Cutover
 from kvorum.replication.interfaces import ReplicationError, TransientError
 from tests.kvorum.replication.test_commands import quiet_world, simulated
-from tests.kvorum.replication.world import Etcd, Process, ended
+from tests.kvorum.replication.world import Etcd, Process, wait_finished
 
 
-def after(seconds, target, name, value):
+def set_after(seconds, target, name, value):
     asyncio.get_running_loop().call_later(seconds, setattr, target, name, value)
 
 
@@ -35,7 +35,7 @@ def on_freeze(world, action):
     world.source.Alarm = activated
 
 
-async def sealed(world):
+async def start_sealed_cutover(world):
     process = Process(world)
     process.stop_source = lambda _: asyncio.sleep(60)
     process.cutover()
@@ -46,13 +46,13 @@ async def sealed(world):
 
 @pytest.mark.parametrize("drain_s", [7, 20])
 @simulated
-async def test_promotion_waits_for_open_streams_after_the_ports_close(drain_s):
+async def test_promotion_waits_for_etcd_to_drain_open_streams_after_its_ports_close(drain_s):
     world = quiet_world(Etcd)
     process = Process(world)
 
     def terminate():
         world.source.closed_ports = {"member", "member:2380"}
-        after(drain_s, world.source, "running", False)
+        set_after(drain_s, world.source, "running", False)
 
     on_stop(process, terminate)
     await process.cutover()
@@ -60,13 +60,13 @@ async def test_promotion_waits_for_open_streams_after_the_ports_close(drain_s):
 
 
 @simulated
-async def test_promotion_waits_for_the_peer_port_while_another_listener_drains():
+async def test_promotion_waits_for_etcd_peer_port_while_another_listener_drains():
     world = quiet_world(Etcd)
     process = Process(world)
 
     def terminate():
         world.source.closed_ports, world.source.serves_streams = {"member"}, False
-        after(14, world.source, "running", False)
+        set_after(14, world.source, "running", False)
 
     on_stop(process, terminate)
     await process.cutover()
@@ -74,15 +74,15 @@ async def test_promotion_waits_for_the_peer_port_while_another_listener_drains()
 
 
 @simulated
-async def test_promotion_waits_for_a_second_listener_if_the_peer_port_is_unreachable():
+async def test_promotion_waits_for_second_etcd_listener_if_peer_port_is_unreachable():
     world = quiet_world(Etcd)
     world.source.closed_ports = {"member:2380"}
     process = Process(world)
 
     def terminate():
         world.source.closed_ports.add("member")
-        after(7, world.source, "serves_streams", False)
-        after(14, world.source, "running", False)
+        set_after(7, world.source, "serves_streams", False)
+        set_after(14, world.source, "running", False)
 
     on_stop(process, terminate)
     await process.cutover()
@@ -91,11 +91,11 @@ async def test_promotion_waits_for_a_second_listener_if_the_peer_port_is_unreach
 
 @pytest.mark.parametrize("closed_ports", [set(), {"member:2380"}])
 @simulated
-async def test_unreachable_peer_port_is_logged_and_does_not_delay_a_kill(closed_ports):
+async def test_unreachable_etcd_peer_port_is_logged_and_does_not_delay_the_cutover(closed_ports):
     world = quiet_world(Etcd)
     world.source.closed_ports = closed_ports
     process = Process(world)
-    mover = process.mover()
+    mover = process.make_cutover()
     await mover.dry_run()
     assert any("peer port" in line for line in process.log) == bool(closed_ports)
     await mover.run()
@@ -103,11 +103,11 @@ async def test_unreachable_peer_port_is_logged_and_does_not_delay_a_kill(closed_
 
 
 @simulated
-async def test_rerun_that_cannot_open_a_stream_waits_for_the_drain():
+async def test_cutover_rerun_waits_for_etcd_to_drain_even_if_it_cannot_open_a_stream():
     world = quiet_world(Etcd)
-    (await sealed(world)).crash()
+    (await start_sealed_cutover(world)).crash()
     world.source.closed_ports = {"member", "member:2380"}
-    after(7, world.source, "running", False)
+    set_after(7, world.source, "running", False)
     rerun = Process(world)
     on_stop(rerun, lambda: None)
     await rerun.cutover()
@@ -116,7 +116,7 @@ async def test_rerun_that_cannot_open_a_stream_waits_for_the_drain():
 
 @pytest.mark.parametrize("is_learner", [False, True])
 @simulated
-async def test_killed_member_is_not_waited_for(is_learner):
+async def test_cutover_does_not_wait_for_a_killed_etcd_member(is_learner):
     world = quiet_world(Etcd)
     process = Process(world)
     watch = process.source.watch
@@ -127,7 +127,7 @@ async def test_killed_member_is_not_waited_for(is_learner):
 
     if is_learner:
         process.source.watch = lambda *args, endpoint=None: rejected() if endpoint else watch(*args)
-    mover = process.mover()
+    mover = process.make_cutover()
     await mover.run()
     assert mover.delay_s < 0.5
 
@@ -148,9 +148,9 @@ async def test_write_just_before_etcd_is_killed_prevents_the_promotion():
 
 
 @simulated
-async def test_new_alarm_at_the_prompt_counts_as_a_thaw():
+async def test_new_etcd_alarm_while_waiting_for_its_stop_aborts_the_cutover():
     world = quiet_world(Etcd)
-    process = await sealed(world)
+    process = await start_sealed_cutover(world)
     world.source.no_space = True
     with pytest.raises(ReplicationError, match="was thawed"):
         await process.task
@@ -167,20 +167,20 @@ async def test_new_alarm_at_the_prompt_counts_as_a_thaw():
     ],
 )
 @simulated
-async def test_change_during_the_final_copy_aborts_the_cutover(name, value, delay_s, text):
+async def test_alarm_quota_or_auth_change_during_final_copy_aborts_the_cutover(name, value, delay_s, text):
     world = quiet_world(Etcd)
-    on_freeze(world, lambda: after(delay_s, world.source, name, value))
+    on_freeze(world, lambda: set_after(delay_s, world.source, name, value))
     with pytest.raises(ReplicationError, match=text):
         await Process(world).cutover()
     assert not world.source.alarms and not world.replica.active
 
 
 @simulated
-async def test_users_changed_after_a_crash_in_the_freeze_fail_the_rerun_once():
+async def test_auth_change_after_crash_during_freeze_fails_only_the_first_cutover_rerun():
     world = quiet_world(Etcd)
     first = Process(world)
     on_freeze(world, first.crash)
-    await ended(first.cutover())
+    await wait_finished(first.cutover())
     world.source.auth_revision += 1
     with pytest.raises(ReplicationError, match="users or roles changed during the freeze"):
         await Process(world).cutover()
@@ -188,28 +188,28 @@ async def test_users_changed_after_a_crash_in_the_freeze_fail_the_rerun_once():
 
 
 @simulated
-async def test_unreadable_quota_is_logged():
+async def test_dry_run_logs_that_etcd_quota_is_unreadable():
     world = quiet_world(Etcd)
     world.source.quota_bytes = None
     process = Process(world)
-    await process.mover().dry_run()
+    await process.make_cutover().dry_run()
     assert any("Cannot check the quota" in line for line in process.log)
 
 
 @simulated
-async def test_signal_at_the_prompt_prints_the_abort_command():
-    process = await sealed(quiet_world(Etcd))
+async def test_interrupting_cutover_while_source_is_frozen_prints_the_abort_command():
+    process = await start_sealed_cutover(quiet_world(Etcd))
     process.task.cancel()
-    await ended(process.task)
+    await wait_finished(process.task)
     assert "frozen" in process.log[-1] and "kvorumctl replica abort" in process.log[-1]
 
 
 @simulated
-async def test_freeze_that_an_abort_could_not_end_is_named_by_the_dry_run_and_a_failed_rerun():
+async def test_dry_run_and_failed_rerun_print_abort_command_if_source_is_still_frozen():
     world = quiet_world(Etcd)
-    (await sealed(world)).crash()
+    (await start_sealed_cutover(world)).crash()
     world.source.running = False
-    await ended(Process(world).abort())
+    await wait_finished(Process(world).abort())
     world.source.running = True
     assert world.replica.entry.attempt.phase == Attempt.ABORTED and not world.source.writable
 
@@ -222,5 +222,5 @@ async def test_freeze_that_an_abort_could_not_end_is_named_by_the_dry_run_and_a_
     for command in (Cutover.dry_run, Cutover.run):
         process = Process(world)
         with pytest.raises(ReplicationError):
-            await command(process.mover())
+            await command(process.make_cutover())
         assert "kvorumctl replica abort" in "".join(process.log)

@@ -12,7 +12,7 @@ def calls_to(process, *names):
 
 
 @simulated
-async def test_idle_follower_logs_at_most_one_entry_in_10_s():
+async def test_idle_replicator_adds_at_most_one_etcd_raft_entry_per_10_s():
     process = Process(quiet_world(Etcd))
     process.follow()
     await asyncio.sleep(5)
@@ -22,7 +22,7 @@ async def test_idle_follower_logs_at_most_one_entry_in_10_s():
 
 
 @simulated
-async def test_compactions_cause_one_hash_per_interval(monkeypatch):
+async def test_frequent_compactions_trigger_one_hashkv_per_verify_interval(monkeypatch):
     monkeypatch.setattr(session, "ETCD_VERIFY_S", 30, raising=False)
     world = quiet_world(Etcd)
     process = Process(world)
@@ -35,7 +35,7 @@ async def test_compactions_cause_one_hash_per_interval(monkeypatch):
 
 
 @simulated
-async def test_hash_is_computed_by_a_voter_that_is_not_the_leader():
+async def test_etcd_hashkv_is_sent_to_a_voter_that_is_not_the_leader():
     wire = Process(quiet_world(Etcd)).source
     wire.endpoints, call, hashed = ("leader", "learner", "follower"), wire.call, []
 

@@ -1,4 +1,4 @@
-"""What a cutover names and requires consent for, on simulated clusters."""
+"""Data that a cutover would leave behind: what is reported and what needs `--leave-behind`. On simulated clusters."""
 
 import pytest
 
@@ -7,8 +7,8 @@ from kvorum.replication.catalog import CatalogClient
 from kvorum.replication.cutover import Cutover, CutoverOptions
 from kvorum.replication.interfaces import ReplicationError
 from kvorum.replication.leftovers import LeftoverChecker, stranded_keyspaces
-from tests.kvorum.replication.test_commands import before_freeze, quiet_world, simulated, writes
-from tests.kvorum.replication.test_etcd_freeze import sealed
+from tests.kvorum.replication.test_commands import before_freeze, quiet_world, simulated, write_calls
+from tests.kvorum.replication.test_etcd_freeze import start_sealed_cutover
 from tests.kvorum.replication.world import Etcd, Kvorum, Process
 
 
@@ -17,7 +17,7 @@ def entry(**fields):
 
 
 @pytest.mark.parametrize(
-    ("here", "there", "text", "needs_consent"),
+    ("source_entry", "target_entries", "text", "needs_consent"),
     [
         (entry(), [], "without a replica", True),
         (entry(state="FROZEN"), [entry(state="IMPORTING")], "without a replica", True),
@@ -28,17 +28,19 @@ def entry(**fields):
         (entry(state="RETIRED"), [], "that the target lacks", False),
     ],
 )
-def test_keyspace_needs_consent_unless_a_replica_can_follow_it(here, there, text, needs_consent):
-    (found,) = stranded_keyspaces([here], there)
+def test_cutover_needs_leave_behind_flag_for_keyspace_without_a_healthy_replica(
+    source_entry, target_entries, text, needs_consent
+):
+    (found,) = stranded_keyspaces([source_entry], target_entries)
     assert text in found.text and "alpha" in found.text and found.needs_consent == needs_consent
 
 
-def test_keyspace_that_has_moved_to_the_target_is_not_named():
+def test_keyspace_already_moved_to_target_is_not_reported_as_left_behind():
     assert stranded_keyspaces([entry(state="RETIRED")], [entry(epoch=3)]) == []
 
 
-def mover(world, *, consent, summary=None, listing=None):
-    """`summary` is what a kvorum source describes, and `listing` the result of its v2 API."""
+def make_cutover(world, *, consent, summary=None, listing=None):
+    """`summary` is the v2 summary of a kvorum source, and `listing` the result of its v2 API."""
     process, describe = Process(world), world.source.Describe
 
     async def v2_nodes():
@@ -46,12 +48,16 @@ def mover(world, *, consent, summary=None, listing=None):
             raise listing
         return listing
 
-    def described(request=None):
+    def describe_with_v2(request=None):
         description = describe(request)
         description.MergeFrom(Description(v2=summary))
         return description
 
-    process.source.count_v2_nodes, world.source.Describe, world.source.List = v2_nodes, described, lambda _: Catalog()
+    process.source.count_v2_nodes, world.source.Describe, world.source.List = (
+        v2_nodes,
+        describe_with_v2,
+        lambda _: Catalog(),
+    )
     sides = (CatalogClient(wire, process.host) for wire in (process.source, process.connect(world.replica)))
     options = CutoverOptions(
         2.0, process.stop_source, leftovers=LeftoverChecker(*sides, process.log.append, consent=consent)
@@ -68,25 +74,25 @@ def mover(world, *, consent, summary=None, listing=None):
     ],
 )
 @simulated
-async def test_v2_keys_need_consent(kind, v2, text):
+async def test_cutover_needs_leave_behind_flag_if_source_has_v2_keys(kind, v2, text):
     world = quiet_world(kind)
-    process, cutover = mover(world, consent=False, **v2)
+    process, cutover = make_cutover(world, consent=False, **v2)
     for command in (cutover.dry_run, cutover.run):
         with pytest.raises(ReplicationError, match="--leave-behind"):
             await command()
-    assert not writes(process) and text in process.log[0]
-    process, cutover = mover(world, consent=True, **v2)
+    assert not write_calls(process) and text in process.log[0]
+    process, cutover = make_cutover(world, consent=True, **v2)
     await cutover.run()
     assert world.replica.active and text in process.log[0]
 
 
 @pytest.mark.parametrize("v2", [{"summary": V2Summary(nodes=1)}, {"listing": 1}], ids=["mixed", "earlier"])
 @simulated
-async def test_source_that_would_go_on_serving_v2_keys_is_rejected_despite_consent(v2):
-    process, cutover = mover(quiet_world(Kvorum), consent=True, **v2)
+async def test_cutover_rejects_source_that_would_keep_serving_v2_despite_leave_behind(v2):
+    process, cutover = make_cutover(quiet_world(Kvorum), consent=True, **v2)
     with pytest.raises(ReplicationError, match="upgrade it"):
         await cutover.run()
-    assert not writes(process)
+    assert not write_calls(process)
 
 
 @pytest.mark.parametrize(
@@ -94,8 +100,8 @@ async def test_source_that_would_go_on_serving_v2_keys_is_rejected_despite_conse
     [(Kvorum, {"summary": V2Summary(accounts=1)}, "v2 users"), (Etcd, {"listing": 0}, "hidden v2 keys")],
 )
 @simulated
-async def test_v2_users_are_named_without_needing_consent(kind, v2, text):
-    process, cutover = mover(quiet_world(kind), consent=False, **v2)
+async def test_cutover_reports_v2_users_without_needing_leave_behind_flag(kind, v2, text):
+    process, cutover = make_cutover(quiet_world(kind), consent=False, **v2)
     await cutover.run()
     assert text in process.log[0]
 
@@ -105,24 +111,24 @@ async def test_v2_key_written_just_before_the_freeze_aborts_the_cutover():
     world, summary = quiet_world(Kvorum), V2Summary(all_members_stop=True)
     before_freeze(world, lambda: setattr(summary, "nodes", 1))
     with pytest.raises(ReplicationError, match="--leave-behind"):
-        await mover(world, consent=False, summary=summary)[1].run()
+        await make_cutover(world, consent=False, summary=summary)[1].run()
     assert world.source.active
 
 
 @simulated
-async def test_rerun_of_a_sealed_cutover_needs_consent_for_v2_keys_written_since():
+async def test_cutover_rerun_needs_leave_behind_flag_for_newly_written_v2_keys():
     world = quiet_world(Etcd)
-    (await sealed(world)).crash()
-    process, cutover = mover(world, consent=False, listing=1)
+    (await start_sealed_cutover(world)).crash()
+    process, cutover = make_cutover(world, consent=False, listing=1)
     with pytest.raises(ReplicationError, match="--leave-behind"):
         await cutover.run()
     assert "v2 keys under 1" in process.log[0] and "replica abort" in process.log[-1] and world.source.running
-    await mover(world, consent=True, listing=1)[1].run()
+    await make_cutover(world, consent=True, listing=1)[1].run()
     assert world.replica.active
 
 
 @simulated
-async def test_changed_settings_of_a_named_keyspace_are_named():
+async def test_cutover_reports_keyspace_settings_that_differ_at_the_replica():
     origin, replica = (Description(entry=entry(settings=Settings(quota_bytes=quota))) for quota in (1, 2))
     (found,) = await LeftoverChecker(None, None, print, consent=False).find(None, origin, replica)
     assert "quota" in found.text

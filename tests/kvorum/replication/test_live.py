@@ -24,12 +24,12 @@ from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
 from tests.servers import start_kvorum_cluster
 
 
-def ctl(replica, *arguments, source=None, code=0, answer="", **options):
+def ctl(replica, *arguments, source=None, code=0, stdin="", **options):
     command = replica_command(replica, source=source) + list(arguments[1:])
     command.insert(2, arguments[0])
-    done = subprocess.run(command, input=answer, capture_output=True, text=True, timeout=60, **options)
-    assert done.returncode == code and "Traceback" not in done.stderr, done.stderr
-    return done.stdout + done.stderr
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=60, **options)
+    assert result.returncode == code and "Traceback" not in result.stderr, result.stderr
+    return result.stdout + result.stderr
 
 
 def status(cluster):
@@ -59,7 +59,7 @@ def granted_ttls(db):
     return [db.call(api.TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=lease)).grantedTTL for lease in (7, 8)]
 
 
-def test_migration_from_etcd_with_mtls_and_users(tmp_path):
+def test_cutover_from_etcd_with_mtls_keeps_keys_leases_and_users(tmp_path):
     with closing(SecureCluster(tmp_path, {"bcrypt-cost": "4"}, kind=Kind.ETCD, size=1)) as etcd:
         etcd.start()
         etcd.enable_auth({"app": "app/"})
@@ -86,9 +86,9 @@ def test_migration_from_etcd_with_mtls_and_users(tmp_path):
                 old.put("app/last", "1")
                 expected = old.hash_keys().hash
 
-                assert "not confirmed" in ctl(replica, "cutover", source=etcd, answer="no\n", code=1)
+                assert "not confirmed" in ctl(replica, "cutover", source=etcd, stdin="no\n", code=1)
                 etcd.members[0].kill()
-                assert "is active" in ctl(replica, "cutover", source=etcd, answer="yes\n")
+                assert "is active" in ctl(replica, "cutover", source=etcd, stdin="yes\n")
                 with root_client(replica) as new:
                     assert (new.hash_keys().hash, granted_ttls(new)) == (expected, [700, 800])
                 with Client(replica.addresses, tls=replica.tls, user="app", password="changed") as app:
@@ -96,14 +96,14 @@ def test_migration_from_etcd_with_mtls_and_users(tmp_path):
 
 
 @pytest.mark.full
-def test_etcd_renews_no_lease_after_the_promotion_when_stopped_gracefully(tmp_path):
+def test_gracefully_stopped_etcd_renews_no_lease_after_replica_promotion(tmp_path):
     """etcd 3.7 (KVORUM_REFERENCE) drains for 7 s. 3.5.1 does not, and has its quota only in its metrics."""
     with closing(SecureCluster(tmp_path, {"quota-backend-bytes": str(20 << 20)}, kind=Kind.ETCD, size=1)) as etcd:
         etcd.start()
         etcd.enable_auth({})
         files = (Path(file).read_bytes() for file in (etcd.tls.ca, etcd.tls.key, etcd.tls.certificate))
-        to = grpc.secure_channel(etcd.addresses[0], grpc.ssl_channel_credentials(*files))
-        with to, root_client(etcd) as old, running_replica(etcd) as replica:
+        channel = grpc.secure_channel(etcd.addresses[0], grpc.ssl_channel_credentials(*files))
+        with channel, root_client(etcd) as old, running_replica(etcd) as replica:
             old.call(api.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=600))
             for number in range(5):
                 revision = old.put("large", str(number) * (1 << 20)).revision
@@ -114,7 +114,7 @@ def test_etcd_renews_no_lease_after_the_promotion_when_stopped_gracefully(tmp_pa
             etcd.start()
 
             requests, renewal = SimpleQueue(), rpc.LeaseKeepAliveRequest(ID=7).SerializeToString()
-            responses = to.stream_stream(KEEP_ALIVE)(iter(requests.get, None))
+            responses = channel.stream_stream(KEEP_ALIVE)(iter(requests.get, None))
             try:
                 requests.put(renewal)
                 next(responses)
@@ -128,7 +128,7 @@ def test_etcd_renews_no_lease_after_the_promotion_when_stopped_gracefully(tmp_pa
             etcd.members[0].wait_exited()
 
 
-def test_standby_cutover_and_forced_promotion():
+def test_standby_replica_follows_cuts_over_and_old_source_can_be_force_promoted():
     with start_kvorum_cluster(1) as source, running_replica(source) as replica, root_client(source) as old:
         with Port() as port, following(replica, source, f"--listen-metrics=127.0.0.1:{port.number}") as follower:
             revision = write_history(old)
@@ -148,6 +148,6 @@ def test_standby_cutover_and_forced_promotion():
         assert "is retired" in ctl(replica, "retire", "--yes")
         assert "their 1 keys are deleted" in ctl(source, "promote", "--force", code=1)
         assert "retired" in ctl(source, "status")
-        promoted = ctl(source, "promote", "--force", "--bump-revision=1000", answer="yes\n")
+        promoted = ctl(source, "promote", "--force", "--bump-revision=1000", stdin="yes\n")
         assert f"revision {revision + 1002}, epoch 2" in promoted
         assert old.get("leased") is None

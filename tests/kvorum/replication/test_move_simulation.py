@@ -17,7 +17,7 @@ from kvorum.replication.operator_client import OperatorClient
 from tests.kvorum.replication.fleet import NAME, READS, Cluster, Mover
 from tests.kvorum.replication.tenants import Tenants
 from tests.kvorum.replication.test_simulation import ROUNDS
-from tests.kvorum.replication.world import ended, simulate
+from tests.kvorum.replication.world import simulate, wait_finished
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def clusters(tmp_path_factory):
 async def recover(world, abort_first):
     """Reruns or aborts. Delayed requests arrive again after each command."""
     world.verify()
-    world.is_disturbed = False
+    world.has_background_changes = False
     source = world.source
 
     def promoted():
@@ -40,7 +40,7 @@ async def recover(world, abort_first):
 
     if abort_first:
         for target in world.targets:
-            await ended(Mover(world, source, target).abort())
+            await wait_finished(Mover(world, source, target).abort())
         # No member can tell a delayed creation from a new one. The next run or abort deletes its empty copy.
         if not promoted() and all(name != "Create" for _, name, _ in world.delayed):
             world.deliver_delayed()
@@ -48,7 +48,7 @@ async def recover(world, abort_first):
         world.deliver_delayed()
     home = promoted() or world.targets[0]
     if world.delayed:  # one of them may fence this run
-        await ended(Mover(world, source, home).move())
+        await wait_finished(Mover(world, source, home).move())
         world.deliver_delayed()
     await Mover(world, source, home).move()
     world.deliver_delayed()
@@ -66,13 +66,13 @@ async def crash_after(world, target, action):
     while not task.done() and not calls_of(mover.calls, action):
         await asyncio.sleep(0.0019)
     mover.crash()
-    await ended(task)
+    await wait_finished(task)
 
 
 async def faulty_move(clusters, seed, faults, abort_first=False, is_full=False):
     world = Tenants(clusters, seed, is_full)
     mover = Mover(world, world.source, world.targets[0], faults)
-    await ended(mover.move())
+    await wait_finished(mover.move())
     await recover(world, abort_first)
     return mover.calls
 
@@ -85,7 +85,7 @@ async def faulty_abort(clusters, seed, faults, abort_first=False):
     world = Tenants(clusters, seed)
     await crash_after(world, world.targets[0], ChangeRequest.SEAL)
     mover = Mover(world, world.source, world.targets[0], faults)
-    await ended(mover.abort())
+    await wait_finished(mover.abort())
     await recover(world, abort_first)
     return mover.calls
 
@@ -108,18 +108,18 @@ def calls_of(calls, action):
 
 @pytest.mark.parametrize("fault", Mover.FAULTS)
 @pytest.mark.parametrize("scenario", [faulty_move, faulty_abort])
-def test_a_fault_at_every_step(clusters, scenario, fault):
+def test_keyspace_move_and_abort_recover_from_a_fault_at_every_step(clusters, scenario, fault):
     sweep(clusters, scenario, fault)
 
 
-def test_a_crash_at_every_step_over_the_quota(clusters):
+def test_move_of_over_quota_keyspace_recovers_from_a_crash_at_every_step(clusters):
     sweep(clusters, faulty_move_over_quota, "crash")
 
 
 def test_move_does_not_report_its_own_cutover_as_a_takeover(clusters):
     async def scenario(seed):
         world = Tenants(clusters, seed)
-        world.is_disturbed = False
+        world.has_background_changes = False
         mover = Mover(world, world.source, world.targets[0])
         await mover.move()
         await world.finish(world.targets[0])
@@ -133,10 +133,10 @@ def test_move_does_not_report_its_own_cutover_as_a_takeover(clusters):
 def test_failed_abort_of_a_frozen_move_prints_the_abort_command(clusters):
     async def scenario():
         world = Tenants(clusters, 0)
-        world.is_disturbed = False
+        world.has_background_changes = False
         await crash_after(world, world.targets[0], ChangeRequest.SEAL)
         mover = Mover(world, world.source, world.targets[0], {2: "signal"})
-        await ended(mover.abort())
+        await wait_finished(mover.abort())
         await recover(world, abort_first=True)
         return mover.log
 
@@ -145,19 +145,21 @@ def test_failed_abort_of_a_frozen_move_prints_the_abort_command(clusters):
 
 async def race(clusters, seed):
     world = Tenants(clusters, seed)
-    draw = world.random
+    rng = world.random
 
     async def command(name, target, within_s):
-        await asyncio.sleep(draw.uniform(0, within_s))
-        mover = Mover(world, world.source, target, {draw.randrange(120): draw.choice(Mover.FAULTS)})
-        await ended(getattr(mover, name)())
+        await asyncio.sleep(rng.uniform(0, within_s))
+        mover = Mover(world, world.source, target, {rng.randrange(120): rng.choice(Mover.FAULTS)})
+        await wait_finished(getattr(mover, name)())
 
-    commands = [("move", 0.03), ("move", draw.choice((0.03, 1))), ("abort", 1.5)]
-    await asyncio.gather(*(command(name, one, within_s) for name, within_s in commands for one in world.targets))
+    commands = [("move", 0.03), ("move", rng.choice((0.03, 1))), ("abort", 1.5)]
+    await asyncio.gather(
+        *(command(name, cluster, within_s) for name, within_s in commands for cluster in world.targets)
+    )
     await recover(world, abort_first=True)
 
 
-def test_movers_and_aborts_race_for_two_targets(clusters):
+def test_concurrent_moves_and_aborts_to_two_targets_leave_one_active_copy(clusters):
     for seed in range(10 * ROUNDS):
         print(f"{seed=}")
         simulate(race(clusters, seed))
@@ -166,10 +168,10 @@ def test_movers_and_aborts_race_for_two_targets(clusters):
 @pytest.mark.parametrize(
     ("target", "action"), [(0, "FINISH_SEED"), (0, "UPDATE"), (1, "OPEN")], ids=["seeded", "full", "overtaken"]
 )
-def test_a_move_after_a_crash_and_an_update(clusters, target, action):
+def test_keyspace_move_rerun_after_crash_keeps_settings_updated_in_between(clusters, target, action):
     async def scenario():
         world = Tenants(clusters, 0, is_full=action == "UPDATE")
-        world.is_disturbed = False
+        world.has_background_changes = False
         await crash_after(world, world.targets[target], ChangeRequest.Action.Value(action))
         world.update()
         await recover(world, abort_first=False)
@@ -205,9 +207,9 @@ def promotes_without_history(self, body, change=Replica.change_entry):
 
 def revokes_in_all_keyspaces(self, user, op, body, execute=NamedKeyspaces.execute):
     if op == Op.LEASE_REVOKE:
-        for one in self.serving_copies("neighbour"):
-            if one.lessor.exists(rpc.LeaseRevokeRequest.FromString(body).ID):
-                execute(self, one.address, op, body)
+        for keyspace in self.serving_copies("neighbour"):
+            if keyspace.lessor.exists(rpc.LeaseRevokeRequest.FromString(body).ID):
+                execute(self, keyspace.address, op, body)
     return execute(self, user, op, body)
 
 
@@ -231,7 +233,7 @@ def keeps_the_seeded_settings(*arguments, **_options):
         (move, "Options", keeps_the_seeded_settings, "an update was lost"),
     ],
 )
-def test_a_planted_bug_is_detected(monkeypatch, clusters, owner, name, bug, symptom):
+def test_move_simulation_detects_each_planted_bug(monkeypatch, clusters, owner, name, bug, symptom):
     def failure(seed):
         try:
             simulate(faulty_move(clusters, seed, {}))
@@ -244,7 +246,7 @@ def test_a_planted_bug_is_detected(monkeypatch, clusters, owner, name, bug, symp
 
 
 @pytest.mark.parametrize("fault", [None, "lost response", "duplicate"])
-def test_import_over_a_long_link_overlaps_its_chunks(clusters, monkeypatch, fault):
+def test_keyspace_import_pipelines_chunks_over_a_slow_link(clusters, monkeypatch, fault):
     monkeypatch.setattr(importing, "CHUNK_ROWS", 1)
     monkeypatch.setattr(importing, "CHUNK_S", 0.0005)
     write, in_flight = importing._write_chunk, [0]
@@ -258,7 +260,7 @@ def test_import_over_a_long_link_overlaps_its_chunks(clusters, monkeypatch, faul
 
     async def scenario(faults):
         world = Tenants(clusters, 0)
-        world.is_disturbed = False
+        world.has_background_changes = False
         for number in range(12):
             world.clients[number % 2].step(world.clients[number % 2].write)
         mover = Mover(world, world.source, world.targets[0], faults)

@@ -8,7 +8,7 @@ import pytest
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest
 from kvorum.replication import cutover, etcd, recovery
 from kvorum.replication.operator_client import OperatorClient
-from tests.kvorum.replication.world import Etcd, Kvorum, Process, World, ended, simulate
+from tests.kvorum.replication.world import Etcd, Kvorum, Process, World, simulate, wait_finished
 
 ROUNDS = int(os.environ.get("KVORUM_REPLICATION_ROUNDS", "1"))
 both_sources = pytest.mark.parametrize("kind", [Kvorum, Etcd])
@@ -16,7 +16,7 @@ both_sources = pytest.mark.parametrize("kind", [Kvorum, Etcd])
 
 async def abort_all(world):
     for replica in world.replicas:
-        await ended(Process(world, replica=replica).abort())
+        await wait_finished(Process(world, replica=replica).abort())
     if not world.source.running and not any(replica.active for replica in world.replicas):
         world.source.running = True
         await abort_all(world)
@@ -30,7 +30,7 @@ async def finish(world, abort_first):
             await abort_all(world)
             world.deliver_delayed()
             assert world.source.active or any(one.active for one in world.replicas), "the source stays frozen"
-        await ended(Process(world).cutover())
+        await wait_finished(Process(world).cutover())
     world.deliver_delayed()
     world.delayed.clear()
     if isinstance(world.source, Etcd) and not any(replica.active for replica in world.replicas):
@@ -50,7 +50,7 @@ async def finish(world, abort_first):
 async def faulty_cutover(kind, seed, faults, abort_first=False):
     world = World(kind, seed)
     process = Process(world, faults)
-    await ended(process.cutover())
+    await wait_finished(process.cutover())
     is_frozen = world.source.running and not world.source.writable and not world.replica.active
     if is_frozen and not process.crashed:
         assert "kvorumctl replica abort" in process.log[-1], "the exit does not mention the freeze"
@@ -66,7 +66,7 @@ async def faulty_abort(kind, seed, faults, abort_first=False):
         await asyncio.sleep(0.005)
     first.crash()
     process = Process(world, faults)
-    await ended(process.abort())
+    await wait_finished(process.abort())
     await finish(world, abort_first)
     return process.calls
 
@@ -74,31 +74,31 @@ async def faulty_abort(kind, seed, faults, abort_first=False):
 def sweep(scenario, kind, fault):
     for seed in range(ROUNDS):
         for step, (_, name, request) in enumerate(simulate(scenario(kind, seed, {}))):
-            decides = name in ("Change", "Alarm") and request.action
+            changes_state = name in ("Change", "Alarm") and request.action
             # After a read, the other faults leave the same state as a crash, or as no fault.
-            if decides or name == "Replicate" or fault in ("crash", "lost response"):
-                for abort_first in (False, True) if decides else (step % 2,):
+            if changes_state or name == "Replicate" or fault in ("crash", "lost response"):
+                for abort_first in (False, True) if changes_state else (step % 2,):
                     simulate(scenario(kind, seed, {step: fault}, abort_first))
 
 
 @both_sources
 @pytest.mark.parametrize("fault", Process.FAULTS)
 @pytest.mark.parametrize("scenario", [faulty_cutover, faulty_abort])
-def test_a_fault_at_every_step(scenario, kind, fault):
+def test_cutover_and_abort_recover_from_a_fault_at_every_step(scenario, kind, fault):
     sweep(scenario, kind, fault)
 
 
 async def race(kind, seed):
     world = World(kind, seed)
-    draw = world.random
+    rng = world.random
 
     async def command(name, replica, within_s):
-        await asyncio.sleep(draw.uniform(0, within_s))
-        process = Process(world, {draw.randrange(120): draw.choice(Process.FAULTS)}, replica)
+        await asyncio.sleep(rng.uniform(0, within_s))
+        process = Process(world, {rng.randrange(120): rng.choice(Process.FAULTS)}, replica)
         task = getattr(process, name)()
         if not (await asyncio.wait([task], timeout=2))[0]:
             process.crash()
-        await ended(task)
+        await wait_finished(task)
 
     commands = [("follow", 0.01), ("cutover", 0.1), ("cutover", 0.5), ("abort", 0.7)]
     await asyncio.gather(*(command(name, one, within_s) for name, within_s in commands for one in world.replicas))
@@ -106,7 +106,7 @@ async def race(kind, seed):
 
 
 @both_sources
-def test_replicators_and_aborts_race_for_two_targets(kind):
+def test_concurrent_cutovers_and_aborts_to_two_replicas_leave_one_active_cluster(kind):
     for seed in range(15 * ROUNDS):
         simulate(race(kind, seed))
 
@@ -117,7 +117,7 @@ async def thaws_before_deciding(source, target, attempt, abort=recovery.abort_at
     await abort(source, target, attempt)
 
 
-async def sees_nobody(*_arguments):
+async def skips_stopping_etcd(*_arguments):
     return []
 
 
@@ -142,10 +142,10 @@ async def ignores_a_delayed_freeze(self, attempt):
         (Kvorum, recovery, "abort_attempt", thaws_before_deciding, "two clusters are active"),
         (Kvorum, OperatorClient, "freeze", reads_before_freezing, "a write was lost"),
         (Kvorum, OperatorClient, "thaw", ignores_a_delayed_freeze, "the source stays frozen"),
-        (Etcd, cutover.Cutover, "_stop_etcd", sees_nobody, "two clusters are active"),
+        (Etcd, cutover.Cutover, "_stop_etcd", skips_stopping_etcd, "two clusters are active"),
     ],
 )
-def test_a_planted_bug_is_detected(monkeypatch, kind, owner, name, bug, symptom):
+def test_cutover_simulation_detects_each_planted_bug(monkeypatch, kind, owner, name, bug, symptom):
     monkeypatch.setattr(owner, name, bug)
     with pytest.raises(AssertionError, match=symptom):
         sweep(faulty_cutover, kind, "crash in flight")

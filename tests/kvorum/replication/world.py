@@ -215,7 +215,7 @@ class World:
             replica.entry = CatalogEntry(id=replica.cluster_id, state=CatalogEntry.REPLICA, version=1)
         self.clusters = [self.source, *self.replicas]
         self.source.leases[100] = 60
-        self.busy = True
+        self.has_client_load = True
         self.changes_users = True
         self.violations = []
         self.delayed = []
@@ -224,7 +224,7 @@ class World:
     def deliver(self, cluster, name, request):
         if not cluster.running:
             raise TransientError("connection refused")
-        if self.busy and self.random.random() < 0.3:
+        if self.has_client_load and self.random.random() < 0.3:
             self._client_writes()
         try:
             return getattr(cluster, name)(request)
@@ -280,17 +280,17 @@ class Process:
         self.host = Host("host", lambda: int(now() * 1000) + 1, lambda: world.random.getrandbits(63), self.log.append)
 
     def connect(self, cluster):
-        return Wire(self, cluster)
+        return SimulatedConnection(self, cluster)
 
     async def stop_source(self, _endpoints):
         await asyncio.sleep(0.01)
         self.world.source.running = False
 
-    def mover(self):
+    def make_cutover(self):
         return Cutover(self.source, self.target, self.host, CutoverOptions(2.0, self.stop_source))
 
     def cutover(self):
-        return self._start(self.mover().run())
+        return self._start(self.make_cutover().run())
 
     def follow(self):
         return self._start(Follower(self.source, self.target, self.host).run())
@@ -307,7 +307,7 @@ class Process:
         return self.task
 
 
-async def ended(task):
+async def wait_finished(task):
     """Waits for a command that may fail or crash."""
     await asyncio.wait([task])
     if not task.cancelled():
@@ -315,7 +315,7 @@ async def ended(task):
             task.result()
 
 
-class Wire:
+class SimulatedConnection:
     """A process's `Connection` to a cluster. Concurrent calls are reordered."""
 
     endpoints = ("member",)

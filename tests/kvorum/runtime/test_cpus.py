@@ -39,11 +39,11 @@ def host(tmp_path, monkeypatch):
         ("", {}, 64),
     ],
 )
-def test_lowest_quota_is_rounded_up(host, membership, files, expected):
+def test_usable_cpus_is_the_lowest_cgroup_quota_rounded_up(host, membership, files, expected):
     host(membership, files)
     assert cpus.usable_cpus() == expected
 
 
-def test_password_threads_follow_the_quota(host):
+def test_password_hashing_concurrency_follows_the_cgroup_cpu_quota(host):
     host("0::/", {"cpu.max": "200000 100000"})
     assert PasswordProcess(print, print).slots == 4

@@ -55,7 +55,7 @@ def member():
         yield server
 
 
-def fronts(member):
+def front_pids(member):
     def name(pid):
         with open(f"/proc/{pid}/comm") as file:  # noqa: PTH123
             return file.read()
@@ -65,8 +65,8 @@ def fronts(member):
     return found
 
 
-def test_password_hash_without_descriptors_fails_alone(member):
-    pids = fronts(member)
+def test_fd_exhaustion_fails_password_hashing_without_crashing_the_member(member):
+    pids = front_pids(member)
     with Client([member.address], timeout=30) as db:
         db.put("k", "v")
         with without_descriptors(pids):
@@ -74,7 +74,7 @@ def test_password_hash_without_descriptors_fails_alone(member):
                 db.add_user("alice", "secret")
             db.put("k", "v")
         db.add_user("alice", "secret")
-    assert fronts(member) == pids
+    assert front_pids(member) == pids
 
 
 @pytest.mark.parametrize(
@@ -88,11 +88,11 @@ def test_password_hash_without_descriptors_fails_alone(member):
     ],
     ids=lambda request: request[0],
 )
-def test_member_request_without_descriptors_works_or_fails_alone(member, request_):
-    check_requests(member, fronts(member), [request_])
+def test_member_http_request_during_fd_exhaustion_works_or_fails_and_recovers(member, request_):
+    check_requests(member, front_pids(member), [request_])
 
 
-def test_proxy_requests_without_descriptors_work_or_fail_alone(member):
+def test_proxy_http_requests_during_fd_exhaustion_fail_and_recover(member):
     requests = [("/proxy/metrics", {}, 503, 200), ("/metrics", {}, 500, 200), ("/v3/watch", WEBSOCKET, 503, 400)]
     with start_proxy([member.address]) as proxy:
         check_requests(proxy, processes.tree(proxy.pid), requests)

@@ -1,4 +1,4 @@
-"""A command that a signal has stopped ends by that signal."""
+"""A command that is stopped by a signal exits by that signal."""
 
 import os
 import signal
@@ -10,13 +10,13 @@ import pytest
 from kvorum.runtime.exit import exit_by_signal
 
 
-def test_the_status_is_death_by_the_signal() -> None:
+def test_die_by_terminates_the_process_with_the_signal() -> None:
     program = (
         "import signal; from kvorum.runtime.exit import exit_by_signal; signal.signal(15, print); exit_by_signal(15)"
     )
     assert subprocess.run([sys.executable, "-c", program], timeout=30).returncode == -signal.SIGTERM
 
 
-def test_S49_as_pid_1_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_S49_die_by_returns_when_running_as_pid_1(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "getpid", lambda: 1)
     exit_by_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""File descriptors: all that the hard limit allows are taken, and one is told before they run out."""
+"""The file descriptor limit is raised to the hard limit, and a warning is logged before descriptors run out."""
 
 import os
 import resource
@@ -19,10 +19,10 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from loadtest.harness.proxies import Proxy
 
 WARNING = "80% of file descriptors are used"
-NOWHERE = ["127.0.0.1:1"]
+UNUSED_ENDPOINTS = ["127.0.0.1:1"]
 
 
-def test_they_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_fds_are_counted_on_new_and_old_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
     with ExitStack() as stack:
         before = fds_in_use()
         for _ in range(20):
@@ -42,39 +42,39 @@ def test_they_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
         assert fds_in_use() > 20
 
 
-def test_the_warning_comes_once_a_minute() -> None:
+def test_fd_usage_warning_is_logged_at_most_once_a_minute() -> None:
     lines: list[dict[str, object]] = []
     log = Logger((lambda _level, line: lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     used = limit // 5 * 4 - 1
-    watch = FdMonitor(log, lambda: used)
-    watch.check(100)
+    monitor = FdMonitor(log, lambda: used)
+    monitor.check(100)
     assert not lines
     used += 1
     for second in range(round(WARN_INTERVAL_S) + 1):
-        watch.check(101 + second)
+        monitor.check(101 + second)
     assert [(line["msg"], line["used"], line["limit"]) for line in lines] == [(WARNING, used, limit)] * 2
 
 
-def test_a_hard_limit_above_what_the_system_allows_now(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(_resource: int, _limits: tuple[int, int]) -> None:
+def test_soft_fd_limit_is_kept_if_raising_it_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    def reject(_resource: int, _limits: tuple[int, int]) -> None:
         raise ValueError("not allowed to raise maximum limit")
 
     monkeypatch.setattr(resource, "getrlimit", lambda _resource: (1024, 1 << 30))
-    monkeypatch.setattr(resource, "setrlimit", refuse)
+    monkeypatch.setattr(resource, "setrlimit", reject)
     assert raise_fd_limit() == 1024
 
 
 STARTS: dict[str, Callable[[Path], Server]] = {
     "member": lambda directory: Server(Kind.KVORUM, directory),
-    "proxy": lambda directory: Proxy(Kind.KVORUM, directory, NOWHERE),
-    "proxy with workers": lambda directory: Proxy(Kind.KVORUM, directory, NOWHERE, {"workers": "2"}),
+    "proxy": lambda directory: Proxy(Kind.KVORUM, directory, UNUSED_ENDPOINTS),
+    "proxy with workers": lambda directory: Proxy(Kind.KVORUM, directory, UNUSED_ENDPOINTS, {"workers": "2"}),
 }
 
 
 @pytest.fixture(params=STARTS)
 def server(request: pytest.FixtureRequest) -> Iterator[Server]:
-    """Started by somebody whose soft limit is low."""
+    """A server started with a low soft limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with tempfile.TemporaryDirectory() as directory:
         server = STARTS[request.param](Path(directory))
@@ -89,7 +89,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[Server]:
             server.close()
 
 
-def test_all_are_taken_and_a_warning_comes_before_their_end(server: Server) -> None:
+def test_servers_raise_fd_limit_to_hard_limit_and_warn_at_80_percent(server: Server) -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     pids = processes.tree(server.pid)
     for pid in pids:

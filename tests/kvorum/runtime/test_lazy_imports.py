@@ -1,4 +1,4 @@
-"""Modules that are left for later are there for who wants them."""
+"""Deferred modules are imported on first use."""
 
 import subprocess
 import sys
@@ -18,7 +18,7 @@ print(signature(lambda a: a), python_message.GeneratedProtocolMessageType.__name
 """
 
 
-def test_they_are_loaded_when_they_are_used():
+def test_deferred_modules_are_imported_on_first_use():
     out = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True).stdout
     assert out.splitlines() == [
         'key: "a"',

@@ -9,7 +9,7 @@ from loadtest.harness.launcher import wait_until
 BURST = """
 from kvorum.runtime import malloc
 malloc.TRIM_INTERVAL_S = 0.05
-malloc.keep_large_buffers()
+malloc.tune_malloc()
 buffers = [b"x" * (1 << 20) for _ in range(200)]
 del buffers[:-1]
 print(flush=True)
@@ -17,7 +17,7 @@ input()
 """
 
 
-def test_free_memory_below_a_live_block_is_returned() -> None:
+def test_freed_heap_below_a_live_allocation_is_returned_to_the_kernel() -> None:
     with subprocess.Popen([sys.executable, "-c", BURST], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None and process.stdout.readline()
         wait_until(lambda: processes.pss_bytes(process.pid) < 50 << 20, "the memory to be returned", 10)

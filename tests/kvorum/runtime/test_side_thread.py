@@ -1,4 +1,4 @@
-"""Work beside the loop: order, errors, the end."""
+"""Work in a side thread of the event loop: order, errors and closing."""
 
 from __future__ import annotations
 
@@ -29,41 +29,45 @@ def side(loop: asyncio.AbstractEventLoop) -> Iterator[SideThread]:
     thread.close()
 
 
-def test_results_come_back_in_the_loop_and_in_order(loop: asyncio.AbstractEventLoop, side: SideThread) -> None:
+def test_side_thread_results_are_delivered_in_order_on_the_event_loop(
+    loop: asyncio.AbstractEventLoop, side: SideThread
+) -> None:
     results: list[tuple[int, bool]] = []
     loop_thread = threading.get_ident()
 
     async def run() -> None:
-        ended = loop.create_future()
+        finished = loop.create_future()
         for number in range(100):
             side.run(
                 lambda number=number: (number, threading.get_ident()),  # type: ignore[misc]  # mypy: default of a lambda
                 lambda result: results.append((result[0], result[1] != threading.get_ident() == loop_thread)),
             )
-        side.run(lambda: None, ended.set_result)
-        await asyncio.wait_for(ended, WAIT_S)
+        side.run(lambda: None, finished.set_result)
+        await asyncio.wait_for(finished, WAIT_S)
 
     loop.run_until_complete(run())
     assert results == [(number, True) for number in range(100)]
 
 
-def test_the_loop_goes_on_while_work_is_under_way(loop: asyncio.AbstractEventLoop, side: SideThread) -> None:
-    may_end = threading.Event()
+def test_event_loop_keeps_running_while_side_thread_works(loop: asyncio.AbstractEventLoop, side: SideThread) -> None:
+    may_finish = threading.Event()
 
     async def run() -> str:
-        ended: asyncio.Future[bool] = loop.create_future()
-        side.run(lambda: may_end.wait(WAIT_S), ended.set_result)
+        finished: asyncio.Future[bool] = loop.create_future()
+        side.run(lambda: may_finish.wait(WAIT_S), finished.set_result)
         other: asyncio.Future[None] = loop.create_future()
         loop.call_later(0.001, other.set_result, None)
         await other
-        assert not ended.done()
-        may_end.set()
-        return "in time" if await asyncio.wait_for(ended, WAIT_S) else "late"
+        assert not finished.done()
+        may_finish.set()
+        return "in time" if await asyncio.wait_for(finished, WAIT_S) else "late"
 
     assert loop.run_until_complete(run()) == "in time"
 
 
-def test_what_work_raises_reaches_the_loop(loop: asyncio.AbstractEventLoop, side: SideThread) -> None:
+def test_side_thread_exception_reaches_the_loop_exception_handler(
+    loop: asyncio.AbstractEventLoop, side: SideThread
+) -> None:
     async def run() -> object:
         seen: asyncio.Future[object] = loop.create_future()
         loop.set_exception_handler(lambda _loop, context: seen.set_result(context.get("exception")))
@@ -73,19 +77,19 @@ def test_what_work_raises_reaches_the_loop(loop: asyncio.AbstractEventLoop, side
     assert isinstance(loop.run_until_complete(run()), IndexError)
 
 
-def test_close_waits_for_what_runs_and_drops_what_waits(loop: asyncio.AbstractEventLoop, side: SideThread) -> None:
-    began, may_end = threading.Event(), threading.Event()
+def test_close_waits_for_running_work_and_drops_queued_work(loop: asyncio.AbstractEventLoop, side: SideThread) -> None:
+    started, may_finish = threading.Event(), threading.Event()
     done: list[str] = []
 
     def first() -> str:
-        began.set()
-        assert may_end.wait(WAIT_S)
+        started.set()
+        assert may_finish.wait(WAIT_S)
         return "first"
 
     side.run(first, done.append)
     side.run(lambda: "second", done.append)
-    assert began.wait(WAIT_S)
-    threading.Timer(0.01, may_end.set).start()
+    assert started.wait(WAIT_S)
+    threading.Timer(0.01, may_finish.set).start()
     side.close()
     side.run(lambda: "third", done.append)
     loop.run_until_complete(asyncio.sleep(0))
@@ -93,29 +97,31 @@ def test_close_waits_for_what_runs_and_drops_what_waits(loop: asyncio.AbstractEv
 
 
 def test_close_without_work_starts_no_thread(side: SideThread) -> None:
-    before = set(threading.enumerate())  # of which some may end meanwhile
+    before = set(threading.enumerate())  # some of these may exit meanwhile
     side.close()
     side.close()
     assert set(threading.enumerate()) <= before
 
 
-def test_a_result_is_not_kept_by_a_reference_cycle(loop: asyncio.AbstractEventLoop, side: SideThread) -> None:
-    """Fronts run without the collector: what a cycle holds is never freed."""
+def test_side_thread_result_is_not_leaked_by_a_reference_cycle(
+    loop: asyncio.AbstractEventLoop, side: SideThread
+) -> None:
+    """Fronts run without the garbage collector, so objects in a reference cycle are never freed."""
 
     class Page:
         pass
 
     async def run() -> None:
-        ended: Future[None] = Future()
-        side.run(Page, lambda _page: ended.set_result(None))
-        await asyncio.wait_for(asyncio.wrap_future(ended), WAIT_S)
+        finished: Future[None] = Future()
+        side.run(Page, lambda _page: finished.set_result(None))
+        await asyncio.wait_for(asyncio.wrap_future(finished), WAIT_S)
 
     gc.collect()
     gc.disable()
     try:
         loop.run_until_complete(run())
         side.close()  # until the thread has returned it may hold its last result
-        kept: list[Any] = [thing for thing in gc.get_objects() if isinstance(thing, Page)]
-        assert not kept
+        leaked: list[Any] = [candidate for candidate in gc.get_objects() if isinstance(candidate, Page)]
+        assert not leaked
     finally:
         gc.enable()

@@ -1,4 +1,4 @@
-"""Where the sockets between a program's processes lie: out of other users' reach, whatever the path's length."""
+"""The directory for the sockets between a program's processes: private to the user, and usable with any path length."""
 
 import os
 import socket
@@ -13,62 +13,61 @@ from kvorum.runtime.socket_dir import SOCKET_NAME_MAX_BYTES, make_socket_dir, sa
 
 
 @pytest.fixture
-def short() -> Iterator[Path]:
-    """A directory whose path is short."""
+def short_dir() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         yield Path(name)
 
 
-def test_it_is_new_and_its_owner_s_alone(short: Path) -> None:
-    made = make_socket_dir([short])
-    assert made.path.parent == short
-    assert stat.S_IMODE(made.path.stat().st_mode) == 0o700
-    assert (made.address, made.inherited_fds) == (str(made.path), ())
-    assert list(made.path.iterdir()) == []
-    made.remove()
-    assert list(short.iterdir()) == []
+def test_socket_dir_is_new_empty_and_has_mode_0700(short_dir: Path) -> None:
+    socket_dir = make_socket_dir([short_dir])
+    assert socket_dir.path.parent == short_dir
+    assert stat.S_IMODE(socket_dir.path.stat().st_mode) == 0o700
+    assert (socket_dir.address, socket_dir.inherited_fds) == (str(socket_dir.path), ())
+    assert list(socket_dir.path.iterdir()) == []
+    socket_dir.remove()
+    assert list(short_dir.iterdir()) == []
 
 
-def test_sockets_have_room_under_a_path_of_any_length(short: Path) -> None:
+def test_unix_sockets_can_be_bound_under_a_parent_path_of_any_length(short_dir: Path) -> None:
     for length in (1, 30, 60, 90, 200):
-        place = short / ("x" * length)
-        place.mkdir()
-        made = make_socket_dir([place])
+        parent = short_dir / ("x" * length)
+        parent.mkdir()
+        socket_dir = make_socket_dir([parent])
         name = "s" * SOCKET_NAME_MAX_BYTES
         with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as client:
-            listener.bind(f"{made.address}/{name}")
+            listener.bind(f"{socket_dir.address}/{name}")
             listener.listen()
-            client.connect(f"{made.address}/{name}")
-        assert (made.path / name).is_socket()
-        assert made.inherited_fds == ((made.fd,) if length >= 60 else ())
-        made.remove()
+            client.connect(f"{socket_dir.address}/{name}")
+        assert (socket_dir.path / name).is_socket()
+        assert socket_dir.inherited_fds == ((socket_dir.fd,) if length >= 60 else ())
+        socket_dir.remove()
 
 
-def test_a_place_that_takes_none_is_passed_over(short: Path) -> None:
-    made = make_socket_dir([Path("/proc"), short / "missing", short])
-    assert made.path.parent == short
-    made.remove()
+def test_unusable_parent_directories_are_skipped(short_dir: Path) -> None:
+    socket_dir = make_socket_dir([Path("/proc"), short_dir / "missing", short_dir])
+    assert socket_dir.path.parent == short_dir
+    socket_dir.remove()
 
 
-def test_no_place_at_all() -> None:
+def test_error_lists_each_reason_if_no_parent_directory_is_usable() -> None:
     with pytest.raises(OSError, match=r"^no usable directory .* \(/none: no such file or directory; /proc: .+\)$"):
         make_socket_dir([Path("/none"), Path("/proc")])
 
 
-def test_where_others_could_replace_it_is_no_shared_place(short: Path) -> None:
-    def offered(place: Path) -> bool:
-        return place in safe_temp_dirs({"TMPDIR": str(place)})
+def test_world_writable_tmpdir_without_sticky_bit_is_not_used(short_dir: Path) -> None:
+    def is_candidate(parent: Path) -> bool:
+        return parent in safe_temp_dirs({"TMPDIR": str(parent)})
 
-    assert offered(short)
-    short.chmod(0o1777)
-    assert offered(short)
-    short.chmod(0o777)
-    assert not offered(short)
-    assert not offered(short / "missing")
+    assert is_candidate(short_dir)
+    short_dir.chmod(0o1777)
+    assert is_candidate(short_dir)
+    short_dir.chmod(0o777)
+    assert not is_candidate(short_dir)
+    assert not is_candidate(short_dir / "missing")
     assert Path("/tmp") in safe_temp_dirs({})
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
-def test_another_user_s_directory_is_no_shared_place(short: Path) -> None:
-    os.chown(short, 12345, 12345)
-    assert short not in safe_temp_dirs({"TMPDIR": str(short)})
+def test_tmpdir_owned_by_another_user_is_not_used(short_dir: Path) -> None:
+    os.chown(short_dir, 12345, 12345)
+    assert short_dir not in safe_temp_dirs({"TMPDIR": str(short_dir)})

@@ -1,4 +1,4 @@
-"""Units with Type=notify: systemd hears when the program serves, and when it stops (behaviour S54)."""
+"""Units with Type=notify: systemd is notified when the program is ready and when it stops (behaviour S54)."""
 
 import os
 import signal
@@ -17,11 +17,11 @@ from loadtest.harness.launcher import Kind, Server
 from loadtest.harness.proxies import Gateway, Proxy
 
 TIMEOUT_S = 30.0
-NOWHERE = ["127.0.0.1:1"]
+UNUSED_ENDPOINTS = ["127.0.0.1:1"]
 
 
 @pytest.fixture
-def daemon(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
+def notify_socket(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
     """The socket that systemd reads, in the abstract namespace, as in containers."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         name = f"kvorum-test-{os.getpid()}"
@@ -33,27 +33,27 @@ def daemon(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
 
 STARTS: dict[str, Callable[[Path], Server]] = {
     "member": lambda directory: Server(Kind.KVORUM, directory),
-    "proxy": lambda directory: Proxy(Kind.KVORUM, directory, NOWHERE),
-    "proxy with workers": lambda directory: Proxy(Kind.KVORUM, directory, NOWHERE, {"workers": "2"}),
-    "gateway": lambda directory: Gateway(Kind.KVORUM, directory, NOWHERE),
+    "proxy": lambda directory: Proxy(Kind.KVORUM, directory, UNUSED_ENDPOINTS),
+    "proxy with workers": lambda directory: Proxy(Kind.KVORUM, directory, UNUSED_ENDPOINTS, {"workers": "2"}),
+    "gateway": lambda directory: Gateway(Kind.KVORUM, directory, UNUSED_ENDPOINTS),
 }
 
 
 @pytest.mark.parametrize("name", STARTS)
-def test_ready_and_stopping_are_told_once(name: str, daemon: socket.socket) -> None:
+def test_systemd_is_notified_of_ready_and_stopping_exactly_once(name: str, notify_socket: socket.socket) -> None:
     with tempfile.TemporaryDirectory() as directory:
         server = STARTS[name](Path(directory))
         try:
             server.start()
-            assert daemon.recv(100) == b"READY=1"
+            assert notify_socket.recv(100) == b"READY=1"
             os.kill(server.pid, signal.SIGTERM)
-            assert daemon.recv(100) == b"STOPPING=1"
+            assert notify_socket.recv(100) == b"STOPPING=1"
             server.wait_exited()
         finally:
             server.close()
-    daemon.setblocking(False)
+    notify_socket.setblocking(False)
     with pytest.raises(BlockingIOError):
-        daemon.recv(100)
+        notify_socket.recv(100)
 
 
 STOPPED_WHEN_READY = """
@@ -64,13 +64,13 @@ command.run(["start", "--listen-addr=127.0.0.1:0", "--endpoints=127.0.0.1:1"], "
 """
 
 
-def test_a_gateway_may_be_stopped_as_soon_as_it_says_that_it_serves(daemon: socket.socket) -> None:
-    ended = subprocess.run([sys.executable, "-c", STOPPED_WHEN_READY], timeout=TIMEOUT_S, check=False)
-    assert ended.returncode == -signal.SIGTERM
-    assert daemon.recv(100) == b"STOPPING=1"
+def test_gateway_handles_sigterm_right_after_notifying_ready(notify_socket: socket.socket) -> None:
+    result = subprocess.run([sys.executable, "-c", STOPPED_WHEN_READY], timeout=TIMEOUT_S, check=False)
+    assert result.returncode == -signal.SIGTERM
+    assert notify_socket.recv(100) == b"STOPPING=1"
 
 
-def test_a_daemon_that_is_gone_is_a_line_in_the_log() -> None:
+def test_missing_notify_socket_only_logs_a_warning() -> None:
     lines: list[bytes] = []
     log = Logger((lambda _level, line: lines.append(line),), Level.WARN, LogFormat.JSON)
     for environ in ({}, {"NOTIFY_SOCKET": ""}):

@@ -21,7 +21,7 @@ def socket_pair():
 
 @pytest.mark.parametrize("kind", ["pipe", "pipe of another user", "socket", "terminal"])
 @pytest.mark.parametrize("size_bytes", [300, 10_000])
-def test_unread_output_drops_lines_and_reports_their_number(kind, size_bytes, monkeypatch):
+def test_blocked_log_output_drops_lines_and_reports_their_count(kind, size_bytes, monkeypatch):
     read_fd, write_fd = {"socket": socket_pair, "terminal": pty.openpty}.get(kind, os.pipe)()
     if kind == "pipe of another user":
         monkeypatch.setattr("kvorum.telemetry.log_output.PROC_SELF_FD", "/nonexistent")

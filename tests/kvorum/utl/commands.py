@@ -1,4 +1,4 @@
-"""`kvorumutl` and the reference's tool of the same commands, and members that begin with what they restored."""
+"""Runs `kvorumutl` and `etcdutl`, and prepares members that start from their restored data."""
 
 import subprocess
 import sys
@@ -38,7 +38,7 @@ def tool(kind: Kind, *arguments: str | Path) -> subprocess.CompletedProcess[str]
 
 
 def save(address: str, path: Path, metadata: Metadata = ()) -> Path:
-    """What `snapshot save` writes."""
+    """Saves a snapshot as `snapshot save` does."""
     with Api(address, metadata=metadata) as api, path.open("wb") as file:
         for part in api.stream(SnapshotRequest()):
             file.write(part.blob)
@@ -46,7 +46,7 @@ def save(address: str, path: Path, metadata: Metadata = ()) -> Path:
 
 
 def fill(address: str) -> None:
-    """History, tombstones, a compaction and a lease, in more pages than one."""
+    """Writes history, tombstones, a compaction and a lease, filling more than one database page."""
     with Api(address) as api:
         api(LeaseGrantRequest(ID=LEASE, TTL=3600))
         for number in range(300):
@@ -57,23 +57,23 @@ def fill(address: str) -> None:
 
 
 def token(address: str, name: str, password: str) -> Metadata:
-    """What a user's calls carry."""
+    """Logs in and returns the metadata that carries the user's token."""
     with Api(address) as api:
         return [("token", api(AuthenticateRequest(name=name, password=password)).token)]
 
 
 def write_with_users(address: str) -> None:
-    """Changes of users and roles; requests by them, some of which are refused when the log is executed.
+    """Changes users and roles, and sends requests as them, some of which are rejected at apply time.
 
-    In the end alice has the password b, and may write what begins with a.
+    Afterwards alice has the password b and may write keys with the prefix a.
     """
     with Api(address) as api:
         api(AuthUserAddRequest(name="root", password="r"))
         api(AuthUserGrantRoleRequest(user="root", role="root"))
         api(AuthRoleAddRequest(name="writer"))
         api(AuthRoleAddRequest(name="gone"))
-        may = Permission(permType=Permission.READWRITE, key=b"a", range_end=b"b")
-        api(AuthRoleGrantPermissionRequest(name="writer", perm=may))
+        permission = Permission(permType=Permission.READWRITE, key=b"a", range_end=b"b")
+        api(AuthRoleGrantPermissionRequest(name="writer", perm=permission))
         api(AuthUserAddRequest(name="alice", password="a"))
         api(AuthUserGrantRoleRequest(user="alice", role="writer"))
         api(AuthUserAddRequest(name="nobody", options=UserAddOptions(no_password=True)))
@@ -89,14 +89,14 @@ def write_with_users(address: str) -> None:
 
 
 def hash_kv(address: str, metadata: Metadata = ()) -> tuple[int, int, int]:
-    """Equal only where history and compaction are."""
+    """(hash, revision, compact revision): equal only if history and compaction are."""
     with Api(address, metadata=metadata) as api:
         reply = api(HashKVRequest())
         return reply.hash, reply.header.revision, reply.compact_revision
 
 
-def new_member(server: Server) -> list[str | Path]:
-    """The flags that make the data directory that `server` begins with."""
+def new_member_flags(server: Server) -> list[str | Path]:
+    """The flags that create the data directory for `server`."""
     url = f"http://{server.peer_address}"
     cluster = server.flags.get("initial-cluster", f"{server.name}={url}")
     return [
@@ -105,6 +105,6 @@ def new_member(server: Server) -> list[str | Path]:
     ]
 
 
-def restore(kind: Kind, file: Path, server: Server, *more: str) -> subprocess.CompletedProcess[str]:
-    """Makes the data directory that `server` begins with."""
-    return tool(kind, "snapshot", "restore", file, *new_member(server), *more)
+def restore(kind: Kind, file: Path, server: Server, *flags: str) -> subprocess.CompletedProcess[str]:
+    """Restores a snapshot into the data directory of `server`."""
+    return tool(kind, "snapshot", "restore", file, *new_member_flags(server), *flags)

@@ -1,4 +1,4 @@
-"""The commands of `kvorumutl` that need no etcd beside them."""
+"""The `kvorumutl` commands that can be tested without etcd."""
 
 import os
 import random
@@ -21,29 +21,29 @@ from tests.kvorum.utl.commands import TOOLS
 
 
 def commands(group: Command = ROOT) -> list[Command]:
-    found = [one for command in group.commands for one in commands(command)]
+    found = [leaf for command in group.commands for leaf in commands(command)]
     return found or [group]
 
 
 @pytest.mark.parametrize("command", commands(), ids=lambda command: command.name)
-def test_each_command_has_its_function(command: Command) -> None:
+def test_every_kvorumutl_command_has_a_documented_handler(command: Command) -> None:
     assert load_handler(command).__doc__
 
 
-def test_version(capsys: pytest.CaptureFixture[str]) -> None:
+def test_kvorumutl_version_prints_release_and_api_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(ROOT, ["version"]) == 0
-    ours, api = capsys.readouterr().out.splitlines()
-    assert ours.startswith("kvorumutl version: ")
+    version_line, api = capsys.readouterr().out.splitlines()
+    assert version_line.startswith("kvorumutl version: ")
     assert api == "API version: 3.7"
 
 
-def test_options(capsys: pytest.CaptureFixture[str]) -> None:
+def test_kvorumutl_options_lists_the_global_flags(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(ROOT, ["options"]) == 0
     assert "--timeout duration" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "said"),
+    ("arguments", "code", "message"),
     [
         (["defrag"], 1, 'required flag(s) "data-dir" not set'),
         (["migrate"], 1, 'required flag(s) "from" not set'),
@@ -55,14 +55,16 @@ def test_options(capsys: pytest.CaptureFixture[str]) -> None:
         (["snapshot", "restore", "a", "--initial-cluster", "nonsense"], 1, ""),
     ],
 )
-def test_arguments_that_are_wrong(
-    arguments: list[str], code: int, said: str, capsys: pytest.CaptureFixture[str]
+def test_kvorumutl_rejects_invalid_arguments_with_exit_code_and_message(
+    arguments: list[str], code: int, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(ROOT, arguments) == code
-    assert capsys.readouterr().err.startswith(f"Error: {said}")
+    assert capsys.readouterr().err.startswith(f"Error: {message}")
 
 
-def test_defrag(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_offline_defrag_shrinks_the_database_and_rejects_a_locked_data_dir(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = tmp_path / "member" / "db"
     path.parent.mkdir()
     with closing(Database(str(path))) as database:
@@ -84,7 +86,9 @@ def test_defrag(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
         assert database.size_bytes < before / 10
 
 
-def test_defrag_of_other_directories(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_offline_defrag_rejects_etcd_and_non_kvorum_data_dirs(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(ROOT, ["defrag", "--data-dir", str(tmp_path)]) == 1
     assert "is not a kvorum data directory" in capsys.readouterr().err
     snap = tmp_path / "member" / "snap"
@@ -94,8 +98,8 @@ def test_defrag_of_other_directories(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert "is an etcd data directory: use etcdutl" in capsys.readouterr().err
 
 
-def test_a_disk_without_room(tmp_path: Path) -> None:
-    """The reason is told in a line, and the disk is as it was."""
+def test_restore_onto_full_disk_reports_no_space_and_leaves_no_files(tmp_path: Path) -> None:
+    """The error is one line, and no files are left behind."""
     with (tmp_path / "snapshot.db").open("w+b") as file:
         rows = (
             (encode_revision_mark(number, 0), encode_key_value(b"%d" % number, number, number, 1, bytes(1000), 0))
@@ -108,11 +112,11 @@ def test_a_disk_without_room(tmp_path: Path) -> None:
             (disk.outside / "filler").unlink(missing_ok=True)
             disk.fill(leave_bytes)
             command = [*TOOLS[Kind.KVORUM], "snapshot", "restore", "--skip-hash-check", str(tmp_path / "snapshot.db")]
-            done = subprocess.run(
+            result = subprocess.run(
                 disk.inside(*command, "--data-dir", f"{disk.path}/made"), capture_output=True, check=False, text=True
             )
-            assert done.returncode == 1
-            *_, reason = done.stderr.splitlines()
+            assert result.returncode == 1
+            *_, reason = result.stderr.splitlines()
             assert reason.startswith("Error: ")
             assert "no space left on device" in reason.lower()
             assert [path.name for path in disk.outside.iterdir()] == ["filler"]

@@ -1,4 +1,4 @@
-"""A stopped etcd's data directory becomes kvorum's, and nothing that was in it is lost: also not after kill -9."""
+"""`kvorumutl migrate` converts a stopped etcd's data directory without losing anything, even after kill -9."""
 
 import shutil
 from collections.abc import Iterator
@@ -32,16 +32,16 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
-from tests.kvorum.utl.commands import LEASE, fill, hash_kv, new_member, save, token, tool, write_with_users
+from tests.kvorum.utl.commands import LEASE, fill, hash_kv, new_member_flags, save, token, tool, write_with_users
 from tests.node.backup.log_files import LogFiles, entry, snapshot, state
 
-KVORUM, REFERENCE = Kind.KVORUM, Kind.ETCD
-LOG_ALONE = {"backend-batch-interval": "1h", "backend-batch-limit": "1000000"}
-"""The database is written at a clean end alone, or where a request asks for it."""
+KVORUM, ETCD = Kind.KVORUM, Kind.ETCD
+WAL_ONLY_FLAGS = {"backend-batch-interval": "1h", "backend-batch-limit": "1000000"}
+"""With these flags etcd commits its database only at a clean shutdown or when a request forces it."""
 
 
-def write_much(address: str) -> None:
-    """What a log can hold, refused requests among it."""
+def write_mixed_requests(address: str) -> None:
+    """Sends many kinds of logged request, including rejected ones."""
     with Api(address) as api:
         api(LeaseGrantRequest(ID=7, TTL=1))
         api(LeaseGrantRequest(ID=8, TTL=100))
@@ -71,31 +71,36 @@ def write_much(address: str) -> None:
         api(PutRequest(key=b"last", value=b"1"))
 
 
-def migrate(source: Path, member: Server, *more: str | Path) -> str:
-    """Makes the data directory that `member` begins with; returns what was said."""
-    done = tool(KVORUM, "migrate", "--from", source, *new_member(member), *more)
-    assert (done.returncode, done.stdout) == (0, ""), done.stderr
-    return done.stderr
+def migrate(source: Path, member: Server, *flags: str | Path) -> str:
+    """Migrates into the data directory of `member`, and returns the tool's log."""
+    result = tool(KVORUM, "migrate", "--from", source, *new_member_flags(member), *flags)
+    assert (result.returncode, result.stdout) == (0, ""), result.stderr
+    return result.stderr
 
 
 def assert_same(member: Server, origin: Server, *, with_users: bool = False) -> None:
-    asks, asks_before = (token(server.address, "root", "r") if with_users else () for server in (member, origin))
-    assert hash_kv(member.address, asks) == hash_kv(origin.address, asks_before)
-    with Api(member.address, metadata=asks) as api, Api(origin.address, metadata=asks_before) as before:
+    metadata, origin_metadata = (
+        token(server.address, "root", "r") if with_users else () for server in (member, origin)
+    )
+    assert hash_kv(member.address, metadata) == hash_kv(origin.address, origin_metadata)
+    with Api(member.address, metadata=metadata) as api, Api(origin.address, metadata=origin_metadata) as before:
         everything = RangeRequest(key=b"\0", range_end=b"\0")
         assert api(everything).kvs == before(everything).kvs
         leases = sorted(lease.ID for lease in before(LeaseLeasesRequest()).leases)
         assert sorted(lease.ID for lease in api(LeaseLeasesRequest()).leases) == leases
         for lease in leases:
-            ask = LeaseTimeToLiveRequest(ID=lease, keys=True)
-            assert (api(ask).grantedTTL, sorted(api(ask).keys)) == (before(ask).grantedTTL, sorted(before(ask).keys))
+            request = LeaseTimeToLiveRequest(ID=lease, keys=True)
+            assert (api(request).grantedTTL, sorted(api(request).keys)) == (
+                before(request).grantedTTL,
+                sorted(before(request).keys),
+            )
         assert api(AlarmRequest()).alarms == before(AlarmRequest()).alarms
 
 
 @pytest.fixture
 def origin(tmp_path: Path) -> Iterator[Server]:
     (tmp_path / "origin").mkdir()
-    with closing(Server(REFERENCE, tmp_path / "origin", LOG_ALONE)) as server:
+    with closing(Server(ETCD, tmp_path / "origin", WAL_ONLY_FLAGS)) as server:
         yield server
 
 
@@ -106,14 +111,14 @@ def member(tmp_path: Path) -> Iterator[Server]:
         yield server
 
 
-def test_after_kill_9_the_log_is_executed(origin: Server, member: Server) -> None:
+def test_migrate_replays_the_etcd_wal_after_kill_9(origin: Server, member: Server) -> None:
     origin.start()
     fill(origin.address)
     origin.restart()
-    write_much(origin.address)
+    write_mixed_requests(origin.address)
     origin.kill()
-    said = migrate(origin.data_dir, member)
-    assert 'entries-from-log":0' not in said
+    log_text = migrate(origin.data_dir, member)
+    assert 'entries-from-log":0' not in log_text
     origin.start()
     member.start()
     assert_same(member, origin)
@@ -121,8 +126,8 @@ def test_after_kill_9_the_log_is_executed(origin: Server, member: Server) -> Non
         assert api(RangeRequest(key=b"last")).count == 1
 
 
-def write_without_rights(address: str) -> None:
-    """What an etcd 3.5 executes although whoever asks has no right to it."""
+def write_without_permission(address: str) -> None:
+    """Sends requests that etcd 3.5 executes although the caller lacks permission."""
     alice, root = token(address, "alice", "b"), token(address, "root", "r")
     nospace = {"memberID": 7, "alarm": AlarmType.NOSPACE}
 
@@ -138,9 +143,9 @@ def write_without_rights(address: str) -> None:
         api(LeaseRevokeRequest(ID=12))
         api(nested(b"nested"), metadata=alice)
         api(nested(b"nobody's"))
-        beside = PutRequest(key=b"a3", value=b"1", lease=11)
-        api(TxnRequest(success=[RequestOp(request_put=beside)]), metadata=alice)
-        assert api.status(beside, metadata=alice).code == Code.PERMISSION_DENIED
+        leased_put = PutRequest(key=b"a3", value=b"1", lease=11)
+        api(TxnRequest(success=[RequestOp(request_put=leased_put)]), metadata=alice)
+        assert api.status(leased_put, metadata=alice).code == Code.PERMISSION_DENIED
         api(AlarmRequest(action=AlarmRequest.ACTIVATE, **nospace))
         assert api.status(PutRequest(key=b"refused", value=b"1"), metadata=root).message
         api(nested(b"under an alarm"), metadata=root)
@@ -152,11 +157,11 @@ def write_without_rights(address: str) -> None:
         api(PutRequest(key=b"last", value=b"1"), metadata=root)
 
 
-def test_what_was_done_without_rights_stays(origin: Server, member: Server) -> None:
-    """Etcd 3.5 looks at fewer of them than we do, and whoever had an answer relies on it."""
+def test_migrate_keeps_writes_that_etcd_3_5_applied_without_permission(origin: Server, member: Server) -> None:
+    """etcd 3.5 checks fewer permissions than kvorum, and clients rely on the writes that it acknowledged."""
     origin.start()
     write_with_users(origin.address)
-    write_without_rights(origin.address)
+    write_without_permission(origin.address)
     origin.kill()
     assert 'entries-from-log":0' not in migrate(origin.data_dir, member)
     origin.start()
@@ -168,7 +173,7 @@ def test_what_was_done_without_rights_stays(origin: Server, member: Server) -> N
     assert keys == [b"a1", b"a3", b"last", b"leased", b"nested", b"nobody's", b"under an alarm"]
 
 
-def test_a_torn_tail(origin: Server, member: Server) -> None:
+def test_migrate_ignores_a_torn_wal_tail_like_etcd(origin: Server, member: Server) -> None:
     """Etcd drops the last entry, too."""
     origin.start()
     with Api(origin.address) as api:
@@ -181,8 +186,8 @@ def test_a_torn_tail(origin: Server, member: Server) -> None:
         at = content.rindex(b"v" * 1024) // 512 * 512
         file.seek(at)
         file.write(bytes(512))
-    said = migrate(origin.data_dir, member)
-    assert "ignored a torn write at the end of the WAL" in said
+    log_text = migrate(origin.data_dir, member)
+    assert "ignored a torn write at the end of the WAL" in log_text
     origin.start()
     member.start()
     with Api(member.address) as api:
@@ -191,15 +196,15 @@ def test_a_torn_tail(origin: Server, member: Server) -> None:
 
 
 def backend(path: Path) -> dict[bytes, list[tuple[bytes, bytes]]]:
-    """What a file holds of keys, leases and users."""
+    """The key, lease and auth buckets of a database file."""
     with path.open("rb") as file:
         found = BackupDatabase(file.fileno())
         return {name: list(found.rows(name)) for name in (b"auth", b"authRoles", b"authUsers", b"key", b"lease")}
 
 
 @pytest.mark.parametrize("killed", [False, True])
-def test_users_and_roles(origin: Server, tmp_path: Path, killed: bool) -> None:
-    """They come over from the database as from the log, and go into our files as they were.
+def test_migrate_keeps_users_and_roles_from_database_and_wal(origin: Server, tmp_path: Path, killed: bool) -> None:
+    """They are migrated from the database and from the WAL alike, and appear unchanged in kvorum's snapshots.
 
     After a clean stop everything is in the database.
     """
@@ -209,11 +214,11 @@ def test_users_and_roles(origin: Server, tmp_path: Path, killed: bool) -> None:
         origin.kill()
     else:
         origin.stop()
-    made = tmp_path / "made"
-    done = tool(KVORUM, "migrate", "--from", origin.data_dir, "--data-dir", made)
-    assert done.returncode == 0, done.stderr
-    assert ('"entries-from-log":0}' in done.stderr) is not killed
-    write_backup(str(made / "member" / "db"), str(tmp_path / "file"))
+    data_dir = tmp_path / "made"
+    result = tool(KVORUM, "migrate", "--from", origin.data_dir, "--data-dir", data_dir)
+    assert result.returncode == 0, result.stderr
+    assert ('"entries-from-log":0}' in result.stderr) is not killed
+    write_backup(str(data_dir / "member" / "db"), str(tmp_path / "file"))
     if killed:
         origin.start()
         origin.stop()
@@ -222,35 +227,41 @@ def test_users_and_roles(origin: Server, tmp_path: Path, killed: bool) -> None:
     assert backend(tmp_path / "file") == expected
 
 
-def refused(source: Path, *more: str | Path) -> str:
-    """The reason; nothing was made."""
-    made = source.parent / "made"
-    done = tool(KVORUM, "migrate", "--from", source, "--data-dir", made, *more)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert not made.exists()
-    *_, reason = done.stderr.splitlines()
+def migration_error(source: Path, *flags: str | Path) -> str:
+    """Asserts that the migration fails and creates nothing. Returns the error text."""
+    data_dir = source.parent / "made"
+    result = tool(KVORUM, "migrate", "--from", source, "--data-dir", data_dir, *flags)
+    assert (result.returncode, result.stdout) == (1, "")
+    assert not data_dir.exists()
+    *_, reason = result.stderr.splitlines()
     assert reason.startswith("Error: ")
     return reason.removeprefix("Error: ")
 
 
-def test_directories_that_cannot_be_taken_over(origin: Server, member: Server, tmp_path: Path) -> None:
+def test_migrate_rejects_running_missing_wal_less_and_kvorum_data_dirs(
+    origin: Server, member: Server, tmp_path: Path
+) -> None:
     origin.start()
     fill(origin.address)
     data = origin.data_dir
-    assert refused(data, "--timeout", "1s") == f"{data}/member/snap/db is in use: stop etcd first, with SIGTERM"
+    assert migration_error(data, "--timeout", "1s") == f"{data}/member/snap/db is in use: stop etcd first, with SIGTERM"
     origin.stop()
     missing = tmp_path / "missing"
-    assert refused(missing) == f"{missing} is not an etcd data directory: it has no file member/snap/db"
-    assert refused(data / "member").endswith("it has no file member/snap/db")
+    assert migration_error(missing) == f"{missing} is not an etcd data directory: it has no file member/snap/db"
+    assert migration_error(data / "member").endswith("it has no file member/snap/db")
     shutil.move(data / "member" / "wal", tmp_path / "wal")
-    assert refused(data).startswith(f"there is no WAL in {data}/member/wal, and the database may lack recent writes")
+    assert migration_error(data).startswith(
+        f"there is no WAL in {data}/member/wal, and the database may lack recent writes"
+    )
     migrate(data, member, "--from-wal-dir", tmp_path / "wal")
-    assert refused(member.data_dir) == (f"{member.data_dir} is already a kvorum data directory and needs no migration")
+    assert migration_error(member.data_dir) == (
+        f"{member.data_dir} is already a kvorum data directory and needs no migration"
+    )
     without = tool(KVORUM, "migrate", "--from", data, "--data-dir", tmp_path / "without", "--without-log")
     assert without.returncode == 0, without.stderr
 
 
-def test_what_is_missing_is_named(origin: Server, tmp_path: Path) -> None:
+def test_migrate_reports_wal_gaps_missing_snapshots_and_unknown_entries(origin: Server, tmp_path: Path) -> None:
     origin.start()
     origin.stop()
     data, wal = origin.data_dir, tmp_path / "wal"
@@ -271,19 +282,19 @@ def test_what_is_missing_is_named(origin: Server, tmp_path: Path) -> None:
     ):
         shutil.rmtree(wal, ignore_errors=True)
         LogFiles(wal).segment(*records)
-        assert reason in refused(data, "--from-wal-dir", wal)
+        assert reason in migration_error(data, "--from-wal-dir", wal)
     shutil.rmtree(wal)
     joins = [entry(index, LogChange(member_id=index).SerializeToString(), type_=1) for index in range(1, 20)]
     LogFiles(wal).segment(*joins)
-    done = tool(KVORUM, "migrate", "--from", data, "--from-wal-dir", wal, "--data-dir", tmp_path / "made")
-    assert "other members may hold later writes: migrate the one with the highest log index" in done.stderr
-    assert '"last-term":1,"last-index":19}' in done.stderr
+    result = tool(KVORUM, "migrate", "--from", data, "--from-wal-dir", wal, "--data-dir", tmp_path / "made")
+    assert "other members may hold later writes: migrate the one with the highest log index" in result.stderr
+    assert '"last-term":1,"last-index":19}' in result.stderr
 
 
-def test_a_database_that_was_received_and_not_put_into_its_place(
+def test_migrate_uses_a_received_snap_db_that_etcd_had_not_installed(
     origin: Server, member: Server, tmp_path: Path
 ) -> None:
-    """Its entry is later than that of the database beside it."""
+    """The snapshot's index is higher than that of the database next to it."""
     origin.start()
     fill(origin.address)
     origin.stop()
@@ -292,7 +303,7 @@ def test_a_database_that_was_received_and_not_put_into_its_place(
     shutil.move(snap / "db", snap / f"{9:016x}.snap.db")
     empty = tmp_path / "empty"
     empty.mkdir()
-    with closing(Server(REFERENCE, empty)) as other:
+    with closing(Server(ETCD, empty)) as other:
         other.start()
         other.stop()
         shutil.copy(other.data_dir / "member" / "snap" / "db", snap / "db")
@@ -303,7 +314,9 @@ def test_a_database_that_was_received_and_not_put_into_its_place(
 
 
 @pytest.mark.parametrize(("snapshot_count", "has_v2"), [("1", True), ("100000", True), ("1", False), ("100000", False)])
-def test_v2_keys_cause_a_warning(origin: Server, member: Server, snapshot_count: str, has_v2: bool) -> None:
+def test_migrate_warns_that_v2_keys_are_not_migrated(
+    origin: Server, member: Server, snapshot_count: str, has_v2: bool
+) -> None:
     origin.flags = {"enable-v2": "true", "snapshot-count": snapshot_count}
     origin.start()
     with closing(HTTPConnection(origin.address)) as connection, Api(origin.address) as api:
@@ -317,7 +330,7 @@ def test_v2_keys_cause_a_warning(origin: Server, member: Server, snapshot_count:
     assert ("v2 keys are not migrated" in log, "cannot check" in log) == (has_v2, False)
 
 
-def test_term_starts_above_the_source_s_after_a_migration_restore_or_salvage(origin: Server, tmp_path: Path) -> None:
+def test_raft_term_starts_above_source_term_after_migrate_restore_or_salvage(origin: Server, tmp_path: Path) -> None:
     def term(server: Server) -> int:
         with Api(server.address) as api:
             return api(PutRequest(key=b"key")).header.raft_term
@@ -325,7 +338,7 @@ def test_term_starts_above_the_source_s_after_a_migration_restore_or_salvage(ori
     def term_after(name: str, *arguments: str | Path) -> int:
         (tmp_path / name).mkdir()
         with closing(Server(KVORUM, tmp_path / name)) as server:
-            assert tool(KVORUM, *arguments, *new_member(server)).returncode == 0
+            assert tool(KVORUM, *arguments, *new_member_flags(server)).returncode == 0
             server.start()
             save(server.address, tmp_path / f"{name}.db")
             return term(server)
@@ -342,7 +355,7 @@ def test_term_starts_above_the_source_s_after_a_migration_restore_or_salvage(ori
     assert term_after("salvaged", "snapshot", "restore", tmp_path / "migrated" / "data") > migrated
 
 
-def test_a_start_on_etcd_s_data_points_to_migrate(origin: Server, member: Server) -> None:
+def test_start_on_etcd_data_dir_fails_and_suggests_migrate(origin: Server, member: Server) -> None:
     origin.start()
     origin.stop()
     before = sorted(origin.data_dir.rglob("*"))

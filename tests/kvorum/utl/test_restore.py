@@ -1,4 +1,4 @@
-"""Snapshots cross over: what kvorum saves the reference restores and serves, and the other way."""
+"""Snapshots are interchangeable: etcd restores and serves those of kvorum, and vice versa."""
 
 import json
 from collections.abc import Iterator
@@ -24,23 +24,25 @@ from loadtest.harness.launcher import Kind, Server, running, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import LEASE, fill, hash_kv, restore, save, token, tool, write_with_users
 
-KVORUM, REFERENCE = Kind.KVORUM, Kind.ETCD
+KVORUM, ETCD = Kind.KVORUM, Kind.ETCD
 
 
-@pytest.fixture(scope="module", params=[KVORUM, REFERENCE], ids=lambda kind: kind.value)
+@pytest.fixture(scope="module", params=[KVORUM, ETCD], ids=lambda kind: kind.value)
 def source(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Server]]:
-    """A snapshot, and the server that it is of."""
+    """A snapshot, and the server that it was taken from."""
     with running(request.param) as server:
         fill(server.address)
         yield save(server.address, tmp_path_factory.mktemp("saved") / "snapshot.db"), server
 
 
-@pytest.mark.parametrize("kind", [KVORUM, REFERENCE], ids=lambda kind: kind.value)
-def test_a_restored_member_has_what_the_source_had(source: tuple[Path, Server], kind: Kind, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", [KVORUM, ETCD], ids=lambda kind: kind.value)
+def test_snapshot_restores_keys_history_and_leases_across_kvorum_and_etcd(
+    source: tuple[Path, Server], kind: Kind, tmp_path: Path
+) -> None:
     file, origin = source
     with closing(Server(kind, tmp_path)) as member:
-        done = restore(kind, file, member)
-        assert (done.returncode, done.stdout) == (0, ""), done.stderr
+        result = restore(kind, file, member)
+        assert (result.returncode, result.stdout) == (0, ""), result.stderr
         member.start()
         assert hash_kv(member.address) == hash_kv(origin.address)
         with Api(member.address) as api, Api(origin.address) as before:
@@ -58,13 +60,13 @@ def test_a_restored_member_has_what_the_source_had(source: tuple[Path, Server], 
                 assert not api(RangeRequest(key=b"leased")).kvs
 
 
-def test_users_cross_over(tmp_path: Path) -> None:
+def test_users_in_kvorum_snapshot_are_restored_by_kvorum_and_etcd(tmp_path: Path) -> None:
     with running(KVORUM) as server:
         write_with_users(server.address)
         with pytest.raises(ApiError):
             save(server.address, tmp_path / "refused.db")
         file = save(server.address, tmp_path / "snapshot.db", token(server.address, "root", "r"))
-    for kind in (KVORUM, REFERENCE):
+    for kind in (KVORUM, ETCD):
         (tmp_path / kind.value).mkdir()
         with closing(Server(kind, tmp_path / kind.value)) as member:
             assert restore(kind, file, member).returncode == 0
@@ -74,14 +76,16 @@ def test_users_cross_over(tmp_path: Path) -> None:
                 assert alice.status(RangeRequest(key=b"b2")).code == Code.PERMISSION_DENIED
 
 
-def test_three_members_and_one_that_comes_later(source: tuple[Path, Server], tmp_path: Path) -> None:
-    """The later one begins with nothing: it must be sent the store, and not a log that begins after it."""
+def test_member_added_to_restored_cluster_receives_the_restored_data(
+    source: tuple[Path, Server], tmp_path: Path
+) -> None:
+    """The new member starts empty, so it needs a raft snapshot: the log does not contain the restored data."""
     file, origin = source
     cluster = Cluster(KVORUM, tmp_path)
     with closing(cluster):
         for member in cluster.members:
-            done = restore(KVORUM, file, member)
-            assert done.returncode == 0, done.stderr
+            result = restore(KVORUM, file, member)
+            assert result.returncode == 0, result.stderr
         cluster.start()
         for member in cluster.members:
             assert hash_kv(member.address) == hash_kv(origin.address)
@@ -94,63 +98,66 @@ def test_three_members_and_one_that_comes_later(source: tuple[Path, Server], tmp
         wait_until(lambda: hash_kv(last.address) == expected, "the new member to have the store")
 
 
-def test_a_bumped_revision_compacts_what_lies_before(source: tuple[Path, Server], tmp_path: Path) -> None:
+def test_restore_with_bump_revision_compacts_all_earlier_revisions(source: tuple[Path, Server], tmp_path: Path) -> None:
     file, origin = source
     with closing(Server(KVORUM, tmp_path)) as member:
-        done = restore(KVORUM, file, member, "--bump-revision", "1000000", "--mark-compacted")
-        assert done.returncode == 0, done.stderr
+        result = restore(KVORUM, file, member, "--bump-revision", "1000000", "--mark-compacted")
+        assert result.returncode == 0, result.stderr
         member.start()
         with Api(member.address) as api, Api(origin.address) as before:
             everything = RangeRequest(key=b"\0", range_end=b"\0")
             expected = before(everything)
             assert api(everything).kvs == expected.kvs
             assert api(everything).header.revision == expected.header.revision + 1_000_000
-            refused = api.status(RangeRequest(key=b"k5", revision=expected.header.revision))
-            assert refused.message == "etcdserver: mvcc: required revision has been compacted"
+            status = api.status(RangeRequest(key=b"k5", revision=expected.header.revision))
+            assert status.message == "etcdserver: mvcc: required revision has been compacted"
 
 
-def bumped(file: Path, to: Path) -> Path:
-    """What etcd's restore makes of a snapshot when it skips revisions: a row without a value marks the last of them."""
-    with file.open("rb") as source, to.open("w+b") as target:
-        read = BackupDatabase(source.fileno())
-        buckets = {name: dict(read.rows(name)) for name in read.buckets}
+def bump_revision(file: Path, destination: Path) -> Path:
+    """Copies a snapshot as etcd's restore with a revision bump leaves it: an empty row marks the last skipped
+    revision."""
+    with file.open("rb") as source, destination.open("w+b") as target:
+        database = BackupDatabase(source.fileno())
+        buckets = {name: dict(database.rows(name)) for name in database.buckets}
         skipped = encode_revision_mark(int.from_bytes(max(buckets[b"key"])[:8], "big") + 1000, 0)
         buckets[b"key"][skipped] = b""
         buckets[b"meta"][b"scheduledCompactRev"] = skipped
         write_database(target, [(name, sorted(rows.items())) for name, rows in sorted(buckets.items())])
         target.seek(0)
         target.write(sha256(target.read()).digest())
-    return to
+    return destination
 
 
-@pytest.mark.parametrize("source", [REFERENCE], indirect=True)
-def test_a_file_whose_revision_was_bumped(source: tuple[Path, Server], tmp_path: Path) -> None:
-    """Both sides make the same store of it; and so does our own restore that skips revisions."""
+@pytest.mark.parametrize("source", [ETCD], indirect=True)
+def test_snapshot_with_bumped_revision_restores_identically_in_kvorum_and_etcd(
+    source: tuple[Path, Server], tmp_path: Path
+) -> None:
+    """kvorum and etcd restore it to the same store, and kvorum's own `--bump-revision` gives that store too."""
     file, _ = source
-    made = bumped(file, tmp_path / "bumped.db")
+    bumped_file = bump_revision(file, tmp_path / "bumped.db")
     hashes = []
     for name, kind, restored, flags in (
-        ("theirs", REFERENCE, made, []),
-        ("ours", KVORUM, made, []),
+        ("theirs", ETCD, bumped_file, []),
+        ("ours", KVORUM, bumped_file, []),
         ("bumped here", KVORUM, file, ["--bump-revision", "1000", "--mark-compacted"]),
     ):
         (tmp_path / name).mkdir()
         with closing(Server(kind, tmp_path / name)) as member:
-            done = restore(kind, restored, member, *flags)
-            assert done.returncode == 0, done.stderr
+            result = restore(kind, restored, member, *flags)
+            assert result.returncode == 0, result.stderr
             member.start()
             with Api(member.address) as api:
                 everything = api(RangeRequest(key=b"\0", range_end=b"\0"))
                 assert everything.count == 60
                 assert api(PutRequest(key=b"after", value=b"1")).header.revision == everything.header.revision + 1
             hashes.append(hash_kv(member.address))
-            again = save(member.address, tmp_path / f"{name}.db")
-            assert json.loads(tool(KVORUM, "hashkv", again, "-w", "json").stdout)["hash"] == hashes[-1][0]
+            resaved = save(member.address, tmp_path / f"{name}.db")
+            assert json.loads(tool(KVORUM, "hashkv", resaved, "-w", "json").stdout)["hash"] == hashes[-1][0]
     assert hashes[0] == hashes[1] == hashes[2]
 
 
-def without(file: Path, to: Path, change: str) -> Path:
-    """A copy with something wrong."""
+def damaged_copy(file: Path, destination: Path, change: str) -> Path:
+    """Writes a damaged copy of the file."""
     content = bytearray(file.read_bytes())
     if change == "cut":
         del content[-4096:]
@@ -160,8 +167,8 @@ def without(file: Path, to: Path, change: str) -> Path:
         content.clear()
     else:
         content[len(content) // 2] ^= 1
-    to.write_bytes(content)
-    return to
+    destination.write_bytes(content)
+    return destination
 
 
 @pytest.mark.parametrize(
@@ -173,22 +180,26 @@ def without(file: Path, to: Path, change: str) -> Path:
         ("empty", "the file is empty"),
     ],
 )
-def test_a_damaged_file_leaves_nothing(source: tuple[Path, Server], tmp_path: Path, change: str, reason: str) -> None:
-    damaged = without(source[0], tmp_path / "damaged.db", change)
-    made = tmp_path / "made"
-    done = tool(KVORUM, "snapshot", "restore", damaged, "--data-dir", made)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr.startswith(f"Error: {reason}")
-    assert not made.exists()
+def test_restore_of_damaged_snapshot_fails_and_leaves_no_data_dir(
+    source: tuple[Path, Server], tmp_path: Path, change: str, reason: str
+) -> None:
+    damaged = damaged_copy(source[0], tmp_path / "damaged.db", change)
+    data_dir = tmp_path / "made"
+    result = tool(KVORUM, "snapshot", "restore", damaged, "--data-dir", data_dir)
+    assert (result.returncode, result.stdout) == (1, "")
+    assert result.stderr.startswith(f"Error: {reason}")
+    assert not data_dir.exists()
 
 
-def test_a_copied_database_needs_a_flag(source: tuple[Path, Server], tmp_path: Path) -> None:
-    copied = without(source[0], tmp_path / "copied.db", "without its checksum")
-    done = tool(KVORUM, "snapshot", "restore", copied, "--data-dir", tmp_path / "made", "--skip-hash-check")
-    assert done.returncode == 0, done.stderr
+def test_snapshot_without_checksum_is_restored_with_skip_hash_check(
+    source: tuple[Path, Server], tmp_path: Path
+) -> None:
+    copied = damaged_copy(source[0], tmp_path / "copied.db", "without its checksum")
+    result = tool(KVORUM, "snapshot", "restore", copied, "--data-dir", tmp_path / "made", "--skip-hash-check")
+    assert result.returncode == 0, result.stderr
 
 
-def test_what_cannot_be_restored(source: tuple[Path, Server], tmp_path: Path) -> None:
+def test_restore_rejects_used_directories_and_inconsistent_flags(source: tuple[Path, Server], tmp_path: Path) -> None:
     (tmp_path / "used").mkdir()
     (tmp_path / "used" / "file").write_bytes(b"")
     for arguments, code, reason in (
@@ -197,6 +208,6 @@ def test_what_cannot_be_restored(source: tuple[Path, Server], tmp_path: Path) ->
         (["--name", "m9"], 1, 'couldn\'t find local name "m9" in the initial cluster configuration'),
         (["--bump-revision", "5"], 128, "--mark-compacted and --bump-revision must be set together"),
     ):
-        done = tool(KVORUM, "snapshot", "restore", source[0], "--data-dir", tmp_path / "new", *arguments)
-        assert (done.returncode, done.stderr.splitlines()[0]) == (code, f"Error: {reason}")
+        result = tool(KVORUM, "snapshot", "restore", source[0], "--data-dir", tmp_path / "new", *arguments)
+        assert (result.returncode, result.stderr.splitlines()[0]) == (code, f"Error: {reason}")
         assert not (tmp_path / "new").exists()

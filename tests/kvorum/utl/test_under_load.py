@@ -1,4 +1,4 @@
-"""A snapshot taken while writes go on is the store of one moment, and holds all that was acknowledged before."""
+"""A snapshot taken under write load is consistent, and holds every write acknowledged before it."""
 
 import threading
 from pathlib import Path
@@ -13,7 +13,7 @@ from tests.kvorum.utl.commands import save
 WRITERS = 4
 
 
-def test_a_snapshot_is_one_moment(tmp_path: Path) -> None:
+def test_snapshot_under_write_load_is_consistent_and_has_acknowledged_writes(tmp_path: Path) -> None:
     stop = threading.Event()
 
     def write(address: str, writer: int) -> None:

@@ -16,7 +16,7 @@ from tests.node.apply.fakes import LogCapture
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_all_entries_or_an_error(tmp_path, seed):
+def test_salvage_of_damaged_wal_returns_all_unapplied_entries_or_raises(tmp_path, seed):
     random = Random(seed)
     entries = []
     with WriteAheadLog.create(DiskDirectory(tmp_path), b"owner", segment_bytes=4096, fsync=False) as wal:

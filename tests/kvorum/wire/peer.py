@@ -1,4 +1,4 @@
-"""A server's or client's core without I/O, spoken to in frames; header blocks are checked by the hpack package."""
+"""Drives an I/O-free server or client connection with raw frames. Header blocks are checked by the hpack package."""
 
 import struct
 from collections.abc import Iterable, Mapping
@@ -30,12 +30,12 @@ class Frame:
 
     @property
     def number(self) -> int:
-        """The payload of RST_STREAM or WINDOW_UPDATE."""
+        """The integer payload of RST_STREAM or WINDOW_UPDATE."""
         return int(struct.unpack(">I", self.payload)[0])
 
 
 def split(data: bytes) -> list[Frame]:
-    """The frames of complete output."""
+    """Splits complete output into frames."""
     found = []
     while data:
         assert len(data) >= 9
@@ -47,7 +47,7 @@ def split(data: bytes) -> list[Frame]:
     return found
 
 
-def request_fields(path: str = "/t.S/Echo", more: Iterable[tuple[bytes, bytes]] = ()) -> Fields:
+def request_fields(path: str = "/t.S/Echo", extra: Iterable[tuple[bytes, bytes]] = ()) -> Fields:
     return [
         (b":method", b"POST"),
         (b":scheme", b"http"),
@@ -55,12 +55,12 @@ def request_fields(path: str = "/t.S/Echo", more: Iterable[tuple[bytes, bytes]] 
         (b":authority", b"a"),
         (b"content-type", b"application/grpc"),
         (b"te", b"trailers"),
-        *more,
+        *extra,
     ]
 
 
 class Peer:
-    """The other end of a core: encodes requests, decodes what comes."""
+    """The remote end of a connection: encodes requests and decodes its output."""
 
     core: Connection
 
@@ -68,18 +68,18 @@ class Peer:
         self.now = 1000.0
         self.encoder = Encoder()
         self.decoder = Decoder()
-        self.woken = 0
+        self.wake_count = 0
 
     def wake(self, core: object) -> None:
-        self.woken += 1
+        self.wake_count += 1
 
     def feed(self, *data: bytes) -> list[Frame]:
-        """Give octets to the core; the frames it answers."""
+        """Feeds bytes to the connection and returns the frames that it sends in response."""
         self.core.receive(b"".join(data), self.now)
-        return self.taken()
+        return self.drain()
 
-    def taken(self) -> list[Frame]:
-        """All the output there is, over as many turns as it takes."""
+    def drain(self) -> list[Frame]:
+        """Returns all pending output, running as many loop iterations as needed."""
         output = self.core.take_output()
         while self.core.has_more_output and not self.core.closed:
             self.core.refill_output()
@@ -117,7 +117,7 @@ SETTINGS = frames.settings({})
 
 
 class ServerPeer(Peer):
-    """A client of a server core; `started` has the handshake behind it."""
+    """The client of a server connection. `started` completes the handshake."""
 
     core: ServerConnection
 
@@ -140,15 +140,15 @@ class ServerPeer(Peer):
         return self
 
     def request(self, stream_id: int, text: bytes = b"", path: str = "/t.S/Echo") -> bytes:
-        """A whole unary request."""
+        """The frames of a complete unary request."""
         return self.headers(stream_id, request_fields(path)) + body(stream_id, message(text))
 
     def echo(self, stream_id: int, text: bytes = b"hello") -> bytes:
-        """A whole call of Echo: the message of its reply."""
-        answer = self.feed(self.request(stream_id, text))
-        assert [frame.kind for frame in answer] == [frames.HEADERS, frames.DATA, frames.HEADERS]
-        assert self.fields(answer[2]) == {b"grpc-status": b"0"}
-        return answer[1].payload[5:]
+        """Makes a complete Echo call and returns the response message."""
+        output = self.feed(self.request(stream_id, text))
+        assert [frame.kind for frame in output] == [frames.HEADERS, frames.DATA, frames.HEADERS]
+        assert self.fields(output[2]) == {b"grpc-status": b"0"}
+        return output[1].payload[5:]
 
     def status(self, frame: Frame) -> tuple[int, str]:
         fields = self.fields(frame)
@@ -157,14 +157,14 @@ class ServerPeer(Peer):
 
 
 class ClientPeer(Peer):
-    """A server of a client core."""
+    """The server of a client connection."""
 
     core: ClientConnection
 
     def __init__(self, limits: ClientLimits | None = None) -> None:
         super().__init__()
-        self.ready = 0
-        self.refused: list[ClientCall] = []
+        self.ready_count = 0
+        self.unprocessed_calls: list[ClientCall] = []
         self.core = ClientConnection(
             limits or ClientLimits(),
             self.wake,
@@ -173,14 +173,14 @@ class ClientPeer(Peer):
             scheme="http",
             user_agent="test",
             on_ready=self._count_ready,
-            on_unprocessed=self._refuse,
+            on_unprocessed=self._on_unprocessed,
         )
 
     def _count_ready(self) -> None:
-        self.ready += 1
+        self.ready_count += 1
 
-    def _refuse(self, call: ClientCall) -> bool:
-        self.refused.append(call)
+    def _on_unprocessed(self, call: ClientCall) -> bool:
+        self.unprocessed_calls.append(call)
         return False
 
     def started(self, settings: dict[int, int] | None = None) -> "ClientPeer":
@@ -189,15 +189,15 @@ class ClientPeer(Peer):
         return self
 
 
-def goaway(answer: list[Frame]) -> tuple[ErrorCode, str]:
+def goaway(output: list[Frame]) -> tuple[ErrorCode, str]:
     """Code and text of the GOAWAY that must be the last frame."""
-    assert answer, "no answer"
-    assert answer[-1].kind == frames.GOAWAY, answer
-    payload = answer[-1].payload
+    assert output, "no output"
+    assert output[-1].kind == frames.GOAWAY, output
+    payload = output[-1].payload
     return ErrorCode(int.from_bytes(payload[4:8], "big")), payload[8:].decode()
 
 
-def reset(answer: list[Frame], stream_id: int) -> ErrorCode:
+def reset(output: list[Frame], stream_id: int) -> ErrorCode:
     """Code of the RST_STREAM that must be the only frame."""
-    assert [(frame.kind, frame.stream_id) for frame in answer] == [(frames.RST_STREAM, stream_id)], answer
-    return ErrorCode(answer[0].number)
+    assert [(frame.kind, frame.stream_id) for frame in output] == [(frames.RST_STREAM, stream_id)], output
+    return ErrorCode(output[0].number)

@@ -1,4 +1,4 @@
-"""A wire server on an event loop of its own in a thread, so that blocking clients can be the test's peer."""
+"""A wire server on its own event loop in a thread, so that tests can use blocking clients."""
 
 import asyncio
 import threading
@@ -26,7 +26,7 @@ LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
 
 
 class Echo:
-    """Answers every message with itself; ends when the client half-closes."""
+    """Echoes every message, and ends the stream when the client half-closes."""
 
     def __init__(self, stream: ServerStream, head: Head) -> None:
         self.stream: ServerStream = stream
@@ -63,9 +63,9 @@ class Serving:
         unix: str | None = None,
         port: int = 0,
         grace_s: float = 0.0,
-        **more: Any,
+        **options: Any,
     ) -> None:
-        self._arguments: dict[str, Any] = {"unary": unary or {}, "streams": streams or {}, "limits": limits, **more}
+        self._arguments: dict[str, Any] = {"unary": unary or {}, "streams": streams or {}, "limits": limits, **options}
         self._ssl = ssl
         self._unix = unix
         self._grace_s = grace_s
@@ -73,7 +73,7 @@ class Serving:
         self._started: Future[None] = Future()
         self._thread = threading.Thread(target=self._run, args=(LOOPS[loop],))
         self.errors: list[dict[str, Any]] = []
-        """What the loop's exception handler was told: the test fails for it."""
+        """The contexts passed to the loop's exception handler. Any of them fails the test."""
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -90,7 +90,7 @@ class Serving:
             assert not self.errors, self.errors
 
     def call(self, function: Callable[[], Result]) -> Result:
-        """Run on the server's loop, give its result."""
+        """Runs the function on the server's loop and returns its result."""
 
         async def run() -> Result:
             return function()
@@ -98,7 +98,7 @@ class Serving:
         return asyncio.run_coroutine_threadsafe(run(), self.loop).result(DEADLINE_S)
 
     def wait(self, condition: Callable[[], bool]) -> None:
-        """Until the condition holds, as seen on the server's loop."""
+        """Waits until the condition, evaluated on the server's loop, holds."""
 
         async def poll() -> None:
             while not condition():
@@ -107,7 +107,7 @@ class Serving:
         asyncio.run_coroutine_threadsafe(asyncio.wait_for(poll(), DEADLINE_S), self.loop).result(DEADLINE_S + 1)
 
     def shutdown(self, grace_s: float) -> "Future[None]":
-        """Begin the server's graceful end."""
+        """Starts a graceful shutdown of the server."""
         return asyncio.run_coroutine_threadsafe(self.server.shutdown(grace_s), self.loop)
 
     def _run(self, factory: Callable[[], asyncio.AbstractEventLoop]) -> None:

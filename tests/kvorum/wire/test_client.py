@@ -1,4 +1,4 @@
-"""Our client: against grpcio's server, and against ours."""
+"""kvorum's gRPC client, against grpcio's server and against kvorum's."""
 
 import asyncio
 import gc
@@ -21,7 +21,7 @@ from tests.kvorum.wire.serving import DEADLINE_S, LOOPS, Echo, Serving, echo
 
 
 def run(loop: str, test: Callable[[], Awaitable[None]]) -> None:
-    """Run a coroutine on the loop; what its exception handler hears fails the test."""
+    """Runs a coroutine on the loop. Any call of the loop's exception handler fails the test."""
     errors: list[dict[str, Any]] = []
 
     async def guarded() -> None:
@@ -34,7 +34,7 @@ def run(loop: str, test: Callable[[], Awaitable[None]]) -> None:
     assert not errors
 
 
-def headed(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+def echo_metadata(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
     text = repr(sorted((name, value) for name, value in head.metadata.items()))
     connection.reply(stream_id, text.encode())
 
@@ -43,44 +43,44 @@ def failing(connection: ServerConnection, stream_id: int, head: Head, message: b
     connection.fail(stream_id, 9, message.decode())
 
 
-class Ours:
-    """The peer: our server in a thread."""
+class KvorumServer:
+    """kvorum's server, in a thread."""
 
     def __init__(self) -> None:
-        self.silent: list[tuple[ServerConnection, int]] = []
+        self.held_calls: list[tuple[ServerConnection, int]] = []
         self.cancelled: list[CancelReason] = []
-        unary = {"/t.S/Echo": echo, "/t.S/Headed": headed, "/t.S/Fail": failing, "/t.S/Silent": self.keep}
+        unary = {"/t.S/Echo": echo, "/t.S/Headed": echo_metadata, "/t.S/Fail": failing, "/t.S/Silent": self.hold}
         self.serving = Serving(unary=unary, streams={"/t.S/Chat": self.chat})
 
-    def keep(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-        self.silent.append((connection, stream_id))
+    def hold(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+        self.held_calls.append((connection, stream_id))
 
     def chat(self, stream: ServerStream, head: Head) -> Echo:
-        told = self.cancelled
+        reasons = self.cancelled
 
         class Chat(Echo):
             def on_cancel(self, reason: CancelReason) -> None:
-                told.append(reason)
+                reasons.append(reason)
 
         return Chat(stream, head)
 
 
-class Theirs:
-    """The peer: grpcio's server."""
+class GrpcioHandlers:
+    """The handlers of a grpcio server."""
 
     def service(self, details: Any) -> Any:
         match details.method:
             case "/t.S/Echo":
                 return grpc.unary_unary_rpc_method_handler(lambda message, context: message)
             case "/t.S/Headed":
-                return grpc.unary_unary_rpc_method_handler(self.headed)
+                return grpc.unary_unary_rpc_method_handler(self.echo_metadata)
             case "/t.S/Fail":
                 return grpc.unary_unary_rpc_method_handler(self.fail)
             case "/t.S/Chat":
                 return grpc.stream_stream_rpc_method_handler(lambda messages, context: messages)
         return None
 
-    def headed(self, message: bytes, context: Any) -> bytes:
+    def echo_metadata(self, message: bytes, context: Any) -> bytes:
         merged: dict[str, list[str | bytes]] = {}
         for name, value in context.invocation_metadata():
             if name != "user-agent":
@@ -96,13 +96,13 @@ class Theirs:
 @pytest.fixture(scope="module", params=["ours", "grpcio", "grpcio gzip"])
 def address(request: pytest.FixtureRequest) -> Iterator[str]:
     if request.param == "ours":
-        with Ours().serving as serving:
+        with KvorumServer().serving as serving:
             yield f"127.0.0.1:{serving.port}"
         return
     compression = grpc.Compression.Gzip if "gzip" in request.param else None
     options = [("grpc.max_receive_message_length", -1)]
     server = grpc.server(futures.ThreadPoolExecutor(4), options=options, compression=compression)
-    handlers = type("Handlers", (Theirs, grpc.GenericRpcHandler), {})
+    handlers = type("Handlers", (GrpcioHandlers, grpc.GenericRpcHandler), {})
     server.add_generic_rpc_handlers((handlers(),))
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
@@ -112,7 +112,7 @@ def address(request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("size", [0, 1, 16_379, 16_380, 65_530, 65_531, 300_000, 1_500_000])
-def test_unary_echo_of_every_size(address: str, loop: str, size: int) -> None:
+def test_client_unary_call_echoes_messages_of_every_size(address: str, loop: str, size: int) -> None:
     async def test() -> None:
         channel = Channel(address)
         message = (bytes(range(256)) * (size // 256 + 1))[:size]
@@ -123,7 +123,7 @@ def test_unary_echo_of_every_size(address: str, loop: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_many_calls_at_once(address: str, loop: str) -> None:
+def test_client_multiplexes_300_concurrent_calls(address: str, loop: str) -> None:
     async def test() -> None:
         channel = Channel(address)
         calls = [channel.unary("/t.S/Echo", b"%d" % number) for number in range(300)]
@@ -133,12 +133,12 @@ def test_many_calls_at_once(address: str, loop: str) -> None:
     run(loop, test)
 
 
-def test_metadata(address: str) -> None:
+def test_client_sends_text_and_binary_metadata_and_rejects_invalid_names(address: str) -> None:
     async def test() -> None:
         channel = Channel(address)
-        given: dict[str, str | bytes | list[str]] = {"token": "abc", "Many": ["1", "2"], "raw-bin": b"\x00\xff"}
+        metadata: dict[str, str | bytes | list[str]] = {"token": "abc", "Many": ["1", "2"], "raw-bin": b"\x00\xff"}
         for _ in range(3):
-            reply = await channel.unary("/t.S/Headed", b"", metadata=given, timeout_s=DEADLINE_S)
+            reply = await channel.unary("/t.S/Headed", b"", metadata=metadata, timeout_s=DEADLINE_S)
             assert reply == repr([("many", ("1", "2")), ("raw-bin", (b"\x00\xff",)), ("token", ("abc",))]).encode()
         with pytest.raises(ValueError, match="metadata name"):
             await channel.unary("/t.S/Headed", b"", metadata={"bad name": "x"})
@@ -151,19 +151,19 @@ def test_metadata(address: str) -> None:
     run("asyncio", test)
 
 
-def test_metadata_of_several_frames() -> None:
+def test_metadata_larger_than_one_frame_is_sent() -> None:
     async def test() -> None:
-        channel = Channel(f"127.0.0.1:{ours.serving.port}")
+        channel = Channel(f"127.0.0.1:{peer.serving.port}")
         for _ in range(3):
             assert (b"x" * 40_000) in await channel.unary("/t.S/Headed", b"?", {"long": "x" * 40_000}, 5.0)
         await channel.close()
 
-    ours = Ours()
-    with ours.serving:
+    peer = KvorumServer()
+    with peer.serving:
         run("asyncio", test)
 
 
-def test_errors(address: str) -> None:
+def test_client_raises_rpc_error_with_server_code_and_message(address: str) -> None:
     async def test() -> None:
         channel = Channel(address)
         with pytest.raises(RpcError) as caught:
@@ -178,7 +178,7 @@ def test_errors(address: str) -> None:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_stream_both_ways(address: str, loop: str) -> None:
+def test_client_bidirectional_stream_echoes_messages_in_order(address: str, loop: str) -> None:
     async def test() -> None:
         channel = Channel(address)
         call = channel.stream("/t.S/Chat", timeout_s=DEADLINE_S)
@@ -197,19 +197,19 @@ def test_stream_both_ways(address: str, loop: str) -> None:
     run(loop, test)
 
 
-def test_deadline_and_cancel() -> None:
+def test_client_deadline_and_cancel_fail_the_call_and_reset_the_stream() -> None:
     async def test() -> None:
-        channel = Channel(f"127.0.0.1:{ours.serving.port}")
+        channel = Channel(f"127.0.0.1:{peer.serving.port}")
         await channel.unary("/t.S/Echo", b"")  # so that the next reaches the server, however long connecting takes
         with pytest.raises(RpcError) as caught:
             await channel.unary("/t.S/Silent", b"", timeout_s=0.05)
         assert (caught.value.code, caught.value.text) == (4, "context deadline exceeded")
         task = asyncio.create_task(channel.unary("/t.S/Silent", b""))
-        await asyncio.to_thread(ours.serving.wait, lambda: len(ours.silent) == 2)
+        await asyncio.to_thread(peer.serving.wait, lambda: len(peer.held_calls) == 2)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        await asyncio.to_thread(ours.serving.wait, lambda: ours.serving.server.streams_open == 0)
+        await asyncio.to_thread(peer.serving.wait, lambda: peer.serving.server.streams_open == 0)
         call = channel.stream("/t.S/Chat")
         await call.send(b"x")
         assert await call.read() == b"x"
@@ -219,15 +219,15 @@ def test_deadline_and_cancel() -> None:
         assert caught.value.code == 1
         with pytest.raises(RpcError):
             await call.send(b"y")
-        await asyncio.to_thread(ours.serving.wait, lambda: ours.cancelled == [CancelReason.RESET])
+        await asyncio.to_thread(peer.serving.wait, lambda: peer.cancelled == [CancelReason.RESET])
         await channel.close()
 
-    ours = Ours()
-    with ours.serving:
+    peer = KvorumServer()
+    with peer.serving:
         run("asyncio", test)
 
 
-def test_nobody_listens() -> None:
+def test_call_to_closed_port_fails_with_unavailable() -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -249,7 +249,7 @@ def test_nobody_listens() -> None:
     "address",
     ["127.0.0.1:", f"127.0.0.1:{1 << 70}", "127.0.0.1:port", f"{'a' * 70}.x:1", "a..x:1", "\u00fc.invalid:1", ":1", ""],
 )
-def test_an_address_that_cannot_be_is_one_where_nobody_listens(address: str, loop: str) -> None:
+def test_call_to_malformed_address_fails_with_unavailable(address: str, loop: str) -> None:
     async def test() -> None:
         channel = Channel(address)
         with pytest.raises(RpcError, match="connection error: ") as caught:
@@ -261,7 +261,7 @@ def test_an_address_that_cannot_be_is_one_where_nobody_listens(address: str, loo
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_one_that_closes_while_its_host_is_looked_up_leaves_nothing_behind(loop: str) -> None:
+def test_closing_channel_during_dns_lookup_leaks_nothing(loop: str) -> None:
     async def test() -> None:
         running = asyncio.get_running_loop()
         for _ in range(5):
@@ -280,7 +280,7 @@ def test_one_that_closes_while_its_host_is_looked_up_leaves_nothing_behind(loop:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_one_that_closes_in_the_moment_it_is_connected_is_closed(loop: str) -> None:
+def test_closing_channel_at_the_moment_it_connects_closes_the_socket(loop: str) -> None:
     async def test() -> None:
         closing: list[asyncio.Task[None]] = []
 
@@ -289,25 +289,25 @@ def test_one_that_closes_in_the_moment_it_is_connected_is_closed(loop: str) -> N
                 closing.append(asyncio.ensure_future(self.close()))
                 return super().new_connection(protocol)
 
-        with socket.create_server(("127.0.0.1", 0)) as mute:
-            channel = Closing(f"127.0.0.1:{mute.getsockname()[1]}")
+        with socket.create_server(("127.0.0.1", 0)) as unresponsive:
+            channel = Closing(f"127.0.0.1:{unresponsive.getsockname()[1]}")
             with pytest.raises(RpcError):
                 await channel.unary("/t.S/Echo", b"")
             await closing[0]
-            there, _ = mute.accept()
-            with there:
-                there.settimeout(DEADLINE_S)
-                while await asyncio.to_thread(there.recv, 1000):
+            accepted, _ = unresponsive.accept()
+            with accepted:
+                accepted.settimeout(DEADLINE_S)
+                while await asyncio.to_thread(accepted.recv, 1000):
                     pass
 
     run(loop, test)
 
 
-def test_a_server_that_never_sends_settings() -> None:
+def test_connect_times_out_if_server_never_sends_settings() -> None:
     async def test() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as mute:
+        with socket.create_server(("127.0.0.1", 0)) as unresponsive:
             limits = ClientLimits(connect_timeout_s=0.05, backoff_first_s=0.01)
-            channel = Channel(f"127.0.0.1:{mute.getsockname()[1]}", limits=limits)
+            channel = Channel(f"127.0.0.1:{unresponsive.getsockname()[1]}", limits=limits)
             with pytest.raises(RpcError) as caught:
                 await channel.unary("/t.S/Echo", b"")
             assert (caught.value.code, caught.value.text) == (14, "connection error: timed out")
@@ -316,9 +316,9 @@ def test_a_server_that_never_sends_settings() -> None:
     run("asyncio", test)
 
 
-def test_reconnects_after_the_server_restarts() -> None:
+def test_client_reconnects_after_the_server_restarts() -> None:
     async def test() -> None:
-        first = Ours().serving
+        first = KvorumServer().serving
         await asyncio.to_thread(first.__enter__)
         port = first.port
         channel = Channel(f"127.0.0.1:{port}", limits=ClientLimits(backoff_first_s=0.01, backoff_max_s=0.05))
@@ -342,15 +342,17 @@ def test_reconnects_after_the_server_restarts() -> None:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-@pytest.mark.parametrize(("local_host", "seen"), [("127.0.0.2", "127.0.0.2"), ("::1", "127.0.0.1"), ("", "127.0.0.1")])
-def test_connections_come_from_the_address_that_is_wanted(loop: str, local_host: str, seen: str) -> None:
+@pytest.mark.parametrize(
+    ("local_host", "expected_host"), [("127.0.0.2", "127.0.0.2"), ("::1", "127.0.0.1"), ("", "127.0.0.1")]
+)
+def test_client_binds_to_the_configured_local_address(loop: str, local_host: str, expected_host: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         async def test() -> None:
             channel = Channel(f"127.0.0.1:{listener.getsockname()[1]}", local_host=local_host)
             call = asyncio.ensure_future(channel.unary("/s/m", b"", timeout_s=5.0))
             connection, (host, _) = await asyncio.get_running_loop().run_in_executor(None, listener.accept)
-            assert host == seen
+            assert host == expected_host
             connection.close()
             await asyncio.gather(call, return_exceptions=True)
             await channel.close()
@@ -360,26 +362,26 @@ def test_connections_come_from_the_address_that_is_wanted(loop: str, local_host:
 
 def test_goaway_moves_new_calls_to_a_new_connection() -> None:
     async def test() -> None:
-        channel = Channel(f"127.0.0.1:{ours.serving.port}")
+        channel = Channel(f"127.0.0.1:{peer.serving.port}")
         old = asyncio.create_task(channel.unary("/t.S/Silent", b""))
-        await asyncio.to_thread(ours.serving.wait, lambda: len(ours.silent) == 1)
-        connection, stream_id = ours.silent[0]
-        ours.serving.call(connection.drain)
-        await asyncio.to_thread(ours.serving.wait, lambda: connection.goaway_sent is not None)
+        await asyncio.to_thread(peer.serving.wait, lambda: len(peer.held_calls) == 1)
+        connection, stream_id = peer.held_calls[0]
+        peer.serving.call(connection.drain)
+        await asyncio.to_thread(peer.serving.wait, lambda: connection.goaway_sent is not None)
         assert await channel.unary("/t.S/Echo", b"new") == b"new"
-        assert ours.serving.call(lambda: connection.reply(stream_id, b"old")) is True
+        assert peer.serving.call(lambda: connection.reply(stream_id, b"old")) is True
         assert await old == b"old"
-        await asyncio.to_thread(ours.serving.wait, lambda: ours.serving.server.connections_open == 1)
-        assert ours.serving.server.connections_accepted == 2
+        await asyncio.to_thread(peer.serving.wait, lambda: peer.serving.server.connections_open == 1)
+        assert peer.serving.server.connections_accepted == 2
         await channel.close()
 
-    ours = Ours()
-    with ours.serving:
+    peer = KvorumServer()
+    with peer.serving:
         run("asyncio", test)
 
 
-def near_the_end(channel: Channel, calls: int) -> None:
-    """The channel's connection has stream ids for so many calls left."""
+def use_up_stream_ids(channel: Channel, calls: int) -> None:
+    """Advances the stream id so that the channel's connection has ids left for only this many calls."""
     channel._protocol.connection.next_id = frames.MAX_STREAM_ID - 2 * (calls - 1)
 
 
@@ -387,15 +389,15 @@ def test_calls_move_to_a_new_connection_before_stream_ids_run_out(monkeypatch: p
     monkeypatch.setattr(client, "_TICK_S", 0.01)
 
     async def test() -> None:
-        server = ours.serving.server
+        server = peer.serving.server
         lost: list[str] = []
-        channel = Channel(f"127.0.0.1:{ours.serving.port}", on_lost=lambda _, reason: lost.append(reason))
+        channel = Channel(f"127.0.0.1:{peer.serving.port}", on_lost=lambda _, reason: lost.append(reason))
         chat = channel.stream("/t.S/Chat")
         await chat.send(b"before")
         assert await chat.read() == b"before"
-        near_the_end(channel, 100_000)
+        use_up_stream_ids(channel, 100_000)
         assert await channel.unary("/t.S/Echo", b"old") == b"old"
-        await asyncio.to_thread(ours.serving.wait, lambda: server.connections_open == 2)
+        await asyncio.to_thread(peer.serving.wait, lambda: server.connections_open == 2)
         while len(channel._retiring) != 1:
             await asyncio.sleep(0.001)
         assert await channel.unary("/t.S/Echo", b"new") == b"new"
@@ -404,35 +406,35 @@ def test_calls_move_to_a_new_connection_before_stream_ids_run_out(monkeypatch: p
         assert await chat.read() == b"still there"
         chat.half_close()
         assert await chat.read() is None
-        await asyncio.to_thread(ours.serving.wait, lambda: server.connections_open == 1)
+        await asyncio.to_thread(peer.serving.wait, lambda: server.connections_open == 1)
         assert await channel.unary("/t.S/Echo", b"alone") == b"alone"
         assert not lost
         await channel.close()
 
-    ours = Ours()
-    with ours.serving:
+    peer = KvorumServer()
+    with peer.serving:
         run("asyncio", test)
 
 
-def test_where_no_other_connection_can_be_had_calls_go_on_to_the_last_stream_id(
+def test_calls_use_the_last_stream_ids_if_no_new_connection_can_be_opened(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(client, "_TICK_S", 0.01)
 
     async def test() -> None:
-        server = ours.serving.server
-        roomy = server.limits
-        channel = Channel(f"127.0.0.1:{ours.serving.port}", limits=ClientLimits(backoff_first_s=0, backoff_max_s=0))
+        server = peer.serving.server
+        default_limits = server.limits
+        channel = Channel(f"127.0.0.1:{peer.serving.port}", limits=ClientLimits(backoff_first_s=0, backoff_max_s=0))
         assert await channel.unary("/t.S/Echo", b"") == b""
         server.limits = ServerLimits(connections=1)
-        near_the_end(channel, 3)
-        await asyncio.to_thread(ours.serving.wait, lambda: server.connections_rejected > 2)
+        use_up_stream_ids(channel, 3)
+        await asyncio.to_thread(peer.serving.wait, lambda: server.connections_rejected > 2)
         for number in range(3):
             assert await channel.unary("/t.S/Echo", b"%d" % number) == b"%d" % number
         with pytest.raises(RpcError, match="connection error") as caught:
             await channel.unary("/t.S/Echo", b"")
         assert caught.value.code == 14
-        server.limits = roomy
+        server.limits = default_limits
         while True:
             try:
                 assert await channel.unary("/t.S/Echo", b"again") == b"again"
@@ -441,12 +443,12 @@ def test_where_no_other_connection_can_be_had_calls_go_on_to_the_last_stream_id(
                 assert error.code == 14
         await channel.close()
 
-    ours = Ours()
-    with ours.serving:
+    peer = KvorumServer()
+    with peer.serving:
         run("asyncio", test)
 
 
-def test_calls_wait_for_max_concurrent_streams() -> None:
+def test_calls_beyond_max_concurrent_streams_are_queued() -> None:
     limits = ServerLimits(max_concurrent_streams=3)
     with Serving(unary={"/t.S/Echo": echo}, limits=limits) as serving:
 
@@ -460,11 +462,11 @@ def test_calls_wait_for_max_concurrent_streams() -> None:
         assert serving.server.routes["/t.S/Echo"].ok == 50
 
 
-def test_waiting_calls_are_bounded() -> None:
+def test_calls_beyond_the_waiting_limit_fail_with_resource_exhausted() -> None:
     async def test() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as mute:
+        with socket.create_server(("127.0.0.1", 0)) as unresponsive:
             limits = ClientLimits(connect_timeout_s=0.2, waiting_calls=2)
-            channel = Channel(f"127.0.0.1:{mute.getsockname()[1]}", limits=limits)
+            channel = Channel(f"127.0.0.1:{unresponsive.getsockname()[1]}", limits=limits)
             calls = [channel.unary("/t.S/Echo", b"") for _ in range(3)]
             results = await asyncio.gather(*calls, return_exceptions=True)
             assert [result.code for result in results if isinstance(result, RpcError)] == [14, 14, 8]
@@ -473,11 +475,11 @@ def test_waiting_calls_are_bounded() -> None:
     run("asyncio", test)
 
 
-def test_close_ends_what_is_open() -> None:
+def test_closing_the_channel_cancels_open_and_later_calls() -> None:
     async def test() -> None:
-        channel = Channel(f"127.0.0.1:{ours.serving.port}")
+        channel = Channel(f"127.0.0.1:{peer.serving.port}")
         task = asyncio.create_task(channel.unary("/t.S/Silent", b""))
-        await asyncio.to_thread(ours.serving.wait, lambda: len(ours.silent) == 1)
+        await asyncio.to_thread(peer.serving.wait, lambda: len(peer.held_calls) == 1)
         await channel.close()
         with pytest.raises(RpcError) as caught:
             await task
@@ -486,12 +488,12 @@ def test_close_ends_what_is_open() -> None:
             await channel.unary("/t.S/Echo", b"")
         assert caught.value.code == 1
 
-    ours = Ours()
-    with ours.serving:
+    peer = KvorumServer()
+    with peer.serving:
         run("asyncio", test)
 
 
-def test_a_slow_reader_stops_the_server() -> None:
+def test_slow_stream_reader_applies_backpressure_without_blocking_other_calls() -> None:
     sent = 0
 
     class Source(Echo):
@@ -517,12 +519,12 @@ def test_a_slow_reader_stops_the_server() -> None:
             await call.send(b"go")
             call.half_close()
             assert await call.read() == b"x" * 1000
-            # Other calls of the connection go on while this one stands.
+            # Other calls of the connection continue while this one is blocked.
             for _ in range(50):
                 assert await channel.unary("/t.S/Echo", b"y") == b"y"
-            standing = serving.call(lambda: sent)
-            assert standing < 3_000
-            assert serving.call(lambda: sent) == standing
+            sent_while_blocked = serving.call(lambda: sent)
+            assert sent_while_blocked < 3_000
+            assert serving.call(lambda: sent) == sent_while_blocked
             assert len([message async for message in call]) == 19_999
             await channel.close()
 

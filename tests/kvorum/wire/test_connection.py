@@ -1,4 +1,4 @@
-"""RFC 9113, frame by frame: what a server's connection answers to the frames of a client."""
+"""RFC 9113, frame by frame: how a server connection responds to a client's frames."""
 
 import pytest
 
@@ -13,52 +13,52 @@ from tests.kvorum.wire.peer import SETTINGS, Frame, ServerPeer, data, goaway, me
 from tests.kvorum.wire.serving import Echo, echo
 
 
-def keep(core: ServerConnection, stream_id: int, head: Head, text: bytes) -> None:
-    """A handler that answers later."""
+def hold(core: ServerConnection, stream_id: int, head: Head, text: bytes) -> None:
+    """A handler that leaves the call open."""
 
 
 @pytest.fixture
 def peer() -> ServerPeer:
     return ServerPeer(
-        unary={"/t.S/Echo": echo, "/t.S/Keep": keep},
+        unary={"/t.S/Echo": echo, "/t.S/Keep": hold},
         streams={"/t.S/Chat": Echo},
     ).started()
 
 
-def test_the_handshake() -> None:
+def test_server_handshake_sends_settings_window_update_and_ack() -> None:
     peer = ServerPeer()
-    answer = peer.feed(frames.PREFACE + SETTINGS)
-    assert [frame.kind for frame in answer] == [frames.SETTINGS, frames.WINDOW_UPDATE, frames.SETTINGS]
-    settings = answer[0].payload
+    output = peer.feed(frames.PREFACE + SETTINGS)
+    assert [frame.kind for frame in output] == [frames.SETTINGS, frames.WINDOW_UPDATE, frames.SETTINGS]
+    settings = output[0].payload
     values = {
         int.from_bytes(settings[at : at + 2], "big"): int.from_bytes(settings[at + 2 : at + 6], "big")
         for at in range(0, len(settings), 6)
     }
     assert values == {frames.INITIAL_WINDOW_SIZE: 65_535}
-    assert answer[1].number == 16 * 1024 * 1024 - 65_535
-    assert answer[2] == Frame(frames.SETTINGS, frames.ACK, 0, b"")
+    assert output[1].number == 16 * 1024 * 1024 - 65_535
+    assert output[2] == Frame(frames.SETTINGS, frames.ACK, 0, b"")
 
 
 def test_max_concurrent_streams_is_advertised_and_enforced() -> None:
-    peer = ServerPeer(unary={"/t.S/Echo": keep}, limits=ServerLimits(max_concurrent_streams=2))
+    peer = ServerPeer(unary={"/t.S/Echo": hold}, limits=ServerLimits(max_concurrent_streams=2))
     settings = peer.feed(frames.PREFACE + SETTINGS)[0].payload
     assert b"\x00\x03\x00\x00\x00\x02" in settings
     assert peer.feed(peer.request(1), peer.request(3)) == []
     assert reset(peer.feed(peer.request(5)), 5) is ErrorCode.REFUSED_STREAM
     assert peer.core.reply(1, b"")
-    peer.taken()
+    peer.drain()
     assert peer.feed(peer.request(7)) == []
 
 
 @pytest.mark.parametrize("start", [b"GET / HTTP/1.1\r\n\r\nxxxxxxxxx", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\rX", b"x"])
-def test_a_wrong_preface(start: bytes) -> None:
+def test_invalid_connection_preface_gets_goaway(start: bytes) -> None:
     assert goaway(ServerPeer().feed(start)) == (ErrorCode.PROTOCOL_ERROR, "bad preface")
 
 
-def test_the_first_frame_must_be_settings() -> None:
+def test_first_frame_other_than_settings_gets_goaway() -> None:
     for first in (frames.ping(b"12345678", ack=False), frames.SETTINGS_ACK, ServerPeer().request(1)):
-        answer = ServerPeer().feed(frames.PREFACE + first)
-        assert goaway(answer) == (ErrorCode.PROTOCOL_ERROR, "first frame is not SETTINGS")
+        output = ServerPeer().feed(frames.PREFACE + first)
+        assert goaway(output) == (ErrorCode.PROTOCOL_ERROR, "first frame is not SETTINGS")
 
 
 FRAME = frames.frame
@@ -119,7 +119,7 @@ CONNECTION_ERRORS = {
 
 
 @pytest.mark.parametrize("name", CONNECTION_ERRORS)
-def test_connection_errors(peer: ServerPeer, name: str) -> None:
+def test_protocol_violations_close_the_connection_with_the_right_goaway_code(peer: ServerPeer, name: str) -> None:
     octets, code = CONNECTION_ERRORS[name]
     assert peer.feed(peer.headers(1, request_fields("/t.S/Keep"))) == []
     assert goaway(peer.feed(octets))[0] is code
@@ -129,7 +129,7 @@ def test_connection_errors(peer: ServerPeer, name: str) -> None:
     assert peer.shared.routes["/t.S/Keep"].failed == {1: 1}
 
 
-def test_a_lower_stream_id_is_closed(peer: ServerPeer) -> None:
+def test_headers_with_a_lower_stream_id_get_goaway_stream_closed(peer: ServerPeer) -> None:
     peer.echo(5)
     assert goaway(peer.feed(peer.headers(3, request_fields())))[0] is ErrorCode.STREAM_CLOSED
 
@@ -145,17 +145,19 @@ def test_a_lower_stream_id_is_closed(peer: ServerPeer) -> None:
         (FRAME(frames.PRIORITY, 0, 1, b"\0" * 4), ErrorCode.FRAME_SIZE_ERROR),
     ],
 )
-def test_stream_errors_leave_the_connection(peer: ServerPeer, octets: bytes, code: ErrorCode) -> None:
+def test_stream_errors_reset_the_stream_but_keep_the_connection(
+    peer: ServerPeer, octets: bytes, code: ErrorCode
+) -> None:
     assert peer.feed(peer.request(1, path="/t.S/Keep")) == []
     assert reset(peer.feed(octets), 1) is code
     assert peer.core.reply(1, b"") is False
     assert peer.echo(3) == b"hello"
 
 
-def test_data_after_the_end_of_a_finished_stream(peer: ServerPeer) -> None:
+def test_data_on_a_finished_stream_is_reset_once_and_then_ignored(peer: ServerPeer) -> None:
     peer.echo(1)
     assert reset(peer.feed(data(1, b"x")), 1) is ErrorCode.STREAM_CLOSED
-    # Frames that were under way when that left are no further fault.
+    # Frames that were in flight when the reset was sent cause no further error.
     assert peer.feed(data(1, b"x"), frames.window_update(1, 5), frames.rst_stream(1, 8)) == []
     assert peer.echo(3) == b"hello"
 
@@ -185,37 +187,37 @@ def malformed(*fields: tuple[bytes, bytes]) -> list[tuple[bytes, bytes]]:
         [(b"only", b"trailers")],
     ],
 )
-def test_malformed_requests(peer: ServerPeer, fields: list[tuple[bytes, bytes]]) -> None:
+def test_malformed_request_headers_reset_the_stream(peer: ServerPeer, fields: list[tuple[bytes, bytes]]) -> None:
     assert reset(peer.feed(peer.headers(1, fields)), 1) is ErrorCode.PROTOCOL_ERROR
     assert peer.echo(3) == b"hello"
 
 
-def test_padding_priority_and_continuation(peer: ServerPeer) -> None:
+def test_request_with_padding_priority_and_continuation_is_served(peer: ServerPeer) -> None:
     block = peer.block(request_fields())
     padded = FRAME(frames.HEADERS, 0x28, 1, b"\x03" + b"\0\0\0\0\x10" + block[:5] + b"\0\0\0")
     pieces = [FRAME(frames.CONTINUATION, 0, 1, block[at : at + 7]) for at in range(5, len(block), 7)]
     body = message(b"padded")
     padded_data = FRAME(frames.DATA, 9, 1, b"\x04" + body + b"\0\0\0\0")
     last = FRAME(frames.CONTINUATION, 4, 1, b"")
-    answer = peer.feed(padded, *pieces, last, padded_data)
-    assert [frame.kind for frame in answer] == [frames.HEADERS, frames.DATA, frames.HEADERS]
-    assert answer[1].payload == body
+    output = peer.feed(padded, *pieces, last, padded_data)
+    assert [frame.kind for frame in output] == [frames.HEADERS, frames.DATA, frames.HEADERS]
+    assert output[1].payload == body
 
 
-def test_trailers_of_a_request_end_it(peer: ServerPeer) -> None:
+def test_request_trailers_end_the_request(peer: ServerPeer) -> None:
     trailers = peer.headers(1, [(b"checksum", b"1")], end=True)
-    answer = peer.feed(peer.headers(1, request_fields()), data(1, message(b"x")), trailers)
-    assert answer[1].payload == message(b"x")
+    output = peer.feed(peer.headers(1, request_fields()), data(1, message(b"x")), trailers)
+    assert output[1].payload == message(b"x")
 
 
 @pytest.mark.parametrize("end", [True, False])
-def test_trailers_that_are_none(peer: ServerPeer, end: bool) -> None:
+def test_trailers_with_pseudo_headers_or_without_end_stream_are_reset(peer: ServerPeer, end: bool) -> None:
     fields = request_fields() if end else [(b"a", b"b")]
     peer.feed(peer.headers(1, request_fields()))
     assert reset(peer.feed(peer.headers(1, fields, end=end)), 1) is ErrorCode.PROTOCOL_ERROR
 
 
-def test_frames_that_mean_nothing_here(peer: ServerPeer) -> None:
+def test_unknown_frames_priority_and_unknown_settings_are_ignored(peer: ServerPeer) -> None:
     unknown = FRAME(0x20, 0xFF, 3, b"extension")
     priority = FRAME(frames.PRIORITY, 0, 9, b"\0\0\0\1\x10")
     settings = frames.settings({0x99: 7, frames.ENABLE_PUSH: 1})
@@ -225,13 +227,13 @@ def test_frames_that_mean_nothing_here(peer: ServerPeer) -> None:
     assert peer.echo(1) == b"hello"
 
 
-def test_reserved_bits_are_ignored(peer: ServerPeer) -> None:
+def test_reserved_bit_of_the_stream_id_is_ignored(peer: ServerPeer) -> None:
     request = bytearray(peer.headers(1, request_fields()))
     request[5] |= 0x80
     body = bytearray(data(1, message(b"x"), end=True))
     body[5] |= 0x80
-    answer = peer.feed(bytes(request + body))
-    assert answer[1].payload == message(b"x")
+    output = peer.feed(bytes(request + body))
+    assert output[1].payload == message(b"x")
 
 
 def test_ping_is_acknowledged(peer: ServerPeer) -> None:
@@ -242,69 +244,69 @@ def test_ping_is_acknowledged(peer: ServerPeer) -> None:
 # Flow control, outbound.
 
 
-def test_a_reply_waits_for_the_stream_window() -> None:
+def test_response_waits_for_the_stream_flow_control_window() -> None:
     peer = ServerPeer().started({frames.INITIAL_WINDOW_SIZE: 10})
-    answer = peer.feed(peer.request(1, b"x" * 20))
-    assert [(frame.kind, len(frame.payload)) for frame in answer[1:]] == [(frames.DATA, 10)]
-    answer = peer.feed(frames.window_update(1, 7))
-    assert [(frame.kind, len(frame.payload)) for frame in answer] == [(frames.DATA, 7)]
-    answer = peer.feed(frames.window_update(1, 100))
-    assert [frame.kind for frame in answer] == [frames.DATA, frames.HEADERS]
-    assert len(answer[0].payload) == 8
+    output = peer.feed(peer.request(1, b"x" * 20))
+    assert [(frame.kind, len(frame.payload)) for frame in output[1:]] == [(frames.DATA, 10)]
+    output = peer.feed(frames.window_update(1, 7))
+    assert [(frame.kind, len(frame.payload)) for frame in output] == [(frames.DATA, 7)]
+    output = peer.feed(frames.window_update(1, 100))
+    assert [frame.kind for frame in output] == [frames.DATA, frames.HEADERS]
+    assert len(output[0].payload) == 8
     assert peer.core.queued_bytes == 0
     assert not peer.core.streams
 
 
-def test_initial_window_changes_in_flight() -> None:
+def test_initial_window_size_change_applies_to_open_streams() -> None:
     peer = ServerPeer().started({frames.INITIAL_WINDOW_SIZE: 10})
     peer.feed(peer.request(1, b"x" * 45))
     # 10 are sent; a window of 4 makes it -6, and one of 20 leaves 10 more.
     assert [frame.kind for frame in peer.feed(frames.settings({frames.INITIAL_WINDOW_SIZE: 4}))] == [frames.SETTINGS]
     assert peer.feed(frames.window_update(1, 6)) == []
-    answer = peer.feed(frames.settings({frames.INITIAL_WINDOW_SIZE: 20}))
-    assert [(frame.kind, len(frame.payload)) for frame in answer] == [(frames.SETTINGS, 0), (frames.DATA, 16)]
-    answer = peer.feed(frames.settings({frames.INITIAL_WINDOW_SIZE: 100}))
-    assert [frame.kind for frame in answer] == [frames.SETTINGS, frames.DATA, frames.HEADERS]
+    output = peer.feed(frames.settings({frames.INITIAL_WINDOW_SIZE: 20}))
+    assert [(frame.kind, len(frame.payload)) for frame in output] == [(frames.SETTINGS, 0), (frames.DATA, 16)]
+    output = peer.feed(frames.settings({frames.INITIAL_WINDOW_SIZE: 100}))
+    assert [frame.kind for frame in output] == [frames.SETTINGS, frames.DATA, frames.HEADERS]
 
 
-def test_the_connection_window_is_shared_in_turns() -> None:
+def test_connection_window_is_shared_round_robin_between_streams() -> None:
     peer = ServerPeer().started({frames.INITIAL_WINDOW_SIZE: 2**31 - 1})
     for stream_id in (1, 3, 5):
         peer.feed(peer.request(stream_id, b"x" * 200_000))
     assert peer.core.credit == 0
     seen: list[int] = []
     for _ in range(40):
-        answer = peer.feed(frames.window_update(0, 65_536))
-        seen.extend([frame.stream_id for frame in answer if frame.kind == frames.DATA])
+        output = peer.feed(frames.window_update(0, 65_536))
+        seen.extend([frame.stream_id for frame in output if frame.kind == frames.DATA])
     assert not peer.core.streams
     # No stream has to wait for another's end.
     assert len(set(seen[:13])) == 3
 
 
-def test_small_replies_pass_a_stream_that_is_stuck() -> None:
+def test_blocked_stream_does_not_delay_small_responses_on_other_streams() -> None:
     peer = ServerPeer().started()
     peer.feed(peer.request(1, b"x" * 60_000))
     peer.feed(frames.window_update(0, 1_000_000))
     peer.feed(peer.request(3, b"x" * 100_000))
     assert peer.core.queued_bytes == 100_005 - 65_535
     assert peer.echo(5) == b"hello"
-    answer = peer.feed(frames.window_update(3, 100_000))
-    assert answer[-1].kind == frames.HEADERS
-    assert sum(len(frame.payload) for frame in answer[:-1]) == 100_005 - 65_535
+    output = peer.feed(frames.window_update(3, 100_000))
+    assert output[-1].kind == frames.HEADERS
+    assert sum(len(frame.payload) for frame in output[:-1]) == 100_005 - 65_535
 
 
 @pytest.mark.parametrize(("frame_size", "expected"), [(16_384, 7), (100_000, 2), (200_000, 1)])
-def test_frames_keep_to_the_peers_size(frame_size: int, expected: int) -> None:
+def test_data_frames_respect_the_peer_max_frame_size(frame_size: int, expected: int) -> None:
     peer = ServerPeer().started({frames.INITIAL_WINDOW_SIZE: 2**20, frames.MAX_FRAME_SIZE: frame_size})
     peer.feed(frames.window_update(0, 1_000_000))
-    answer = peer.feed(peer.request(1, b"x" * 100_000))
-    payloads = [frame.payload for frame in answer if frame.kind == frames.DATA]
+    output = peer.feed(peer.request(1, b"x" * 100_000))
+    payloads = [frame.payload for frame in output if frame.kind == frames.DATA]
     assert len(payloads) == expected
     assert max(len(payload) for payload in payloads) <= frame_size
     assert b"".join(payloads) == message(b"x" * 100_000)
 
 
-def test_one_turn_sends_its_share() -> None:
+def test_output_per_event_loop_iteration_is_limited() -> None:
     peer = ServerPeer(limits=ServerLimits(turn_bytes=100_000)).started({frames.INITIAL_WINDOW_SIZE: 2**31 - 1})
     peer.feed(frames.window_update(0, 10_000_000))
     peer.core.receive(peer.request(1, b"x" * 1_000_000), peer.now)
@@ -317,15 +319,15 @@ def test_one_turn_sends_its_share() -> None:
     assert not peer.core.streams
 
 
-def test_a_congested_socket_holds_data_but_not_control_frames(peer: ServerPeer) -> None:
+def test_congested_socket_holds_back_data_but_not_control_frames(peer: ServerPeer) -> None:
     peer.core.set_congested(True)
-    answer = peer.feed(peer.request(1, b"x"), frames.ping(b"12345678", ack=False))
-    assert [frame.kind for frame in answer] == [frames.HEADERS, frames.PING]
+    output = peer.feed(peer.request(1, b"x"), frames.ping(b"12345678", ack=False))
+    assert [frame.kind for frame in output] == [frames.HEADERS, frames.PING]
     peer.core.set_congested(False)
-    assert [frame.kind for frame in peer.taken()] == [frames.DATA, frames.HEADERS]
+    assert [frame.kind for frame in peer.drain()] == [frames.DATA, frames.HEADERS]
 
 
-def test_new_streams_are_refused_while_too_much_is_queued() -> None:
+def test_new_streams_get_refused_stream_while_too_many_bytes_are_queued() -> None:
     peer = ServerPeer(limits=ServerLimits(queued_bytes=1000)).started({frames.INITIAL_WINDOW_SIZE: 0})
     peer.feed(peer.request(1, b"x" * 2000))
     peer.feed(peer.request(3, b"x" * 2000))
@@ -336,7 +338,7 @@ def test_new_streams_are_refused_while_too_much_is_queued() -> None:
     assert peer.echo(7) == b"hello"
 
 
-def test_reset_drops_what_is_queued() -> None:
+def test_stream_reset_drops_its_queued_response() -> None:
     peer = ServerPeer().started({frames.INITIAL_WINDOW_SIZE: 0})
     peer.feed(peer.request(1, b"x" * 2000))
     assert peer.core.queued_bytes == 2005
@@ -348,34 +350,34 @@ def test_reset_drops_what_is_queued() -> None:
 # Flow control, inbound.
 
 
-def test_the_stream_window_is_enforced() -> None:
+def test_exceeding_the_stream_receive_window_resets_the_stream() -> None:
     limits = ServerLimits(stream_window_bytes=65_535)
     streams: list[ServerStream] = []
 
-    def deaf(stream: ServerStream, head: Head) -> Echo:
+    def open_paused(stream: ServerStream, head: Head) -> Echo:
         stream.pause_reading()
         streams.append(stream)
         return Echo(stream, head)
 
-    peer = ServerPeer(streams={"/t.S/Deaf": deaf}, limits=limits).started()
+    peer = ServerPeer(streams={"/t.S/Deaf": open_paused}, limits=limits).started()
     peer.feed(peer.headers(1, request_fields("/t.S/Deaf")))
     body = message(b"x" * 16_379)
     assert peer.feed(*[data(1, body)] * 3, data(1, body[:-1])) == []
     assert peer.core.unfinished_bytes == 65_535
     streams[0].resume_reading()
-    answer = peer.taken()
-    assert answer[0].kind == frames.HEADERS
-    assert [frame.number for frame in answer if frame.kind == frames.WINDOW_UPDATE] == [65_535]
+    output = peer.drain()
+    assert output[0].kind == frames.HEADERS
+    assert [frame.number for frame in output if frame.kind == frames.WINDOW_UPDATE] == [65_535]
     streams[0].pause_reading()
     assert peer.core.unfinished_bytes == 16_383
-    answer = peer.feed(*[data(1, b"x" * 16_384)] * 4)
-    assert reset(answer, 1) is ErrorCode.FLOW_CONTROL_ERROR
+    output = peer.feed(*[data(1, b"x" * 16_384)] * 4)
+    assert reset(output, 1) is ErrorCode.FLOW_CONTROL_ERROR
     assert peer.core.unfinished_bytes == 0
 
 
-def test_the_connection_window_is_enforced_and_given_back() -> None:
+def test_connection_receive_window_is_replenished_and_enforced() -> None:
     limits = ServerLimits(stream_window_bytes=2**20, connection_window_bytes=100_000)
-    peer = ServerPeer(unary={"/t.S/Keep": keep}, limits=limits).started()
+    peer = ServerPeer(unary={"/t.S/Keep": hold}, limits=limits).started()
     peer.feed(peer.headers(1, request_fields("/t.S/Keep")))
     start = message(b"x" * 1_000_000)[:10_000]
     assert peer.feed(data(1, start), *[data(1, b"\0" * 10_000)] * 4) == []
@@ -384,42 +386,42 @@ def test_the_connection_window_is_enforced_and_given_back() -> None:
     assert goaway(peer.feed(octets)) == (ErrorCode.FLOW_CONTROL_ERROR, "connection window exceeded")
 
 
-def test_whole_requests_keep_to_the_windows_and_limits() -> None:
+def test_single_frame_requests_obey_connection_window_and_message_limit() -> None:
     limits = ServerLimits(connection_window_bytes=100_000, message_bytes=12_000)
-    peer = ServerPeer(unary={"/t.S/Keep": keep}, limits=limits).started()
+    peer = ServerPeer(unary={"/t.S/Keep": hold}, limits=limits).started()
     requests = [peer.request(stream_id, b"x" * 9_995, path="/t.S/Keep") for stream_id in range(1, 35, 2)]
     assert peer.feed(*requests[:5]) == []
     assert [(frame.stream_id, frame.number) for frame in peer.feed(requests[5])] == [(0, 60_000)]
-    (answer,) = peer.feed(peer.request(13, b"x" * 12_001, path="/t.S/Keep"))
-    assert peer.status(answer)[0] == Code.RESOURCE_EXHAUSTED
+    (output,) = peer.feed(peer.request(13, b"x" * 12_001, path="/t.S/Keep"))
+    assert peer.status(output)[0] == Code.RESOURCE_EXHAUSTED
     assert goaway(peer.feed(*requests[7:])) == (ErrorCode.FLOW_CONTROL_ERROR, "connection window exceeded")
 
 
-def test_data_of_forgotten_streams_still_counts_for_the_connection() -> None:
+def test_data_on_reset_streams_still_counts_against_the_connection_window() -> None:
     limits = ServerLimits(connection_window_bytes=100_000)
-    peer = ServerPeer(unary={"/t.S/Keep": keep}, limits=limits).started()
+    peer = ServerPeer(unary={"/t.S/Keep": hold}, limits=limits).started()
     peer.feed(peer.headers(1, request_fields("/t.S/Keep")), frames.rst_stream(1, 8))
     assert peer.feed(data(1, b"x" * 10))[0].kind == frames.RST_STREAM
-    answer = peer.feed(*[data(1, b"x" * 16_000)] * 4)
-    assert [(frame.kind, frame.stream_id, frame.number) for frame in answer] == [(frames.WINDOW_UPDATE, 0, 64_010)]
+    output = peer.feed(*[data(1, b"x" * 16_000)] * 4)
+    assert [(frame.kind, frame.stream_id, frame.number) for frame in output] == [(frames.WINDOW_UPDATE, 0, 64_010)]
 
 
-def test_padding_counts_for_the_window() -> None:
-    peer = ServerPeer(unary={"/t.S/Keep": keep}, limits=ServerLimits(stream_window_bytes=65_535)).started()
+def test_padding_counts_against_the_flow_control_window() -> None:
+    peer = ServerPeer(unary={"/t.S/Keep": hold}, limits=ServerLimits(stream_window_bytes=65_535)).started()
     peer.feed(peer.headers(1, request_fields("/t.S/Keep")))
     padded = FRAME(frames.DATA, 8, 1, b"\xff" + b"x" * 6 + b"\0" * 255)
     start = FRAME(frames.DATA, 8, 1, b"\xff" + message(b"x" * 10_000)[:6] + b"\0" * 255)
-    answer = peer.feed(start, *[padded] * 125)
-    assert [(frame.kind, frame.stream_id, frame.number) for frame in answer] == [(frames.WINDOW_UPDATE, 1, 126 * 262)]
+    output = peer.feed(start, *[padded] * 125)
+    assert [(frame.kind, frame.stream_id, frame.number) for frame in output] == [(frames.WINDOW_UPDATE, 1, 126 * 262)]
 
 
 # Ends.
 
 
-def test_goaway_in_two_steps_loses_nothing(peer: ServerPeer) -> None:
+def test_graceful_two_step_goaway_serves_all_in_flight_requests(peer: ServerPeer) -> None:
     peer.feed(peer.request(1, path="/t.S/Keep"))
     peer.core.drain()
-    first, ping = peer.taken()
+    first, ping = peer.drain()
     assert (first.kind, first.payload) == (frames.GOAWAY, b"\x7f\xff\xff\xff\0\0\0\0graceful_stop")
     assert peer.core.is_idle_since_goaway
     peer.now += 0.1
@@ -432,45 +434,47 @@ def test_goaway_in_two_steps_loses_nothing(peer: ServerPeer) -> None:
     assert not peer.core.is_idle_since_goaway
     assert peer.core.reply(1, b"one")
     assert peer.core.reply(3, b"three")
-    assert len(peer.taken()) == 6
+    assert len(peer.drain()) == 6
     assert peer.core.drained
 
 
-@pytest.mark.parametrize(("calls", "patience_s"), [(0, 0.5), (1, 5.0)])
-def test_drain_goes_on_without_an_answer_to_its_ping(peer: ServerPeer, calls: int, patience_s: float) -> None:
-    """Soon if there is no call: a client may read only when it has one."""
+@pytest.mark.parametrize(("calls", "timeout_s"), [(0, 0.5), (1, 5.0)])
+def test_final_goaway_is_sent_after_timeout_if_drain_ping_is_not_acknowledged(
+    peer: ServerPeer, calls: int, timeout_s: float
+) -> None:
+    """The wait is short if there is no call, because a client may read only while it has one."""
     if calls:
         peer.feed(peer.request(1, path="/t.S/Keep"))
     peer.core.drain()
-    peer.taken()
-    peer.core.tick(peer.now + patience_s - 0.1)
-    assert peer.taken() == []
-    peer.core.tick(peer.now + patience_s + 0.1)
-    assert [frame.kind for frame in peer.taken()] == [frames.GOAWAY]
+    peer.drain()
+    peer.core.tick(peer.now + timeout_s - 0.1)
+    assert peer.drain() == []
+    peer.core.tick(peer.now + timeout_s + 0.1)
+    assert [frame.kind for frame in peer.drain()] == [frames.GOAWAY]
     assert peer.core.drained == (not calls)
     assert peer.core.is_idle_since_goaway
 
 
-def test_a_goaway_after_the_last_names_no_higher_stream(peer: ServerPeer) -> None:
-    """What came between the two was ignored, and the client may have repeated it elsewhere."""
+def test_error_goaway_after_final_goaway_does_not_raise_the_last_stream_id(peer: ServerPeer) -> None:
+    """Streams opened between the two were ignored, and the client may have retried them elsewhere."""
     peer.feed(peer.request(1, path="/t.S/Keep"))
     peer.core.drain()
-    peer.feed(frames.ping(peer.taken()[1].payload, ack=True))
+    peer.feed(frames.ping(peer.drain()[1].payload, ack=True))
     peer.feed(peer.request(3, path="/t.S/Keep"))
     (last,) = peer.feed(frames.window_update(0, 0))
     assert (last.kind, last.payload) == (frames.GOAWAY, b"\0\0\0\1\0\0\0\1WINDOW_UPDATE of 0")
 
 
-def test_stream_ids_are_served_to_their_end_and_the_client_is_told_to_go_before(peer: ServerPeer) -> None:
+def test_server_sends_goaway_before_stream_ids_run_out_and_serves_the_last_id(peer: ServerPeer) -> None:
     assert peer.echo(frames.MAX_STREAM_ID - 2**28) == b"hello"
     peer.core.tick(peer.now)
     assert not peer.core.draining
     peer.feed(peer.request(frames.MAX_STREAM_ID - 2, path="/t.S/Keep"))
     peer.core.tick(peer.now)
-    first, ping = peer.taken()
+    first, ping = peer.drain()
     assert (first.kind, first.payload) == (frames.GOAWAY, b"\x7f\xff\xff\xff\0\0\0\0stream ids are running out")
     assert peer.echo(frames.MAX_STREAM_ID) == b"hello"
     peer.feed(frames.ping(ping.payload, ack=True))
     assert peer.core.reply(frames.MAX_STREAM_ID - 2, b"done")
-    assert len(peer.taken()) == 3
+    assert len(peer.drain()) == 3
     assert peer.core.drained

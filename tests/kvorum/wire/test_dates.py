@@ -1,4 +1,4 @@
-"""Dates as HTTP writes them."""
+"""The HTTP date format."""
 
 from email.utils import formatdate
 
@@ -8,6 +8,6 @@ from kvorum.wire.dates import http_date
 
 
 @pytest.mark.parametrize("day", range(0, 40_000, 97))
-def test_a_date_is_written_as_the_standard_library_does(day: int) -> None:
+def test_http_date_matches_the_standard_library(day: int) -> None:
     unix_s = day * 86_400 + day * 7919 % 86_400 + 0.9
     assert http_date(unix_s) == formatdate(unix_s, usegmt=True).encode()

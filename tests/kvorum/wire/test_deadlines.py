@@ -1,4 +1,4 @@
-"""Deadlines in slots, and on their way to the next server."""
+"""Deadlines grouped into time slots, and forwarded to the next server."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from kvorum.wire.client_connection import timeout_field
 from kvorum.wire.deadlines import Deadlines
 
 
-def test_deadlines_in_slots() -> None:
+def test_nearby_deadlines_share_a_time_slot_and_expire_unless_discarded() -> None:
     deadlines = Deadlines()
     assert deadlines.next_at() is None
     slots = {name: deadlines.add(name, "owner", 100.0, timeout) for name, timeout in (("a", 1), ("b", 1.001), ("c", 5))}
@@ -34,7 +34,7 @@ def test_only_an_earlier_deadline_needs_a_new_timer() -> None:
     assert deadlines.has_earlier_slot
 
 
-def test_deadlines_leave_nothing_behind() -> None:
+def test_discarded_deadlines_do_not_leak_memory() -> None:
     deadlines = Deadlines()
     live = deadlines.add("live", "owner", 0.0, 60.0)
     for number in range(5_000):
@@ -50,5 +50,5 @@ def test_deadlines_leave_nothing_behind() -> None:
     ("timeout_s", "sent"),
     [(20.0, b"20000m"), (12345.678 + 20.0 - 12345.678, b"20000m"), (19.9999, b"20000m"), (0.1234, b"124m")],
 )
-def test_a_deadline_does_not_grow_when_it_is_passed_on(timeout_s: float, sent: bytes) -> None:
+def test_forwarded_grpc_timeout_does_not_grow_through_float_rounding(timeout_s: float, sent: bytes) -> None:
     assert timeout_field(timeout_s) == hpack.encode_literal(b"grpc-timeout", sent)

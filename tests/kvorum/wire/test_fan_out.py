@@ -1,4 +1,4 @@
-"""Messages that go to many sockets at once, beside what their connections send otherwise."""
+"""Fan-out: writing one message directly to many sockets, interleaved with the connections' other output."""
 
 import random
 import socket
@@ -19,15 +19,15 @@ PATH = "/t.S/Told"
 
 
 class Watcher:
-    """A client with one stream that has had an answer, and the socket to it."""
+    """A client with one stream whose response has started, and the socket to it."""
 
     def __init__(self) -> None:
         self.streams: list[ServerStream] = []
         self.peer = ServerPeer(streams={PATH: self.open}).started()
-        self.ours, self.socket = socket.socketpair()
-        for end in (self.ours, self.socket):
+        self.server_socket, self.socket = socket.socketpair()
+        for end in (self.server_socket, self.socket):
             end.setblocking(False)
-        self.peer.core.descriptor = self.ours.fileno()
+        self.peer.core.descriptor = self.server_socket.fileno()
         self.peer.shared.flush_count = 1
         self.start(1)
         self.stream = self.streams[0]
@@ -48,49 +48,52 @@ class Watcher:
 
 @pytest.fixture
 def watchers() -> Iterator[list[Watcher]]:
-    made = [Watcher() for _ in range(3)]
-    yield made
-    for one in made:
-        one.ours.close()
-        one.socket.close()
+    created = [Watcher() for _ in range(3)]
+    yield created
+    for watcher in created:
+        watcher.server_socket.close()
+        watcher.socket.close()
 
 
-def test_each_gets_one_frame_which_counts_like_any_other(watchers: list[Watcher]) -> None:
+def test_fan_out_writes_one_frame_per_stream_and_updates_windows_and_counters(watchers: list[Watcher]) -> None:
     watchers[1].start(3)
-    before = [(one.stream.send_window, one.peer.core.sent_data_bytes, one.peer.core.sent_writes) for one in watchers]
+    before = [
+        (watcher.stream.send_window, watcher.peer.core.sent_data_bytes, watcher.peer.core.sent_writes)
+        for watcher in watchers
+    ]
     streams = [watchers[0].stream, watchers[1].streams[1], watchers[2].stream]
     assert write_each(streams, message(b"a") + message(b"b"), 2) == []
-    for one, stream, (window, sent_bytes, writes) in zip(watchers, streams, before, strict=True):
-        assert one.received() == data(stream.id, message(b"a") + message(b"b"))
+    for watcher, stream, (window, sent_bytes, writes) in zip(watchers, streams, before, strict=True):
+        assert watcher.received() == data(stream.id, message(b"a") + message(b"b"))
         assert stream.send_window == window - 12
-        assert one.peer.core.sent_data_bytes == sent_bytes + 12
-        assert one.peer.core.sent_writes == writes + 1
-        assert one.peer.shared.sent_bytes == 12 + frames.HEADER_SIZE
-        assert one.peer.taken() == []
+        assert watcher.peer.core.sent_data_bytes == sent_bytes + 12
+        assert watcher.peer.core.sent_writes == writes + 1
+        assert watcher.peer.shared.sent_bytes == 12 + frames.HEADER_SIZE
+        assert watcher.peer.drain() == []
 
 
-def spend(window: int) -> Callable[[Watcher], None]:
+def use_window(window: int) -> Callable[[Watcher], None]:
     def send(watcher: Watcher) -> None:
         watcher.stream.send(b"x" * (window - watcher.peer.core.sent_data_bytes - 5))
-        watcher.peer.taken()
+        watcher.peer.drain()
 
     return send
 
 
-def exceed_the_turn(watcher: Watcher) -> None:
+def exceed_iteration_budget(watcher: Watcher) -> None:
     watcher.peer.feed(*[frames.window_update(stream_id, 1 << 30) for stream_id in (0, 1)])
     watcher.stream.send(b"x" * (1 << 21))
     watcher.peer.core.take_output()
 
 
-def begin(watcher: Watcher) -> None:
+def open_new_stream(watcher: Watcher) -> None:
     watcher.peer.feed(watcher.peer.headers(3, request_fields(PATH)))
     watcher.stream = watcher.streams[1]
 
 
 def end(watcher: Watcher) -> None:
     watcher.stream.end()
-    watcher.peer.taken()
+    watcher.peer.drain()
 
 
 def write_before(watcher: Watcher) -> None:
@@ -110,48 +113,50 @@ def buffer(watcher: Watcher) -> None:
         pytest.param(buffer, id="the transport holds octets, or encrypts"),
         pytest.param(lambda watcher: watcher.peer.core.set_congested(True), id="the socket takes nothing"),
         pytest.param(write_before, id="the connection had a write in this turn"),
-        pytest.param(spend(65_535 - 8), id="the window is too small"),
-        pytest.param(spend(65_535 + 1), id="the window is spent"),
-        pytest.param(exceed_the_turn, id="the stream has a queue"),
-        pytest.param(begin, id="there are no headers yet"),
+        pytest.param(use_window(65_535 - 8), id="the window is too small"),
+        pytest.param(use_window(65_535 + 1), id="the window is spent"),
+        pytest.param(exceed_iteration_budget, id="the stream has a queue"),
+        pytest.param(open_new_stream, id="there are no headers yet"),
         pytest.param(end, id="the stream has ended"),
     ],
 )
-def test_who_is_left_out_gets_nothing(watchers: list[Watcher], prepare: Callable[[Watcher], None]) -> None:
+def test_fan_out_skips_streams_that_cannot_be_written_directly(
+    watchers: list[Watcher], prepare: Callable[[Watcher], None]
+) -> None:
     prepare(watchers[1])
-    windows = [one.stream.send_window for one in watchers]
-    assert write_each([one.stream for one in watchers], message(b"more"), 1) == [1]
-    assert [bool(one.received()) for one in watchers] == [True, False, True]
-    assert [was - one.stream.send_window for was, one in zip(windows, watchers, strict=True)] == [9, 0, 9]
+    windows = [watcher.stream.send_window for watcher in watchers]
+    assert write_each([watcher.stream for watcher in watchers], message(b"more"), 1) == [1]
+    assert [bool(watcher.received()) for watcher in watchers] == [True, False, True]
+    assert [before - watcher.stream.send_window for before, watcher in zip(windows, watchers, strict=True)] == [9, 0, 9]
 
 
-def test_the_next_turn_has_a_write_of_its_own(watchers: list[Watcher]) -> None:
+def test_fan_out_allows_one_direct_write_per_connection_per_loop_iteration(watchers: list[Watcher]) -> None:
     for turn in (1, 2):
         watchers[0].peer.shared.flush_count = turn
         assert write_each([watchers[0].stream], message(b"x"), 1) == []
         assert write_each([watchers[0].stream], message(b"x"), 1) == [0]
 
 
-def test_what_takes_several_frames_is_left_to_the_streams(watchers: list[Watcher]) -> None:
-    assert write_each([one.stream for one in watchers], b"x" * 16_385, 1) == [0, 1, 2]
-    assert write_each([one.stream for one in watchers], b"x" * 16_384, 1) == []
+def test_fan_out_skips_messages_larger_than_one_frame(watchers: list[Watcher]) -> None:
+    assert write_each([watcher.stream for watcher in watchers], b"x" * 16_385, 1) == [0, 1, 2]
+    assert write_each([watcher.stream for watcher in watchers], b"x" * 16_384, 1) == []
 
 
-def test_what_a_socket_does_not_take_goes_out_before_all_else(watchers: list[Watcher]) -> None:
+def test_remainder_of_a_partial_fan_out_write_is_sent_before_later_output(watchers: list[Watcher]) -> None:
     watcher = watchers[0]
-    watcher.ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
+    watcher.server_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
     sent = [message(b"%05d" % number * 3_000) for number in range(4)]
     for framed in sent:
         watcher.peer.shared.flush_count += 1
         if write_each([watcher.stream], framed, 1):
             watcher.stream.send_framed(framed, 1)
-    assert watcher.peer.woken
+    assert watcher.peer.wake_count
     received = b"".join(iter(watcher.received, b"")) + watcher.peer.core.take_output()
     assert [frame.payload for frame in split(received)] == sent
 
 
 class Reader:
-    """A client that reads when it is told to, and checks that the server keeps to the windows."""
+    """A client that reads only on demand, and checks that the server respects the flow control windows."""
 
     def __init__(self, port: int, window: int) -> None:
         self.socket = socket.socket()
@@ -174,7 +179,7 @@ class Reader:
         self.socket.sendall(frames.window_update(stream_id, size))
 
     def read_until(self, number: int) -> None:
-        """Takes messages, and gives their windows back, until this one has come."""
+        """Reads messages, replenishing the windows, until the one with this number has arrived."""
         while not self.numbers or self.numbers[-1] < number:
             received = self.socket.recv(1 << 16)
             assert received, "the server closed the connection"
@@ -201,30 +206,30 @@ class Reader:
 
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("window", [20_000, 1 << 30])
-def test_a_slow_client_gets_everything_in_order(loop: str, window: int) -> None:
-    """Whichever way each message goes, and wherever windows and socket cut them."""
+def test_slow_client_gets_all_fan_out_messages_in_order(loop: str, window: int) -> None:
+    """This holds for direct and for queued writes, wherever windows and the socket split the messages."""
     streams: list[ServerStream] = []
 
     def open_stream(stream: ServerStream, head: Head) -> Echo:
         streams.append(stream)
         return Echo(stream, head)
 
-    chance = random.Random(window)
+    rng = random.Random(window)
     sent = 0
-    at_once = 0
+    direct_writes = 0
 
-    def turn() -> bool:
-        """One turn of the loop, with up to three messages; whether the stream takes more."""
-        nonlocal sent, at_once
+    def run_iteration() -> bool:
+        """Runs one loop iteration with up to three messages. Returns whether the stream is still writable."""
+        nonlocal sent, direct_writes
         server = serving.server
         server.defer_flush()
-        for _ in range(chance.choice((1, 1, 1, 3))):
+        for _ in range(rng.choice((1, 1, 1, 3))):
             sent += 1
-            framed = message(struct.pack(">Q", sent) + b"x" * chance.choice((1, 300, 300, 16_000, 16_000, 40_000)))
-            if chance.random() < 0.2 or write_each(streams, framed, 1):
+            framed = message(struct.pack(">Q", sent) + b"x" * rng.choice((1, 300, 300, 16_000, 16_000, 40_000)))
+            if rng.random() < 0.2 or write_each(streams, framed, 1):
                 streams[0].send_framed(framed, 1)
             else:
-                at_once += 1
+                direct_writes += 1
         server.flush()
         return streams[0].writable
 
@@ -233,10 +238,10 @@ def test_a_slow_client_gets_everything_in_order(loop: str, window: int) -> None:
         reader = Reader(serving.port, window)
         serving.wait(lambda: bool(streams) and streams[0].response_started)
         for _ in range(20):
-            while serving.call(turn):
+            while serving.call(run_iteration):
                 pass
             reader.read_until(sent)
             serving.wait(lambda: streams[0].writable)
         assert reader.numbers == list(range(1, sent + 1))
-        assert at_once
+        assert direct_writes
         reader.socket.close()

@@ -1,4 +1,5 @@
-"""Processes that serve run without cyclic garbage collection: calls and connections must leave no cycles."""
+"""Server processes run without the cyclic garbage collector, so calls and connections must leave no reference
+cycles."""
 
 import gc
 from collections.abc import Iterator
@@ -25,13 +26,13 @@ def collector() -> Iterator[None]:
 
 
 def garbage() -> list[str]:
-    """Types of what only the collector could free."""
+    """The type names of the objects that only the cyclic collector could free."""
     gc.collect()
-    return [type(each).__name__ for each in gc.garbage]
+    return [type(leaked).__name__ for leaked in gc.garbage]
 
 
 @pytest.mark.usefixtures("collector")
-def test_calls_and_connections_of_a_server() -> None:
+def test_server_calls_and_connections_leave_no_reference_cycles() -> None:
     for _ in range(3):
         peer = ServerPeer(streams={"/t.S/Chat": Echo}).started()
         for number in range(50):
@@ -48,7 +49,7 @@ def test_calls_and_connections_of_a_server() -> None:
 
 
 @pytest.mark.usefixtures("collector")
-def test_calls_and_connections_of_a_client() -> None:
+def test_client_calls_and_connections_leave_no_reference_cycles() -> None:
     headers = encode_stateless([(b":status", b"200"), (b"content-type", b"application/grpc")])
     ok = encode_stateless([(b"grpc-status", b"0")])
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""gRPC's own grammar: timeouts, texts, metadata, messages."""
+"""gRPC's wire formats: timeouts, status messages, metadata and message framing."""
 
 import gzip
 
@@ -13,17 +13,17 @@ from kvorum.wire import grpc
     ("text", "seconds"),
     [(b"1H", 3600), (b"2M", 120), (b"3S", 3), (b"4m", 0.004), (b"5u", 5e-6), (b"6n", 6e-9), (b"99999999S", 99999999)],
 )
-def test_timeouts(text: bytes, seconds: float) -> None:
+def test_grpc_timeout_header_is_parsed_in_every_unit(text: bytes, seconds: float) -> None:
     assert grpc.parse_timeout(text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("text", [b"", b"S", b"1", b"1s", b"-1S", b"123456789S", b"1.5S", b" 1S", b"1SS", b"\xb2S"])
-def test_malformed_timeouts(text: bytes) -> None:
+def test_malformed_grpc_timeout_is_rejected(text: bytes) -> None:
     assert grpc.parse_timeout(text) is None
 
 
 @given(st.floats(0, 3e11))
-def test_a_formatted_timeout_is_never_shorter(seconds: float) -> None:
+def test_formatted_grpc_timeout_is_never_shorter_than_requested(seconds: float) -> None:
     text = grpc.format_timeout(seconds)
     assert len(text) <= 9
     parsed = grpc.parse_timeout(text)
@@ -33,7 +33,7 @@ def test_a_formatted_timeout_is_never_shorter(seconds: float) -> None:
 
 
 @given(st.text())
-def test_texts_survive(text: str) -> None:
+def test_grpc_message_percent_encoding_round_trips(text: str) -> None:
     raw = grpc.encode_status_message(text)
     assert all(0x20 <= octet <= 0x7E for octet in raw)
     assert grpc.decode_status_message(raw) == text.encode("utf-8", "replace").decode()
@@ -42,29 +42,29 @@ def test_texts_survive(text: str) -> None:
 @pytest.mark.parametrize(
     ("raw", "text"), [(b"%", "%"), (b"%4", "%4"), (b"%zz!", "%zz!"), (b"a%41%", "aA%"), (b"%+1", "%+1")]
 )
-def test_what_is_no_escape_stands_for_itself(raw: bytes, text: str) -> None:
+def test_invalid_percent_escape_in_grpc_message_is_kept_literally(raw: bytes, text: str) -> None:
     assert grpc.decode_status_message(raw) == text
 
 
 @given(st.binary())
-def test_texts_of_any_octets_decode(raw: bytes) -> None:
+def test_arbitrary_bytes_decode_as_grpc_message_without_error(raw: bytes) -> None:
     assert isinstance(grpc.decode_status_message(raw), str)
 
 
 @given(st.dictionaries(st.from_regex(r"[a-z][a-z0-9_.-]{0,10}-bin", fullmatch=True), st.lists(st.binary(), min_size=1)))
-def test_binary_metadata_survives(metadata: dict[str, list[bytes]]) -> None:
+def test_binary_metadata_round_trips(metadata: dict[str, list[bytes]]) -> None:
     metadata = {name: values for name, values in metadata.items() if not name.startswith("grpc-")}
     decoded = grpc.decode_metadata(grpc.encode_metadata(metadata))
     assert decoded == {name: tuple(values) for name, values in metadata.items()}
 
 
-def test_binary_metadata_with_padding_and_commas() -> None:
+def test_binary_metadata_accepts_padding_and_commas_and_rejects_bad_base64() -> None:
     assert grpc.decode_metadata([(b"a-bin", b"AAE=, AA"), (b"a-bin", b"")])["a-bin"] == (b"\0\1", b"\0", b"")
     with pytest.raises(ValueError, match="a-bin"):
         grpc.decode_metadata([(b"a-bin", b"?")])
 
 
-def test_text_metadata_that_is_no_utf8_stays_visible() -> None:
+def test_non_utf8_text_metadata_is_kept_as_surrogates() -> None:
     value = grpc.decode_metadata([(b"client-api-version", b"\xff")])["client-api-version"][0]
     assert isinstance(value, str)
     with pytest.raises(UnicodeEncodeError):
@@ -72,22 +72,24 @@ def test_text_metadata_that_is_no_utf8_stays_visible() -> None:
 
 
 @given(st.lists(st.tuples(st.binary(max_size=300), st.booleans()), max_size=6), st.integers(1, 50))
-def test_messages_put_together(messages: list[tuple[bytes, bool]], step: int) -> None:
-    octets = b"".join([grpc.frame_gzip(text) if packed else grpc.frame(text) for text, packed in messages])
+def test_message_reader_reassembles_plain_and_gzip_messages_from_any_chunking(
+    messages: list[tuple[bytes, bool]], step: int
+) -> None:
+    octets = b"".join([grpc.frame_gzip(text) if compressed else grpc.frame(text) for text, compressed in messages])
     reader = grpc.MessageReader(1_000, gzip=True)
-    got = []
+    received = []
     for at in range(0, len(octets), step):
         reader.feed(octets[at : at + step])
         while (text := reader.next()) is not None:
-            got.append(text)
-    assert got == [text for text, _ in messages]
+            received.append(text)
+    assert received == [text for text, _ in messages]
     assert reader.held_bytes == 0
 
 
-def test_gunzip_stops_at_the_limit() -> None:
-    packed = gzip.compress(b"\0" * 10_000_000)
+def test_gunzip_rejects_oversized_and_corrupt_input() -> None:
+    compressed = gzip.compress(b"\0" * 10_000_000)
     assert grpc.gunzip(gzip.compress(b"x" * 100), 100) == b"x" * 100
-    for bad, limit, code in ((packed, 1_000, 8), (b"junk", 1_000, 13), (gzip.compress(b"x")[:-3], 1_000, 13)):
+    for bad, limit, code in ((compressed, 1_000, 8), (b"junk", 1_000, 13), (gzip.compress(b"x")[:-3], 1_000, 13)):
         with pytest.raises(grpc.MessageError) as caught:
             grpc.gunzip(bad, limit)
         assert caught.value.code == code

@@ -1,4 +1,4 @@
-"""grpcio, which real clients are built on, as the client of our server."""
+"""kvorum's gRPC server, called by grpcio, on which real clients are built."""
 
 import queue
 import threading
@@ -20,8 +20,8 @@ def identity(message: bytes) -> bytes:
     return message
 
 
-class Ear(Echo):
-    """Keeps what it is told."""
+class RecordingEcho(Echo):
+    """An echo handler that records cancellations."""
 
     def __init__(self, stream: ServerStream, head: Head) -> None:
         super().__init__(stream, head)
@@ -33,30 +33,30 @@ class Ear(Echo):
 
 
 class Service:
-    """Methods for every kind of call."""
+    """Handlers for every kind of call."""
 
     def __init__(self) -> None:
         self.heads: list[Head] = []
-        self.open: list[tuple[ServerConnection, int]] = []
-        self.ears: list[Ear] = []
+        self.held_calls: list[tuple[ServerConnection, int]] = []
+        self.recorders: list[RecordingEcho] = []
 
-    def headed(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+    def record_head(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
         self.heads.append(head)
         connection.reply(stream_id, message)
 
     def failing(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
         connection.fail(stream_id, 11, message.decode())
 
-    def silent(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-        self.open.append((connection, stream_id))
+    def hold(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+        self.held_calls.append((connection, stream_id))
 
-    def ear(self, stream: ServerStream, head: Head) -> Ear:
-        self.ears.append(Ear(stream, head))
-        return self.ears[-1]
+    def open_recorder(self, stream: ServerStream, head: Head) -> RecordingEcho:
+        self.recorders.append(RecordingEcho(stream, head))
+        return self.recorders[-1]
 
 
 class Lister(Echo):
-    """Server-stream: as many messages as the request says."""
+    """Server streaming: sends as many messages as the request specifies."""
 
     def on_message(self, message: bytes) -> None:
         for number in range(int(message)):
@@ -65,7 +65,7 @@ class Lister(Echo):
 
 
 class Summer(Echo):
-    """Client-stream: the sum of all messages."""
+    """Client streaming: responds with the sum of all messages."""
 
     def __init__(self, stream: ServerStream, head: Head) -> None:
         super().__init__(stream, head)
@@ -86,9 +86,14 @@ def service() -> Service:
 
 @pytest.fixture(params=list(LOOPS))
 def serving(request: pytest.FixtureRequest, service: Service) -> Iterator[Serving]:
-    unary = {"/t.S/Echo": echo, "/t.S/Headed": service.headed, "/t.S/Failing": service.failing}
-    unary["/t.S/Silent"] = service.silent
-    streams: dict[str, Any] = {"/t.S/List": Lister, "/t.S/Sum": Summer, "/t.S/Chat": Echo, "/t.S/Ear": service.ear}
+    unary = {"/t.S/Echo": echo, "/t.S/Headed": service.record_head, "/t.S/Failing": service.failing}
+    unary["/t.S/Silent"] = service.hold
+    streams: dict[str, Any] = {
+        "/t.S/List": Lister,
+        "/t.S/Sum": Summer,
+        "/t.S/Chat": Echo,
+        "/t.S/Ear": service.open_recorder,
+    }
     with Serving(unary=unary, streams=streams, loop=request.param, limits=ServerLimits()) as running:
         yield running
 
@@ -105,12 +110,12 @@ def unary(channel: grpc.Channel, method: str) -> Any:
 
 
 @pytest.mark.parametrize("size", [0, 1, 16_379, 16_380, 65_530, 65_531, 300_000, 2 * 1024 * 1024])
-def test_unary_echo_of_every_size(channel: grpc.Channel, size: int) -> None:
+def test_grpcio_unary_call_echoes_messages_of_every_size(channel: grpc.Channel, size: int) -> None:
     message = bytes(range(256)) * (size // 256 + 1)
     assert unary(channel, "Echo")(message[:size], timeout=DEADLINE_S) == message[:size]
 
 
-def test_many_calls_at_once(channel: grpc.Channel, serving: Serving) -> None:
+def test_grpcio_500_concurrent_calls_succeed_and_are_counted(channel: grpc.Channel, serving: Serving) -> None:
     call = unary(channel, "Echo")
     futures = [call.future(b"%d" % number, timeout=DEADLINE_S) for number in range(500)]
     assert [future.result() for future in futures] == [b"%d" % number for number in range(500)]
@@ -119,25 +124,25 @@ def test_many_calls_at_once(channel: grpc.Channel, serving: Serving) -> None:
     assert serving.call(lambda: serving.server.streams_open) == 0
 
 
-def test_server_stream(channel: grpc.Channel) -> None:
+def test_grpcio_server_streaming_call_gets_all_messages(channel: grpc.Channel) -> None:
     call = channel.unary_stream("/t.S/List", identity, identity)
     assert list(call(b"3000", timeout=DEADLINE_S)) == [b"%d" % number for number in range(3000)]
 
 
-def test_client_stream(channel: grpc.Channel) -> None:
+def test_grpcio_client_streaming_call_delivers_all_messages(channel: grpc.Channel) -> None:
     call = channel.stream_unary("/t.S/Sum", identity, identity)
     assert call((b"%d" % number for number in range(1000)), timeout=DEADLINE_S) == b"499500"
 
 
-def test_bidi_stream(channel: grpc.Channel) -> None:
+def test_grpcio_bidirectional_stream_echoes_messages_in_order(channel: grpc.Channel) -> None:
     call = channel.stream_stream("/t.S/Chat", identity, identity)
     messages = [b"%d" % number * 1000 for number in range(200)]
     assert list(call(iter(messages), timeout=DEADLINE_S)) == messages
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_fast_exchange_of_small_messages_is_no_flood(loop: str) -> None:
-    """grpcio answers each message with WINDOW_UPDATEs and a PING, thousands a second: more than the burst allows."""
+def test_fast_grpcio_ping_pong_is_not_treated_as_a_control_frame_flood(loop: str) -> None:
+    """grpcio sends WINDOW_UPDATEs and a PING for each message, thousands a second, which exceeds the burst limit."""
     limits = ServerLimits(control_frames_burst=1_000, control_frames_per_s=10)
     with (
         Serving(streams={"/t.S/Chat": Echo}, loop=loop, limits=limits) as serving,
@@ -154,7 +159,7 @@ def test_a_fast_exchange_of_small_messages_is_no_flood(loop: str) -> None:
         assert list(replies) == []
 
 
-def test_error_with_a_message_outside_of_ascii(channel: grpc.Channel) -> None:
+def test_grpcio_receives_non_ascii_error_message_intact(channel: grpc.Channel) -> None:
     text = "größer als 100 %\n\x01"
     with pytest.raises(grpc.RpcError) as caught:
         unary(channel, "Failing")(text.encode(), timeout=DEADLINE_S)
@@ -162,7 +167,7 @@ def test_error_with_a_message_outside_of_ascii(channel: grpc.Channel) -> None:
     assert caught.value.details() == text
 
 
-def test_metadata_text_and_binary(channel: grpc.Channel, service: Service) -> None:
+def test_grpcio_text_and_binary_metadata_reach_the_handler(channel: grpc.Channel, service: Service) -> None:
     metadata = (("token", "abc"), ("many", "1"), ("many", "2"), ("raw-bin", b"\x00\xff\x10"), ("raw-bin", b""))
     unary(channel, "Headed")(b"", metadata=metadata, timeout=DEADLINE_S)
     head = service.heads[0]
@@ -173,25 +178,31 @@ def test_metadata_text_and_binary(channel: grpc.Channel, service: Service) -> No
     assert DEADLINE_S - 5 < head.timeout_s <= DEADLINE_S + 1
 
 
-def test_deadline_ends_an_unanswered_call(channel: grpc.Channel, service: Service, serving: Serving) -> None:
+def test_grpcio_deadline_closes_the_call_and_late_response_is_dropped(
+    channel: grpc.Channel, service: Service, serving: Serving
+) -> None:
     with pytest.raises(grpc.RpcError) as caught:
         unary(channel, "Silent")(b"", timeout=0.2)
     assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
     serving.wait(lambda: serving.server.streams_open == 0)
-    connection, stream_id = service.open[0]
+    connection, stream_id = service.held_calls[0]
     assert serving.call(lambda: connection.reply(stream_id, b"late")) is False
     assert serving.call(lambda: connection.fail(stream_id, 13, "late")) is False
 
 
-def test_cancel_of_a_unary_call(channel: grpc.Channel, service: Service, serving: Serving) -> None:
+def test_grpcio_unary_cancel_closes_the_call_and_counts_as_cancelled(
+    channel: grpc.Channel, service: Service, serving: Serving
+) -> None:
     call = unary(channel, "Silent").future(b"")
-    serving.wait(lambda: bool(service.open))
+    serving.wait(lambda: bool(service.held_calls))
     call.cancel()
     serving.wait(lambda: serving.server.streams_open == 0)
     assert serving.server.routes["/t.S/Silent"].failed == {1: 1}
 
 
-def test_cancel_of_a_stream_is_told_once(channel: grpc.Channel, service: Service, serving: Serving) -> None:
+def test_grpcio_stream_cancel_notifies_the_handler_once(
+    channel: grpc.Channel, service: Service, serving: Serving
+) -> None:
     release = threading.Event()
 
     def requests() -> Iterator[bytes]:
@@ -202,8 +213,8 @@ def test_cancel_of_a_stream_is_told_once(channel: grpc.Channel, service: Service
     assert next(call) == b"one"
     call.cancel()
     release.set()
-    serving.wait(lambda: bool(service.ears[0].cancelled))
-    assert service.ears[0].cancelled == [CancelReason.RESET]
+    serving.wait(lambda: bool(service.recorders[0].cancelled))
+    assert service.recorders[0].cancelled == [CancelReason.RESET]
     serving.wait(lambda: serving.server.streams_open == 0)
 
 
@@ -219,19 +230,19 @@ def test_lost_connection_cancels_streams(channel: grpc.Channel, service: Service
     channel.close()
     release.set()
     serving.wait(lambda: serving.server.connections_open == 0)
-    assert len(service.ears[0].cancelled) == 1
+    assert len(service.recorders[0].cancelled) == 1
 
 
 @pytest.mark.parametrize("method", ["Echo", "Chat"])
-def test_gzip_both_ways(channel: grpc.Channel, method: str) -> None:
+def test_grpcio_gzip_compressed_calls_are_echoed(channel: grpc.Channel, method: str) -> None:
     call = channel.stream_stream(f"/t.S/{method}", identity, identity)
     message = b"compressible " * 10_000
-    answers = call(iter([message]), compression=grpc.Compression.Gzip, timeout=DEADLINE_S)
-    assert list(answers) == [message]
+    responses = call(iter([message]), compression=grpc.Compression.Gzip, timeout=DEADLINE_S)
+    assert list(responses) == [message]
 
 
 @pytest.mark.parametrize("method", ["Echo", "Chat"])
-def test_message_above_the_limit(channel: grpc.Channel, method: str) -> None:
+def test_message_above_the_size_limit_returns_resource_exhausted(channel: grpc.Channel, method: str) -> None:
     call = channel.stream_stream(f"/t.S/{method}", identity, identity)
     with pytest.raises(grpc.RpcError) as caught:
         list(call(iter([b"x" * 2_200_010]), timeout=DEADLINE_S))
@@ -239,14 +250,14 @@ def test_message_above_the_limit(channel: grpc.Channel, method: str) -> None:
     assert caught.value.details() == "grpc: received message larger than max (2200010 vs. 2097152)"
 
 
-def test_a_small_gzip_of_a_large_message(channel: grpc.Channel) -> None:
+def test_gzip_bomb_returns_resource_exhausted(channel: grpc.Channel) -> None:
     with pytest.raises(grpc.RpcError) as caught:
         unary(channel, "Echo")(b"\0" * 50_000_000, compression=grpc.Compression.Gzip, timeout=DEADLINE_S)
     assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert caught.value.details() == "grpc: received message after decompression larger than max 2097152"
 
 
-def test_deflate_is_unimplemented(channel: grpc.Channel) -> None:
+def test_deflate_compression_returns_unimplemented(channel: grpc.Channel) -> None:
     with pytest.raises(grpc.RpcError) as caught:
         unary(channel, "Echo")(b"x" * 1000, compression=grpc.Compression.Deflate, timeout=DEADLINE_S)
     assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
@@ -256,18 +267,18 @@ def test_deflate_is_unimplemented(channel: grpc.Channel) -> None:
     ("path", "text"),
     [("/t.S/None", "unknown method None for service t.S"), ("/t.X/None", "unknown service t.X")],
 )
-def test_unknown_methods(channel: grpc.Channel, path: str, text: str) -> None:
+def test_unknown_method_or_service_returns_unimplemented(channel: grpc.Channel, path: str, text: str) -> None:
     with pytest.raises(grpc.RpcError) as caught:
         channel.unary_unary(path, identity, identity)(b"", timeout=DEADLINE_S)
     assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
     assert caught.value.details() == text
 
 
-def test_graceful_shutdown_finishes_what_is_open(channel: grpc.Channel, service: Service, serving: Serving) -> None:
+def test_graceful_shutdown_lets_open_calls_finish(channel: grpc.Channel, service: Service, serving: Serving) -> None:
     call = unary(channel, "Silent").future(b"", timeout=DEADLINE_S)
-    serving.wait(lambda: bool(service.open))
+    serving.wait(lambda: bool(service.held_calls))
     done = serving.shutdown(DEADLINE_S)
-    connection, stream_id = service.open[0]
+    connection, stream_id = service.held_calls[0]
     serving.wait(lambda: connection.goaway_sent is not None)
     assert serving.call(lambda: connection.reply(stream_id, b"kept")) is True
     assert call.result() == b"kept"

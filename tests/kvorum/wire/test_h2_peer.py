@@ -1,4 +1,4 @@
-"""The h2 package as the peer of both cores, driving random legal exchanges: nothing is lost, in whatever order."""
+"""Random legal exchanges between the h2 package and kvorum's client and server connections lose no data."""
 
 import struct
 from collections import defaultdict
@@ -37,7 +37,7 @@ STEP = st.one_of(
 
 
 class H2Client:
-    """h2 as the client of a server core."""
+    """h2 as the client of a server connection."""
 
     def __init__(self) -> None:
         limits = ServerLimits(stream_window_bytes=65_535, turn_bytes=30_000, connection_window_bytes=200_000)
@@ -53,21 +53,21 @@ class H2Client:
         self.exchange()
 
     def exchange(self) -> None:
-        """Carry octets until both are quiet."""
+        """Passes bytes in both directions until neither side has output."""
         while True:
             out = self.h2.data_to_send()
             if out:
                 self.peer.core.receive(out, self.peer.now)
                 assert self.peer.core.violation is None, self.peer.core.violation
-            answer = self.peer.core.take_output()
+            output = self.peer.core.take_output()
             if self.peer.core.has_more_output:
                 self.peer.core.refill_output()
-            if not out and not answer:
+            if not out and not output:
                 return
-            for event in self.h2.receive_data(answer):
-                self.note(event)
+            for event in self.h2.receive_data(output):
+                self.on_event(event)
 
-    def note(self, event: Any) -> None:
+    def on_event(self, event: Any) -> None:
         match event:
             case h2.events.DataReceived():
                 self.received[event.stream_id] += event.data
@@ -82,8 +82,8 @@ class H2Client:
                 raise AssertionError(event)
 
     def acknowledge(self, size: int) -> None:
-        for stream_id, owed in list(self.unacknowledged.items()):
-            part = min(size, owed)
+        for stream_id, pending_bytes in list(self.unacknowledged.items()):
+            part = min(size, pending_bytes)
             if part:
                 self.h2.acknowledge_received_data(part, stream_id)
                 self.unacknowledged[stream_id] -= part
@@ -95,11 +95,11 @@ class H2Client:
         sent = 0
         while sent < len(payload):
             self.exchange()
-            room = min(self.h2.local_flow_control_window(stream_id), self.h2.max_outbound_frame_size, chunk)
-            room -= 10 if padded else 0
-            assert room > 0, "the server gives no window back"
-            self.h2.send_data(stream_id, payload[sent : sent + room], pad_length=9 if padded else None)
-            sent += room
+            capacity = min(self.h2.local_flow_control_window(stream_id), self.h2.max_outbound_frame_size, chunk)
+            capacity -= 10 if padded else 0
+            assert capacity > 0, "the server gives no window back"
+            self.h2.send_data(stream_id, payload[sent : sent + capacity], pad_length=9 if padded else None)
+            sent += capacity
         self.h2.end_stream(stream_id)
 
     def step(self, step: tuple[Any, ...]) -> None:
@@ -139,7 +139,7 @@ class H2Client:
 
 @given(st.lists(STEP, max_size=12))
 @settings(max_examples=rounds(60), deadline=None)
-def test_server_core_with_h2_as_the_client(steps: list[tuple[Any, ...]]) -> None:
+def test_server_loses_no_data_in_random_exchanges_with_h2_client(steps: list[tuple[Any, ...]]) -> None:
     client = H2Client()
     for step in steps:
         client.step(step)
@@ -164,24 +164,24 @@ CALL = st.one_of(
 
 
 class Collector:
-    """A call's replies."""
+    """Records a call's responses and final status."""
 
     def __init__(self) -> None:
         self.messages: list[bytes] = []
-        self.ends: list[int] = []
+        self.status_codes: list[int] = []
 
     def on_message(self, text: bytes) -> None:
         self.messages.append(text)
 
     def on_end(self, code: int, text: str, trailers: wire_grpc.Metadata) -> None:
-        self.ends.append(code)
+        self.status_codes.append(code)
 
     def on_writable(self) -> None:
         pass
 
 
 class H2Server:
-    """h2 as the server of a client core: echoes octets as its windows and the test allow."""
+    """h2 as the server of a client connection: echoes bytes as far as its windows and the test allow."""
 
     def __init__(self) -> None:
         limits = ClientLimits(stream_window_bytes=65_535, turn_bytes=30_000, connection_window_bytes=200_000)
@@ -190,7 +190,7 @@ class H2Server:
         self.h2.initiate_connection()
         self.echoes: dict[int, bytes] = {}
         self.half_closed: set[int] = set()
-        self.owed: dict[int, int] = defaultdict(int)
+        self.unacknowledged: dict[int, int] = defaultdict(int)
         self.calls: list[tuple[UnaryClientCall | ClientStream, Collector, list[bytes]]] = []
         self.cancelled: set[int] = set()
         self.exchange()
@@ -202,12 +202,12 @@ class H2Server:
             if out:
                 self.peer.core.receive(out, self.peer.now)
                 assert self.peer.core.violation is None, self.peer.core.violation
-            answer = self.peer.core.take_output()
+            output = self.peer.core.take_output()
             if self.peer.core.has_more_output:
                 self.peer.core.refill_output()
-            if not out and not answer:
+            if not out and not output:
                 return
-            for event in self.h2.receive_data(answer):
+            for event in self.h2.receive_data(output):
                 match event:
                     case h2.events.RequestReceived():
                         self.echoes[event.stream_id] = b""
@@ -215,7 +215,7 @@ class H2Server:
                         self.h2.send_headers(event.stream_id, fields)
                     case h2.events.DataReceived():
                         self.echoes[event.stream_id] += event.data
-                        self.owed[event.stream_id] += event.flow_controlled_length
+                        self.unacknowledged[event.stream_id] += event.flow_controlled_length
                     case h2.events.StreamEnded():
                         self.half_closed.add(event.stream_id)
                     case h2.events.StreamReset():
@@ -224,27 +224,27 @@ class H2Server:
                         raise AssertionError(event)
 
     def reply(self, size: int) -> bool:
-        """Send what windows allow, at most `size` octets of each stream; whether anything was sent."""
-        moved = False
-        for stream_id, owed in list(self.owed.items()):
-            part = min(owed, size)
+        """Sends what the windows allow, at most `size` bytes per stream. Returns whether anything was sent."""
+        has_progress = False
+        for stream_id, pending_bytes in list(self.unacknowledged.items()):
+            part = min(pending_bytes, size)
             if part:
                 self.h2.acknowledge_received_data(part, stream_id)
-                self.owed[stream_id] -= part
-                moved = True
+                self.unacknowledged[stream_id] -= part
+                has_progress = True
         for stream_id in list(self.echoes):
-            room = min(self.h2.local_flow_control_window(stream_id), self.h2.max_outbound_frame_size, size)
-            text = self.echoes[stream_id][: max(room, 0)]
+            capacity = min(self.h2.local_flow_control_window(stream_id), self.h2.max_outbound_frame_size, size)
+            text = self.echoes[stream_id][: max(capacity, 0)]
             if text:
                 self.h2.send_data(stream_id, text)
                 self.echoes[stream_id] = self.echoes[stream_id][len(text) :]
-                moved = True
+                has_progress = True
             if stream_id in self.half_closed and not self.echoes[stream_id]:
                 self.h2.send_headers(stream_id, [(b"grpc-status", b"0")], end_stream=True)
                 del self.echoes[stream_id]
-                moved = True
+                has_progress = True
         self.exchange()
-        return moved
+        return has_progress
 
     def step(self, step: tuple[Any, ...]) -> None:
         core = self.peer.core
@@ -253,7 +253,7 @@ class H2Server:
                 collector = Collector()
 
                 def done(code: int, text: str, reply: bytes) -> None:
-                    collector.ends.append(code)
+                    collector.status_codes.append(code)
                     collector.messages.append(reply)
 
                 call = UnaryClientCall("/t.S/Echo", (), None, b"u" * size, done)
@@ -270,7 +270,7 @@ class H2Server:
                 self.calls.append((stream, collector, messages))
             case ("cancel",):
                 for at, (open_call, collector, _) in enumerate(self.calls):
-                    if not collector.ends:
+                    if not collector.status_codes:
                         core.abort_call(open_call, 1, "")
                         self.cancelled.add(at)
                         break
@@ -285,7 +285,7 @@ class H2Server:
 
 @given(st.lists(CALL, max_size=12))
 @settings(max_examples=rounds(60), deadline=None)
-def test_client_core_with_h2_as_the_server(steps: list[tuple[Any, ...]]) -> None:
+def test_client_loses_no_data_in_random_exchanges_with_h2_server(steps: list[tuple[Any, ...]]) -> None:
     server = H2Server()
     for step in steps:
         server.step(step)
@@ -295,7 +295,7 @@ def test_client_core_with_h2_as_the_server(steps: list[tuple[Any, ...]]) -> None
     while server.reply(1_000_000):
         pass
     for at, (_, collector, messages) in enumerate(server.calls):
-        assert collector.ends == [1 if at in server.cancelled else 0]
+        assert collector.status_codes == [1 if at in server.cancelled else 0]
         if at not in server.cancelled:
             assert collector.messages == messages
     core = server.peer.core
@@ -303,5 +303,5 @@ def test_client_core_with_h2_as_the_server(steps: list[tuple[Any, ...]]) -> None
     assert core.queued_bytes == core.unfinished_bytes == 0
 
 
-def test_the_length_prefix_is_big_endian() -> None:
+def test_grpc_length_prefix_is_big_endian() -> None:
     assert wire_grpc.frame(b"abc") == b"\0" + struct.pack(">I", 3) + b"abc" == message(b"abc")

@@ -1,4 +1,4 @@
-"""HPACK: the hpack package as the oracle in both directions, and what it must refuse."""
+"""HPACK: encoding and decoding compared with the hpack package, and invalid input that must be rejected."""
 
 import random
 
@@ -18,14 +18,14 @@ BLOCKS = st.lists(st.tuples(st.lists(FIELD, max_size=8), st.sampled_from([None, 
 
 
 @given(st.binary(max_size=200))
-def test_huffman_both_ways(text: bytes) -> None:
+def test_huffman_coding_round_trips(text: bytes) -> None:
     coded = huffman.encode(text)
     assert huffman.encoded_size(text) == len(coded)
     assert huffman.decode(coded) == text
 
 
 @given(st.binary(max_size=40))
-def test_huffman_decodes_as_the_oracle_does(coded: bytes) -> None:
+def test_huffman_decoding_matches_the_hpack_package(coded: bytes) -> None:
     try:
         expected = oracle.huffman_table.decode_huffman(coded)
     except oracle.HPACKDecodingError:
@@ -41,14 +41,14 @@ def test_huffman_decodes_as_the_oracle_does(coded: bytes) -> None:
         assert coded.endswith(b"\xff")
 
 
-def test_huffman_refuses_eos_and_bad_padding() -> None:
+def test_huffman_decoder_rejects_eos_and_bad_padding() -> None:
     for coded in (b"\xff\xff\xff\xff", b"\xff", b"\x07\xff", b"\x00"):
         with pytest.raises(huffman.HuffmanError):
             huffman.decode(coded)
 
 
 @given(BLOCKS)
-def test_decoder_against_the_oracles_encoder(blocks: list[tuple[list[hpack.Field], int | None]]) -> None:
+def test_decoder_reads_blocks_encoded_by_the_hpack_package(blocks: list[tuple[list[hpack.Field], int | None]]) -> None:
     encoder = oracle.Encoder()
     decoder = Decoder(1 << 20)
     for fields, table_size in blocks:
@@ -59,7 +59,7 @@ def test_decoder_against_the_oracles_encoder(blocks: list[tuple[list[hpack.Field
 
 
 @given(BLOCKS)
-def test_encoder_against_the_oracles_decoder(blocks: list[tuple[list[hpack.Field], int | None]]) -> None:
+def test_encoder_output_is_read_by_the_hpack_package(blocks: list[tuple[list[hpack.Field], int | None]]) -> None:
     encoder = Encoder()
     decoder = oracle.Decoder()
     for fields, table_size in blocks:
@@ -70,7 +70,7 @@ def test_encoder_against_the_oracles_decoder(blocks: list[tuple[list[hpack.Field
 
 
 @given(st.lists(FIELD, max_size=8))
-def test_stateless_blocks_leave_the_table_alone(fields: list[hpack.Field]) -> None:
+def test_stateless_header_blocks_do_not_change_the_dynamic_table(fields: list[hpack.Field]) -> None:
     decoder = oracle.Decoder()
     assert [tuple(field) for field in decoder.decode(hpack.encode_stateless(fields), raw=True)] == fields
     assert not decoder.header_table.dynamic_entries
@@ -78,7 +78,7 @@ def test_stateless_blocks_leave_the_table_alone(fields: list[hpack.Field]) -> No
 
 @given(st.binary(max_size=60))
 @settings(max_examples=rounds(500))
-def test_any_octets_decode_as_the_oracle_does_or_are_refused(block: bytes) -> None:
+def test_random_bytes_decode_like_the_hpack_package_or_are_rejected(block: bytes) -> None:
     decoder = Decoder(1 << 20)
     try:
         found = decoder.fields(decoder.decode(block))
@@ -87,12 +87,12 @@ def test_any_octets_decode_as_the_oracle_does_or_are_refused(block: bytes) -> No
     try:
         expected = [tuple(field) for field in oracle.Decoder().decode(block, raw=True)]
     except oracle.HPACKError:
-        # The oracle also refuses what it takes for too long; ours has other limits, but never other fields.
+        # The oracle has other size limits than ours, so it may reject a block that ours decodes.
         return
     assert found == expected
 
 
-def test_keys_stay_true_while_the_table_shifts() -> None:
+def test_header_cache_key_is_stable_when_dynamic_table_indexes_shift() -> None:
     encoder = oracle.Encoder()
     decoder = Decoder(1 << 20)
     first = decoder.decode(encoder.encode([(b"a", b"1"), (b"b", b"2")]))
@@ -103,7 +103,7 @@ def test_keys_stay_true_while_the_table_shifts() -> None:
     assert decoder.fields(again) == [(b"a", b"1"), (b"b", b"2")]
 
 
-def test_the_varying_field_is_apart_and_not_in_the_key() -> None:
+def test_grpc_timeout_is_returned_separately_and_excluded_from_header_cache_key() -> None:
     encoder = oracle.Encoder()
     decoder = Decoder(1 << 20, varying=b"grpc-timeout")
     decoder.decode(encoder.encode([(b"a", b"1"), (b"grpc-timeout", b"1S")]))
@@ -118,23 +118,23 @@ def test_the_varying_field_is_apart_and_not_in_the_key() -> None:
 
 
 @pytest.mark.parametrize("varying", [b"grpc-timeout", b"date"])
-def test_the_varying_field_stays_out_of_the_key_however_it_is_encoded(varying: bytes) -> None:
+def test_per_request_header_is_excluded_from_cache_key_in_every_encoding(varying: bytes) -> None:
     """Calls that share a deadline repeat timeouts, which the encoder then sends as an index."""
-    chance = random.Random(1)
+    rng = random.Random(1)
     encoder = oracle.Encoder()
     decoder = Decoder(1 << 20, varying=varying)
     keys = set()
     for number in range(1000):
-        others = [(b":path", chance.choice((b"/a", b"/b"))), (b"token", b"t" * 200)]
-        value = b"%dm" % (number // 3 + chance.randrange(3))
-        fields = [others[0], (varying, value, chance.random() < 0.1), others[1]]
-        key = decoder.decode(encoder.encode(fields, huffman=chance.random() < 0.5))
+        others = [(b":path", rng.choice((b"/a", b"/b"))), (b"token", b"t" * 200)]
+        value = b"%dm" % (number // 3 + rng.randrange(3))
+        fields = [others[0], (varying, value, rng.random() < 0.1), others[1]]
+        key = decoder.decode(encoder.encode(fields, huffman=rng.random() < 0.5))
         assert (decoder.fields(key), decoder.varying_value) == (others, value)
         keys.add(key)
     assert len(keys) == 2
 
 
-def test_an_entry_evicted_by_its_own_block_still_counts() -> None:
+def test_table_entry_evicted_by_its_own_header_block_is_still_decoded() -> None:
     # Index 62, then a literal so large that it pushes entry 62 out.
     decoder = Decoder(1 << 20, table_size_limit=100)
     decoder.decode(b"\x40\x01a" + b"\x0a" + b"v" * 10)
@@ -142,7 +142,7 @@ def test_an_entry_evicted_by_its_own_block_still_counts() -> None:
     assert decoder.fields(decoder.decode(block)) == [(b"a", b"v" * 10), (b"b", b"w" * 60)]
 
 
-def test_an_entry_larger_than_the_table_empties_it() -> None:
+def test_entry_larger_than_the_dynamic_table_empties_it() -> None:
     decoder = Decoder(1 << 20, table_size_limit=100)
     decoder.decode(b"\x40\x01a\x01v")
     assert decoder.fields(decoder.decode(b"\x40\x01b" + bytes((100,)) + b"w" * 100)) == [(b"b", b"w" * 100)]
@@ -168,12 +168,12 @@ def test_an_entry_larger_than_the_table_empties_it() -> None:
         b"\x0f",
     ],
 )
-def test_malformed_blocks_are_refused(block: bytes) -> None:
+def test_malformed_header_blocks_are_rejected(block: bytes) -> None:
     with pytest.raises(HpackError):
         Decoder(1 << 20).decode(block)
 
 
-def test_the_list_limit_counts_every_use_of_an_entry() -> None:
+def test_header_list_limit_counts_every_reference_to_a_table_entry() -> None:
     decoder = Decoder(10_000)
     decoder.decode(b"\x40\x01a" + b"\x7f\xe9\x06" + b"v" * 1000)
     assert len(decoder.fields(decoder.decode(b"\xbe" * 9))) == 9
@@ -183,7 +183,7 @@ def test_the_list_limit_counts_every_use_of_an_entry() -> None:
     assert len(decoder.fields(decoder.decode(b"\xbe"))) == 1
 
 
-def test_a_repeated_block_is_indexes_only() -> None:
+def test_repeated_header_block_is_encoded_as_indexes_only() -> None:
     encoder = Encoder()
     fields = [(b":path", b"/a/b"), (b"token", b"secret"), (b":method", b"POST")]
     assert len(encoder.encode(fields)) > 10
@@ -192,7 +192,7 @@ def test_a_repeated_block_is_indexes_only() -> None:
     assert encoder.version == version
 
 
-def test_a_table_size_shrunk_and_grown_again_is_announced_as_both() -> None:
+def test_table_size_shrunk_then_grown_is_announced_with_two_updates() -> None:
     encoder = Encoder()
     encoder.encode([(b"a", b"1")])
     encoder.set_table_size(0)
@@ -203,7 +203,7 @@ def test_a_table_size_shrunk_and_grown_again_is_announced_as_both() -> None:
     assert [tuple(field) for field in decoder.decode(block, raw=True)] == [(b"a", b"1")]
 
 
-def test_the_tables_are_those_of_the_oracle() -> None:
+def test_static_and_huffman_tables_match_the_hpack_package() -> None:
     assert tuple(oracle.table.HeaderTable.STATIC_TABLE) == STATIC_TABLE
     codes = zip(oracle.huffman_constants.REQUEST_CODES, oracle.huffman_constants.REQUEST_CODES_LENGTH, strict=True)
     assert tuple(codes) == HUFFMAN_CODES

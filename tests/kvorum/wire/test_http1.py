@@ -1,4 +1,4 @@
-"""HTTP/1.1 on the port of gRPC: http.client, raw sockets and curl as the peers."""
+"""HTTP/1.1 on the gRPC port, with http.client, raw sockets and curl as clients."""
 
 import asyncio
 import contextlib
@@ -19,8 +19,8 @@ from tests.kvorum.wire.serving import DEADLINE_S, LOOPS, Serving, echo
 TEXT = [(b"content-type", b"text/plain")]
 
 
-class Shouting(asyncio.Protocol):
-    """What a connection may be switched to."""
+class UppercaseEcho(asyncio.Protocol):
+    """A protocol to upgrade to: echoes in upper case."""
 
     def __init__(self) -> None:
         self.lost = 0
@@ -39,10 +39,10 @@ class Site:
     """Handlers by path."""
 
     def __init__(self) -> None:
-        self.open: list[Http1Exchange] = []
+        self.open_exchanges: list[Http1Exchange] = []
         self.chunks: list[bytes] = []
-        self.gone = 0
-        self.upgraded: list[Shouting] = []
+        self.disconnects = 0
+        self.upgraded: list[UppercaseEcho] = []
 
     def handle(self, exchange: Http1Exchange) -> None:
         path = exchange.target.partition("?")[0]
@@ -54,28 +54,28 @@ class Site:
                 exchange.stream_body(parts.append, lambda: exchange.respond(200, TEXT, b"".join(parts)))
             case "/headers":
                 names = {name.decode(): value.decode() for name, value in exchange.headers}
-                shown = {"method": exchange.method, "target": exchange.target, "headers": names}
-                exchange.respond(200, [(b"content-type", b"application/json")], json.dumps(shown).encode())
+                echoed = {"method": exchange.method, "target": exchange.target, "headers": names}
+                exchange.respond(200, [(b"content-type", b"application/json")], json.dumps(echoed).encode())
             case "/open":
-                self.open.append(exchange)
-                exchange.on_disconnect = self.left
+                self.open_exchanges.append(exchange)
+                exchange.on_disconnect = self.on_disconnect
                 exchange.start(200, TEXT)
                 exchange.write(b"first\n")
             case "/duplex":
                 exchange.start(200, TEXT)
                 exchange.stream_body(lambda chunk: exchange.write(b"got %d\n" % len(chunk)), exchange.finish)
             case "/late":
-                self.open.append(exchange)
+                self.open_exchanges.append(exchange)
             case "/flood":
                 exchange.start(200, TEXT)
-                exchange.on_writable = lambda: self.pour(exchange)
-                self.pour(exchange)
+                exchange.on_writable = lambda: self.write_flood(exchange)
+                self.write_flood(exchange)
             case "/deaf":
                 exchange.stream_body(self.chunks.append, lambda: exchange.respond(200, TEXT, b"done"))
                 exchange.pause_reading()
-                self.open.append(exchange)
+                self.open_exchanges.append(exchange)
             case "/upgrade":
-                self.upgraded.append(Shouting())
+                self.upgraded.append(UppercaseEcho())
                 if not exchange.switch([(b"upgrade", b"shout"), (b"connection", b"upgrade")], self.upgraded[-1]):
                     exchange.respond(400, TEXT, b"not asked for")
             case "/ignores-body":
@@ -83,10 +83,10 @@ class Site:
             case _:
                 exchange.respond(404, TEXT, b"404 page not found\n")
 
-    def left(self) -> None:
-        self.gone += 1
+    def on_disconnect(self) -> None:
+        self.disconnects += 1
 
-    def pour(self, exchange: Http1Exchange) -> None:
+    def write_flood(self, exchange: Http1Exchange) -> None:
         while exchange.writable and len(self.chunks) < 2_000:
             self.chunks.append(b"x" * 10_000)
             exchange.write(self.chunks[-1])
@@ -124,8 +124,8 @@ def read_all(connection: socket.socket) -> bytes:
     return bytes(octets)
 
 
-def read_to_the_end(connection: socket.socket) -> bytes:
-    """What came before the connection was closed or reset."""
+def read_until_closed(connection: socket.socket) -> bytes:
+    """Reads until the connection is closed. Returns nothing if it is reset."""
     with contextlib.suppress(ConnectionResetError):
         return read_all(connection)
     return b""
@@ -140,7 +140,7 @@ def read_until(connection: socket.socket, mark: bytes) -> bytes:
     return octets
 
 
-def test_kept_alive_connection(client: http.client.HTTPConnection, serving: Serving) -> None:
+def test_keep_alive_connection_serves_several_requests(client: http.client.HTTPConnection, serving: Serving) -> None:
     for number in range(5):
         client.request("POST", "/echo", body=b"body %d" % number)
         reply = client.getresponse()
@@ -150,14 +150,14 @@ def test_kept_alive_connection(client: http.client.HTTPConnection, serving: Serv
     assert serving.server.connections_accepted == 1
 
 
-def test_what_a_request_carries(client: http.client.HTTPConnection) -> None:
+def test_handler_sees_request_method_target_and_headers(client: http.client.HTTPConnection) -> None:
     client.request("PUT", "/headers?a=%20b", body=b"x", headers={"Authorization": "Bearer t"})
-    shown = json.loads(client.getresponse().read())
-    assert (shown["method"], shown["target"]) == ("PUT", "/headers?a=%20b")
-    assert shown["headers"]["authorization"] == "Bearer t"
+    echoed = json.loads(client.getresponse().read())
+    assert (echoed["method"], echoed["target"]) == ("PUT", "/headers?a=%20b")
+    assert echoed["headers"]["authorization"] == "Bearer t"
 
 
-def test_head_has_the_headers_and_no_body(client: http.client.HTTPConnection) -> None:
+def test_head_response_has_headers_and_no_body(client: http.client.HTTPConnection) -> None:
     client.request("HEAD", "/hello")
     reply = client.getresponse()
     assert (reply.status, reply.getheader("content-length"), reply.read()) == (200, "5", b"")
@@ -165,25 +165,25 @@ def test_head_has_the_headers_and_no_body(client: http.client.HTTPConnection) ->
     assert client.getresponse().read() == b"hello"
 
 
-def test_chunked_request_body(client: http.client.HTTPConnection) -> None:
+def test_chunked_request_body_is_reassembled(client: http.client.HTTPConnection) -> None:
     client.request("POST", "/echo", body=iter([b"one", b"two"]), encode_chunked=True)
     assert client.getresponse().read() == b"onetwo"
 
 
-def test_pipelined_requests_are_answered_in_order(serving: Serving, site: Site) -> None:
+def test_pipelined_requests_get_responses_in_order(serving: Serving, site: Site) -> None:
     with connect(serving) as connection:
         requests = b"GET /late HTTP/1.1\r\nhost: a\r\n\r\nPOST /echo HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi"
         connection.sendall(requests + b"GET /hello HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
-        serving.wait(lambda: bool(site.open))
-        serving.call(lambda: site.open[0].respond(200, TEXT, b"late"))
+        serving.wait(lambda: bool(site.open_exchanges))
+        serving.call(lambda: site.open_exchanges[0].respond(200, TEXT, b"late"))
         octets = read_all(connection)
     assert [part.rpartition(b"\r\n\r\n")[2] for part in octets.split(b"HTTP/1.1 200")[1:]] == [b"late", b"hi", b"hello"]
 
 
-def test_too_much_pipelined_stops_the_reading(serving: Serving, site: Site) -> None:
+def test_server_stops_reading_when_too_many_requests_are_pipelined(serving: Serving, site: Site) -> None:
     with connect(serving) as connection:
         connection.sendall(b"GET /late HTTP/1.1\r\nhost: a\r\n\r\n")
-        serving.wait(lambda: bool(site.open))
+        serving.wait(lambda: bool(site.open_exchanges))
         connection.settimeout(0.2)
         request = b"GET /hello HTTP/1.1\r\nhost: a\r\n\r\n" * 1_000
         with pytest.raises(TimeoutError):
@@ -191,19 +191,19 @@ def test_too_much_pipelined_stops_the_reading(serving: Serving, site: Site) -> N
                 connection.sendall(request)
 
 
-def test_reply_stays_open_and_the_disconnect_is_told(serving: Serving, site: Site) -> None:
+def test_streaming_response_handler_is_notified_once_of_client_disconnect(serving: Serving, site: Site) -> None:
     with connect(serving) as connection:
         connection.sendall(b"GET /open HTTP/1.1\r\nhost: a\r\n\r\n")
         read_until(connection, b"first\n")
-        serving.call(lambda: site.open[0].write(b"second\n"))
+        serving.call(lambda: site.open_exchanges[0].write(b"second\n"))
         assert b"second\n" in read_until(connection, b"second\n")
-    serving.wait(lambda: site.gone == 1)
-    serving.call(lambda: site.open[0].write(b"into the void"))
-    serving.call(lambda: site.open[0].finish())
-    assert site.gone == 1
+    serving.wait(lambda: site.disconnects == 1)
+    serving.call(lambda: site.open_exchanges[0].write(b"into the void"))
+    serving.call(lambda: site.open_exchanges[0].finish())
+    assert site.disconnects == 1
 
 
-def test_request_and_reply_at_the_same_time(serving: Serving) -> None:
+def test_request_body_and_response_stream_concurrently(serving: Serving) -> None:
     with connect(serving) as connection:
         connection.sendall(b"POST /duplex HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\n")
         assert b"got 3\n" in read_until(connection, b"got 3\n")
@@ -215,7 +215,7 @@ def test_request_and_reply_at_the_same_time(serving: Serving) -> None:
         assert read_until(connection, b"hello").endswith(b"hello")
 
 
-def test_expect_100_continue(serving: Serving) -> None:
+def test_100_continue_is_sent_only_if_the_handler_reads_the_body(serving: Serving) -> None:
     head = b"POST %s HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 3\r\n\r\n"
     with connect(serving) as connection:
         connection.sendall(head % b"/echo")
@@ -229,23 +229,23 @@ def test_expect_100_continue(serving: Serving) -> None:
         assert b"connection: close" in octets.lower()
 
 
-def test_http_1_0_gets_the_reply_until_close(serving: Serving, site: Site) -> None:
+def test_http_1_0_streamed_response_is_unchunked_and_ends_with_close(serving: Serving, site: Site) -> None:
     with connect(serving) as connection:
         connection.sendall(b"GET /open HTTP/1.0\r\n\r\n")
         read_until(connection, b"first\n")
-        serving.call(lambda: site.open[0].write(b"last\n"))
-        serving.call(lambda: site.open[0].finish())
+        serving.call(lambda: site.open_exchanges[0].write(b"last\n"))
+        serving.call(lambda: site.open_exchanges[0].finish())
         octets = read_all(connection)
         assert octets.endswith(b"last\n")
         assert b"chunked" not in octets
 
 
-def test_a_half_closed_client_still_gets_its_reply(serving: Serving, site: Site) -> None:
+def test_half_closed_client_still_gets_its_response(serving: Serving, site: Site) -> None:
     with connect(serving) as connection:
         connection.sendall(b"GET /late HTTP/1.1\r\nhost: a\r\n\r\n")
         connection.shutdown(socket.SHUT_WR)
-        serving.wait(lambda: bool(site.open))
-        serving.call(lambda: site.open[0].respond(200, TEXT, b"late"))
+        serving.wait(lambda: bool(site.open_exchanges))
+        serving.call(lambda: site.open_exchanges[0].respond(200, TEXT, b"late"))
         assert read_all(connection).endswith(b"late")
 
 
@@ -263,7 +263,9 @@ def test_a_half_closed_client_still_gets_its_reply(serving: Serving, site: Site)
         (b"PRI /x HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n", b"404"),
     ],
 )
-def test_errors_are_answered_and_close(serving: Serving, request_octets: bytes, status: bytes) -> None:
+def test_bad_requests_get_an_error_status_and_the_connection_closes(
+    serving: Serving, request_octets: bytes, status: bytes
+) -> None:
     with connect(serving) as connection:
         connection.sendall(request_octets)
         octets = read_all(connection)
@@ -272,7 +274,7 @@ def test_errors_are_answered_and_close(serving: Serving, request_octets: bytes, 
     serving.wait(lambda: serving.server.connections_open == 0)
 
 
-def test_a_body_nobody_reads_is_skipped_up_to_the_limit(serving: Serving) -> None:
+def test_unread_request_body_is_discarded_up_to_the_limit_then_connection_closes(serving: Serving) -> None:
     head = b"POST /ignores-body HTTP/1.1\r\nhost: a\r\ncontent-length: %d\r\n\r\n"
     with connect(serving) as connection:
         connection.sendall(head % 5_000 + b"x" * 5_000 + b"GET /hello HTTP/1.1\r\nhost: a\r\n\r\n")
@@ -283,7 +285,7 @@ def test_a_body_nobody_reads_is_skipped_up_to_the_limit(serving: Serving) -> Non
         assert response.endswith(b"no thanks") and b"\r\nconnection: close\r\n" in response.lower()
 
 
-def test_a_slow_reader_stops_the_writer(serving: Serving, site: Site) -> None:
+def test_slow_client_applies_backpressure_to_the_response_writer(serving: Serving, site: Site) -> None:
     with connect(serving) as connection:
         connection.sendall(b"GET /flood HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
         serving.wait(lambda: len(site.chunks) > 10)
@@ -293,11 +295,11 @@ def test_a_slow_reader_stops_the_writer(serving: Serving, site: Site) -> None:
     assert octets.endswith(b"0\r\n\r\n")
 
 
-def test_a_slow_handler_stops_the_body(serving: Serving, site: Site) -> None:
+def test_paused_handler_applies_backpressure_to_the_request_body(serving: Serving, site: Site) -> None:
     with connect(serving) as connection:
         size = 50_000_000
         connection.sendall(b"POST /deaf HTTP/1.1\r\nhost: a\r\ncontent-length: %d\r\n\r\n" % size)
-        serving.wait(lambda: bool(site.open))
+        serving.wait(lambda: bool(site.open_exchanges))
         connection.settimeout(0.2)
         sent = 0
         with pytest.raises(TimeoutError):
@@ -305,34 +307,38 @@ def test_a_slow_handler_stops_the_body(serving: Serving, site: Site) -> None:
                 sent += connection.send(b"x" * 100_000)
         assert sum(map(len, site.chunks)) == 0
         connection.settimeout(DEADLINE_S)
-        serving.call(lambda: site.open[0].resume_reading())
+        serving.call(lambda: site.open_exchanges[0].resume_reading())
         while sent < size:
             sent += connection.send(b"x" * min(1_000_000, size - sent))
         assert read_until(connection, b"done").endswith(b"done")
         assert sum(map(len, site.chunks)) == size
 
 
-def test_a_handler_may_take_its_time(site: Site) -> None:
+def test_idle_timeout_does_not_close_connection_while_handler_is_working(site: Site) -> None:
     limits = ServerLimits(preface_timeout_s=0.01, http1_idle_timeout_s=0.01)
     with Serving(http1=site, limits=limits) as serving, connect(serving) as connection:
         connection.sendall(b"POST /late HTTP/1.1\r\nhost: a\r\ncontent-length: 3\r\n\r\nab")
-        serving.wait(lambda: bool(site.open))
-        serving.call(lambda: [each.tick(serving.loop.time() + 1_000) for each in list(serving.server._protocols)])
-        serving.call(lambda: site.open[0].respond(200, TEXT, b"late"))
+        serving.wait(lambda: bool(site.open_exchanges))
+        serving.call(
+            lambda: [protocol.tick(serving.loop.time() + 1_000) for protocol in list(serving.server._protocols)]
+        )
+        serving.call(lambda: site.open_exchanges[0].respond(200, TEXT, b"late"))
         assert read_until(connection, b"late").startswith(b"HTTP/1.1 200 OK\r\n")
 
 
 @pytest.mark.parametrize("octets", [b"", b"GET / HT", b"POST /echo HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\nx"])
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_client_that_stops_is_closed(octets: bytes, loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_client_is_disconnected_after_the_timeout(
+    octets: bytes, loop: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvorum.wire.server._TICK_S", 0.01)
     limits = ServerLimits(preface_timeout_s=0.01, http1_idle_timeout_s=0.01)
     with Serving(http1=Site(), limits=limits, loop=loop) as serving, connect(serving) as connection:
         connection.sendall(octets)
-        assert read_to_the_end(connection) == b""
+        assert read_until_closed(connection) == b""
 
 
-def test_switching_to_another_protocol(serving: Serving, site: Site) -> None:
+def test_upgrade_hands_the_connection_to_another_protocol_only_if_requested(serving: Serving, site: Site) -> None:
     with connect(serving) as connection:
         connection.sendall(b"GET /upgrade HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: shout\r\n\r\nearly ")
         octets = read_until(connection, b"EARLY ")
@@ -346,52 +352,52 @@ def test_switching_to_another_protocol(serving: Serving, site: Site) -> None:
         assert read_until(connection, b"not asked for").startswith(b"HTTP/1.1 400 ")
 
 
-def test_a_switch_behind_much_that_was_pipelined_reads_on(serving: Serving, site: Site) -> None:
+def test_upgrade_after_large_pipelined_input_resumes_reading(serving: Serving, site: Site) -> None:
     early = b"e" * 300_000
     with connect(serving) as connection:
         connection.sendall(b"GET /late HTTP/1.1\r\nhost: a\r\n\r\n")
-        serving.wait(lambda: bool(site.open))
+        serving.wait(lambda: bool(site.open_exchanges))
         connection.sendall(b"GET /upgrade HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: shout\r\n\r\n" + early)
-        serving.wait(lambda: len(bytes(site.open[0]._connection._h11.trailing_data[0])) > 65_536)  # type: ignore[union-attr]
-        serving.call(lambda: site.open[0].respond(200, TEXT, b"late"))
+        serving.wait(lambda: len(bytes(site.open_exchanges[0]._connection._h11.trailing_data[0])) > 65_536)  # type: ignore[union-attr]
+        serving.call(lambda: site.open_exchanges[0].respond(200, TEXT, b"late"))
         connection.sendall(b"last")
         assert read_until(connection, b"LAST").count(b"E") >= len(early)
 
 
 @pytest.mark.parametrize(("path", "line"), [("/hello", b"200 OK"), ("/nowhere", b"404 Not Found")])
-def test_the_status_line_has_the_standard_phrase(serving: Serving, path: str, line: bytes) -> None:
+def test_status_line_has_the_standard_reason_phrase(serving: Serving, path: str, line: bytes) -> None:
     with connect(serving) as connection:
         connection.sendall(b"GET %s HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n" % path.encode())
         assert read_all(connection).startswith(b"HTTP/1.1 " + line + b"\r\n")
 
 
-def test_shutdown_waits_for_the_exchange_that_is_open(serving: Serving, site: Site) -> None:
+def test_shutdown_closes_idle_connections_and_waits_for_open_requests(serving: Serving, site: Site) -> None:
     with connect(serving) as idle, connect(serving) as connection:
         idle.sendall(b"GET /hello HTTP/1.1\r\nhost: a\r\n\r\n")
         read_until(idle, b"hello")
         connection.sendall(b"GET /late HTTP/1.1\r\nhost: a\r\n\r\n")
-        serving.wait(lambda: bool(site.open))
+        serving.wait(lambda: bool(site.open_exchanges))
         done = serving.shutdown(DEADLINE_S)
         assert read_all(idle) == b""
-        serving.call(lambda: site.open[0].respond(200, TEXT, b"late"))
+        serving.call(lambda: site.open_exchanges[0].respond(200, TEXT, b"late"))
         octets = read_all(connection)
         assert octets.endswith(b"late")
         assert b"connection: close" in octets.lower()
     done.result(DEADLINE_S)
 
 
-def test_without_a_handler_http1_is_closed() -> None:
+def test_http1_connection_is_closed_if_there_is_no_http_handler() -> None:
     with Serving() as serving, connect(serving) as connection:
         connection.sendall(b"GET / HTTP/1.1\r\n\r\n")
-        assert read_to_the_end(connection) == b""
+        assert read_until_closed(connection) == b""
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
-def test_curl(serving: Serving) -> None:
+def test_curl_is_served_over_http1_and_gets_415_over_cleartext_http2(serving: Serving) -> None:
     url = f"http://127.0.0.1:{serving.port}"
     run = subprocess.run(["curl", "-sS", "-d", "body", f"{url}/echo"], capture_output=True, timeout=DEADLINE_S)
     assert (run.returncode, run.stdout) == (0, b"body")
-    # HTTP/2 on plain TCP is gRPC's: no answer for others than a gRPC error under HTTP 415.
+    # Cleartext HTTP/2 is reserved for gRPC: other requests get a gRPC error with HTTP 415.
     command = ["curl", "-sS", "--http2-prior-knowledge", "-i", f"{url}/echo"]
     run = subprocess.run(command, capture_output=True, timeout=DEADLINE_S)
     assert run.stdout.startswith(b"HTTP/2 415")

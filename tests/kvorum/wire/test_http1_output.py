@@ -1,4 +1,4 @@
-"""What an HTTP/1.1 connection gives its transport, and when."""
+"""How an HTTP/1.1 connection batches its writes to the transport."""
 
 import asyncio
 from collections.abc import Callable
@@ -12,12 +12,12 @@ TEXT = [(b"content-type", b"text/plain")]
 
 
 class Recorder(asyncio.Transport):
-    """A socket that takes everything; `writes` has what each call gave it."""
+    """A transport that accepts everything; `writes` has the data of each call."""
 
     def __init__(self) -> None:
         super().__init__()
         self.writes: list[bytes] = []
-        self.ended = False
+        self.has_eof = False
 
     def set_write_buffer_limits(self, high=None, low=None):
         pass
@@ -26,7 +26,7 @@ class Recorder(asyncio.Transport):
         return 0
 
     def write(self, data):
-        assert not self.ended
+        assert not self.has_eof
         self.writes.append(bytes(data))
 
     def writelines(self, list_of_data):
@@ -39,18 +39,18 @@ class Recorder(asyncio.Transport):
         return True
 
     def write_eof(self):
-        self.ended = True
+        self.has_eof = True
 
 
 class Site:
-    """Serves each request by one function."""
+    """Serves every request with one function."""
 
     def __init__(self, serve: Callable[[Http1Exchange], None]) -> None:
         self.handle = serve
 
 
-async def written(serve: Callable[[Http1Exchange], None], *requests: bytes) -> Recorder:
-    """What has been written by the end of the turn in which these requests came."""
+async def serve_requests(serve: Callable[[Http1Exchange], None], *requests: bytes) -> Recorder:
+    """Returns the transport after the loop iteration in which these requests arrived."""
     transport = Recorder()
     connection = Http1Connection(
         transport,
@@ -70,39 +70,39 @@ GET = b"GET / HTTP/1.1\r\nhost: a\r\n\r\n"
 
 
 @pytest.mark.parametrize("size", [0, 5, 300_000])
-def test_an_answer_leaves_in_one_write(size: int) -> None:
+def test_http1_response_is_sent_in_one_write(size: int) -> None:
     body = b"x" * size
-    transport = asyncio.run(written(lambda exchange: exchange.respond(200, TEXT, body), GET, GET))
+    transport = asyncio.run(serve_requests(lambda exchange: exchange.respond(200, TEXT, body), GET, GET))
     assert len(transport.writes) == 2
-    for answer in transport.writes:
-        assert answer.startswith(b"HTTP/1.1 200 OK\r\n")
-        assert answer.endswith(b"\r\n\r\n" + body)
+    for response in transport.writes:
+        assert response.startswith(b"HTTP/1.1 200 OK\r\n")
+        assert response.endswith(b"\r\n\r\n" + body)
 
 
-def test_a_refusal_leaves_in_one_write_before_the_end() -> None:
-    transport = asyncio.run(written(lambda exchange: None, b"nonsense\r\n\r\n"))
+def test_bad_request_response_is_sent_in_one_write_before_eof() -> None:
+    transport = asyncio.run(serve_requests(lambda exchange: None, b"nonsense\r\n\r\n"))
     assert len(transport.writes) == 1
     assert transport.writes[0].startswith(b"HTTP/1.1 400 ")
-    assert transport.ended
+    assert transport.has_eof
 
 
-def test_a_stream_begins_with_its_status_and_first_part_in_one_write() -> None:
+def test_streamed_response_sends_headers_and_first_chunk_in_one_write() -> None:
     def serve(exchange: Http1Exchange) -> None:
         exchange.start(200, TEXT)
         exchange.write(b"first")
 
-    transport = asyncio.run(written(serve, GET))
+    transport = asyncio.run(serve_requests(serve, GET))
     assert len(transport.writes) == 1
     assert transport.writes[0].endswith(b"\r\n\r\n5\r\nfirst\r\n")
 
 
-def test_a_long_turn_is_written_on_the_way() -> None:
-    """Only what the transport has makes a connection that is too slow known."""
+def test_large_output_is_flushed_before_the_loop_iteration_ends() -> None:
+    """Backpressure from a slow connection shows only in data that the transport already has."""
 
     def serve(exchange: Http1Exchange) -> None:
         exchange.start(200, TEXT)
         for _ in range(10):
             exchange.write(b"x" * 50_000)
 
-    transport = asyncio.run(written(serve, GET))
+    transport = asyncio.run(serve_requests(serve, GET))
     assert len(transport.writes) == 5

@@ -25,7 +25,7 @@ FIELDS = [
 ]
 
 
-def test_h11_reads_every_accepted_request_in_the_same_way():
+def test_fast_path_parses_accepted_requests_exactly_like_h11():
     rng, accepted = random.Random(seed("KVORUM_HTTP1_SEED")), 0
     for _ in range(rounds(60_000)):
         line = b"%b /a?b=%%20 HTTP/1.1" % rng.choice([b"GET", b"PUT", b"POST", b"DELETE", b"HEAD"])
@@ -56,7 +56,7 @@ def test_h11_reads_every_accepted_request_in_the_same_way():
         (204, [], False, False),
     ],
 )
-def test_h11_reads_the_responses(status, headers, is_chunked, closes):
+def test_fast_path_response_heads_are_valid_for_h11(status, headers, is_chunked, closes):
     head = response_head(status, headers, 0)
     assert head[1:] == (is_chunked, closes)
     client = h11.Connection(h11.CLIENT)
@@ -68,12 +68,12 @@ def test_h11_reads_the_responses(status, headers, is_chunked, closes):
 
 
 @pytest.mark.parametrize("value", [b"a\r\nX: b", b"a\nb", b"a\rb", b"a\0"])
-def test_a_header_cannot_split_the_response(value):
+def test_header_value_with_newline_or_nul_is_rejected(value):
     with pytest.raises(ValueError, match="invalid header"):
         response_head(200, [(b"X", value)], 0)
 
 
-def test_simple_and_other_requests_alternate_on_one_connection(serving):
+def test_fast_path_and_chunked_requests_alternate_on_one_connection(serving):
     simple = b"PUT /echo HTTP/1.1\r\nhost: a\r\ncontent-length: 3\r\n\r\none"
     chunked = b"PUT /echo HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n3\r\ntwo\r\n0\r\n\r\n"
     with connect(serving) as connection:
@@ -82,10 +82,10 @@ def test_simple_and_other_requests_alternate_on_one_connection(serving):
             assert read_until(connection, last).count(b"200 OK") == request.count(b"PUT")
 
 
-def test_a_request_that_arrives_during_a_simple_exchange_waits_for_it(serving, site):
+def test_request_arriving_during_a_fast_path_response_waits_for_it(serving, site):
     with connect(serving) as connection:
         connection.sendall(b"GET /open HTTP/1.1\r\nhost: a\r\n\r\n")
         read_until(connection, b"6\r\nfirst\n\r\n")
         connection.sendall(b"GET /hello HTTP/1.1\r\nhost: a\r\n\r\n")
-        serving.call(site.open[0].finish)
+        serving.call(site.open_exchanges[0].finish)
         assert read_until(connection, b"hello").startswith(b"0\r\n\r\nHTTP/1.1 200 OK")

@@ -1,4 +1,4 @@
-"""HTTP requests that are not gRPC on HTTP/2: given frames, these calls of the handler; given replies, these frames."""
+"""Non-gRPC requests on HTTP/2: the handler calls that frames cause, and the frames that responses produce."""
 
 import pytest
 from hypothesis import given
@@ -14,36 +14,36 @@ Fields = list[tuple[bytes, bytes]]
 WINDOW = 65_535
 
 
-def fields(method: bytes = b"GET", path: bytes = b"/x?y", more: Fields | None = None) -> Fields:
+def fields(method: bytes = b"GET", path: bytes = b"/x?y", extra: Fields | None = None) -> Fields:
     pseudo = [(b":method", method), (b":scheme", b"https"), (b":path", path), (b":authority", b"a:1")]
-    return [*pseudo, *(more or [])]
+    return [*pseudo, *(extra or [])]
 
 
 class Site:
-    """Keeps the exchanges, and what each is told."""
+    """Records the exchanges and their callbacks."""
 
     def __init__(self) -> None:
         self.exchanges: list[Http2Exchange] = []
-        self.told: list[str | bytes] = []
-        self.read_at_once = False
+        self.events: list[str | bytes] = []
+        self.reads_body = False
 
     def handle(self, exchange: Http2Exchange) -> None:
         self.exchanges.append(exchange)
-        exchange.on_disconnect = lambda: self.told.append("gone")
-        exchange.on_writable = lambda: self.told.append("writable")
-        if self.read_at_once:
+        exchange.on_disconnect = lambda: self.events.append("gone")
+        exchange.on_writable = lambda: self.events.append("writable")
+        if self.reads_body:
             self.read(exchange)
 
     def read(self, exchange: Http2Exchange) -> None:
-        exchange.stream_body(self.told.append, lambda: self.told.append("end"))
+        exchange.stream_body(self.events.append, lambda: self.events.append("end"))
 
     @property
     def body(self) -> bytes:
-        return b"".join([part for part in self.told if isinstance(part, bytes)])
+        return b"".join([part for part in self.events if isinstance(part, bytes)])
 
 
-class World:
-    """A core that serves HTTP and gRPC, and a client of it."""
+class Http2Harness:
+    """A server connection that serves HTTP and gRPC, and its client."""
 
     def __init__(self, limits: ServerLimits | None = None, settings: dict[int, int] | None = None) -> None:
         self.site = Site()
@@ -60,240 +60,240 @@ class World:
         return exchange
 
     def reply(self) -> tuple[dict[bytes, bytes], bytes]:
-        """The whole reply, which has ended."""
-        head, *rest = self.peer.taken()
+        """The headers and body of the completed response."""
+        head, *rest = self.peer.drain()
         assert rest[-1].flags & frames.END_STREAM
         assert all(frame.kind == frames.DATA for frame in rest)
         return self.peer.fields(head), b"".join([frame.payload for frame in rest])
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def harness() -> Http2Harness:
+    return Http2Harness()
 
 
-def test_a_request_and_its_reply(world: World) -> None:
-    assert world.query(fields(more=[(b"accept", b"*/*")])) == []
-    exchange = world.exchange
+def test_plain_http2_request_reaches_the_handler_and_gets_its_response(harness: Http2Harness) -> None:
+    assert harness.query(fields(extra=[(b"accept", b"*/*")])) == []
+    exchange = harness.exchange
     assert (exchange.method, exchange.target, exchange.peer) == ("GET", "/x?y", "peer")
     assert exchange.headers == [(b"accept", b"*/*"), (b"host", b"a:1")]
     exchange.respond(200, [(b"Content-Type", b"text/plain"), (b"Connection", b"close")], b"hello")
-    head, content = world.reply()
+    head, content = harness.reply()
     assert head.pop(b"date").endswith(b"GMT")
     assert (head, content) == (
         {b":status": b"200", b"content-type": b"text/plain", b"content-length": b"5"},
         b"hello",
     )
-    assert not world.peer.core.streams
+    assert not harness.peer.core.streams
 
 
-def test_grpc_is_served_beside_it(world: World) -> None:
-    world.query(fields())
-    assert world.peer.echo(3, b"hello") == b"hello"
-    world.exchange.respond(404, [], b"no")
-    assert world.reply()[1] == b"no"
+def test_grpc_and_plain_http_share_one_http2_connection(harness: Http2Harness) -> None:
+    harness.query(fields())
+    assert harness.peer.echo(3, b"hello") == b"hello"
+    harness.exchange.respond(404, [], b"no")
+    assert harness.reply()[1] == b"no"
 
 
-def test_without_a_handler_it_is_refused_as_before() -> None:
+def test_plain_http2_request_gets_415_if_there_is_no_http_handler() -> None:
     peer = ServerPeer().started()
-    (answer,) = peer.feed(peer.headers(1, fields(), end=True))
-    assert peer.fields(answer)[b":status"] == b"415"
+    (output,) = peer.feed(peer.headers(1, fields(), end=True))
+    assert peer.fields(output)[b":status"] == b"415"
 
 
-def test_a_host_of_the_request_stands(world: World) -> None:
-    world.query(fields(more=[(b"host", b"b")]))
-    assert world.exchange.headers == [(b"host", b"b")]
+def test_host_header_takes_precedence_over_authority(harness: Http2Harness) -> None:
+    harness.query(fields(extra=[(b"host", b"b")]))
+    assert harness.exchange.headers == [(b"host", b"b")]
 
 
-def test_the_varying_timeout_is_a_header_too(world: World) -> None:
+def test_grpc_timeout_header_reaches_the_http_handler(harness: Http2Harness) -> None:
     for number, timeout in enumerate((b"1S", b"2S", b"2S")):
-        world.query(fields(more=[(b"grpc-timeout", timeout)]), stream_id=2 * number + 1)
-    assert [dict(exchange.headers)[b"grpc-timeout"] for exchange in world.site.exchanges] == [b"1S", b"2S", b"2S"]
+        harness.query(fields(extra=[(b"grpc-timeout", timeout)]), stream_id=2 * number + 1)
+    assert [dict(exchange.headers)[b"grpc-timeout"] for exchange in harness.site.exchanges] == [b"1S", b"2S", b"2S"]
 
 
-def test_head_has_no_body(world: World) -> None:
-    world.query(fields(b"HEAD"))
-    world.exchange.respond(200, [], b"hello")
-    head, content = world.reply()
+def test_http2_head_response_has_content_length_and_no_body(harness: Http2Harness) -> None:
+    harness.query(fields(b"HEAD"))
+    harness.exchange.respond(200, [], b"hello")
+    head, content = harness.reply()
     assert (head[b"content-length"], content) == (b"5", b"")
 
 
 @given(st.lists(st.integers(0, 20_000), max_size=5))
-def test_a_body_arrives_in_order_then_its_end(sizes: list[int]) -> None:
-    world = World()
-    world.site.read_at_once = True
+def test_request_body_chunks_are_delivered_in_order_then_the_end(sizes: list[int]) -> None:
+    harness = Http2Harness()
+    harness.site.reads_body = True
     parts = [bytes([number + 1]) * size for number, size in enumerate(sizes)]
     octets = b"".join(parts)
-    world.query(fields(b"POST"), body(1, octets), end=False)
-    assert world.site.body == octets
-    assert world.site.told[-1] == "end" and world.site.told.count("end") == 1
+    harness.query(fields(b"POST"), body(1, octets), end=False)
+    assert harness.site.body == octets
+    assert harness.site.events[-1] == "end" and harness.site.events.count("end") == 1
 
 
-def test_a_body_is_held_until_it_is_wanted(world: World) -> None:
-    assert world.query(fields(b"POST"), data(1, b"a" * 16_384), data(1, b"b" * 16_384, end=True), end=False) == []
-    assert world.site.told == []
-    assert world.peer.core.unfinished_bytes == 32_768
-    world.site.read(world.exchange)
-    assert world.site.told == [b"a" * 16_384, b"b" * 16_384, "end"]
-    assert world.peer.core.unfinished_bytes == 0
+def test_request_body_is_buffered_until_the_handler_reads_it(harness: Http2Harness) -> None:
+    assert harness.query(fields(b"POST"), data(1, b"a" * 16_384), data(1, b"b" * 16_384, end=True), end=False) == []
+    assert harness.site.events == []
+    assert harness.peer.core.unfinished_bytes == 32_768
+    harness.site.read(harness.exchange)
+    assert harness.site.events == [b"a" * 16_384, b"b" * 16_384, "end"]
+    assert harness.peer.core.unfinished_bytes == 0
 
 
-def test_a_body_that_is_not_wanted_gets_no_more_window() -> None:
-    world = World(ServerLimits(stream_window_bytes=WINDOW))
-    answer = world.query(fields(b"POST"), *[data(1, b"x" * 16_000)] * 4, end=False)
-    assert answer == []
-    answer = world.peer.feed(data(1, b"x" * 16_000))
-    assert reset(answer, 1) is ErrorCode.FLOW_CONTROL_ERROR
-    assert world.site.told == ["gone"]
-    assert world.peer.core.unfinished_bytes == 0
+def test_unread_request_body_gets_no_window_update() -> None:
+    harness = Http2Harness(ServerLimits(stream_window_bytes=WINDOW))
+    output = harness.query(fields(b"POST"), *[data(1, b"x" * 16_000)] * 4, end=False)
+    assert output == []
+    output = harness.peer.feed(data(1, b"x" * 16_000))
+    assert reset(output, 1) is ErrorCode.FLOW_CONTROL_ERROR
+    assert harness.site.events == ["gone"]
+    assert harness.peer.core.unfinished_bytes == 0
 
 
-def test_pause_and_resume(world: World) -> None:
-    world.site.read_at_once = True
-    world.query(fields(b"POST"), end=False)
-    exchange = world.exchange
+def test_paused_request_body_is_delivered_after_resume(harness: Http2Harness) -> None:
+    harness.site.reads_body = True
+    harness.query(fields(b"POST"), end=False)
+    exchange = harness.exchange
     exchange.pause_reading()
-    world.peer.feed(data(1, b"one"), data(1, b"two", end=True))
-    assert world.site.told == []
+    harness.peer.feed(data(1, b"one"), data(1, b"two", end=True))
+    assert harness.site.events == []
     exchange.resume_reading()
-    assert world.site.told == [b"one", b"two", "end"]
+    assert harness.site.events == [b"one", b"two", "end"]
 
 
-def test_a_pause_while_what_was_held_is_given() -> None:
-    world = World()
-    world.query(fields(b"POST"), data(1, b"one"), data(1, b"two", end=True), end=False)
-    exchange = world.exchange
+def test_handler_can_pause_between_buffered_body_chunks() -> None:
+    harness = Http2Harness()
+    harness.query(fields(b"POST"), data(1, b"one"), data(1, b"two", end=True), end=False)
+    exchange = harness.exchange
 
     def take(part: bytes) -> None:
-        world.site.told.append(part)
+        harness.site.events.append(part)
         exchange.pause_reading()
 
-    exchange.stream_body(take, lambda: world.site.told.append("end"))
+    exchange.stream_body(take, lambda: harness.site.events.append("end"))
     for expected in ([b"one"], [b"one", b"two"], [b"one", b"two", "end"]):
-        assert world.site.told == expected
+        assert harness.site.events == expected
         exchange.resume_reading()
 
 
-def test_trailers_end_a_body(world: World) -> None:
-    world.site.read_at_once = True
-    world.query(fields(b"POST"), data(1, b"x"), end=False)
-    world.peer.feed(world.peer.headers(1, [(b"a", b"b")], end=True))
-    assert world.site.told == [b"x", "end"]
+def test_trailers_end_the_request_body(harness: Http2Harness) -> None:
+    harness.site.reads_body = True
+    harness.query(fields(b"POST"), data(1, b"x"), end=False)
+    harness.peer.feed(harness.peer.headers(1, [(b"a", b"b")], end=True))
+    assert harness.site.events == [b"x", "end"]
 
 
-def test_too_much_held_on_a_connection() -> None:
-    world = World(ServerLimits(unfinished_bytes=20_000))
-    answer = world.query(fields(b"POST"), data(1, b"x" * 16_000), data(1, b"x" * 16_000), end=False)
-    assert reset(answer, 1) is ErrorCode.ENHANCE_YOUR_CALM
-    assert world.site.told == ["gone"]
-    assert world.peer.core.unfinished_bytes == 0
+def test_stream_is_reset_when_buffered_request_bodies_exceed_the_limit() -> None:
+    harness = Http2Harness(ServerLimits(unfinished_bytes=20_000))
+    output = harness.query(fields(b"POST"), data(1, b"x" * 16_000), data(1, b"x" * 16_000), end=False)
+    assert reset(output, 1) is ErrorCode.ENHANCE_YOUR_CALM
+    assert harness.site.events == ["gone"]
+    assert harness.peer.core.unfinished_bytes == 0
 
 
-def test_a_reply_before_the_end_of_the_body(world: World) -> None:
-    world.site.read_at_once = True
-    world.query(fields(b"POST"), end=False)
-    world.exchange.respond(400, [], b"no")
-    head, *rest = world.peer.taken()
-    assert world.peer.fields(head)[b":status"] == b"400"
+def test_response_before_end_of_request_body_resets_stream_with_no_error(harness: Http2Harness) -> None:
+    harness.site.reads_body = True
+    harness.query(fields(b"POST"), end=False)
+    harness.exchange.respond(400, [], b"no")
+    head, *rest = harness.peer.drain()
+    assert harness.peer.fields(head)[b":status"] == b"400"
     assert rest[-1].flags & frames.END_STREAM
-    world.peer.core.tick(world.peer.now)
-    assert reset(world.peer.taken(), 1) is ErrorCode.NO_ERROR
-    assert world.peer.feed(data(1, b"late", end=True)) == []
-    assert world.site.told == []
+    harness.peer.core.tick(harness.peer.now)
+    assert reset(harness.peer.drain(), 1) is ErrorCode.NO_ERROR
+    assert harness.peer.feed(data(1, b"late", end=True)) == []
+    assert harness.site.events == []
 
 
-def test_a_streamed_reply(world: World) -> None:
-    world.query(fields())
-    exchange = world.exchange
+def test_streamed_response_sends_one_data_frame_per_write(harness: Http2Harness) -> None:
+    harness.query(fields())
+    exchange = harness.exchange
     exchange.start(200, [])
-    (head,) = world.peer.taken()
+    (head,) = harness.peer.drain()
     assert not head.flags & frames.END_STREAM
     for part in (b"one", b"two"):
         exchange.write(part)
-        (frame,) = world.peer.taken()
+        (frame,) = harness.peer.drain()
         assert frame.payload == part
     exchange.finish()
     exchange.write(b"dropped")
-    (frame,) = world.peer.taken()
+    (frame,) = harness.peer.drain()
     assert (frame.payload, frame.flags) == (b"", frames.END_STREAM)
 
 
-def test_a_client_that_does_not_read(world: World) -> None:
-    world.query(fields())
-    exchange = world.exchange
+def test_finished_response_stays_queued_until_the_client_opens_its_window(harness: Http2Harness) -> None:
+    harness.query(fields())
+    exchange = harness.exchange
     exchange.start(200, [])
     exchange.write(b"x" * 500_000)
     assert not exchange.writable
-    world.peer.taken()
+    harness.peer.drain()
     exchange.finish()
-    assert list(world.peer.core.streams) == [1]
-    answer = world.peer.feed(frames.window_update(0, 500_000), frames.window_update(1, 500_000))
-    assert answer[-1].flags & frames.END_STREAM
-    assert not world.peer.core.streams
+    assert list(harness.peer.core.streams) == [1]
+    output = harness.peer.feed(frames.window_update(0, 500_000), frames.window_update(1, 500_000))
+    assert output[-1].flags & frames.END_STREAM
+    assert not harness.peer.core.streams
 
 
-def test_writable_again(world: World) -> None:
-    world.query(fields())
-    exchange = world.exchange
+def test_handler_is_notified_when_the_response_becomes_writable_again(harness: Http2Harness) -> None:
+    harness.query(fields())
+    exchange = harness.exchange
     exchange.start(200, [])
     exchange.write(b"x" * 500_000)
     assert not exchange.writable
-    world.peer.feed(frames.window_update(0, 500_000), frames.window_update(1, 500_000))
+    harness.peer.feed(frames.window_update(0, 500_000), frames.window_update(1, 500_000))
     assert exchange.writable
-    assert world.site.told == ["writable"]
+    assert harness.site.events == ["writable"]
 
 
-def test_a_handler_that_does_not_heed_writable() -> None:
-    world = World(ServerLimits(stream_queue_bytes=100_000))
-    world.query(fields())
-    world.exchange.start(200, [])
+def test_stream_is_reset_when_http_handler_ignores_backpressure() -> None:
+    harness = Http2Harness(ServerLimits(stream_queue_bytes=100_000))
+    harness.query(fields())
+    harness.exchange.start(200, [])
     for _ in range(4):
-        world.exchange.write(b"x" * 60_000)
-    assert reset(world.peer.taken()[-1:], 1) is ErrorCode.ENHANCE_YOUR_CALM
-    assert world.site.told == ["gone"]
+        harness.exchange.write(b"x" * 60_000)
+    assert reset(harness.peer.drain()[-1:], 1) is ErrorCode.ENHANCE_YOUR_CALM
+    assert harness.site.events == ["gone"]
 
 
-@pytest.mark.parametrize("way", ["reset", "lost"])
-def test_a_client_that_leaves(world: World, way: str) -> None:
-    world.query(fields())
-    exchange = world.exchange
-    if way == "reset":
-        world.peer.feed(frames.rst_stream(1, ErrorCode.CANCEL))
+@pytest.mark.parametrize("cause", ["reset", "lost"])
+def test_stream_reset_or_lost_connection_notifies_the_http_handler(harness: Http2Harness, cause: str) -> None:
+    harness.query(fields())
+    exchange = harness.exchange
+    if cause == "reset":
+        harness.peer.feed(frames.rst_stream(1, ErrorCode.CANCEL))
     else:
-        world.peer.core.on_connection_lost("gone")
-    assert world.site.told == ["gone"]
+        harness.peer.core.on_connection_lost("gone")
+    assert harness.site.events == ["gone"]
     assert not exchange.writable
     exchange.respond(200, [], b"late")
-    assert world.peer.taken() == []
+    assert harness.peer.drain() == []
 
 
-def test_streams_over_the_limit_are_refused() -> None:
-    world = World(ServerLimits(max_concurrent_streams=1))
-    world.query(fields())
-    assert reset(world.query(fields(), stream_id=3), 3) is ErrorCode.REFUSED_STREAM
-    assert len(world.site.exchanges) == 1
+def test_http_requests_above_max_concurrent_streams_are_refused() -> None:
+    harness = Http2Harness(ServerLimits(max_concurrent_streams=1))
+    harness.query(fields())
+    assert reset(harness.query(fields(), stream_id=3), 3) is ErrorCode.REFUSED_STREAM
+    assert len(harness.site.exchanges) == 1
 
 
-def test_a_connection_with_too_much_queued_takes_no_request() -> None:
-    world = World(ServerLimits(queued_bytes=100_000))
-    world.query(fields())
-    world.exchange.start(200, [])
-    world.exchange.write(b"x" * 300_000)
-    world.peer.taken()
-    assert reset(world.query(fields(), stream_id=3), 3) is ErrorCode.REFUSED_STREAM
+def test_http_requests_are_refused_while_too_many_bytes_are_queued() -> None:
+    harness = Http2Harness(ServerLimits(queued_bytes=100_000))
+    harness.query(fields())
+    harness.exchange.start(200, [])
+    harness.exchange.write(b"x" * 300_000)
+    harness.peer.drain()
+    assert reset(harness.query(fields(), stream_id=3), 3) is ErrorCode.REFUSED_STREAM
 
 
-def test_a_drain_waits_for_the_reply(world: World) -> None:
-    world.query(fields())
-    world.peer.core.drain()
-    world.peer.taken()
-    world.peer.feed(frames.ping(b"kv-drain", ack=True))
-    assert not world.peer.core.drained
-    world.exchange.respond(200, [], b"")
-    world.peer.taken()
-    assert world.peer.core.drained
+def test_graceful_drain_waits_for_the_open_http_response(harness: Http2Harness) -> None:
+    harness.query(fields())
+    harness.peer.core.drain()
+    harness.peer.drain()
+    harness.peer.feed(frames.ping(b"kv-drain", ack=True))
+    assert not harness.peer.core.drained
+    harness.exchange.respond(200, [], b"")
+    harness.peer.drain()
+    assert harness.peer.core.drained
 
 
-def test_there_is_no_upgrade(world: World) -> None:
-    world.query(fields())
-    assert world.exchange.switch([], object()) is False  # type: ignore[arg-type]  # it is not looked at
+def test_protocol_upgrade_is_not_supported_on_http2(harness: Http2Harness) -> None:
+    harness.query(fields())
+    assert harness.exchange.switch([], object()) is False  # type: ignore[arg-type]  # the argument is unused

@@ -44,26 +44,26 @@ def server(request):
     ],
     ids=["longer", "shorter", "longer in parts", "shorter with trailers", "negative", "pseudo-header", "no END_STREAM"],
 )
-def test_malformed_request_is_reset_and_not_delivered(server, length, rest):
+def test_wrong_content_length_or_bad_trailers_reset_the_stream_undelivered(server, length, rest):
     peer, fields, delivered = server
-    answer = peer.feed(peer.headers(1, [*fields, (b"content-length", length)]), rest(peer))
-    assert reset([one for one in answer if one.kind == frames.RST_STREAM], 1) is ErrorCode.PROTOCOL_ERROR
+    output = peer.feed(peer.headers(1, [*fields, (b"content-length", length)]), rest(peer))
+    assert reset([frame for frame in output if frame.kind == frames.RST_STREAM], 1) is ErrorCode.PROTOCOL_ERROR
     assert not delivered and not peer.core.streams and not peer.core._remaining_content_lengths
 
 
 def test_content_length_without_a_body_is_reset(server):
     peer, fields, _ = server
-    answer = peer.feed(peer.headers(1, [*fields, (b"content-length", b"1")], end=True))
-    assert reset(answer, 1) is ErrorCode.PROTOCOL_ERROR
+    output = peer.feed(peer.headers(1, [*fields, (b"content-length", b"1")], end=True))
+    assert reset(output, 1) is ErrorCode.PROTOCOL_ERROR
 
 
 def test_matching_content_length_is_accepted(server):
     peer, fields, _ = server
-    answer = peer.feed(peer.headers(1, [*fields, (b"content-length", b"10")]), data(1, BODY, end=True))
-    assert frames.RST_STREAM not in [frame.kind for frame in answer] and not peer.core._remaining_content_lengths
+    output = peer.feed(peer.headers(1, [*fields, (b"content-length", b"10")]), data(1, BODY, end=True))
+    assert frames.RST_STREAM not in [frame.kind for frame in output] and not peer.core._remaining_content_lengths
 
 
-def test_large_body_after_an_early_response_is_stopped():
+def test_large_request_body_after_an_early_response_is_stopped_by_reset():
     peer = ServerPeer().started()
     peer.feed(peer.headers(1, HTTP))
     assert reset(peer.feed(*[data(1, bytes(16_384))] * 3), 1) is ErrorCode.NO_ERROR

@@ -32,7 +32,9 @@ class InterleavingClient:
         return stream_id
 
     def round_trip(self):
-        while sendable := [one for one in self.unsent if self.h2.local_flow_control_window(one) > 0]:
+        while sendable := [
+            candidate_id for candidate_id in self.unsent if self.h2.local_flow_control_window(candidate_id) > 0
+        ]:
             for stream_id in sendable:
                 rest = self.unsent[stream_id]
                 size = min(len(rest), 16_384, self.h2.local_flow_control_window(stream_id))
@@ -118,7 +120,7 @@ def test_first_large_request_takes_two_round_trips_and_later_ones_take_one():
     assert [round_trips_to_deliver(member, client, 1_000_000) for _ in range(3)] == [2, 1, 1]
 
 
-def test_announced_size_extends_a_window_that_may_not_grow():
+def test_window_is_extended_by_the_announced_message_size_when_growth_is_disabled():
     member = Member(connection_window_bytes=16 * MIB, max_stream_window_bytes=0)
     client = member.connect()
     assert [round_trips_to_deliver(member, client, 1_000_000) for _ in range(2)] == [2, 2]
@@ -177,7 +179,7 @@ def test_small_request_does_not_wait_behind_a_throttled_burst():
     assert member.held[-1][1:] == (small, 10_000)
 
 
-def test_cancelled_writes_release_their_memory_and_their_turn():
+def test_cancelled_throttled_writes_release_their_memory_and_queue_position():
     member = Member()
     client, ids = throttled_client(member)
     for stream_id in ids[:-1]:
@@ -187,7 +189,7 @@ def test_cancelled_writes_release_their_memory_and_their_turn():
     assert (client.statuses, client.core.unfinished_bytes) == ({ids[-1]: 0}, 0)
 
 
-def test_blocking_calls_do_not_hold_back_writes():
+def test_blocked_lock_calls_do_not_throttle_writes():
     member = Member()
     client = member.connect()
     for path in (*[LOCK] * 3, PUT):
@@ -197,11 +199,11 @@ def test_blocking_calls_do_not_hold_back_writes():
     assert len(member.held) == 4
 
 
-def test_complete_message_without_end_of_stream_counts_as_unfinished():
+def test_complete_message_without_end_stream_counts_against_the_buffer_limit():
     peer = ServerPeer(limits=ServerLimits(unfinished_bytes=25_000)).started()
     for stream_id in (1, 3, 5):
-        answer = peer.feed(peer.headers(stream_id, request_fields()), data(stream_id, message(bytes(10_000))))
-    assert peer.status(answer[0]) == (8, "grpc: too many unfinished messages on the connection")
+        output = peer.feed(peer.headers(stream_id, request_fields()), data(stream_id, message(bytes(10_000))))
+    assert peer.status(output[0]) == (8, "grpc: too many unfinished messages on the connection")
     assert peer.core.unfinished_bytes == 20_010
 
 
@@ -219,7 +221,7 @@ def test_client_window_follows_the_round_trip_time(round_trip_s, window):
 def respond(peer, stream_id, size_bytes, sent_bytes):
     """Starts a call, and feeds it the first part of its response."""
     peer.core.start(UnaryClientCall("/t.S/Get", (), None, b"", lambda *_: None), peer.now)
-    peer.taken()
+    peer.drain()
     head = peer.headers(stream_id, [(b":status", b"200"), (b"content-type", b"application/grpc")])
     body = message(bytes(size_bytes))
     return peer.feed(head, *[data(stream_id, body[at : at + 16 * KIB]) for at in range(0, sent_bytes, 16 * KIB)])
@@ -230,7 +232,7 @@ def test_client_opens_the_window_for_a_whole_announced_response():
     assert (update.kind, update.number) == (frames.WINDOW_UPDATE, 5 * MIB + 5 - 256 * KIB)
 
 
-def test_client_shrinks_grown_windows_while_it_buffers_much():
+def test_client_shrinks_stream_windows_while_buffered_bytes_exceed_the_limit():
     peer = client_after(0.08, throttle_bytes=MIB)
     respond(peer, 1, 5 * MIB, 2 * MIB)
     assert peer.core.stream_window == 256 * KIB

@@ -1,4 +1,4 @@
-"""Large replies on real connection cores: which reads wait, and what the other calls of a connection notice."""
+"""The memory budget for large responses, on real connections: which reads wait, and the effect on other calls."""
 
 from collections.abc import Hashable
 
@@ -27,12 +27,12 @@ REPLY = memoryview(bytes(2 * CLIENT_BYTES))
 
 
 def unread_reply(limits: ServerLimits | None = None) -> ServerPeer:
-    """A client that has not read the large reply to its call 1."""
+    """A client that has not read the large response on stream 1."""
     peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}, streams={"/t.S/Stream": Echo}, limits=limits).started()
     peer.feed(peer.request(1))
     peer.core.begin_reply(1, len(REPLY))
     peer.core.reply_piece(1, REPLY, True)
-    peer.taken()
+    peer.drain()
     return peer
 
 
@@ -40,7 +40,7 @@ def read(peer: ServerPeer, size_bytes: int) -> None:
     peer.feed(frames.window_update(0, size_bytes), frames.window_update(1, size_bytes))
 
 
-class World:
+class BudgetHarness:
     def __init__(self) -> None:
         self.clock = Clock()
         self.budget = ReplyBudget(self.clock.call_later, self.clock.time)
@@ -65,83 +65,83 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def harness() -> BudgetHarness:
+    return BudgetHarness()
 
 
-def test_clients_take_turns(world: World) -> None:
+def test_waiting_large_reads_are_started_round_robin_across_clients(harness: BudgetHarness) -> None:
     for client in "aaabbbc":
-        world.request(client)
-    assert len(world.started) == SLOTS
+        harness.request(client)
+    assert len(harness.started) == SLOTS
     for number in range(7):
-        world.budget.release(world.started[number])
-    assert world.started == list("abcabab")
+        harness.budget.release(harness.started[number])
+    assert harness.started == list("abcabab")
 
 
-def test_a_read_whose_caller_has_gone_takes_no_slot(world: World) -> None:
-    world.budget.add_waiter("a", None, lambda: False)
-    assert world.budget.acquire("a", None)
-    assert not world.budget.acquire("a", None)
+def test_cancelled_large_read_does_not_occupy_a_slot(harness: BudgetHarness) -> None:
+    harness.budget.add_waiter("a", None, lambda: False)
+    assert harness.budget.acquire("a", None)
+    assert not harness.budget.acquire("a", None)
 
 
-def test_the_waiting_reads_of_a_client_are_bounded(world: World) -> None:
-    assert sum(world.request("a") for _ in range(MAX_WAITING + 5)) == MAX_WAITING + 1
-    assert world.request("b")
+def test_waiting_large_reads_per_client_are_bounded(harness: BudgetHarness) -> None:
+    assert sum(harness.request("a") for _ in range(MAX_WAITING + 5)) == MAX_WAITING + 1
+    assert harness.request("b")
 
 
-def test_a_client_that_stops_reading_delays_only_itself(world: World) -> None:
-    peer = world.unread()
-    world.request(peer.core)
-    world.request("other")
-    world.clock.advance(3 * STALL_S)
-    assert world.started == ["other"]
-    assert peer.taken() == []
+def test_client_that_stops_reading_delays_only_its_own_large_reads(harness: BudgetHarness) -> None:
+    peer = harness.unread()
+    harness.request(peer.core)
+    harness.request("other")
+    harness.clock.advance(3 * STALL_S)
+    assert harness.started == ["other"]
+    assert peer.drain() == []
     read(peer, CLIENT_BYTES)
-    world.clock.advance(POLL_S)
-    assert world.started == ["other", peer.core]
+    harness.clock.advance(POLL_S)
+    assert harness.started == ["other", peer.core]
 
 
-def test_stalled_clients_that_fill_the_budget_lose_as_many_replies_as_needed(world: World) -> None:
-    first, *others = world.fill()
-    world.request("other")
-    assert not world.started
-    world.clock.advance(2 * STALL_S)
-    assert world.started == ["other"]
-    assert reset(first.taken(), 1) == frames.ErrorCode.ENHANCE_YOUR_CALM
+def test_stalled_responses_are_reset_only_as_needed_to_free_the_memory_budget(harness: BudgetHarness) -> None:
+    first, *others = harness.fill()
+    harness.request("other")
+    assert not harness.started
+    harness.clock.advance(2 * STALL_S)
+    assert harness.started == ["other"]
+    assert reset(first.drain(), 1) == frames.ErrorCode.ENHANCE_YOUR_CALM
     assert first.core.queued_bytes == 0
     assert all(peer.core.queued_bytes for peer in others)
 
 
-def test_slow_clients_keep_their_replies(world: World) -> None:
-    peers = world.fill()
-    world.request("other")
+def test_slow_but_progressing_clients_keep_their_large_responses(harness: BudgetHarness) -> None:
+    peers = harness.fill()
+    harness.request("other")
     for _ in range(4):
-        world.clock.advance(STALL_S / 2)
+        harness.clock.advance(STALL_S / 2)
         for peer in peers:
             read(peer, MIB // 2)
-    assert not world.started
+    assert not harness.started
     peers[0].core.on_connection_lost("gone")
-    world.clock.advance(POLL_S)
-    assert world.started == ["other"]
+    harness.clock.advance(POLL_S)
+    assert harness.started == ["other"]
 
 
-def test_a_stalled_connection_does_not_starve_its_tenant(world: World) -> None:
-    world.unread("tenant")
-    world.request("tenant")
-    assert not world.started
-    world.clock.advance(2 * STALL_S)
-    assert world.started == ["tenant"]
+def test_stalled_connection_does_not_starve_other_reads_of_its_tenant(harness: BudgetHarness) -> None:
+    harness.unread("tenant")
+    harness.request("tenant")
+    assert not harness.started
+    harness.clock.advance(2 * STALL_S)
+    assert harness.started == ["tenant"]
 
 
-def test_one_reply_above_the_queue_limit_does_not_refuse_other_calls() -> None:
+def test_one_response_above_the_queue_limit_does_not_block_other_calls() -> None:
     peer = unread_reply(ServerLimits(queued_bytes=MIB))
     assert peer.feed(peer.request(3)) == []
     peer.core.reply(3, bytes(2 * MIB))
-    peer.taken()
+    peer.drain()
     assert reset(peer.feed(peer.request(5)), 5) == frames.ErrorCode.REFUSED_STREAM
 
 
-def test_streams_get_a_bounded_share_of_a_socket_that_a_reply_fills() -> None:
+def test_streams_get_a_bounded_share_of_a_socket_filled_by_a_large_response() -> None:
     peer = unread_reply()
     peer.feed(*(peer.headers(stream_id, request_fields("/t.S/Stream")) for stream_id in (3, 5)))
     peer.core.set_congested(True)
@@ -151,27 +151,29 @@ def test_streams_get_a_bounded_share_of_a_socket_that_a_reply_fills() -> None:
 
 
 @pytest.mark.parametrize("tenant", [None, "tenant"])
-def test_slow_readers_do_not_block_a_connection_with_nothing_unsent(world: World, tenant: str | None) -> None:
-    slow, *_ = [world.unread(tenant)] if tenant else world.fill(1)
+def test_slow_readers_do_not_block_reads_on_a_connection_without_unsent_data(
+    harness: BudgetHarness, tenant: str | None
+) -> None:
+    slow, *_ = [harness.unread(tenant)] if tenant else harness.fill(1)
     idle = ServerPeer().core
-    assert world.budget.has_capacity(tenant or idle, idle, EXEMPT_REPLY_BYTES)
-    assert not world.budget.has_capacity(tenant or slow.core, slow.core, EXEMPT_REPLY_BYTES)
-    world.request(tenant or slow.core, slow.core)
-    world.request(tenant or idle, idle)
-    assert not world.started
-    world.clock.advance(SLOW_READER_S + 2 * POLL_S)
-    world.budget.release(tenant or idle)
-    assert world.started == [tenant or idle]
+    assert harness.budget.has_capacity(tenant or idle, idle, EXEMPT_REPLY_BYTES)
+    assert not harness.budget.has_capacity(tenant or slow.core, slow.core, EXEMPT_REPLY_BYTES)
+    harness.request(tenant or slow.core, slow.core)
+    harness.request(tenant or idle, idle)
+    assert not harness.started
+    harness.clock.advance(SLOW_READER_S + 2 * POLL_S)
+    harness.budget.release(tenant or idle)
+    assert harness.started == [tenant or idle]
 
 
-def test_open_streams_count_until_they_end_and_are_not_stalled_without_data(world: World) -> None:
+def test_idle_open_streams_hold_memory_budget_until_they_end_and_are_not_reset(harness: BudgetHarness) -> None:
     peer = ServerPeer(streams={"/t.S/Stream": Echo}).started()
     for stream_id in range(1, 2 * CLIENT_BYTES // STREAM_BYTES, 2):
         peer.feed(peer.headers(stream_id, request_fields("/t.S/Stream")))
-        world.budget.track_reply("tenant", peer.core, stream_id, STREAM_BYTES)
-    world.request("tenant", peer.core)
-    world.clock.advance(2 * STALL_S)
-    assert not world.started
+        harness.budget.track_reply("tenant", peer.core, stream_id, STREAM_BYTES)
+    harness.request("tenant", peer.core)
+    harness.clock.advance(2 * STALL_S)
+    assert not harness.started
     peer.core.streams[1].end(0, "")
-    world.clock.advance(POLL_S)
-    assert world.started == ["tenant"]
+    harness.clock.advance(POLL_S)
+    assert harness.started == ["tenant"]

@@ -1,4 +1,5 @@
-"""What a server refuses before any handler has it, in grpc-go's words, and the sizes and encodings it takes."""
+"""Requests that the server rejects before any handler runs, with grpc-go's error texts, and the accepted sizes and
+encodings."""
 
 import gzip
 
@@ -11,25 +12,25 @@ from tests.kvorum.wire.peer import Fields, ServerPeer, data, message, request_fi
 from tests.kvorum.wire.serving import echo
 
 
-def ask(fields: Fields, *, end: bool = False) -> dict[bytes, bytes]:
-    """The trailers-only answer."""
+def rejection_for(fields: Fields, *, end: bool = False) -> dict[bytes, bytes]:
+    """Sends request headers that get rejected, and returns the trailers-only response."""
     peer = ServerPeer(unary={"/t.S/Echo": echo}).started()
-    answer = peer.feed(peer.headers(1, fields, end=end))
-    if not end and len(answer) == 1 and (b"content-type", b"application/grpc") not in fields:
+    response = peer.feed(peer.headers(1, fields, end=end))
+    if not end and len(response) == 1 and (b"content-type", b"application/grpc") not in fields:
         peer.core.tick(peer.now)  # until then, the rest of a plain HTTP request is read
-        answer += peer.taken()
+        response += peer.drain()
     expected = [frames.HEADERS] if end else [frames.HEADERS, frames.RST_STREAM]
-    assert [frame.kind for frame in answer] == expected
-    assert answer[0].flags & frames.END_STREAM
+    assert [frame.kind for frame in response] == expected
+    assert response[0].flags & frames.END_STREAM
     if not end:
-        assert answer[1].number == ErrorCode.NO_ERROR
-        # The body that follows is nobody's fault.
+        assert response[1].number == ErrorCode.NO_ERROR
+        # The body that follows is ignored without an error.
         assert peer.feed(data(1, message(b"x")), data(1, b"", end=True)) == []
     assert peer.echo(3) == b"hello"
-    return peer.fields(answer[0])
+    return peer.fields(response[0])
 
 
-def changed(name: bytes, value: bytes | None) -> Fields:
+def fields_with(name: bytes, value: bytes | None) -> Fields:
     fields = [field for field in request_fields() if field[0] != name]
     if value is None:
         return fields
@@ -40,47 +41,54 @@ def changed(name: bytes, value: bytes | None) -> Fields:
 @pytest.mark.parametrize(
     ("fields", "status", "code", "text"),
     [
-        (changed(b"content-type", None), 415, 3, 'invalid gRPC request content-type ""'),
-        (changed(b"content-type", b"application/json"), 415, 3, 'invalid gRPC request content-type "application/json"'),
+        (fields_with(b"content-type", None), 415, 3, 'invalid gRPC request content-type ""'),
         (
-            changed(b"content-type", b"application/grpcx"),
+            fields_with(b"content-type", b"application/json"),
+            415,
+            3,
+            'invalid gRPC request content-type "application/json"',
+        ),
+        (
+            fields_with(b"content-type", b"application/grpcx"),
             415,
             3,
             'invalid gRPC request content-type "application/grpcx"',
         ),
-        (changed(b":method", b"GET"), 405, 13, 'Received a HEADERS frame with :method "GET" which should be POST'),
-        (changed(b"grpc-timeout", b"1x"), 400, 13, 'malformed grpc-timeout: "1x"'),
-        (changed(b"a-bin", b"?"), 400, 13, "malformed binary metadata in header 'a-bin'"),
+        (fields_with(b":method", b"GET"), 405, 13, 'Received a HEADERS frame with :method "GET" which should be POST'),
+        (fields_with(b"grpc-timeout", b"1x"), 400, 13, 'malformed grpc-timeout: "1x"'),
+        (fields_with(b"a-bin", b"?"), 400, 13, "malformed binary metadata in header 'a-bin'"),
         (
-            changed(b"grpc-encoding", b"zstd"),
+            fields_with(b"grpc-encoding", b"zstd"),
             200,
             12,
             'grpc: Decompressor is not installed for grpc-encoding "zstd"',
         ),
-        (changed(b":path", b"/t.S/None"), 200, 12, "unknown method None for service t.S"),
-        (changed(b":path", b"/t.X/Echo"), 200, 12, "unknown service t.X"),
+        (fields_with(b":path", b"/t.S/None"), 200, 12, "unknown method None for service t.S"),
+        (fields_with(b":path", b"/t.X/Echo"), 200, 12, "unknown service t.X"),
         (
-            changed(b":path", b"/grpc.reflection.v1.ServerReflection/X"),
+            fields_with(b":path", b"/grpc.reflection.v1.ServerReflection/X"),
             200,
             12,
             "unknown service grpc.reflection.v1.ServerReflection",
         ),
-        (changed(b":path", b"/none"), 200, 12, 'malformed method name: "/none"'),
+        (fields_with(b":path", b"/none"), 200, 12, 'malformed method name: "/none"'),
     ],
 )
-def test_refusals(fields: Fields, status: int, code: int, text: str, end: bool) -> None:
-    answer = ask(fields, end=end)
-    assert answer[b":status"] == b"%d" % status
-    assert answer[b"grpc-status"] == b"%d" % code
-    assert answer[b"grpc-message"].decode() == text
-    assert answer[b"content-type"] == b"application/grpc"
-    assert (b"grpc-accept-encoding" in answer) == ("Decompressor" in text)
+def test_invalid_request_headers_are_rejected_with_grpc_go_status_and_text(
+    fields: Fields, status: int, code: int, text: str, end: bool
+) -> None:
+    response = rejection_for(fields, end=end)
+    assert response[b":status"] == b"%d" % status
+    assert response[b"grpc-status"] == b"%d" % code
+    assert response[b"grpc-message"].decode() == text
+    assert response[b"content-type"] == b"application/grpc"
+    assert (b"grpc-accept-encoding" in response) == ("Decompressor" in text)
 
 
 @pytest.mark.parametrize("content_type", [b"application/grpc", b"application/grpc+proto", b"application/grpc;x=y"])
-def test_content_types_of_grpc(content_type: bytes) -> None:
+def test_grpc_content_type_variants_are_accepted(content_type: bytes) -> None:
     peer = ServerPeer().started()
-    fields = changed(b"content-type", content_type)
+    fields = fields_with(b"content-type", content_type)
     assert len(peer.feed(peer.headers(1, fields), data(1, message(b""), end=True))) == 3
 
 
@@ -98,35 +106,37 @@ def test_content_types_of_grpc(content_type: bytes) -> None:
     ],
 )
 @pytest.mark.parametrize("separate_end", [False, True])
-def test_unary_bodies_that_are_not_one_message(body: bytes, code: int, text: str, separate_end: bool) -> None:
+def test_unary_body_that_is_not_exactly_one_valid_message_is_rejected(
+    body: bytes, code: int, text: str, separate_end: bool
+) -> None:
     peer = ServerPeer(limits=ServerLimits(message_bytes=1_000)).started()
     body_frames = [data(1, body), data(1, b"", end=True)] if separate_end else [data(1, body, end=True)]
-    answer = peer.feed(peer.headers(1, request_fields()), *body_frames)
-    assert peer.status(answer[0]) == (code, text)
+    response = peer.feed(peer.headers(1, request_fields()), *body_frames)
+    assert peer.status(response[0]) == (code, text)
     assert peer.shared.routes["/t.S/Echo"].failed == {code: 1}
     assert peer.core.unfinished_bytes == 0
     assert peer.echo(3) == b"hello"
 
 
-def test_a_request_that_is_too_large_fails_at_its_first_octets() -> None:
+def test_oversized_request_is_rejected_as_soon_as_its_length_prefix_arrives() -> None:
     peer = ServerPeer(limits=ServerLimits(message_bytes=1_000)).started()
-    answer = peer.feed(peer.headers(1, request_fields()), data(1, b"\0\0\0\x03\xe9"))
-    assert peer.status(answer[0]) == (8, "grpc: received message larger than max (1001 vs. 1000)")
-    assert (answer[1].kind, answer[1].number) == (frames.RST_STREAM, ErrorCode.NO_ERROR)
+    response = peer.feed(peer.headers(1, request_fields()), data(1, b"\0\0\0\x03\xe9"))
+    assert peer.status(response[0]) == (8, "grpc: received message larger than max (1001 vs. 1000)")
+    assert (response[1].kind, response[1].number) == (frames.RST_STREAM, ErrorCode.NO_ERROR)
 
 
-def test_the_limit_itself_fits() -> None:
+def test_request_of_exactly_the_size_limit_is_accepted() -> None:
     peer = ServerPeer(limits=ServerLimits(message_bytes=1_000)).started()
     assert peer.echo(1, b"x" * 1_000) == b"x" * 1_000
 
 
-def test_a_gzip_request_gets_a_gzip_reply() -> None:
+def test_gzip_request_gets_a_gzip_response() -> None:
     peer = ServerPeer().started()
-    fields = request_fields(more=[(b"grpc-encoding", b"gzip")])
-    answer = peer.feed(peer.headers(1, fields), data(1, grpc.frame_gzip(b"x" * 1_000), end=True))
-    assert peer.fields(answer[0])[b"grpc-encoding"] == b"gzip"
-    assert answer[1].payload[0] == 1
-    assert gzip.decompress(answer[1].payload[5:]) == b"x" * 1_000
+    fields = request_fields(extra=[(b"grpc-encoding", b"gzip")])
+    response = peer.feed(peer.headers(1, fields), data(1, grpc.frame_gzip(b"x" * 1_000), end=True))
+    assert peer.fields(response[0])[b"grpc-encoding"] == b"gzip"
+    assert response[1].payload[0] == 1
+    assert gzip.decompress(response[1].payload[5:]) == b"x" * 1_000
     # A message of such a request need not be compressed.
-    answer = peer.feed(peer.headers(3, fields), data(3, message(b"plain"), end=True))
-    assert gzip.decompress(answer[1].payload[5:]) == b"plain"
+    response = peer.feed(peer.headers(3, fields), data(3, message(b"plain"), end=True))
+    assert gzip.decompress(response[1].payload[5:]) == b"plain"

@@ -1,4 +1,4 @@
-"""Single calls of a client that blocks start no event loop, whoever calls and whichever member is asked."""
+"""Unary calls of the blocking client start no event loop thread, with any user and at any endpoint."""
 
 import fcntl
 import resource
@@ -16,7 +16,7 @@ from tests.servers import start_reference
 
 @pytest.fixture(scope="module")
 def address():
-    """A server that root may use, with the password r."""
+    """A server with authentication enabled; root's password is `r`."""
     with start_reference() as server:
         with Client(server.address) as client:
             client.add_role("root")
@@ -26,18 +26,18 @@ def address():
         yield server.address
 
 
-def test_with_a_user_and_at_a_named_endpoint(address):
+def test_authenticated_call_to_explicit_endpoint_starts_no_thread(address):
     threads = set(threading.enumerate())
     with Client(address, user="root", password="r") as client:
         assert client.status(address).version
         assert client.status(f"http://{address}").version
         assert set(threading.enumerate()) <= threads
         client.disable_auth()
-        client.enable_auth()  # the token is worth nothing now
+        client.enable_auth()  # invalidates the token
         assert client.status(address).version
 
 
-def test_a_wrong_password(address):
+def test_wrong_password_raises_login_failed_without_starting_a_thread(address):
     threads = set(threading.enumerate())
     with Client(address, user="root", password="wrong") as client:
         with pytest.raises(LoginFailed):
@@ -45,40 +45,40 @@ def test_a_wrong_password(address):
         assert set(threading.enumerate()) <= threads
 
 
-def test_a_named_endpoint_that_is_lost_is_told_at_once(address):
+def test_unreachable_explicit_endpoint_fails_fast(address):
     with Port() as port, Client(address, user="root", password="r", timeout=60) as client:
         with pytest.raises(Unavailable):
             client.status(f"127.0.0.1:{port.number}")
         assert client.status(address).version
 
 
-def test_after_a_refusal_nothing_is_done_twice(address):
+def test_put_after_refused_stream_is_applied_only_once(address):
     with Client(address, user="root", password="r") as client:
         client.put("refused", "x")
-        client._pool._connection.was_unprocessed = True  # as the server would say while it has too many calls
+        client._pool._connection.was_unprocessed = True  # as if the server had refused a stream under load
         client.put("refused", "y")
         assert client.get("refused").version == 2
 
 
 @pytest.fixture
-def many_files():
-    """So many may be open that their numbers exceed what `select` takes."""
+def high_fd_limit():
+    """Raises the open-file limit so that descriptor numbers can exceed what `select` accepts."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(before[0], 2048), before[1]))
     yield
     resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_programs_with_many_open_files(address, many_files, monkeypatch):
+def test_client_works_with_file_descriptors_above_1024(address, high_fd_limit, monkeypatch):
     threads = set(threading.enumerate())
     connect = connection._connect
-    numbers = []
+    descriptors = []
 
     def connect_high(*arguments):
         with connect(*arguments) as low:
             high = socket.socket(fileno=fcntl.fcntl(low.fileno(), fcntl.F_DUPFD_CLOEXEC, 1100))
             high.settimeout(low.gettimeout())
-        numbers.append(high.fileno())
+        descriptors.append(high.fileno())
         return high
 
     monkeypatch.setattr(connection, "_connect", connect_high)
@@ -86,12 +86,12 @@ def test_programs_with_many_open_files(address, many_files, monkeypatch):
         for _ in range(2):
             assert client.get("a") is None
         assert set(threading.enumerate()) <= threads
-    assert len(numbers) == 1
-    assert numbers[0] >= 1100
+    assert len(descriptors) == 1
+    assert descriptors[0] >= 1100
 
 
-def test_a_failed_connect_to_a_unix_socket_closes_its_descriptor(tmp_path):
+def test_failed_unix_socket_connect_closes_its_descriptor(tmp_path):
     before = len(list(Path("/proc/self/fd").iterdir()))
     with pytest.raises(FileNotFoundError) as failure:
         connection._connect(f"unix:{tmp_path}/none", 1.0)
-    assert len(list(Path("/proc/self/fd").iterdir())) <= before, failure  # whose traceback has the socket
+    assert len(list(Path("/proc/self/fd").iterdir())) <= before, failure  # its traceback references the socket

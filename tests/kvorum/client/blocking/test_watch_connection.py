@@ -1,4 +1,4 @@
-"""Watches that a blocking client reads on connections of their own: what may go wrong in a thread that waits."""
+"""Watches of the blocking client on dedicated connections: timeouts, signals, closing and reconnecting."""
 
 import gc
 import signal
@@ -13,10 +13,10 @@ from kvorum.pb.rpc_pb2 import WatchCreateRequest
 
 
 class Interrupted(Exception):
-    """Raised by a signal's handler."""
+    """Raised by a signal handler."""
 
 
-def test_they_start_no_event_loop(db):
+def test_blocking_watch_starts_no_event_loop_thread(db):
     threads = set(threading.enumerate())
     with db.watch("a") as changes:
         at = db.put("a", "x").revision
@@ -24,7 +24,7 @@ def test_they_start_no_event_loop(db):
         assert set(threading.enumerate()) <= threads
 
 
-def test_nothing_in_time(db):
+def test_watch_next_times_out_without_events_and_stays_usable(db):
     with db.watch("a") as changes:
         for wait_s in (0.0, 0.05):
             with pytest.raises(Timeout):
@@ -33,7 +33,7 @@ def test_nothing_in_time(db):
         assert changes.next(15).revision == at
 
 
-def test_what_has_come_is_told_though_no_time_is_left(db):
+def test_watch_next_with_zero_timeout_returns_received_changes(db):
     with db.watch("a") as changes:
         written = [db.put("a", "x").revision for _ in range(3)]
         found = [changes.next(15).revision]
@@ -45,7 +45,7 @@ def test_what_has_come_is_told_though_no_time_is_left(db):
         assert found == written
 
 
-def test_more_than_have_room(db, monkeypatch):
+def test_watches_beyond_dedicated_connection_limit_still_get_events(db, monkeypatch):
     monkeypatch.setattr(watch_connection, "MAX_CONNECTIONS", 2)
     start = db.put("a", "0").revision
     watches = [db.watch("a", after=start) for _ in range(4)]
@@ -71,41 +71,43 @@ def interruptible_finalizers(monkeypatch):
     assert {error.exc_type for error in unraisable} <= {Interrupted, ResourceWarning}
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # where it struck before that could begin
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # if the signal came before it started
 @pytest.mark.usefixtures("interruptible_finalizers")
-def test_a_signal_that_interrupts_the_wait(db):
-    """Its handler raises an exception. No change is lost by it, and none comes twice, wherever it strikes."""
+def test_watch_interrupted_by_signal_neither_loses_nor_repeats_changes(db):
+    """The handler raises an exception. Wherever it interrupts, no change is lost or delivered twice."""
 
-    def strike(*_):
+    def interrupt(*_):
         raise Interrupted
 
-    before = signal.signal(signal.SIGALRM, strike)
+    before = signal.signal(signal.SIGALRM, interrupt)
     start = db.put("a", "0").revision
     written = []
     writer = threading.Thread(target=lambda: written.extend(db.put("a", "x").revision for _ in range(300)))
     found = []
-    strikes = 0
+    interruptions = 0
     try:
         with db.watch("a", after=start) as changes:
             writer.start()
             while len(found) < 300:
                 try:
-                    signal.setitimer(signal.ITIMER_REAL, 0.00005 * 1.3**strikes)  # in the end there is time enough
+                    signal.setitimer(
+                        signal.ITIMER_REAL, 0.00005 * 1.3**interruptions
+                    )  # eventually long enough to succeed
                     found.append(changes.next(15).revision)
                     signal.setitimer(signal.ITIMER_REAL, 0)
                 except Interrupted:
-                    strikes += 1
-                    if changes.revision > max(found, default=start):  # it was handed out, and struck from our hands
+                    interruptions += 1
+                    if changes.revision > max(found, default=start):  # delivered, but interrupted before the append
                         found.append(changes.revision)
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
         writer.join()
-    assert strikes
+    assert interruptions
     assert found == written
 
 
-def test_a_handler_that_closes_what_it_interrupts(db):
+def test_signal_handler_can_close_the_watch_it_interrupts(db):
     with db.watch("a") as changes:
         before = signal.signal(signal.SIGALRM, lambda *_: changes.close())
         try:
@@ -115,7 +117,7 @@ def test_a_handler_that_closes_what_it_interrupts(db):
             signal.signal(signal.SIGALRM, before)
 
 
-def test_closing_the_client_ends_them(server):
+def test_closing_the_client_ends_its_watches(server):
     client = Client(server.address)
     watch = client.watch("a")
     seen = []
@@ -129,7 +131,7 @@ def test_closing_the_client_ends_them(server):
         client.watch("a").next()
 
 
-def test_a_lost_connection_is_made_again(db):
+def test_watch_reconnects_after_losing_its_connection(db):
     with db.watch_replies(WatchCreateRequest(key=b"a")) as replies:
         written = []
         for _ in range(3):

@@ -1,4 +1,4 @@
-"""Users and roles, and logins that the caller never sees."""
+"""User and role management, and transparent login."""
 
 import asyncio
 import time
@@ -13,8 +13,8 @@ from tests.servers import start
 
 
 @pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)
-def guarded(request):
-    """A server with users, whose tokens live for two seconds after their last use."""
+def auth_server(request):
+    """A server with authentication enabled, whose tokens expire two seconds after their last use."""
     with start(request.param, {"auth-token-ttl": "2"}) as server:
         with Client(server.address, timeout=15) as db:
             assert not db.auth_enabled()
@@ -32,12 +32,12 @@ def guarded(request):
 
 
 @pytest.fixture
-def root(guarded):
-    with Client(guarded.address, user="root", password="top", timeout=15) as db:
+def root(auth_server):
+    with Client(auth_server.address, user="root", password="top", timeout=15) as db:
         yield db
 
 
-def test_users_and_roles(root):
+def test_client_adds_lists_and_removes_users_roles_and_permissions(root):
     assert root.auth_enabled()
     assert set(root.users()) == {"root", "app"}
     assert root.roles_of("app") == ("apps",)
@@ -55,40 +55,40 @@ def test_users_and_roles(root):
     assert len(root.permissions("apps")) == 1
 
 
-def test_what_a_user_may_not(guarded):
-    with Client(guarded.address, user="app", password="secret", timeout=15) as db:
+def test_missing_permission_and_wrong_password_raise_typed_errors(auth_server):
+    with Client(auth_server.address, user="app", password="secret", timeout=15) as db:
         db.put("app/a", "x")
         with pytest.raises(PermissionDenied):
             db.put("other", "x")
         with pytest.raises(PermissionDenied), db.watch("other") as changes:
             next(changes)
-    with Client(guarded.address, user="app", password="wrong") as db, pytest.raises(LoginFailed):
+    with Client(auth_server.address, user="app", password="wrong") as db, pytest.raises(LoginFailed):
         db.get("app/a")
 
 
-def test_forgotten_tokens_are_nobodys_business(guarded, root):
-    with Client(guarded.address, user="app", password="secret", timeout=15) as db:
+def test_client_logs_in_again_when_its_token_is_invalidated(auth_server, root):
+    with Client(auth_server.address, user="app", password="secret", timeout=15) as db:
         with db.watch("app/a") as changes, db.lease(3) as lease:
             db.put("app/a", "1")
             assert next(changes).events[0].text == "1"
             first = db._inner._core.token
             for number in range(2, 4):
                 until(lambda: db.lease_info(lease).ttl)
-                time.sleep(2.5)  # the server forgets a token by its own clock
+                time.sleep(2.5)  # the server expires tokens by its own clock
                 root.change_password("app", "secret")
                 db.put("app/a", str(number))
                 assert next(changes).events[0].text == str(number)
             assert lease.alive
         assert db._inner._core.token != first
         root.change_password("app", "secret")
-        with db.watch("app/a") as changes:  # the first call with a token that is old
+        with db.watch("app/a") as changes:  # the first call with a stale token
             db.put("app/a", "4")
             assert next(changes).events[0].text == "4"
 
 
-def test_many_callers_log_in_once(guarded):
+def test_concurrent_calls_share_one_login(auth_server):
     async def scenario():
-        async with AsyncClient(guarded.address, user="app", password="secret", timeout=15) as db:
+        async with AsyncClient(auth_server.address, user="app", password="secret", timeout=15) as db:
             await asyncio.gather(*(db.get("app/a") for _ in range(50)))
             token = db._core.token
             await db.get("app/a")

@@ -1,4 +1,4 @@
-"""What operators do through the client, against both servers: members, leaders, alarms, maintenance."""
+"""Operator calls through the client, against both servers: members, leadership, alarms, maintenance."""
 
 import contextlib
 
@@ -12,96 +12,96 @@ from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind, Server
 from tests.kvorum.client.recipes.test_locks import until
 
-CHANGE_S = 60
-"""Members refuse changes until all their links have stood for a while."""
+CHANGE_TIMEOUT_S = 60
+"""Members reject changes until all their peer connections have been up for a while."""
 
 
 @pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)
 def members(request, tmp_path):
-    """One that runs, and one that has not started."""
+    """One running member and one that has not been started."""
     with contextlib.ExitStack() as stack:
-        made = []
+        servers = []
         for name in ("m1", "m2"):
             (tmp_path / name).mkdir()
             member = Server(request.param, tmp_path / name, name=name)
             stack.callback(member.close)
-            made.append(member)
-        urls = {member.name: f"http://{member.peer_address}" for member in made}
-        made[1].flags |= {
+            servers.append(member)
+        urls = {member.name: f"http://{member.peer_address}" for member in servers}
+        servers[1].flags |= {
             "initial-cluster": ",".join(f"{name}={url}" for name, url in urls.items()),
             "initial-cluster-state": "existing",
         }
-        made[0].start()
-        yield made
+        servers[0].start()
+        yield servers
 
 
-def accepted(change):
-    """What the cluster answers once it is ready for a change."""
-    answers = []
+def retry_until_accepted(change):
+    """Retries a membership change until the cluster accepts it, and returns the result."""
+    results = []
 
-    def tried():
+    def try_change():
         try:
-            answers.append(change())
+            results.append(change())
         except EtcdError as error:
             assert not error.maybe_applied, error
             return False
         return True
 
-    until(tried, CHANGE_S)
-    return answers[0]
+    until(try_change, CHANGE_TIMEOUT_S)
+    return results[0]
 
 
-def test_a_cluster_grows_changes_and_shrinks(members):
+def test_client_adds_promotes_updates_and_removes_members_and_moves_leader(members):
     first, second = members
     url = f"http://{second.peer_address}"
     with Client([first.address, second.address], timeout=15) as db:
-        (founder,) = db.members()
+        (first_member,) = db.members()
         learner = db.add_member(url, learner=True)
         assert (learner.name, learner.peer_urls, learner.learner) == ("", (url,), True)
         with pytest.raises(Refused, match="in sync with leader"):
             db.promote_member(learner.id)
         second.start()
-        accepted(lambda: db.promote_member(learner.id))
+        retry_until_accepted(lambda: db.promote_member(learner.id))
         joined = next(member for member in db.members() if member.id == learner.id)
         assert (joined.name, joined.client_urls, joined.learner) == ("m2", (f"http://{second.address}",), False)
 
         db.move_leader(learner.id)
         until(lambda: db.status(second.address).is_leader)
         assert db.status(first.address).leader == learner.id
-        db.move_leader(founder.id)
+        db.move_leader(first_member.id)
         until(lambda: db.status(first.address).is_leader)
 
-        third = accepted(lambda: db.add_member(["http://127.0.0.1:1", "http://127.0.0.1:2"]))
+        third = retry_until_accepted(lambda: db.add_member(["http://127.0.0.1:1", "http://127.0.0.1:2"]))
         assert not third.learner
-        with pytest.raises(Refused, match="not enough started members") as refused:
+        with pytest.raises(Refused, match="not enough started members") as rejected:
             db.add_member("http://127.0.0.1:4")
-        assert not refused.value.maybe_applied
+        assert not rejected.value.maybe_applied
         db.update_member(third.id, "http://127.0.0.1:3")
         assert next(member for member in db.members() if member.id == third.id).peer_urls == ("http://127.0.0.1:3",)
         db.remove_member(third.id)
         with pytest.raises(EtcdError, match="member not found"):
             db.remove_member(third.id)
-    with Client(first.address, timeout=15) as db:  # the member that goes may end before it answers
-        accepted(lambda: db.remove_member(learner.id))
-        assert [member.id for member in db.members()] == [founder.id]
+    with Client(first.address, timeout=15) as db:  # the removed member may exit before it responds
+        retry_until_accepted(lambda: db.remove_member(learner.id))
+        assert [member.id for member in db.members()] == [first_member.id]
 
 
-def test_alarms_refuse_writes_until_they_are_disarmed(db):
+def test_nospace_alarm_rejects_writes_until_disarmed(db):
     member = db.status().member_id
     raised = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=member, alarm=rpc.NOSPACE)
     db.call(api.ALARM, raised)
     try:
         assert db.alarms() == (Alarm(member, "nospace"),)
-        with pytest.raises(NoSpace) as refused:
+        with pytest.raises(NoSpace) as rejected:
             db.put("a", "x")
-        assert refused.value.maybe_applied, "etcd applies the write that exceeds its quota"
+        assert rejected.value.maybe_applied, "etcd applies the write that exceeds its quota"
     finally:
         assert db.disarm() == (Alarm(member, "nospace"),)
     assert db.alarms() == ()
     db.put("a", "x")
 
 
-def test_maintenance_of_one_member(db, server):
+def test_hash_keys_and_defragment_work_on_a_given_member(db, server):
     at = db.put("a", "x").revision
     before = db.hash_keys()
     assert db.hash_keys(server.address, revision=at) == before
@@ -113,10 +113,10 @@ def test_maintenance_of_one_member(db, server):
     assert db.get("a").text == "y"
 
 
-def test_a_downgrade_is_checked_by_message(db):
+def test_raw_downgrade_call_rejects_invalid_target_version(db):
     request = rpc.DowngradeRequest(action=rpc.DowngradeRequest.VALIDATE, version="9.9.0")
-    with pytest.raises(EtcdError) as refused:
+    with pytest.raises(EtcdError) as rejected:
         db.call(api.DOWNGRADE, request)
-    if refused.value.code == Code.UNIMPLEMENTED:
+    if rejected.value.code == Code.UNIMPLEMENTED:
         pytest.skip("this release has no downgrades")
-    assert "target version" in refused.value.message
+    assert "target version" in rejected.value.message

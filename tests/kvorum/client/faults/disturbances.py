@@ -1,7 +1,7 @@
-"""What can happen to members, to programs that use them, and between both: kills, pauses and cuts.
+"""Faults for members, client programs and the links between them: kills, pauses and partitions.
 
-Each is a generator as those of `tests/crash/faults.py`, some of which are taken from there: it begins, yields what it
-is, and goes on when it shall be over.
+Each is a generator like those of `tests/crash/faults.py`, which supplies some of them: it injects the fault, yields a
+description, and undoes the fault when resumed.
 """
 
 import os
@@ -12,13 +12,13 @@ from loadtest.harness.launcher import Kind, Port, wait_until
 from loadtest.harness.peer_links import PeerLinks
 from tests.crash import faults
 from tests.crash.clients import Lives
-from tests.kvorum.client.faults.program import TTL_S, TURNS
+from tests.kvorum.client.faults.program import RESOURCES, TTL_S
 
 CLIENTS = "clients"
 
 
 class ClientLinks(PeerLinks):
-    """Relays between all clients, taken as one, and the members. Clients connect to `addresses`."""
+    """Relays between all clients, treated as one node, and the members. Clients connect to `addresses`."""
 
     def __init__(self, members):
         super().__init__(lambda _: None)
@@ -36,12 +36,12 @@ class ClientLinks(PeerLinks):
         return CLIENTS
 
     def cut(self, name):
-        """What stands between clients and a member stands still, and new connections get no word."""
+        """Stalls the clients' connections to a member; new connections get no response."""
         self.block((CLIENTS, name), (name, CLIENTS))
 
 
 class Scene(faults.Scene):
-    """See there."""
+    """Adds the client links and programs to the scene of the crash tests."""
 
     def __init__(self, cluster, client_links, choose, programs):
         super().__init__(cluster, Lives(len(cluster.members), lasting=True), choose)
@@ -49,24 +49,27 @@ class Scene(faults.Scene):
         self.programs = programs
 
     def victim(self):
-        """Half of the time the member that most clients use."""
+        """Half of the time, picks the member that most clients use."""
         used = {member: count for (_, member), count in self.client_links.connections.items()}
         if not used or self.choose.random() < 0.5:
             return super().victim()
         name = max(used, key=used.get)
         return self.cluster.member(name), f"{name}, which most clients use"
 
-    def program(self):
-        """One that has just taken its turn."""
-        program = self.choose.choice(self.programs.living)
-        before = len(program.said)
-        turn = self.choose.choice(TURNS)
-        wait_until(lambda: any(line[:2] == ["held", turn] for line in program.said[before:]), f"a turn at the {turn}")
+    def pick_program(self):
+        """Picks a program and waits until it has just held the lock or won the election."""
+        program = self.choose.choice(self.programs.alive)
+        before = len(program.records)
+        resource = self.choose.choice(RESOURCES)
+        wait_until(
+            lambda: any(line[:2] == ["held", resource] for line in program.records[before:]),
+            f"it to hold the {resource}",
+        )
         return program
 
 
-def end_member(scene):
-    """Etcd 3.5.1 is stopped instead: after a crash it may come back with other revisions."""
+def crash_member(scene):
+    """Kills a member. etcd 3.5.1 is stopped instead: after a crash it may restart with different revisions."""
     if scene.cluster.kind is Kind.KVORUM or "KVORUM_REFERENCE" in os.environ:
         yield from faults.kill(scene)
     else:
@@ -77,15 +80,15 @@ def end_member(scene):
 
 
 def kill_program(scene):
-    program = scene.program()
+    program = scene.pick_program()
     program.kill()
     yield f"killed {program.name}"
     scene.programs.start()
 
 
 def suspend_program(scene):
-    """For longer than its leases live, so that others get what it held."""
-    program = scene.program()
+    """Pauses a program for longer than its lease TTL, so that others acquire what it held."""
+    program = scene.pick_program()
     program.process.send_signal(signal.SIGSTOP)
     time.sleep(TTL_S)
     yield f"suspended {program.name}"
@@ -104,10 +107,10 @@ def drop_clients(scene):
     yield "dropped all connections of clients"
 
 
-NEEDED = (end_member, faults.suspend, faults.isolate, kill_program, suspend_program, cut_clients)
-"""Each kind at members and at their clients."""
+REQUIRED_FAULTS = (crash_member, faults.suspend, faults.isolate, kill_program, suspend_program, cut_clients)
+"""The faults that every run includes: each kind, at members and at clients."""
 
-MORE = (
+EXTRA_FAULTS = (
     faults.mute,
     faults.deafen,
     faults.cut_one_link,
@@ -119,10 +122,10 @@ MORE = (
 )
 
 
-def drawn(choose):
-    """Without end: first those that are needed, then all."""
-    kinds = list(NEEDED)
+def random_faults(choose):
+    """Yields faults endlessly in random order: first the required ones, then all."""
+    kinds = list(REQUIRED_FAULTS)
     while True:
         choose.shuffle(kinds)
         yield from kinds
-        kinds = [*NEEDED, *MORE]
+        kinds = [*REQUIRED_FAULTS, *EXTRA_FAULTS]

@@ -1,7 +1,8 @@
-"""Locks, elections, writes and watches of programs, while members and programs are killed, stopped and cut off.
+"""Locks, elections, writes and watches of client programs while members and programs are killed, paused and
+partitioned.
 
-No event is lost or repeated, nothing is held twice, and etcdctl takes turns with ours. `KVORUM_CLIENT_SECONDS=N` sets
-how long faults go on at each server, `KVORUM_CRASH_SEED=S` replays their choice.
+No event is lost or repeated, nothing is held twice, and etcdctl contends with our programs. `KVORUM_CLIENT_SECONDS=N`
+sets how long faults are injected at each server, `KVORUM_CRASH_SEED=S` replays their choice.
 """
 
 import os
@@ -14,19 +15,19 @@ import pytest
 from kvorum import Client, EtcdError
 from loadtest.harness.launcher import Kind, wait_until
 from tests.crash.faults import lasting
-from tests.kvorum.client.faults.disturbances import NEEDED, ClientLinks, Scene, drawn
-from tests.kvorum.client.faults.judge import history, judge_turns, judge_watch, judge_writes
-from tests.kvorum.client.faults.program import TURNS
-from tests.kvorum.client.faults.running import END_S, GoTurns, Programs
+from tests.kvorum.client.faults.checks import check_mutual_exclusion, check_watch, check_writes, history
+from tests.kvorum.client.faults.disturbances import REQUIRED_FAULTS, ClientLinks, Scene, random_faults
+from tests.kvorum.client.faults.processes import TIMEOUT_S, EtcdctlContender, Programs
+from tests.kvorum.client.faults.program import RESOURCES
 from tests.seeds import seed
 from tests.servers import start_kvorum_cluster, start_reference_cluster
 
 SECONDS = float(os.environ.get("KVORUM_CLIENT_SECONDS", "0"))
-"""What is needed comes in any case."""
+"""The required faults are injected even if this is 0."""
 
 SEED = seed("KVORUM_CRASH_SEED")
 PROGRAMS = 3
-LASTS_S = (0.2, 1.0, 1.8)
+FAULT_DURATIONS_S = (0.2, 1.0, 1.8)
 
 
 @pytest.fixture(params=[Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)], ids=lambda kind: kind.value)
@@ -38,8 +39,8 @@ def cluster(request):
 
 
 def put(cluster, key):
-    """The revision at which it was written last."""
-    with Client(cluster.addresses, timeout=END_S) as db:
+    """Retries a put until it succeeds, and returns its revision."""
+    with Client(cluster.addresses, timeout=TIMEOUT_S) as db:
         while True:
             try:
                 return db.put(key, "").revision
@@ -47,44 +48,50 @@ def put(cluster, key):
                 assert error.maybe_applied
 
 
-def test_nothing_is_lost_repeated_or_held_twice(cluster):
+def test_faults_cause_no_lost_or_repeated_event_and_no_lock_held_twice(cluster):
     print(f"KVORUM_CRASH_SEED={SEED}")
-    choose = random.Random(SEED)
+    rng = random.Random(SEED)
     after = put(cluster, "begin")
     with (
         closing(ClientLinks(cluster.members)) as client_links,
-        closing(Programs(client_links.addresses, after, choose)) as programs,
-        closing(GoTurns(client_links.addresses)) as theirs,
+        closing(Programs(client_links.addresses, after, rng)) as programs,
+        closing(EtcdctlContender(client_links.addresses)) as etcdctl,
     ):
         for _ in range(PROGRAMS):
             programs.start()
-        programs.go_on()
-        for turn in TURNS:
-            wait_until(lambda turn=turn: theirs.had(turn), f"etcdctl to have the {turn}", END_S)
-        disturb(Scene(cluster, client_links, choose, programs))
-        theirs.close()
+        programs.wait_for_progress()
+        for resource in RESOURCES:
+            wait_until(
+                lambda resource=resource: etcdctl.hold_count(resource), f"etcdctl to have the {resource}", TIMEOUT_S
+            )
+        inject_faults(Scene(cluster, client_links, rng, programs))
+        etcdctl.close()
         put(cluster, "end")
-        for program in programs.living:
-            assert (program.ended(), program.errors) == (0, ""), program.name
+        for program in programs.alive:
+            assert (program.wait_exit(), program.errors) == (0, ""), program.name
     events, *others = [history(member.address, after) for member in cluster.members]
     assert all(other == events for other in others)
     for program in programs.all:
-        judge_watch(program, events)
-        judge_writes(program, events)
-    for turn in TURNS:
-        print(f"{turn}: {judge_turns(turn, [*programs.all, theirs], events)} turns, {theirs.had(turn)} of etcdctl")
+        check_watch(program, events)
+        check_writes(program, events)
+    for resource in RESOURCES:
+        print(
+            f"{resource}: {check_mutual_exclusion(resource, [*programs.all, etcdctl], events)} turns, {etcdctl.hold_count(resource)} of etcdctl"
+        )
     print(f"{len(events)} events")
 
 
-def disturb(scene):
-    """After each disturbance all must go on."""
-    until = time.monotonic() + SECONDS
-    for number, fault in enumerate(drawn(scene.choose)):
-        if number >= len(NEEDED) and time.monotonic() >= until:
+def inject_faults(scene):
+    """Injects faults. After each one all programs must make progress."""
+    deadline = time.monotonic() + SECONDS
+    for number, fault in enumerate(random_faults(scene.choose)):
+        if number >= len(REQUIRED_FAULTS) and time.monotonic() >= deadline:
             return
-        began = time.monotonic()
-        with lasting(fault, scene) as what:
-            time.sleep(scene.choose.choice(LASTS_S))
-        over = time.monotonic()
-        scene.programs.go_on()
-        print(f"{what}: over after {over - began:.1f} s, all went on {time.monotonic() - over:.1f} s later")
+        began_at = time.monotonic()
+        with lasting(fault, scene) as description:
+            time.sleep(scene.choose.choice(FAULT_DURATIONS_S))
+        healed_at = time.monotonic()
+        scene.programs.wait_for_progress()
+        print(
+            f"{description}: over after {healed_at - began_at:.1f} s, all went on {time.monotonic() - healed_at:.1f} s later"
+        )

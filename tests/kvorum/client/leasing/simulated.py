@@ -1,4 +1,4 @@
-"""A cluster and proxies with leasing in one process, on one clock: what happens when is drawn from a seed."""
+"""A cluster and leasing proxies simulated in one process on a virtual clock, with delays drawn from a seed."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Lease:
 
 
 class Store(Model):
-    """The model of the store, with leases that come and go."""
+    """The store model, with leases."""
 
     granted: dict[int, Lease]
 
@@ -64,7 +64,7 @@ class Store(Model):
 
 
 class Cluster:
-    """A store behind a network; time only passes on its clock."""
+    """A store behind a simulated network. Time passes only on its clock."""
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
@@ -75,7 +75,7 @@ class Cluster:
         self._last_lease = 1000
 
     def execute(self, path: str, message: bytes) -> bytes:
-        """A unary call, now. Raises ApiError."""
+        """Executes a unary call immediately. Raises ApiError."""
         before = len(self.model.versions)
         if path == LEASE_GRANT:
             ttl_s = LeaseGrantRequest.FromString(message).TTL
@@ -92,7 +92,7 @@ class Cluster:
         if isinstance(request, TxnRequest):
             assert max(len(request.compare), len(request.success), len(request.failure)) <= 128
         reply: bytes = method(self.model, request).SerializeToString()
-        self._tell(before)
+        self._notify_watches(before)
         return reply
 
     def renew(self, lease_id: int) -> int:
@@ -114,7 +114,7 @@ class Cluster:
             keys = [key for key, kv in self.model.live().items() if kv.lease == lease_id]
             if keys:
                 self.model.txn(TxnRequest(success=[{"request_delete_range": {"key": key}} for key in keys]))
-        self._tell(before)
+        self._notify_watches(before)
 
     def events(self, start: bytes, end: bytes, first: int) -> list[Event]:
         found = []
@@ -128,14 +128,14 @@ class Cluster:
                 found.append(event)
         return found
 
-    def _tell(self, before: int) -> None:
+    def _notify_watches(self, before: int) -> None:
         if len(self.model.versions) > before:
             for watch in list(self.watches):
                 watch.catch_up()
 
 
 class DelayedStream:
-    """A stream of a proxy: its messages keep their order on the way."""
+    """A proxy's stream, whose messages are delayed but stay in order."""
 
     def __init__(self, upstream: Upstream, path: str, handler: Any) -> None:
         self._upstream = upstream
@@ -146,7 +146,7 @@ class DelayedStream:
         self._next = 0
 
     def send(self, message: bytes) -> None:
-        self._upstream.later(lambda: self._arrived(message))
+        self._upstream.later(lambda: self._on_request(message))
 
     def cancel(self) -> None:
         self.end(Code.CANCELLED, "cancelled")
@@ -160,18 +160,18 @@ class DelayedStream:
         if handler is not None:
             handler.on_end(code, text, grpc.NO_METADATA)
 
-    def _arrived(self, message: bytes) -> None:
+    def _on_request(self, message: bytes) -> None:
         cluster = self._upstream.cluster
         if self._handler is None:
             return
         if self._path == KEEP_ALIVE:
             lease_id = LeaseKeepAliveRequest.FromString(message).ID
-            self._say(LeaseKeepAliveResponse(ID=lease_id, TTL=cluster.renew(lease_id)).SerializeToString())
+            self._send_delayed(LeaseKeepAliveResponse(ID=lease_id, TTL=cluster.renew(lease_id)).SerializeToString())
             return
         create = WatchRequest.FromString(message).create_request
         self._range = create.key, create.range_end
         self._next = create.start_revision
-        self._say(WatchResponse(created=True, header=cluster.model.header()).SerializeToString())
+        self._send_delayed(WatchResponse(created=True, header=cluster.model.header()).SerializeToString())
         cluster.watches.append(self)
         self.catch_up()
 
@@ -180,9 +180,9 @@ class DelayedStream:
         events = cluster.events(*self._range, self._next)
         self._next = cluster.model.revision + 1
         if events:
-            self._say(WatchResponse(header=cluster.model.header(), events=events).SerializeToString())
+            self._send_delayed(WatchResponse(header=cluster.model.header(), events=events).SerializeToString())
 
-    def _say(self, message: bytes) -> None:
+    def _send_delayed(self, message: bytes) -> None:
         upstream = self._upstream
         now = upstream.cluster.clock.now
         self._arrives_at = max(self._arrives_at, now + upstream.delay_s())
@@ -195,18 +195,18 @@ class DelayedStream:
 
 
 class Upstream:
-    """A proxy's way to the cluster: slow, and at times faulty."""
+    """A proxy's simulated connection to the cluster, with random delays and losses."""
 
     def __init__(self, cluster: Cluster, rng: random.Random) -> None:
         self.cluster = cluster
         self._rng = rng
         self.streams: list[DelayedStream] = []
-        self.faults = 0.0
-        self.slow = 0.0
+        self.loss_rate = 0.0
+        self.slow_rate = 0.0
         self.calls = 0
 
     def delay_s(self) -> float:
-        if self._rng.random() < self.slow:
+        if self._rng.random() < self.slow_rate:
             return self._rng.uniform(0.0, 20.0)
         return self._rng.uniform(0.001, 0.05)
 
@@ -224,7 +224,7 @@ class Upstream:
                 done(code, text, reply)
 
         def arrive() -> None:
-            if self._rng.random() < self.faults:
+            if self._rng.random() < self.loss_rate:
                 self.later(lambda: finish(Code.UNAVAILABLE, "lost on the way", b""))
                 return
             try:
@@ -233,7 +233,7 @@ class Upstream:
                 status = error.status
                 self.later(lambda: finish(*status, b""))
                 return
-            if self._rng.random() < self.faults:
+            if self._rng.random() < self.loss_rate:
                 self.later(lambda: finish(Code.UNAVAILABLE, "lost on the way back", b""))
             else:
                 self.later(lambda: finish(0, "", reply))
@@ -248,8 +248,7 @@ class Upstream:
         self.streams.append(stream)
         return stream
 
-    def cut(self) -> None:
-        """All streams end."""
+    def drop_streams(self) -> None:
         for stream in list(self.streams):
             stream.end(Code.UNAVAILABLE, "connection lost")
 
@@ -258,16 +257,14 @@ class Upstream:
 
 @dataclass
 class Proxy:
-    """A proxy with leasing."""
-
     cluster: Cluster
     upstream: Upstream
-    way: LeasingTransport = field(init=False)
+    transport: LeasingTransport = field(init=False)
     namespace: bytes = b""
 
     def __post_init__(self) -> None:
         clock = self.cluster.clock
-        self.way = LeasingTransport(
+        self.transport = LeasingTransport(
             cast(LeasingUpstream, self.upstream),
             LeasingKeys(self.namespace, b"leasing/"),
             now=clock.time,
@@ -275,23 +272,23 @@ class Proxy:
             logger=Logger((), Level.ERROR, LogFormat.JSON),
         )
 
-    def owns(self, key: bytes) -> bytes | None:
-        """The reply that it would give of itself."""
-        return self.way.read(RangeRequest(key=key).SerializeToString())
+    def cached(self, key: bytes) -> bytes | None:
+        """The response that the proxy would serve from its cache, or None."""
+        return self.transport.read(RangeRequest(key=key).SerializeToString())
 
-    def ask(self, path: str, request: Any, then: Callable[[int, bytes], None], metadata: Any = ()) -> None:
-        """A call through the proxy, as its services make it."""
+    def start_call(self, path: str, request: Any, on_done: Callable[[int, bytes], None], metadata: Any = ()) -> None:
+        """Starts a call through the proxy, as the proxy's services do."""
         message = request.SerializeToString()
         if path == RANGE and not metadata:
-            kept = self.way.read(message)
-            if kept is not None:
-                then(0, kept)
+            cached_reply = self.transport.read(message)
+            if cached_reply is not None:
+                on_done(0, cached_reply)
                 return
-        self.way.call(path, message, lambda code, _text, reply: then(code, reply), metadata, None)
+        self.transport.call(path, message, lambda code, _text, reply: on_done(code, reply), metadata, None)
 
-    def now(self, path: str, request: Any, *, metadata: Any = (), limit_s: float = 30.0) -> tuple[int, bytes]:
-        """The same, awaited."""
-        answers: list[tuple[int, bytes]] = []
-        self.ask(path, request, lambda code, reply: answers.append((code, reply)), metadata)
-        self.cluster.clock.run(lambda: bool(answers), limit_s)
-        return answers[0]
+    def call(self, path: str, request: Any, *, metadata: Any = (), timeout_s: float = 30.0) -> tuple[int, bytes]:
+        """Makes a call and runs the clock until it completes."""
+        results: list[tuple[int, bytes]] = []
+        self.start_call(path, request, lambda code, reply: results.append((code, reply)), metadata)
+        self.cluster.clock.run(lambda: bool(results), timeout_s)
+        return results[0]

@@ -28,50 +28,50 @@ KEYS = (b"a", b"a/1", b"a/2", b"b")
 
 
 class History:
-    """Judges every answer: a read shows a state that the key has had since before it was asked for."""
+    """Checks every read: it must return a state that the key had at or after the start of the read."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.known = dict.fromkeys(KEYS, 0)
-        """The revision of the last change of each key that somebody has been told of."""
+        """For each key, the revision of the latest change that any client has seen."""
 
     def states(self, key: bytes, first: int) -> list[KeyValue | None]:
-        """The states of a key from that of a revision on."""
+        """The states of a key from revision `first` on."""
         versions = [version for version in self.world.cluster.model.versions if version.key == key]
         before = [version.kv for version in versions if version.main <= first]
         return [before[-1] if before else None, *[version.kv for version in versions if version.main > first]]
 
-    def judge(self, key: bytes, known: int, kv: KeyValue | None) -> None:
+    def check_read(self, key: bytes, known: int, kv: KeyValue | None) -> None:
         assert kv in self.states(key, known), (key, known, kv)
         if kv is not None:
             self.known[key] = max(self.known[key], kv.mod_revision)
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_random_calls_through_three_proxies_are_linearizable(seed: int) -> None:
+def test_random_calls_through_three_leasing_proxies_are_linearizable(seed: int) -> None:
     world = World(3, seed)
     rng, history = world.rng, History(world)
-    answered = 0
+    finished_clients = 0
 
-    def nothing_owned_is_old() -> None:
+    def assert_caches_are_current() -> None:
         live = world.cluster.model.live()
         for proxy in world.proxies:
             for key in KEYS:
-                kept = proxy.owns(key)
-                if kept is not None:
-                    found = RangeResponse.FromString(kept)
+                cached = proxy.cached(key)
+                if cached is not None:
+                    found = RangeResponse.FromString(cached)
                     assert (found.kvs[0] if found.kvs else None) == live.get(key), key
 
-    world.clock.after_each = nothing_owned_is_old
+    world.clock.after_each = assert_caches_are_current
 
-    def client(number: int, left: int) -> None:
-        nonlocal answered
-        if not left:
-            answered += 1
+    def client(number: int, remaining: int) -> None:
+        nonlocal finished_clients
+        if not remaining:
+            finished_clients += 1
             return
         proxy, key = rng.choice(world.proxies), rng.choice(KEYS)
         known = dict(history.known)
-        value = b"%d.%d" % (number, left)
+        value = b"%d.%d" % (number, remaining)
         written: list[bytes] = []
         request: Any
         match rng.choice(("get", "get", "get", "get", "put", "put", "delete", "range", "txn")):
@@ -95,55 +95,55 @@ def test_random_calls_through_three_proxies_are_linearizable(seed: int) -> None:
                 path = TXN
                 request = TxnRequest(compare=[guard], success=[change], failure=[read])
 
-        def then(code: int, reply: bytes) -> None:
+        def on_done(code: int, reply: bytes) -> None:
             if code == 0 and path == RANGE:
                 found = RangeResponse.FromString(reply)
-                history.judge(key, known[key], found.kvs[0] if found.kvs else None)
+                history.check_read(key, known[key], found.kvs[0] if found.kvs else None)
             elif code == 0 and path == TXN:
-                answer = TxnResponse.FromString(reply)
-                if answer.succeeded:
-                    history.known[key] = max(history.known[key], answer.header.revision)
+                response = TxnResponse.FromString(reply)
+                if response.succeeded:
+                    history.known[key] = max(history.known[key], response.header.revision)
                 else:
-                    found = answer.responses[0].response_range
+                    found = response.responses[0].response_range
                     assert not found.kvs
-                    history.judge(other, known[other], None)
+                    history.check_read(other, known[other], None)
             elif code == 0:
                 header = (PutResponse if path == PUT else DeleteRangeResponse).FromString(reply).header
-                for one in written:
-                    history.known[one] = max(history.known[one], header.revision)
+                for written_key in written:
+                    history.known[written_key] = max(history.known[written_key], header.revision)
             else:
                 assert code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
-            world.clock.call_later(rng.expovariate(10.0), lambda: client(number, left - 1))
+            world.clock.call_later(rng.expovariate(10.0), lambda: client(number, remaining - 1))
 
-        proxy.ask(path, request, then)
+        proxy.start_call(path, request, on_done)
 
     for number in range(4):
         client(number, 40)
 
-    def disturb() -> None:
-        if answered == 4:
+    def inject_fault() -> None:
+        if finished_clients == 4:
             return
-        world.clock.call_later(rng.uniform(0.5, 5.0), disturb)
+        world.clock.call_later(rng.uniform(0.5, 5.0), inject_fault)
         proxy = rng.choice(world.proxies)
         match rng.randrange(4):
             case 0:
-                proxy.upstream.cut()
+                proxy.upstream.drop_streams()
             case 1:
-                proxy.upstream.faults = 0.2
+                proxy.upstream.loss_rate = 0.2
             case 2:
-                proxy.upstream.slow = 0.1
+                proxy.upstream.slow_rate = 0.1
             case _:
-                for one in world.proxies:
-                    one.upstream.faults = one.upstream.slow = 0.0
+                for any_proxy in world.proxies:
+                    any_proxy.upstream.loss_rate = any_proxy.upstream.slow_rate = 0.0
 
     if seed % 5:
-        disturb()
-    world.clock.run(lambda: answered == 4, 5000.0)
+        inject_fault()
+    world.clock.run(lambda: finished_clients == 4, 5000.0)
     for proxy in world.proxies:
-        proxy.upstream.faults = proxy.upstream.slow = 0.0
+        proxy.upstream.loss_rate = proxy.upstream.slow_rate = 0.0
     world.clock.advance(3 * TTL_S)
-    for key in KEYS:  # whatever has happened, each can be written everywhere
+    for key in KEYS:  # after any faults, every key is writable through every proxy
         for proxy in world.proxies:
             put(proxy, key, b"last")
-    assert all(not proxy.way.waiting and not proxy.way.waiting_writes for proxy in world.proxies)
-    assert sum(proxy.way.ownership.hits for proxy in world.proxies) > 0
+    assert all(not proxy.transport.waiting and not proxy.transport.waiting_writes for proxy in world.proxies)
+    assert sum(proxy.transport.ownership.hits for proxy in world.proxies) > 0

@@ -27,8 +27,8 @@ class World:
             Proxy(self.cluster, Upstream(self.cluster, self.rng), namespace=namespace) for _ in range(proxies)
         ]
         for proxy in self.proxies:
-            proxy.way.start()
-        self.clock.run(lambda: all(proxy.way.ownership.lease for proxy in self.proxies), 30)
+            proxy.transport.start()
+        self.clock.run(lambda: all(proxy.transport.ownership.lease for proxy in self.proxies), 30)
 
     def leasing_keys(self) -> list[bytes]:
         return [key for key in self.cluster.model.live() if b"leasing/" in key]
@@ -36,7 +36,7 @@ class World:
 
 def get(proxy: Proxy, key: bytes, **options: Any) -> bytes | None:
     """The value of a key, or None."""
-    code, reply = proxy.now(RANGE, RangeRequest(key=key), **options)
+    code, reply = proxy.call(RANGE, RangeRequest(key=key), **options)
     assert code == 0
     found = RangeResponse.FromString(reply)
     assert found.count == len(found.kvs) and found.header.revision
@@ -44,6 +44,6 @@ def get(proxy: Proxy, key: bytes, **options: Any) -> bytes | None:
 
 
 def put(proxy: Proxy, key: bytes, value: bytes, **fields: Any) -> PutResponse:
-    code, reply = proxy.now(PUT, PutRequest(key=key, value=value, **fields))
+    code, reply = proxy.call(PUT, PutRequest(key=key, value=value, **fields))
     assert code == 0
     return PutResponse.FromString(reply)

@@ -1,4 +1,4 @@
-"""Locks and elections: one at a time, in order, never a body without it, and a loss is told."""
+"""Locks and elections: mutual exclusion, ordering, timeouts and the loss of a lock."""
 
 import asyncio
 import threading
@@ -19,7 +19,7 @@ def until(condition, timeout_s=15):
         time.sleep(0.01)
 
 
-def test_one_at_a_time_with_growing_fences(db):
+def test_lock_is_mutually_exclusive_with_increasing_fencing_tokens(db):
     inside = []
     fences = []
 
@@ -39,25 +39,25 @@ def test_one_at_a_time_with_growing_fences(db):
     assert db.count(prefix="n/") == 0
 
 
-def test_keys_are_those_of_the_go_client(db, server):
+def test_lock_and_election_interoperate_with_etcdctl(db, server):
     with db.lock("n", ttl=30) as lock:
         assert lock.key == b"n/%x" % lock.lease_id
         found = db.get(lock.key)
         assert (found.value, found.lease, found.create_revision) == (b"", lock.lease_id, lock.fence)
-        with Running(server, "lock", "n") as theirs:
+        with Running(server, "lock", "n") as etcdctl:
             until(lambda: db.count(prefix="n/") == 2)
-            assert not theirs.out
+            assert not etcdctl.out
             lock.release()
-            assert theirs.wait_lines(1).startswith("n/")
+            assert etcdctl.wait_lines(1).startswith("n/")
             with pytest.raises(LockTimeout):
                 lock.acquire(wait=0)
-            theirs.interrupt()
+            etcdctl.interrupt()
         lock.acquire()
     with db.campaign("e", "host-1", ttl=30), Running(server, "elect", "-l", "e") as observer:
         assert observer.wait_lines(2).endswith("\nhost-1\n")
 
 
-def test_no_body_without_the_lock(db):
+def test_lock_timeout_skips_the_body_and_removes_the_waiter_key(db):
     with db.lock("n", ttl=30):
         for wait in (0, 0.2):
             with pytest.raises(LockTimeout), db.lock("n", ttl=30, wait=wait):
@@ -67,7 +67,7 @@ def test_no_body_without_the_lock(db):
         pass
 
 
-def test_a_lost_lock_is_told(db):
+def test_revoking_the_lease_raises_lock_lost(db):
     lock = db.lock("n", ttl=6)
     with pytest.raises(LockLost), lock:
         db.revoke_lease(lock.lease_id)
@@ -79,14 +79,14 @@ def test_a_lost_lock_is_told(db):
         lock.release()
 
 
-def test_the_holders_condition(db):
+def test_txn_guarded_by_lock_fails_after_release(db):
     with db.lock("n", ttl=30) as lock:
         held = lock.held
         assert db.txn([held], [Put("a", "x")])
     assert not db.txn([held], [Put("a", "y")])
 
 
-def test_with_asyncio_a_lost_lock_ends_the_body(server):
+def test_async_lock_loss_cancels_the_body_and_cancelled_waiter_is_removed(server):
     async def scenario():
         async with AsyncClient(server.address, timeout=15) as db:
             lock = db.lock("async", ttl=3)
@@ -110,7 +110,7 @@ def test_with_asyncio_a_lost_lock_ends_the_body(server):
     asyncio.run(scenario())
 
 
-def test_readers_share_and_writers_do_not(db):
+def test_read_locks_are_shared_and_write_locks_are_exclusive(db):
     with db.read_lock("n", ttl=30), db.read_lock("n", ttl=30):
         with pytest.raises(LockTimeout):
             db.write_lock("n", ttl=30).acquire(wait=0.1)
@@ -124,7 +124,7 @@ def test_readers_share_and_writers_do_not(db):
         pass
 
 
-def test_elections(db, server):
+def test_election_observer_sees_each_leader_and_announced_value(db, server):
     seen = []
     assert db.leader("e") is None
     with Client(server.address, timeout=15) as other:
@@ -140,14 +140,14 @@ def test_elections(db, server):
             term.announce("one, busy")
             until(lambda: seen == ["one", "one, busy"])
             assert db.leader("e").text == "one, busy"
-            next_one = db.campaign("e", "two", ttl=30)
-            waiting = threading.Thread(target=next_one.acquire)
+            successor = db.campaign("e", "two", ttl=30)
+            waiting = threading.Thread(target=successor.acquire)
             waiting.start()
             until(lambda: db.count(prefix="e/") == 2)
         waiting.join(15)
         until(lambda: seen[-1] == "two")
-        db.revoke_lease(next_one.lease_id)
+        db.revoke_lease(successor.lease_id)
         with pytest.raises(NotLeader):
-            next_one.announce("late")
+            successor.announce("late")
     observer.join(15)
     assert not observer.is_alive()

@@ -1,4 +1,4 @@
-"""The recipes of locks and elections by themselves: what they want, given these answers."""
+"""The I/O-free lock and election recipes: the requests that they yield for scripted responses."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -26,11 +26,11 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 
-OWN = b"n/1f"
-GONE = ApiError(errors.CANCELED)
+OWN_KEY = b"n/1f"
+CANCELED = ApiError(errors.CANCELED)
 
 
-def at(revision: int) -> ResponseHeader:
+def header_at(revision: int) -> ResponseHeader:
     return ResponseHeader(revision=revision)
 
 
@@ -38,106 +38,108 @@ def kv(key: bytes, created: int, value: bytes = b"") -> KeyValue:
     return KeyValue(key=key, create_revision=created, mod_revision=created, value=value)
 
 
-def found(*kvs: KeyValue) -> ResponseOp:
+def range_op_response(*kvs: KeyValue) -> ResponseOp:
     return ResponseOp(response_range=RangeResponse(kvs=kvs))
 
 
-def entered(revision: int, oldest: KeyValue) -> TxnResponse:
-    """The caller's key is new."""
-    return TxnResponse(header=at(revision), succeeded=True, responses=[ResponseOp(), found(oldest)])
+def created_response(revision: int, oldest: KeyValue) -> TxnResponse:
+    """The response when the caller's key was created."""
+    return TxnResponse(header=header_at(revision), succeeded=True, responses=[ResponseOp(), range_op_response(oldest)])
 
 
-def found_own(revision: int, own: KeyValue, oldest: KeyValue) -> TxnResponse:
-    """The lease had a key already."""
-    return TxnResponse(header=at(revision), responses=[found(own), found(oldest)])
+def existing_response(revision: int, own: KeyValue, oldest: KeyValue) -> TxnResponse:
+    """The response when the lease already had a key."""
+    return TxnResponse(header=header_at(revision), responses=[range_op_response(own), range_op_response(oldest)])
 
 
-def seen(revision: int, own: Sequence[KeyValue], older: Sequence[KeyValue] = ()) -> TxnResponse:
-    """A look at the queue."""
-    return TxnResponse(header=at(revision), succeeded=True, responses=[found(*own), found(*older)])
+def queue_response(revision: int, own: Sequence[KeyValue], older: Sequence[KeyValue] = ()) -> TxnResponse:
+    """The response to a query of the waiter queue."""
+    return TxnResponse(
+        header=header_at(revision), succeeded=True, responses=[range_op_response(*own), range_op_response(*older)]
+    )
 
 
 def event(revision: int, kind: Any, key: bytes, value: bytes = b"") -> WatchResponse:
-    return WatchResponse(header=at(revision), events=[Event(type=kind, kv=kv(key, revision, value))])
+    return WatchResponse(header=header_at(revision), events=[Event(type=kind, kv=kv(key, revision, value))])
 
 
 COMPACTED = WatchResponse(canceled=True, compact_revision=9)
 
 
-def run(recipe: Recipe, *answers: Any) -> Any:
-    """What the recipe wants after these answers; errors are thrown into it."""
-    want: Any = next(recipe)
-    for answer in answers:
-        want = recipe.throw(answer) if isinstance(answer, ApiError) else recipe.send(answer)
-    return want
+def run(recipe: Recipe, *responses: Any) -> Any:
+    """The recipe's next request after these responses; errors are thrown into it."""
+    request: Any = next(recipe)
+    for response in responses:
+        request = recipe.throw(response) if isinstance(response, ApiError) else recipe.send(response)
+    return request
 
 
-def ended(recipe: Recipe, answer: Any) -> Status | None:
-    """How the recipe ends with that answer."""
+def final_status(recipe: Recipe, response: Any) -> Status | None:
+    """The status with which the recipe ends after this response; None for success."""
     try:
-        want = run_on(recipe, answer)
+        request = resume(recipe, response)
     except StopIteration:
         return None
     except ApiError as error:
         return error.status
-    raise AssertionError(f"it goes on and wants {want}")
+    raise AssertionError(f"the recipe continues with {request}")
 
 
-def run_on(recipe: Recipe, answer: Any) -> Any:
-    return recipe.throw(answer) if isinstance(answer, ApiError) else recipe.send(answer)
+def resume(recipe: Recipe, response: Any) -> Any:
+    return recipe.throw(response) if isinstance(response, ApiError) else recipe.send(response)
 
 
-def watched(want: Any) -> list[tuple[bytes, int]]:
+def watched_keys(request: Any) -> list[tuple[bytes, int]]:
     """The keys whose deletion is awaited, and from which revision on."""
-    assert isinstance(want, NextEvent)
-    assert all(create.filters == [WatchCreateRequest.NOPUT] for create in want.watches)
-    return [(create.key, create.start_revision) for create in want.watches]
+    assert isinstance(request, NextEvent)
+    assert all(create.filters == [WatchCreateRequest.NOPUT] for create in request.watches)
+    return [(create.key, create.start_revision) for create in request.watches]
 
 
-def assert_leaves(want: Any, revision: int) -> None:
-    """The caller's key goes, if it is still that one."""
-    (still,) = want.compare
-    (leave,) = want.success
-    assert (still.key, still.target, still.create_revision) == (OWN, Compare.CREATE, revision)
-    assert leave.request_delete_range.key == OWN and not want.failure
+def assert_deletes_own_key(request: Any, revision: int) -> None:
+    """Asserts that the request deletes the caller's key if it still has this create revision."""
+    (guard,) = request.compare
+    (delete,) = request.success
+    assert (guard.key, guard.target, guard.create_revision) == (OWN_KEY, Compare.CREATE, revision)
+    assert delete.request_delete_range.key == OWN_KEY and not request.failure
 
 
-def test_a_free_lock_is_one_request() -> None:
+def test_free_lock_is_acquired_with_one_request() -> None:
     recipe = protocol.lock(b"n", 0x1F)
     enter = run(recipe)
     assert isinstance(enter, TxnRequest)
     (absent,) = enter.compare
-    assert (absent.key, absent.WhichOneof("target_union"), absent.create_revision) == (OWN, "create_revision", 0)
+    assert (absent.key, absent.WhichOneof("target_union"), absent.create_revision) == (OWN_KEY, "create_revision", 0)
     put = enter.success[0].request_put
-    assert (put.key, put.value, put.lease) == (OWN, b"", 0x1F)
-    assert enter.failure[0].request_range.key == OWN
+    assert (put.key, put.value, put.lease) == (OWN_KEY, b"", 0x1F)
+    assert enter.failure[0].request_range.key == OWN_KEY
     for oldest in (enter.success[1].request_range, enter.failure[1].request_range):
         assert (oldest.key, oldest.range_end, oldest.limit) == (b"n/", b"n0", 1)
         assert (oldest.sort_target, oldest.sort_order) == (RangeRequest.CREATE, RangeRequest.ASCEND)
-    assert run_on(recipe, entered(7, kv(OWN, 7))) == Notify(LockResponse(header=at(7), key=OWN))
-    assert ended(recipe, None) is None
+    assert resume(recipe, created_response(7, kv(OWN_KEY, 7))) == Notify(LockResponse(header=header_at(7), key=OWN_KEY))
+    assert final_status(recipe, None) is None
 
 
-def test_without_a_lease_one_is_granted_first() -> None:
+def test_lock_without_a_lease_grants_one_first() -> None:
     recipe = protocol.lock(b"n", 0)
     assert run(recipe) == LeaseGrantRequest(TTL=60)
-    assert run_on(recipe, LeaseGrantResponse(ID=0x1F)).success[0].request_put.key == OWN
+    assert resume(recipe, LeaseGrantResponse(ID=0x1F)).success[0].request_put.key == OWN_KEY
 
 
-def test_a_caller_watches_the_one_before_it_and_itself_until_nobody_is_before_it() -> None:
-    own = kv(OWN, 7)
+def test_lock_waiter_watches_its_predecessor_and_own_key_until_it_is_first() -> None:
+    own = kv(OWN_KEY, 7)
     recipe = protocol.lock(b"n", 0x1F)
-    look = run(recipe, entered(7, kv(b"n/a", 3)))
-    before = look.success[1].request_range
+    queue_query = run(recipe, created_response(7, kv(b"n/a", 3)))
+    before = queue_query.success[1].request_range
     assert (before.sort_order, before.limit, before.max_create_revision) == (RangeRequest.DESCEND, 1, 6)
-    assert watched(run_on(recipe, seen(9, [own], [kv(b"n/b", 5)]))) == [(b"n/b", 10), (OWN, 10)]
-    assert run_on(recipe, event(12, Event.DELETE, b"n/b")) == look
-    assert watched(run_on(recipe, seen(12, [own], [kv(b"n/a", 3)]))) == [(b"n/a", 13), (OWN, 13)]
-    assert run_on(recipe, COMPACTED) == look  # what happened meanwhile shows in the keys
-    assert run_on(recipe, seen(15, [own])) == Notify(LockResponse(header=at(15), key=OWN))
+    assert watched_keys(resume(recipe, queue_response(9, [own], [kv(b"n/b", 5)]))) == [(b"n/b", 10), (OWN_KEY, 10)]
+    assert resume(recipe, event(12, Event.DELETE, b"n/b")) == queue_query
+    assert watched_keys(resume(recipe, queue_response(12, [own], [kv(b"n/a", 3)]))) == [(b"n/a", 13), (OWN_KEY, 13)]
+    assert resume(recipe, COMPACTED) == queue_query  # what happened meanwhile shows in the keys
+    assert resume(recipe, queue_response(15, [own])) == Notify(LockResponse(header=header_at(15), key=OWN_KEY))
 
 
-@pytest.mark.parametrize("own", [[], [kv(OWN, 8)]], ids=["gone", "made anew"])
+@pytest.mark.parametrize("own", [[], [kv(OWN_KEY, 8)]], ids=["deleted", "recreated"])
 @pytest.mark.parametrize(
     ("recipe", "status"),
     [
@@ -146,63 +148,67 @@ def test_a_caller_watches_the_one_before_it_and_itself_until_nobody_is_before_it
     ],
     ids=["lock", "campaign"],
 )
-def test_a_caller_whose_key_is_gone_stops_waiting(recipe: Any, status: Status, own: list[KeyValue]) -> None:
-    one = recipe(b"n", 0x1F)
-    run(one, entered(7, kv(b"n/a", 3)))
-    assert_leaves(run_on(one, seen(9, own, [kv(b"n/a", 3)])), 7)
-    assert ended(one, TxnResponse()) == status
+def test_lock_waiter_fails_when_its_key_is_deleted_or_recreated(
+    recipe: Any, status: Status, own: list[KeyValue]
+) -> None:
+    waiter = recipe(b"n", 0x1F)
+    run(waiter, created_response(7, kv(b"n/a", 3)))
+    assert_deletes_own_key(resume(waiter, queue_response(9, own, [kv(b"n/a", 3)])), 7)
+    assert final_status(waiter, TxnResponse()) == status
 
 
-def test_who_gives_up_while_it_waits_leaves() -> None:
+def test_canceled_lock_waiter_deletes_its_key() -> None:
     recipe = protocol.lock(b"n", 0x1F)
-    run(recipe, entered(7, kv(b"n/a", 3)), seen(9, [kv(OWN, 7)], [kv(b"n/a", 3)]))
-    assert_leaves(run_on(recipe, GONE), 7)
-    assert ended(recipe, TxnResponse()) == errors.CANCELED
+    run(recipe, created_response(7, kv(b"n/a", 3)), queue_response(9, [kv(OWN_KEY, 7)], [kv(b"n/a", 3)]))
+    assert_deletes_own_key(resume(recipe, CANCELED), 7)
+    assert final_status(recipe, TxnResponse()) == errors.CANCELED
 
 
-def test_a_lock_that_nobody_hears_of_is_released() -> None:
+def test_lock_is_released_if_caller_cancels_before_the_response() -> None:
     recipe = protocol.lock(b"n", 0x1F)
-    run(recipe, entered(7, kv(OWN, 7)))
-    assert_leaves(run_on(recipe, GONE), 7)
+    run(recipe, created_response(7, kv(OWN_KEY, 7)))
+    assert_deletes_own_key(resume(recipe, CANCELED), 7)
 
 
-def test_a_holder_who_asks_again_and_leaves_keeps_its_lock() -> None:
+def test_canceled_relock_by_the_holder_keeps_the_lock() -> None:
     recipe = protocol.lock(b"n", 0x1F)
-    run(recipe, found_own(9, kv(OWN, 7), kv(OWN, 7)))
-    assert ended(recipe, GONE) == errors.CANCELED
+    run(recipe, existing_response(9, kv(OWN_KEY, 7), kv(OWN_KEY, 7)))
+    assert final_status(recipe, CANCELED) == errors.CANCELED
 
 
-def test_a_campaign_with_another_value_proclaims_it() -> None:
+def test_repeated_campaign_with_another_value_proclaims_it() -> None:
     recipe = protocol.campaign(b"n", 0x1F, b"new")
-    proclaim = run(recipe, found_own(9, kv(OWN, 7, b"old"), kv(OWN, 7, b"old")))
+    proclaim = run(recipe, existing_response(9, kv(OWN_KEY, 7, b"old"), kv(OWN_KEY, 7, b"old")))
     assert (proclaim.compare[0].create_revision, proclaim.success[0].request_put.value) == (7, b"new")
-    leader = LeaderKey(name=b"n", key=OWN, rev=7, lease=0x1F)
-    assert run_on(recipe, TxnResponse(succeeded=True)) == Notify(CampaignResponse(header=at(9), leader=leader))
+    leader = LeaderKey(name=b"n", key=OWN_KEY, rev=7, lease=0x1F)
+    assert resume(recipe, TxnResponse(succeeded=True)) == Notify(CampaignResponse(header=header_at(9), leader=leader))
 
 
-def test_an_observer_is_told_of_each_leader_and_value() -> None:
+def test_election_observer_is_notified_of_each_leader_and_value() -> None:
     recipe = protocol.observe(b"n")
     oldest = next(recipe)
-    (first,) = run_on(recipe, RangeResponse(header=at(4))).watches
+    (first,) = resume(recipe, RangeResponse(header=header_at(4))).watches
     assert (first.key, first.range_end, first.start_revision) == (b"n/", b"n0", 5)
-    assert run_on(recipe, event(6, Event.PUT, b"n/a", b"x")) == told(6, kv(b"n/a", 6, b"x"))
-    (follow,) = run_on(recipe, None).watches
+    assert resume(recipe, event(6, Event.PUT, b"n/a", b"x")) == leader_notification(6, kv(b"n/a", 6, b"x"))
+    (follow,) = resume(recipe, None).watches
     assert (follow.key, follow.range_end, follow.start_revision) == (b"n/a", b"", 7)
-    assert run_on(recipe, event(8, Event.PUT, b"n/a", b"y")) == told(8, kv(b"n/a", 8, b"y"))
-    assert run_on(recipe, None).watches[0].start_revision == 9
-    assert run_on(recipe, event(9, Event.DELETE, b"n/a")) == oldest
-    assert run_on(recipe, RangeResponse(header=at(11), kvs=[kv(b"n/b", 7)])) == told(11, kv(b"n/b", 7))
+    assert resume(recipe, event(8, Event.PUT, b"n/a", b"y")) == leader_notification(8, kv(b"n/a", 8, b"y"))
+    assert resume(recipe, None).watches[0].start_revision == 9
+    assert resume(recipe, event(9, Event.DELETE, b"n/a")) == oldest
+    assert resume(recipe, RangeResponse(header=header_at(11), kvs=[kv(b"n/b", 7)])) == leader_notification(
+        11, kv(b"n/b", 7)
+    )
 
 
-def test_an_observer_behind_a_compaction_looks_again() -> None:
+def test_election_observer_rereads_the_leader_after_a_compaction() -> None:
     recipe = protocol.observe(b"n")
     oldest = next(recipe)
-    run_on(recipe, RangeResponse(header=at(4)))
-    assert run_on(recipe, COMPACTED) == oldest
-    run_on(recipe, RangeResponse(header=at(9), kvs=[kv(b"n/a", 5)]))
-    run_on(recipe, None)
-    assert run_on(recipe, COMPACTED) == oldest
+    resume(recipe, RangeResponse(header=header_at(4)))
+    assert resume(recipe, COMPACTED) == oldest
+    resume(recipe, RangeResponse(header=header_at(9), kvs=[kv(b"n/a", 5)]))
+    resume(recipe, None)
+    assert resume(recipe, COMPACTED) == oldest
 
 
-def told(revision: int, leader: KeyValue) -> Notify:
-    return Notify(LeaderResponse(header=at(revision), kv=leader))
+def leader_notification(revision: int, leader: KeyValue) -> Notify:
+    return Notify(LeaderResponse(header=header_at(revision), kv=leader))

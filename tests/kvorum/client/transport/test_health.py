@@ -1,4 +1,4 @@
-"""Whether a member serves, and what those hear whose connection is left for another."""
+"""Endpoint health probes, and the error that streams get when their connection is dropped."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ from kvorum.wire.client import Channel, RpcError
 
 
 @pytest.mark.parametrize(
-    ("answer", "good"),
+    ("status", "is_healthy"),
     [
         ((0, ""), True),
         (errors.PERMISSION_DENIED, True),
@@ -24,20 +24,20 @@ from kvorum.wire.client import Channel, RpcError
         ((Code.DEADLINE_EXCEEDED, "context deadline exceeded"), False),
     ],
 )
-def test_what_an_answer_to_a_probe_says(answer, good):
-    assert is_healthy_status(*answer) is good
+def test_health_probe_status_is_classified_as_healthy_or_unhealthy(status, is_healthy):
+    assert is_healthy_status(*status) is is_healthy
 
 
-def test_streams_hear_why_their_connection_is_left(server):
+def test_dropped_connection_fails_its_streams_with_the_reason(server):
     async def scenario():
         channel = Channel(server.address)
         watch = channel.stream(WATCH)
         await watch.send(WatchRequest(create_request=WatchCreateRequest(key=b"a")).SerializeToString())
         await watch.read()
         channel.drop("the endpoint is unhealthy")
-        with pytest.raises(RpcError) as ended:
+        with pytest.raises(RpcError) as raised:
             await watch.read()
-        assert (ended.value.code, ended.value.text) == (Code.UNAVAILABLE, "the endpoint is unhealthy")
+        assert (raised.value.code, raised.value.text) == (Code.UNAVAILABLE, "the endpoint is unhealthy")
         await channel.close()
 
     asyncio.run(scenario())

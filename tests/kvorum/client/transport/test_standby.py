@@ -16,7 +16,7 @@ def reject(member, status):
 
 
 @with_members(2)
-async def test_a_write_waits_for_the_promotion_and_is_sent_once_more(upstream, source, replica):
+async def test_write_rejected_by_frozen_cluster_is_resent_once_after_replica_promotion(upstream, source, replica):
     reject(source, IS_FROZEN)
     reject(replica, IS_REPLICA)
     watch = Ended()
@@ -31,14 +31,14 @@ async def test_a_write_waits_for_the_promotion_and_is_sent_once_more(upstream, s
 
 
 @with_members(1)
-async def test_the_caller_sees_the_rejection_before_its_deadline(upstream, replica):
+async def test_write_to_unpromoted_replica_returns_the_rejection_before_its_deadline(upstream, replica):
     await ask(upstream, RANGE)
     reject(replica, IS_REPLICA)
     assert await ask(upstream, PUT, timeout_s=1) == (Code.UNAVAILABLE, IS_REPLICA.message.encode())
 
 
 @with_members(1)
-async def test_held_bytes_are_limited(upstream, source):
+async def test_writes_held_for_a_frozen_cluster_are_limited_in_bytes(upstream, source):
     reject(source, IS_FROZEN)
     with patch.object(standby, "MAX_HELD_BYTES", 3000):
         held, excess = (asyncio.create_task(ask(upstream, PUT, bytes(1000))) for _ in range(2))
@@ -48,7 +48,7 @@ async def test_held_bytes_are_limited(upstream, source):
 
 
 @with_members(1)
-async def test_a_cancelled_write_is_not_retried(upstream, source):
+async def test_cancelled_write_to_frozen_cluster_is_not_retried(upstream, source):
     async def write():
         await upstream.call_awaitable(PUT, b"", (), upstream.now(), None)
 
@@ -63,7 +63,7 @@ async def test_a_cancelled_write_is_not_retried(upstream, source):
 
 
 @with_members(3)
-async def test_a_member_list_does_not_displace_the_other_cluster(upstream, source, removed, replica):
+async def test_member_list_update_keeps_endpoints_of_the_standby_cluster(upstream, source, removed, replica):
     reject(replica, IS_REPLICA)
     results = asyncio.Queue()
     upstream.search.merge_with_standby([source.endpoint], results.put_nowait)
@@ -73,23 +73,23 @@ async def test_a_member_list_does_not_displace_the_other_cluster(upstream, sourc
 
 
 async def rejected_lock(front, source, lease):
-    ended = Ended()
-    call = front.channel.open(LOCK, ended)
+    observer = Ended()
+    call = front.channel.open(LOCK, observer)
     call.send(LockRequest(name=b"a", lease=lease).SerializeToString())
     call.half_close()
     await until(lambda: source.ears and source.ears[0].messages)
     source.streams[0].end(*IS_FROZEN)
-    return ended
+    return observer
 
 
 @with_members(1)
-async def test_a_lock_without_a_lease_is_not_retried(upstream, source):
+async def test_lock_without_lease_is_not_retried_after_frozen_rejection(upstream, source):
     async with front_of(upstream) as front:
         assert await (await rejected_lock(front, source, 0)).end == IS_FROZEN
 
 
 @with_members(1)
-async def test_a_lock_with_a_lease_is_retried(upstream, source):
+async def test_lock_with_lease_is_retried_after_frozen_rejection(upstream, source):
     async with front_of(upstream) as front:
         await rejected_lock(front, source, 7)
         await until(lambda: len(source.ears) == 2 and source.ears[1].messages)

@@ -25,9 +25,9 @@ from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind
 from loadtest.harness.replicas import running_replica
 from tests.clients.etcdctl import environment
-from tests.kvorum.ctl.side_by_side import NOWHERE, THEIRS
+from tests.kvorum.ctl.side_by_side import ETCDCTL, UNUSED_ADDRESS
 from tests.kvorum.ctl.side_by_side import run as run_tool
-from tests.kvorum.ctl.v2.tools import in_process, reply, scripted, secure_cluster
+from tests.kvorum.ctl.v2.tools import http_response, in_process, scripted_server, secure_cluster
 from tests.servers import start_kvorum, start_reference, start_reference_cluster
 from tests.v2 import FLAGS, V2
 
@@ -45,11 +45,11 @@ class Pair:
 
     def migrate(self, flags):
         """(exit code, copied, already present, {name: reason})"""
-        said = command(f"{self.line} -w json {flags}")
-        assert said.out, said.error
-        self.report, self.error = json.loads(said.out), said.error
-        problems = {one["name"]: one["reason"] for one in self.report["not_copied"]}
-        return said.status, self.report["copied"], self.report["present"], problems
+        result = command(f"{self.line} -w json {flags}")
+        assert result.out, result.error
+        self.report, self.error = json.loads(result.out), result.error
+        problems = {problem["name"]: problem["reason"] for problem in self.report["not_copied"]}
+        return result.status, self.report["copied"], self.report["present"], problems
 
     def keys(self):
         found = self.v3.call(api.RANGE, rpc.RangeRequest(key=b"\0", range_end=b"\0")).kvs
@@ -104,7 +104,7 @@ def fill(v2):
         v2.call("POST", "keys/queue", form={"value": number})
 
 
-def test_into_v2(pair):
+def test_migrate_into_v2_copies_tree_and_ttls_and_is_idempotent(pair):
     fill(pair.source)
     flags, index = "--into v2 --hidden session/_in/deep/", pair.target.get("/").index
     assert pair.migrate(f"{flags} --dry-run") == (0, 62, 0, {})
@@ -123,7 +123,7 @@ def test_into_v2(pair):
     assert pair.keys() == {}
 
 
-def test_into_v3(pair):
+def test_migrate_into_v3_maps_keys_to_prefix_and_ttls_to_leases(pair):
     fill(pair.source)
     flags, empty = "--into v3 --dest-prefix old --hidden /session/_in", {"/empty": "empty_directory"}
     leases = len(pair.v3.call(api.LEASE_LEASES, rpc.LeaseLeasesRequest()).leases)
@@ -145,7 +145,7 @@ def test_into_v3(pair):
     assert pair.keys() == keys
 
 
-def test_v2_conflicts(pair):
+def test_migrate_into_v2_reports_conflicts_unless_overwrite_is_set(pair):
     for key in ("/value", "/ttl", "/is-key/child", "/is-dir", "/dir-ttl/child"):
         pair.source.set(key, "new")
     pair.target.set("/value", "old")
@@ -163,7 +163,7 @@ def test_v2_conflicts(pair):
     assert contents(pair.target) == contents(pair.source) | {"/is-dir": (None, False), "/is-dir/kept": ("old", False)}
 
 
-def test_v3_conflicts(pair, monkeypatch):
+def test_migrate_into_v3_reports_existing_and_raced_keys_unless_overwrite_is_set(pair, monkeypatch):
     for key in ("/a", "/b", "/raced"):
         pair.source.set(key, "new")
     pair.v3.put("/a", "old")
@@ -182,7 +182,7 @@ def test_v3_conflicts(pair, monkeypatch):
 
 
 @pytest.mark.parametrize("into", ["v2", "v3"])
-def test_what_cannot_be_copied(pair, into):
+def test_migrate_reports_oversized_binary_and_missing_keys_as_not_copied(pair, into):
     long = "/" + "n" * 200_000
     pair.source.set("/fine", "1")
     pair.source.set("/binary", b"\xff")
@@ -200,7 +200,7 @@ def test_what_cannot_be_copied(pair, into):
 
 
 @pytest.mark.parametrize("into", ["v2", "v3"])
-def test_expiry_and_a_change_during_the_copy(pair, monkeypatch, into):
+def test_migrate_reports_expired_keys_and_source_changes_during_the_copy(pair, monkeypatch, into):
     pair.source.set("/d", dir="true", ttl=1000)
     pair.source.set("/d/k", "1")
     now, current_index = Source.now, Source.current_index
@@ -212,7 +212,7 @@ def test_expiry_and_a_change_during_the_copy(pair, monkeypatch, into):
     assert (tree(pair.target), pair.keys()) == ({}, {})
 
 
-def test_a_late_write_does_not_revive_an_expired_directory(pair):
+def test_late_migrate_write_does_not_revive_an_expired_directory(pair):
     times = iter([0, 0])  # the directory expires while the request is in flight
     access = ClientSettings((parse_url_endpoint(pair.target.address),), None)
     target = V2Target(access, lambda: next(times, 20), overwrite=False, dry_run=False)
@@ -221,7 +221,7 @@ def test_a_late_write_does_not_revive_an_expired_directory(pair):
     assert (outcomes, tree(pair.target)) == ([(Reason.EXPIRED, "/gone/k", "")], {})
 
 
-def test_a_rerun_continues_after_a_failure(pair, monkeypatch):
+def test_migrate_rerun_continues_after_a_failure(pair, monkeypatch):
     fill(pair.source)
     copy = V2Target.copy
 
@@ -254,17 +254,17 @@ def test_a_rerun_continues_after_a_failure(pair, monkeypatch):
         ("--source {1} --into v2", 1, "target: it is not kvorum"),
     ],
 )
-def test_errors(servers, line, status, error):
+def test_migrate_reports_invalid_flags_and_unusable_endpoints(servers, line, status, error):
     source, target = (server.address for server in servers)
     with V2(target) as v2:
         v2.set("/_index")
-    said = command(f"migrate --endpoints {source} " + line.format(source, target, NOWHERE))
-    assert (said.status, said.out) == (status, "")
-    assert error in said.error
+    result = command(f"migrate --endpoints {source} " + line.format(source, target, UNUSED_ADDRESS))
+    assert (result.status, result.out) == (status, "")
+    assert error in result.error
 
 
 @pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.full)])
-def test_from_kvorum_with_mtls_and_authentication_on_both_sides(tmp_path, size):
+def test_migrate_from_kvorum_works_with_mtls_and_auth_on_both_sides(tmp_path, size):
     with (
         secure_cluster(Kind.KVORUM, tmp_path / "source", 1) as (source, source_urls, source_ca, source_files),
         secure_cluster(Kind.KVORUM, tmp_path / "target", size) as (target, urls, ca, files),
@@ -277,26 +277,26 @@ def test_from_kvorum_with_mtls_and_authentication_on_both_sides(tmp_path, size):
             v2.call("PUT", "auth/users/root", json={"user": "root", "password": password})
             assert v2.call("PUT", "auth/enable").status == 200
         line = (
-            f"migrate --source https://{NOWHERE},{source_urls[0]} --source-cacert {source_ca} "
+            f"migrate --source https://{UNUSED_ADDRESS},{source_urls[0]} --source-cacert {source_ca} "
             f"--source-cert {source_files.certificate} --source-key {source_files.key} "
-            f"--endpoints https://{NOWHERE},{','.join(urls)} --cacert {ca} --cert {files.certificate} --key {files.key}"
+            f"--endpoints https://{UNUSED_ADDRESS},{','.join(urls)} --cacert {ca} --cert {files.certificate} --key {files.key}"
         )
         login = {"KVORUMCTL_SOURCE_USER": "root:old"}
         assert "source: 110" in command(f"{line} --into v2 --source-user root:wrong").error
         assert "target: Insufficient credentials" in command(f"{line} --into v2", login).error
-        said = command(f"{line} --into v2 --user root:new", login)
-        assert said.status == 1
-        assert said.out.startswith("Copied: 2, already present: 0, not copied: 1 ")
-        assert '  "user app"\n' in said.out
+        result = command(f"{line} --into v2 --user root:new", login)
+        assert result.status == 1
+        assert result.out.startswith("Copied: 2, already present: 0, not copied: 1 ")
+        assert '  "user app"\n' in result.out
         assert new.get("/d/k", quorum="true").json["node"]["value"] == "v"
 
         for step in ("user add root:v3", "auth enable"):
-            assert run_tool(THEIRS, None, f"{line[line.index('--endpoints') :]} {step}").status == 0
-        said = command(f"{line} --into v3 --user root:v3", login)
-        assert (said.status, said.out.startswith("Copied: 1,"), '"user app"' in said.out) == (0, True, True)
+            assert run_tool(ETCDCTL, None, f"{line[line.index('--endpoints') :]} {step}").status == 0
+        result = command(f"{line} --into v3 --user root:v3", login)
+        assert (result.status, result.out.startswith("Copied: 1,"), '"user app"' in result.out) == (0, True, True)
 
 
-def test_keys_that_the_target_would_leave_open_are_reported():
+def test_migrate_reports_target_auth_that_is_weaker_than_the_source():
     with start_reference(FLAGS) as source, start_kvorum(FLAGS) as target, closing(Pair(source, target)) as pair:
         revoke = {"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}}
         for v2 in (pair.source, pair.target):
@@ -315,14 +315,14 @@ def test_keys_that_the_target_would_leave_open_are_reported():
         assert pair.migrate(flags) == (0, 0, 0, {})
 
 
-def test_a_listing_above_the_limit_is_read_in_parts():
+def test_v2_listing_above_the_size_limit_is_read_per_directory():
     def listing(index, *nodes):
-        return reply(200, json.dumps({"node": {"dir": True, "key": "/a", "nodes": nodes}}).encode(), index)
+        return http_response(200, json.dumps({"node": {"dir": True, "key": "/a", "nodes": nodes}}).encode(), index)
 
-    too_large = reply(500, json.dumps({"errorCode": 300, "cause": V2_LISTING_ADVICE}).encode())
-    gone = reply(404, b'{"errorCode":100}')
+    too_large = http_response(500, json.dumps({"errorCode": 300, "cause": V2_LISTING_ADVICE}).encode())
+    gone = http_response(404, b'{"errorCode":100}')
     root = listing(7, {"key": "/a", "dir": True}, {"key": "/gone", "dir": True}, {"key": "/k"})
-    with scripted(too_large, root, listing(8, {"key": "/a/k"}), gone) as (url, seen):
+    with scripted_server(too_large, root, listing(8, {"key": "/a/k"}), gone) as (url, seen):
         source = Source(V2Client(ClientSettings((parse_url_endpoint(url),), None)), [])
     assert (source.index, [node.key for node in source.nodes]) == (7, ["/a", "/a/k", "/k"])
     assert [request.partition("keys")[2].replace("quorum=true&", "") for request in seen] == [
@@ -331,7 +331,7 @@ def test_a_listing_above_the_limit_is_read_in_parts():
 
 
 @pytest.mark.full
-def test_a_kvorum_tree_above_the_listing_limit():
+def test_migrate_copies_kvorum_v2_tree_above_the_listing_limit():
     with start_kvorum(FLAGS) as server, closing(Pair(server, server)) as pair:
         for number in range(48):
             assert pair.source.set(f"/top/{number % 4}/{number}", "\0" * 1_000_000).status == 201
@@ -339,7 +339,7 @@ def test_a_kvorum_tree_above_the_listing_limit():
         assert pair.migrate("--into v3") == (0, 48, 0, {})
 
 
-def test_the_copy_continues_after_an_upload_that_the_target_cuts_short(servers, pair, tmp_path):
+def test_migrate_continues_after_target_aborts_an_oversized_upload(servers, pair, tmp_path):
     with secure_cluster(Kind.KVORUM, tmp_path / "target", 1, {"max-request-bytes": "1000"}) as (_, urls, ca, files):
         tls = f"--cacert {ca} --cert {files.certificate} --key {files.key}"
         pair.line = f"migrate --source {servers[0].address} --endpoints {urls[0]} {tls}"
@@ -349,13 +349,13 @@ def test_the_copy_continues_after_an_upload_that_the_target_cuts_short(servers, 
             assert pair.migrate("--into v2") == (1, 1, 0, {"/huge": "limit"})
 
 
-def test_a_copy_into_the_source_gets_a_warning(servers, pair):
+def test_migrate_warns_when_source_and_target_are_the_same_cluster(servers, pair):
     address = servers[1].address
     assert "same cluster ID" in command(f"migrate --source {address} --endpoints {address} --into v2").error
     assert command(f"{pair.line} --into v2").error == ""
 
 
-def test_into_the_v2_tree_of_a_replica():
+def test_migrate_can_write_into_the_v2_tree_of_a_replica():
     with (
         start_reference_cluster(1, FLAGS) as source,
         running_replica(source, size=1, flags=FLAGS) as replica,
@@ -369,7 +369,7 @@ def test_into_the_v2_tree_of_a_replica():
 
 
 @pytest.mark.full
-def test_a_hundred_thousand_keys():
+def test_migrate_copies_100000_keys_into_v2_and_v3():
     with start_reference(FLAGS) as source, start_kvorum(FLAGS) as target:
 
         def write(part):

@@ -50,21 +50,21 @@ def command(server, line):
     ]
 
 
-def ctl(server, line, code=0, answer=""):
-    done = subprocess.run(command(server, line), input=answer, capture_output=True, text=True, timeout=60)
-    assert done.returncode == code and "Traceback" not in done.stderr, done.stderr
-    return done.stderr if code else done.stdout
+def ctl(server, line, code=0, stdin=""):
+    result = subprocess.run(command(server, line), input=stdin, capture_output=True, text=True, timeout=60)
+    assert result.returncode == code and "Traceback" not in result.stderr, result.stderr
+    return result.stderr if code else result.stdout
 
 
-def copies(server, name):
+def list_keyspaces(server, name):
     return [one for one in json.loads(ctl(server, "keyspace list -w json"))["keyspaces"] if one["name"] == name]
 
 
-def to(server):
+def target_flags(server):
     return f"--to={server.address} --to-user=root:operator --freeze-timeout=30s"
 
 
-def test_a_role_name_cannot_break_the_cluster_snapshot(clusters, tmp_path):
+def test_oversized_role_name_is_rejected_so_cluster_snapshot_still_works(clusters, tmp_path):
     east, _ = clusters
     ctl(east, "keyspace create roles")
     with east.client(keyspace="roles", **ROOT) as db:
@@ -76,11 +76,11 @@ def test_a_role_name_cannot_break_the_cluster_snapshot(clusters, tmp_path):
         path = save(other.address, tmp_path / "other.db")
         for line in (f"keyspace import long {path}", f"--keyspace=long replica follow --source={other.address}"):
             assert "limited to 4096 bytes" in ctl(east, line, 1)
-    assert copies(east, "long") == []
+    assert list_keyspaces(east, "long") == []
     ctl(east, f"snapshot save {tmp_path}/all.db")
 
 
-def test_life_cycle(clusters):
+def test_keyspace_is_created_used_updated_and_deleted_with_quota_enforced(clusters):
     east, _ = clusters
     assert ctl(east, "keyspace create alpha --quota=100KiB --auto-compaction-retention=1") == "Keyspace alpha created\n"
     assert "already exists" in ctl(east, "keyspace create alpha", 1)
@@ -104,12 +104,12 @@ def test_life_cycle(clusters):
         status = " ".join(ctl(east, "keyspace status alpha").split())
         assert "quota: 1.5 MiB auto-compaction: 1h0m0s" in status
         assert "not confirmed" in ctl(east, "keyspace delete alpha", 1, "no\n")
-        ctl(east, "keyspace delete alpha", answer="yes\n")
+        ctl(east, "keyspace delete alpha", stdin="yes\n")
         with pytest.raises(EtcdError, match="does not exist"):
             db.get("k")
 
 
-def test_a_move_under_writes_and_compactions_keeps_everything(clusters):
+def test_keyspace_move_under_writes_and_compactions_keeps_keys_leases_and_auth(clusters):
     east, west = clusters
     ctl(east, "keyspace create moving --quota=1GB")
     enable_auth(east.client(keyspace="moving", **ROOT), "tenant")
@@ -129,7 +129,7 @@ def test_a_move_under_writes_and_compactions_keeps_everything(clusters):
     with ThreadPoolExecutor() as pool:
         writer = pool.submit(write)
         try:
-            assert "epoch 2" in ctl(east, f"keyspace move moving {to(west)}")
+            assert "epoch 2" in ctl(east, f"keyspace move moving {target_flags(west)}")
             assert "keyspace" in str(writer.exception(30))
         finally:
             stop.set()
@@ -137,12 +137,12 @@ def test_a_move_under_writes_and_compactions_keeps_everything(clusters):
     assert new.call(api.TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=7)).grantedTTL == 700
     with pytest.raises(AuthError):
         west.client(keyspace="moving", **ROOT).get("k")
-    assert (copies(east, "moving"), copies(west, "moving")[0]["quota_bytes"]) == ([], 10**9)
-    assert "epoch 2" in ctl(east, f"keyspace move moving {to(west)}")
-    assert "same cluster" in ctl(west, f"keyspace move moving {to(west)}", 1)
+    assert (list_keyspaces(east, "moving"), list_keyspaces(west, "moving")[0]["quota_bytes"]) == ([], 10**9)
+    assert "epoch 2" in ctl(east, f"keyspace move moving {target_flags(west)}")
+    assert "same cluster" in ctl(west, f"keyspace move moving {target_flags(west)}", 1)
 
 
-def following(server, line):
+def follow_until_verified(server, line):
     """Runs a replicator until it has verified the replica."""
     with subprocess.Popen(command(server, line), stderr=subprocess.PIPE, text=True) as follower:
         try:
@@ -153,30 +153,30 @@ def following(server, line):
 
 
 @pytest.mark.parametrize("name", ["unseeded", "seeded"])
-def test_a_keyspace_over_its_quota_moves_with_its_latest_settings(clusters, name):
+def test_keyspace_over_its_quota_moves_with_its_latest_settings(clusters, name):
     east, west = clusters
     ctl(east, f"keyspace create {name} --quota=100KB")
     if name == "seeded":
         source = f"--source={east.address} --source-user=root:operator --source-keyspace={name}"
-        following(west, f"--keyspace={name} replica follow {source}")
+        follow_until_verified(west, f"--keyspace={name} replica follow {source}")
     ctl(east, f"keyspace update {name} --quota=200KB --auto-compaction-retention=1")
     east.client(keyspace=name, **ROOT).put("k", bytes(300_000))
-    ctl(east, f"keyspace move {name} {to(west)}")
-    (moved,) = copies(west, name)
+    ctl(east, f"keyspace move {name} {target_flags(west)}")
+    (moved,) = list_keyspaces(west, name)
     assert (moved["keys"], moved["quota_bytes"], moved["retention_seconds"]) == (1, 200_000, 3600)
-    wait_until(lambda: copies(west, name)[0]["alarms"] == ["NOSPACE"], "the alarm")
+    wait_until(lambda: list_keyspaces(west, name)[0]["alarms"] == ["NOSPACE"], "the alarm")
 
 
-@pytest.mark.parametrize("ending", ["finish", "abort"])
-def test_an_interrupted_move(clusters, ending):
+@pytest.mark.parametrize("resolution", ["finish", "abort"])
+def test_interrupted_keyspace_move_can_be_finished_or_aborted(clusters, resolution):
     east, west = clusters
-    ctl(east, f"keyspace create {ending}")
-    following(
+    ctl(east, f"keyspace create {resolution}")
+    follow_until_verified(
         west,
-        f"--keyspace={ending} replica follow --source={east.address} "
-        f"--source-user=root:operator --source-keyspace={ending}",
+        f"--keyspace={resolution} replica follow --source={east.address} "
+        f"--source-user=root:operator --source-keyspace={resolution}",
     )
-    ids = {server: int(copies(server, ending)[0]["id"], 16) for server in clusters}
+    ids = {server: int(list_keyspaces(server, resolution)[0]["id"], 16) for server in clusters}
 
     def call(server, method, request):
         path = path_prefix(ids[server], 0) + method.path
@@ -186,13 +186,13 @@ def test_an_interrupted_move(clusters, ending):
     attempt = Attempt(id=1, source_cluster_id=source.header.cluster_id, source_id=ids[east], source_version=1)
     for server, entry, action in ((west, target.entry, "OPEN"), (east, source.entry, "FREEZE")):
         call(server, CHANGE, ChangeRequest(action=action, id=entry.id, version=entry.version, attempt=attempt))
-    assert "frozen" in ctl(east, f"keyspace update {ending} --quota=1GiB", 1)
-    ctl(east, f"keyspace move {ending} {to(west)} --abort={ending == 'abort'}")
-    states = [[one["state"] for one in copies(server, ending)] for server in clusters]
-    assert states == ([["active"], []] if ending == "abort" else [[], ["active"]])
+    assert "frozen" in ctl(east, f"keyspace update {resolution} --quota=1GiB", 1)
+    ctl(east, f"keyspace move {resolution} {target_flags(west)} --abort={resolution == 'abort'}")
+    states = [[one["state"] for one in list_keyspaces(server, resolution)] for server in clusters]
+    assert states == ([["active"], []] if resolution == "abort" else [[], ["active"]])
 
 
-def test_etcd_is_imported_and_followed(clusters, tmp_path):
+def test_etcd_snapshot_is_imported_and_live_etcd_is_followed_into_a_keyspace(clusters, tmp_path):
     east, _ = clusters
     with start_reference() as etcd, etcd.client() as old:
         old.call(api.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=700))
@@ -205,16 +205,16 @@ def test_etcd_is_imported_and_followed(clusters, tmp_path):
             damaged.write_bytes(data)
             assert "damaged" in ctl(east, f"keyspace import copy {damaged}", 1)
         assert "quota" in ctl(east, f"keyspace import copy {path} --quota=20KB", 1)
-        assert copies(east, "copy") == []
+        assert list_keyspaces(east, "copy") == []
         assert "revision 21, with 7 keys" in ctl(east, f"keyspace import copy {path}")
         assert east.client(keyspace="copy", **ROOT).hash_keys().hash == old.hash_keys().hash
         assert "require members" in ctl(etcd, "keyspace list", 1)
 
         line = f"--keyspace=live replica follow --source={etcd.address}"
-        following(east, line)
+        follow_until_verified(east, line)
         old.put("later", "1")
         old.compact(old.put("later", "2").revision)
-        following(east, line)  # seeds again
+        follow_until_verified(east, line)  # seeds again
         expected = old.hash_keys().hash
         cutover = command(east, f"--keyspace=live replica cutover --source={etcd.address}")
         subprocess.run([*cutover, f"--stop-source=kill -9 {etcd.pid}"], check=True, timeout=60)
@@ -227,12 +227,12 @@ def logged_requests(server, name):
     return [(line["request"], line["operator"]) for line in lines if line["keyspace"] == name]
 
 
-def test_operator_saves_and_resets_a_password_without_a_login_in_the_keyspace(clusters, tmp_path):
+def test_operator_can_snapshot_and_reset_password_without_a_keyspace_login(clusters, tmp_path):
     east, _ = clusters
     ctl(east, "keyspace create locked")
     enable_auth(east.client(keyspace="locked", **ROOT), "forgotten")
     ctl(east, f"--keyspace=locked snapshot save {tmp_path}/locked.db")
-    ctl(east, "--keyspace=locked user passwd root --interactive=false", answer="new\n")
+    ctl(east, "--keyspace=locked user passwd root --interactive=false", stdin="new\n")
     with east.client(keyspace="locked", keyspace_user="root", keyspace_password="new", **ROOT) as db:
         db.put("k", "v")
     assert logged_requests(east, "locked") == [("snapshot", "root"), ("change password", "root")]
@@ -241,7 +241,7 @@ def test_operator_saves_and_resets_a_password_without_a_login_in_the_keyspace(cl
     with east.client(**ROOT) as db:
         db.add_user("guest", "guest")
     method = api.USER_CHANGE_PASSWORD
-    path = path_prefix(int(copies(east, "locked")[0]["id"], 16), 0) + method.path
+    path = path_prefix(int(list_keyspaces(east, "locked")[0]["id"], 16), 0) + method.path
     for login in ({}, {"user": "guest", "password": "guest"}):
         with east.client(**login) as db, pytest.raises(AuthError):
             db.call(api.Method(path, method.request, method.reply), method.request(name="root", password="x"))
@@ -266,7 +266,7 @@ def backup(clusters, tmp_path_factory):
     return path
 
 
-def test_restore_replaces_the_data_keeps_the_settings_and_fails_watches(clusters, backup):
+def test_keyspace_restore_replaces_data_keeps_settings_and_fails_watches(clusters, backup):
     east, _ = clusters
     ctl(east, "keyspace create restored --quota=5MB --auto-compaction-retention=1")
     line = f"keyspace restore restored {backup}"
@@ -283,34 +283,34 @@ def test_restore_replaces_the_data_keeps_the_settings_and_fails_watches(clusters
             changes.next(30)
         assert (db.get("new"), db.get("a").lease) == (None, 7)
         assert db.put("new", "v").revision > last
-    (found,) = copies(east, "restored")
+    (found,) = list_keyspaces(east, "restored")
     assert (found["quota_bytes"], found["retention_seconds"], found["epoch"]) == (5_000_000, 3600, 2)
     assert logged_requests(east, "restored") == [("restore", "root")]
 
 
-def test_restore_rejects_an_unfinished_copy_and_warns_of_an_inactive_one(clusters, backup):
+def test_keyspace_restore_rejects_unfinished_copy_and_warns_of_retired_one(clusters, backup):
     east, _ = clusters
     ctl(east, "keyspace create intact")
     line = f"keyspace restore intact {backup}"
     assert 'no keyspace "partial"' in ctl(east, f"{line} --from-keyspace=partial --yes", 1)
     assert 'state "retired"' in ctl(east, f"{line} --from-keyspace=stale", 1, "no\n")
-    assert [one["epoch"] for one in copies(east, "intact")] == [1]
+    assert [one["epoch"] for one in list_keyspaces(east, "intact")] == [1]
 
 
-def test_import_bumps_the_revision_or_warns(clusters, backup):
+def test_keyspace_import_bumps_the_revision_or_warns_about_missed_events(clusters, backup):
     east, _ = clusters
     line = f"{backup} --from-keyspace=saved"
     assert "set together" in ctl(east, f"keyspace import bumped {line} --bump-revision=100", 128)
-    done = ctl(east, f"keyspace import bumped {line} --bump-revision=100 --mark-compacted")
-    assert "revision 104, with 3 keys" in done
+    result = ctl(east, f"keyspace import bumped {line} --bump-revision=100 --mark-compacted")
+    assert "revision 104, with 3 keys" in result
     with east.client(keyspace="bumped", **ROOT) as db, pytest.raises(Compacted), db.watch("a", after=50) as changes:
         changes.next(30)
-    assert copies(east, "bumped")[0]["quota_bytes"] == 10**9
-    done = subprocess.run(command(east, f"keyspace import plain {line}"), capture_output=True, text=True, timeout=60)
-    assert "revision 4, with 3 keys" in done.stdout and "misses events" in done.stderr
+    assert list_keyspaces(east, "bumped")[0]["quota_bytes"] == 10**9
+    result = subprocess.run(command(east, f"keyspace import plain {line}"), capture_output=True, text=True, timeout=60)
+    assert "revision 4, with 3 keys" in result.stdout and "misses events" in result.stderr
 
 
-def test_status_and_hashkv_cover_each_keyspace_of_a_cluster_snapshot(clusters, backup, tmp_path):
+def test_snapshot_status_and_hashkv_report_each_keyspace_of_a_cluster_snapshot(clusters, backup, tmp_path):
     _, west = clusters
 
     def report(*arguments):
@@ -319,15 +319,21 @@ def test_status_and_hashkv_cover_each_keyspace_of_a_cluster_snapshot(clusters, b
     def saved(*arguments):
         return next(one for one in report(*arguments)["keyspaces"] if one["name"] == "saved")
 
-    own = report("snapshot", "status", ctl(west, f"--keyspace=saved snapshot save {tmp_path}/own.db").split()[3])
+    keyspace_status = report(
+        "snapshot", "status", ctl(west, f"--keyspace=saved snapshot save {tmp_path}/own.db").split()[3]
+    )
     status = saved("snapshot", "status", backup)
-    assert (status["hash"], status["revision"], status["totalKey"]) == (own["hash"], 4, 3)
-    assert "keyspaces" not in own
+    assert (status["hash"], status["revision"], status["totalKey"]) == (keyspace_status["hash"], 4, 3)
+    assert "keyspaces" not in keyspace_status
     with west.client(keyspace="saved", **ROOT) as db:
         assert saved("hashkv", backup)["hash"] == db.hash_keys().hash
         assert report("hashkv", backup, "--keyspace=saved", "--rev=3")["hash"] == db.hash_keys(revision=3).hash
-    for form, text in (("simple", "\nsaved, active, "), ("table", " saved "), ("fields", '"Keyspace" : saved\n')):
-        assert text in tool(Kind.KVORUM, "snapshot", "status", backup, f"-w={form}").stdout
+    for output_format, text in (
+        ("simple", "\nsaved, active, "),
+        ("table", " saved "),
+        ("fields", '"Keyspace" : saved\n'),
+    ):
+        assert text in tool(Kind.KVORUM, "snapshot", "status", backup, f"-w={output_format}").stdout
 
 
 def test_externally_signed_jwt_with_the_documented_claims_is_valid_only_in_its_keyspace(tmp_path):

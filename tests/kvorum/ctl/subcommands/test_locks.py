@@ -1,4 +1,4 @@
-"""`lock` and `elect` take turns with the reference's."""
+"""`lock` and `elect` interoperate with those of etcdctl."""
 
 import sys
 
@@ -8,7 +8,7 @@ from kvorum import Client
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.processes import is_alive
 from tests.clients.etcdctl import Running
-from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run
+from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.servers import start_reference
 
 
@@ -19,11 +19,11 @@ def server():
 
 
 def keys(server, prefix):
-    return run(THEIRS, server, f"get {prefix} --prefix --keys-only").out.split()
+    return run(ETCDCTL, server, f"get {prefix} --prefix --keys-only").out.split()
 
 
-@pytest.mark.parametrize(("first", "second"), [(OURS, THEIRS), (THEIRS, OURS)])
-def test_a_lock_goes_from_one_to_the_other(server, first, second):
+@pytest.mark.parametrize(("first", "second"), [(KVORUMCTL, ETCDCTL), (ETCDCTL, KVORUMCTL)])
+def test_lock_is_handed_over_between_kvorumctl_and_etcdctl(server, first, second):
     with Running(server, "lock", "deploy", program=first) as holder:
         (held,) = holder.wait_lines(2).split()
         with Running(server, "lock", "deploy", program=second) as waiter:
@@ -31,55 +31,56 @@ def test_a_lock_goes_from_one_to_the_other(server, first, second):
                 pass
             assert waiter.out == ""
             assert holder.interrupt() == 0
-            (then,) = waiter.wait_lines(2).split()
-            assert keys(server, "deploy/") == [then]
-            assert then != held
+            (next_key,) = waiter.wait_lines(2).split()
+            assert keys(server, "deploy/") == [next_key]
+            assert next_key != held
             assert waiter.interrupt() == 0
     assert keys(server, "deploy/") == []
 
 
-def test_who_is_interrupted_while_waiting_leaves_nothing(server):
-    with Running(server, "lock", "busy", program=OURS) as holder:
+def test_interrupted_lock_waiter_removes_its_key(server):
+    with Running(server, "lock", "busy", program=KVORUMCTL) as holder:
         (held,) = holder.wait_lines(2).split()
-        with Running(server, "lock", "busy", program=OURS) as waiter:
+        with Running(server, "lock", "busy", program=KVORUMCTL) as waiter:
             while len(keys(server, "busy/")) < 2:
                 pass
             assert waiter.interrupt() == 1
             assert keys(server, "busy/") == [held]
 
 
-def test_a_program_under_a_lock(server):
+def test_lock_runs_program_with_lock_variables_and_returns_its_exit_code(server):
     line = "lock job -- sh -c 'echo $ETCD_LOCK_KEY $ETCD_LOCK_REV; exit 7'"
-    ours, theirs = (run(program, server, line) for program in (OURS, THEIRS))
+    ours, theirs = (run(program, server, line) for program in (KVORUMCTL, ETCDCTL))
     assert (ours.status, ours.error) == (theirs.status, theirs.error) == (7, "Error: exit status 7")
     key, revision = ours.out.split()
     assert key.startswith("job/")
     assert int(revision) < int(theirs.out.split()[1])
     assert (
-        run(OURS, server, "lock job /does/not/exist").status == run(THEIRS, server, "lock job /does/not/exist").status
+        run(KVORUMCTL, server, "lock job /does/not/exist").status
+        == run(ETCDCTL, server, "lock job /does/not/exist").status
     )
     assert keys(server, "job/") == []
 
 
-def test_a_place_that_is_lost(server):
-    with Running(server, "lock", "taken", program=OURS) as holder:
+def test_lock_exits_1_when_its_key_is_deleted_or_lease_revoked(server):
+    with Running(server, "lock", "taken", program=KVORUMCTL) as holder:
         (held,) = holder.wait_lines(2).split()
-        with Running(server, "lock", "taken", program=OURS) as waiter:
+        with Running(server, "lock", "taken", program=KVORUMCTL) as waiter:
             while len(found := keys(server, "taken/")) < 2:
                 pass
-            (place,) = set(found) - {held}
-            run(THEIRS, server, f"del {place}")
+            (waiter_key,) = set(found) - {held}
+            run(ETCDCTL, server, f"del {waiter_key}")
             assert waiter.ended() == 1
             assert keys(server, "taken/") == [held]
-        lease = run(THEIRS, server, f"get {held} -w json").out.partition('"lease":')[2].partition("}")[0]
-        run(THEIRS, server, f"lease revoke {int(lease):x}")
+        lease = run(ETCDCTL, server, f"get {held} -w json").out.partition('"lease":')[2].partition("}")[0]
+        run(ETCDCTL, server, f"lease revoke {int(lease):x}")
         assert holder.ended() == 1
 
 
 @pytest.mark.parametrize("line", [["watch", "b", "--rev=1"], ["lock", "quick"], ["elect", "quick", "x"]])
-def test_they_load_no_event_loop(server, line):
-    """That takes longer than all else that they do before they wait."""
-    run(THEIRS, server, "put b 1")
+def test_watch_lock_and_elect_do_not_import_asyncio(server, line):
+    """Importing asyncio would take longer than everything else that they do before waiting."""
+    run(ETCDCTL, server, "put b 1")
     program = [sys.executable, "-X", "importtime", "-m", "kvorum.ctl.command"]
     with Running(server, *line, program=program) as running:
         running.wait_lines(2)
@@ -89,11 +90,11 @@ def test_they_load_no_event_loop(server, line):
     assert "asyncio" not in loaded
 
 
-def test_leaders(server):
-    with Running(server, "elect", "-l", "office", program=OURS) as observer:
-        with Running(server, "elect", "office", "one", program=THEIRS) as first:
+def test_elect_listen_follows_leadership_from_etcdctl_to_kvorumctl(server):
+    with Running(server, "elect", "-l", "office", program=KVORUMCTL) as observer:
+        with Running(server, "elect", "office", "one", program=ETCDCTL) as first:
             assert first.wait_lines(2) == observer.wait_lines(2)
-            with Running(server, "elect", "office", "two", program=OURS) as second:
+            with Running(server, "elect", "office", "two", program=KVORUMCTL) as second:
                 while len(keys(server, "office/")) < 2:
                     pass
                 assert first.interrupt() == 0
@@ -105,8 +106,8 @@ def test_leaders(server):
 
 
 @pytest.mark.parametrize("line", ["lock", "elect", "elect a", "elect a b c", "elect -l a b"])
-def test_what_is_refused(server, line):
-    ours, theirs = (run(program, server, line) for program in (OURS, THEIRS))
+def test_lock_and_elect_reject_bad_arguments_like_etcdctl(server, line):
+    ours, theirs = (run(program, server, line) for program in (KVORUMCTL, ETCDCTL))
     assert (ours.status, ours.error) == (theirs.status, theirs.error)
 
 
@@ -114,7 +115,7 @@ def test_losing_the_lock_is_reported_while_the_program_runs(server, tmp_path):
     script = f"echo $ETCD_LOCK_KEY; until [ -e {tmp_path}/end ]; do sleep 0.02; done; echo finished"
     with (
         Client(server.address, timeout=30) as db,
-        Running(server, "lock", "--ttl=600", "warned", "--", "sh", "-c", script, program=OURS) as holder,
+        Running(server, "lock", "--ttl=600", "warned", "--", "sh", "-c", script, program=KVORUMCTL) as holder,
     ):
         try:
             db.revoke_lease(db.get(holder.wait_lines(1).strip()).lease)
@@ -126,27 +127,27 @@ def test_losing_the_lock_is_reported_while_the_program_runs(server, tmp_path):
 
 
 @pytest.mark.parametrize(("setup", "outcome"), [(":", "Terminated"), ("trap '' TERM", "Killed")])
-def test_terminate_on_loss(server, setup, outcome):
+def test_terminate_on_loss_sends_sigterm_then_sigkill(server, setup, outcome):
     script = f"{setup}; echo $ETCD_LOCK_KEY; exec sleep 60"
-    with Running(server, "lock", "--terminate-on-loss", "ended", "--", "sh", "-c", script, program=OURS) as holder:
-        run(THEIRS, server, f"del {holder.wait_lines(1)}")
+    with Running(server, "lock", "--terminate-on-loss", "ended", "--", "sh", "-c", script, program=KVORUMCTL) as holder:
+        run(ETCDCTL, server, f"del {holder.wait_lines(1)}")
         assert holder.ended() == 1
     assert "the lock was lost; terminating the program" in holder.errors
     assert f"signal: {outcome}" in holder.errors
 
 
-def test_terminate_on_loss_ends_the_program_s_children(server):
+def test_terminate_on_loss_also_kills_child_processes(server):
     script = "sleep 60 & echo $ETCD_LOCK_KEY $!; wait"
-    with Running(server, "lock", "--terminate-on-loss", "group", "--", "sh", "-c", script, program=OURS) as holder:
+    with Running(server, "lock", "--terminate-on-loss", "group", "--", "sh", "-c", script, program=KVORUMCTL) as holder:
         key, pid = holder.wait_lines(1).split()
-        run(THEIRS, server, f"del {key}")
+        run(ETCDCTL, server, f"del {key}")
         wait_until(lambda: not is_alive(int(pid)), "the program's child to exit")
         assert holder.ended() == 1
 
 
-def test_terminate_on_loss_when_the_server_hangs(server):
+def test_terminate_on_loss_stops_the_program_when_the_server_hangs(server):
     arguments = ("lock", "--ttl=2", "--terminate-on-loss", "cut", "--", "sh", "-c", "echo; exec sleep 60")
-    with Running(server, *arguments, program=OURS) as holder:
+    with Running(server, *arguments, program=KVORUMCTL) as holder:
         holder.wait_lines(1)
         server.suspend()
         try:

@@ -29,7 +29,7 @@ from kvorum.ctl.subcommands.replica_shell import command_line, stop_command_prob
         (" ", "names no program"),
     ],
 )
-def test_stop_command_is_checked_without_running_it(tmp_path, monkeypatch, command, problem):
+def test_stop_source_command_is_validated_without_running_it(tmp_path, monkeypatch, command, problem):
     monkeypatch.chdir(tmp_path)
     for name, mode in (("stop", 0o755), ("plain", 0o644)):
         (tmp_path / name).write_text("#!/bin/sh\ntouch ran\n")
@@ -39,9 +39,9 @@ def test_stop_command_is_checked_without_running_it(tmp_path, monkeypatch, comma
     assert not (tmp_path / "ran").exists()
 
 
-def test_printed_abort_command_is_valid_beside_etcdctl_variables(monkeypatch):
+def test_printed_replica_abort_command_works_with_etcdctl_variables_set(monkeypatch):
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "new:2379")
     session = Session(parse_command_line(ROOT, ["replica", "cutover", "--source=old:2379"]))
     _, *arguments = shlex.split(command_line(session, "replica", "abort"))
-    given = Session(parse_command_line(ROOT, arguments)).flags
-    assert (*given["endpoints"], *given["source"]) == ("new:2379", "old:2379")
+    flags = Session(parse_command_line(ROOT, arguments)).flags
+    assert (*flags["endpoints"], *flags["source"]) == ("new:2379", "old:2379")

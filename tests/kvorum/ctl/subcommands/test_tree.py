@@ -1,4 +1,4 @@
-"""`tree`: what it draws, from how few reads."""
+"""`tree`: its output, and the number of reads that it needs."""
 
 from kvorum.ctl.subcommands.tree import tree_lines
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -7,26 +7,26 @@ from kvorum.ranges import covers
 
 
 class Store:
-    """Answers reads of keys."""
+    """A fake store that serves range requests and counts them."""
 
     def __init__(self, *keys):
         self.keys = sorted(keys)
-        self.asked = 0
+        self.request_count = 0
 
     def __call__(self, request: RangeRequest) -> RangeResponse:
-        self.asked += 1
+        self.request_count += 1
         found = [key for key in self.keys if covers(request.key, request.range_end, key)]
-        kept = [] if request.count_only else found[: request.limit or None]
-        return RangeResponse(kvs=[KeyValue(key=key) for key in kept], count=len(found))
+        returned = [] if request.count_only else found[: request.limit or None]
+        return RangeResponse(kvs=[KeyValue(key=key) for key in returned], count=len(found))
 
 
-def lines(store, folder=b"", depth=3, most=5):
-    return list(tree_lines(store, folder, b"/", 0, depth, most))
+def render_tree(store, folder=b"", depth=3, max_entries=5):
+    return list(tree_lines(store, folder, b"/", 0, depth, max_entries))
 
 
-def test_keys_in_folders():
+def test_tree_draws_keys_as_nested_folders_with_counts():
     store = Store(b"/a/1", b"/a/2", b"/a/b/3", b"/c", b"x", b"z/", b"\xff/k")
-    assert lines(store) == [
+    assert render_tree(store) == [
         "├── /  (4 keys)",
         "│   ├── a/  (3 keys)",
         "│   │   ├── 1",
@@ -41,11 +41,15 @@ def test_keys_in_folders():
     ]
 
 
-def test_no_more_is_read_than_is_shown():
+def test_tree_reads_only_the_entries_that_it_shows():
     store = Store(*(b"/%d/%d" % (folder, key) for folder in range(100) for key in range(50)))
-    assert lines(store, b"/", depth=1, most=2) == ["├── 0/  (50 keys)", "├── 1/  (50 keys)", "└── … 4900 more keys"]
-    assert store.asked == 5
+    assert render_tree(store, b"/", depth=1, max_entries=2) == [
+        "├── 0/  (50 keys)",
+        "├── 1/  (50 keys)",
+        "└── … 4900 more keys",
+    ]
+    assert store.request_count == 5
 
 
-def test_the_last_folder_of_all():
-    assert lines(Store(b"\xff\xff/1")) == ['└── "\\xff\\xff/"  (1 key)', "    └── 1"]
+def test_tree_handles_folder_at_the_end_of_the_key_range():
+    assert render_tree(Store(b"\xff\xff/1")) == ['└── "\\xff\\xff/"  (1 key)', "    └── 1"]

@@ -14,7 +14,7 @@ from kvorum.ctl.v2 import commands, main
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import wait_until
 from tests.clients.etcdctl import TIMEOUT_S, environment
-from tests.kvorum.ctl.side_by_side import THEIRS
+from tests.kvorum.ctl.side_by_side import ETCDCTL
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import ALWAYS
 from tests.v2 import FLAGS
@@ -23,18 +23,18 @@ TIMEOUTS = "--timeout 30s --total-timeout 30s "
 """The defaults of 2 s and 5 s are too short for a busy machine. A command line's own flags come later, and win."""
 
 
-class Said(NamedTuple):
+class CommandResult(NamedTuple):
     status: int
     out: str
     error: str
 
 
-def variables_for(url, more=None):
-    return {**environment(), "ETCDCTL_API": "2", "ETCDCTL_ENDPOINTS": url, **(more or {})}
+def variables_for(url, extra=None):
+    return {**environment(), "ETCDCTL_API": "2", "ETCDCTL_ENDPOINTS": url, **(extra or {})}
 
 
 def in_process(run, root, line, variables, stdin=b""):
-    """Without the start of an interpreter, which would be most of these tests' time."""
+    """Runs a command line in this process, because interpreter start-up would dominate these tests' time."""
     out, error = (io.TextIOWrapper(io.BytesIO(), "utf-8", "surrogateescape", write_through=True) for _ in range(2))
     with (
         mock.patch.dict(os.environ, variables, clear=True),
@@ -43,23 +43,23 @@ def in_process(run, root, line, variables, stdin=b""):
         redirect_stderr(error),
     ):
         status = run(root, shlex.split(line))
-    return Said(status, out.buffer.getvalue().decode(), error.buffer.getvalue().decode())
+    return CommandResult(status, out.buffer.getvalue().decode(), error.buffer.getvalue().decode())
 
 
-def ours(url, line, stdin=b"", variables=None):
+def run_kvorumctl(url, line, stdin=b"", variables=None):
     return in_process(main.run, commands.ROOT, TIMEOUTS + line, variables_for(url, variables), stdin)
 
 
-def theirs(url, line, stdin=b"", variables=None):
-    done = subprocess.run(
-        [*THEIRS, *shlex.split(TIMEOUTS + line)],
+def run_etcdctl(url, line, stdin=b"", variables=None):
+    result = subprocess.run(
+        [*ETCDCTL, *shlex.split(TIMEOUTS + line)],
         input=stdin,
         env=variables_for(url, variables),
         capture_output=True,
         timeout=TIMEOUT_S,
         check=False,
     )
-    return Said(done.returncode, done.stdout.decode(), done.stderr.decode())
+    return CommandResult(result.returncode, result.stdout.decode(), result.stderr.decode())
 
 
 class Running:
@@ -100,30 +100,30 @@ def secure_cluster(kind, folder, size, more_flags=None):
     files = {"cert-file": member.certificate, "key-file": member.key, "trusted-ca-file": authority.file}
     flags = {**ALWAYS, **FLAGS, "client-cert-auth": "true", **{name: str(file) for name, file in files.items()}}
     with closing(Cluster(kind, folder, size, flags | (more_flags or {}))) as cluster:
-        urls = [f"https://{one.address}" for one in cluster.members]
-        for one, url in zip(cluster.members, urls, strict=True):
-            one.flags |= {"listen-client-urls": url, "advertise-client-urls": url}
+        urls = [f"https://{server.address}" for server in cluster.members]
+        for server, url in zip(cluster.members, urls, strict=True):
+            server.flags |= {"listen-client-urls": url, "advertise-client-urls": url}
         cluster.start()
         yield cluster, urls, authority.file, client
 
 
-def reply(status, body, index=1):
+def http_response(status, body, index=1):
     return b"HTTP/1.1 %d X\r\nX-Etcd-Index: %d\r\nContent-Length: %d\r\n\r\n%b" % (status, index, len(body), body)
 
 
 @contextmanager
-def scripted(*replies):
-    """A server that sends these bytes to successive requests, and hangs up: (URL, requests). None sends nothing until
-    the end."""
-    seen, left, over = [], list(replies), threading.Event()
+def scripted_server(*replies):
+    """A server that responds to successive requests with these bytes and then closes the connection. Yields (URL,
+    requests). None means no response until the test ends."""
+    requests, pending, finished = [], list(replies), threading.Event()
 
     class Handler(BaseHTTPRequestHandler):
         def serve(self):
             self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            seen.append(f"{self.command} {self.path}")
-            data = left.pop(0) if left else b""
+            requests.append(f"{self.command} {self.path}")
+            data = pending.pop(0) if pending else b""
             if data is None:
-                over.wait(TIMEOUT_S)
+                finished.wait(TIMEOUT_S)
             else:
                 self.wfile.write(data)
 
@@ -133,6 +133,6 @@ def scripted(*replies):
         server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
-        for step in (thread.join, server.shutdown, over.set):
+        for step in (thread.join, server.shutdown, finished.set):
             stack.callback(step)
-        yield f"http://127.0.0.1:{server.server_port}", seen
+        yield f"http://127.0.0.1:{server.server_port}", requests

@@ -1,4 +1,4 @@
-"""Listeners for TLS: who is let in, what the log says of the others, and certificates that are renewed."""
+"""TLS listeners: which clients are accepted, how rejections are logged, and certificate renewal."""
 
 import asyncio
 import contextlib
@@ -28,19 +28,19 @@ REJECTED = "rejected connection"
 
 
 @pytest.fixture
-def ours(tmp_path: Path) -> Authority:
+def ca(tmp_path: Path) -> Authority:
     return Authority(tmp_path, "ours")
 
 
 @pytest.fixture
-def shown(ours: Authority) -> Files:
-    """What the listener shows."""
-    return ours.certificate("listener")
+def server_files(ca: Authority) -> Files:
+    """The listener's certificate and key."""
+    return ca.certificate("listener")
 
 
 @pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Awaitable[None]]], None]:
-    """Runs a test on each kind of loop; what its exception handler hears fails the test."""
+    """Runs a test on each kind of loop. Any call of the loop's exception handler fails the test."""
 
     def run_test(test: Callable[[], Awaitable[None]]) -> None:
         errors: list[dict[str, Any]] = []
@@ -58,27 +58,27 @@ def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Awaitable[None
 
 
 class Echo(asyncio.Protocol):
-    """Says what it was told, with a mark before it."""
+    """Echoes its input with a prefix."""
 
-    def __init__(self, mark: bytes) -> None:
-        self._mark = mark
+    def __init__(self, prefix: bytes) -> None:
+        self._prefix = prefix
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        self._transport.write(self._mark + data)
+        self._transport.write(self._prefix + data)
 
 
 @dataclass
-class Place:
-    """A listener, and what its log says."""
+class RunningListener:
+    """A running listener and its log lines."""
 
     port: int
     lines: list[dict[str, Any]]
 
-    async def refused(self, number: int = 1) -> list[dict[str, Any]]:
-        """The lines of those that were not let in, when there are so many."""
+    async def wait_rejections(self, number: int = 1) -> list[dict[str, Any]]:
+        """Waits for this many rejection log lines and returns them."""
         while len(found := [line for line in self.lines if line["msg"] == REJECTED]) < number:
             await asyncio.sleep(0.002)
         return found
@@ -86,43 +86,49 @@ class Place:
     async def connect(self) -> socket.socket:
         return await asyncio.to_thread(socket.create_connection, ("127.0.0.1", self.port), DEADLINE_S)
 
-    async def speak(self, context: ssl.SSLContext, session: ssl.SSLSession | None = None) -> ssl.SSLSocket:
-        """A connection that is let in."""
+    async def connect_tls(self, context: ssl.SSLContext, session: ssl.SSLSession | None = None) -> ssl.SSLSocket:
+        """Opens a TLS connection and checks that it is accepted."""
         plain = await self.connect()
 
         def wrap() -> ssl.SSLSocket:
             with contextlib.ExitStack() as failed:
                 failed.enter_context(plain)
                 wrapped = failed.enter_context(context.wrap_socket(plain, server_hostname="localhost", session=session))
-                answer = say(wrapped)
-                if not answer:
+                response = send_hello(wrapped)
+                if not response:
                     raise ConnectionError("closed")
-                assert answer == b"tls:hello"
+                assert response == b"tls:hello"
                 failed.pop_all()
                 return wrapped
 
         return await asyncio.to_thread(wrap)
 
 
-def say(connection: socket.socket) -> bytes:
+def send_hello(connection: socket.socket) -> bytes:
     connection.sendall(b"hello")
     return connection.recv(100)
 
 
 @contextlib.asynccontextmanager
 async def listening(
-    shown: Files, make: Callable[[], ssl.SSLContext], *, more: Sequence[Path] = (), plain: bool = False
-) -> AsyncIterator[Place]:
+    server_files: Files,
+    make_context: Callable[[], ssl.SSLContext],
+    *,
+    extra_files: Sequence[Path] = (),
+    plain: bool = False,
+) -> AsyncIterator[RunningListener]:
     sock = socket.create_server(("127.0.0.1", 0))
-    place = Place(sock.getsockname()[1], [])
-    log = Logger((lambda _level, line: place.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
-    contexts = Reloadable([str(path) for path in (shown.certificate, shown.key, *more)], make, log)
-    refusals = RejectionLog(log, REJECTED, asyncio.get_running_loop().time)
+    endpoint = RunningListener(sock.getsockname()[1], [])
+    log = Logger((lambda _level, line: endpoint.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
+    contexts = Reloadable(
+        [str(path) for path in (server_files.certificate, server_files.key, *extra_files)], make_context, log
+    )
+    rejections = RejectionLog(log, REJECTED, asyncio.get_running_loop().time)
     listener = TlsListener(
-        sock, contexts, lambda: Echo(b"tls:"), refusals, log, plain=(lambda: Echo(b"plain:")) if plain else None
+        sock, contexts, lambda: Echo(b"tls:"), rejections, log, plain=(lambda: Echo(b"plain:")) if plain else None
     )
     try:
-        yield place
+        yield endpoint
     finally:
         listener.close()
         await listener.wait_closed()
@@ -135,237 +141,257 @@ def client(authority: Authority, files: Files | None = None) -> ssl.SSLContext:
     return context
 
 
-def test_whoever_is_not_let_in_is_told_and_logged(run: Any, ours: Authority, shown: Files, tmp_path: Path) -> None:
-    theirs = Authority(tmp_path, "theirs")
+def test_missing_untrusted_disallowed_or_revoked_client_cert_is_rejected_and_logged(
+    run: Any, ca: Authority, server_files: Files, tmp_path: Path
+) -> None:
+    other_ca = Authority(tmp_path, "theirs")
     revoked = tmp_path / "revoked.pem"
-    gone = ours.certificate("gone")
-    revoked.write_bytes(ours.revoked(gone.certificate))
+    revoked_files = ca.certificate("gone")
+    revoked.write_bytes(ca.revoked(revoked_files.certificate))
 
-    def make() -> ssl.SSLContext:
+    def make_context() -> ssl.SSLContext:
         guard = PeerPolicy(common_names=("member", "gone"), revoked=read_revoked_serials(revoked))
-        return server_context(shown.certificate, shown.key, client_ca=ours.file, guard=guard)
+        return server_context(server_files.certificate, server_files.key, client_ca=ca.file, guard=guard)
 
     async def test() -> None:
-        async with listening(shown, make) as place:
-            member = ours.certificate("member")
+        async with listening(server_files, make_context) as endpoint:
+            member = ca.certificate("member")
             cases = [
                 (None, "peer did not return a certificate", "certificate required"),
-                (theirs.certificate("member"), "certificate verify failed", "unknown ca"),
+                (other_ca.certificate("member"), "certificate verify failed", "unknown ca"),
                 (
-                    ours.certificate("other"),
+                    ca.certificate("other"),
                     "the certificate's common name is other, which is not allowed",
                     "closed|reset|pipe",
                 ),
-                (gone, "the certificate with serial number [0-9A-F]+ is revoked", "closed|reset|pipe"),
+                (revoked_files, "the certificate with serial number [0-9A-F]+ is revoked", "closed|reset|pipe"),
             ]
-            for number, (files, reason, told) in enumerate(cases, 1):
-                with pytest.raises(OSError, match=told):
-                    await place.speak(client(ours, files))
-                line = (await place.refused(number))[-1]
+            for number, (files, reason, client_error) in enumerate(cases, 1):
+                with pytest.raises(OSError, match=client_error):
+                    await endpoint.connect_tls(client(ca, files))
+                line = (await endpoint.wait_rejections(number))[-1]
                 assert line["level"] == "warn"
                 assert line["remote-addr"].startswith("127.0.0.1:")
                 with pytest.raises(OSError, match=reason):
                     raise OSError(line["error"])
-            (await place.speak(client(ours, member))).close()
+            (await endpoint.connect_tls(client(ca, member))).close()
 
     run(test)
 
 
-def test_what_is_no_handshake(run: Any, shown: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plaintext_closed_and_timed_out_handshakes_are_logged_with_reason(
+    run: Any, server_files: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "HANDSHAKE_TIMEOUT_S", 0.1)
 
     async def test() -> None:
-        async with listening(shown, lambda: server_context(shown.certificate, shown.key)) as place:
-            for said, reason in [
+        async with listening(
+            server_files, lambda: server_context(server_files.certificate, server_files.key)
+        ) as endpoint:
+            for payload, reason in [
                 (b"GET / HTTP/1.1\r\n\r\n", "the peer does not use TLS"),
                 (None, "the connection was closed during the handshake"),
                 (b"", "SSL handshake is taking longer than 0.1 seconds: aborting the connection"),
             ]:
-                with await place.connect() as connection:
+                with await endpoint.connect() as connection:
                     name = connection.getsockname()
-                    if said is None:
+                    if payload is None:
                         connection.close()
                     else:
-                        connection.sendall(said)
-                    [line] = await place.refused()
-                    place.lines.clear()
+                        connection.sendall(payload)
+                    [line] = await endpoint.wait_rejections()
+                    endpoint.lines.clear()
                 assert (line["remote-addr"], line["error"]) == (f"127.0.0.1:{name[1]}", reason)
 
     run(test)
 
 
-def test_the_last_descriptor_harms_nobody_but_who_has_it(
-    run: Any, ours: Authority, shown: Files, monkeypatch: pytest.MonkeyPatch
+def test_fd_exhaustion_rejects_only_the_affected_connection(
+    run: Any, ca: Authority, server_files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def none_left(_fd: int) -> int:
+    def fail_with_emfile(_fd: int) -> int:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     async def test() -> None:
-        async with listening(shown, lambda: server_context(shown.certificate, shown.key)) as place:
+        async with listening(
+            server_files, lambda: server_context(server_files.certificate, server_files.key)
+        ) as endpoint:
             with monkeypatch.context() as patch:
-                patch.setattr(os, "dup", none_left)
-                with await place.connect():
-                    [line] = await place.refused()
+                patch.setattr(os, "dup", fail_with_emfile)
+                with await endpoint.connect():
+                    [line] = await endpoint.wait_rejections()
             assert "Too many open files" in line["error"]
-            (await place.speak(client(ours))).close()
+            (await endpoint.connect_tls(client(ca))).close()
 
     run(test)
 
 
-def test_files_that_could_not_be_read_are_used_once_they_can(run: Any, ours: Authority, shown: Files) -> None:
-    """Whoever renews them writes first, and gives them to the server's user afterwards."""
+def test_unreadable_renewed_certificate_is_used_once_it_becomes_readable(
+    run: Any, ca: Authority, server_files: Files
+) -> None:
+    """A renewal tool may write the files first and change their owner afterwards."""
     readable = True
 
-    def make() -> ssl.SSLContext:
-        if not readable:  # to root everything is
+    def make_context() -> ssl.SSLContext:
+        if not readable:  # simulated, because root can read any file
             raise PermissionError(errno.EACCES, "permission denied")
-        return server_context(shown.certificate, shown.key)
+        return server_context(server_files.certificate, server_files.key)
 
     async def test() -> None:
         nonlocal readable
-        async with listening(shown, make) as place:
-            with await place.speak(client(ours)) as first:
+        async with listening(server_files, make_context) as endpoint:
+            with await endpoint.connect_tls(client(ca)) as first:
                 before = first.getpeercert()
-            renewed = ours.certificate("renewed")
+            renewed = ca.certificate("renewed")
             readable = False
-            shown.certificate.write_bytes(renewed.certificate.read_bytes())
-            shown.key.write_bytes(renewed.key.read_bytes())
-            with await place.speak(client(ours)) as meanwhile:
+            server_files.certificate.write_bytes(renewed.certificate.read_bytes())
+            server_files.key.write_bytes(renewed.key.read_bytes())
+            with await endpoint.connect_tls(client(ca)) as meanwhile:
                 assert meanwhile.getpeercert() == before
             readable = True
-            shown.key.chmod(0o640)
-            with await place.speak(client(ours)) as second:
+            server_files.key.chmod(0o640)
+            with await endpoint.connect_tls(client(ca)) as second:
                 assert second.getpeercert() != before
 
     run(test)
 
 
-def test_renewed_certificates_are_shown_from_the_next_handshake_on(run: Any, ours: Authority, shown: Files) -> None:
+def test_renewed_certificate_is_served_from_the_next_handshake(run: Any, ca: Authority, server_files: Files) -> None:
     async def test() -> None:
-        async with listening(shown, lambda: server_context(shown.certificate, shown.key)) as place:
-            context = client(ours)
-            with await place.speak(context) as first:
+        async with listening(
+            server_files, lambda: server_context(server_files.certificate, server_files.key)
+        ) as endpoint:
+            context = client(ca)
+            with await endpoint.connect_tls(context) as first:
                 before = first.getpeercert()
-                renewed = ours.certificate("renewed")
-                shown.certificate.write_bytes(renewed.certificate.read_bytes())
-                with await place.speak(context) as meanwhile:  # half of the pair is there
+                renewed = ca.certificate("renewed")
+                server_files.certificate.write_bytes(renewed.certificate.read_bytes())
+                with await endpoint.connect_tls(context) as meanwhile:  # half of the pair is there
                     assert meanwhile.getpeercert() == before
-                shown.key.write_bytes(renewed.key.read_bytes())
-                with await place.speak(context, first.session) as second:
+                server_files.key.write_bytes(renewed.key.read_bytes())
+                with await endpoint.connect_tls(context, first.session) as second:
                     assert second.getpeercert() != before
-                assert await asyncio.to_thread(say, first) == b"tls:hello"
-            assert [line["level"] for line in place.lines] == ["warn", "info"]
+                assert await asyncio.to_thread(send_hello, first) == b"tls:hello"
+            assert [line["level"] for line in endpoint.lines] == ["warn", "info"]
 
     run(test)
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_a_renewed_list_counts_for_the_next_handshake(
-    run: Any, version: ssl.TLSVersion, ours: Authority, shown: Files, tmp_path: Path
+def test_updated_crl_rejects_new_and_resumed_handshakes_but_not_open_connections(
+    run: Any, version: ssl.TLSVersion, ca: Authority, server_files: Files, tmp_path: Path
 ) -> None:
     revoked = tmp_path / "revoked.pem"
-    revoked.write_bytes(ours.revoked())
-    member = ours.certificate("member")
+    revoked.write_bytes(ca.revoked())
+    member = ca.certificate("member")
 
-    def make() -> ssl.SSLContext:
+    def make_context() -> ssl.SSLContext:
         guard = PeerPolicy(revoked=read_revoked_serials(revoked))
-        return server_context(shown.certificate, shown.key, client_ca=ours.file, guard=guard)
+        return server_context(server_files.certificate, server_files.key, client_ca=ca.file, guard=guard)
 
     async def test() -> None:
-        context = client(ours, member)
+        context = client(ca, member)
         context.maximum_version = version
-        async with listening(shown, make, more=[revoked]) as place:
-            with await place.speak(context) as first:
-                with await place.speak(context, first.session) as resumed:
+        async with listening(server_files, make_context, extra_files=[revoked]) as endpoint:
+            with await endpoint.connect_tls(context) as first:
+                with await endpoint.connect_tls(context, first.session) as resumed:
                     assert resumed.session_reused
-                revoked.write_bytes(ours.revoked(member.certificate))
+                revoked.write_bytes(ca.revoked(member.certificate))
                 with pytest.raises(OSError):
-                    await place.speak(context, first.session)
-                assert (await place.refused())[0]["error"].endswith(" is revoked")
-                with ThreadPoolExecutor(1) as fresh:  # in the last thread Python 3.14 still has the refusal's error
-                    assert await asyncio.wrap_future(fresh.submit(say, first)) == b"tls:hello"
+                    await endpoint.connect_tls(context, first.session)
+                assert (await endpoint.wait_rejections())[0]["error"].endswith(" is revoked")
+                with ThreadPoolExecutor(1) as fresh:  # in the last thread Python 3.14 still has the rejection's error
+                    assert await asyncio.wrap_future(fresh.submit(send_hello, first)) == b"tls:hello"
 
     run(test)
 
 
-def test_an_authority_that_is_revoked_takes_its_certificates_with_it(
-    run: Any, ours: Authority, shown: Files, tmp_path: Path
+def test_revoked_intermediate_ca_invalidates_its_certificates(
+    run: Any, ca: Authority, server_files: Files, tmp_path: Path
 ) -> None:
-    below = Authority(tmp_path, "below", ours)
-    member = below.certificate("member")
-    member.certificate.write_bytes(member.certificate.read_bytes() + below.file.read_bytes())
+    intermediate = Authority(tmp_path, "below", ca)
+    member = intermediate.certificate("member")
+    member.certificate.write_bytes(member.certificate.read_bytes() + intermediate.file.read_bytes())
     revoked = tmp_path / "revoked.pem"
-    revoked.write_bytes(ours.revoked(below.file, ours.file))  # a root is trusted for other reasons
+    revoked.write_bytes(ca.revoked(intermediate.file, ca.file))  # a root is trusted for other reasons
 
-    def make() -> ssl.SSLContext:
+    def make_context() -> ssl.SSLContext:
         guard = PeerPolicy(revoked=read_revoked_serials(revoked))
-        return server_context(shown.certificate, shown.key, client_ca=ours.file, guard=guard)
+        return server_context(server_files.certificate, server_files.key, client_ca=ca.file, guard=guard)
 
     async def test() -> None:
-        async with listening(shown, make) as place:
+        async with listening(server_files, make_context) as endpoint:
             with pytest.raises(OSError):
-                await place.speak(client(ours, member))
-            assert (await place.refused())[0]["error"].endswith(" is revoked")
-            (await place.speak(client(ours, ours.certificate("member")))).close()
+                await endpoint.connect_tls(client(ca, member))
+            assert (await endpoint.wait_rejections())[0]["error"].endswith(" is revoked")
+            (await endpoint.connect_tls(client(ca, ca.certificate("member")))).close()
 
     run(test)
 
 
-def test_plain_connections_on_the_same_port(run: Any, ours: Authority, shown: Files) -> None:
+def test_plaintext_and_tls_are_served_on_the_same_port(run: Any, ca: Authority, server_files: Files) -> None:
     async def test() -> None:
-        async with listening(shown, lambda: server_context(shown.certificate, shown.key), plain=True) as place:
-            with await place.connect() as slow, await place.connect() as plain, await place.speak(client(ours)):
-                assert await asyncio.to_thread(say, plain) == b"plain:hello"
-                assert await asyncio.to_thread(say, slow) == b"plain:hello"
-            assert place.lines == []
+        async with listening(
+            server_files, lambda: server_context(server_files.certificate, server_files.key), plain=True
+        ) as endpoint:
+            with (
+                await endpoint.connect() as slow,
+                await endpoint.connect() as plain,
+                await endpoint.connect_tls(client(ca)),
+            ):
+                assert await asyncio.to_thread(send_hello, plain) == b"plain:hello"
+                assert await asyncio.to_thread(send_hello, slow) == b"plain:hello"
+            assert endpoint.lines == []
 
     run(test)
 
 
-def test_whoever_says_nothing_makes_room_for_others(
-    run: Any, ours: Authority, shown: Files, monkeypatch: pytest.MonkeyPatch
+def test_idle_handshakes_are_dropped_when_the_handshake_limit_is_reached(
+    run: Any, ca: Authority, server_files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "HANDSHAKES_MAX", 3)
     monkeypatch.setattr(module, "BUSY_HANDSHAKE_TIMEOUT_S", 0.05)
 
     async def test() -> None:
-        async with listening(shown, lambda: server_context(shown.certificate, shown.key), plain=True) as place:
-            silent = [await place.connect() for _ in range(7)]
-            (await place.speak(client(ours))).close()
-            [line] = await place.refused()
+        async with listening(
+            server_files, lambda: server_context(server_files.certificate, server_files.key), plain=True
+        ) as endpoint:
+            idle_connections = [await endpoint.connect() for _ in range(7)]
+            (await endpoint.connect_tls(client(ca))).close()
+            [line] = await endpoint.wait_rejections()
             assert line["error"] == "the handshake took too long while others waited"
-            for connection in silent:
+            for connection in idle_connections:
                 connection.close()
 
     run(test)
 
 
-def test_refusals_are_logged_at_a_limited_rate() -> None:
+def test_rejected_connections_are_logged_at_a_limited_rate() -> None:
     lines: list[dict[str, Any]] = []
     now = 0.0
     log = Logger(
         (lambda _, line: lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON, lambda: int(now * 1e9)
     )
-    refusals = RejectionLog(log, REJECTED, lambda: now)
+    rejections = RejectionLog(log, REJECTED, lambda: now)
 
-    def said() -> list[tuple[str, str, int]]:
+    def take_logged() -> list[tuple[str, str, int]]:
         found = [(line["remote-addr"], line["error"], line.get("not-logged", 0)) for line in lines]
         lines.clear()
         return found
 
     for port in range(5):
-        refusals.report(f"a:{port}", "why")
-    assert said() == [("a:0", "why", 0)]
-    refusals.report("a:5", "why else")
-    refusals.report("b:6", "why")
-    assert said() == [("a:5", "why else", 4), ("b:6", "why", 0)]
+        rejections.report(f"a:{port}", "why")
+    assert take_logged() == [("a:0", "why", 0)]
+    rejections.report("a:5", "why else")
+    rejections.report("b:6", "why")
+    assert take_logged() == [("a:5", "why else", 4), ("b:6", "why", 0)]
     now = module.LOG_INTERVAL_S
-    refusals.report("a:7", "why")
-    assert said() == [("a:7", "why", 0)]
+    rejections.report("a:7", "why")
+    assert take_logged() == [("a:7", "why", 0)]
     for number in range(1000):
-        refusals.report(f"{number}:0", "why")
-    logged = len(said())
+        rejections.report(f"{number}:0", "why")
+    logged = len(take_logged())
     assert 0 < logged <= module.MAX_LOG_ENTRIES
     now += module.LOG_INTERVAL_S
-    refusals.report("a:8", "why")
-    assert said() == [("a:8", "why", 1000 - logged)]
+    rejections.report("a:8", "why")
+    assert take_logged() == [("a:8", "why", 1000 - logged)]

@@ -144,13 +144,13 @@ def test_large_reply_is_streamed_to_grpc_connection_piece_by_piece() -> None:
     peer.feed(peer.request(1), peer.request(3))
     first, second = pieces(FIRST_READ_SEQUENCE, b"one ", b"two")
     h.calls.on_piece(first)
-    first_frames = peer.taken()
+    first_frames = peer.drain()
     assert [frame.kind for frame in first_frames] == [frames.HEADERS, frames.DATA, frames.DATA]
     assert first_frames[1].payload + first_frames[2].payload == b"\0\0\0\0\7one "
     h.reply((FIRST_READ_SEQUENCE + 1, 0, b"small"))
-    assert [frame.stream_id for frame in peer.taken()] == [3, 3, 3]
+    assert [frame.stream_id for frame in peer.drain()] == [3, 3, 3]
     h.calls.on_piece(second)
-    rest, trailers = peer.taken()
+    rest, trailers = peer.drain()
     assert rest.payload == b"two"
     assert peer.status(trailers) == (0, "")
     assert h.calls.in_flight == 0
@@ -163,10 +163,10 @@ def test_large_reply_is_reassembled_for_gzip_client() -> None:
         h.calls.read(connection, stream_id, Op.RANGE, message)
 
     peer = ServerPeer(unary={"/t.S/Echo": serve}).started()
-    peer.feed(peer.headers(1, request_fields(more=[(b"grpc-encoding", b"gzip")])), body_of(1, message(b"")))
+    peer.feed(peer.headers(1, request_fields(extra=[(b"grpc-encoding", b"gzip")])), body_of(1, message(b"")))
     for frame in pieces(FIRST_READ_SEQUENCE, b"one ", b"two"):
         h.calls.on_piece(frame)
-    response = peer.taken()
+    response = peer.drain()
     assert grpc.gunzip(response[1].payload[5:], 100) == b"one two"
 
 

@@ -9,7 +9,7 @@ import pytest
 from kvorum.node.front.v2 import bodies
 from kvorum.wire.limits import MIB
 from tests.kvorum.wire.serving import Serving
-from tests.kvorum.wire.test_http1 import connect, read_to_the_end, read_until
+from tests.kvorum.wire.test_http1 import connect, read_until, read_until_closed
 
 
 class Site:
@@ -52,7 +52,7 @@ def test_body_memory_limit_aborts_longest_stalled_exchange_and_counts_shared_dat
     assert serving.call(lambda: (site.bodies.held_bytes, site.disconnects)) == (40 * MIB, 0)
     upload = send(b"/read", 15 * MIB + 1, bytes(15 * MIB))
     serving.wait(lambda: (site.bodies.held_bytes, site.disconnects) == (35 * MIB, 1))
-    assert not read_to_the_end(first).endswith(b"0\r\n\r\n")
+    assert not read_until_closed(first).endswith(b"0\r\n\r\n")
     upload.sendall(b"!")
     read_until(upload, b"%d" % (15 * MIB + 1))
     for connection in shared:

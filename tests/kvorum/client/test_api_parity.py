@@ -1,4 +1,4 @@
-"""The two clients have the same names, arguments and docstrings, and what is generated is up to date."""
+"""The blocking and the asyncio client have the same methods and arguments, and the generated code is up to date."""
 
 import builtins
 import inspect
@@ -20,29 +20,35 @@ PAIRS = [
 ]
 
 ASYNC_ONLY = {"fill", "when_lost", "forget", "on_lost", "commit", "step", "step_now", "within", "go_back"}
-"""What the blocking ones are made of."""
+"""Building blocks of the blocking classes."""
 BLOCKING_ONLY = {"check"}
 WITH_TIMEOUT = {"next"}
-"""Waits that asyncio's own timeouts cut short."""
+"""Methods that take a timeout only in the blocking API; asyncio has its own timeouts."""
 
 
-def names(kind):
-    """Methods: what else there is may be a property here and an attribute there."""
+def method_names(kind):
+    """Public methods only: other members may be a property in one class and an attribute in the other."""
     return {name for name, value in inspect.getmembers_static(kind, inspect.isfunction) if not name.startswith("_")}
 
 
-@pytest.mark.parametrize(("ours", "theirs"), PAIRS, ids=lambda kind: kind.__name__)
-def test_same_names_and_arguments(ours, theirs):
-    assert names(ours) - ASYNC_ONLY - WITH_TIMEOUT == names(theirs) - BLOCKING_ONLY - WITH_TIMEOUT
-    for name in names(ours) & names(theirs) - WITH_TIMEOUT:
-        one, other = inspect.getattr_static(ours, name), inspect.getattr_static(theirs, name)
-        if inspect.isfunction(one) and name != "atomic":
-            assert list(inspect.signature(one).parameters.values()) == list(
-                inspect.signature(other).parameters.values()
+@pytest.mark.parametrize(("async_class", "blocking_class"), PAIRS, ids=lambda kind: kind.__name__)
+def test_blocking_and_async_classes_have_same_methods_and_parameters(async_class, blocking_class):
+    assert (
+        method_names(async_class) - ASYNC_ONLY - WITH_TIMEOUT
+        == method_names(blocking_class) - BLOCKING_ONLY - WITH_TIMEOUT
+    )
+    for name in method_names(async_class) & method_names(blocking_class) - WITH_TIMEOUT:
+        async_method, blocking_method = (
+            inspect.getattr_static(async_class, name),
+            inspect.getattr_static(blocking_class, name),
+        )
+        if inspect.isfunction(async_method) and name != "atomic":
+            assert list(inspect.signature(async_method).parameters.values()) == list(
+                inspect.signature(blocking_method).parameters.values()
             ), name
 
 
-def test_the_blocking_calls_are_what_the_asyncio_ones_say():
+def test_generated_blocking_calls_are_up_to_date():
     assert ROOT.joinpath("kvorum/client/blocking/calls.py").read_text() == blocking_calls.render()
 
 

@@ -1,7 +1,7 @@
-"""A session of kvorumctl and the reference's etcdctl side by side: the same command lines, each tool at a server of its
-own, must print the same and end with the same code.
+"""Runs the same command lines through kvorumctl and etcdctl, each against its own server. Output and exit code must be
+equal.
 
-A lease's number is the server's choice: `LEASE` stands for what the last grant gave.
+The server chooses lease ids: `LEASE` stands for the id from the last grant.
 """
 
 import re
@@ -12,7 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 from loadtest.harness.launcher import Server
-from tests.kvorum.ctl.side_by_side import NOWHERE, NOWHERE_ELSE, OURS, THEIRS, comparable, run
+from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS, comparable, run
 from tests.servers import start_reference
 
 Line = str | tuple[str, str]
@@ -159,15 +159,15 @@ SESSION: dict[str, list[Line]] = {
         "member list --hex -w json",
         "member add",
         "member add x",
-        f"member add x http://{NOWHERE}",
-        f"member add x --peer-urls=http://{NOWHERE} --learner",
+        f"member add x http://{UNUSED_ADDRESS}",
+        f"member add x --peer-urls=http://{UNUSED_ADDRESS} --learner",
         "member list",
         "member list -w json",
         "member remove",
         "member remove zz",
         "member remove 7",
         "member update 7",
-        f"member update 7 --peer-urls=http://{NOWHERE_ELSE}",
+        f"member update 7 --peer-urls=http://{OTHER_UNUSED_ADDRESS}",
         "member promote 7",
     ],
     "endpoints": [
@@ -285,19 +285,19 @@ def servers() -> Iterator[tuple[Server, Server]]:
 
 
 @pytest.mark.parametrize("name", SESSION)
-def test_output_and_exit_code_are_the_same(servers: tuple[Server, Server], name: str) -> None:
+def test_commands_give_same_output_and_exit_code_as_etcdctl(servers: tuple[Server, Server], name: str) -> None:
     leases = ["0", "0"]
     with ThreadPoolExecutor(2) as pool:
         for item in SESSION[name]:
             line, stdin = (item, "") if isinstance(item, str) else item
             calls = [
                 pool.submit(run, program, server, line.replace("LEASE", lease), stdin)
-                for program, server, lease in zip((OURS, THEIRS), servers, leases, strict=True)
+                for program, server, lease in zip((KVORUMCTL, ETCDCTL), servers, leases, strict=True)
             ]
-            both = [call.result() for call in calls]
-            for number, said in enumerate(both):
-                granted = re.search(r"lease (\w+) granted", said.out)
+            results = [call.result() for call in calls]
+            for number, result in enumerate(results):
+                granted = re.search(r"lease (\w+) granted", result.out)
                 if granted is not None:
                     leases[number] = granted[1]
-            ours, theirs = (comparable(said, server) for said, server in zip(both, servers, strict=True))
+            ours, theirs = (comparable(result, server) for result, server in zip(results, servers, strict=True))
             assert ours == theirs, line

@@ -1,4 +1,4 @@
-"""Transactions by function, barriers, queues, live prefixes, namespaces, services and mirrors."""
+"""Client recipes: atomic functions (STM), barriers, queues, live prefixes, namespaces, services and mirrors."""
 
 import asyncio
 import threading
@@ -12,20 +12,20 @@ from tests.kvorum.client.recipes.test_locks import until
 
 
 @pytest.mark.parametrize("level", ["snapshot", "serializable", "repeatable"])
-def test_functions_run_again_until_nothing_was_in_the_way(db, level):
+def test_atomic_function_retries_on_conflict_at_every_isolation_level(db, level):
     db.put("a", "100")
     db.put("b", "0")
 
     def move(t, amount):
         t["a"], t["b"] = str(int(t["a"]) - amount), str(int(t["b"]) + amount)
 
-    moving = db.atomic(move, level=level)
+    atomic_move = db.atomic(move, level=level)
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(moving, [1] * 20))
+        list(pool.map(atomic_move, [1] * 20))
     assert (db.get("a").text, db.get("b").text) == ("80", "20")
 
 
-def test_what_a_transaction_sees(db):
+def test_atomic_function_reads_its_own_writes_and_deletes(db):
     db.put("a", "x")
 
     @db.atomic
@@ -44,7 +44,7 @@ def test_what_a_transaction_sees(db):
     assert db.get("a").text == "y"
 
 
-def test_a_blind_write_does_not_go_over_a_newer_one(db):
+def test_atomic_blind_write_retries_after_a_concurrent_write(db):
     runs = []
 
     @db.atomic
@@ -59,31 +59,31 @@ def test_a_blind_write_does_not_go_over_a_newer_one(db):
     assert len(runs) == 2
 
 
-def test_barriers(db):
+def test_barrier_blocks_waiters_until_released(db):
     barrier = db.barrier("gate")
     barrier.wait()
     barrier.hold()
     with pytest.raises(Conflict):
         barrier.hold()
-    passing = threading.Thread(target=barrier.wait)
-    passing.start()
-    passing.join(0.2)
-    assert passing.is_alive()
+    waiter = threading.Thread(target=barrier.wait)
+    waiter.start()
+    waiter.join(0.2)
+    assert waiter.is_alive()
     barrier.release()
-    passing.join(15)
-    assert not passing.is_alive()
+    waiter.join(15)
+    assert not waiter.is_alive()
 
 
-def test_all_enter_and_leave_together(db):
-    there = []
+def test_double_barrier_participants_enter_and_leave_together(db):
+    entered = []
 
     def work(number):
         barrier = db.double_barrier("all", 3, ttl=30)
         barrier.enter()
-        there.append(number)
-        until(lambda: len(there) == 3)
+        entered.append(number)
+        until(lambda: len(entered) == 3)
         barrier.leave()
-        assert len(there) == 3
+        assert len(entered) == 3
 
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(work, range(3)))
@@ -92,7 +92,7 @@ def test_all_enter_and_leave_together(db):
         db.double_barrier("all", 3).leave()
 
 
-def test_queues(db):
+def test_queue_delivers_each_item_once_and_take_blocks_when_empty(db):
     queue = db.queue("jobs")
     assert queue.take_now() is None
     for number in range(20):
@@ -109,7 +109,7 @@ def test_queues(db):
     assert taken == [b"late"]
 
 
-def test_priorities(db):
+def test_priority_queue_orders_by_priority_then_insertion(db):
     queue = db.priority_queue("jobs")
     for priority, item in ((7, "c"), (0, "a"), (7, "d"), (3, "b")):
         queue.put(item, priority)
@@ -119,7 +119,7 @@ def test_priorities(db):
         queue.put("x", 65536)
 
 
-def test_a_prefix_as_a_dictionary(db):
+def test_live_prefix_is_a_mapping_that_follows_puts_and_deletes(db):
     db.put("cfg/a", "1")
     with db.live("cfg/") as cfg:
         assert cfg["cfg/a"].text == "1"
@@ -128,12 +128,12 @@ def test_a_prefix_as_a_dictionary(db):
         db.put("cfg/b", "2")
         assert cfg.changed(seen) > seen
         assert cfg["cfg/b"].text == "2"
-        gone = db.delete("cfg/a").revision
-        until(lambda: cfg.revision >= gone)
+        deleted_at = db.delete("cfg/a").revision
+        until(lambda: cfg.revision >= deleted_at)
         assert dict(cfg) == {b"cfg/b": db.get("cfg/b")}
 
 
-def test_closing_a_live_prefix_ends_the_wait_for_a_change(server):
+def test_closing_a_live_prefix_fails_the_wait_for_a_change(server):
     async def scenario():
         async with AsyncClient(server.address) as db:
             cfg = await db.live("cfg/").open()
@@ -151,41 +151,41 @@ def test_closing_a_live_prefix_ends_the_wait_for_a_change(server):
     asyncio.run(scenario())
 
 
-def test_namespaces(db):
+def test_namespace_client_prefixes_keys_and_hides_those_outside(db):
     db.put("zz", "outside")
-    part = db.namespace("app/")
-    with part.watch(prefix="") as changes:
-        part.put("a", "1")
-        part.txn(then=[Put("b", "2")])
+    namespaced = db.namespace("app/")
+    with namespaced.watch(prefix="") as changes:
+        namespaced.put("a", "1")
+        namespaced.txn(then=[Put("b", "2")])
         assert [next(changes).events[0].name for _ in range(2)] == ["a", "b"]
-    assert [item.name for item in part.range(prefix="")] == ["a", "b"]
-    assert [item.name for item in part.range(start="b")] == ["b"]
-    assert [item.name for item in part.scan(end="b")] == ["a"]
+    assert [item.name for item in namespaced.range(prefix="")] == ["a", "b"]
+    assert [item.name for item in namespaced.range(start="b")] == ["b"]
+    assert [item.name for item in namespaced.scan(end="b")] == ["a"]
     assert db.get("app/a").text == "1"
-    with part.lock("n", ttl=30) as lock:
+    with namespaced.lock("n", ttl=30) as lock:
         assert db.get(b"app/" + lock.key) is not None
-    assert part.delete(prefix="", previous=True).previous[0].name == "a"
+    assert namespaced.delete(prefix="", previous=True).previous[0].name == "a"
     assert db.get("zz") is not None
-    part.close()
+    namespaced.close()
     assert db.get("zz") is not None
 
 
-def test_services(db):
+def test_service_registry_uses_etcd_endpoint_format_and_streams_changes(db):
     service = db.service("web")
-    told = service.watch()
-    assert next(told) == {}
+    updates = service.watch()
+    assert next(updates) == {}
     service.add("one", "10.0.0.1:80", metadata={"zone": "a"})
-    assert next(told) == {b"one": Address("10.0.0.1:80", {"zone": "a"})}
+    assert next(updates) == {b"one": Address("10.0.0.1:80", {"zone": "a"})}
     assert db.get("web/one").json() == {"Op": 0, "Addr": "10.0.0.1:80", "Metadata": {"zone": "a"}}
     db.put("web/odd", "no json")
     assert list(service.instances()) == [b"one"]
-    assert list(next(told)) == [b"one"]
+    assert list(next(updates)) == [b"one"]
     service.remove("one")
-    assert next(told) == {}
-    told.close()
+    assert next(updates) == {}
+    updates.close()
 
 
-def test_mirrors(db, monkeypatch):
+def test_mirror_yields_snapshot_then_changes_and_raises_when_compacted(db, monkeypatch):
     monkeypatch.setattr("kvorum.client.calls.kv.SCAN_PAGE_KEYS", 2)
     for number in range(5):
         db.put(f"m{number}", "x")
@@ -203,17 +203,17 @@ def test_mirrors(db, monkeypatch):
         next(db.mirror("m", revision=1).changes())
 
 
-def test_reads_never_go_back(db):
+def test_ordered_client_serializable_read_sees_its_own_write(db):
     ordered = db.ordered()
     at = ordered.put("a", "x").revision
     assert ordered.get("a", serializable=True).mod_revision == at
 
 
-def test_leased_keys_are_read_from_memory_until_others_write(db, server):
+def test_leasing_client_reads_from_cache_until_another_leasing_client_writes(db, server):
     db.put("a", "1")
     with Client(server.address, timeout=15) as other_db, db.leasing("l/") as one, other_db.leasing("l/") as other:
         until(lambda: one.get("a").text == "1" and db.get("l/a") is not None)
-        db.put("a", "past it")  # who does not keep to the protocol is not seen
+        db.put("a", "past it")  # a write that bypasses the leasing protocol is not seen
         assert one.get("a").text == "1"
         other.put("a", "2")
         assert one.get("a").text == "2"
@@ -224,7 +224,7 @@ def test_leased_keys_are_read_from_memory_until_others_write(db, server):
     until(lambda: db.count(prefix="l/") == 0)
 
 
-def test_lease_none_and_instances_by_text(db):
+def test_lease_none_attaches_no_lease_and_instances_accept_str_keys(db):
     service = db.service("web")
     service.add("a", "host:80", lease=None)
     db.put("b", "", lease=None)
@@ -234,7 +234,7 @@ def test_lease_none_and_instances_by_text(db):
         assert instances == {b"a": instances["a"]} == {b"a": instances.get("a")}
 
 
-def test_a_live_prefix_can_be_iterated_while_keys_are_deleted(db):
+def test_live_prefix_can_be_iterated_while_keys_are_deleted(db):
     db.put("a", "1")
     revision = db.put("b", "2").revision
     with db.live() as live:

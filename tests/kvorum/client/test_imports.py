@@ -1,14 +1,14 @@
-"""The client in a process with others: what it brings along, and message names that everybody uses."""
+"""Importing the client: the packages it loads, and protobuf message names shared with other etcd clients."""
 
 import subprocess
 import sys
 
 import pytest
 
-BROUGHT = {"google", "kvorum"}
-"""Packages beside the standard library. protobuf is the only one that is not ours."""
+IMPORTED_PACKAGES = {"google", "kvorum"}
+"""Imported packages outside the standard library. protobuf is the only third-party one."""
 
-LIST = """
+LIST_IMPORTS = """
 import sys
 before = set(sys.modules)
 from kvorum import AsyncClient, Client
@@ -16,7 +16,7 @@ tops = {name.partition(".")[0] for name in sys.modules if name not in before}
 print(*sorted(tops - set(sys.stdlib_module_names)))
 """
 
-OTHERS = """
+REGISTER_OTHER_CLIENT = """
 from google.protobuf import descriptor_pb2, descriptor_pool
 for package, message in (("etcdserverpb", "RangeRequest"), ("mvccpb", "KeyValue"), ("authpb", "User")):
     file = descriptor_pb2.FileDescriptorProto(name=message + ".proto", package=package)
@@ -24,7 +24,7 @@ for package, message in (("etcdserverpb", "RangeRequest"), ("mvccpb", "KeyValue"
     descriptor_pool.Default().AddSerializedFile(file.SerializeToString())
 """
 
-OURS = """
+IMPORT_KVORUM = """
 from kvorum import Client
 from kvorum.pb import election_pb2, internal_pb2, lock_pb2, rpc_pb2
 assert rpc_pb2.RangeRequest(key=b"a").SerializeToString() == b"\\n\\1a"
@@ -32,26 +32,30 @@ assert rpc_pb2.RangeRequest(key=b"a").SerializeToString() == b"\\n\\1a"
 
 
 def run(code):
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
-def test_what_an_import_brings_along():
-    found = {name for name in run(LIST).split() if not name.startswith("_")}
-    assert found == BROUGHT
+def test_client_import_loads_no_third_party_package_but_protobuf():
+    found = {name for name in run(LIST_IMPORTS).split() if not name.startswith("_")}
+    assert found == IMPORTED_PACKAGES
 
 
-def test_no_server_package_comes_with_the_package_itself():
+def test_importing_kvorum_does_not_import_asyncio():
     assert "asyncio" not in run("import sys, kvorum; print(*sys.modules)").split()
 
 
-@pytest.mark.parametrize("code", [OTHERS + OURS, OURS + OTHERS], ids=["others first", "ours first"])
-def test_another_client_has_messages_of_the_same_names(code):
+@pytest.mark.parametrize(
+    "code",
+    [REGISTER_OTHER_CLIENT + IMPORT_KVORUM, IMPORT_KVORUM + REGISTER_OTHER_CLIENT],
+    ids=["others first", "ours first"],
+)
+def test_protobuf_names_do_not_clash_with_another_etcd_client(code):
     run(code)
 
 
-def test_every_name_that_users_import_is_there():
+def test_every_public_name_is_importable_from_kvorum():
     import kvorum
 
     names = [name for names in kvorum._MODULES.values() for name in names.split()]

@@ -1,4 +1,4 @@
-"""Through proxies and gateways, in large pieces, in another event loop, and in turns with etcdctl."""
+"""The client through proxies and gateways, with large responses, under uvloop, and contending with etcdctl."""
 
 import asyncio
 import shlex
@@ -15,28 +15,28 @@ from tests.servers import start_gateway, start_proxy
 
 @pytest.mark.parametrize("start", [start_proxy, start_gateway])
 @pytest.mark.parametrize("kind", list(Kind), ids=lambda kind: kind.value)
-def test_what_stands_before_members(db, server, start, kind):
-    with start([server.address], kind=kind) as front, Client(front.address, timeout=15) as through:
-        with through.watch(prefix="p/") as changes, through.lease(30) as lease:
-            at = through.put("p/a", "x", lease=lease).revision
+def test_client_works_through_proxy_and_gateway(db, server, start, kind):
+    with start([server.address], kind=kind) as intermediary, Client(intermediary.address, timeout=15) as client:
+        with client.watch(prefix="p/") as changes, client.lease(30) as lease:
+            at = client.put("p/a", "x", lease=lease).revision
             assert next(changes).revision == at
-            assert through.get("p/a").lease == lease.id
-            assert through.txn(then=[Put("p/b", "y")])
+            assert client.get("p/a").lease == lease.id
+            assert client.txn(then=[Put("p/b", "y")])
             assert next(changes).events[0].text == "y"
-        with through.lock("lock", ttl=30) as lock:
+        with client.lock("lock", ttl=30) as lock:
             assert db.get(lock.key).create_revision == lock.fence
-        assert len(list(through.scan(prefix="p/"))) == 1
+        assert len(list(client.scan(prefix="p/"))) == 1
 
 
-def test_replies_larger_than_other_clients_take(db):
+def test_responses_above_the_grpc_default_of_4_mb_are_received(db):
     value = "x" * 1_000_000
     first, *_ = [db.put(f"large/{number}", value).revision for number in range(6)]
     assert sum(len(item.value) for item in db.range(prefix="large/")) == 6_000_000
-    with db.watch(prefix="large/", after=first - 1) as changes:  # what is older may be compacted
+    with db.watch(prefix="large/", after=first - 1) as changes:  # older revisions may be compacted
         assert [len(next(changes).events[0].value) for _ in range(6)] == [1_000_000] * 6
 
 
-def test_uvloop(server):
+def test_async_client_works_under_uvloop(server):
     async def scenario():
         async with (
             AsyncClient(server.address, timeout=15) as db,
@@ -50,23 +50,26 @@ def test_uvloop(server):
         runner.run(scenario())
 
 
-def test_etcdctl_takes_turns_with_us(db, server, tmp_path):
-    """Each writes a line when it enters and one when it leaves; between the two nobody else may write."""
+def test_client_lock_and_etcdctl_lock_exclude_each_other(db, server, tmp_path):
+    """Each holder writes one line on entry and one on exit; no other holder may write in between."""
     log = tmp_path / "log"
     path = shlex.quote(str(log))
 
-    def ours():
+    def lock_with_client():
         for _ in range(8):
             with db.lock("together", ttl=30), log.open("a") as file:
                 file.write("ours\n")
                 file.flush()
                 file.write("ours\n")
 
-    def theirs():
+    def lock_with_etcdctl():
         for _ in range(4):
             run(server, "lock", "together", "--", "sh", "-c", f"echo theirs >> {path}; echo theirs >> {path}")
 
-    workers = [threading.Thread(target=work) for work in (ours, ours, theirs, theirs)]
+    workers = [
+        threading.Thread(target=work)
+        for work in (lock_with_client, lock_with_client, lock_with_etcdctl, lock_with_etcdctl)
+    ]
     for worker in workers:
         worker.start()
     for worker in workers:

@@ -1,6 +1,6 @@
-"""The JSON text itself, side by side: the same body to the reference's gateway, and to ours in front of its gRPC port.
+"""Compares the JSON text: the same body goes to etcd's gateway, and to kvorum's gateway in front of etcd's gRPC port.
 
-Rows where 3.7 differs from the reference at hand (error bodies, 404 and 405 forms) are not compared here.
+Cases where 3.7 differs from the etcd used here (error bodies, the form of 404 and 405) are not compared.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ WAIT_S = 10.0
 
 
 @pytest.fixture(scope="module")
-def reference() -> Iterator[Server]:
+def etcd() -> Iterator[Server]:
     with start_reference() as server:
         yield server
 
 
-class Ours:
-    """Our gateway; each call goes on to the reference as gRPC."""
+class KvorumGateway:
+    """kvorum's JSON gateway, forwarding each call to etcd over gRPC."""
 
     def __init__(self, address: str) -> None:
         self._channel = grpc.insecure_channel(address)
@@ -64,7 +64,7 @@ class Ours:
         call = self._channel.stream_stream(route.path)
 
         class Forward:
-            """Collects the requests; at their end sends them on and writes all replies."""
+            """Collects the requests, forwards them at half-close, and sends all responses."""
 
             def __init__(self, stream: Any, _head: object) -> None:
                 self._stream = stream
@@ -86,7 +86,7 @@ class Ours:
 
         return Forward
 
-    def ask(self, path: str, body: bytes) -> tuple[int | None, bytes, dict[str, str]]:
+    def post(self, path: str, body: bytes) -> tuple[int | None, bytes, dict[str, str]]:
         exchange = FakeExchange("POST", path)
         request = HttpAccess().admit(exchange)
         assert request is not None
@@ -95,7 +95,7 @@ class Ours:
         return exchange.status, exchange.reply, exchange.reply_headers
 
 
-def ask_reference(address: str, path: str, body: bytes) -> tuple[int, bytes, dict[str, str]]:
+def post_to_etcd(address: str, path: str, body: bytes) -> tuple[int, bytes, dict[str, str]]:
     connection = http.client.HTTPConnection(address, timeout=WAIT_S)
     try:
         connection.request("POST", path, body)
@@ -109,8 +109,8 @@ def ask_reference(address: str, path: str, body: bytes) -> tuple[int, bytes, dic
 
 
 @pytest.fixture(scope="module")
-def ours(reference: Server) -> Iterator[Ours]:
-    gateway = Ours(reference.address)
+def ours(etcd: Server) -> Iterator[KvorumGateway]:
+    gateway = KvorumGateway(etcd.address)
     yield gateway
     gateway.close()
 
@@ -156,15 +156,15 @@ READS = [
 ]
 
 
-def test_replies_are_the_same_text_with_the_same_headers(reference: Server, ours: Ours) -> None:
+def test_json_read_responses_and_headers_are_identical_to_etcd(etcd: Server, ours: KvorumGateway) -> None:
     for path, body in SETUP:
-        assert ours.ask(path, body.encode())[0] == 200
+        assert ours.post(path, body.encode())[0] == 200
     for path, body in READS:
-        # what apply stamps on an alarm or a hash does not change between the two calls: neither writes a revision
-        assert ours.ask(path, body.encode()) == ask_reference(reference.address, path, body.encode()), path
+        # alarm and hash headers are the same in both calls, because neither creates a revision
+        assert ours.post(path, body.encode()) == post_to_etcd(etcd.address, path, body.encode()), path
 
 
-def test_writes_are_the_same_up_to_the_revisions(reference: Server, ours: Ours) -> None:
+def test_json_write_responses_match_etcd_except_for_revisions(etcd: Server, ours: KvorumGateway) -> None:
     writes = [
         ("/v3/kv/put", f'{{"key":"{KEY}","value":"eA==","prev_kv":true}}'),
         ("/v3/kv/put", f'{{"key":"{b64(b"json/other")}","prevKv":true,"lease":0}}'),
@@ -178,9 +178,9 @@ def test_writes_are_the_same_up_to_the_revisions(reference: Server, ours: Ours) 
         return [shape(item) for item in value] if isinstance(value, list) else value
 
     for path, body in writes:
-        ours.ask(path, body.encode())  # so that there is a previous value in both
-        status, text, headers = ours.ask(path, body.encode())
-        expected_status, expected_text, expected_headers = ask_reference(reference.address, path, body.encode())
+        ours.post(path, body.encode())  # so that there is a previous value in both
+        status, text, headers = ours.post(path, body.encode())
+        expected_status, expected_text, expected_headers = post_to_etcd(etcd.address, path, body.encode())
         assert (status, headers) == (expected_status, expected_headers)
         assert shape(orjson.loads(text)) == shape(orjson.loads(expected_text))
 
@@ -198,17 +198,19 @@ def test_writes_are_the_same_up_to_the_revisions(reference: Server, ours: Ours) 
         ("/v3/auth/role/get", '{"role":"nobody"}'),
     ],
 )
-def test_errors_have_the_same_status_code_and_message(reference: Server, ours: Ours, path: str, body: str) -> None:
-    ours.ask("/v3/lease/grant", b'{"TTL":"1000","ID":77}')
-    status, text, headers = ours.ask(path, body.encode())
-    expected_status, expected_text, expected_headers = ask_reference(reference.address, path, body.encode())
+def test_json_errors_have_same_status_code_and_message_as_etcd(
+    etcd: Server, ours: KvorumGateway, path: str, body: str
+) -> None:
+    ours.post("/v3/lease/grant", b'{"TTL":"1000","ID":77}')
+    status, text, headers = ours.post(path, body.encode())
+    expected_status, expected_text, expected_headers = post_to_etcd(etcd.address, path, body.encode())
     expected = orjson.loads(expected_text)
     assert (status, orjson.loads(text)) == (expected_status, {key: expected[key] for key in ("code", "message")})
     assert headers == expected_headers
 
 
 @pytest.mark.parametrize("body", ["[]", "x", '{"key":', '{"limit":"abc"}', '{"sort_order":"FOO"}', '{"key":"!"}'])
-def test_bad_bodies_have_the_same_status_and_code(reference: Server, ours: Ours, body: str) -> None:
-    status, text, _ = ours.ask("/v3/kv/range", body.encode())
-    expected_status, expected_text, _ = ask_reference(reference.address, "/v3/kv/range", body.encode())
+def test_malformed_bodies_get_same_status_and_code_as_from_etcd(etcd: Server, ours: KvorumGateway, body: str) -> None:
+    status, text, _ = ours.post("/v3/kv/range", body.encode())
+    expected_status, expected_text, _ = post_to_etcd(etcd.address, "/v3/kv/range", body.encode())
     assert (status, orjson.loads(text)["code"]) == (expected_status, orjson.loads(expected_text)["code"]) == (400, 3)

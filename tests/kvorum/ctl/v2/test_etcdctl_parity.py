@@ -7,8 +7,8 @@ import pytest
 
 from loadtest.harness.launcher import Kind
 from tests.clients.etcdctl import TIMEOUT_S
-from tests.kvorum.ctl.side_by_side import NOWHERE, NOWHERE_ELSE, OURS, THEIRS
-from tests.kvorum.ctl.v2.tools import Running, ours, secure_cluster, theirs
+from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS
+from tests.kvorum.ctl.v2.tools import Running, run_etcdctl, run_kvorumctl, secure_cluster
 from tests.servers import STABLE_LEADER, start
 from tests.v2 import FLAGS, V2
 
@@ -184,17 +184,17 @@ def servers(request):
         yield one, other
 
 
-def play(tool, server, script):
-    """The outcome of each line, without what belongs to one server or moment."""
+def run_script(tool, server, script):
+    """Runs the script and yields each line's outcome, without server- and time-specific values."""
     url = f"http://{server.address}"
     with V2(server.address) as v2:
         index, id = v2.set("/start").index, v2.call("GET", "members").json["members"][0]["id"]
-    names = {"NOWHERE_ELSE": NOWHERE_ELSE, "NOWHERE": NOWHERE, "URL": url, "INDEX": str(index), "ID": id}
+    names = {"NOWHERE_ELSE": OTHER_UNUSED_ADDRESS, "NOWHERE": UNUSED_ADDRESS, "URL": url, "INDEX": str(index), "ID": id}
 
     def relative(found):
         return f"+{int(found[0]) - index}" if int(found[0]) >= index else found[0]
 
-    def plain(text):
+    def normalise(text):
         text = re.sub(r'(?<=Index: )\d+|(?<=Index":)\d+|\d+(?=\][)\n])|\d{20}', relative, text)
         text = re.sub(r'(?<="expiration":")[^"]+|\b[0-9a-f]{13,16}\b', "#", text)
         text = re.sub(r'(?:(?<=TTL: )|(?<="ttl":))(9\d\d|1000)', "#", text)
@@ -205,7 +205,7 @@ def play(tool, server, script):
         status, out, error = tool(url, re.sub("|".join(names), lambda found: names[found[0]], line), b"typed\n")
         out = "" if out.startswith("Incorrect Usage") else out  # etcdctl's help page
         error = re.sub(r"(?m)^(stty: |Run 'kvorumctl|The v3 commands).*\n", "", error)
-        yield line, status, plain(out), plain(error)
+        yield line, status, normalise(out), normalise(error)
 
 
 def differences(first, second):
@@ -213,26 +213,26 @@ def differences(first, second):
 
 
 @pytest.mark.parametrize("script", [KEYS, USAGE, ACCOUNTS], ids=["keys", "usage", "accounts"])
-def test_the_tools_agree(servers, script):
-    assert differences(play(ours, servers[0], script), play(theirs, servers[1], script)) == []
+def test_v2_commands_give_same_output_as_etcdctl(servers, script):
+    assert differences(run_script(run_kvorumctl, servers[0], script), run_script(run_etcdctl, servers[1], script)) == []
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.value)
-def test_the_tools_agree_on_members(kind):
+def test_v2_member_commands_give_same_output_as_etcdctl(kind):
     """The added member never starts, so these servers end without a quorum."""
     with start(kind, FLAGS) as one, start(kind, FLAGS) as other:
-        first = list(play(ours, one, MEMBERS))
-        assert differences(first, play(theirs, other, MEMBERS)) == []
+        first = list(run_script(run_kvorumctl, one, MEMBERS))
+        assert differences(first, run_script(run_etcdctl, other, MEMBERS)) == []
         assert 'ETCD_NAME="second"' in first[-1][2]
 
 
 @pytest.mark.full
-def test_etcdctl_prints_the_same_at_kvorum_and_at_etcd():
+def test_v2_etcdctl_prints_the_same_against_kvorum_and_etcd():
     script = KEYS.strip() + ACCOUNTS + MEMBERS.strip()
     with start(Kind.KVORUM, FLAGS) as one, start(Kind.ETCD, FLAGS) as other:
         for server in (one, other):  # the two start at different indexes, and `--with-index 1` must match neither
-            assert theirs(f"http://{server.address}", "set /first 1").status == 0
-        assert differences(play(theirs, one, script), play(theirs, other, script)) == []
+            assert run_etcdctl(f"http://{server.address}", "set /first 1").status == 0
+        assert differences(run_script(run_etcdctl, one, script), run_script(run_etcdctl, other, script)) == []
 
 
 SHOW = "sh -c 'echo $ETCD_WATCH_ACTION $ETCD_WATCH_KEY $ETCD_WATCH_VALUE $ETCD_WATCH_MODIFIED_INDEX' -r"
@@ -246,13 +246,13 @@ SHOW = "sh -c 'echo $ETCD_WATCH_ACTION $ETCD_WATCH_KEY $ETCD_WATCH_VALUE $ETCD_W
         f"exec-watch -r --after-index {{}} -- {SHOW} /w",
     ],
 )
-def test_endless_watches(servers, tmp_path, line):
+def test_v2_watch_forever_and_exec_watch_match_etcdctl(servers, tmp_path, line):
     url = f"http://{servers[0].address}"
     with V2(servers[0].address) as v2:
         line = line.format(v2.set("/start").index)
         v2.set("/w/a", "first")
         v2.call("POST", "keys/w", {"dir": "true"})
-        with Running(OURS, url, line, tmp_path / "a") as one, Running(THEIRS, url, line, tmp_path / "b") as other:
+        with Running(KVORUMCTL, url, line, tmp_path / "a") as one, Running(ETCDCTL, url, line, tmp_path / "b") as other:
             for value in ("first", "second", "third"):
                 if value != "first":
                     v2.set("/w/b", value)
@@ -265,32 +265,34 @@ def test_endless_watches(servers, tmp_path, line):
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.value)
-def test_three_members_with_mtls_and_authentication(kind, tmp_path):
+def test_v2_commands_match_etcdctl_on_three_members_with_mtls_and_auth(kind, tmp_path):
     with secure_cluster(kind, tmp_path / "cluster", 3, STABLE_LEADER) as (cluster, urls, ca, client):
         files = {"CA_FILE": ca, "CERT_FILE": client.certificate, "KEY_FILE": client.key, "USERNAME": "root:pw"}
         variables = {f"ETCDCTL_{name}": str(value) for name, value in files.items()}
         endpoints = ",".join(urls)
 
-        def both(line, status, **changes):
-            one, other = (tool(endpoints, line, variables=variables | changes) for tool in (ours, theirs))
+        def run_both(line, status, **changes):
+            one, other = (tool(endpoints, line, variables=variables | changes) for tool in (run_kvorumctl, run_etcdctl))
             assert (one.status, other.status, one.out) == (status, status, other.out), (one, other)
             return one
 
         for line in ("user add root:pw", "auth enable", "role revoke guest --path /* --rw", "set /k v"):
-            assert ours(endpoints, line, variables=variables).status == 0
-        assert both("get -q /k", 0).out == "v\n"
-        assert both("member list", 0).out.count("isLeader=true") == 1
-        assert both("cluster-health", 0).out.endswith("cluster is healthy\n")
-        assert "110" in both("get /k", 4, ETCDCTL_USERNAME="root:wrong").error
-        assert "certificate verify failed" in both("get /k", 4, ETCDCTL_CA_FILE="").error
+            assert run_kvorumctl(endpoints, line, variables=variables).status == 0
+        assert run_both("get -q /k", 0).out == "v\n"
+        assert run_both("member list", 0).out.count("isLeader=true") == 1
+        assert run_both("cluster-health", 0).out.endswith("cluster is healthy\n")
+        assert "110" in run_both("get /k", 4, ETCDCTL_USERNAME="root:wrong").error
+        assert "certificate verify failed" in run_both("get /k", 4, ETCDCTL_CA_FILE="").error
         anonymous = variables | {"ETCDCTL_CERT_FILE": "", "ETCDCTL_KEY_FILE": ""}
-        for tool in (ours, theirs):  # in TLS 1.3 the alert races with the connection's reset
+        for tool in (run_kvorumctl, run_etcdctl):  # in TLS 1.3 the alert races with the connection's reset
             assert tool(endpoints, "get /k", variables=anonymous)[:2] in ((2, ""), (4, ""))
 
         cluster.members[0].stop()
-        assert both("set /k w", 0).out == "w\n"
-        assert both("cluster-health", 5).out.endswith("cluster is degraded\n")
+        assert run_both("set /k w", 0).out == "w\n"
+        assert run_both("cluster-health", 5).out.endswith("cluster is degraded\n")
 
-        removed = re.search(r"(\w+): name=m1 ", both("member list", 0).out)[1]
-        assert ours(endpoints, f"member remove {removed}", variables=variables).out.startswith("Removed member")
-        assert "name=m1" not in ours(endpoints, "member list", variables=variables).out
+        removed = re.search(r"(\w+): name=m1 ", run_both("member list", 0).out)[1]
+        assert run_kvorumctl(endpoints, f"member remove {removed}", variables=variables).out.startswith(
+            "Removed member"
+        )
+        assert "name=m1" not in run_kvorumctl(endpoints, "member list", variables=variables).out

@@ -1,7 +1,7 @@
-"""One server or a cluster as one side of a comparison: the calls go round its members.
+"""One side of a comparison: a server or a cluster, whose members are called round-robin.
 
-What is logged, and a linearizable read, must be answered alike by every member at any time. What a member answers from
-its own state, as far as that has come, is asked once all members have caught up with each other.
+Every member must respond identically to writes and linearizable reads at any time. Requests served from a member's
+local state are sent only after all members have caught up.
 """
 
 import itertools
@@ -22,12 +22,12 @@ from kvorum.pb.rpc_pb2 import (
 from tests.calls import Api, KeepAliveStream, WatchStream
 
 
-class Spread:
-    """The calls of `Api`, each at the next of the members."""
+class RoundRobinApi:
+    """Sends each call of `Api` to the next member."""
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self._apis = [Api(address) for address in addresses]
-        self._turn = itertools.cycle(self._apis)
+        self._rotation = itertools.cycle(self._apis)
 
     def close(self) -> None:
         for api in self._apis:
@@ -35,13 +35,13 @@ class Spread:
 
     def outcome(self, request: Message) -> Any:
         """The reply, or the Status the call failed with."""
-        if _asks_one_state(request):
+        if _is_local_read(request):
             self.catch_up()
         if isinstance(request, HashKVRequest):
-            return self._hash(request)
-        outcome = next(self._turn).outcome(request)
+            return self._common_hash(request)
+        outcome = next(self._rotation).outcome(request)
         if isinstance(outcome, LeaseLeasesResponse) and len(self._apis) > 1:
-            # by what is left of each, which only the leader knows
+            # ordered by remaining TTL, which only the leader knows
             leases = sorted(outcome.leases, key=lambda lease: lease.ID)
             del outcome.leases[:]
             outcome.leases.extend(leases)
@@ -49,34 +49,36 @@ class Spread:
 
     def stream(self, request: Message) -> Iterator[Any]:
         """The replies of a server-streaming call; raises ApiError."""
-        if _asks_one_state(request):
+        if _is_local_read(request):
             self.catch_up()
-        return next(self._turn).stream(request)
+        return next(self._rotation).stream(request)
 
     def watch(self) -> WatchStream:
-        return next(self._turn).watch()
+        return next(self._rotation).watch()
 
     def keep_alive(self) -> KeepAliveStream:
-        return next(self._turn).keep_alive()
+        return next(self._rotation).keep_alive()
 
     def catch_up(self) -> None:
-        """Every member has then applied what any has answered: a linearizable read waits for that."""
+        """Waits, with a linearizable read, until every member has applied all acknowledged writes."""
         if len(self._apis) > 1:
             for api in self._apis:
                 api(RangeRequest(key=b"any", count_only=True))
 
-    def _hash(self, request: HashKVRequest) -> Any:
-        """The one hash of all members, which must be equal."""
-        answers = [api.outcome(request) for api in self._apis]
-        for answer in answers:
-            if not isinstance(answer, Status):
-                answer.header.Clear()
-        assert all(answer == answers[0] for answer in answers), f"the members' hashes differ: {request!r} {answers}"
-        return answers[0]
+    def _common_hash(self, request: HashKVRequest) -> Any:
+        """Returns the hash of the members, asserting that all are equal."""
+        responses = [api.outcome(request) for api in self._apis]
+        for response in responses:
+            if not isinstance(response, Status):
+                response.header.Clear()
+        assert all(response == responses[0] for response in responses), (
+            f"the members' hashes differ: {request!r} {responses}"
+        )
+        return responses[0]
 
 
-def _asks_one_state(request: Message) -> bool:
-    """Whether the answer comes from the state of one member alone."""
+def _is_local_read(request: Message) -> bool:
+    """Whether the request is served from one member's local state."""
     if isinstance(request, RangeRequest):
         return request.serializable
     if isinstance(request, TxnRequest):

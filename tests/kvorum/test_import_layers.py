@@ -1,4 +1,4 @@
-"""Imports run one way: from what clients meet down to what everything stands on."""
+"""Modules import only from their own layer and lower ones."""
 
 import ast
 from functools import cache
@@ -28,13 +28,13 @@ LAYERS = (
     ("kvorum.node.v2proxy",),
     ("kvorum.node.__main__", "kvorum.proxy", "kvorum.gateway", "kvorum.utl", "kvorum.__main__"),
 )
-"""A module belongs to the longest name that it begins with, and may import from its layer and those before it."""
+"""A module belongs to the layer of its longest matching prefix, and may import from that layer and earlier ones."""
 
-HEIGHT = {room: height for height, rooms in enumerate(LAYERS) for room in rooms}
+LAYER_INDEX = {layer_prefix: index for index, prefixes in enumerate(LAYERS) for layer_prefix in prefixes}
 
 
-def room(module):
-    while module not in HEIGHT:
+def layer_prefix(module):
+    while module not in LAYER_INDEX:
         module = module.rpartition(".")[0]
     return module
 
@@ -56,7 +56,7 @@ def parsed(path):
 
 @cache
 def imports(path, at_load=False):
-    """What a module imports; `at_load`: only what it cannot be loaded without."""
+    """The names that a module imports. With `at_load`, only its top-level imports."""
     names = []
     for node in parsed(path).body if at_load else ast.walk(parsed(path)):
         if isinstance(node, ast.ImportFrom) and node.module:
@@ -67,17 +67,17 @@ def imports(path, at_load=False):
 
 
 def test_no_module_imports_from_a_higher_layer():
-    wrong = [
+    violations = [
         f"{module} imports {name}"
         for module, path in modules()
         for name in imports(path)
-        if module != "kvorum"  # where users find what lies deeper; it loads nothing by itself
-        if name.startswith("kvorum") and HEIGHT[room(name)] > HEIGHT[room(module)]
+        if module != "kvorum"  # it re-exports lazily and imports nothing at load
+        if name.startswith("kvorum") and LAYER_INDEX[layer_prefix(name)] > LAYER_INDEX[layer_prefix(module)]
     ]
-    assert not wrong
+    assert not violations
 
 
-def test_no_modules_need_each_other_to_load():
+def test_top_level_imports_have_no_cycles():
     paths = dict(modules())
     needs = {
         module: {name if name in paths else name.rpartition(".")[0] for name in imports(path, at_load=True)}
@@ -87,13 +87,13 @@ def test_no_modules_need_each_other_to_load():
     TopologicalSorter(needs).prepare()  # raises CycleError, which names them
 
 
-def test_members_proxy_and_gateway_need_nothing_of_each_other():
+def test_member_proxy_and_gateway_do_not_import_each_other():
     tiers = ("kvorum.node", "kvorum.proxy", "kvorum.gateway")
-    wrong = [
+    violations = [
         f"{module} imports {name}"
         for module, path in modules()
         for name in imports(path)
         for tier in tiers
         if module.startswith(tier) and name.startswith(tiers) and not name.startswith(tier)
     ]
-    assert not wrong
+    assert not violations

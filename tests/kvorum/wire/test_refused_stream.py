@@ -23,7 +23,7 @@ def call(timeout_s: float) -> bytes:
         return asyncio.run(run(serving.port))
 
 
-def test_until_the_server_has_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refused_stream_is_retried_until_the_server_has_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     refuse = ServerConnection._reject_stream
 
     def refuse_four(connection: ServerConnection, stream_id: int) -> None:
@@ -34,7 +34,7 @@ def test_until_the_server_has_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     assert call(20) == b"hello"
 
 
-def test_until_its_deadline() -> None:
+def test_refused_stream_is_retried_until_the_call_deadline() -> None:
     with pytest.raises(RpcError) as raised:
         call(0.1)
     assert raised.value.code == Code.DEADLINE_EXCEEDED

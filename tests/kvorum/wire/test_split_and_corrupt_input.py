@@ -1,4 +1,4 @@
-"""However the octets of an exchange are cut, the result is the same; however they are damaged, nothing escapes."""
+"""Input split at any byte gives the same result, and corrupt input never raises."""
 
 from typing import Any
 
@@ -21,7 +21,7 @@ from tests.seeds import rounds
 
 
 class Log:
-    """What a server's handlers saw."""
+    """Records the calls of a server's handlers."""
 
     def __init__(self) -> None:
         self.lines: list[Any] = []
@@ -50,9 +50,9 @@ class Log:
 
 
 def server_exchange(log: Log) -> tuple[ServerPeer, bytes]:
-    """A server, and octets for it with everything that is legal."""
+    """A server, and input for it that uses every legal kind of frame."""
     peer = ServerPeer(unary={"/t.S/Echo": log.unary}, streams={"/t.S/Chat": log.stream})
-    block = peer.block(request_fields(more=[(b"token", b"abc"), (b"x-bin", b"AAE")]))
+    block = peer.block(request_fields(extra=[(b"token", b"abc"), (b"x-bin", b"AAE")]))
     octets = [
         frames.PREFACE,
         frames.settings({frames.INITIAL_WINDOW_SIZE: 50, frames.MAX_FRAME_SIZE: 20_000}),
@@ -93,12 +93,12 @@ def output(peer: Peer) -> bytes:
     return b"".join(
         [
             frames.frame(frame.kind, frame.flags, frame.stream_id, frame.payload)
-            for frame in sorted(peer.taken(), key=lambda frame: frame.stream_id)
+            for frame in sorted(peer.drain(), key=lambda frame: frame.stream_id)
         ]
     )
 
 
-def test_a_server_exchange_cut_anywhere() -> None:
+def test_server_input_split_at_any_byte_gives_the_same_result() -> None:
     whole = Log()
     peer, octets = server_exchange(whole)
     peer.core.receive(octets, peer.now)
@@ -122,7 +122,7 @@ def test_a_server_exchange_cut_anywhere() -> None:
 
 
 class ReplyLines:
-    """What a client's calls saw."""
+    """Records the callbacks of a client's calls."""
 
     def __init__(self) -> None:
         self.lines: list[Any] = []
@@ -147,7 +147,7 @@ BAD = encode_stateless([(b"grpc-status", b"9"), (b"grpc-message", b"100%25 %C3%A
 
 
 def client_exchange(replies: ReplyLines) -> tuple[ClientPeer, bytes]:
-    """A client with four calls open, and the octets of their replies."""
+    """A client with four open calls, and the bytes of their responses."""
     peer = ClientPeer().started({frames.MAX_CONCURRENT_STREAMS: 10})
     core = peer.core
     for _ in range(3):
@@ -173,7 +173,7 @@ def client_exchange(replies: ReplyLines) -> tuple[ClientPeer, bytes]:
     return peer, b"".join(octets)
 
 
-def test_a_client_exchange_cut_anywhere() -> None:
+def test_client_input_split_at_any_byte_gives_the_same_result() -> None:
     expected = [
         b"one",
         b"two",
@@ -201,9 +201,9 @@ MUTATION = st.tuples(
 
 def mutate(octets: bytes, mutations: list[tuple[int, str, int]]) -> bytes:
     damaged = bytearray(octets)
-    for where, what, value in mutations:
-        at = where % max(1, len(damaged))
-        match what:
+    for position, operation, value in mutations:
+        at = position % max(1, len(damaged))
+        match operation:
             case "flip":
                 damaged[at : at + 1] = bytes((value,))
             case "drop":
@@ -217,13 +217,13 @@ def mutate(octets: bytes, mutations: list[tuple[int, str, int]]) -> bytes:
 
 @given(st.lists(MUTATION, min_size=1, max_size=6), st.integers(1, 400))
 @settings(max_examples=rounds(400), deadline=None)
-def test_a_damaged_exchange_never_raises_in_a_server(mutations: list[tuple[int, str, int]], step: int) -> None:
+def test_corrupt_input_never_raises_in_the_server(mutations: list[tuple[int, str, int]], step: int) -> None:
     log = Log()
     peer, octets = server_exchange(log)
     damaged = frames.PREFACE + mutate(octets[len(frames.PREFACE) :], mutations)
     for at in range(0, len(damaged), step):
         peer.core.receive(damaged[at : at + step], peer.now)
-    check_accounts(peer)
+    check_byte_counters(peer)
     opened = {line[0] for line in log.lines if line[1] == "open"}
     peer.core.on_connection_lost("end")
     assert not peer.core.streams
@@ -234,13 +234,13 @@ def test_a_damaged_exchange_never_raises_in_a_server(mutations: list[tuple[int, 
 
 @given(st.lists(MUTATION, min_size=1, max_size=6), st.integers(1, 400))
 @settings(max_examples=rounds(400), deadline=None)
-def test_a_damaged_exchange_never_raises_in_a_client(mutations: list[tuple[int, str, int]], step: int) -> None:
+def test_corrupt_input_never_raises_in_the_client(mutations: list[tuple[int, str, int]], step: int) -> None:
     replies = ReplyLines()
     peer, octets = client_exchange(replies)
     damaged = mutate(octets, mutations)
     for at in range(0, len(damaged), step):
         peer.core.receive(damaged[at : at + step], peer.now)
-    check_accounts(peer)
+    check_byte_counters(peer)
     peer.core.on_connection_lost("end")
     # Every call has ended exactly once.
     assert sum(isinstance(line, tuple) for line in replies.lines) == 4
@@ -248,14 +248,14 @@ def test_a_damaged_exchange_never_raises_in_a_client(mutations: list[tuple[int, 
 
 @given(st.binary(max_size=600))
 @settings(max_examples=rounds(300), deadline=None)
-def test_random_octets_never_raise(octets: bytes) -> None:
+def test_random_bytes_never_raise_in_the_server(octets: bytes) -> None:
     peer = ServerPeer().started()
     peer.feed(octets)
-    check_accounts(peer)
+    check_byte_counters(peer)
 
 
-def check_accounts(peer: Peer) -> None:
-    """The sums of a connection are those of its streams."""
+def check_byte_counters(peer: Peer) -> None:
+    """Asserts that a connection's byte counters equal the sums over its streams."""
     streams = peer.core.streams.values()
     assert peer.core.queued_bytes == sum(stream.queued_bytes for stream in streams)
     held = [stream.reader.held_bytes for stream in streams if stream.reader is not None]
@@ -263,20 +263,20 @@ def check_accounts(peer: Peer) -> None:
 
 
 @pytest.mark.parametrize("gzip", [False, True])
-def test_a_message_cut_into_data_frames_anywhere(gzip: bool) -> None:
-    got: list[bytes] = []
+def test_grpc_message_split_across_data_frames_at_any_byte_is_reassembled(gzip: bool) -> None:
+    received: list[bytes] = []
 
     def collect(core: ServerConnection, stream_id: int, head: Head, text: bytes) -> None:
-        got.append(text)
+        received.append(text)
         core.reply(stream_id, b"")
 
     text = b"some message, " * 5
     payload = frame_gzip(text) if gzip else frame(text)
     peer = ServerPeer(unary={"/t.S/Echo": collect}, limits=ServerLimits()).started()
-    more = [(b"grpc-encoding", b"gzip")] if gzip else []
+    extra = [(b"grpc-encoding", b"gzip")] if gzip else []
     for cut in range(len(payload) + 1):
         stream_id = 2 * cut + 1
-        peer.feed(peer.headers(stream_id, request_fields(more=more)))
-        answer = peer.feed(data(stream_id, payload[:cut]), body(stream_id, payload[cut:]))
-        assert [frame.kind for frame in answer] == [frames.HEADERS, frames.DATA, frames.HEADERS]
-    assert got == [text] * (len(payload) + 1)
+        peer.feed(peer.headers(stream_id, request_fields(extra=extra)))
+        response_frames = peer.feed(data(stream_id, payload[:cut]), body(stream_id, payload[cut:]))
+        assert [frame.kind for frame in response_frames] == [frames.HEADERS, frames.DATA, frames.HEADERS]
+    assert received == [text] * (len(payload) + 1)

@@ -1,5 +1,4 @@
-"""The client against clusters that lose members, stand still and are cut, one case after the other: see `faults` for
-all at once."""
+"""The client when members crash, hang or are partitioned, one case at a time. See `faults` for all combined."""
 
 import asyncio
 import signal
@@ -26,8 +25,8 @@ def cluster(request):
 
 
 @pytest.fixture
-def whole(cluster):
-    """The cluster with all its members."""
+def full_cluster(cluster):
+    """The cluster; all its members are running again after the test."""
     yield cluster
     for member in cluster.members:
         if member.running:
@@ -36,24 +35,24 @@ def whole(cluster):
     cluster.wait_for_leader()
 
 
-OURS = pytest.mark.parametrize("cluster", [Kind.KVORUM], ids=["kvorum"], indirect=True)
-"""For what is the same at every server, and takes its time."""
+KVORUM_ONLY = pytest.mark.parametrize("cluster", [Kind.KVORUM], ids=["kvorum"], indirect=True)
+"""For slow tests whose result does not depend on the server."""
 
 
-def end(member):
-    """Kill it. The reference is stopped instead: after a crash 3.5.1 may come back with other revisions."""
+def crash(member):
+    """Kills the member. etcd is stopped instead: after a crash 3.5.1 may restart with different revisions."""
     if member.kind is Kind.KVORUM:
         member.kill()
     else:
         member.stop()
 
 
-def in_use(db):
+def current_endpoint(db):
     return db.status().endpoint
 
 
-def put_surely(db, key, value):
-    """A write into a connection that breaks may have been done: who wants it once looks before repeating it."""
+def put_exactly_once(db, key, value):
+    """Puts exactly once: a write on a broken connection may have been applied, so it reads before it retries."""
     while True:
         try:
             return db.put(key, value)
@@ -64,99 +63,99 @@ def put_surely(db, key, value):
                 return found
 
 
-def test_reads_and_writes_go_on_when_the_member_in_use_dies(whole):
-    with Client(whole.addresses, timeout=30) as db:
+def test_reads_and_writes_fail_over_when_the_current_member_dies(full_cluster):
+    with Client(full_cluster.addresses, timeout=30) as db:
         for number in range(2):
             db.put("a", str(number))
-            member = next(one for one in whole.members if one.address == in_use(db))
-            end(member)
+            member = next(one for one in full_cluster.members if one.address == current_endpoint(db))
+            crash(member)
             assert db.get("a").text == str(number)
-            put_surely(db, "a", "after")
+            put_exactly_once(db, "a", "after")
             assert db.get("a").text == "after"
             member.start()
-            whole.wait_for_leader()
+            full_cluster.wait_for_leader()
 
 
-@OURS
-def test_a_member_that_stands_still_is_left(whole):
-    with Client(whole.addresses, timeout=30) as db:
+@KVORUM_ONLY
+def test_client_switches_away_from_a_hung_member_before_the_deadline(full_cluster):
+    with Client(full_cluster.addresses, timeout=30) as db:
         db.put("a", "x")
-        member = next(one for one in whole.members if one.address == in_use(db))
+        member = next(one for one in full_cluster.members if one.address == current_endpoint(db))
         member.suspend()
         with pytest.raises(EtcdError) as raised:
             db.put("a", "y")
         assert raised.value.maybe_applied
         assert not isinstance(raised.value, TimeoutError)  # long before the deadline
         assert db.get("a") is not None
-        assert in_use(db) != member.address
+        assert current_endpoint(db) != member.address
 
 
-@OURS
-def test_a_write_that_may_have_been_done_says_so(whole):
-    with Client(whole.addresses[0], timeout=2) as db:
+@KVORUM_ONLY
+def test_failed_write_is_maybe_applied_only_if_it_was_sent(full_cluster):
+    with Client(full_cluster.addresses[0], timeout=2) as db:
         db.put("a", "x")
-        whole.members[0].suspend()
+        full_cluster.members[0].suspend()
         with pytest.raises(EtcdError) as raised:
             db.put("a", "y")
         assert raised.value.maybe_applied
-        whole.members[0].resume()
-        whole.members[0].kill()
+        full_cluster.members[0].resume()
+        full_cluster.members[0].kill()
         with pytest.raises(Unavailable):
             db.get("a")  # from now on it is known that there is no connection
         with pytest.raises(Unavailable) as raised:
             db.put("a", "z")
         assert not raised.value.maybe_applied
-        assert whole.members[0].address in str(raised.value)
+        assert full_cluster.members[0].address in str(raised.value)
 
 
-@OURS
-def test_a_member_without_a_leader_is_heard(whole):
-    """Those that are down must not hide what it says."""
-    alone, *others = whole.members
+@KVORUM_ONLY
+def test_no_leader_error_is_reported_rather_than_errors_of_stopped_members(full_cluster):
+    """Errors from the stopped members must not hide it."""
+    survivor, *others = full_cluster.members
     for member in others:
         member.kill()
-    with Client(whole.addresses, timeout=3) as db:
-        until(lambda: not db.status(alone.address).leader, 30)
+    with Client(full_cluster.addresses, timeout=3) as db:
+        until(lambda: not db.status(survivor.address).leader, 30)
         assert len(db.members(serializable=True)) == 3
         with pytest.raises(EtcdError, match="etcdserver: no leader"):
             db.put("a", "x")
 
 
-@OURS
-def test_a_call_for_one_member_waits_while_that_stands_still(whole):
-    member = whole.members[0]
-    with Client(whole.addresses, timeout=30) as db:
+@KVORUM_ONLY
+def test_call_to_explicit_endpoint_waits_while_that_member_is_paused(full_cluster):
+    member = full_cluster.members[0]
+    with Client(full_cluster.addresses, timeout=30) as db:
         db.status(member.address)
         member.suspend()
-        resuming = threading.Timer(4, member.resume)  # longer than it takes to leave a silent member
+        resuming = threading.Timer(4, member.resume)  # longer than it takes to detect a hung member
         resuming.start()
         db.defragment(member.address)
         resuming.join()
 
 
-@OURS
-def test_a_lease_outlives_the_member_that_renews_it(whole):
-    with Client(whole.addresses, timeout=30) as db, db.lease(5) as lease:
+@KVORUM_ONLY
+def test_lease_survives_crash_of_the_member_that_renews_it(full_cluster):
+    with Client(full_cluster.addresses, timeout=30) as db, db.lease(5) as lease:
         db.put("a", "x", lease=lease)
-        next(one for one in whole.members if one.address == in_use(db)).kill()
+        next(one for one in full_cluster.members if one.address == current_endpoint(db)).kill()
         assert not lease.lost.wait(6)
         assert db.get("a") is not None
 
 
-def test_a_member_that_is_cut_off_is_left():
-    """Its connections to clients stand, and it answers: only that it has no leader any more."""
+def test_client_and_watch_switch_away_from_a_partitioned_member():
+    """It keeps its client connections and responds, but has no leader."""
     with start_kvorum_cluster(relayed=True) as cluster, Client(cluster.addresses, timeout=30) as db:
         cluster.wait_for_leader()
         with db.watch("a") as changes:
-            cut = next(one for one in cluster.members if one.address == in_use(db))
-            cluster.links.isolate(cut.name)
-            put_surely(db, "a", "cut")
+            isolated = next(one for one in cluster.members if one.address == current_endpoint(db))
+            cluster.links.isolate(isolated.name)
+            put_exactly_once(db, "a", "cut")
             assert next(changes).events[-1].text == "cut"
             assert db.get("a").text == "cut"
 
 
 @pytest.mark.parametrize("kind", list(Kind), ids=lambda kind: kind.value)
-def test_a_server_that_restarts_is_waited_for(kind):
+def test_calls_and_watches_resume_after_a_server_restart(kind):
     with (
         running(SUBJECT if kind is Kind.KVORUM else kind) as server,
         Client(server.address, timeout=30) as db,
@@ -165,16 +164,16 @@ def test_a_server_that_restarts_is_waited_for(kind):
     ):
         db.put("a", "0")
         assert next(changes).events[0].text == "0"
-        end(server)
+        crash(server)
         starting = threading.Thread(target=server.start)
         starting.start()
-        put_surely(db, "a", "1")
+        put_exactly_once(db, "a", "1")
         starting.join()
         assert next(changes).events[0].text == "1"
         until(lambda: "a" in live and live["a"].text == "1")  # its own watch may not have seen the first put
 
 
-def test_a_lease_that_cannot_be_renewed_is_lost_before_the_server_ends_it():
+def test_lease_is_reported_lost_when_a_hung_server_blocks_renewal():
     with running(SUBJECT) as server, Client(server.address) as db:
         lease = db.lease(2).open()
         server.suspend()
@@ -183,18 +182,18 @@ def test_a_lease_that_cannot_be_renewed_is_lost_before_the_server_ends_it():
         server.resume()
 
 
-def test_closing_ends_what_is_under_way():
-    """Of all kinds: a short cut, calls in the event loop, a wait for a lock, a watch."""
+def test_close_fails_all_in_flight_calls_lock_waits_and_watches():
+    """Covers a fast-path call, calls in the event loop, a lock wait and a watch."""
     with running(SUBJECT) as server:
         db = Client(server.address, timeout=None)
         held = db.lock("n", ttl=60).acquire()
-        ended = []
+        failures = []
 
         def work(call):
             try:
                 call()
             except EtcdError as error:
-                ended.append(error)
+                failures.append(error)
 
         def watch():
             for _ in db.watch("never"):
@@ -217,7 +216,7 @@ def test_closing_ends_what_is_under_way():
         for worker in workers:
             worker.join(20)
             assert not worker.is_alive()
-        assert len(ended) == len(workers)
+        assert len(failures) == len(workers)
         assert not held.locked
         server.resume()
 
@@ -236,7 +235,7 @@ def address():
         yield server.address
 
 
-def script(code, address, **options):
+def run_script(code, address, **options):
     return subprocess.Popen(
         [sys.executable, "-c", SCRIPT + code, address],
         stdout=subprocess.PIPE,
@@ -246,7 +245,7 @@ def script(code, address, **options):
     )
 
 
-def test_a_forked_child_connects_anew(address):
+def test_client_reconnects_in_a_forked_child(address):
     code = """
 pid = os.fork()
 if not pid:
@@ -256,11 +255,11 @@ if not pid:
 os.waitpid(pid, 0)
 print(db.get("b").text)
 """
-    out, errors = script(code, address).communicate(timeout=60)
+    out, errors = run_script(code, address).communicate(timeout=60)
     assert (out, errors) == ("parent child\nchild\n", "")
 
 
-def test_a_watch_goes_on_in_a_forked_child(address):
+def test_watch_continues_in_both_parent_and_forked_child(address):
     code = """
 watch = db.watch("forked").__enter__()
 for text in "12":
@@ -275,22 +274,22 @@ if not pid:
 os.waitpid(pid, 0)
 print(*(next(watch).events[0].text for _ in range(2)))
 """
-    out, errors = script(code, address).communicate(timeout=60)
+    out, errors = run_script(code, address).communicate(timeout=60)
     assert (out, errors) == ("1\n2\n3\n2 3\n", "")
 
 
-def test_an_interpreter_that_exits_leaves_no_word(address):
+def test_interpreter_exits_silently_with_open_lease_and_watch(address):
     code = """
 lease = db.lease(30).open()
 watch = db.watch("a").__enter__()
 threading.Thread(target=lambda: list(watch), daemon=True).start()
 """
-    process = script(code, address)
+    process = run_script(code, address)
     out, errors = process.communicate(timeout=60)
     assert (process.returncode, out, errors) == (0, "", "")
 
 
-def test_ctrl_c_ends_a_wait(address):
+def test_ctrl_c_interrupts_a_watch_and_leaves_the_client_usable(address):
     code = """
 try:
     with db.watch("never") as changes:
@@ -300,14 +299,14 @@ try:
 except KeyboardInterrupt:
     print(db.get("a").text)
 """
-    process = script(code, address)
+    process = run_script(code, address)
     assert process.stdout.readline() == "ready\n"
     process.send_signal(signal.SIGINT)
     out, errors = process.communicate(timeout=60)
     assert (process.returncode, out, errors) == (0, "parent\n", "")
 
 
-def test_an_asyncio_client_belongs_to_one_loop(address):
+def test_async_client_rejects_use_from_another_event_loop(address):
     db = AsyncClient(address)
     with asyncio.Runner() as first:
         first.run(db.get("a"))
@@ -316,11 +315,12 @@ def test_an_asyncio_client_belongs_to_one_loop(address):
         first.run(db.close())
 
 
-def test_a_task_that_ends_the_loop_takes_no_answers_from_others():
-    """Answers that come together go to their tasks at once: one that ends the program must leave the others theirs."""
+def test_system_exit_in_one_task_does_not_drop_responses_of_other_tasks():
+    """Responses that arrive together wake their tasks directly, so one task's exit must not drop the others'
+    responses."""
     waiting = []
 
-    def answer_both(connection, stream_id, head, message):
+    def respond_to_both(connection, stream_id, head, message):
         waiting.append(stream_id)
         if len(waiting) == 2:
             for one in waiting:
@@ -332,16 +332,16 @@ def test_a_task_that_ends_the_loop_takes_no_answers_from_others():
             raise SystemExit
 
     loop = asyncio.new_event_loop()
-    with Serving(unary={"/etcdserverpb.KV/Put": answer_both}) as serving:
+    with Serving(unary={"/etcdserverpb.KV/Put": respond_to_both}) as serving:
         done = []
 
         async def main():
             async with AsyncClient(f"127.0.0.1:{serving.port}", timeout=15) as db:
                 await asyncio.gather(put(db, done), put(db, done), return_exceptions=True)
 
-        both = loop.create_task(main())
+        main_task = loop.create_task(main())
         with pytest.raises(SystemExit):
-            loop.run_until_complete(both)
-        loop.run_until_complete(asyncio.wait([both], timeout=20))
+            loop.run_until_complete(main_task)
+        loop.run_until_complete(asyncio.wait([main_task], timeout=20))
     loop.close()
     assert done == [7, 7]
