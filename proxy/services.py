@@ -82,7 +82,7 @@ class Services:
         )
         upstream.add_change_listener(backend.watches.reconnect)
         self.unary, self.streams = backend.unary, backend.streams
-        self._stop_callbacks: list[Callable[[], None]] = [partial(backend.stop, errors.STOPPED)]
+        self._stop_callbacks: list[Callable[[], None]] = [partial(backend.kill, errors.STOPPED)]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
         self._reload_callbacks: list[Callable[[], None]] = []
         """Called on SIGHUP."""
@@ -142,7 +142,7 @@ class Services:
         for reload in self._reload_callbacks:
             reload()
 
-    def stop(self, on_released: Callable[[], None]) -> None:
+    def kill(self, on_released: Callable[[], None]) -> None:
         """Close all streams. `on_released` is called once the registration and leased keys are released."""
         for stop in self._stop_callbacks:
             stop()
@@ -157,7 +157,7 @@ class Services:
                 on_released()
 
         for holder in holders:
-            holder.stop(partial(on_stopped, holder))
+            holder.kill(partial(on_stopped, holder))
         if not holders:
             on_released()
 

@@ -34,8 +34,8 @@ def _methods() -> tuple[Methods, Methods]:
             for method in service.methods:
                 request, reply = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
                 if not method.client_streaming:
-                    kind = streaming if method.server_streaming else unary
-                    kind[request] = (f"/{service.full_name}/{method.name}", reply)
+                    table = streaming if method.server_streaming else unary
+                    table[request] = (f"/{service.full_name}/{method.name}", reply)
     return unary, streaming
 
 
@@ -44,7 +44,6 @@ OK = Status(Code.OK, "")
 
 
 def status_of(error: grpc.RpcError) -> Status:
-    """The code and message that a call ended with."""
     return Status(Code(error.code().value[0]), error.details() or "")
 
 
@@ -77,22 +76,22 @@ class Stream(Generic[Request, Reply]):
         self._requests.put(request)
 
     def half_close(self) -> None:
-        """Ends the requests; the replies go on."""
+        """Closes the request side; replies still arrive."""
         self._requests.put(None)
 
-    def wait(self, found: Callable[[list[Reply]], T], timeout_s: float = WAIT_S) -> T:
-        """The first true result of `found(replies)`; raises when the stream ends or the time is over before that."""
+    def wait(self, predicate: Callable[[list[Reply]], T], timeout_s: float = WAIT_S) -> T:
+        """The first true result of `predicate(replies)`; raises if the stream closes or the timeout expires first."""
         with self._changed:
             deadline = time.monotonic() + timeout_s
-            while not (result := found(self.replies)):
+            while not (result := predicate(self.replies)):
                 if self.status is not None:
                     raise AssertionError(f"the stream ended with {self.status}; replies: {self.replies}")
                 if not self._changed.wait(max(0.0, deadline - time.monotonic())) and time.monotonic() >= deadline:
                     raise AssertionError(f"not seen within {timeout_s} s; replies: {self.replies}")
             return result
 
-    def ended(self, timeout_s: float = WAIT_S) -> Status:
-        """The status the stream ends with."""
+    def wait_closed(self, timeout_s: float = WAIT_S) -> Status:
+        """Waits for the stream to close and returns its status."""
         self._reader.join(timeout_s)
         assert self.status is not None, f"still open after {timeout_s} s; replies: {self.replies}"
         return self.status
@@ -105,12 +104,14 @@ class Stream(Generic[Request, Reply]):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         self.close()
 
 
-class Pending:
-    """A unary call that waits for its answer."""
+class PendingCall:
+    """A unary call in flight."""
 
     def __init__(self, future: Any) -> None:
         self._future = future
@@ -161,7 +162,9 @@ class Api:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         self.close()
 
     def __call__(
@@ -173,11 +176,11 @@ class Api:
         wait_for_ready: bool = False,
     ) -> Any:
         """The reply to a unary call; raises ApiError. `wait_for_ready` awaits a lost connection."""
-        kind = type(request)
-        call = self._calls.get(kind)
+        request_type = type(request)
+        call = self._calls.get(request_type)
         if call is None:
-            path, reply = _UNARY[kind]
-            call = self._calls[kind] = self._channel.unary_unary(path, _serialize, reply.FromString)
+            path, reply = _UNARY[request_type]
+            call = self._calls[request_type] = self._channel.unary_unary(path, _serialize, reply.FromString)
         try:
             metadata = (*self.metadata, *metadata)
             return call(request, timeout=timeout_s, metadata=metadata, wait_for_ready=wait_for_ready)
@@ -192,15 +195,15 @@ class Api:
             return error.status
 
     def status(self, request: Message, **options: Any) -> Status:
-        """The status alone."""
+        """Makes the call and returns only its status."""
         outcome = self.outcome(request, **options)
         return outcome if isinstance(outcome, Status) else OK
 
-    def begin(self, request: Message, *, timeout_s: float = CALL_TIMEOUT_S) -> Pending:
-        """A unary call whose answer may take its time."""
+    def start_call(self, request: Message, *, timeout_s: float = CALL_TIMEOUT_S) -> PendingCall:
+        """Starts a unary call without waiting for the response."""
         path, reply = _UNARY[type(request)]
         call = self._channel.unary_unary(path, _serialize, reply.FromString)
-        return Pending(call.future(request, timeout=timeout_s, metadata=self.metadata))
+        return PendingCall(call.future(request, timeout=timeout_s, metadata=self.metadata))
 
     def stream(self, request: Message, *, timeout_s: float = CALL_TIMEOUT_S) -> Iterator[Any]:
         """The replies of a server-streaming call; raises ApiError."""
@@ -212,7 +215,6 @@ class Api:
             raise ApiError(status_of(error)) from None
 
     def watch(self, metadata: Metadata = ()) -> WatchStream:
-        """An open Watch stream."""
         path = "/etcdserverpb.Watch/Watch"
         return Stream(self._channel.stream_stream(path, _serialize, WatchResponse.FromString), metadata)
 
@@ -220,7 +222,7 @@ class Api:
     def watch_unread(
         self, requests: Sequence[WatchRequest], *, wait_for_ready: bool = False, timeout_s: float | None = None
     ) -> Iterator[Iterator[WatchResponse]]:
-        """A Watch stream whose replies nobody reads from the socket before the caller asks for the next."""
+        """A Watch stream that reads from the socket only when the caller requests the next reply."""
         path = "/etcdserverpb.Watch/Watch"
         pending: queue.SimpleQueue[WatchRequest | None] = queue.SimpleQueue()
         for request in requests:
@@ -234,7 +236,6 @@ class Api:
             call.cancel()
 
     def keep_alive(self, metadata: Metadata = ()) -> KeepAliveStream:
-        """An open LeaseKeepAlive stream."""
         path = "/etcdserverpb.Lease/LeaseKeepAlive"
         return Stream(self._channel.stream_stream(path, _serialize, LeaseKeepAliveResponse.FromString), metadata)
 

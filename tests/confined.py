@@ -16,13 +16,13 @@ CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH = 1, 2
 
 if __name__ == "__main__":
     directory, *command = sys.argv[1:]
-    closed = Path(directory, "closed")
-    closed.mkdir(exist_ok=True)
-    os.chdir(closed)
-    closed.chmod(0)
+    inaccessible = Path(directory, "closed")
+    inaccessible.mkdir(exist_ok=True)
+    os.chdir(inaccessible)
+    inaccessible.chmod(0)
     if os.geteuid() == 0:
         libc = ctypes.CDLL(None, use_errno=True)
         for capability in (CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH):
             if libc.prctl(PR_CAPBSET_DROP, capability, 0, 0, 0) != 0:
                 raise OSError(ctypes.get_errno(), "prctl PR_CAPBSET_DROP")
-    os.execve(command[0], command, {**os.environ, "XDG_RUNTIME_DIR": str(closed), "TMPDIR": str(closed)})
+    os.execve(command[0], command, {**os.environ, "XDG_RUNTIME_DIR": str(inaccessible), "TMPDIR": str(inaccessible)})

@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class FakeExchange:
-    """Keeps what was answered: `status`, `reply_headers`, `chunks`, and whether the reply is `finished`."""
+    """Records the response: `status`, `reply_headers`, `chunks`, and whether it is `finished`."""
 
     def __init__(self, method: str, target: str, headers: dict[str, str] | None = None) -> None:
         self.method = method
@@ -34,7 +34,7 @@ class FakeExchange:
         self.chunks: list[bytes] = []
         self.chunked = False
         self.finished = False
-        self.gone = False
+        self.disconnected = False
         self.has_body = False
         self.switched: asyncio.Protocol | None = None
 
@@ -51,29 +51,29 @@ class FakeExchange:
         self.paused = False
 
     def respond(self, status: int, headers: Fields, body: bytes) -> None:
-        if not self.gone:
+        if not self.disconnected:
             self.start(status, headers)
             self.chunked = False
             self.chunks.append(body)
             self.finish()
 
     def start(self, status: int, headers: Fields) -> None:
-        if self.gone:
+        if self.disconnected:
             return
-        assert self.status is None, "answered twice"
+        assert self.status is None, "responded twice"
         self.status = status
         self.chunked = True
         self.reply_headers = {name.decode().lower(): value.decode() for name, value in headers}
-        assert len(self.reply_headers) == len(headers), "a header stands twice"
+        assert len(self.reply_headers) == len(headers), "duplicate header"
 
     def write(self, chunk: bytes) -> None:
-        if self.gone:
+        if self.disconnected:
             return
         assert self.status is not None and not self.finished
         self.chunks.append(chunk)
 
     def finish(self) -> None:
-        if self.gone:
+        if self.disconnected:
             return
         assert self.status is not None and not self.finished
         self.finished = True
@@ -92,10 +92,10 @@ class FakeExchange:
     def _release(self) -> None:
         self.on_disconnect = self.on_writable = self.body_readers = None
 
-    # what a test does
+    # the client's side, for tests
 
     def body(self, *chunks: bytes, end: bool = True) -> None:
-        """The client sends its body, and by default ends it. Nobody hears what comes after the reply."""
+        """Sends the request body, and by default ends it. Chunks after the response are dropped."""
         for chunk in chunks:
             if self.body_readers is not None:
                 self.body_readers[0](chunk)
@@ -104,7 +104,7 @@ class FakeExchange:
 
     def disconnect(self) -> None:
         assert not self.finished
-        self.gone = True
+        self.disconnected = True
         on_disconnect = self.on_disconnect
         self._release()
         if on_disconnect is not None:
@@ -126,7 +126,7 @@ class FakeExchange:
 
 
 class FakeTransport:
-    """The transport of a connection that was switched: keeps what is written, and what is done to it."""
+    """The transport of an upgraded connection; records writes and state changes."""
 
     def __init__(self) -> None:
         self.written = bytearray()
@@ -160,56 +160,54 @@ class FakeTransport:
 
 
 def run_inline(work: Callable[[], T], done: Callable[[T], None]) -> None:
-    """A side thread that is never busy."""
+    """Stands in for a worker thread, and runs the job at once."""
     done(work())
 
 
-class HeldThread:
-    """A side thread whose works wait until a test lets them run."""
+class ManualThread:
+    """A worker thread whose jobs wait until the test runs them."""
 
     def __init__(self) -> None:
-        self.held: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
+        self.pending: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
 
     def run(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
-        self.held.append((work, done))
+        self.pending.append((work, done))
 
-    def release(self) -> None:
-        """Does the first of the works."""
-        work, done = self.held.pop(0)
+    def run_next(self) -> None:
+        work, done = self.pending.pop(0)
         done(work())
 
 
 class FakeUnary:
-    """A unary handler that answers at once with `answer`: a message, an error, or None for not yet."""
+    """A unary handler that responds at once with `response`: a message, an error, or None to leave the call pending."""
 
-    def __init__(self, request: type[Message]) -> None:
-        self.request = request
-        self.answer: Message | tuple[int, str] | None = None
+    def __init__(self, request_type: type[Message]) -> None:
+        self.request_type = request_type
+        self.response: Message | tuple[int, str] | None = None
         self.calls: list[tuple[Any, int, Any, Message]] = []
 
     def __call__(self, sink: Any, token: int, head: Any, message: bytes) -> None:
-        self.calls.append((sink, token, head, self.request.FromString(message)))
-        if isinstance(self.answer, tuple):
-            sink.fail(token, *self.answer)
-        elif self.answer is not None:
-            sink.reply(token, self.answer.SerializeToString())
+        self.calls.append((sink, token, head, self.request_type.FromString(message)))
+        if isinstance(self.response, tuple):
+            sink.fail(token, *self.response)
+        elif self.response is not None:
+            sink.reply(token, self.response.SerializeToString())
 
     @property
-    def asked(self) -> Any:
-        """The one request there was."""
+    def only_request(self) -> Any:
         (call,) = self.calls
         return call[3]
 
 
 class FakeStreams:
-    """Opens streams and records what each is told: ("message", request), ("half_close",), ("cancel", why), ..."""
+    """A stream handler that records its callbacks: ("message", request), ("half_close",), ("cancel", reason), ..."""
 
     def __init__(self, request: type[Message]) -> None:
         self.request = request
-        self.told: list[tuple[Any, ...]] = []
+        self.events: list[tuple[Any, ...]] = []
         self.stream: Any = None
         self.head: Any = None
-        self.on_message_do: Callable[[Any], None] = lambda _request: None
+        self.message_hook: Callable[[Any], None] = lambda _request: None
 
     def __call__(self, stream: Any, head: Any) -> FakeStreams:
         self.stream = stream
@@ -218,18 +216,18 @@ class FakeStreams:
 
     def on_message(self, message: bytes) -> None:
         request = self.request.FromString(message)
-        self.told.append(("message", request))
-        self.on_message_do(request)
+        self.events.append(("message", request))
+        self.message_hook(request)
 
     def on_half_close(self) -> None:
-        self.told.append(("half_close",))
+        self.events.append(("half_close",))
 
     def on_cancel(self, reason: CancelReason) -> None:
-        self.told.append(("cancel", reason))
+        self.events.append(("cancel", reason))
 
     def on_writable(self) -> None:
-        self.told.append(("writable",))
+        self.events.append(("writable",))
 
     @property
     def requests(self) -> list[Any]:
-        return [told[1] for told in self.told if told[0] == "message"]
+        return [event[1] for event in self.events if event[0] == "message"]

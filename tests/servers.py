@@ -1,7 +1,7 @@
-"""The two servers tests speak to, and the fixtures that share them.
+"""The two servers under test, kvorum and etcd, and the fixtures that share them.
 
-`KVORUM_SUBJECT=reference` puts the reference in kvorum's place: then every comparison must pass trivially, which tests
-the tests.
+`KVORUM_SUBJECT=reference` substitutes etcd for kvorum: then every comparison must pass trivially, which validates the
+tests.
 """
 
 import contextlib
@@ -18,40 +18,37 @@ from loadtest.harness.proxies import running_gateway, running_proxy
 
 SUBJECT = Kind(os.environ.get("KVORUM_SUBJECT", "kvorum"))
 
-ALWAYS = {"bcrypt-cost": "4"}
+COMMON_FLAGS = {"bcrypt-cost": "4"}
 """A login takes a tenth of a second otherwise, and tests log in all the time."""
 
 STABLE_LEADER = {"election-timeout": "5000"}
 """For tests that address the leader: a busy machine can stall it for longer than the default of one second."""
 
-_not_ready: list[str] = []
+_startup_errors: list[str] = []
 
 
 @contextlib.contextmanager
 def start_kvorum(flags: Mapping[str, str] | None = None, directory: Path | None = None) -> Iterator[Server]:
-    """kvorum (or what KVORUM_SUBJECT puts in its place), ready to serve."""
-    if _not_ready:  # so that not every test waits for the deadline once more
-        raise RuntimeError(f"kvorum has failed to start before:\n{_not_ready[0]}")
+    """kvorum (or its substitute from KVORUM_SUBJECT), ready to serve."""
+    if _startup_errors:  # so that not every test waits for the deadline once more
+        raise RuntimeError(f"kvorum has failed to start before:\n{_startup_errors[0]}")
     with contextlib.ExitStack() as stack:
         try:
-            server = stack.enter_context(running(SUBJECT, {**ALWAYS, **(flags or {})}, directory=directory))
+            server = stack.enter_context(running(SUBJECT, {**COMMON_FLAGS, **(flags or {})}, directory=directory))
         except (RuntimeError, TimeoutError) as error:
             if not flags:
-                _not_ready.append(str(error))
+                _startup_errors.append(str(error))
             raise
         yield server
 
 
-def start_reference(
-    flags: Mapping[str, str] | None = None, directory: Path | None = None
-) -> AbstractContextManager[Server]:
-    """The reference, ready to serve."""
-    return running(Kind.ETCD, {**ALWAYS, **(flags or {})}, directory=directory)
+def start_etcd(flags: Mapping[str, str] | None = None, directory: Path | None = None) -> AbstractContextManager[Server]:
+    return running(Kind.ETCD, {**COMMON_FLAGS, **(flags or {})}, directory=directory)
 
 
 def start(kind: Kind, flags: Mapping[str, str] | None = None) -> AbstractContextManager[Server]:
     """The server of that kind, ready to serve, on empty data."""
-    return start_kvorum(flags) if kind is Kind.KVORUM else start_reference(flags)
+    return start_kvorum(flags) if kind is Kind.KVORUM else start_etcd(flags)
 
 
 def start_kvorum_cluster(
@@ -61,38 +58,37 @@ def start_kvorum_cluster(
     relayed: bool = False,
     directory: Path | None = None,
 ) -> AbstractContextManager[Cluster]:
-    """A cluster of kvorum (or of what KVORUM_SUBJECT puts in its place) whose members all serve."""
-    return running_cluster(SUBJECT, size, {**ALWAYS, **(flags or {})}, relayed=relayed, directory=directory)
+    """A cluster of kvorum (or of its substitute from KVORUM_SUBJECT) whose members all serve."""
+    return running_cluster(SUBJECT, size, {**COMMON_FLAGS, **(flags or {})}, relayed=relayed, directory=directory)
 
 
-def start_reference_cluster(
+def start_etcd_cluster(
     size: int = 3,
     flags: Mapping[str, str] | None = None,
     *,
     relayed: bool = False,
     directory: Path | None = None,
 ) -> AbstractContextManager[Cluster]:
-    """A cluster of the reference whose members all serve."""
-    return running_cluster(Kind.ETCD, size, {**ALWAYS, **(flags or {})}, relayed=relayed, directory=directory)
+    return running_cluster(Kind.ETCD, size, {**COMMON_FLAGS, **(flags or {})}, relayed=relayed, directory=directory)
 
 
 def start_proxy(
     endpoints: Sequence[str], flags: Mapping[str, str] | None = None, kind: Kind = SUBJECT
 ) -> AbstractContextManager[Server]:
-    """A gRPC proxy of kvorum (or of what KVORUM_SUBJECT puts in its place) in front of members, ready to serve."""
+    """kvorum's gRPC proxy (or its substitute from KVORUM_SUBJECT) in front of members, ready to serve."""
     return running_proxy(kind, endpoints, flags)
 
 
 def start_gateway(
     endpoints: Sequence[str], flags: Mapping[str, str] | None = None, kind: Kind = SUBJECT
 ) -> AbstractContextManager[Server]:
-    """A TCP gateway of kvorum (or of what KVORUM_SUBJECT puts in its place) in front of members, ready to serve."""
+    """kvorum's TCP gateway (or its substitute from KVORUM_SUBJECT) in front of members, ready to serve."""
     return running_gateway(kind, endpoints, flags)
 
 
 @contextlib.contextmanager
-def start_behind(server: Server) -> Iterator[Server]:
-    """A proxy behind a gateway behind which the server is."""
+def start_proxy_and_gateway(server: Server) -> Iterator[Server]:
+    """Yields a proxy that reaches the server through a gateway."""
     with start_gateway([server.address]) as gateway, start_proxy([gateway.address]) as proxy:
         yield proxy
 
@@ -105,9 +101,9 @@ def kvorum_server() -> Iterator[Server]:
 
 
 @pytest.fixture(scope="package")
-def reference_server() -> Iterator[Server]:
-    """One reference for all tests of a folder."""
-    with start_reference() as server:
+def etcd_server() -> Iterator[Server]:
+    """One etcd for all tests of a folder."""
+    with start_etcd() as server:
         yield server
 
 

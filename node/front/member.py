@@ -108,7 +108,7 @@ class Limits:
 class Stoppable(Protocol):
     """A stream that the server can close."""
 
-    def stop(self, status: errors.Status) -> None:
+    def kill(self, status: errors.Status) -> None:
         """Closes the stream with `status`."""
 
 

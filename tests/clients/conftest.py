@@ -1,4 +1,4 @@
-"""Servers for this folder: a shared one of each kind, and which client tests run against which."""
+"""Runs the client tests against a shared kvorum and a shared etcd."""
 
 from collections.abc import Iterator
 
@@ -6,15 +6,15 @@ import pytest
 
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
-from tests.servers import kvorum_server, reference_server
+from tests.servers import etcd_server, kvorum_server
 
-__all__ = ["kvorum_server", "reference_server"]
+__all__ = ["etcd_server", "kvorum_server"]
 
 
 @pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)
 def server(request: pytest.FixtureRequest) -> Server:
-    """Both servers in turn: the reference shows that the test itself is right."""
-    server: Server = request.getfixturevalue(f"{request.param.value}_server")
+    """Each server in turn: the run against etcd validates the test itself."""
+    server: Server = request.getfixturevalue(f"{request.param.name.lower()}_server")
     return server
 
 

@@ -1,4 +1,4 @@
-"""Runs etcdctl, and makes what it says at two servers comparable."""
+"""Runs etcdctl and normalizes its output, so that two servers can be compared."""
 
 import os
 import re
@@ -15,8 +15,8 @@ from loadtest.harness.launcher import Server, etcd_tool, server_environment, wai
 TIMEOUT_S = 30.0
 
 
-class Said(NamedTuple):
-    """What a command ended with: exit status, standard output, and its last error line."""
+class CommandResult(NamedTuple):
+    """The exit status, the standard output and the last error line."""
 
     status: int
     out: str
@@ -24,7 +24,7 @@ class Said(NamedTuple):
 
 
 def environment() -> dict[str, str]:
-    """Without settings of the tools; our own keeps its compiled modules, as where it is installed."""
+    """The environment without the tools' settings. kvorumctl caches its bytecode, as it does when installed."""
     tools = ("ETCDCTL_", "KVORUMCTL_")
     return {name: value for name, value in server_environment().items() if not name.startswith(tools)}
 
@@ -35,9 +35,8 @@ def command(server: Server, arguments: Sequence[str], program: Sequence[str] = (
 
 def run(
     server: Server, *arguments: str, stdin: str = "", directory: Path | None = None, timeout_s: float = TIMEOUT_S
-) -> Said:
-    """Runs etcdctl to its end."""
-    done = subprocess.run(
+) -> CommandResult:
+    result = subprocess.run(
         command(server, arguments),
         input=stdin,
         capture_output=True,
@@ -48,12 +47,12 @@ def run(
         cwd=directory,
         check=False,
     )
-    errors = [line for line in done.stderr.splitlines() if line.startswith("Error:")]
-    return Said(done.returncode, done.stdout, errors[-1] if errors else "")
+    errors = [line for line in result.stderr.splitlines() if line.startswith("Error:")]
+    return CommandResult(result.returncode, result.stdout, errors[-1] if errors else "")
 
 
-# What belongs to one server or one moment: (what to look for, what to put there)
-_OWN = [
+# Values that depend on the server or the time: (pattern, replacement)
+_VOLATILE_PATTERNS = [
     (re.compile(r'("(?:cluster_id|member_id|raft_term|raftIndex|raftTerm|raftAppliedIndex|ID|leader)":)\d+'), r"\1#"),
     (re.compile(r'("(?:ClusterID|MemberID|RaftTerm|RaftIndex|RaftAppliedIndex|Leader)" : )\d+'), r"\1#"),
     (re.compile(r'("(?:dbSize|dbSizeInUse|DBSize|DBSizeInUse)"\s*:\s*)\d+'), r"\1#"),
@@ -65,23 +64,23 @@ _OWN = [
 ]
 
 
-def _sorted_keys(found: re.Match[str]) -> str:
-    return f"attached keys([{' '.join(sorted(found[1].split()))}])"  # a set, in any order
+def _sorted_keys(match: re.Match[str]) -> str:
+    return f"attached keys([{' '.join(sorted(match[1].split()))}])"  # a set, in any order
 
 
-def comparable(text: str, server: Server) -> str:
+def normalize(text: str, server: Server) -> str:
     """`text` without the server's own addresses, ids, times and sizes."""
     text = text.replace(server.address, "CLIENT").replace(server.peer_address, "PEER")
     text = re.sub(r"attached keys\(\[(.*?)\]\)", _sorted_keys, text)
-    for pattern, into in _OWN:
-        text = pattern.sub(into, text)
+    for pattern, replacement in _VOLATILE_PATTERNS:
+        text = pattern.sub(replacement, text)
     return "\n".join(
         re.sub("-+", "-", re.sub(" +", " ", line)) if line[:1] in "|+" else line for line in text.split("\n")
     )
 
 
-class Running:
-    """A command of etcdctl, or of `program`, that runs until it is ended, its output read as it comes."""
+class RunningCommand:
+    """A long-running command of etcdctl, or of `program`, whose output is read as it arrives."""
 
     def __init__(self, server: Server, *arguments: str, program: Sequence[str] = ()) -> None:
         self._server = server
@@ -102,9 +101,9 @@ class Running:
             reader.start()
 
     @staticmethod
-    def _read(pipe: object, into: bytearray) -> None:
+    def _read(pipe: object, buffer: bytearray) -> None:
         while chunk := os.read(pipe.fileno(), 65536):  # type: ignore[attr-defined]  # a pipe of Popen
-            into += chunk
+            buffer += chunk
 
     @property
     def out(self) -> str:
@@ -121,22 +120,24 @@ class Running:
 
     def wait_lines(self, count: int) -> str:
         """The output once it has that many lines."""
-        what = f"{count} lines, so far: {self.out!r} {self._errors.decode()!r}"
-        wait_until(lambda: self.out.count("\n") >= count, what, TIMEOUT_S)
+        description = f"{count} lines, so far: {self.out!r} {self._errors.decode()!r}"
+        wait_until(lambda: self.out.count("\n") >= count, description, TIMEOUT_S)
         return self.out
 
     def interrupt(self) -> int:
         """SIGINT, as a user does; the exit status."""
         self._process.send_signal(signal.SIGINT)
-        return self.ended()
+        return self.wait_exited()
 
-    def ended(self) -> int:
+    def wait_exited(self) -> int:
         return self._process.wait(TIMEOUT_S)
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         self._process.kill()
         self._process.wait()
         for reader in self._readers:

@@ -24,7 +24,7 @@ UNPRIVILEGED = ["unshare", "--user", "--map-user=65534", "--map-group=65534"] if
 """PostgreSQL refuses to run as root."""
 
 
-def postgres_programs():
+def postgres_bin_dir():
     """The folder of the newest installed PostgreSQL. Skips the test if none can run."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: float(path.parts[-3]))
     if not found:
@@ -37,7 +37,7 @@ def postgres_programs():
 class Patroni:
     """`dcs` is the part of the configuration that names the store."""
 
-    def __init__(self, name, directory, programs, dcs):
+    def __init__(self, name, directory, bin_dir, dcs):
         self.name = name
         self._resources = contextlib.ExitStack()
         api, self._port = (self._resources.enter_context(Port()).number for _ in range(2))
@@ -57,7 +57,7 @@ class Patroni:
             "postgresql": {
                 **dict.fromkeys(("listen", "connect_address"), f"127.0.0.1:{self._port}"),
                 "data_dir": str(self._data),
-                "bin_dir": str(programs),
+                "bin_dir": str(bin_dir),
                 "pgpass": str(directory / f"{name}.pgpass"),
                 "authentication": {role: {"username": role, "password": "p"} for role in ("superuser", "replication")},
                 "pg_hba": [f"host {database} all 127.0.0.1/32 md5" for database in ("all", "replication")],
@@ -87,7 +87,7 @@ class Patroni:
             return False
 
     def kill(self):
-        """As the loss of its machine: the leader key stays until it expires."""
+        """Simulates the loss of the machine: the leader key stays until it expires."""
         if self._group is not None:
             self._group.kill()
             self._group = None

@@ -1,7 +1,7 @@
-"""etcdctl, every subcommand that means something on one member: kvorum's answers are the reference's.
+"""Every etcdctl subcommand that applies to a single member gives the same output with kvorum as with etcd.
 
-Each scenario is a list of command lines run in order at both servers, which see nothing else, so that even revisions
-agree. A lease's id is the server's choice: `LEASE` in a line stands for the id that the scenario's grant has given.
+Each scenario is a list of command lines run in order against both servers, which get no other requests, so that even
+revisions agree. The server chooses lease ids: `LEASE` in a line stands for the id that the scenario's grant returned.
 """
 
 import json
@@ -18,50 +18,47 @@ import pytest
 from kvorum.pb.rpc_pb2 import LeaseTimeToLiveRequest, PutResponse, RangeRequest, RangeResponse
 from loadtest.harness.launcher import Server, etcd_tool, wait_until
 from tests.calls import Api
-from tests.clients.etcdctl import Running, comparable, run
-from tests.servers import start_kvorum, start_reference
+from tests.clients.etcdctl import RunningCommand, normalize, run
+from tests.servers import start_etcd, start_kvorum
 
 
-class Two(NamedTuple):
-    """The two servers side by side."""
-
+class ServerPair(NamedTuple):
     kvorum: Server
-    reference: Server
+    etcd: Server
 
 
-def now(server: Server) -> int:
-    """The current revision."""
+def current_revision(server: Server) -> int:
     with Api(server.address) as api:
         return int(api(RangeRequest(key=b"any")).header.revision)
 
 
 @pytest.fixture(scope="module")
-def pairs() -> Iterator[list[tuple[ExitStack, Two]]]:
-    """The pair in use, if any, and what ends it."""
-    pairs: list[tuple[ExitStack, Two]] = []
+def pairs() -> Iterator[list[tuple[ExitStack, ServerPair]]]:
+    """The pair in use, if any, and the stack that closes it."""
+    pairs: list[tuple[ExitStack, ServerPair]] = []
     yield pairs
     for stack, _ in pairs:
         stack.close()
 
 
 @pytest.fixture
-def two(pairs: list[tuple[ExitStack, Two]]) -> Two:
-    """Both servers at the same revision: new ones when a failed test has left them apart."""
-    if pairs and now(pairs[0][1].kvorum) != now(pairs[0][1].reference):
+def servers(pairs: list[tuple[ExitStack, ServerPair]]) -> ServerPair:
+    """Both servers at the same revision; new ones if a failed test has left them at different revisions."""
+    if pairs and current_revision(pairs[0][1].kvorum) != current_revision(pairs[0][1].etcd):
         pairs.pop()[0].close()
     if not pairs:
         with ExitStack() as stack:
-            made = Two(stack.enter_context(start_kvorum()), stack.enter_context(start_reference()))
-            pairs.append((stack.pop_all(), made))
+            pair = ServerPair(stack.enter_context(start_kvorum()), stack.enter_context(start_etcd()))
+            pairs.append((stack.pop_all(), pair))
     return pairs[0][1]
 
 
-def test_check_datascale(two: Two) -> None:
+def test_check_datascale_passes_and_leaves_no_keys(servers: ServerPair) -> None:
     """It writes 10,000 keys, reads how much memory that took off the metrics, and leaves none behind."""
-    for server in two:
-        said = run(server, "check", "datascale", timeout_s=300.0)
-        assert said.status == 0
-        assert re.search(r"PASS: Approximate system memory used : -?[\d.]+ MB\.\s*$", said.out)
+    for server in servers:
+        result = run(server, "check", "datascale", timeout_s=300.0)
+        assert result.status == 0
+        assert re.search(r"PASS: Approximate system memory used : -?[\d.]+ MB\.\s*$", result.out)
         assert run(server, "get", "/etcdctl-check-datascale/", "--prefix", "--keys-only").out == ""
 
 
@@ -182,39 +179,40 @@ SCENARIOS: dict[str, list[str | tuple[str, str]]] = {
 }
 
 
-def words(line: str, server: Server, lease: str) -> list[str]:
+def expand_arguments(line: str, server: Server, lease: str) -> list[str]:
     """The arguments, with LEASE and NOW (the current revision) filled in."""
     if "NOW" in line:
-        line = line.replace("NOW", str(now(server)))
+        line = line.replace("NOW", str(current_revision(server)))
     return shlex.split(line.replace("LEASE", lease))
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_a_scenario_is_answered_alike(two: Two, name: str) -> None:
+def test_scenario_output_matches_etcd(servers: ServerPair, name: str) -> None:
     leases = ["", ""]
     for step in SCENARIOS[name]:
         line, stdin = step if isinstance(step, tuple) else (step, "")
-        said = [
-            run(server, *words(line, server, lease), stdin=stdin) for server, lease in zip(two, leases, strict=True)
+        results = [
+            run(server, *expand_arguments(line, server, lease), stdin=stdin)
+            for server, lease in zip(servers, leases, strict=True)
         ]
         if line.startswith("lease grant"):
-            leases = [found[1] if (found := re.search(r"lease ([0-9a-f]+) ", one.out)) else "" for one in said]
+            leases = [found[1] if (found := re.search(r"lease ([0-9a-f]+) ", result.out)) else "" for result in results]
         ours, theirs = (
-            (one.status, comparable(one.out, server).replace("#s", "#"), comparable(one.error, server))
-            for one, server in zip(said, two, strict=True)
+            (result.status, normalize(result.out, server).replace("#s", "#"), normalize(result.error, server))
+            for result, server in zip(results, servers, strict=True)
         )
         assert ours == theirs, line
 
 
-def test_endpoint_status_in_every_form(two: Two) -> None:
-    for server in two:
+def test_endpoint_status_works_in_every_output_format(servers: ServerPair) -> None:
+    for server in servers:
         (status,) = json.loads(run(server, "endpoint", "status", "-w", "json").out)
         assert status["Endpoint"] == server.address
         assert status["Status"]["leader"] == status["Status"]["header"]["member_id"]
         for form in ("simple", "table", "fields"):
-            said = run(server, "endpoint", "status", "-w", form)
-            assert (said.status, said.error) == (0, "")
-            assert f"{status['Status']['leader']:x}" in said.out or str(status["Status"]["leader"]) in said.out
+            result = run(server, "endpoint", "status", "-w", form)
+            assert (result.status, result.error) == (0, "")
+            assert f"{status['Status']['leader']:x}" in result.out or str(status["Status"]["leader"]) in result.out
         assert run(server, "endpoint", "status", "--cluster").status == 0
 
 
@@ -232,10 +230,12 @@ WRITES = ["put w/a 1", "put w/b 2", "put w/c 3", "put w/a 4", "del w/b", "del w/
 END = re.compile("end|ZW5k")  # as text, and as JSON has it
 
 
-def events(name: str, out: str) -> list[object]:
-    """What was said of the events, without the headers: how many events share one is a matter of pace."""
+def parse_events(name: str, out: str) -> list[object]:
+    """The printed events without their headers: how many events share a header depends on timing."""
     lines = out.splitlines()
-    if name == "command":  # it runs after all events of a reply were printed, so the order of lines is pace as well
+    if (
+        name == "command"
+    ):  # it runs after all events of a reply were printed, so the order of lines depends on timing too
         return [*sorted(lines)]
     if name == "json":
         return [event for line in lines for event in json.loads(line)["Events"]]
@@ -244,39 +244,44 @@ def events(name: str, out: str) -> list[object]:
 
 
 @pytest.mark.parametrize("name", [*WATCHES, "interactive"])
-def test_watch(two: Two, name: str) -> None:
-    heard = []
-    for server in two:
+def test_watch_output_matches_etcd(servers: ServerPair, name: str) -> None:
+    received = []
+    for server in servers:
         run(server, "del", "w/", "--prefix")  # else the first event's previous value might be taken for the end
-        line = WATCHES.get(name, "watch -i").format(revision=now(server) + 1)
-        with Running(server, *shlex.split(line)) as watching:
+        line = WATCHES.get(name, "watch -i").format(revision=current_revision(server) + 1)
+        with RunningCommand(server, *shlex.split(line)) as watcher:
             if name == "interactive":
-                watching.write(f"watch w/ --prefix --rev={now(server) + 1}\n")
+                watcher.write(f"watch w/ --prefix --rev={current_revision(server) + 1}\n")
             for write in WRITES:
                 assert run(server, *shlex.split(write)).status == 0
-            ends = 2 if name == "command" else 1  # the event, and what the command says of it
-            wait_until(lambda watching=watching, ends=ends: len(END.findall(watching.out)) >= ends, "the last event")  # type: ignore[misc]
-        heard.append(events(name, watching.out))
-    assert heard[0] == heard[1]
-    assert len(heard[0]) >= 7
+            expected_markers = 2 if name == "command" else 1  # the event, and the command's output for it
+            wait_until(
+                lambda watcher=watcher, expected_markers=expected_markers: (
+                    len(END.findall(watcher.out)) >= expected_markers
+                ),
+                "the last event",
+            )  # type: ignore[misc]
+        received.append(parse_events(name, watcher.out))
+    assert received[0] == received[1]
+    assert len(received[0]) >= 7
 
 
-def test_lease_keep_alive_until_interrupted(two: Two) -> None:
-    for server in two:
+def test_lease_keep_alive_until_interrupted(servers: ServerPair) -> None:
+    for server in servers:
         lease = run(server, "lease", "grant", "60").out.split()[1]
-        with Running(server, "lease", "keep-alive", lease) as renewing:
+        with RunningCommand(server, "lease", "keep-alive", lease) as renewing:
             assert renewing.wait_lines(1) == f"lease {lease} keepalived with TTL(60)\n"
             renewing.interrupt()
         assert run(server, "lease", "revoke", lease).status == 0
 
 
-def test_lock_is_held_while_its_command_runs_and_by_one_at_a_time(two: Two) -> None:
-    for server in two:
-        said = run(server, "lock", "mutex", "--", "sh", "-c", "echo $ETCD_LOCK_KEY")
-        assert (said.status, said.out.startswith("mutex/")) == (0, True)
-        with Running(server, "lock", "mutex") as holder:
+def test_lock_runs_its_command_and_is_exclusive(servers: ServerPair) -> None:
+    for server in servers:
+        result = run(server, "lock", "mutex", "--", "sh", "-c", "echo $ETCD_LOCK_KEY")
+        assert (result.status, result.out.startswith("mutex/")) == (0, True)
+        with RunningCommand(server, "lock", "mutex") as holder:
             held = holder.wait_lines(1).strip()
-            with Running(server, "lock", "mutex") as waiter:
+            with RunningCommand(server, "lock", "mutex") as waiter:
                 with Api(server.address) as api:
                     queue = RangeRequest(key=b"mutex/", range_end=b"mutex0", count_only=True)
                     wait_until(lambda api=api, queue=queue: api(queue).count == 2, "the second to queue")  # type: ignore[misc]
@@ -286,24 +291,24 @@ def test_lock_is_held_while_its_command_runs_and_by_one_at_a_time(two: Two) -> N
                 waiter.interrupt()
 
 
-def test_elect_and_listen(two: Two) -> None:
-    for server in two:
-        with Running(server, "elect", "boss", "first") as leader:
+def test_elect_hands_over_leadership_and_listener_sees_it(servers: ServerPair) -> None:
+    for server in servers:
+        with RunningCommand(server, "elect", "boss", "first") as leader:
             key, value = leader.wait_lines(2).splitlines()
             assert (key.startswith("boss/"), value) == (True, "first")
-            with Running(server, "elect", "-l", "boss") as listener:
+            with RunningCommand(server, "elect", "-l", "boss") as listener:
                 assert listener.wait_lines(2).splitlines()[:2] == [key, "first"]
-                with Running(server, "elect", "boss", "second") as next_leader:
+                with RunningCommand(server, "elect", "boss", "second") as next_leader:
                     leader.interrupt()
                     assert next_leader.wait_lines(2).splitlines()[1] == "second"
                     assert listener.wait_lines(4).splitlines()[3] == "second"
 
 
-def test_make_mirror_copies_what_is_there_and_what_comes(two: Two) -> None:
-    for server in two:
+def test_make_mirror_copies_existing_keys_and_later_changes(servers: ServerPair) -> None:
+    for server in servers:
         run(server, "put", "source/a", "1")
         with (
-            Running(server, "make-mirror", "--prefix", "source/", "--dest-prefix", "copy/", server.address),
+            RunningCommand(server, "make-mirror", "--prefix", "source/", "--dest-prefix", "copy/", server.address),
             Api(server.address) as api,
         ):
 
@@ -317,8 +322,8 @@ def test_make_mirror_copies_what_is_there_and_what_comes(two: Two) -> None:
             wait_until(lambda copied=copied: copied() == {b"copy/b": b"2"}, "the changes")  # type: ignore[misc]
 
 
-def test_snapshot_save_and_what_etcdutl_reads_in_it(two: Two, tmp_path: Path) -> None:
-    for side, server in enumerate(two):
+def test_saved_snapshot_passes_etcdutl_status_and_restore(servers: ServerPair, tmp_path: Path) -> None:
+    for side, server in enumerate(servers):
         keys = 30
         for number in range(keys):
             run(server, "put", f"snapshot/{number}", "x" * 1000)
@@ -329,7 +334,7 @@ def test_snapshot_save_and_what_etcdutl_reads_in_it(two: Two, tmp_path: Path) ->
                 [etcd_tool("etcdutl"), "snapshot", "status", file, "-w", "json"], capture_output=True, check=True
             ).stdout
         )
-        assert status["revision"] == now(server)
+        assert status["revision"] == current_revision(server)
         assert status["totalKey"] >= keys
         restored = tmp_path / f"{side}.restored"
         restore = [str(etcd_tool("etcdutl")), "snapshot", "restore", str(file), "--data-dir", str(restored)]
@@ -337,23 +342,23 @@ def test_snapshot_save_and_what_etcdutl_reads_in_it(two: Two, tmp_path: Path) ->
         assert (restored / "member" / "snap" / "db").stat().st_size > 0
 
 
-def test_protobuf_output_is_the_reply(two: Two) -> None:
-    for server in two:
+def test_protobuf_output_parses_as_the_response(servers: ServerPair) -> None:
+    for server in servers:
         put = run(server, "put", "protobuf", "1", "-w", "protobuf").out.encode(errors="surrogateescape")
         got = run(server, "get", "protobuf", "-w", "protobuf").out.encode(errors="surrogateescape")
         (kv,) = RangeResponse.FromString(got).kvs
         assert (kv.value, kv.mod_revision) == (b"1", PutResponse.FromString(put).header.revision)
 
 
-def test_get_of_many_keys_and_of_a_large_value(two: Two) -> None:
-    for server in two:
+def test_large_value_round_trips(servers: ServerPair) -> None:
+    for server in servers:
         large = "x" * 100_000
         assert run(server, "put", "large", stdin=large).status == 0
         assert run(server, "get", "large", "--print-value-only").out == large + "\n"
 
 
-def test_a_lease_made_by_etcdctl_is_the_api_s(two: Two) -> None:
-    for server in two:
+def test_lease_granted_by_etcdctl_is_visible_over_grpc(servers: ServerPair) -> None:
+    for server in servers:
         lease = run(server, "lease", "grant", "600").out.split()[1]
         with Api(server.address) as api:
             assert api(LeaseTimeToLiveRequest(ID=int(lease, 16))).grantedTTL == 600

@@ -1,7 +1,7 @@
-"""etcdctl's commands for members, endpoints and leaders: three members of kvorum answer as three of the reference.
+"""etcdctl's member, endpoint and leader commands give the same output with three kvorum members as with three of etcd.
 
-Ids follow from the ports, and with them the order of members: ids and addresses are replaced by the members' names, and
-lines compared in sorted order.
+Ids, and with them the order of members, depend on the ports: ids and addresses are replaced by the members' names, and
+lines are compared in sorted order.
 """
 
 import json
@@ -17,14 +17,14 @@ from kvorum.pb.rpc_pb2 import MemberListRequest, MemberRemoveRequest, StatusRequ
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import Api
-from tests.clients.etcdctl import Said, comparable, run
-from tests.servers import start_kvorum_cluster, start_reference_cluster
+from tests.clients.etcdctl import CommandResult, normalize, run
+from tests.servers import start_etcd_cluster, start_kvorum_cluster
 
-ADDED = "http://127.0.0.1:1,http://127.0.0.1:2"
-HEALTHY_S = 60.0
+ADDED_PEER_URLS = "http://127.0.0.1:1,http://127.0.0.1:2"
+HEALTHY_TIMEOUT_S = 60.0
 
 
-class Side:
+class ClusterUnderTest:
     """One of the two clusters; its member m1 leads whenever a test begins."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -33,7 +33,7 @@ class Side:
         self._apis = {member.name: Api(member.address) for member in cluster.members}
         self._names: dict[int, str] = {}
         self._added = 0
-        self.learn()
+        self.refresh_member_names()
 
     def close(self) -> None:
         for api in self._apis.values():
@@ -42,46 +42,46 @@ class Side:
     def api(self, name: str = "m1") -> Api:
         return self._apis[name]
 
-    def learn(self) -> None:
+    def refresh_member_names(self) -> None:
         """Members without a name are the one that a test has added."""
         for member in self.api()(MemberListRequest(linearizable=True)).members:
             self._names[member.ID] = member.name or "added"
             if not member.name:
                 self._added = member.ID
 
-    def id(self, name: str) -> str:
-        """As etcdctl takes it."""
-        founders = {known: member for member, known in self._names.items() if known != "added"}
-        return f"{founders.get(name, self._added):x}"
+    def member_id_hex(self, name: str) -> str:
+        initial_members = {known: member for member, known in self._names.items() if known != "added"}
+        return f"{initial_members.get(name, self._added):x}"
 
-    def begin(self) -> None:
-        """Only the founders are left, and m1 leads."""
+    def reset(self) -> None:
+        """Removes added members and makes m1 the leader."""
         for member in self.api()(MemberListRequest(linearizable=True)).members:
             if not member.name:
                 self.api()(MemberRemoveRequest(ID=member.ID))
-        if self.api()(StatusRequest()).leader != int(self.id("m1"), 16):
+        if self.api()(StatusRequest()).leader != int(self.member_id_hex("m1"), 16):
             self.cluster.move_leader(self.server)
         wait_until(lambda: self.cluster.wait_for_leader() is self.server, "m1 to lead")
 
-    def says(self, line: str) -> Said:
-        """Runs the line, in which `{m1}` stands for a member's id, at m1; once more while it finds itself unhealthy.
+    def run_etcdctl(self, line: str) -> CommandResult:
+        """Runs the line against m1, and retries while the cluster reports itself unhealthy. `{m1}` stands for a
+        member's id.
 
-        3.5.1 drops a change that comes too early after another: there one without an answer is repeated too.
+        etcd 3.5.1 drops a membership change that follows another too soon, so against etcd a timeout is retried too.
         """
-        line = re.sub(r"\{(\w+)\}", lambda found: self.id(found[1]), line)
-        said: list[Said] = []
+        line = re.sub(r"\{(\w+)\}", lambda found: self.member_id_hex(found[1]), line)
+        results: list[CommandResult] = []
 
-        def answered() -> bool:
-            said.append(run(self.server, *line.split()))
-            dropped = self.cluster.kind is Kind.ETCD and "deadline exceeded" in said[-1].error
-            return not dropped and errors.UNHEALTHY.message not in said[-1].error
+        def attempt() -> bool:
+            results.append(run(self.server, *line.split()))
+            dropped = self.cluster.kind is Kind.ETCD and "deadline exceeded" in results[-1].error
+            return not dropped and errors.UNHEALTHY.message not in results[-1].error
 
-        wait_until(answered, f"the cluster to be healthy for {line}", HEALTHY_S)
-        self.learn()
-        return said[-1]
+        wait_until(attempt, f"the cluster to be healthy for {line}", HEALTHY_TIMEOUT_S)
+        self.refresh_member_names()
+        return results[-1]
 
-    def comparable(self, text: str) -> list[str]:
-        """The output's lines in order, without what belongs to one cluster."""
+    def normalize_lines(self, text: str) -> list[str]:
+        """The sorted output lines, without cluster-specific values."""
         if text.startswith(("{", "[")):
             text = json.dumps(self._canonical(json.loads(text)), indent=1)
         for member in self.cluster.members:
@@ -90,7 +90,7 @@ class Side:
             )
         for member_id, name in self._names.items():
             text = re.sub(rf"\b({member_id:x}|{member_id})\b", f"ID-{name}", text)
-        text = comparable(text, self.server)
+        text = normalize(text, self.server)
         text = re.sub(r"(?<![\d.])\d+\.\d+\.\d+(?![\d.])", "#version", text)
         text = re.sub(r'(?<=INITIAL_CLUSTER=")[^"]*', lambda found: ",".join(sorted(found[0].split(","))), text)
         text = re.sub(r"\b[\d.]+ [kM]B\b", "#size", text)
@@ -101,47 +101,54 @@ class Side:
         return sorted(re.sub(" +", " ", line) for line in text.splitlines() if not line.startswith("+"))
 
     def _canonical(self, value: Any) -> Any:
-        """Lists in the order of the members' names, as far as their items name one; figures of the moment left out."""
+        """Sorts lists by the member names in their items, and drops time-dependent values."""
         if isinstance(value, list):
-            return sorted(map(self._canonical, value), key=lambda item: json.dumps(self._named(item)))
+            return sorted(map(self._canonical, value), key=lambda item: json.dumps(self._with_member_names(item)))
         if isinstance(value, Mapping):
-            own = {"raft_term", "raftTerm", "raftIndex", "raftAppliedIndex", "dbSize", "dbSizeInUse", "version", "took"}
-            own |= {
+            volatile_keys = {
+                "raft_term",
+                "raftTerm",
+                "raftIndex",
+                "raftAppliedIndex",
+                "dbSize",
+                "dbSizeInUse",
+                "version",
+                "took",
+            }
+            volatile_keys |= {
                 "storageVersion",
                 "dbSizeQuota",
                 "downgradeInfo",
                 "cluster_id",
                 "Took",
-            }  # the reference's lacks them (X30)
-            return {key: self._canonical(item) for key, item in value.items() if key not in own}
+            }  # etcd 3.5.1 lacks them (X30)
+            return {key: self._canonical(item) for key, item in value.items() if key not in volatile_keys}
         return value
 
-    def _named(self, item: Any) -> Any:
+    def _with_member_names(self, item: Any) -> Any:
         return json.loads(re.sub(r"\d{12,}", lambda found: f'"{self._names.get(int(found[0]))}"', json.dumps(item)))
 
 
-class Two(NamedTuple):
-    """The clusters side by side."""
-
-    kvorum: Side
-    reference: Side
+class ClusterPair(NamedTuple):
+    kvorum: ClusterUnderTest
+    etcd: ClusterUnderTest
 
 
 @pytest.fixture(scope="module")
-def clusters() -> Iterator[Two]:
+def clusters() -> Iterator[ClusterPair]:
     with ExitStack() as stack:
         sides = []
-        for start in (start_kvorum_cluster, start_reference_cluster):
-            side = Side(stack.enter_context(start(3)))
+        for start in (start_kvorum_cluster, start_etcd_cluster):
+            side = ClusterUnderTest(stack.enter_context(start(3)))
             stack.callback(side.close)
             sides.append(side)
-        yield Two(*sides)
+        yield ClusterPair(*sides)
 
 
 @pytest.fixture
-def two(clusters: Two) -> Two:
+def pair(clusters: ClusterPair) -> ClusterPair:
     for side in clusters:
-        side.begin()
+        side.reset()
     return clusters
 
 
@@ -151,7 +158,7 @@ SCENARIOS = {
     "health": [f"endpoint health --cluster -w {form}" for form in ("simple", "table", "json")],
     "hashkv": ["put a 1", "endpoint hashkv --cluster", "endpoint hashkv --cluster -w table"],
     "learner": [
-        f"member add m4 --learner --peer-urls={ADDED}",
+        f"member add m4 --learner --peer-urls={ADDED_PEER_URLS}",
         "member list -w table",
         "member list -w fields",
         "member list -w json",
@@ -193,12 +200,12 @@ SCENARIOS = {
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_a_scenario_is_answered_alike(two: Two, name: str) -> None:
+def test_scenario_output_matches_etcd(pair: ClusterPair, name: str) -> None:
     for line in SCENARIOS[name]:
-        ours, theirs = (side.says(line) for side in two)
-        ours_out, theirs_out = (side.comparable(said.out) for side, said in zip(two, (ours, theirs), strict=True))
+        ours, theirs = (side.run_etcdctl(line) for side in pair)
+        ours_out, theirs_out = (side.normalize_lines(said.out) for side, said in zip(pair, (ours, theirs), strict=True))
         assert ours_out == theirs_out, line
-        assert (ours.status, two.kvorum.comparable(ours.error)) == (
+        assert (ours.status, pair.kvorum.normalize_lines(ours.error)) == (
             theirs.status,
-            two.reference.comparable(theirs.error),
+            pair.etcd.normalize_lines(theirs.error),
         ), line

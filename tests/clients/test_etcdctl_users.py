@@ -1,15 +1,15 @@
-"""etcdctl's commands for users and roles, before and after users are turned on: kvorum answers as the reference."""
+"""etcdctl's user and role commands give the same output with kvorum as with etcd, with and without authentication."""
 
 import shlex
 
-from tests.clients.etcdctl import comparable, run
-from tests.servers import start_kvorum, start_reference
+from tests.clients.etcdctl import normalize, run
+from tests.servers import start_etcd, start_kvorum
 
 ROOT = "--user root:secret"
 ANN = "--user ann:hers"
 
-QUICK_LOGINS = {"bcrypt-cost": "4"}
-"""etcdctl gives a login up after two seconds, which dozens of the usual cost may take on a busy machine."""
+LOW_BCRYPT_COST = {"bcrypt-cost": "4"}
+"""etcdctl times a login out after two seconds, which logins at the default bcrypt cost may exceed on a busy machine."""
 
 LINES = [
     "auth status",
@@ -85,12 +85,12 @@ LINES = [
 ]
 
 
-def test_users_and_roles() -> None:
-    with start_kvorum(QUICK_LOGINS) as kvorum, start_reference(QUICK_LOGINS) as reference:
+def test_user_and_role_commands_match_etcd() -> None:
+    with start_kvorum(LOW_BCRYPT_COST) as kvorum, start_etcd(LOW_BCRYPT_COST) as etcd:
         for line in LINES:
-            ours, theirs = (run(server, *shlex.split(line)) for server in (kvorum, reference))
-            said = (
-                (one.status, comparable(one.out, server), comparable(one.error, server))
-                for one, server in ((ours, kvorum), (theirs, reference))
+            ours, theirs = (run(server, *shlex.split(line)) for server in (kvorum, etcd))
+            results = (
+                (result.status, normalize(result.out, server), normalize(result.error, server))
+                for result, server in ((ours, kvorum), (theirs, etcd))
             )
-            assert next(said) == next(said), line
+            assert next(results) == next(results), line

@@ -23,18 +23,18 @@ from tests.servers import SUBJECT
 DEADLINE_S = 30.0
 
 
-def test_grpcio_unary(api: Api) -> None:
-    at = api(PutRequest(key=b"unary", value=b"1")).header.revision
-    assert api(RangeRequest(key=b"unary")).kvs[0].mod_revision == at
+def test_grpcio_unary_put_and_range(api: Api) -> None:
+    revision = api(PutRequest(key=b"unary", value=b"1")).header.revision
+    assert api(RangeRequest(key=b"unary")).kvs[0].mod_revision == revision
 
 
-def test_grpcio_server_stream(api: Api) -> None:
+def test_grpcio_receives_snapshot_stream(api: Api) -> None:
     assert sum(len(part.blob) for part in api.stream(SnapshotRequest())) % 512 == 32
 
 
-def test_grpcio_server_stream_of_a_range(server: Server, api: Api) -> None:
+def test_grpcio_receives_range_stream_in_several_parts(server: Server, api: Api) -> None:
     if Kind.ETCD in (server.kind, SUBJECT):
-        pytest.skip("RangeStream is newer than the reference")
+        pytest.skip("RangeStream is newer than the etcd under test")
     for number in range(100):
         api(PutRequest(key=b"stream/%03d" % number))
     parts = list(api.stream(RangeRequest(key=b"stream/", range_end=b"stream0")))
@@ -47,9 +47,12 @@ def test_grpcio_bidirectional_watch(api: Api) -> None:
         for watch_id in (1, 2):
             stream.send(WatchRequest(create_request=WatchCreateRequest(key=b"bidi", watch_id=watch_id)))
         stream.wait(lambda replies: len(replies) == 2)
-        at = api(PutRequest(key=b"bidi")).header.revision
+        revision = api(PutRequest(key=b"bidi")).header.revision
         stream.wait(lambda replies: len(replies) == 4)
-        assert {(reply.watch_id, reply.header.revision) for reply in stream.replies[2:]} == {(1, at), (2, at)}
+        assert {(reply.watch_id, reply.header.revision) for reply in stream.replies[2:]} == {
+            (1, revision),
+            (2, revision),
+        }
 
 
 def test_grpcio_bidirectional_keep_alive(api: Api) -> None:
@@ -60,13 +63,13 @@ def test_grpcio_bidirectional_keep_alive(api: Api) -> None:
             assert stream.wait(lambda replies, count=count: len(replies) == count and replies[-1]).TTL == 600  # type: ignore[misc]
 
 
-def rust(server: Server) -> etcd_client.Client:
+def rust_client(server: Server) -> etcd_client.Client:
     return etcd_client.Client([f"http://{server.address}"])
 
 
 def test_rust_client_reads_and_writes(server: Server) -> None:
     async def scenario() -> None:
-        async with rust(server).connect() as etcd:
+        async with rust_client(server).connect() as etcd:
             assert await etcd.get(b"rust/none") is None
             for name in (b"a", b"b", b"c"):
                 await etcd.put(b"rust/" + name, name)
@@ -87,7 +90,7 @@ def test_rust_client_reads_and_writes(server: Server) -> None:
 
 def test_rust_client_transactions(server: Server) -> None:
     async def scenario() -> None:
-        async with rust(server).connect() as etcd:
+        async with rust_client(server).connect() as etcd:
             await etcd.put(b"rust/txn", b"1")
             compare = etcd_client.Compare.value(b"rust/txn", etcd_client.CompareOp.EQUAL, b"1")
             txn = etcd_client.Txn().when([compare]).and_then([etcd_client.TxnOp.put(b"rust/txn", b"2")])
@@ -98,11 +101,11 @@ def test_rust_client_transactions(server: Server) -> None:
     asyncio.run(asyncio.wait_for(scenario(), DEADLINE_S))
 
 
-def test_rust_client_leases(server: Server, api: Api) -> None:
+def test_rust_client_grants_renews_and_revokes_lease(server: Server, api: Api) -> None:
     async def scenario() -> None:
-        async with rust(server).connect() as etcd:
+        async with rust_client(server).connect() as etcd:
             before = {lease.ID for lease in api(LeaseLeasesRequest()).leases}
-            await etcd.lease_grant(600)  # this client does not tell the id
+            await etcd.lease_grant(600)  # this client does not return the id
             (lease,) = {lease.ID for lease in api(LeaseLeasesRequest()).leases} - before
             api(PutRequest(key=b"rust/lease", lease=lease))
             await etcd.lease_keep_alive(lease)
@@ -113,23 +116,23 @@ def test_rust_client_leases(server: Server, api: Api) -> None:
     asyncio.run(asyncio.wait_for(scenario(), DEADLINE_S))
 
 
-def test_rust_client_watches(server: Server, api: Api) -> None:
+def test_rust_client_receives_watch_events(server: Server, api: Api) -> None:
     async def scenario() -> None:
-        async with rust(server).connect() as etcd:
+        async with rust_client(server).connect() as etcd:
             seen = []
-            began = asyncio.Event()
+            watch_created = asyncio.Event()
 
             async def watch() -> None:
                 async for event in etcd.watch_prefix(b"rust/watch"):
                     if bytes(event.key) == b"rust/watch/mark":
-                        began.set()
+                        watch_created.set()
                     else:
                         seen.append((event.event, bytes(event.key), bytes(event.value)))
                     if len(seen) == 3:
                         return
 
             watching = asyncio.create_task(watch())
-            while not began.is_set():  # the client does not tell when its watcher has been created
+            while not watch_created.is_set():  # the client does not report when its watcher has been created
                 await etcd.put(b"rust/watch/mark", b"")
                 await asyncio.sleep(0)
             await etcd.put(b"rust/watch/a", b"1")
@@ -146,30 +149,30 @@ def test_rust_client_watches(server: Server, api: Api) -> None:
     asyncio.run(asyncio.wait_for(scenario(), DEADLINE_S))
 
 
-def test_rust_client_locks_one_at_a_time(server: Server) -> None:
+def test_rust_client_lock_is_exclusive(server: Server) -> None:
     async def scenario() -> None:
         holders = 0
-        most = 0
+        max_holders = 0
 
         async def hold() -> None:
-            nonlocal holders, most
-            async with rust(server).with_lock(etcd_client.EtcdLockOption(lock_name=b"rust/lock")) as etcd:
+            nonlocal holders, max_holders
+            async with rust_client(server).with_lock(etcd_client.EtcdLockOption(lock_name=b"rust/lock")) as etcd:
                 holders += 1
-                most = max(most, holders)
+                max_holders = max(max_holders, holders)
                 await etcd.put(b"rust/held", b"1")
                 holders -= 1
 
         await asyncio.gather(*(hold() for _ in range(4)))
-        assert most == 1
+        assert max_holders == 1
 
     asyncio.run(asyncio.wait_for(scenario(), DEADLINE_S))
 
 
 def test_rust_client_maps_errors(server: Server) -> None:
     async def scenario() -> None:
-        async with rust(server).connect() as etcd:
-            with pytest.raises(etcd_client.GRPCStatusError) as refused:
+        async with rust_client(server).connect() as etcd:
+            with pytest.raises(etcd_client.GRPCStatusError) as raised:
                 await etcd.put(b"", b"1")
-            assert "etcdserver: key is not provided" in str(refused.value)
+            assert "etcdserver: key is not provided" in str(raised.value)
 
     asyncio.run(asyncio.wait_for(scenario(), DEADLINE_S))

@@ -7,8 +7,8 @@ import pytest
 
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
-from tests.clients.patroni import SCOPE, Patroni, postgres_programs
-from tests.servers import ALWAYS, SUBJECT
+from tests.clients.patroni import SCOPE, Patroni, postgres_bin_dir
+from tests.servers import COMMON_FLAGS, SUBJECT
 from tests.v2 import FLAGS, V2
 
 DEADLINE_S = 120.0
@@ -29,9 +29,9 @@ def restrict_to_patroni(v2):
 
 
 @pytest.mark.full
-def test_postgresql_fails_over_also_after_the_loss_of_a_member(tmp_path):
-    programs = postgres_programs()
-    with disposable_cluster(SUBJECT, ALWAYS | FLAGS) as cluster, contextlib.ExitStack() as stack:
+def test_postgresql_fails_over_before_and_after_losing_the_etcd_leader(tmp_path):
+    bin_dir = postgres_bin_dir()
+    with disposable_cluster(SUBJECT, COMMON_FLAGS | FLAGS) as cluster, contextlib.ExitStack() as stack:
 
         def client(member):
             return V2(member.address, cluster.tls, ("root", PASSWORD))
@@ -57,7 +57,7 @@ def test_postgresql_fails_over_also_after_the_loss_of_a_member(tmp_path):
             assert node(LEADER)["value"] == standby.name
             assert standby.sql("select * from kept order by 1") == [(number,) for number in range(1, row + 1)]
 
-        def is_leading(member):
+        def is_leader(member):
             with client(member) as v2:
                 return v2.call("GET", "stats/self").json["state"] == "StateLeader"
 
@@ -66,11 +66,11 @@ def test_postgresql_fails_over_also_after_the_loss_of_a_member(tmp_path):
         section = {"hosts": cluster.addresses, "protocol": "https", "username": "patroni", "password": PASSWORD}
         first, second = nodes = [
             stack.enter_context(
-                contextlib.closing(Patroni(name, tmp_path, programs, {"etcd": section | cluster.client_flags}))
+                contextlib.closing(Patroni(name, tmp_path, bin_dir, {"etcd": section | cluster.client_flags}))
             )
             for name in ("pg1", "pg2")
         ]
-        stack.callback(lambda: print(*(one.log_path.read_text() for one in nodes if one.log_path.exists())))
+        stack.callback(lambda: print(*(patroni.log_path.read_text() for patroni in nodes if patroni.log_path.exists())))
         first.start()
         wait_until(lambda: node(LEADER) and first.is_primary(), "the bootstrap", DEADLINE_S)
         first.sql("create table kept (number int)")
@@ -80,8 +80,8 @@ def test_postgresql_fails_over_also_after_the_loss_of_a_member(tmp_path):
         first.start()
         wait_until(lambda: is_synchronous(first), "the old primary to rejoin", DEADLINE_S)
         before, started = node(LEADER), second.sql("select pg_postmaster_start_time()")
-        next(member for member in cluster.members if is_leading(member)).kill()
-        wait_until(lambda: any(map(is_leading, cluster.running)), "an election")
+        next(member for member in cluster.members if is_leader(member)).kill()
+        wait_until(lambda: any(map(is_leader, cluster.running)), "an election")
         index = node(LEADER)["modifiedIndex"]
         wait_until(lambda: node(LEADER).get("modifiedIndex", 0) > index, "a renewal of the leader key", DEADLINE_S)
         assert node(LEADER)["createdIndex"] == before["createdIndex"], "the leader key was lost"

@@ -27,7 +27,7 @@ def client(v2_server):
     return connect(v2_server)
 
 
-def test_keys_and_conditions(client):
+def test_conditional_writes_and_deletes(client):
     first = client.write("/keys/é", "a;b &c", prevExist=False)
     assert first.newKey and client.read("/keys/é", quorum=True).value == "a;b &c"
     with pytest.raises(etcd.EtcdAlreadyExist):
@@ -43,13 +43,13 @@ def test_keys_and_conditions(client):
     assert "/keys/é" not in client and "/keys" in client
 
 
-def test_a_queue_keeps_its_order(client):
+def test_appended_keys_are_listed_in_order(client):
     for number in range(12):
         client.write("/queue", number, append=True)
     assert [int(node.value) for node in client.read("/queue", recursive=True, sorted=True).leaves] == list(range(12))
 
 
-def test_a_watch_sees_the_expiry_but_no_refresh(client):
+def test_watch_reports_expiry_but_not_ttl_refresh(client):
     index = client.write("/session/a", "a", ttl=600).modifiedIndex
     assert client.refresh("/session/a", ttl=1).value == "a"
     events = client.eternal_watch("/session", index, recursive=True)
@@ -59,7 +59,7 @@ def test_a_watch_sees_the_expiry_but_no_refresh(client):
     ]
 
 
-def test_a_lock_passes_to_the_waiter(v2_server, client):
+def test_released_lock_passes_to_the_waiter(v2_server, client):
     holder, waiter = etcd.Lock(client, "lock"), etcd.Lock(connect(v2_server), "lock")
     assert holder.acquire(lock_ttl=600)
     with ThreadPoolExecutor() as threads:
@@ -70,7 +70,7 @@ def test_a_lock_passes_to_the_waiter(v2_server, client):
         assert acquired.result() and waiter.is_acquired
 
 
-def test_the_client_finds_the_members_and_survives_the_loss_of_the_leader():
+def test_client_discovers_members_and_survives_leader_loss():
     with start_kvorum_cluster(3, FLAGS) as cluster:
         leader = cluster.wait_for_leader()
         wait_until(lambda: len(connect(leader).serve_machines) == 3, "all members to publish")

@@ -7,4 +7,4 @@ import pytest
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium on PATH (Debian's package: chromium)")
 
-PATIENCE_MS = 30_000
+TIMEOUT_MS = 30_000

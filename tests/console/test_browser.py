@@ -12,7 +12,7 @@ from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind
 from loadtest.harness.replicas import running_replica
 from tests.calls import Api
-from tests.console.chromium import PATIENCE_MS, needs_chromium
+from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.keyspaces import create_keyspace
 from tests.servers import start_kvorum, start_proxy
 
@@ -39,7 +39,7 @@ def api(cluster):
 
 @pytest.fixture(scope="module")
 def tenants_port(cluster, tmp_path_factory):
-    """Of a proxy: `localhost` is one tenant, users are others."""
+    """The port of a proxy on which `localhost` is one tenant and users are others."""
     path = tmp_path_factory.mktemp("tenants") / "tenants.yaml"
     path.write_text(TENANTS)
     with start_proxy([member.address for member in cluster.members], {"namespaces-file": str(path)}) as proxy:
@@ -48,10 +48,11 @@ def tenants_port(cluster, tmp_path_factory):
 
 @pytest.fixture
 def page(browser, cluster):
-    """A tab whose console must stay free of errors; `page.allowed` are parts of those that a test brings about."""
+    """A tab whose console must stay free of errors; `page.allowed` lists substrings of the errors that a test
+    expects."""
     context = browser.new_context(base_url=f"http://{cluster.members[0].address}/console/")
     page = context.new_page()
-    page.set_default_timeout(PATIENCE_MS)
+    page.set_default_timeout(TIMEOUT_MS)
     page.allowed = []
     errors = []
     page.on("console", lambda message: errors.append(message.text) if message.type in ("error", "warning") else None)
@@ -68,7 +69,7 @@ def put_many(api, keys):
         api(TxnRequest(success=puts))
 
 
-def test_the_cluster_shows_who_leads(page, cluster):
+def test_cluster_page_shows_members_and_leader(page, cluster):
     page.goto("#/cluster")
     page.get_by_role("row").nth(3).wait_for()
     page.locator(".state.lead").wait_for()
@@ -77,7 +78,7 @@ def test_the_cluster_shows_who_leads(page, cluster):
     page.get_by_role("img", name="Keys, now").wait_for()
 
 
-def test_a_replica_shows_its_lag_and_explains_the_other_pages(page, cluster):
+def test_replica_shows_its_lag_and_disables_data_pages(page, cluster):
     page.allowed.append("503")
     with running_replica(cluster) as replica, Api(replica.addresses[0]) as operator:
         described = operator(DescribeRequest())
@@ -118,22 +119,22 @@ def test_keyspaces_are_listed_sorted_and_filtered(page):
         page.goto("about:blank")
 
 
-def test_keys_as_a_tree_jump_over_what_is_in_a_folder(page, api):
+def test_key_tree_skips_folder_contents_when_listing(page, api):
     put_many(api, [b"tree/many/%04d" % number for number in range(700)])
     api(PutRequest(key=b"tree/one", value=b'{"a": [1]}'))
-    asked = []
-    page.on("request", lambda request: asked.append(request.url) if "kv/range" in request.url else None)
+    range_requests = []
+    page.on("request", lambda request: range_requests.append(request.url) if "kv/range" in request.url else None)
     page.goto("#/keys?in=tree/")
     folder = page.locator(".keys li").filter(has_text="many/")
     folder.filter(has_text="700").wait_for()
-    assert len(asked) == 3  # below the prefix, behind the folder, and what the folder counts
+    assert len(range_requests) == 3  # below the prefix, behind the folder, and what the folder counts
     page.get_by_role("link", name="one").click()
     page.locator(".details pre").wait_for()
     assert page.locator(".details pre").inner_text() == '{\n  "a": [\n    1\n  ]\n}'
 
 
 @pytest.mark.parametrize(
-    ("key", "value", "shown"),
+    ("key", "value", "expected"),
     [
         (b"text/<img src=x onerror=alert(1)>", b"<script>alert(2)</script>", "<script>alert(2)</script>"),
         (b"text/\xff\x00\\x", b"\xfe\x00", "00000000  fe 00"),
@@ -144,21 +145,21 @@ def test_keys_as_a_tree_jump_over_what_is_in_a_folder(page, api):
     ],
     ids=["html", "bytes", "right-to-left", "long", "long name", "almost of Kubernetes"],
 )
-def test_keys_and_values_are_shown_as_text(page, api, key, value, shown):
+def test_html_binary_and_long_keys_and_values_render_as_plain_text(page, api, key, value, expected):
     api(DeleteRangeRequest(key=b"text/", range_end=b"text0"))
     api(PutRequest(key=key, value=value))
     page.goto("#/keys?in=text/")
     page.locator(".keys a").click()
     page.locator(".details h2").wait_for()
-    if shown:
-        assert page.locator(".details pre").inner_text().startswith(shown)
+    if expected:
+        assert page.locator(".details pre").inner_text().startswith(expected)
     else:
         page.get_by_text("The value is empty.").wait_for()
     assert page.locator(".details img, .details script, .keys img").count() == 0
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
-def test_values_are_shown_as_they_are_written(page):
+def test_value_formatting_preserves_numbers_order_and_duplicate_fields(page):
     page.goto("#/keys")
     written = r'{"id":9007199254740993, "b":1.0,"2":[ ],"1":{"s":"{\u003c, \\\""},"id":[-0,null]}'
     indented = r"""{
@@ -189,17 +190,17 @@ id:
         const { textIn, formatsOf } = await import("/console/values.js");
         return textIn(formatsOf(value), way);
     }"""
-    for value, way, shown in (
+    for value, value_format, expected in (
         (written, "JSON", ["JSON", indented]),
         (written, "YAML", ["YAML", as_yaml]),
         (written, "Text", ["Text", written]),
         (deep, "YAML", ["Text", deep]),
         ("k8s\0" + kind + stored, "Kubernetes", ["Kubernetes", as_fields]),
     ):
-        assert page.evaluate(script, [value, way]) == shown
+        assert page.evaluate(script, [value, value_format]) == expected
 
 
-def test_nobody_overwrites_what_another_has_changed_meanwhile(page, api):
+def test_edit_does_not_overwrite_a_concurrent_change(page, api):
     api(PutRequest(key=b"edit/it", value=b"first\nsame"))
     page.goto("#/keys?in=edit/&key=edit/it")
     page.get_by_role("button", name="Edit").click()
@@ -216,7 +217,7 @@ def test_nobody_overwrites_what_another_has_changed_meanwhile(page, api):
     page.locator(".versions li").nth(2).wait_for()
 
 
-def test_the_keyboard_alone_is_enough_to_change_a_value(page, api):
+def test_value_can_be_edited_with_keyboard_only(page, api):
     put_many(api, [b"hands/%03d" % number for number in range(150)])
     page.goto("#/keys?in=hands/")
     page.get_by_role("button", name="More").press("Enter")
@@ -233,7 +234,7 @@ def test_the_keyboard_alone_is_enough_to_change_a_value(page, api):
     assert api(RangeRequest(key=b"hands/140")).kvs[0].value == b"by hand"
 
 
-def test_a_key_is_made_and_a_prefix_deleted_only_with_its_number(page, api):
+def test_key_creation_and_prefix_delete_confirmed_by_key_count(page, api):
     page.goto("#/keys?in=new/")
     page.get_by_text("No keys with this prefix.").wait_for()
     page.get_by_role("button", name="New key").click()
@@ -255,7 +256,7 @@ def test_a_key_is_made_and_a_prefix_deleted_only_with_its_number(page, api):
     assert api(RangeRequest(key=b"new/", range_end=b"new0")).count == 0
 
 
-def test_a_range_is_deleted_only_as_it_was_counted(page, api):
+def test_range_delete_aborts_if_range_changed_after_count(page, api):
     put_many(api, [b"range/a", b"range/b", b"range/c"])
     page.goto("#/keys")
     page.get_by_label("Prefix or range").fill("range/a..range/c")
@@ -263,24 +264,24 @@ def test_a_range_is_deleted_only_as_it_was_counted(page, api):
     page.locator(".keys li").nth(1).wait_for()
     assert page.get_by_label("Prefix or range").input_value() == "range/a..range/c"
 
-    def delete(number, meanwhile=None):
+    def delete(number, concurrent_key=None):
         page.get_by_role("button", name="Delete range").click()
         page.get_by_text("All keys from range/a up to range/c (exclusive).").wait_for()
-        if meanwhile:
-            api(PutRequest(key=meanwhile))
+        if concurrent_key:
+            api(PutRequest(key=concurrent_key))
         page.get_by_label("Number of keys").fill(number)
         page.get_by_role("dialog").get_by_role("button", name="Delete").click()
 
-    delete("2", meanwhile=b"range/aa")
+    delete("2", concurrent_key=b"range/aa")
     page.get_by_text("Nothing was deleted: another client has written to this range").wait_for()
     page.locator(".keys li").nth(2).wait_for()
-    delete("3", meanwhile=b"range/c")
+    delete("3", concurrent_key=b"range/c")
     page.get_by_text("3 deleted.").wait_for()
     assert [kv.key for kv in api(RangeRequest(key=b"range/", range_end=b"range0")).kvs] == [b"range/c"]
 
 
-def test_live_events_are_not_lost_in_a_pause(page, api):
-    with page.expect_response("**/v3/watch"):  # it begins when the watch is there
+def test_pausing_live_view_loses_no_events(page, api):
+    with page.expect_response("**/v3/watch"):  # the response starts once the watch is created
         page.goto("#/live?in=live/")
     page.get_by_text("No events yet.").wait_for()
     api(PutRequest(key=b"live/first"))
@@ -297,7 +298,7 @@ def test_live_events_are_not_lost_in_a_pause(page, api):
     assert page.locator(".events li").count() == 1
 
 
-def test_locks_and_who_waits_for_them(page, api):
+def test_leases_page_shows_lock_holder_and_waiters(page, api):
     for name in (b"holder", b"next"):
         lease = api(LeaseGrantRequest(TTL=600)).ID
         api(PutRequest(key=b"jobs/%x" % lease, value=name, lease=lease))
@@ -308,7 +309,7 @@ def test_locks_and_who_waits_for_them(page, api):
     assert waiting.inner_text().splitlines() == ["1", f"{lease:x} next"]
 
 
-def test_a_lock_that_was_waited_for_is_held_since_it_was_free(page, api):
+def test_lock_hold_time_counts_from_previous_holders_release(page, api):
     leases = [api(LeaseGrantRequest(TTL=600)).ID for _ in range(2)]
     first, second = (b"turns/%x" % lease for lease in leases)
     for key, lease in zip((first, second), leases, strict=True):
@@ -316,7 +317,7 @@ def test_a_lock_that_was_waited_for_is_held_since_it_was_free(page, api):
     put_many(api, [b"between/%d" % number for number in range(900)])
     freed = api(DeleteRangeRequest(key=first)).header.revision
     api(PutRequest(key=b"between"))
-    samples = [{"at": 1000 + 60 * place, "revision": freed + place - 3} for place in range(11)]
+    samples = [{"at": 1000 + 60 * index, "revision": freed + index - 3} for index in range(11)]
     members = [member("a", samples=samples[::2]), member("b", samples=samples[1::2])]
     page.route("**/console/api/cluster?*", lambda route: route.fulfill(json={"self": "a", "members": members}))
     page.goto("#/leases")
@@ -325,7 +326,7 @@ def test_a_lock_that_was_waited_for_is_held_since_it_was_free(page, api):
     assert held.inner_text() == "7 min"
 
 
-def test_a_member_that_does_not_answer_is_said_to(page, cluster):
+def test_unresponsive_member_is_flagged(page, cluster):
     page.goto("#/cluster")
     page.locator(".state.lead").wait_for()
     cluster.members[2].kill()
@@ -337,10 +338,10 @@ def test_a_member_that_does_not_answer_is_said_to(page, cluster):
     page.locator(".state.bad").wait_for(state="detached")
 
 
-def member(name, error="", **said):
-    """One of the cluster, as a member's page tells of it."""
-    shown = {"id": name, "name": name, "client_urls": [], "learner": False, "error": error, "samples": []}
-    return shown | ({} if error != "" else {"alarms": [], "term": 3, "leader": ""}) | said
+def member(name, error="", **overrides):
+    """A member as /console/api/cluster describes it."""
+    defaults = {"id": name, "name": name, "client_urls": [], "learner": False, "error": error, "samples": []}
+    return defaults | ({} if error != "" else {"alarms": [], "term": 3, "leader": ""}) | overrides
 
 
 @pytest.mark.parametrize(
@@ -368,9 +369,9 @@ def member(name, error="", **said):
         ),
         ([member("a", None), member("b", None), member("c", None)], [], ""),
     ],
-    ids=["after the leader's death", "one is behind", "most are lost", "most are silent", "nobody has answered yet"],
+    ids=["after the leader's death", "one is behind", "quorum is lost", "quorum is unresponsive", "no response yet"],
 )
-def test_those_that_answer_tell_who_leads(page, members, leader, text):
+def test_leader_and_quorum_warning_derive_from_responding_members(page, members, leader, text):
     page.route("**/console/api/cluster?*", lambda route: route.fulfill(json={"self": "c", "members": members}))
     page.goto("#/cluster")
     page.get_by_role("row").nth(3).wait_for()
@@ -380,7 +381,7 @@ def test_those_that_answer_tell_who_leads(page, members, leader, text):
     assert page.locator(".alarm").count() == bool(text)
 
 
-def test_members_stand_in_the_order_of_their_names_with_what_the_quota_counts(page):
+def test_members_are_sorted_by_name_and_show_quota_usage(page):
     half = {"db_in_use": 1 << 30, "db_size": 3 << 30, "quota": 2 << 30}
     members = [member(name, **half) for name in ("m10", "", "m2", "m1")]
     page.route("**/console/api/cluster?*", lambda route: route.fulfill(json={"self": "m1", "members": members}))
@@ -407,7 +408,7 @@ def test_plots_have_axes_current_values_and_values_on_hover(page):
     plot.get_by_text("a 23").wait_for()
 
 
-def test_the_root_redirects_only_browsers_to_the_console(page, cluster, tenants_port):
+def test_root_path_redirects_only_browsers_to_console(page, cluster, tenants_port):
     for root in (f"http://{cluster.members[0].address}/", f"http://localhost:{tenants_port}/"):
         page.goto(root)
         assert page.url == f"{root}console/"
@@ -416,25 +417,25 @@ def test_the_root_redirects_only_browsers_to_the_console(page, cluster, tenants_
         assert page.request.get(f"{root}other", headers={"Accept": "text/html"}).status == 404
 
 
-def test_a_phone_has_room_for_every_page(browser, cluster, api):
+def test_pages_fit_a_phone_screen(browser, cluster, api):
     api(PutRequest(key=b"phone/" + b"long" * 50, value=json.dumps({"a": "b" * 500}).encode()))
     context = browser.new_context(
         base_url=f"http://{cluster.members[0].address}/console/", viewport={"width": 360, "height": 700}
     )
     page = context.new_page()
-    for name, whole in (
+    for name, selector in (
         ("cluster", ".state"),
         ("keys?in=phone/", ".keys a"),
         ("live", ".events li"),
         ("leases", "output:not(:empty)"),
     ):
         page.goto(f"#/{name}")
-        page.locator(whole).first.wait_for()
+        page.locator(selector).first.wait_for()
         assert page.evaluate("document.documentElement.scrollWidth") <= 360, name
     context.close()
 
 
-def test_a_tenant_sees_its_use_and_its_keys(page, api, tenants_port):
+def test_tenant_sees_its_usage_and_only_its_keys(page, api, tenants_port):
     page.allowed = ["429 (Too Many Requests)"]
     for key in (b"alpha/a", b"alpha/b", b"others/c"):
         api(PutRequest(key=key))
@@ -467,7 +468,7 @@ def test_a_watch_with_a_rejected_token_leads_to_the_login_form(page):
     page.get_by_label("Password").wait_for()
 
 
-def test_users_log_in_and_see_what_they_may(page, api, tenants_port):
+def test_users_log_in_and_see_only_permitted_keys(page, api, tenants_port):
     page.allowed = ["400 (Bad Request)", "401 (Unauthorized)", "403 (Forbidden)"]
     api(PutRequest(key=b"mine/a", value=b"1"))
     api(PutRequest(key=b"others/b", value=b"2"))
@@ -521,7 +522,7 @@ def test_users_log_in_and_see_what_they_may(page, api, tenants_port):
     page.get_by_role("heading", name="Usage of readers").wait_for()
     page.goto(members)
     page.get_by_role("button", name="Log out").click()
-    log_in("root", "root-secret")  # and goes on at once: what is refused meanwhile does not log out again
+    log_in("root", "root-secret")  # a request rejected meanwhile must not log the user out again
     page.goto("#/users")
     page.get_by_role("button", name="Disable authentication").click()
     page.get_by_role("dialog").get_by_role("button", name="Disable").click()

@@ -8,14 +8,14 @@ from kvorum.node.apply.mvcc.message import encode_key_value
 from kvorum.node.apply.mvcc.rows import encode_revision_mark
 from kvorum.node.backup.writer import write_database
 from loadtest.harness.launcher import Kind, Server
-from tests.console.chromium import PATIENCE_MS, needs_chromium
+from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.kvorum.utl.commands import restore
 
 pytestmark = [needs_chromium, pytest.mark.full]
 
 FOLDERS = KEYS = 1000
-MOST_BYTES = 30_000
-"""Of an answer: a page of keys, in base64, with what belongs to each."""
+MAX_RESPONSE_BYTES = 30_000
+"""One page of keys, in base64, with their metadata."""
 
 
 def rows():
@@ -42,11 +42,11 @@ def address(tmp_path_factory):
         yield member.address
 
 
-def test_they_are_browsed_by_the_page(browser, address):
+def test_million_keys_are_browsed_page_by_page(browser, address):
     page = browser.new_context(base_url=f"http://{address}/console/").new_page()
-    page.set_default_timeout(PATIENCE_MS)
-    asked = []
-    page.on("requestfinished", lambda request: asked.append(request) if "kv/range" in request.url else None)
+    page.set_default_timeout(TIMEOUT_MS)
+    range_requests = []
+    page.on("requestfinished", lambda request: range_requests.append(request) if "kv/range" in request.url else None)
     lines = page.locator(".keys li")
     page.goto("#/keys")
     page.get_by_text("1\u202f000\u202f000 keys").wait_for()
@@ -62,5 +62,5 @@ def test_they_are_browsed_by_the_page(browser, address):
     page.get_by_role("link", name="List").click()
     page.get_by_role("link", name="registry/pods/567/099").wait_for()
     assert lines.count() == 101, "a page, and the button for the next"
-    assert max(request.sizes()["responseBodySize"] for request in asked) < MOST_BYTES
+    assert max(request.sizes()["responseBodySize"] for request in range_requests) < MAX_RESPONSE_BYTES
     page.context.close()

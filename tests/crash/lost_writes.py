@@ -1,7 +1,7 @@
-"""A log on a disk that fails to write for a while: run by `test_lost_writes`, where that disk is mounted.
+"""A WAL on a disk whose writes fail temporarily. `test_lost_writes` runs this where that disk is mounted.
 
-The disk is a file system in a file, and what holds that file can be filled up: then blocks that were never written find
-no place, and fdatasync fails.
+The disk is a file system in a sparse file. When the file system that holds the file is full, new blocks cannot be
+allocated and fdatasync fails.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ def entry(index: int) -> Entry:
     return 1, index, 0, b"%d" % index * 1000
 
 
-def main(disk: Path, holder: Path) -> None:
-    """Says what the log holds after the failed sync, and after the memory forgot what it had read of the disk."""
+def main(disk: Path, backing_dir: Path) -> None:
+    """Prints the WAL's last index after the failed sync, and again after dropping the page cache."""
     wal = disk / "wal"
     with WriteAheadLog.create(DiskDirectory(wal), b"", segment_bytes=SEGMENT_BYTES) as log:
         log.append([entry(1)])
         log.sync()
-        filler = holder / "filler"
+        filler = backing_dir / "filler"
         with filler.open("wb", buffering=0) as file:
             try:
                 while True:

@@ -24,6 +24,6 @@ class SyncDelay:
         written.write_text(str(seconds))
         written.replace(self._control)
 
-    def set_for_round(self, number: int, choose: random.Random) -> None:
+    def set_for_round(self, number: int, rng: random.Random) -> None:
         """Every other round has the latency of a cloud disk."""
-        self.set(0.0 if number % 2 else choose.uniform(0.001, 0.005))
+        self.set(0.0 if number % 2 else rng.uniform(0.001, 0.005))

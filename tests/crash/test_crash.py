@@ -18,7 +18,7 @@ from kvorum.pb.rpc_pb2 import RangeRequest
 from loadtest.harness import processes
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
-from tests.crash.clients import PREFIX, Clients, Lives
+from tests.crash.clients import PREFIX, Clients, MemberRuns
 from tests.crash.sync_delay import SyncDelay
 from tests.crash.v2_clients import V2Clients
 from tests.crash.verify import verify
@@ -27,24 +27,24 @@ from tests.servers import SUBJECT, start
 
 ROUNDS = int(os.environ.get("KVORUM_CRASH_ROUNDS", "5"))
 SEED = seed("KVORUM_CRASH_SEED")
-RECOVERY_S = 30.0
+RECOVERY_TIMEOUT_S = 30.0
 
 
 @pytest.fixture
 def server() -> Iterator[Server]:
-    """kvorum alone. The reference, put in its place by KVORUM_SUBJECT, passed 18 of 19 runs of 25 to 30 rounds.
+    """kvorum only. etcd, selected by KVORUM_SUBJECT, passed 18 of 19 runs of 25 to 30 rounds.
 
-    In the other one the check is right and 3.5.1 has lost a write: one acknowledged transaction was gone after a kill,
-    and the 130 answers after it, up to the kill, name a revision one above what the store has now. So the log was
-    whole, and one entry in its middle was not repeated at the start. Versions 3.5.0 to 3.5.2 do that (etcd issue 13766,
-    mended in 3.5.3): the index of an entry that is being executed can reach the disk in a commit without its data.
+    In the other run etcd 3.5.1 did lose a write: one acknowledged transaction was missing after a kill, and the 130
+    responses between it and the kill had a revision one above the store's. So the log was intact, and one entry in its
+    middle was not replayed at startup. Versions 3.5.0 to 3.5.2 do that (etcd issue 13766, fixed in 3.5.3): the index of
+    an entry that is being applied can be committed to disk without its data.
     """
     with start(Kind.KVORUM) as server:
         yield server
 
 
-def serves(server: Server) -> bool:
-    """True when a linearizable read on a new connection is answered."""
+def is_serving(server: Server) -> bool:
+    """Whether a linearizable read on a new connection succeeds."""
     try:
         with Api(server.address) as api:
             api(RangeRequest(key=PREFIX), timeout_s=1.0)
@@ -53,15 +53,15 @@ def serves(server: Server) -> bool:
     return True
 
 
-def kill_child(server: Server, choose: random.Random) -> str:
-    victim = choose.choice(processes.children(server.pid))
+def kill_child(server: Server, rng: random.Random) -> str:
+    victim = rng.choice(processes.children(server.pid))
     name = processes.command_line(victim).split()[-1]  # the last word names the role
     os.kill(victim, signal.SIGKILL)
-    wait_until(lambda: not processes.is_alive(victim), f"{name} to die", RECOVERY_S)
+    wait_until(lambda: not processes.is_alive(victim), f"{name} to die", RECOVERY_TIMEOUT_S)
     return f"killed {name}"
 
 
-def kill_root(server: Server, _: random.Random) -> str:
+def kill_supervisor(server: Server, _: random.Random) -> str:
     server.kill_root()
     server.start()
     return "killed the root"
@@ -73,40 +73,42 @@ def kill_all(server: Server, _: random.Random) -> str:
     return "killed all"
 
 
-def crash(server: Server, choose: random.Random) -> str:
-    """One crash, and what it was; returns when the member serves again."""
-    ways: list[Callable[[Server, random.Random], str]] = [kill_root, kill_all]
+def crash(server: Server, rng: random.Random) -> str:
+    """Crashes the member and returns a description once it serves again."""
+    kills: list[Callable[[Server, random.Random], str]] = [kill_supervisor, kill_all]
     if processes.children(server.pid):
-        ways += [kill_child] * 4
-    what = choose.choice(ways)(server, choose)
-    wait_until(lambda: serves(server), f"service after: {what}", RECOVERY_S)
-    return what
+        kills += [kill_child] * 4
+    description = rng.choice(kills)(server, rng)
+    wait_until(lambda: is_serving(server), f"service after: {description}", RECOVERY_TIMEOUT_S)
+    return description
 
 
-def clients_of(server: Server, workers: int = 5, watchers: int = 3) -> Clients:
-    """At full speed. A sole voter never goes back, not even over a crash."""
-    return Clients([server.address], SEED, Lives(1, lasting=True), workers=workers, watchers=watchers)
+def start_clients(server: Server, workers: int = 5, watchers: int = 3) -> Clients:
+    """At full speed. A single voter's revision never decreases, even across a crash."""
+    return Clients(
+        [server.address], SEED, MemberRuns(1, stable_across_restarts=True), workers=workers, watchers=watchers
+    )
 
 
-def under_load(clients: Clients, choose: random.Random) -> None:
-    """Returns after some more acknowledged writes: the moment of the next crash."""
-    target = clients.acknowledged + choose.randrange(20, 400)
-    wait_until(lambda: clients.acknowledged >= target, f"{target} acknowledged writes", RECOVERY_S)
+def wait_for_more_writes(clients: Clients, rng: random.Random) -> None:
+    """The random number of writes picks the moment of the next crash."""
+    target = clients.acknowledged + rng.randrange(20, 400)
+    wait_until(lambda: clients.acknowledged >= target, f"{target} acknowledged writes", RECOVERY_TIMEOUT_S)
 
 
-def test_crashes_lose_and_repeat_nothing(server: Server) -> None:
+def test_repeated_crashes_lose_and_duplicate_no_write(server: Server) -> None:
     print(f"KVORUM_CRASH_SEED={SEED}")
-    choose = random.Random(SEED)
+    rng = random.Random(SEED)
     delay = SyncDelay(server)
     server.flags["enable-v2"] = "true"
     server.restart()
-    clients, v2_clients = clients_of(server), V2Clients([server.address], SEED)
+    clients, v2_clients = start_clients(server), V2Clients([server.address], SEED)
     try:
         for round_number in range(ROUNDS):
-            delay.set_for_round(round_number, choose)
-            under_load(clients, choose)
-            print(f"round {round_number}: {crash(server, choose)}; {clients.acknowledged} acknowledged")
-        under_load(clients, choose)
+            delay.set_for_round(round_number, rng)
+            wait_for_more_writes(clients, rng)
+            print(f"round {round_number}: {crash(server, rng)}; {clients.acknowledged} acknowledged")
+        wait_for_more_writes(clients, rng)
     finally:
         try:
             v2_clients.finish()
@@ -116,63 +118,67 @@ def test_crashes_lose_and_repeat_nothing(server: Server) -> None:
     v2_clients.verify()
 
 
-def replaced(server: Server, before: list[int]) -> bool:
-    """True when none of the children of before is left: a member's processes live and die together."""
+def all_children_replaced(server: Server, before: list[int]) -> bool:
+    """A member's processes always restart together."""
     return not set(before) & set(processes.children(server.pid))
 
 
-def test_every_child_is_replaced_after_a_kill() -> None:
+def test_killing_any_child_process_restarts_all_children() -> None:
     """Each process of a member in turn, so that no role depends on the luck of the draw."""
     with start(Kind.KVORUM) as server:
         roles = len(processes.children(server.pid))
         if SUBJECT is Kind.KVORUM:
             assert roles >= 2
-        clients = clients_of(server)
+        clients = start_clients(server)
         try:
             for role in range(roles):
-                under_load(clients, random.Random(role))
+                wait_for_more_writes(clients, random.Random(role))
                 before = processes.children(server.pid)
                 os.kill(before[role], signal.SIGKILL)
-                wait_until(functools.partial(replaced, server, before), "a new generation", RECOVERY_S)
-                wait_until(lambda: serves(server), "service again", RECOVERY_S)
+                wait_until(
+                    functools.partial(all_children_replaced, server, before), "a new generation", RECOVERY_TIMEOUT_S
+                )
+                wait_until(lambda: is_serving(server), "service again", RECOVERY_TIMEOUT_S)
         finally:
             last = clients.finish()
         verify(clients, [server], last)
 
 
-def test_a_stopped_child_is_noticed_and_replaced() -> None:
+def test_suspended_child_process_is_detected_and_replaced() -> None:
     with start(Kind.KVORUM) as server:
-        clients = clients_of(server, workers=1, watchers=1)
+        clients = start_clients(server, workers=1, watchers=1)
         try:
-            under_load(clients, random.Random(SEED))
+            wait_for_more_writes(clients, random.Random(SEED))
             children = processes.children(server.pid)
-            if children:  # the reference, in kvorum's place, has none
+            if children:  # etcd has none
                 victim = random.Random(SEED).choice(children)
                 os.kill(victim, signal.SIGSTOP)
-                wait_until(lambda: not processes.is_alive(victim), "the stopped process to be ended", RECOVERY_S)
-                wait_until(lambda: serves(server), "service again", RECOVERY_S)
-            under_load(clients, random.Random(SEED))
+                wait_until(
+                    lambda: not processes.is_alive(victim), "the stopped process to be ended", RECOVERY_TIMEOUT_S
+                )
+                wait_until(lambda: is_serving(server), "service again", RECOVERY_TIMEOUT_S)
+            wait_for_more_writes(clients, random.Random(SEED))
         finally:
             last = clients.finish()
         verify(clients, [server], last)
 
 
 @pytest.mark.full
-def test_a_graceful_restart_is_as_clean(server: Server) -> None:
-    choose = random.Random(SEED)
-    clients = clients_of(server)
+def test_graceful_restart_under_load_loses_no_write(server: Server) -> None:
+    rng = random.Random(SEED)
+    clients = start_clients(server)
     try:
         for _ in range(2):
-            under_load(clients, choose)
+            wait_for_more_writes(clients, rng)
             server.restart()
     finally:
         last = clients.finish()
     verify(clients, [server], last)
 
 
-def test_what_is_on_disk_survives_a_crash_without_load(server: Server) -> None:
-    clients = clients_of(server)
-    under_load(clients, random.Random(SEED))
+def test_acknowledged_writes_survive_an_idle_crash(server: Server) -> None:
+    clients = start_clients(server)
+    wait_for_more_writes(clients, random.Random(SEED))
     last = clients.finish()
     server.kill()
     server.start()

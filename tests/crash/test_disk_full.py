@@ -1,6 +1,6 @@
-"""A full disk ends nothing: what was acknowledged stays, reads go on, writes are refused by the API's error.
+"""On a full disk no process exits: acknowledged writes stay, reads continue, and writes fail with etcd's NOSPACE error.
 
-And when there is room again, the member goes on by itself; only the alarm has to be disarmed (MA14).
+Once space is freed the member resumes by itself; only the alarm has to be disarmed (MA14).
 """
 
 import contextlib
@@ -30,7 +30,7 @@ from loadtest.harness import processes
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Server, wait_until
 from tests.calls import OK, Api
-from tests.crash.small_disk import ServerOnDisk, SmallDisk, on_small_disk
+from tests.crash.small_disk import ServerOnSmallDisk, SmallDisk, server_on_small_disk
 from tests.servers import start_kvorum
 
 MIB = 1 << 20
@@ -50,10 +50,10 @@ def disarm(api: Api) -> bool:
     return True
 
 
-def put_until_refused(api: Api, prefix: bytes, most: int = 3000) -> list[bytes]:
+def put_until_no_space(api: Api, prefix: bytes, max_puts: int = 3000) -> list[bytes]:
     """The keys whose puts were acknowledged before one was refused with NoSpace."""
     stored: list[bytes] = []
-    while len(stored) < most:
+    while len(stored) < max_puts:
         key = prefix + b"%06d" % len(stored)
         try:
             api(PutRequest(key=key, value=VALUE))
@@ -61,7 +61,7 @@ def put_until_refused(api: Api, prefix: bytes, most: int = 3000) -> list[bytes]:
             assert error.status == errors.NO_SPACE
             return stored
         stored.append(key)
-    raise AssertionError(f"{most} puts of {len(VALUE)} bytes were not refused")
+    raise AssertionError(f"{max_puts} puts of {len(VALUE)} bytes were not rejected")
 
 
 def keys(api: Api, prefix: bytes) -> list[bytes]:
@@ -69,7 +69,7 @@ def keys(api: Api, prefix: bytes) -> list[bytes]:
     return [kv.key for kv in api(RangeRequest(key=prefix, range_end=end, keys_only=True)).kvs]
 
 
-def is_refused(api: Api) -> bool:
+def put_is_rejected(api: Api) -> bool:
     try:
         api(PutRequest(key=b"probe"))
     except ApiError as error:
@@ -78,8 +78,8 @@ def is_refused(api: Api) -> bool:
     return False
 
 
-class Unharmed:
-    """No process of the member ends while this is open."""
+class NoRestartCheck:
+    """Checks that no process of the member has exited since construction."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -91,20 +91,22 @@ class Unharmed:
 
 
 @pytest.fixture
-def roomy(tmp_path: Path) -> Iterator[tuple[SmallDisk, ServerOnDisk]]:
-    """Room for two segments of the log and 60 MiB."""
-    with on_small_disk(tmp_path, 188 * MIB) as (disk, server):
-        disk.settle(2 * SEGMENT_BYTES)
+def with_spare_segment(tmp_path: Path) -> Iterator[tuple[SmallDisk, ServerOnSmallDisk]]:
+    """A disk with space for two WAL segments and 60 MiB."""
+    with server_on_small_disk(tmp_path, 188 * MIB) as (disk, server):
+        disk.wait_until_used(2 * SEGMENT_BYTES)
         yield disk, server
 
 
-def test_a_disk_filled_by_puts(roomy: tuple[SmallDisk, ServerOnDisk]) -> None:
-    disk, server = roomy
-    unharmed = Unharmed(server)
+def test_full_disk_raises_nospace_alarm_and_keeps_serving_reads(
+    with_spare_segment: tuple[SmallDisk, ServerOnSmallDisk],
+) -> None:
+    disk, server = with_spare_segment
+    no_restart = NoRestartCheck(server)
     with Api(server.address) as api:
         member = api(StatusRequest()).header.member_id
         disk.fill(leave_bytes=40 * MIB)
-        stored = put_until_refused(api, b"a")
+        stored = put_until_no_space(api, b"a")
         assert len(stored) > 20
         assert alarms(api) == [(member, AlarmType.NOSPACE)]
         assert api(StatusRequest()).errors == [f"memberID:{member} alarm:NOSPACE"]
@@ -112,11 +114,11 @@ def test_a_disk_filled_by_puts(roomy: tuple[SmallDisk, ServerOnDisk]) -> None:
         api(DeleteRangeRequest(key=stored[-1]))
         disk.fill()
         assert keys(api, b"a") == stored[:-1]
-        disk.release()
-        assert is_refused(api), "MA14: until disarmed, even with space free"
+        disk.remove_filler()
+        assert put_is_rejected(api), "MA14: until disarmed, even with space free"
         disarm(api)
         api(PutRequest(key=b"b", value=VALUE))
-        unharmed.check()
+        no_restart.check()
         server.restart()
     with Api(server.address) as api:
         assert keys(api, b"a") == stored[:-1]
@@ -125,17 +127,19 @@ def test_a_disk_filled_by_puts(roomy: tuple[SmallDisk, ServerOnDisk]) -> None:
 
 
 @pytest.mark.parametrize(("size_bytes", "disk_mib"), [(500_000, 512), (500_000, 256), (800, 300)])
-def test_documented_steps_recover_a_disk_that_the_data_filled(tmp_path: Path, size_bytes: int, disk_mib: int) -> None:
+def test_documented_recovery_steps_reclaim_a_disk_filled_with_data(
+    tmp_path: Path, size_bytes: int, disk_mib: int
+) -> None:
     batch = max(1, min(128, 500_000 // size_bytes))
 
     def put(api: Api, first: int) -> bool:
         puts = [PutRequest(key=b"%07d" % number, value=bytes(size_bytes)) for number in range(first, first + batch)]
-        status = api.status(TxnRequest(success=[RequestOp(request_put=one) for one in puts]))
+        status = api.status(TxnRequest(success=[RequestOp(request_put=request) for request in puts]))
         assert status in (OK, errors.NO_SPACE)
         return status == OK
 
-    with on_small_disk(tmp_path, disk_mib * MIB) as (disk, server), Api(server.address) as api:
-        unharmed = Unharmed(server)
+    with server_on_small_disk(tmp_path, disk_mib * MIB) as (disk, server), Api(server.address) as api:
+        no_restart = NoRestartCheck(server)
         count = 0
         while put(api, count):
             count += batch
@@ -143,28 +147,28 @@ def test_documented_steps_recover_a_disk_that_the_data_filled(tmp_path: Path, si
             keys_ = [b"%07d" % number for number in range(first, min(count, first + 256), 2)]
             api(TxnRequest(success=[RequestOp(request_delete_range=DeleteRangeRequest(key=key)) for key in keys_]))
         api(CompactionRequest(revision=api(StatusRequest()).header.revision, physical=True))
-        wait_until(lambda: len(list(disk.outside.glob("data/member/wal/*.wal"))) == 1, "the WAL to shrink")
+        wait_until(lambda: len(list(disk.host_path.glob("data/member/wal/*.wal"))) == 1, "the WAL to shrink")
         api(DefragmentRequest())
         assert api(StatusRequest()).dbSize < (0.6 if batch == 1 else 1.3) * count * size_bytes
         disarm(api)
         assert all(put(api, first) for first in range(count, count + count // 8, batch))
         assert api(RangeRequest(key=b"0", range_end=b"%07d" % count, count_only=True)).count == count // 2
         assert alarms(api) == []
-        unharmed.check()
+        no_restart.check()
 
 
 @pytest.fixture
-def without_spare_segment(tmp_path: Path) -> Iterator[tuple[SmallDisk, ServerOnDisk]]:
+def without_spare_segment(tmp_path: Path) -> Iterator[tuple[SmallDisk, ServerOnSmallDisk]]:
     """The WAL has nothing to give up, so a full disk stays full."""
-    with on_small_disk(tmp_path, 120 * MIB) as (disk, server):
+    with server_on_small_disk(tmp_path, 120 * MIB) as (disk, server):
         wait_until(lambda: server.log_records("WAL housekeeping failed") > 0, "the preallocation to fail")
         yield disk, server
 
 
-def test_a_database_that_could_not_flush_goes_on_when_there_is_room(without_spare_segment) -> None:
-    """RocksDB refuses every write after a failed flush, and resumes by itself within seconds of there being room."""
+def test_database_resumes_after_failed_flush_once_space_is_freed(without_spare_segment) -> None:
+    """RocksDB rejects every write after a failed flush, and resumes by itself within seconds once space is freed."""
     disk, server = without_spare_segment
-    unharmed = Unharmed(server)
+    no_restart = NoRestartCheck(server)
     with Api(server.address) as api, ThreadPoolExecutor(1) as pool:
         for number in range(20):
             api(PutRequest(key=b"a%02d" % number, value=VALUE))
@@ -172,25 +176,25 @@ def test_a_database_that_could_not_flush_goes_on_when_there_is_room(without_spar
         with pytest.raises(ApiError, match="No space left on device"):
             api(DefragmentRequest())
         deleted = pool.submit(api, DeleteRangeRequest(key=b"a00"))
-        wait_until(lambda: server.log_records("cannot write to the database, trying again") > 0, "a refused write")
+        wait_until(lambda: server.log_records("cannot write to the database, trying again") > 0, "a rejected write")
         # Reads go on. If the alarm's entry came first, the deletion is executed after it has found room.
-        was_told = deleted.done()
-        assert len(keys(api, b"a")) in ((19,) if was_told else (19, 20))
-        disk.release()
+        was_acknowledged = deleted.done()
+        assert len(keys(api, b"a")) in ((19,) if was_acknowledged else (19, 20))
+        disk.remove_filler()
         assert deleted.result(30).deleted == 1
         assert len(keys(api, b"a")) == 19
-        wait_until(lambda: disarm(api) and not is_refused(api), "writes to be accepted again")
-        unharmed.check()
+        wait_until(lambda: disarm(api) and not put_is_rejected(api), "writes to be accepted again")
+        no_restart.check()
         server.kill()
         server.start()
     with Api(server.address) as api:
         assert len(keys(api, b"a")) == 19
 
 
-def test_a_log_without_room_for_a_segment_refuses(tmp_path: Path) -> None:
-    """Its one segment holds 64 MiB. Also what apply itself proposes (the alarm) is refused, and proposed again."""
-    with on_small_disk(tmp_path, 100 * MIB) as (disk, server):
-        unharmed = Unharmed(server)
+def test_wal_without_space_for_next_segment_rejects_writes(tmp_path: Path) -> None:
+    """The only segment holds 64 MiB. The alarm that apply proposes is rejected too, and proposed again."""
+    with server_on_small_disk(tmp_path, 100 * MIB) as (disk, server):
+        no_restart = NoRestartCheck(server)
         with Api(server.address) as api:
             api(PutRequest(key=b"a", value=b"1"))
             logged_bytes = 0
@@ -202,30 +206,30 @@ def test_a_log_without_room_for_a_segment_refuses(tmp_path: Path) -> None:
             disk.fill()
             wait_until(lambda: server.log_records("raising the NOSPACE alarm") > 1, "the alarm to be proposed twice")
             assert api(RangeRequest(key=b"a")).kvs[0].value == b"1"
-            unharmed.check()
+            no_restart.check()
             server.kill()
-            disk.release()
+            disk.remove_filler()
             server.launch()
             wait_until(lambda: server.log_records("no disk space for the WAL") > 1, "two attempts to serve")
             disk.resize(300 * MIB)
             wait_until(server.is_ready, "the member to serve")
         with Api(server.address) as api:
             assert api(RangeRequest(key=b"a")).kvs[0].value == b"1"
-            wait_until(lambda: disarm(api) and not is_refused(api), "writes to be accepted")
+            wait_until(lambda: disarm(api) and not put_is_rejected(api), "writes to be accepted")
             server.restart()
         with Api(server.address) as api:
             assert api(RangeRequest(key=b"probe")).count == 1
 
 
-def test_a_leader_without_room_for_its_log_hands_on_to_one_that_has_some(tmp_path: Path) -> None:
-    """The log lies on a disk of its own, so no alarm is raised; the others go on, and it catches up when it can."""
+def test_leader_with_full_wal_disk_transfers_leadership(tmp_path: Path) -> None:
+    """The WAL has its own disk, so no alarm is raised; the others continue, and the member catches up later."""
     with contextlib.ExitStack() as stack:
         disk = SmallDisk(tmp_path / "disk", 100 * MIB)
         stack.callback(disk.close)
         cluster = Cluster(Kind.KVORUM, tmp_path)
         stack.callback(cluster.close)
         first, second, _ = cluster.members
-        first.flags["wal-dir"] = str(disk.outside / "wal")
+        first.flags["wal-dir"] = str(disk.host_path / "wal")
         cluster.start()
         if cluster.wait_for_leader() is not first:
             cluster.move_leader(first, READY_TIMEOUT_S)
@@ -243,8 +247,8 @@ def test_a_leader_without_room_for_its_log_hands_on_to_one_that_has_some(tmp_pat
         api(PutRequest(key=b"a", value=b"2"))
 
 
-def test_a_start_on_a_full_disk_waits_for_room(roomy: tuple[SmallDisk, ServerOnDisk]) -> None:
-    disk, server = roomy
+def test_startup_on_full_disk_waits_for_free_space(with_spare_segment: tuple[SmallDisk, ServerOnSmallDisk]) -> None:
+    disk, server = with_spare_segment
     with Api(server.address) as api:
         for number in range(20):
             api(PutRequest(key=b"a%02d" % number, value=VALUE))
@@ -256,16 +260,18 @@ def test_a_start_on_a_full_disk_waits_for_room(roomy: tuple[SmallDisk, ServerOnD
             lambda: server.log_records("cannot open the database, trying again") >= before + 2, "two attempts to open"
         )
         assert not server.is_ready()
-        disk.release()
+        disk.remove_filler()
         wait_until(server.is_ready, "the member to serve")
         assert server.log_records("a member process failed") == 0
     with Api(server.address) as api:
         assert len(keys(api, b"a")) == 20
-        wait_until(lambda: disarm(api) and not is_refused(api), "writes to be accepted")
+        wait_until(lambda: disarm(api) and not put_is_rejected(api), "writes to be accepted")
 
 
-def test_a_member_that_waits_for_room_can_be_stopped(roomy: tuple[SmallDisk, ServerOnDisk]) -> None:
-    disk, server = roomy
+def test_member_waiting_for_disk_space_exits_on_sigterm(
+    with_spare_segment: tuple[SmallDisk, ServerOnSmallDisk],
+) -> None:
+    disk, server = with_spare_segment
     server.stop()
     disk.fill()
     server.launch()
@@ -273,11 +279,11 @@ def test_a_member_that_waits_for_room_can_be_stopped(roomy: tuple[SmallDisk, Ser
     assert server.stop() == -15
 
 
-def test_MA13_MA15_the_quota(tmp_path: Path) -> None:
-    """What does not grow goes on; space comes back by delete, compact and defragment."""
+def test_MA13_MA15_exceeded_quota_blocks_writes_until_reclaimed_and_disarmed(tmp_path: Path) -> None:
+    """Requests that add no data still succeed; delete, compact and defragment reclaim space."""
     with start_kvorum({"quota-backend-bytes": str(16 * MIB)}) as server, Api(server.address) as api:
-        unharmed = Unharmed(server)
-        stored = put_until_refused(api, b"a", most=400)
+        no_restart = NoRestartCheck(server)
+        stored = put_until_no_space(api, b"a", max_puts=400)
         assert 120 < len(stored) < 200
         assert [type_ for _, type_ in alarms(api)] == [AlarmType.NOSPACE]
         assert api(StatusRequest()).dbSizeQuota == 16 * MIB
@@ -289,7 +295,7 @@ def test_MA13_MA15_the_quota(tmp_path: Path) -> None:
         api(CompactionRequest(revision=revision, physical=True))
         api(DefragmentRequest())
         assert api(StatusRequest()).dbSize < MIB
-        assert is_refused(api)
+        assert put_is_rejected(api)
         disarm(api)
         api(PutRequest(key=b"b", value=VALUE))
-        unharmed.check()
+        no_restart.check()

@@ -1,4 +1,4 @@
-"""A disk that fails to write for a while, and Linux, which then takes what it has not written for written."""
+"""After a failed writeback, Linux marks the unwritten pages as clean."""
 
 import shutil
 import subprocess
@@ -10,7 +10,7 @@ import pytest
 from tests.crash.small_disk import SmallDisk
 from tests.sim.seeds import REPOSITORY
 
-MAKE = """set -e
+MAKE_DISK_SCRIPT = """set -e
 cd "$1"
 truncate -s 64M image
 mkfs.ext4 -q -O ^has_journal image
@@ -19,15 +19,17 @@ mount -o loop image disk
 """
 
 
-def test_what_was_not_written_is_written_before_it_is_relied_on(tmp_path: Path) -> None:
+def test_wal_rewrites_unsynced_pages_after_failed_fdatasync(tmp_path: Path) -> None:
     if shutil.which("mkfs.ext4") is None:
         pytest.skip("there is no mkfs.ext4")
-    holder = SmallDisk(tmp_path / "holder", 24 << 20)
+    backing_disk = SmallDisk(tmp_path / "holder", 24 << 20)
     try:
-        path = str(holder.path)
-        made = subprocess.run(holder.inside("sh", "-c", MAKE, "sh", path), capture_output=True, text=True)
-        if made.returncode:
-            pytest.skip(f"a file system in a file is not permitted here: {made.stderr.strip()}")
+        path = str(backing_disk.path)
+        mounted = subprocess.run(
+            backing_disk.wrap_command("sh", "-c", MAKE_DISK_SCRIPT, "sh", path), capture_output=True, text=True
+        )
+        if mounted.returncode:
+            pytest.skip(f"a file system in a file is not permitted here: {mounted.stderr.strip()}")
         try:
             program = (
                 "env",
@@ -38,9 +40,9 @@ def test_what_was_not_written_is_written_before_it_is_relied_on(tmp_path: Path) 
                 f"{path}/disk",
                 path,
             )
-            run = subprocess.run(holder.inside(*program), capture_output=True, text=True)
+            run = subprocess.run(backing_disk.wrap_command(*program), capture_output=True, text=True)
         finally:
-            subprocess.run(holder.inside("umount", f"{path}/disk"), check=True)
+            subprocess.run(backing_disk.wrap_command("umount", f"{path}/disk"), check=True)
     finally:
-        holder.close()
+        backing_disk.close()
     assert run.stdout.splitlines() == ["the sync failed", "entries up to 499", "entries up to 500"], run.stderr

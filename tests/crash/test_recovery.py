@@ -1,4 +1,4 @@
-"""What a member finds when it starts, and what it refuses to start on."""
+"""Recovery at startup, and the data directories that a member rejects."""
 
 import contextlib
 import shutil
@@ -25,8 +25,7 @@ VALUE = bytes(100_000)
 
 
 @contextlib.contextmanager
-def stopped_after(directory: Path, puts: int, **flags: str) -> Iterator[Server]:
-    """A member that was killed after so many puts."""
+def killed_after_puts(directory: Path, puts: int, **flags: str) -> Iterator[Server]:
     server = Server(Kind.KVORUM, directory, {name.replace("_", "-"): value for name, value in flags.items()})
     try:
         server.start()
@@ -39,18 +38,18 @@ def stopped_after(directory: Path, puts: int, **flags: str) -> Iterator[Server]:
         server.close()
 
 
-def count(server: Server) -> int:
+def count_keys(server: Server) -> int:
     with Api(server.address) as api:
         found = api(ALL).count
         assert isinstance(found, int)
         return found
 
 
-def wal(server: Server) -> list[Path]:
+def wal_segments(server: Server) -> list[Path]:
     return sorted((server.data_dir / "member" / "wal").glob("*-*.wal"))
 
 
-def refusal(server: Server, *, is_damage: bool = True) -> str:
+def startup_error(server: Server, *, is_damage: bool = True) -> str:
     """The last error of a member that does not start, with exit status 1. Damage is not retried."""
     server.launch()
     assert server.wait_exited(30) == 1
@@ -62,37 +61,37 @@ def refusal(server: Server, *, is_damage: bool = True) -> str:
     return lines[-1]
 
 
-def test_the_log_is_gone(tmp_path: Path) -> None:
-    with stopped_after(tmp_path, 5) as server:
+def test_missing_wal_fails_startup(tmp_path: Path) -> None:
+    with killed_after_puts(tmp_path, 5) as server:
         server.start()
         server.stop()  # so that the store is on disk
         shutil.rmtree(server.data_dir / "member" / "wal")
-        message = refusal(server)
+        message = startup_error(server)
         assert f"{server.data_dir}/member/db is at entry" in message
         assert f"{server.data_dir}/member/wal ends at entry 0" in message
 
 
-def test_the_store_is_gone_and_the_log_has_everything(tmp_path: Path) -> None:
-    with stopped_after(tmp_path, 5) as server:
+def test_missing_database_is_rebuilt_from_complete_wal(tmp_path: Path) -> None:
+    with killed_after_puts(tmp_path, 5) as server:
         shutil.rmtree(server.data_dir / "member" / "db")
         server.start()
-        assert count(server) == 5
+        assert count_keys(server) == 5
 
 
-def test_the_log_of_another_member(tmp_path: Path) -> None:
+def test_wal_of_another_member_fails_startup(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "b").mkdir()
-    with stopped_after(tmp_path / "a", 1) as one, stopped_after(tmp_path / "b", 1) as two:
-        shutil.rmtree(one.data_dir / "member" / "wal")
-        shutil.copytree(two.data_dir / "member" / "wal", one.data_dir / "member" / "wal")
-        message = refusal(one)
-        assert f"the WAL {one.data_dir}/member/wal belongs to member" in message
-        assert f"but the data directory {one.data_dir} belongs to member" in message
+    with killed_after_puts(tmp_path / "a", 1) as first, killed_after_puts(tmp_path / "b", 1) as second:
+        shutil.rmtree(first.data_dir / "member" / "wal")
+        shutil.copytree(second.data_dir / "member" / "wal", first.data_dir / "member" / "wal")
+        message = startup_error(first)
+        assert f"the WAL {first.data_dir}/member/wal belongs to member" in message
+        assert f"but the data directory {first.data_dir} belongs to member" in message
 
 
-def test_a_write_torn_by_power_loss_is_cut(tmp_path: Path) -> None:
-    with stopped_after(tmp_path, 20) as server:
-        (segment,) = wal(server)
+def test_torn_write_at_wal_end_is_truncated(tmp_path: Path) -> None:
+    with killed_after_puts(tmp_path, 20) as server:
+        (segment,) = wal_segments(server)
         data = segment.read_bytes()
         end = len(data.rstrip(b"\0"))
         last_sector = (end - 1) // 512 * 512
@@ -103,25 +102,25 @@ def test_a_write_torn_by_power_loss_is_cut(tmp_path: Path) -> None:
             file.write(bytes(512))
         server.start()
         assert '"truncated a torn write at the end of the WAL"' in server.log_path.read_text()
-        assert count(server) == 20
+        assert count_keys(server) == 20
 
 
-def test_damage_in_the_middle_of_the_log_is_refused_with_its_place(tmp_path: Path) -> None:
-    with stopped_after(tmp_path, 200) as server:
-        (segment,) = wal(server)
+def test_corruption_in_mid_wal_fails_startup_and_reports_offset(tmp_path: Path) -> None:
+    with killed_after_puts(tmp_path, 200) as server:
+        (segment,) = wal_segments(server)
         data = bytearray(segment.read_bytes())
         offset = len(data.rstrip(b"\0")) // 2
         data[offset] ^= 0xFF
         segment.write_bytes(data)
-        message = refusal(server)
+        message = startup_error(server)
         assert f"write-ahead log damaged: {segment.name}, offset " in message
-        at = int(message.partition(", offset ")[2].partition(":")[0])
-        assert offset - 200 < at <= offset
+        reported_offset = int(message.partition(", offset ")[2].partition(":")[0])
+        assert offset - 200 < reported_offset <= offset
         assert segment.read_bytes() == data, "nothing was cut"
 
 
-def test_kills_during_the_start(tmp_path: Path) -> None:
-    with stopped_after(tmp_path, 50) as server:
+def test_kills_during_startup_lose_no_data(tmp_path: Path) -> None:
+    with killed_after_puts(tmp_path, 50) as server:
         for delay_s in (0.05, 0.2, 0.3, 0.4, 0.5):
             server.launch()
             deadline = time.monotonic() + delay_s  # the moment of the kill is the point: nothing to wait for
@@ -129,10 +128,10 @@ def test_kills_during_the_start(tmp_path: Path) -> None:
                 wait_until(lambda until=deadline: time.monotonic() >= until, "the moment", delay_s + 1)  # type: ignore[misc]
             server.kill()
         server.start()
-        assert count(server) == 50
+        assert count_keys(server) == 50
 
 
-def test_a_hundred_thousand_keys_are_replayed_and_more_than_once(tmp_path: Path) -> None:
+def test_repeated_wal_replay_of_100k_keys_gives_the_same_state(tmp_path: Path) -> None:
     server = Server(Kind.KVORUM, tmp_path, {"max-txn-ops": "1000"})
     try:
         server.start()
@@ -152,8 +151,8 @@ def test_a_hundred_thousand_keys_are_replayed_and_more_than_once(tmp_path: Path)
         server.close()
 
 
-def test_L26_a_lease_is_not_shorter_than_promised_after_a_start(tmp_path: Path) -> None:
-    with stopped_after(tmp_path, 0) as server:
+def test_L26_lease_ttl_is_not_shortened_by_restart(tmp_path: Path) -> None:
+    with killed_after_puts(tmp_path, 0) as server:
         server.start()
         with Api(server.address) as api:
             lease = api(LeaseGrantRequest(TTL=30)).ID
@@ -161,28 +160,28 @@ def test_L26_a_lease_is_not_shorter_than_promised_after_a_start(tmp_path: Path) 
         server.kill()
         server.start()
         with Api(server.address) as api:
-            left = api(LeaseTimeToLiveRequest(ID=lease, keys=True))
-            assert left.TTL >= 29
-            assert list(left.keys) == [b"a"]
+            remaining = api(LeaseTimeToLiveRequest(ID=lease, keys=True))
+            assert remaining.TTL >= 29
+            assert list(remaining.keys) == [b"a"]
 
 
-def test_the_log_lies_where_wal_dir_says(tmp_path: Path) -> None:
+def test_wal_dir_flag_sets_wal_location(tmp_path: Path) -> None:
     elsewhere = tmp_path / "elsewhere"
-    with stopped_after(tmp_path, 5, wal_dir=str(elsewhere)) as server:
+    with killed_after_puts(tmp_path, 5, wal_dir=str(elsewhere)) as server:
         assert list(elsewhere.glob("*.wal"))
         assert not (server.data_dir / "member" / "wal").exists()
         server.start()
-        assert count(server) == 5
+        assert count_keys(server) == 5
 
 
-def test_segments_that_a_snapshot_covers_are_released(tmp_path: Path) -> None:
-    """The log shrinks while the member serves; what is left is enough to start on."""
+def test_wal_segments_covered_by_snapshot_are_deleted(tmp_path: Path) -> None:
+    """The WAL shrinks while the member serves, and the rest suffices for a restart."""
     flags = {"snapshot_count": "10", "max_wals": "1", "snapshot_catchup_entries": "5"}
-    with stopped_after(tmp_path, 0, **flags) as server:
+    with killed_after_puts(tmp_path, 0, **flags) as server:
         server.start()
         with Api(server.address) as api:
             written = 0
-            while wal(server)[0].name.startswith("0000000000000000-"):
+            while wal_segments(server)[0].name.startswith("0000000000000000-"):
                 assert written < 4000, "nothing was released after 400 MB"
                 api(PutRequest(key=b"k%03d" % (written % 100), value=VALUE))
                 written += 1
@@ -193,14 +192,14 @@ def test_segments_that_a_snapshot_covers_are_released(tmp_path: Path) -> None:
             assert api(ALL).count == min(written, 100)
         server.kill()
         shutil.rmtree(server.data_dir / "member" / "db")
-        message = refusal(server)
+        message = startup_error(server)
         assert "is at entry 0 of term 0" in message
         assert "wal begins with entry" in message
 
 
-def test_a_database_that_cannot_be_opened_is_named(tmp_path: Path) -> None:
-    with stopped_after(tmp_path, 1) as server:
+def test_database_open_error_includes_its_path(tmp_path: Path) -> None:
+    with killed_after_puts(tmp_path, 1) as server:
         path = server.data_dir / "member" / "db"
         shutil.rmtree(path)
         path.write_bytes(b"a file, no directory")
-        assert f"cannot open the database {path}: " in refusal(server, is_damage=False)
+        assert f"cannot open the database {path}: " in startup_error(server, is_damage=False)

@@ -1,4 +1,4 @@
-"""A process of the member that stands still for a while: requests wait or are refused, and then all goes on."""
+"""While one of a member's processes is suspended, requests wait or are rejected; afterwards service resumes."""
 
 import os
 import signal
@@ -17,7 +17,7 @@ from tests.servers import start_kvorum
 VALUE = bytes(16_000)
 """Larger requests are slowed by flow control instead."""
 PUTS = 6_400
-"""More than a front lets wait: 64 MiB, or 4,190 of these."""
+"""More than a front queues: 64 MiB, or 4,190 of these."""
 
 
 def process_named(server: Server, name: str) -> int:
@@ -26,14 +26,14 @@ def process_named(server: Server, name: str) -> int:
 
 
 @pytest.mark.parametrize("name", ["kvorum-apply", "kvorum-raft"])
-def test_what_waits_is_bounded_and_everything_accepted_is_answered(name: str) -> None:
-    """Invariant 8. Nothing of it is silent for long enough to be ended."""
+def test_stalled_process_bounds_queued_requests_and_completes_accepted_ones(name: str) -> None:
+    """Invariant 8. The stall is shorter than the supervisor's heartbeat timeout."""
     with start_kvorum() as server, Api(server.address) as api:
         stalled = process_named(server, name)
         api(RangeRequest(key=b"k"))
         os.kill(stalled, signal.SIGSTOP)
         try:
-            calls = {b"k%04d" % n: api.begin(PutRequest(key=b"k%04d" % n, value=VALUE)) for n in range(PUTS)}
+            calls = {b"k%04d" % n: api.start_call(PutRequest(key=b"k%04d" % n, value=VALUE)) for n in range(PUTS)}
             wait_until(lambda: sum(call.done for call in calls.values()) >= PUTS // 4, "calls to be rejected")
             assert all(isinstance(call.outcome(), Status) for call in calls.values() if call.done)
         finally:

@@ -14,86 +14,85 @@ from tests.v2 import V2
 
 TIMEOUT_S = 2.0
 DEADLINE_S = 60.0
-PACE_S = 0.02
+MEAN_PAUSE_S = 0.02
 MAX_LAG = 500
 """Writers wait for a watcher that is this far behind, so that the event window always has its next event."""
 
 WATCHED = (("", True), ("", True), ("/d", True), ("/d/x", False))
 """The first watch supplies the log."""
-MARK = "/d/x"
+SENTINEL_KEY = "/d/x"
 """The last write, which all watches get."""
-LOST = (OSError, HTTPException)
+CONNECTION_ERRORS = (OSError, HTTPException)
 
 
 class V2Clients:
-    """Starts its threads when made. `finish` ends them, and `verify` checks their history."""
+    """Starts its threads on construction. `finish` stops them, and `verify` checks their history."""
 
     def __init__(self, addresses, seed, workers=2):
         self._addresses = list(addresses)
         self._seed = seed
         self._stop = threading.Event()
         self._abandon = threading.Event()
-        self._mark = 0
+        self._sentinel_index = 0
         self.history = model.History(watches=[model.Watch(*watched) for watched in WATCHED])
         self._threads = ThreadPoolExecutor(workers + len(WATCHED))
-        self._workers = [self._threads.submit(self._work, number) for number in range(workers)]
-        self._watchers = [self._threads.submit(self._watch, number) for number in range(len(WATCHED))]
+        self._workers = [self._threads.submit(self._run_worker, number) for number in range(workers)]
+        self._watchers = [self._threads.submit(self._run_watcher, number) for number in range(len(WATCHED))]
 
     def _call(self, client, call):
         operation = model.Operation(call, time.time())
-        with contextlib.suppress(*LOST):
+        with contextlib.suppress(*CONNECTION_ERRORS):
             try:
                 response = client.call(call.method, f"keys{call.path}", call.params)
             except ConnectionRefusedError:  # it certainly has no effect
                 return operation
-            operation.end(time.time(), response.index, response.json)
+            operation.finish(time.time(), response.index, response.json)
         self.history.operations.append(operation)
         return operation
 
-    def _work(self, number):
-        choose = random.Random(f"v2 worker {self._seed} {number}")
-        workload = model.Workload(number, choose, all_visible=True)
+    def _run_worker(self, number):
+        rng = random.Random(f"v2 worker {self._seed} {number}")
+        workload = model.Workload(number, rng, all_visible=True)
         newest = 0
-        while not self._stop.wait(PACE_S):
-            with V2(choose.choice(self._addresses), timeout=TIMEOUT_S) as client:
-                while not self._stop.wait(choose.expovariate(1 / PACE_S)) and choose.random() > 0.01:
+        while not self._stop.wait(MEAN_PAUSE_S):
+            with V2(rng.choice(self._addresses), timeout=TIMEOUT_S) as client:
+                while not self._stop.wait(rng.expovariate(1 / MEAN_PAUSE_S)) and rng.random() > 0.01:
                     if newest - min(watch.next_index for watch in self.history.watches) > MAX_LAG:
                         continue
-                    operation = self._call(client, workload.call())
+                    operation = self._call(client, workload.next_call())
                     if operation.response is None:
                         break
                     newest = max(newest, operation.index)
-                    workload.learn(operation.response)
+                    workload.on_response(operation.response)
 
-    def _watch(self, number):
+    def _run_watcher(self, number):
         """Each request resumes after the last event, at any member."""
-        choose = random.Random(f"v2 watcher {self._seed} {number}")
+        rng = random.Random(f"v2 watcher {self._seed} {number}")
         watch = self.history.watches[number]
 
         def is_done():
-            return 0 < self._mark < watch.next_index or self._abandon.is_set()
+            return 0 < self._sentinel_index < watch.next_index or self._abandon.is_set()
 
         while not is_done():
-            client = V2(choose.choice(self._addresses), timeout=TIMEOUT_S / 2)
+            client = V2(rng.choice(self._addresses), timeout=TIMEOUT_S / 2)
             try:
-                with client.open(f"keys{watch.path}", watch.params(stream=choose.random() < 0.5)) as response:
+                with client.open(f"keys{watch.path}", watch.params(stream=rng.random() < 0.5)) as response:
                     while not is_done() and (event := response.next()) and event.get("errorCode") != model.INTERNAL:
                         assert response.status == 200, event
                         watch.events.append(event)
                         if number == 0:
                             self.history.log[model.index_of(event)] = (event, time.time())
-                        if choose.random() < 0.02:
+                        if rng.random() < 0.02:
                             break
-            except LOST:
-                self._abandon.wait(PACE_S)
+            except CONNECTION_ERRORS:
+                self._abandon.wait(MEAN_PAUSE_S)
 
-    def _answered(self, addresses, call):
-        """Repeats a call, made by `call()`, until it gets a response."""
+    def _call_until_response(self, addresses, make_call):
         operations, addresses = [], itertools.cycle(addresses)
 
         def attempt():
             with V2(next(addresses), timeout=TIMEOUT_S) as client:
-                operations.append(self._call(client, call()))
+                operations.append(self._call(client, make_call()))
             return operations[-1].response is not None
 
         wait_until(attempt, "a v2 response", DEADLINE_S)
@@ -109,13 +108,13 @@ class V2Clients:
             for address in self._addresses:
                 wait_until(
                     lambda address=address: (
-                        "expiration" not in str(self._answered([address], lambda: listing).response)
+                        "expiration" not in str(self._call_until_response([address], lambda: listing).response)
                     ),
                     "all v2 TTLs to end",
                     DEADLINE_S,
                 )
-            marks = (model.Call("PUT", MARK, {"value": f"mark-{number}"}) for number in itertools.count())
-            self._mark = self._answered(self._addresses, lambda: next(marks)).index
+            sentinels = (model.Call("PUT", SENTINEL_KEY, {"value": f"mark-{number}"}) for number in itertools.count())
+            self._sentinel_index = self._call_until_response(self._addresses, lambda: next(sentinels)).index
             for watcher in self._watchers:
                 watcher.result(DEADLINE_S)
         finally:
@@ -123,11 +122,11 @@ class V2Clients:
             self._threads.shutdown()
 
     def verify(self):
-        """Writes with an unknown outcome may still follow the mark, so the history ends there."""
+        """Writes with an unknown outcome may still follow the sentinel, so the history is cut there."""
         history = self.history
-        history.log = {index: entry for index, entry in history.log.items() if index <= self._mark}
+        history.log = {index: entry for index, entry in history.log.items() if index <= self._sentinel_index}
         for watch in history.watches:
-            watch.events = [event for event in watch.events if model.index_of(event) <= self._mark]
+            watch.events = [event for event in watch.events if model.index_of(event) <= self._sentinel_index]
             watch.complete = True
         unknown = sum(operation.response is None for operation in history.operations)
         print(f"v2: {len(history.operations)} calls, {unknown} with an unknown outcome, {len(history.log)} events")

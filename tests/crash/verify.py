@@ -1,4 +1,4 @@
-"""What clients saw against what the members have in the end."""
+"""Checks the clients' history against the members' final state."""
 
 import pickle
 from collections.abc import Iterable, Sequence
@@ -13,12 +13,12 @@ from tests.crash.clients import END, PREFIX, Clients
 from tests.linearizability.check import check
 from tests.linearizability.history import Revision
 
-SHOWN = 10
-SHOWN_CHARACTERS = 1000
+MAX_PROBLEMS_SHOWN = 10
+MAX_PROBLEM_CHARACTERS = 1000
 LOG_TIMEOUT_S = 60.0
 
 
-def store_log(server: Server, first: int, last: int) -> list[Revision]:
+def read_revisions(server: Server, first: int, last: int) -> list[Revision]:
     """The revisions from `first` to `last`, as a new watcher at that member gets them."""
     found: list[Event] = []
     create = WatchCreateRequest(key=PREFIX, range_end=END, start_revision=first)
@@ -32,16 +32,15 @@ def store_log(server: Server, first: int, last: int) -> list[Revision]:
             found += reply.events
             if found and found[-1].kv.mod_revision >= last:
                 break
-    return revisions(found, last)
+    return group_by_revision(found, last)
 
 
-def revisions(events: Iterable[Event], last: int) -> list[Revision]:
-    """Events in their order, by revision."""
-    of: dict[int, list[Event]] = {}
+def group_by_revision(events: Iterable[Event], last: int) -> list[Revision]:
+    by_revision: dict[int, list[Event]] = {}
     for event in events:
         if event.kv.mod_revision <= last:
-            of.setdefault(event.kv.mod_revision, []).append(event)
-    return [Revision(number, tuple(found)) for number, found in of.items()]
+            by_revision.setdefault(event.kv.mod_revision, []).append(event)
+    return [Revision(number, tuple(found)) for number, found in by_revision.items()]
 
 
 def hash_at(server: Server, revision: int) -> tuple[int, int]:
@@ -52,35 +51,41 @@ def hash_at(server: Server, revision: int) -> tuple[int, int]:
         return reply.hash, reply.compact_revision
 
 
-def problems(clients: Clients, members: Sequence[Server], last: int) -> list[str]:
-    """Every way in which members disagree, or clients saw what no correct store can have shown them.
+def find_problems(clients: Clients, members: Sequence[Server], last: int) -> list[str]:
+    """Lists disagreements between members, and responses that no correct store can have given.
 
-    What is compacted no member has any more: the first watcher has had all of it, and must agree with what is left.
+    Compacted revisions come from the first watcher, which must agree with the revisions that the members retain.
     """
     found = []
     history = clients.history()
     first_watcher = history.watches[0]
-    history.revisions = revisions((event for received in first_watcher.received for event in received.events), last)
+    history.revisions = group_by_revision(
+        (event for received in first_watcher.received for event in received.events), last
+    )
     hashes = [hash_at(member, last) for member in members]
     if len(set(hashes)) != 1:
         found.append(f"the stores differ at revision {last}: (hash, compacted) of each member are {hashes}")
     for member, (_, compacted) in zip(members, hashes, strict=True):
         expected = [revision for revision in history.revisions if revision.number > compacted]
-        found += _differences(member.name, expected, store_log(member, max(1, compacted + 1), last))
+        found += _differences(member.name, expected, read_revisions(member, max(1, compacted + 1), last))
     return found + check(history)
 
 
 def _differences(name: str, expected: list[Revision], log: list[Revision]) -> list[str]:
     if log == expected:
         return []
-    at: Any = next((one for one in zip(expected, log, strict=False) if one[0] != one[1]), "the end of the shorter")
-    return [f"the log of {name} is not what the first watcher had: {len(log)} and {len(expected)} revisions, {at}"]
+    first_difference: Any = next(
+        (pair for pair in zip(expected, log, strict=False) if pair[0] != pair[1]), "the end of the shorter"
+    )
+    return [
+        f"the log of {name} is not what the first watcher had: {len(log)} and {len(expected)} revisions, {first_difference}"
+    ]
 
 
 def verify(clients: Clients, members: Sequence[Server], last: int, folder: Path | None = None) -> None:
     """Raises with the first problems; all that was recorded is then in `folder`, as one pickle."""
-    found = problems(clients, members, last)
+    found = find_problems(clients, members, last)
     if found and folder is not None:
         (folder / "history.pickle").write_bytes(pickle.dumps((found, clients.history())))
-    shown = [" ".join(problem.split())[:SHOWN_CHARACTERS] for problem in found[:SHOWN]]
-    assert not found, "\n".join([f"{len(found)} problems", *shown])
+    summaries = [" ".join(problem.split())[:MAX_PROBLEM_CHARACTERS] for problem in found[:MAX_PROBLEMS_SHOWN]]
+    assert not found, "\n".join([f"{len(found)} problems", *summaries])

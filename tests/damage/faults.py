@@ -12,14 +12,14 @@ class IoErrors:
         self._control = control
         self.environment = {"LD_PRELOAD": str(library), "KVORUM_IO_ERRORS": str(control)}
 
-    def inject(self, operation: str, number: int, suffix: str) -> None:
-        self._control.symlink_to(f"{operation} {number} {suffix}")
+    def inject(self, operation: str, error_number: int, suffix: str) -> None:
+        self._control.symlink_to(f"{operation} {error_number} {suffix}")
 
     def clear(self) -> None:
         self._control.unlink()
 
 
-def flip(path: Path, offset: int, bit: int = 0) -> None:
+def flip_bit(path: Path, offset: int, bit: int = 0) -> None:
     with path.open("r+b") as file:
         file.seek(offset)
         byte = file.read(1)[0]

@@ -1,4 +1,4 @@
-"""Every read of the database tells an error from the end of its range."""
+"""Every database read distinguishes an error from the end of its range."""
 
 import os
 from contextlib import closing, contextmanager
@@ -10,7 +10,7 @@ from kvorum.node.apply.host.checkpoint_info import read_in_subprocess
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.engine import BLOCK_CACHE_BYTES
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption
-from tests.damage.faults import fingerprint, flip, largest_sst
+from tests.damage.faults import fingerprint, flip_bit, largest_sst
 
 ROWS = [(b"c%04d" % number, b"<%d>" % number * 50) for number in range(1000)]
 
@@ -27,7 +27,7 @@ READS = {
     "seeker": seek,
     **{
         name: lambda database, name=name: list(getattr(database, name)(b"c", b"d"))
-        for name in ("scan", "scan_values", "scan_back", "committed", "keys")
+        for name in ("scan", "scan_values", "scan_reverse", "scan_committed", "keys")
     },
 }
 
@@ -50,15 +50,15 @@ def unreadable(path):
 
 
 @pytest.mark.parametrize("name", READS)
-def test_a_flipped_bit(sst, name):
-    flip(sst, sst.read_bytes().index(b"<500>"))
+def test_every_read_method_reports_flipped_bit_as_corruption(sst, name):
+    flip_bit(sst, sst.read_bytes().index(b"<500>"))
     with closing(Database(str(sst.parent))) as database, pytest.raises(ReadFailed, match=sst.name) as raised:
         READS[name](database)
     assert is_corruption(raised.value)
 
 
 @pytest.mark.parametrize("name", READS)
-def test_a_transient_io_error(sst, name):
+def test_transient_io_error_fails_read_but_is_not_corruption(sst, name):
     with closing(Database(str(sst.parent))) as database:
         with unreadable(sst), pytest.raises(ReadFailed, match="Input/output error") as raised:
             READS[name](database)
@@ -67,13 +67,13 @@ def test_a_transient_io_error(sst, name):
 
 
 def test_a_corrupt_checkpoint_is_not_sent_to_a_follower(sst):
-    flip(sst, sst.read_bytes().index(b"<500>"))
+    flip_bit(sst, sst.read_bytes().index(b"<500>"))
     with pytest.raises(ReadFailed, match=sst.name):
         read_in_subprocess(str(sst.parent))
 
 
 @pytest.mark.parametrize("was_flushed", [True, False])
-def test_no_database_is_created_over_data_files(sst, was_flushed):
+def test_missing_current_file_fails_open_and_leaves_data_files_untouched(sst, was_flushed):
     if not was_flushed:
         sst.unlink()
     (sst.parent / "CURRENT").unlink()
@@ -83,6 +83,6 @@ def test_no_database_is_created_over_data_files(sst, was_flushed):
     assert fingerprint(sst.parent) == before
 
 
-def test_our_options_apply_to_an_existing_database(sst):
+def test_block_cache_size_applies_to_existing_database(sst):
     with closing(Database(str(sst.parent))) as database:
         assert database._property("rocksdb.block-cache-capacity") == BLOCK_CACHE_BYTES

@@ -12,7 +12,7 @@ from kvorum.errors import ApiError, Code
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import OK, Api
-from tests.damage.faults import fingerprint, flip
+from tests.damage.faults import fingerprint, flip_bit
 from tests.kvorum.utl.commands import fill, hash_kv, restore, save, token, tool, write_with_users
 from tests.servers import start_kvorum_cluster
 
@@ -43,7 +43,7 @@ def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path,
                 api(rpc.PutRequest(key=b"key", value=b"<%d>" % number * repeats))
         follower.stop()
         (file,) = follower.data_dir.rglob(f"*.{suffix}")
-        flip(file, file.read_bytes().index(b"<50>"))
+        flip_bit(file, file.read_bytes().index(b"<50>"))
         follower.start()
         wait_until(lambda: file.name in get(follower, "/readyz")[1], "the scrubber to find the damage")
         assert get(follower, "/health")[0] == 503
@@ -57,7 +57,7 @@ def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path,
                 assert file.name in text and "replace this member" in text
             with api.watch() as watch:
                 watch.send(rpc.WatchRequest(create_request={"key": b"key", "start_revision": 2}))
-                assert watch.ended().code == Code.UNAVAILABLE and file.name in watch.status.message
+                assert watch.wait_closed().code == Code.UNAVAILABLE and file.name in watch.status.message
             assert file.name in api.status(rpc.CompactionRequest(revision=90, physical=True)).message
             assert api(rpc.RangeRequest(key=b"key")).kvs[0].value.startswith(b"<99>")
             assert run(CTL, ["endpoint", "health", f"--endpoints={follower.address}"]) == 1
@@ -72,14 +72,14 @@ def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path,
 
 
 @pytest.mark.parametrize(
-    "number", [pytest.param(errno.EDQUOT, marks=pytest.mark.full), errno.EIO], ids=errno.errorcode.get
+    "error_number", [pytest.param(errno.EDQUOT, marks=pytest.mark.full), errno.EIO], ids=errno.errorcode.get
 )
-def test_a_sticky_write_error_shows_in_health_and_clears(server, io_errors, number):
+def test_persistent_write_error_fails_health_checks_until_cleared(server, io_errors, error_number):
     server.environment |= io_errors.environment
     server.start()
     fill(server.address)
     before = hash_kv(server.address)
-    io_errors.inject("w", number, ".sst")
+    io_errors.inject("w", error_number, ".sst")
     with Api(server.address) as api:
         assert ".sst" in api.status(rpc.DefragmentRequest()).message
         wait_until(lambda: server.log_records("the disk still rejects writes"), "a probe of the disk")
@@ -92,15 +92,15 @@ def test_a_sticky_write_error_shows_in_health_and_clears(server, io_errors, numb
         assert api.status(rpc.PutRequest(key=b"after")) == OK
 
 
-@pytest.mark.parametrize("end", [pytest.param(Server.stop, marks=pytest.mark.full), Server.kill])
-def test_a_member_is_restored_from_its_store_and_its_damaged_wal(server, tmp_path, end):
+@pytest.mark.parametrize("terminate", [pytest.param(Server.stop, marks=pytest.mark.full), Server.kill])
+def test_a_member_is_restored_from_its_store_and_its_damaged_wal(server, tmp_path, terminate):
     server.start()
     fill(server.address)
     assert "stop the member first" in tool(Kind.KVORUM, "verify", server.data_dir, "--timeout=1ms").stderr
     server.restart()
     write_with_users(server.address)
     expected = hash_kv(server.address, token(server.address, "root", "r"))
-    end(server)
+    terminate(server)
     damaged = server.data_dir.rename(tmp_path / "damaged")
     (segment,) = damaged.rglob("*.wal")
     with segment.open("r+b") as file:
@@ -113,16 +113,16 @@ def test_a_member_is_restored_from_its_store_and_its_damaged_wal(server, tmp_pat
     server.flags["wal-dir"] = str(tmp_path / "wal")
     for mount_point in (server.data_dir, tmp_path / "wal"):
         (mount_point / "lost+found").mkdir(parents=True)
-    done = restore(Kind.KVORUM, damaged, server, f"--wal-dir={tmp_path}/wal")
-    assert done.returncode == 0, done.stderr
-    done = tool(Kind.KVORUM, "snapshot", "restore", damaged / "member" / "db", "--data-dir", tmp_path / "store-only")
-    assert done.returncode == 0 and "without its WAL" in done.stderr
+    result = restore(Kind.KVORUM, damaged, server, f"--wal-dir={tmp_path}/wal")
+    assert result.returncode == 0, result.stderr
+    result = tool(Kind.KVORUM, "snapshot", "restore", damaged / "member" / "db", "--data-dir", tmp_path / "store-only")
+    assert result.returncode == 0 and "without its WAL" in result.stderr
     assert fingerprint(damaged) == before
     server.start()
     assert hash_kv(server.address, token(server.address, "root", "r")) == expected
 
 
-def test_no_tool_takes_a_truncated_manifest_for_an_empty_store(server, tmp_path):
+def test_defrag_and_restore_reject_truncated_manifest(server, tmp_path):
     server.start()
     fill(server.address)
     server.stop()
@@ -130,12 +130,12 @@ def test_no_tool_takes_a_truncated_manifest_for_an_empty_store(server, tmp_path)
     manifest.write_bytes(manifest.read_bytes()[:-20])
     before = fingerprint(server.data_dir)
     for arguments in (["defrag"], ["snapshot", "restore", manifest.parent]):
-        done = tool(Kind.KVORUM, *arguments, "--data-dir", tmp_path / "new" if arguments[1:] else server.data_dir)
-        assert done.returncode == 1 and "MANIFEST" in done.stderr
+        result = tool(Kind.KVORUM, *arguments, "--data-dir", tmp_path / "new" if arguments[1:] else server.data_dir)
+        assert result.returncode == 1 and "MANIFEST" in result.stderr
     assert fingerprint(server.data_dir) == before
 
 
-def test_metrics_of_compaction_and_authentication(server):
+def test_compaction_and_auth_metrics_have_expected_values(server):
     server.start()
     with Api(server.address) as api:
         for _ in range(4):

@@ -1,4 +1,4 @@
-"""The damage sweep: damages one file of a member's data directory, then reads everything by every route.
+"""The damage sweep: damages one file of a member's data directory, then reads everything by every access path.
 
 Each result must be the undamaged member's, or an explicit error. `make damage` runs 500 cases with a fresh seed.
 """
@@ -28,7 +28,7 @@ from kvorum.utl.stopped_member import read_store
 from loadtest.harness.cluster import RejectedError, call_json
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
-from tests.damage.faults import fingerprint, flip
+from tests.damage.faults import fingerprint, flip_bit
 from tests.kvorum.utl.commands import LEASE, TOOLS, restore, save
 from tests.node.apply.fakes import LogCapture
 from tests.seeds import rounds, seed
@@ -40,11 +40,11 @@ V2_KEYS = [f"/d{n % 5}/e{n % 3}/k{n}" for n in range(60)]
 ALL = {"key": b"\0", "range_end": b"\0"}
 DAMAGES = ("flip", "truncate", "delete", "EIO")
 HISTORIES = ("restored", "killed", "never flushed")
-WITH_DATA = ("db/N.sst", "wal/N-N.wal", "db/MANIFEST-N", "db/N.blob", "db/N.sst", "db/N.blob")
+DATA_FILE_KINDS = ("db/N.sst", "wal/N-N.wal", "db/MANIFEST-N", "db/N.blob", "db/N.sst", "db/N.blob")
 """Kinds of files that every other round damages; the rounds between go through all kinds."""
 
 
-def write(server, random):
+def write_test_data(server, random):
     with Api(server.address) as api:
         api.status(rpc.LeaseGrantRequest(ID=LEASE, TTL=3600))
         api(rpc.AuthRoleAddRequest(name=f"role{random.random()}"))
@@ -65,8 +65,8 @@ def write(server, random):
         assert v2.set("/last", "").status in (200, 201)
 
 
-def v2_routes(address):
-    """The v2 routes that read, and those that write. Status 500 is an explicit error; any other is a result."""
+def v2_access_paths(address):
+    """The v2 reads and the v2 writes. Status 500 is an explicit error; any other is a result."""
 
     def call(method, path, **params):
         with V2(address) as v2:
@@ -98,8 +98,8 @@ def v2_routes(address):
     return reads, writes
 
 
-def routes(api, revision):
-    """Every route to the data, by name; those that write come last."""
+def access_paths(api, revision):
+    """Every access path to the data, by name; those that write come last."""
 
     def call(request):
         response = api(request)
@@ -111,24 +111,24 @@ def routes(api, revision):
         with api.watch() as stream:
             stream.send(request)
             try:
-                stream.wait(lambda got: any(r.events and r.events[-1].kv.mod_revision == revision for r in got))
+                stream.wait(lambda replies: any(r.events and r.events[-1].kv.mod_revision == revision for r in replies))
             except AssertionError:
-                raise ApiError(stream.ended(1)) from None
-            stream.wait(lambda got: events.extend(event for r in got for event in r.events) or True)
+                raise ApiError(stream.wait_closed(1)) from None
+            stream.wait(lambda replies: events.extend(event for r in replies for event in r.events) or True)
         return events
 
-    def after(request):
+    def range_after(request):
         api(request)
         return call(rpc.RangeRequest(**ALL))
 
     compare = rpc.Compare(**ALL, target="VERSION", result="LESS", version=3)
-    v2_reads, v2_writes = v2_routes(api.address)
+    v2_reads, v2_writes = v2_access_paths(api.address)
     return {
         **v2_reads,
         "range": lambda: call(rpc.RangeRequest(**ALL)),
         "descending": lambda: call(rpc.RangeRequest(**ALL, sort_order="DESCEND", serializable=True)),
         "count": lambda: call(rpc.RangeRequest(**ALL, count_only=True)),
-        "past": lambda: [call(rpc.RangeRequest(**ALL, revision=at)) for at in (5, revision - 1)],
+        "past": lambda: [call(rpc.RangeRequest(**ALL, revision=past_revision)) for past_revision in (5, revision - 1)],
         "get": lambda: [call(rpc.RangeRequest(key=b"k%04d" % n, revision=n % 2 * 9)) for n in range(0, 2000, 67)],
         "stream": lambda: [kv for part in api.stream(rpc.RangeRequest(**ALL)) for kv in part.range_response.kvs],
         "txn": lambda: call(rpc.TxnRequest(compare=[compare], failure=[{"request_range": ALL}])),
@@ -138,8 +138,8 @@ def routes(api, revision):
         "roles": lambda: call(rpc.AuthRoleListRequest()),
         "snapshot": lambda: sha256(b"".join(part.blob for part in api.stream(rpc.SnapshotRequest()))).digest(),
         "watch": watch,
-        "compact": lambda: after(rpc.CompactionRequest(revision=revision)),
-        "defragment": lambda: after(rpc.DefragmentRequest()),
+        "compact": lambda: range_after(rpc.CompactionRequest(revision=revision)),
+        "defragment": lambda: range_after(rpc.DefragmentRequest()),
         "delete": lambda: call(rpc.DeleteRangeRequest(**ALL, prev_kv=True)),
         **v2_writes,
     }
@@ -157,38 +157,38 @@ def restored_rows(data_dir):
     return rows
 
 
-def copy(source, target):
+def copy_sparse(source, target):
     subprocess.run(["cp", "-a", "--sparse=always", source, target], check=True)
 
 
-class Original:
-    """An intact data directory, and the result of every route on it."""
+class IntactMember:
+    """An intact data directory, and the result of every access path on it."""
 
     def __init__(self, directory, history):
         random = Random(history)
         with closing(Server(Kind.KVORUM, directory, FLAGS)) as server:
             server.start()
-            write(server, random)
+            write_test_data(server, random)
             if history == "restored":
                 snapshot = save(server.address, directory / "snapshot")
                 server.stop()
                 server.wipe()
                 assert restore(Kind.KVORUM, snapshot, server).returncode == 0
                 server.start()
-                write(server, random)
+                write_test_data(server, random)
                 server.stop()
             else:
                 for _ in range(2 if history == "killed" else 0):
                     server.restart()
-                    write(server, random)
+                    write_test_data(server, random)
                 server.kill()
             self.data_dir = directory / "original"
-            copy(server.data_dir, self.data_dir)
+            copy_sparse(server.data_dir, self.data_dir)
             (self.data_dir / "member" / "run").unlink(missing_ok=True)
             server.start()
             with Api(server.address) as api:
                 self.revision = api(rpc.StatusRequest()).header.revision
-                self.results = {name: read() for name, read in routes(api, self.revision).items()}
+                self.results = {name: read() for name, read in access_paths(api, self.revision).items()}
         self.rows = restored_rows(self.data_dir)
         assert len(self.rows[b"key"]) == len(self.results["watch"])
         assert self.results["v2 list"][0] == 200 and len(self.results["v2 watch"]) > 40 and self.rows[b"kvorum_v2"]
@@ -200,12 +200,12 @@ class Original:
 
 @pytest.fixture(scope="module")
 def originals(tmp_path_factory):
-    return [Original(tmp_path_factory.mktemp("original"), history) for history in HISTORIES]
+    return [IntactMember(tmp_path_factory.mktemp("original"), history) for history in HISTORIES]
 
 
 def choose_kind(originals, number):
-    every = sorted({kind for original in originals for kind in original.files})
-    kinds = itertools.chain.from_iterable(zip(itertools.cycle(WITH_DATA), itertools.cycle(every)))
+    all_kinds = sorted({kind for original in originals for kind in original.files})
+    kinds = itertools.chain.from_iterable(zip(itertools.cycle(DATA_FILE_KINDS), itertools.cycle(all_kinds)))
     return next(itertools.islice(kinds, number // len(DAMAGES), None))
 
 
@@ -218,27 +218,27 @@ def damage_file(path, damage, random, io_errors):
     elif damage == "truncate":
         os.truncate(path, offset)
     elif path.stat().st_size:
-        flip(path, offset, random.randrange(8))
+        flip_bit(path, offset, random.randrange(8))
     else:
         path.write_bytes(random.randbytes(40))
 
 
-def failed_routes(server, original):
-    """Reads by every route and checks each result; returns those that ended in an error."""
+def failed_access_paths(server, original):
+    """Checks the result of every access path; returns the names of those that failed with an error."""
     failed = []
     with Api(server.address) as api:
-        for name, read in routes(api, original.revision).items():
+        for name, read in access_paths(api, original.revision).items():
             if name == "defragment":
                 assert server.is_ready() and server.ready_count() == 1 and api(rpc.StatusRequest()), "it survives reads"
             try:
-                is_right = read() == original.results[name]
+                is_correct = read() == original.results[name]
             except ApiError as error:
                 assert error.status.code != Code.DEADLINE_EXCEEDED, f"{name} hangs"
                 failed.append(name)
             except (RejectedError, ConnectionError, IncompleteRead):
                 failed.append(name)
             else:
-                assert is_right, f"{name} returned wrong data"
+                assert is_correct, f"{name} returned wrong data"
     return failed
 
 
@@ -253,7 +253,7 @@ def server(tmp_path, io_errors):
 
 
 @pytest.mark.parametrize("number", range(CASES))
-def test_the_right_data_or_an_explicit_error(number, originals, server, io_errors):
+def test_damaged_file_yields_correct_data_or_explicit_error(number, originals, server, io_errors):
     sweep_seed = seed("KVORUM_DAMAGE_SEED")
     random = Random(f"{sweep_seed} {number}")
     kind, damage = choose_kind(originals, number), DAMAGES[number % len(DAMAGES)]
@@ -261,7 +261,7 @@ def test_the_right_data_or_an_explicit_error(number, originals, server, io_error
     path = server.data_dir / "member" / random.choice(original.files[kind])
     while_running = kind in ("db/N.sst", "db/N.blob") and random.random() < 0.5
     print(f"KVORUM_DAMAGE_SEED={sweep_seed}: {damage} {path}, {while_running=}")
-    copy(original.data_dir, server.data_dir)
+    copy_sparse(original.data_dir, server.data_dir)
     if while_running:
         server.start()
     damage_file(path, damage, random, io_errors)
@@ -273,8 +273,8 @@ def test_the_right_data_or_an_explicit_error(number, originals, server, io_error
         is_verified = verdict.returncode == 0
         assert is_verified or "FAILED" in verdict.stdout, verdict.stderr
         with suppress(CommandFailed):
-            is_right = restored_rows(server.data_dir) == original.rows
-            assert is_right, "restore returned wrong data"
+            is_correct = restored_rows(server.data_dir) == original.rows
+            assert is_correct, "restore returned wrong data"
         try:
             server.start()
         except RuntimeError:
@@ -282,7 +282,7 @@ def test_the_right_data_or_an_explicit_error(number, originals, server, io_error
             assert not is_verified
             assert fingerprint(server.data_dir) == before
             return
-    if failed := failed_routes(server, original):
+    if failed := failed_access_paths(server, original):
         print(f"explicit errors: {failed}")
         assert not is_verified
         assert server.log_records(path.name), "the log names the file"

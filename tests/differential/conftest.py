@@ -10,9 +10,9 @@ from loadtest.harness.launcher import Kind, Server
 from tests.differential import behind_proxy
 from tests.differential.realm import Realm
 from tests.differential.side import Side
-from tests.servers import SUBJECT, kvorum_server, reference_server, start, start_behind
+from tests.servers import SUBJECT, etcd_server, kvorum_server, start, start_proxy_and_gateway
 
-__all__ = ["kvorum_server", "reference_server"]
+__all__ = ["etcd_server", "kvorum_server"]
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -47,7 +47,7 @@ def proxied_server(request: pytest.FixtureRequest) -> Iterator[Server | behind_p
     if behind_proxy.EXTERNAL_PROXY is not None:
         yield behind_proxy.EXTERNAL_PROXY
         return
-    with start_behind(request.getfixturevalue("kvorum_server")) as proxy:
+    with start_proxy_and_gateway(request.getfixturevalue("kvorum_server")) as proxy:
         yield proxy
 
 
@@ -88,7 +88,7 @@ def auth_proxy(auth_servers: Callable[[Kind], Server]) -> Iterator[Server]:
     if behind_proxy.SECOND_KEYSPACE:
         yield behind_proxy.ExternalProxy(behind_proxy.SECOND_KEYSPACE, "")
         return
-    with start_behind(auth_servers(Kind.KVORUM)) as proxy:
+    with start_proxy_and_gateway(auth_servers(Kind.KVORUM)) as proxy:
         yield proxy
 
 

@@ -16,7 +16,7 @@ from kvorum.ranges import FROM_KEY
 from loadtest.harness.launcher import Kind
 from tests.calls import OK, Api
 from tests.differential.side import Side, delete_op, differs, put_op, range_op, txn_op
-from tests.servers import start, start_behind
+from tests.servers import start, start_proxy_and_gateway
 
 READ, WRITE, READWRITE = Permission.READ, Permission.WRITE, Permission.READWRITE
 _names = itertools.count()
@@ -88,7 +88,7 @@ def auth_server_factory() -> Iterator[Callable[[Kind, str], AuthServer]]:
         def get_server(kind: Kind, route: str) -> AuthServer:
             server = stack.enter_context(start(kind))
             if route == "proxied_server":
-                server = stack.enter_context(start_behind(server))
+                server = stack.enter_context(start_proxy_and_gateway(server))
             created = AuthServer(server.address)
             stack.callback(created.close)
             return created
@@ -293,7 +293,7 @@ def test_A28_lease_keep_alive_needs_write_permission_on_all_attached_keys(auth_s
     ):
         with api.keep_alive(api.metadata) as stream:
             stream.send(rpc.LeaseKeepAliveRequest(ID=lease))
-            assert stream.ended() == status
+            assert stream.wait_closed() == status
     with auth_server.ann.keep_alive(auth_server.ann.metadata) as stream:
         stream.send(rpc.LeaseKeepAliveRequest(ID=1))
         assert stream.wait(lambda replies: replies)[0].TTL == 3600

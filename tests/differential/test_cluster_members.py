@@ -36,7 +36,7 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.differential.member_changes import request_member_change
 from tests.differential.side import differs
-from tests.servers import SUBJECT, start_kvorum_cluster, start_reference_cluster
+from tests.servers import SUBJECT, start_etcd_cluster, start_kvorum_cluster
 
 RECONFIG_TIMEOUT_S = 60.0
 """A change may have to wait until every peer connection has been up for five seconds, on a busy machine."""
@@ -128,7 +128,7 @@ def make_cluster(kind: Kind) -> Iterator[Callable[[int], Members]]:
     with contextlib.ExitStack() as stack:
 
         def make(size: int) -> Members:
-            start = start_kvorum_cluster if kind is Kind.KVORUM else start_reference_cluster
+            start = start_kvorum_cluster if kind is Kind.KVORUM else start_etcd_cluster
             members = Members(kind, stack.enter_context(start(size)))
             stack.callback(members.close)
             return members

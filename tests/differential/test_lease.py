@@ -81,7 +81,7 @@ def test_L10_half_close_ends_keep_alive_stream_with_ok(api: Side) -> None:
     with api.keep_alive() as stream:
         renew(stream, lease)
         stream.half_close()
-        assert stream.ended() == OK
+        assert stream.wait_closed() == OK
 
 
 def test_L11_keep_alive_header_has_the_current_revision(api: Side) -> None:

@@ -17,7 +17,7 @@ from kvorum.pb.election_pb2 import (
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvorum.pb.rpc_pb2 import LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeRequest
 from loadtest.harness.launcher import Kind, wait_until
-from tests.calls import OK, Pending
+from tests.calls import OK, PendingCall
 from tests.differential.side import Side
 
 SESSION_EXPIRED = Status(Code.UNKNOWN, "mutex: session is expired")
@@ -52,9 +52,9 @@ def has_key(api: Side, name: bytes, lease: int) -> bool:
     return bool(api(RangeRequest(key=key_of(name, lease))).count)
 
 
-def start_waiting(api: Side, request: LockRequest | CampaignRequest, timeout_s: float = 30) -> Pending:
+def start_waiting(api: Side, request: LockRequest | CampaignRequest, timeout_s: float = 30) -> PendingCall:
     """Starts the call and waits until its key exists."""
-    pending = api.begin(request, timeout_s=timeout_s)
+    pending = api.start_call(request, timeout_s=timeout_s)
     wait_until(lambda: has_key(api, request.name, request.lease), "the caller's key", 15)
     return pending
 

@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, Phase, given, note, settings
 from tests.differential.pair import Pair, PairProvider
 from tests.differential.steps import Step, sequences
 from tests.seeds import rounds
-from tests.servers import start_behind, start_kvorum, start_reference
+from tests.servers import start_etcd, start_kvorum, start_proxy_and_gateway
 
 EXAMPLES = rounds(150, "KVORUM_DIFFERENTIAL_EXAMPLES")
 PROXY_EXAMPLES = rounds(60, "KVORUM_DIFFERENTIAL_PROXY_EXAMPLES")
@@ -28,13 +28,13 @@ def single_kvorum() -> Iterator[Sequence[str]]:
 
 @contextlib.contextmanager
 def proxied_kvorum() -> Iterator[Sequence[str]]:
-    with start_kvorum() as server, start_behind(server) as proxy:
+    with start_kvorum() as server, start_proxy_and_gateway(server) as proxy:
         yield [proxy.address]
 
 
 @contextlib.contextmanager
 def single_etcd() -> Iterator[Sequence[str]]:
-    with start_reference() as server:
+    with start_etcd() as server:
         yield [server.address]
 
 

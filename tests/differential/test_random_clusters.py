@@ -13,7 +13,7 @@ from tests.differential.pair import Pair, PairProvider
 from tests.differential.steps import Step, cluster_sequences
 from tests.differential.test_random import example_settings
 from tests.seeds import rounds
-from tests.servers import start_kvorum_cluster, start_reference_cluster
+from tests.servers import start_etcd_cluster, start_kvorum_cluster
 
 EXAMPLES = rounds(30, "KVORUM_DIFFERENTIAL_CLUSTER_EXAMPLES")
 
@@ -26,7 +26,7 @@ def kvorum_cluster() -> Iterator[Sequence[str]]:
 
 @contextlib.contextmanager
 def etcd_cluster() -> Iterator[Sequence[str]]:
-    with start_reference_cluster() as cluster:
+    with start_etcd_cluster() as cluster:
         yield cluster.addresses
 
 

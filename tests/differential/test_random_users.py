@@ -47,7 +47,7 @@ from tests.differential.realm import ROOT
 from tests.differential.side import delete_op, put_op, range_op
 from tests.differential.test_random import example_settings
 from tests.seeds import rounds
-from tests.servers import start_behind, start_kvorum, start_reference
+from tests.servers import start_etcd, start_kvorum, start_proxy_and_gateway
 
 EXAMPLES = rounds(100, "KVORUM_DIFFERENTIAL_USERS_EXAMPLES")
 
@@ -261,13 +261,13 @@ def single_kvorum() -> Iterator[Sequence[str]]:
 
 @contextlib.contextmanager
 def proxied_kvorum() -> Iterator[Sequence[str]]:
-    with start_kvorum() as server, start_behind(server) as proxy:
+    with start_kvorum() as server, start_proxy_and_gateway(server) as proxy:
         yield [proxy.address]
 
 
 @contextlib.contextmanager
 def single_etcd() -> Iterator[Sequence[str]]:
-    with start_reference() as server:
+    with start_etcd() as server:
         yield [server.address]
 
 

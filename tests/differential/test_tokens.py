@@ -30,7 +30,7 @@ from tests.calls import OK
 from tests.clients.etcdctl import environment
 from tests.differential.realm import Realm, read
 from tests.node.raft.peers.certificates import Authority, Files
-from tests.servers import ALWAYS, start
+from tests.servers import COMMON_FLAGS, start
 
 GET = RangeRequest(key=b"a")
 TIMEOUT_S = 30.0
@@ -170,7 +170,7 @@ def secure(kind: Kind, ca: Authority, tmp_path: Path) -> Iterator[MtlsServer]:
         stack.callback(port.release)
         plain = f"127.0.0.1:{port.number}"
         server = Server(kind, tmp_path)
-        server.flags |= ALWAYS | {
+        server.flags |= COMMON_FLAGS | {
             "listen-client-urls": f"https://{server.address},http://{plain}",
             "advertise-client-urls": f"https://{server.address}",
             "cert-file": str(server_cert.certificate),

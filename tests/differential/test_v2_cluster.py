@@ -12,7 +12,7 @@ from kvorum.embed.ports import Port
 from loadtest.harness.launcher import Kind, wait_until
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.node.front.metrics_table import families
-from tests.servers import ALWAYS, STABLE_LEADER, start, start_kvorum_cluster, start_reference_cluster
+from tests.servers import COMMON_FLAGS, STABLE_LEADER, start, start_etcd_cluster, start_kvorum_cluster
 from tests.v2 import FLAGS, V2
 
 LENIENT = FLAGS | {"strict-reconfig-check": "false"}
@@ -23,7 +23,7 @@ HEADERS = ("Content-Type", "Allow", "X-Content-Type-Options")
 @pytest.fixture(scope="module")
 def clusters():
     flags = LENIENT | STABLE_LEADER
-    with start_kvorum_cluster(3, flags | {"front-workers": "2"}) as ours, start_reference_cluster(3, flags) as etcd:
+    with start_kvorum_cluster(3, flags | {"front-workers": "2"}) as ours, start_etcd_cluster(3, flags) as etcd:
         yield {Kind.KVORUM: ours, Kind.ETCD: etcd}
 
 
@@ -230,7 +230,7 @@ def test_v2_member_changes_require_the_v2_root_role(kind):
 
 
 def test_v2_member_changes_fail_under_v3_auth_and_lost_leader_returns_503(kind, peer_urls):
-    with running_secure_cluster(ALWAYS | LENIENT, kind=kind) as cluster:
+    with running_secure_cluster(COMMON_FLAGS | LENIENT, kind=kind) as cluster:
         server = cluster.members[0]
         with cluster.client([server.address]) as client:
             client.get("caught up")

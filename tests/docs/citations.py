@@ -8,12 +8,12 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 ORDINARY_WORDS = frozenset(("P50", "P75", "P90", "P95", "P99"))
-"""What looks like a code and is none. Codes have two digits at most, so P256, X509 and RS256 need no place here."""
+"""Words that look like rule ids. Ids have at most two digits, so P256, X509 and RS256 need no entry."""
 
-_TEXTS = {tokenize.COMMENT, tokenize.STRING, getattr(tokenize, "FSTRING_MIDDLE", tokenize.STRING)}
+_TEXT_TOKENS = {tokenize.COMMENT, tokenize.STRING, getattr(tokenize, "FSTRING_MIDDLE", tokenize.STRING)}
 
 
-class Finder:
+class CitationFinder:
     """Finds codes of the families that `codes` belong to: P for P12, CL- for CL-3."""
 
     def __init__(self, codes: Collection[str]) -> None:
@@ -22,14 +22,14 @@ class Finder:
         self._citation = re.compile(rf"(?<![\w%]){code}(?:(?:-| to ){code})?")
 
     def in_text(self, text: str) -> Iterator[str]:
-        """The codes cited in a text. A range counts with all that lie between its ends."""
+        """The rule ids cited in a text, with ranges expanded."""
         for family, first, last_family, last in self._citation.findall(text):
-            ends = range(int(first), int(last) + 1) if last_family == family else ()
-            found = {family + first, last_family + last, *(f"{family}{number}" for number in ends)}
+            in_range = range(int(first), int(last) + 1) if last_family == family else ()
+            found = {family + first, last_family + last, *(f"{family}{number}" for number in in_range)}
             yield from found - ORDINARY_WORDS - {""}
 
     def in_file(self, path: Path) -> Iterator[tuple[str, str]]:
-        """(code, file and line). In a module comments, strings and names of tests cite, and other names never do."""
+        """Yields (rule id, "file:line"). In Python files only comments, strings and test names count."""
         if path.suffix != ".py":
             for number, line in enumerate(path.read_text().splitlines(), 1):
                 for code in self.in_text(line):
@@ -37,7 +37,7 @@ class Finder:
             return
         with path.open("rb") as source:
             for token in tokenize.tokenize(source.readline):
-                if token.type in _TEXTS:
+                if token.type in _TEXT_TOKENS:
                     text = token.string
                 elif token.type == tokenize.NAME and token.string.startswith("test_"):
                     text = token.string.replace("_", " ")

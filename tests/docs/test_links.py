@@ -1,4 +1,4 @@
-"""Links between the pages lead somewhere, and the files that pages and comments name are there."""
+"""Links between pages resolve, and the files that pages and comments mention exist."""
 
 import re
 from pathlib import Path
@@ -11,12 +11,12 @@ PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 FENCE = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
 FOLDERS = "|".join(sorted(path.name for path in ROOT.iterdir() if path.is_dir() and path.name[0] != "."))
-NAMED = re.compile(rf"(?<![\w./-])(?:{FOLDERS})/[\w./-]*[\w/]")
-"""A path from the repository's top; one behind another path, or behind a URL, is none."""
+REPOSITORY_PATH = re.compile(rf"(?<![\w./-])(?:{FOLDERS})/[\w./-]*[\w/]")
+"""A path relative to the repository root; not part of a longer path or of a URL."""
 
 
 def anchors(page: Path) -> set[str]:
-    """Where a link into the page can lead: its headings, as GitHub names them, and its own anchors."""
+    """The page's link targets: its headings, as GitHub names them, and its explicit anchors."""
     text = page.read_text()
     headings = re.findall(r"^#+ (.*)$", FENCE.sub("", text), re.MULTILINE)
     slugs = {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
@@ -24,7 +24,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_and_paths(page: Path) -> None:
+def test_page_has_no_dead_links_or_paths(page: Path) -> None:
     text = page.read_text()
     dead = []
     for link in LINK.findall(FENCE.sub("", text)):
@@ -35,7 +35,7 @@ def test_links_and_paths(page: Path) -> None:
         if not path.exists() or (anchor and anchor not in anchors(path)):
             dead.append(link)
     assert dead == []
-    assert [path for path in NAMED.findall(text) if not (ROOT / path).exists()] == []
+    assert [path for path in REPOSITORY_PATH.findall(text) if not (ROOT / path).exists()] == []
 
 
 def test_every_page_is_in_the_index_and_the_navigation() -> None:
@@ -45,8 +45,8 @@ def test_every_page_is_in_the_index_and_the_navigation() -> None:
     assert pages - set(LINK.findall((docs / "index.md").read_text())) == {"index.md"}
 
 
-def test_pages_that_comments_name() -> None:
-    named = re.compile(r"\bdocs/[\w./-]+\w")
+def test_doc_pages_mentioned_in_code_exist() -> None:
+    page_path = re.compile(r"\bdocs/[\w./-]+\w")
     files = [path for path in python_files() if path.parent != Path(__file__).parent]
-    dead = [(str(file), page) for file in files for page in named.findall(file.read_text())]
+    dead = [(str(file), page) for file in files for page in page_path.findall(file.read_text())]
     assert [(file, page) for file, page in dead if not (ROOT / page).exists()] == []

@@ -24,28 +24,30 @@ def section(page, heading):
     return (FOLDER / page).read_text().split(f"\n{heading}\n")[1].split(f"\n{heading.split()[0]} ")[0]
 
 
-def rows(text):
+def row_names(text):
     return set(re.findall(r"^\| `(?:-\w, )?(?:--)?([\w-]+)`", text, re.MULTILINE))
 
 
 def flags(command):
-    return {flag.name for flag in command.flags}.union(*(flags(one) for one in command.commands if not one.hidden))
+    return {flag.name for flag in command.flags}.union(
+        *(flags(subcommand) for subcommand in command.commands if not subcommand.hidden)
+    )
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_the_page_is_current(name):
+def test_generated_page_is_up_to_date(name):
     assert (FOLDER / name).read_text().splitlines() == render(name).splitlines(), "run: python -m ops.reference"
 
 
 def test_every_flag_is_listed():
-    assert rows(section("flags.md", "## kvorum")) == {*FLAGS, *GATES}
+    assert row_names(section("flags.md", "## kvorum")) == {*FLAGS, *GATES}
     for title, root in {"gRPC proxy": PROXY, "TCP gateway": GATEWAY, "kvorumctl": CTL, "kvorumutl": UTL}.items():
-        assert rows(section("flags.md", f"## {title}")) == flags(root)
+        assert row_names(section("flags.md", f"## {title}")) == flags(root)
 
 
 def test_every_metric_is_listed():
-    assert rows(section("metrics.md", "## Member")) == set(MEMBER_SERIES)
-    assert rows(section("metrics.md", "## gRPC proxy")) == set(PROXY_SERIES)
+    assert row_names(section("metrics.md", "## Member")) == set(MEMBER_SERIES)
+    assert row_names(section("metrics.md", "## gRPC proxy")) == set(PROXY_SERIES)
 
 
 @pytest.mark.parametrize("module", [kvorum, kvorum.embed], ids=lambda module: module.__name__)
@@ -61,11 +63,11 @@ def test_every_public_name_and_member_is_listed(module):
             assert {member for member in members if member[0] != "_"} <= listed, name
 
 
-def test_the_operations_pages_name_real_flags_and_metrics():
+def test_operations_pages_mention_only_existing_flags_and_metrics():
     metrics = {name.removesuffix("_bucket") for name in re.findall(r"\b(?:etcd|kvorum|grpc)_\w+", OPERATIONS)}
     assert metrics - set(MEMBER_SERIES) == {"kvorum_replicator_"}  # a prefix of kvorumctl's metrics
     of_other_programs = {"no-block", "nonblocking"}
-    assert set(re.findall(r"`--([\w-]+)[`= ]", OPERATIONS)) - rows(render("flags.md")) == of_other_programs
+    assert set(re.findall(r"`--([\w-]+)[`= ]", OPERATIONS)) - row_names(render("flags.md")) == of_other_programs
 
 
 def test_markup_is_escaped_outside_code_spans():

@@ -1,4 +1,4 @@
-"""What stands behind a gateway in tests, and the gateway itself as a process."""
+"""Backends for the gateway's tests, and the gateway as a process."""
 
 import contextlib
 import os
@@ -30,7 +30,7 @@ Serve = Callable[[socket.socket], None]
 
 
 def echo(connection: socket.socket) -> None:
-    """Send back what comes until it ends, then end."""
+    """Echoes until EOF."""
     while chunk := connection.recv(1 << 16):
         connection.sendall(chunk)
 
@@ -103,35 +103,35 @@ class Backend:
             self._open.discard(connection)
 
 
-ours_alone = pytest.mark.skipif(SUBJECT is Kind.ETCD, reason="the reference does otherwise (decision 0014)")
+kvorum_only = pytest.mark.skipif(SUBJECT is Kind.ETCD, reason="etcd behaves differently (decision 0014)")
 
 PROGRAMS = {
     Kind.KVORUM: [sys.executable, "-m", "kvorum.gateway"],
     Kind.ETCD: [str(etcd_tool("etcd")), "gateway"],
 }
 
-PATIENT = [
+SLOW_STOP_COMMAND = [
     *(sys.executable, "-c"),
     "import sys; from kvorum.gateway import command, process; process.STOP_S = 3600.0; command.main(sys.argv[1:])",
 ]
 
 
 class GatewayProcess:
-    """`gateway start` on a port of its own, with these flags besides; its log is kept in `directory`.
+    """`gateway start` on its own port, with additional flags; it logs to `directory`.
 
-    It is kvorum's, or what KVORUM_SUBJECT puts in its place. `patient`: kvorum's, which waits an hour when it stops.
+    KVORUM_SUBJECT selects kvorum's or etcd's. With `slow_stop` it is kvorum's, with a shutdown grace period of an hour.
     """
 
-    def __init__(self, directory: Path, *flags: str, fds: int | None = None, patient: bool = False) -> None:
+    def __init__(self, directory: Path, *flags: str, max_fds: int | None = None, slow_stop: bool = False) -> None:
         self.log_path = directory / "gateway.log"
         self._port = Port()
         self.address = ("127.0.0.1", self._port.number)
-        limit = ["prlimit", f"--nofile={fds}"] if fds is not None else []
+        limit = ["prlimit", f"--nofile={max_fds}"] if max_fds is not None else []
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
                 [
                     *limit,
-                    *(PATIENT if patient else PROGRAMS[SUBJECT]),
+                    *(SLOW_STOP_COMMAND if slow_stop else PROGRAMS[SUBJECT]),
                     "start",
                     f"--listen-addr=127.0.0.1:{self._port.number}",
                     *flags,
@@ -143,7 +143,7 @@ class GatewayProcess:
                 stderr=log,
             )
         try:
-            self.wait_for(READY)
+            self.wait_for_log(READY)
         except BaseException:
             self.close()
             raise
@@ -153,23 +153,23 @@ class GatewayProcess:
         connection.settimeout(TIMEOUT_S)
         return connection
 
-    def lines(self, msg: str = "") -> list[dict[str, Any]]:
-        """The log's lines; those with this message, if one is given."""
-        whole = self.log_path.read_bytes().rpartition(b"\n")[0]
-        lines = [orjson.loads(line) for line in whole.splitlines() if line.startswith(b"{")]
+    def log_lines(self, msg: str = "") -> list[dict[str, Any]]:
+        """The parsed log lines, optionally only those with this message."""
+        complete_lines = self.log_path.read_bytes().rpartition(b"\n")[0]
+        lines = [orjson.loads(line) for line in complete_lines.splitlines() if line.startswith(b"{")]
         return [line for line in lines if not msg or line["msg"] == msg]
 
-    def wait_for(self, msg: str, count: int = 1) -> list[dict[str, Any]]:
-        def is_there() -> bool:
-            return len(self.lines(msg)) >= count or self.process.poll() is not None
+    def wait_for_log(self, msg: str, count: int = 1) -> list[dict[str, Any]]:
+        def logged_or_exited() -> bool:
+            return len(self.log_lines(msg)) >= count or self.process.poll() is not None
 
-        wait_until(is_there, f"{count} lines of {msg}", TIMEOUT_S)
-        assert len(self.lines(msg)) >= count, self.log_path.read_text()
-        return self.lines(msg)
+        wait_until(logged_or_exited, f"{count} lines of {msg}", TIMEOUT_S)
+        assert len(self.log_lines(msg)) >= count, self.log_path.read_text()
+        return self.log_lines(msg)
 
-    def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """End it by a signal; gives its exit status."""
-        self.process.send_signal(number)
+    def kill(self, signal_number: signal.Signals = signal.SIGTERM) -> int:
+        """Sends the signal and returns the exit status."""
+        self.process.send_signal(signal_number)
         return self.process.wait(TIMEOUT_S)
 
     def close(self) -> None:
@@ -180,27 +180,28 @@ class GatewayProcess:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         self.close()
 
 
 def read_all(connection: socket.socket) -> bytes:
-    """All bytes up to the end."""
     chunks = []
     while chunk := connection.recv(1 << 16):
         chunks.append(chunk)
     return b"".join(chunks)
 
 
-def ask(gateway: GatewayProcess, message: bytes) -> bytes:
-    """Send, and read as much or to the end."""
+def round_trip(gateway: GatewayProcess, message: bytes) -> bytes:
+    """Sends the message and reads as many bytes, or up to EOF."""
     with gateway.connect() as connection:
         connection.sendall(message)
-        return read(connection, len(message))
+        return read_exactly(connection, len(message))
 
 
-def read(connection: socket.socket, size: int) -> bytes:
-    """So many bytes, or all up to the end."""
+def read_exactly(connection: socket.socket, size: int) -> bytes:
+    """Returns fewer bytes at EOF."""
     chunks = []
     while size and (chunk := connection.recv(min(size, 1 << 16))):
         chunks.append(chunk)

@@ -1,4 +1,4 @@
-"""The command line of the gateway: what is refused, and how (behaviour GW5)."""
+"""The gateway's command line and its errors (behaviour GW5)."""
 
 import socket
 import subprocess
@@ -11,20 +11,19 @@ from kvorum.gateway.config import GatewayConfig
 from kvorum.runtime.exit import StartFailed
 from loadtest.harness.launcher import etcd_tool
 
-OWN = (
+SELF_LOOP_ERROR = (
     "SRV or endpoint (127.0.0.1:23790->127.0.0.1:23790) should not resolve to the gateway listen addr (127.0.0.1:23790)"
 )
 
 
 @pytest.fixture
-def busy() -> Iterator[str]:
-    """An address that is in use."""
+def busy_address() -> Iterator[str]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-class Ran:
-    """The exit code and what was written where, without lines of the log."""
+class CommandRun:
+    """Runs the command; has its exit code, stdout, log lines, and the rest of stderr."""
 
     def __init__(self, capfd: pytest.CaptureFixture[str], *arguments: str) -> None:
         self.code = command.run(arguments, "kvorum gateway")
@@ -36,7 +35,7 @@ class Ran:
 @pytest.mark.parametrize(
     ("flags", "text"),
     [
-        (["--endpoints=127.0.0.1:23790"], OWN),
+        (["--endpoints=127.0.0.1:23790"], SELF_LOOP_ERROR),
         (["--endpoints", "a:1,b"], 'error parsing endpoint "b"'),
         (["--endpoints="], "no endpoints found"),
         (["--listen-addr=x"], "failed to validate listen address: x"),
@@ -46,17 +45,17 @@ class Ran:
         (["--discovery-srv=x.invalid", "--trusted-ca-file=/none"], "open /none: no such file or directory"),
     ],
 )
-def test_what_keeps_it_from_starting_is_said_in_a_line(
+def test_startup_error_prints_one_line_and_exits_1(
     capfd: pytest.CaptureFixture[str], flags: list[str], text: str
 ) -> None:
-    ran = Ran(capfd, "start", *flags)
-    assert (ran.code, ran.out, ran.error) == (1, "", f"{text}\n")
-    assert '"msg":"Running: "' in ran.log[0]
+    result = CommandRun(capfd, "start", *flags)
+    assert (result.code, result.out, result.error) == (1, "", f"{text}\n")
+    assert '"msg":"Running: "' in result.log[0]
 
 
-def test_a_port_that_is_in_use(capfd: pytest.CaptureFixture[str], busy: str) -> None:
-    ran = Ran(capfd, "start", f"--listen-addr={busy}")
-    assert (ran.code, ran.error) == (1, f"listen tcp {busy}: bind: address already in use\n")
+def test_listen_port_in_use_exits_1(capfd: pytest.CaptureFixture[str], busy_address: str) -> None:
+    result = CommandRun(capfd, "start", f"--listen-addr={busy_address}")
+    assert (result.code, result.error) == (1, f"listen tcp {busy_address}: bind: address already in use\n")
 
 
 @pytest.mark.parametrize(
@@ -74,53 +73,51 @@ def test_a_port_that_is_in_use(capfd: pytest.CaptureFixture[str], busy: str) -> 
         ),
     ],
 )
-def test_a_flag_that_cannot_be_read_ends_with_1_and_the_usage(
-    capfd: pytest.CaptureFixture[str], flags: list[str], text: str
-) -> None:
-    ran = Ran(capfd, "start", *flags)
-    assert (ran.code, ran.out, ran.log) == (1, "", [])
-    assert ran.error.startswith(f"Error: {text}\nUsage: kvorum gateway start")
+def test_invalid_flag_prints_usage_and_exits_1(capfd: pytest.CaptureFixture[str], flags: list[str], text: str) -> None:
+    result = CommandRun(capfd, "start", *flags)
+    assert (result.code, result.out, result.log) == (1, "", [])
+    assert result.error.startswith(f"Error: {text}\nUsage: kvorum gateway start")
 
 
 @pytest.mark.parametrize(("delay", "seconds"), [("0", 300.0), ("-1s", 300.0), ("1ms", 0.001), ("1m", 60.0)])
-def test_the_delay(
+def test_retry_delay_is_parsed_and_non_positive_means_five_minutes(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], delay: str, seconds: float
 ) -> None:
-    def started(config: GatewayConfig, environ: object, log: object) -> int:
+    def fake_run(config: GatewayConfig, environ: object, log: object) -> int:
         raise StartFailed(f"{config.retry_delay_s}")
 
-    monkeypatch.setattr(process, "run", started)
-    assert Ran(capfd, "start", f"--retry-delay={delay}").error == f"{seconds}\n"
+    monkeypatch.setattr(process, "run", fake_run)
+    assert CommandRun(capfd, "start", f"--retry-delay={delay}").error == f"{seconds}\n"
 
 
 @pytest.mark.parametrize("flags", [["--endpoints=127.0.0.1:23790"], ["--endpoints", "127.0.0.1:23790"]])
 def test_flags_may_come_before_the_command(capfd: pytest.CaptureFixture[str], flags: list[str]) -> None:
-    assert Ran(capfd, *flags, "start").error == f"{OWN}\n"
-    assert Ran(capfd, *flags, "stop").error.startswith("Error: unknown flag: --endpoints\nUsage: kvorum gateway")
+    assert CommandRun(capfd, *flags, "start").error == f"{SELF_LOOP_ERROR}\n"
+    assert CommandRun(capfd, *flags, "stop").error.startswith("Error: unknown flag: --endpoints\nUsage: kvorum gateway")
 
 
 @pytest.mark.parametrize(
     "flags", [["--insecure-discovery"], ["--insecure-discovery=false"], ["--insecure-discovery", "x"]]
 )
-def test_a_boolean_takes_no_argument_and_others_are_left_over(
+def test_boolean_flag_takes_no_argument_and_extra_arguments_are_ignored(
     capfd: pytest.CaptureFixture[str], flags: list[str]
 ) -> None:
-    ran = Ran(capfd, "start", *flags, "--listen-addr=x")
-    assert ran.error == "failed to validate listen address: x\n"
-    assert any('"arguments without a flag are ignored"' in line for line in ran.log) == (flags[-1] == "x")
+    result = CommandRun(capfd, "start", *flags, "--listen-addr=x")
+    assert result.error == "failed to validate listen address: x\n"
+    assert any('"arguments without a flag are ignored"' in line for line in result.log) == (flags[-1] == "x")
 
 
 @pytest.mark.parametrize("arguments", [[], ["--help"], ["-h"]])
-def test_help_names_the_commands(capfd: pytest.CaptureFixture[str], arguments: list[str]) -> None:
-    ran = Ran(capfd, *arguments)
-    assert (ran.code, ran.error) == (0, "")
-    assert "  start  Start the gateway.\n" in ran.out
+def test_help_lists_commands(capfd: pytest.CaptureFixture[str], arguments: list[str]) -> None:
+    result = CommandRun(capfd, *arguments)
+    assert (result.code, result.error) == (0, "")
+    assert "  start  Start the gateway.\n" in result.out
 
 
-def test_help_of_start_names_every_flag(capfd: pytest.CaptureFixture[str]) -> None:
-    ran = Ran(capfd, "start", "--help")
-    assert (ran.code, ran.error) == (0, "")
-    text = " ".join(ran.out.split())
+def test_start_help_lists_every_flag_with_its_default(capfd: pytest.CaptureFixture[str]) -> None:
+    result = CommandRun(capfd, "start", "--help")
+    assert (result.code, result.error) == (0, "")
+    text = " ".join(result.out.split())
     for flag, default in (
         ("listen-addr string", "127.0.0.1:23790"),
         ("endpoints strings", "127.0.0.1:2379"),
@@ -135,9 +132,9 @@ def test_help_of_start_names_every_flag(capfd: pytest.CaptureFixture[str]) -> No
 
 
 def test_an_unknown_command_is_an_error(capfd: pytest.CaptureFixture[str]) -> None:
-    ran = Ran(capfd, "stop")
-    assert ran.code == 1
-    assert ran.error.startswith("Error: No such command 'stop'.\nUsage: kvorum gateway")
+    result = CommandRun(capfd, "stop")
+    assert result.code == 1
+    assert result.error.startswith("Error: No such command 'stop'.\nUsage: kvorum gateway")
 
 
 @pytest.mark.parametrize(
@@ -157,10 +154,10 @@ def test_an_unknown_command_is_an_error(capfd: pytest.CaptureFixture[str]) -> No
         ["--insecure-discovery", "x", "--listen-addr=x"],
     ],
 )
-def test_the_reference_says_the_same(capfd: pytest.CaptureFixture[str], flags: list[str]) -> None:
-    """Its first line that is no line of the log, on either stream, and its exit code."""
+def test_startup_errors_match_etcd_gateway(capfd: pytest.CaptureFixture[str], flags: list[str]) -> None:
+    """Compares the exit code and the first line, on either stream, that is not a log line."""
     program = [str(etcd_tool("etcd")), "gateway", "start", *flags]
-    reference = subprocess.run(
+    etcd = subprocess.run(
         program,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -169,6 +166,6 @@ def test_the_reference_says_the_same(capfd: pytest.CaptureFixture[str], flags: l
         timeout=30,
         check=False,
     )
-    lines = [line for line in reference.stdout.splitlines() if not line.startswith("{")]
-    ran = Ran(capfd, "start", *flags)
-    assert (ran.code, ran.error.splitlines()[0]) == (reference.returncode, lines[0])
+    lines = [line for line in etcd.stdout.splitlines() if not line.startswith("{")]
+    result = CommandRun(capfd, "start", *flags)
+    assert (result.code, result.error.splitlines()[0]) == (etcd.returncode, lines[0])

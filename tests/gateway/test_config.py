@@ -1,4 +1,4 @@
-"""Endpoints and the listen address as flags give them, and when the gateway must not start (behaviour GW4, GW5)."""
+"""Parsing and validation of the endpoints and the listen address (behaviour GW4, GW5)."""
 
 import re
 from collections.abc import Sequence
@@ -25,12 +25,12 @@ def lookup(host: str) -> Sequence[str]:
     return HOSTS[host]
 
 
-def own(address: str) -> bool:
+def is_local(address: str) -> bool:
     return address in ("127.0.0.1", "::1")
 
 
 class TestEndpoints:
-    def test_schemes_are_cut(self) -> None:
+    def test_url_schemes_are_stripped(self) -> None:
         assert parse_endpoints(["http://a:1", "https://b:2/", "c:3", "[::1]:4"]) == (
             Endpoint("a", 1),
             Endpoint("b", 2),
@@ -41,22 +41,22 @@ class TestEndpoints:
     @pytest.mark.parametrize(
         "text", ["h", "a:b:1", "a:", "a:x", "a:0", "a:65536", ":1", "a:+1", "unix://a.sock", "[::1]"]
     )
-    def test_what_is_no_host_and_port_is_refused(self, text: str) -> None:
+    def test_endpoint_without_valid_host_and_port_is_rejected(self, text: str) -> None:
         with pytest.raises(StartFailed, match=f'^error parsing endpoint "{re.escape(text)}"$'):
             parse_endpoints(["ok:1", text])
 
 
 class TestListenAddr:
     @pytest.mark.parametrize(
-        ("text", "at"),
+        ("text", "expected"),
         [
             ("127.0.0.1:23790", ListenAddress("127.0.0.1", 23790)),
             ("here:0", ListenAddress("127.0.0.1", 0)),
             ("[::]:1", ListenAddress("::", 1)),
         ],
     )
-    def test_a_host_with_ipv4_listens_there(self, text: str, at: ListenAddress) -> None:
-        assert resolve_listen_addr(text, lookup) == at
+    def test_listen_address_resolves_preferring_ipv4(self, text: str, expected: ListenAddress) -> None:
+        assert resolve_listen_addr(text, lookup) == expected
 
     @pytest.mark.parametrize(
         ("text", "error"),
@@ -68,23 +68,23 @@ class TestListenAddr:
             ("127.0.0.1:", "listen tcp: address : invalid port"),
         ],
     )
-    def test_errors(self, text: str, error: str) -> None:
+    def test_invalid_listen_address_fails_startup(self, text: str, error: str) -> None:
         with pytest.raises(StartFailed, match=f"^{re.escape(error)}$"):
             resolve_listen_addr(text, lookup)
 
 
 class TestChecks:
     def check(self, endpoints: Sequence[Endpoint], listen_addr: str) -> dict[str, Sequence[str]]:
-        return check_endpoints(endpoints, listen_addr, resolve_listen_addr(listen_addr, lookup), lookup, own)
+        return check_endpoints(endpoints, listen_addr, resolve_listen_addr(listen_addr, lookup), lookup, is_local)
 
-    def test_the_addresses_that_were_found_are_kept(self) -> None:
+    def test_endpoint_check_returns_resolved_addresses(self) -> None:
         assert self.check([Endpoint("there", 1), Endpoint("here", 2)], "127.0.0.1:1") == {
             "there": HOSTS["there"],
             "here": HOSTS["here"],
         }
 
     @pytest.mark.parametrize("listen_addr", ["127.0.0.1:2379", "here:2379", "0.0.0.0:2379", "[::]:2379"])
-    def test_an_endpoint_that_is_the_gateway_itself(self, listen_addr: str) -> None:
+    def test_endpoint_resolving_to_listen_address_fails_startup(self, listen_addr: str) -> None:
         with pytest.raises(StartFailed) as failed:
             self.check([Endpoint("there", 2379), Endpoint("127.0.0.1", 2379)], listen_addr)
         assert str(failed.value) == (
@@ -92,21 +92,21 @@ class TestChecks:
             f"should not resolve to the gateway listen addr ({listen_addr})"
         )
 
-    def test_an_endpoint_without_an_address(self) -> None:
+    def test_unresolvable_endpoint_fails_startup(self) -> None:
         with pytest.raises(StartFailed, match=r"^failed to resolve endpoint host: nowhere$"):
             self.check([Endpoint("there", 1), Endpoint("nowhere", 1)], "127.0.0.1:2")
 
-    def test_no_endpoints(self) -> None:
+    def test_empty_endpoint_list_fails_startup(self) -> None:
         with pytest.raises(StartFailed, match=r"^no endpoints found$"):
             self.check([], "127.0.0.1:2")
 
-    def test_own_addresses_are_those_that_can_be_bound(self) -> None:
+    def test_address_is_local_if_it_can_be_bound(self) -> None:
         assert is_local_address("127.0.0.1")
         assert not is_local_address("192.0.2.1")
 
 
 @pytest.mark.parametrize("fds_max", [16, 64, 100, 1024, 20_000, 1 << 20])
-def test_descriptors_that_are_planned_for_exist(fds_max: int) -> None:
+def test_connection_and_pipe_limits_fit_the_fd_limit(fds_max: int) -> None:
     limits = capacity_for(fds_max)
     assert limits.connections >= 1
     assert 0 <= limits.pipes <= 64

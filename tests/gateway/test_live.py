@@ -1,5 +1,4 @@
-"""The gateway as a process, with real sockets: what passes through, and what happens when something ends or breaks
-(behaviour GW1-GW6)."""
+"""The gateway as a process, with real sockets: forwarding, closes and failures (behaviour GW1-GW6)."""
 
 import contextlib
 import hashlib
@@ -26,10 +25,10 @@ from tests.gateway.backends import (
     TIMEOUT_S,
     Backend,
     GatewayProcess,
-    ask,
-    ours_alone,
-    read,
+    kvorum_only,
     read_all,
+    read_exactly,
+    round_trip,
 )
 from tests.servers import SUBJECT
 
@@ -38,75 +37,75 @@ PAUSED = "paused accepting connections"
 RESUMED = "accepting connections again"
 
 
-def named(name: bytes) -> Backend:
-    """A server that says its name."""
+def name_sending_backend(name: bytes) -> Backend:
     return Backend(lambda connection: connection.sendall(name))
 
 
-def hear(gateway: GatewayProcess) -> bytes:
-    """What the server behind the gateway says before it ends; nothing if there is none."""
+def connect_and_read(gateway: GatewayProcess) -> bytes:
+    """The backend's bytes up to EOF; empty if there is no backend."""
     with gateway.connect() as connection:
         return read_all(connection)
 
 
 @pytest.fixture
-def dead() -> Iterator[Port]:
-    """A port where nobody listens."""
+def unused_port() -> Iterator[Port]:
     with Port() as port:
         yield port
 
 
-def fds(gateway: GatewayProcess) -> int:
+def count_fds(gateway: GatewayProcess) -> int:
     return len(list(Path(f"/proc/{gateway.process.pid}/fd").iterdir()))
 
 
 class TestEndpoints:
-    def test_the_ready_line_names_the_endpoints(self, tmp_path: Path) -> None:
+    def test_ready_log_line_lists_endpoints(self, tmp_path: Path) -> None:
         """GW4, GW6."""
         with GatewayProcess(
             tmp_path, "--endpoints=http://127.0.0.1:1,https://127.0.0.1:2", "--endpoints=127.0.0.1:3"
         ) as gw:
-            (line,) = gw.lines(READY)
+            (line,) = gw.log_lines(READY)
             assert line["endpoints"] == ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]
             assert line["level"] == "info"
 
-    def test_connections_go_to_the_endpoints_in_turn(self, tmp_path: Path) -> None:
+    def test_connections_are_balanced_round_robin(self, tmp_path: Path) -> None:
         """GW1; a host may be a name."""
-        with named(b"a") as a, named(b"b") as b:
+        with name_sending_backend(b"a") as a, name_sending_backend(b"b") as b:
             flags = f"--endpoints=http://{a.address},localhost:{b.port}"
             with GatewayProcess(tmp_path, flags) as gateway:
-                assert [hear(gateway) for _ in range(4)] == [b"a", b"b", b"a", b"b"]
+                assert [connect_and_read(gateway) for _ in range(4)] == [b"a", b"b", b"a", b"b"]
 
-    def test_a_dead_endpoint_is_passed_over_and_comes_back(self, tmp_path: Path, dead: Port) -> None:
+    def test_unreachable_endpoint_is_deactivated_and_later_reactivated(self, tmp_path: Path, unused_port: Port) -> None:
         """GW2: the same connection gets the next endpoint."""
-        address = f"127.0.0.1:{dead.number}"
-        with named(b"a") as a:
+        address = f"127.0.0.1:{unused_port.number}"
+        with name_sending_backend(b"a") as a:
             flags = (f"--endpoints={address},{a.address}", "--retry-delay=50ms")
             with GatewayProcess(tmp_path, *flags) as gateway:
-                assert [hear(gateway) for _ in range(4)] == [b"a"] * 4
-                (line,) = gateway.lines(DEACTIVATED)
+                assert [connect_and_read(gateway) for _ in range(4)] == [b"a"] * 4
+                (line,) = gateway.log_lines(DEACTIVATED)
                 error = f"dial tcp {address}: connect: connection refused"
                 assert (line["level"], line["address"], line["interval"]) == ("warn", address, 0.05)
                 assert line["error"] == error
-                line = gateway.wait_for(STILL_INACTIVE, 2)[0]
+                line = gateway.wait_for_log(STILL_INACTIVE, 2)[0]
                 assert (line["level"], line["address"], line["interval"]) == ("warn", address, 0.05)
                 assert line["error"] == error
-                with Backend(lambda connection: connection.sendall(b"b"), dead.number):
-                    (line,) = gateway.wait_for(ACTIVATED)
+                with Backend(lambda connection: connection.sendall(b"b"), unused_port.number):
+                    (line,) = gateway.wait_for_log(ACTIVATED)
                     assert (line["level"], line["address"]) == ("info", address)
-                    assert {hear(gateway), hear(gateway)} == {b"a", b"b"}
-                assert [hear(gateway) for _ in range(3)] == [b"a"] * 3
-                assert len(gateway.lines(DEACTIVATED)) == 2
+                    assert {connect_and_read(gateway), connect_and_read(gateway)} == {b"a", b"b"}
+                assert [connect_and_read(gateway) for _ in range(3)] == [b"a"] * 3
+                assert len(gateway.log_lines(DEACTIVATED)) == 2
 
-    def test_when_all_are_dead_the_connection_is_closed(self, tmp_path: Path, dead: Port) -> None:
-        """GW3; said once."""
-        with GatewayProcess(tmp_path, f"--endpoints=127.0.0.1:{dead.number},[::1]:{dead.number}") as gateway:
-            assert [hear(gateway) for _ in range(3)] == [b"", b"", b""]
-            assert len(gateway.lines(DEACTIVATED)) == 2
+    def test_client_connection_is_closed_when_all_endpoints_are_down(self, tmp_path: Path, unused_port: Port) -> None:
+        """GW3; logged once."""
+        with GatewayProcess(
+            tmp_path, f"--endpoints=127.0.0.1:{unused_port.number},[::1]:{unused_port.number}"
+        ) as gateway:
+            assert [connect_and_read(gateway) for _ in range(3)] == [b"", b"", b""]
+            assert len(gateway.log_lines(DEACTIVATED)) == 2
             if SUBJECT is Kind.KVORUM:
-                assert len(gateway.lines("no active endpoint; closing client connections")) == 1
+                assert len(gateway.log_lines("no active endpoint; closing client connections")) == 1
 
-    def test_a_killed_server_ends_its_connections_and_the_next_go_elsewhere(self, tmp_path: Path) -> None:
+    def test_backend_death_closes_its_connections_and_new_ones_fail_over(self, tmp_path: Path) -> None:
         with (
             Backend() as a,
             Backend() as b,
@@ -117,21 +116,21 @@ class TestEndpoints:
                 assert client.recv(1) == b"x"
                 a.close()
                 assert client.recv(1) == b""
-            assert [ask(gateway, b"y") for _ in range(3)] == [b"y"] * 3
+            assert [round_trip(gateway, b"y") for _ in range(3)] == [b"y"] * 3
             assert (a.accepted, b.accepted) == (1, 3)
 
 
-class TestBytes:
-    @ours_alone
-    def test_each_way_ends_by_itself(self, tmp_path: Path) -> None:
-        """The server answers after the client has said that it is done."""
+class TestForwarding:
+    @kvorum_only
+    def test_half_close_leaves_other_direction_open(self, tmp_path: Path) -> None:
+        """The server responds after the client's half-close."""
 
-        def answer_at_the_end(connection: socket.socket) -> None:
+        def respond_after_eof(connection: socket.socket) -> None:
             connection.sendall(b"<" + read_all(connection) + b">")
 
         message = bytes(range(256)) * 4096
         with (
-            Backend(answer_at_the_end) as backend,
+            Backend(respond_after_eof) as backend,
             GatewayProcess(tmp_path, f"--endpoints={backend.address}") as gateway,
         ):
             for text in (message, b""):
@@ -144,26 +143,26 @@ class TestBytes:
         """GW4."""
         cert, key = str(tmp_path / "cert"), str(tmp_path / "key")
         write_certificate(cert, key, ["localhost"], 1)
-        serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        serving.load_cert_chain(cert, key)
+        server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        server_context.load_cert_chain(cert, key)
 
         def serve(connection: socket.socket) -> None:
-            with serving.wrap_socket(connection, server_side=True) as secured:
-                secured.sendall(secured.recv(100).upper())
+            with server_context.wrap_socket(connection, server_side=True) as tls_socket:
+                tls_socket.sendall(tls_socket.recv(100).upper())
                 with contextlib.suppress(ssl.SSLError):
-                    secured.recv(1)  # the client just closes
+                    tls_socket.recv(1)  # the client just closes
 
-        trusting = ssl.create_default_context(cafile=cert)
+        client_context = ssl.create_default_context(cafile=cert)
         with (
             Backend(serve) as backend,
             GatewayProcess(tmp_path, f"--endpoints=https://{backend.address}") as gateway,
-            trusting.wrap_socket(gateway.connect(), server_hostname="localhost") as secured,
+            client_context.wrap_socket(gateway.connect(), server_hostname="localhost") as tls_socket,
         ):
-            secured.sendall(b"secret")
-            assert secured.recv(100) == b"SECRET"
+            tls_socket.sendall(b"secret")
+            assert tls_socket.recv(100) == b"SECRET"
 
-    def test_a_slow_reader_stops_its_sender_and_nobody_else(self, tmp_path: Path) -> None:
-        """The server has 256 MiB to send, more than all buffers between; it gets on only as the client reads."""
+    def test_slow_reader_applies_backpressure_only_to_its_own_connection(self, tmp_path: Path) -> None:
+        """The server sends 256 MiB, more than all buffers hold, so it advances only as the client reads."""
         chunk = bytes(range(256)) * 4096
         count = 256
         done = threading.Event()
@@ -182,7 +181,7 @@ class TestBytes:
                 slow.sendall(b"much")
                 first = slow.recv(1000)
                 for _ in range(5):
-                    assert ask(gateway, b"else") == b"some"
+                    assert round_trip(gateway, b"else") == b"some"
                 assert not done.is_set()
                 digest, size = hashlib.sha256(first), len(first)
                 while part := slow.recv(1 << 20):
@@ -191,15 +190,15 @@ class TestBytes:
             assert size == count * len(chunk)
             assert digest.digest() == hashlib.sha256(chunk * count).digest()
 
-    @ours_alone
-    @pytest.mark.parametrize("breaker", ["client", "server"])
-    def test_a_reset_passes_as_a_reset(self, tmp_path: Path, breaker: str) -> None:
+    @kvorum_only
+    @pytest.mark.parametrize("resetting_side", ["client", "server"])
+    def test_tcp_reset_is_propagated(self, tmp_path: Path, resetting_side: str) -> None:
         seen = threading.Event()
 
         def serve(connection: socket.socket) -> None:
             assert connection.recv(1) == b"x"
             connection.sendall(b"x")
-            if breaker == "server":
+            if resetting_side == "server":
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
                 return
             with contextlib.suppress(ConnectionResetError):
@@ -211,17 +210,17 @@ class TestBytes:
             with gateway.connect() as client:
                 client.sendall(b"x")
                 assert client.recv(1) == b"x"
-                if breaker == "server":
+                if resetting_side == "server":
                     with pytest.raises(ConnectionResetError):
                         client.recv(1)
                 else:
                     client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
-            if breaker == "client":
+            if resetting_side == "client":
                 assert seen.wait(TIMEOUT_S)
 
 
 class TestManyConnections:
-    def test_five_hundred_at_once(self, tmp_path: Path) -> None:
+    def test_serves_500_concurrent_connections_without_leaking_fds(self, tmp_path: Path) -> None:
         count = 500
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         assert hard >= 4 * count
@@ -232,7 +231,7 @@ class TestManyConnections:
                 Backend() as b,
                 GatewayProcess(tmp_path, f"--endpoints={a.address},{b.address}") as gateway,
             ):
-                before = fds(gateway)
+                before = count_fds(gateway)
                 with contextlib.ExitStack() as stack:
                     clients = [stack.enter_context(gateway.connect()) for _ in range(count)]
                     for number, client in enumerate(clients):
@@ -241,63 +240,63 @@ class TestManyConnections:
                         assert client.recv(100) == b"%d." % number
                     assert (a.accepted, b.accepted) == (count / 2, count / 2)
                     if SUBJECT is Kind.KVORUM:
-                        assert fds(gateway) - before <= 2 * count + 4
-                wait_until(lambda: fds(gateway) <= before + 4, "closed connections leave nothing", TIMEOUT_S)
+                        assert count_fds(gateway) - before <= 2 * count + 4
+                wait_until(lambda: count_fds(gateway) <= before + 4, "closed connections leave nothing", TIMEOUT_S)
                 wait_until(
                     lambda: a.connections == b.connections == 0, "the servers' connections are closed", TIMEOUT_S
                 )
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
-    @ours_alone
-    def test_at_the_limit_of_descriptors_connections_wait_until_others_end(self, tmp_path: Path) -> None:
-        with Backend() as backend, GatewayProcess(tmp_path, f"--endpoints={backend.address}", fds=64) as gateway:
-            places = gateway.lines(READY)[0]["connections-max"]
-            assert 0 < places <= 16
+    @kvorum_only
+    def test_accepting_pauses_at_fd_limit_and_resumes(self, tmp_path: Path) -> None:
+        with Backend() as backend, GatewayProcess(tmp_path, f"--endpoints={backend.address}", max_fds=64) as gateway:
+            max_connections = gateway.log_lines(READY)[0]["connections-max"]
+            assert 0 < max_connections <= 16
             with contextlib.ExitStack() as stack:
-                clients = [gateway.connect() for _ in range(places + 3)]
+                clients = [gateway.connect() for _ in range(max_connections + 3)]
                 for client in clients:
                     stack.enter_context(client)
                     client.sendall(b"x")
-                for client in clients[:places]:
+                for client in clients[:max_connections]:
                     assert client.recv(1) == b"x"
-                (line,) = gateway.wait_for(PAUSED)
-                assert line["connections"] == places
-                assert line["reason"] == f"all {places} connections are in use"
-                (line,) = gateway.lines("80% of file descriptors are used")
+                (line,) = gateway.wait_for_log(PAUSED)
+                assert line["connections"] == max_connections
+                assert line["reason"] == f"all {max_connections} connections are in use"
+                (line,) = gateway.log_lines("80% of file descriptors are used")
                 assert 51 <= line["used"] < line["limit"] == 64
-                assert backend.accepted == places
+                assert backend.accepted == max_connections
                 for client in clients[:3]:
                     client.close()
-                for client in clients[places:]:
+                for client in clients[max_connections:]:
                     assert client.recv(1) == b"x"
-            gateway.wait_for(RESUMED)
-            assert ask(gateway, b"y") == b"y"
+            gateway.wait_for_log(RESUMED)
+            assert round_trip(gateway, b"y") == b"y"
 
-    @ours_alone
+    @kvorum_only
     @pytest.mark.parametrize("descriptors", [None, 96], ids=["", "few-descriptors"])
-    def test_connections_that_end_in_every_way_leave_nothing(self, tmp_path: Path, descriptors: int | None) -> None:
-        """Ends, half-closes and resets on both sides at any moment, also with bytes under way and unread."""
+    def test_random_closes_and_resets_leak_no_fds(self, tmp_path: Path, descriptors: int | None) -> None:
+        """Closes, half-closes and resets on both sides at random moments, also with unread bytes in flight."""
 
         def serve(connection: socket.socket) -> None:
-            chance = random.Random(connection.recv(8))
-            if chance.random() < 0.2:
-                connection.sendall(bytes(chance.randrange(3_000_000)))
+            rng = random.Random(connection.recv(8))
+            if rng.random() < 0.2:
+                connection.sendall(bytes(rng.randrange(3_000_000)))
                 return
             while chunk := connection.recv(1 << 16):
-                if chance.random() < 0.02:
+                if rng.random() < 0.02:
                     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
                     return
                 connection.sendall(chunk)
 
-        def use(gateway: GatewayProcess, chance: random.Random) -> None:
+        def run_client(gateway: GatewayProcess, rng: random.Random) -> None:
             with gateway.connect() as client:
-                client.sendall(chance.randbytes(8))
-                for _ in range(chance.randrange(5)):
-                    client.sendall(bytes(chance.choice((1, 1000, 10_000))))
-                    if chance.random() < 0.5:
+                client.sendall(rng.randbytes(8))
+                for _ in range(rng.randrange(5)):
+                    client.sendall(bytes(rng.choice((1, 1000, 10_000))))
+                    if rng.random() < 0.5:
                         client.recv(1 << 20, socket.MSG_DONTWAIT)
-                match chance.randrange(3):
+                match rng.randrange(3):
                     case 0:
                         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
                     case 1:
@@ -306,16 +305,16 @@ class TestManyConnections:
 
         with Backend(serve) as a, Backend(serve) as b:
             flags = f"--endpoints={a.address},{b.address}"
-            with GatewayProcess(tmp_path, flags, fds=descriptors) as gateway:
-                before = fds(gateway)
+            with GatewayProcess(tmp_path, flags, max_fds=descriptors) as gateway:
+                before = count_fds(gateway)
 
                 def run(seed: int) -> None:
-                    chance = random.Random(seed)
+                    rng = random.Random(seed)
                     for _ in range(8):
                         try:
-                            use(gateway, chance)
+                            run_client(gateway, rng)
                         except TimeoutError:
-                            raise  # nobody may be left waiting
+                            raise  # no client may hang
                         except OSError:
                             continue  # the server broke it, or has nothing to read yet
 
@@ -327,69 +326,68 @@ class TestManyConnections:
                 wait_until(
                     lambda: a.connections == b.connections == 0, "the servers' connections are closed", TIMEOUT_S
                 )
-                wait_until(lambda: fds(gateway) <= before + 2 * FREE_PIPES_MAX, "nothing is left", TIMEOUT_S)
+                wait_until(lambda: count_fds(gateway) <= before + 2 * FREE_PIPES_MAX, "nothing is left", TIMEOUT_S)
                 assert gateway.process.poll() is None
-                assert len(gateway.lines()) == gateway.log_path.read_bytes().count(b"\n")
+                assert len(gateway.log_lines()) == gateway.log_path.read_bytes().count(b"\n")
 
 
-@ours_alone
-class TestNoRoom:
-    """The system gives fewer descriptors than it promised."""
+@kvorum_only
+class TestOutOfDescriptors:
+    """The descriptor limit is lowered after startup."""
 
-    def limit(self, gateway: GatewayProcess, number: int) -> None:
+    def set_fd_limit(self, gateway: GatewayProcess, number: int) -> None:
         _, hard = resource.prlimit(gateway.process.pid, resource.RLIMIT_NOFILE)
         resource.prlimit(gateway.process.pid, resource.RLIMIT_NOFILE, (number, hard))
 
-    def test_none_for_a_client(self, tmp_path: Path) -> None:
+    def test_accept_without_free_fd_pauses_then_resumes(self, tmp_path: Path) -> None:
         with Backend() as backend, GatewayProcess(tmp_path, f"--endpoints={backend.address}") as gateway:
-            self.limit(gateway, fds(gateway))
+            self.set_fd_limit(gateway, count_fds(gateway))
             with gateway.connect() as client:
                 client.sendall(b"x")
-                line = gateway.wait_for(PAUSED)[0]
+                line = gateway.wait_for_log(PAUSED)[0]
                 assert line["reason"] == "too many open files"
-                self.limit(gateway, 100)
+                self.set_fd_limit(gateway, 100)
                 assert client.recv(1) == b"x"
-            gateway.wait_for(RESUMED)
+            gateway.wait_for_log(RESUMED)
 
-    def test_none_for_an_endpoint(self, tmp_path: Path) -> None:
-        """That is no fault of the endpoint."""
+    def test_dial_without_free_fd_does_not_deactivate_endpoint(self, tmp_path: Path) -> None:
+        """That is not the endpoint's failure."""
         with Backend() as backend, GatewayProcess(tmp_path, f"--endpoints={backend.address}") as gateway:
-            before = fds(gateway)
-            self.limit(gateway, before + 1)
-            assert hear(gateway) == b""
-            (line,) = gateway.lines("cannot dial an endpoint")
+            before = count_fds(gateway)
+            self.set_fd_limit(gateway, before + 1)
+            assert connect_and_read(gateway) == b""
+            (line,) = gateway.log_lines("cannot dial an endpoint")
             assert (line["address"], line["error"]) == (backend.address, "too many open files")
-            self.limit(gateway, before + 10)
-            assert ask(gateway, b"x") == b"x"
-            assert gateway.lines(DEACTIVATED) == []
+            self.set_fd_limit(gateway, before + 10)
+            assert round_trip(gateway, b"x") == b"x"
+            assert gateway.log_lines(DEACTIVATED) == []
 
-    def test_none_for_a_pipe(self, tmp_path: Path) -> None:
-        """What a slow reader does not take is then held in memory."""
+    def test_relay_buffers_in_memory_without_free_fd_for_a_pipe(self, tmp_path: Path) -> None:
         message = bytes(range(256)) * (1 << 17)
         with Backend() as backend, GatewayProcess(tmp_path, f"--endpoints={backend.address}") as gateway:
-            self.limit(gateway, fds(gateway) + 2)
-            sent = threading.Thread(target=lambda: client.sendall(message))
+            self.set_fd_limit(gateway, count_fds(gateway) + 2)
+            sender = threading.Thread(target=lambda: client.sendall(message))
             with gateway.connect() as client:
-                sent.start()
-                assert read(client, len(message)) == message
-                sent.join()
+                sender.start()
+                assert read_exactly(client, len(message)) == message
+                sender.join()
 
 
-@ours_alone
+@kvorum_only
 class TestStop:
     @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-    def test_the_signal_ends_all_connections_and_is_the_status(self, tmp_path: Path, number: signal.Signals) -> None:
+    def test_signal_closes_connections_and_sets_exit_status(self, tmp_path: Path, number: signal.Signals) -> None:
         with Backend() as backend, GatewayProcess(tmp_path, f"--endpoints={backend.address}") as gateway:
             with gateway.connect() as client:
                 client.sendall(b"x")
                 assert client.recv(1) == b"x"
-                assert gateway.stop(number) == -number
+                assert gateway.kill(number) == -number
                 assert client.recv(1) == b""
-            (line,) = gateway.lines("stopping")
+            (line,) = gateway.log_lines("stopping")
             assert (line["signal"], line["connections"]) == (number.name, 1)
 
-    def test_a_connection_that_has_no_endpoint_yet_is_closed(self, tmp_path: Path) -> None:
-        """The endpoint's queue is full, so that it neither takes nor refuses."""
+    def test_shutdown_closes_connection_that_is_still_dialing(self, tmp_path: Path) -> None:
+        """The endpoint's backlog is full, so it neither accepts nor refuses the connection."""
         with contextlib.ExitStack() as stack:
             full = stack.enter_context(socket.socket())
             full.bind(("127.0.0.1", 0))
@@ -400,12 +398,12 @@ class TestStop:
                 filler.setblocking(False)
                 filler.connect_ex(address)
             gateway = stack.enter_context(GatewayProcess(tmp_path, f"--endpoints=127.0.0.1:{address[1]}"))
-            before = fds(gateway)
+            before = count_fds(gateway)
             client = stack.enter_context(gateway.connect())
-            wait_until(lambda: fds(gateway) == before + 2, "the gateway dials", TIMEOUT_S)
-            assert gateway.stop() == -signal.SIGTERM
+            wait_until(lambda: count_fds(gateway) == before + 2, "the gateway dials", TIMEOUT_S)
+            assert gateway.kill() == -signal.SIGTERM
             assert client.recv(1) == b""
-            assert gateway.lines("stopping")[0]["connections"] == 1
+            assert gateway.log_lines("stopping")[0]["connections"] == 1
 
     def test_a_second_signal_does_not_wait_for_slow_readers(self, tmp_path: Path) -> None:
         started = threading.Event()
@@ -417,11 +415,11 @@ class TestStop:
 
         with (
             Backend(serve) as backend,
-            GatewayProcess(tmp_path, f"--endpoints={backend.address}", patient=True) as gateway,
+            GatewayProcess(tmp_path, f"--endpoints={backend.address}", slow_stop=True) as gateway,
             gateway.connect() as slow,
         ):
             slow.recv(1)
             assert started.wait(TIMEOUT_S)
             gateway.process.send_signal(signal.SIGTERM)
-            gateway.wait_for("stopping")
-            assert gateway.stop(signal.SIGINT) == -signal.SIGTERM
+            gateway.wait_for_log("stopping")
+            assert gateway.kill(signal.SIGINT) == -signal.SIGTERM

@@ -1,4 +1,4 @@
-"""A member behind the gateway, asked with etcdctl."""
+"""etcdctl against a member behind the gateway."""
 
 import subprocess
 from pathlib import Path

@@ -19,55 +19,55 @@ from tests.gateway.backends import TIMEOUT_S, Backend, GatewayProcess
 READY, INACTIVE, FAILING = Readiness.READY, Readiness.INACTIVE, Readiness.FAILING
 
 
-def after(*results):
+def clusters_after_probes(*results):
     clusters = Clusters(2, 2)
     for index, readiness in enumerate(results):
         clusters.report(index, readiness)
     return clusters
 
 
-def usable(clusters):
+def usable_indexes(clusters):
     return [index for index in range(4) if clusters.is_usable(index)]
 
 
 def test_only_ready_members_of_one_cluster_are_used():
-    assert usable(after(READY, FAILING, READY, READY)) == [0]
+    assert usable_indexes(clusters_after_probes(READY, FAILING, READY, READY)) == [0]
 
 
-def test_the_standby_waits_for_the_first_probes_of_the_other_cluster():
-    clusters = after(FAILING)
+def test_standby_is_not_used_until_all_primary_members_were_probed():
+    clusters = clusters_after_probes(FAILING)
     assert not clusters.report(2, READY)
     clusters.report(1, FAILING)
     assert clusters.report(2, READY)
 
 
 def test_a_promotion_makes_all_reachable_replica_members_usable():
-    assert usable(after(INACTIVE, INACTIVE, INACTIVE, READY)) == [2, 3]
-    assert usable(after(INACTIVE, INACTIVE, FAILING, READY)) == [3]
+    assert usable_indexes(clusters_after_probes(INACTIVE, INACTIVE, INACTIVE, READY)) == [2, 3]
+    assert usable_indexes(clusters_after_probes(INACTIVE, INACTIVE, FAILING, READY)) == [3]
 
 
-def test_a_lost_source_is_used_again_only_after_it_was_a_replica():
-    clusters = after(FAILING, FAILING, FAILING, READY)
+def test_failed_source_cluster_is_reused_only_after_becoming_a_replica():
+    clusters = clusters_after_probes(FAILING, FAILING, FAILING, READY)
     clusters.report(3, FAILING)
     assert not clusters.report(0, READY)
     clusters.report(0, INACTIVE)
     assert clusters.report(0, READY)
 
 
-def test_a_failback_needs_no_probe_of_the_replica_state():
-    clusters = after(FAILING, FAILING, FAILING, READY)
+def test_failback_switches_without_seeing_the_source_as_replica():
+    clusters = clusters_after_probes(FAILING, FAILING, FAILING, READY)
     clusters.report(3, INACTIVE)
     assert clusters.report(0, READY)
 
 
 def test_probes_are_fast_only_while_no_member_is_usable():
-    clusters = after(READY, FAILING, INACTIVE, INACTIVE)
+    clusters = clusters_after_probes(READY, FAILING, INACTIVE, INACTIVE)
     assert (clusters.probe_interval_s(0), clusters.probe_interval_s(2)) == (READY_INTERVAL_S, STANDBY_INTERVAL_S)
     clusters.report(0, INACTIVE)
     assert {clusters.probe_interval_s(index) for index in range(4)} == {SEARCH_INTERVAL_S}
 
 
-class Member(Backend):
+class FakeMember(Backend):
     """Responds to probes with `error`, and to anything else with its name."""
 
     def __init__(self, name, error=""):
@@ -88,37 +88,37 @@ class Member(Backend):
         wait_until(lambda: self.probes > seen + 2, "probes", TIMEOUT_S)
 
 
-def name_behind(connection):
+def backend_name(connection):
     connection.sendall(b"?")
     return connection.recv(1)
 
 
 def test_connections_move_only_when_the_other_cluster_is_active(tmp_path):
     with (
-        contextlib.closing(Member(b"a")) as source,
-        contextlib.closing(Member(b"b", errors.IS_REPLICA.message)) as replica,
+        contextlib.closing(FakeMember(b"a")) as source,
+        contextlib.closing(FakeMember(b"b", errors.IS_REPLICA.message)) as replica,
         GatewayProcess(tmp_path, f"--endpoints={source.address}", f"--standby-endpoints={replica.address}") as gateway,
         gateway.connect() as established,
     ):
-        assert name_behind(established) == b"a"
+        assert backend_name(established) == b"a"
         source.fail("RAFT NO LEADER")
         with gateway.connect() as held:
             source.fail(errors.IS_FROZEN.message)
-            assert name_behind(established) == b"a"
+            assert backend_name(established) == b"a"
             replica.error = ""
-            assert name_behind(held) == b"b"
+            assert backend_name(held) == b"b"
             assert established.recv(1) == b""
-        assert len(gateway.lines("switched to the other cluster")) == 1
+        assert len(gateway.log_lines("switched to the other cluster")) == 1
 
 
-def test_a_held_connection_is_closed_at_its_deadline(tmp_path, monkeypatch):
+def test_connection_waiting_for_active_cluster_is_closed_at_deadline(tmp_path, monkeypatch):
     code = "import sys; from kvorum.gateway import command, process; process.HOLD_S = 0.1; command.main(sys.argv[1:])"
-    monkeypatch.setattr("tests.gateway.backends.PATIENT", [sys.executable, "-c", code])
-    with contextlib.closing(Member(b"a", "down")) as one, contextlib.closing(Member(b"b", "down")) as other:
+    monkeypatch.setattr("tests.gateway.backends.SLOW_STOP_COMMAND", [sys.executable, "-c", code])
+    with contextlib.closing(FakeMember(b"a", "down")) as one, contextlib.closing(FakeMember(b"b", "down")) as other:
         flags = (f"--endpoints={one.address}", f"--standby-endpoints={other.address}")
-        with GatewayProcess(tmp_path, *flags, patient=True) as gateway, gateway.connect() as held:
+        with GatewayProcess(tmp_path, *flags, slow_stop=True) as gateway, gateway.connect() as held:
             assert held.recv(1) == b""
-            gateway.wait_for("no active endpoint; closing client connections")
+            gateway.wait_for_log("no active endpoint; closing client connections")
 
 
 @pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.value)
@@ -144,8 +144,10 @@ def test_a_probe_fails_for_corrupt_but_not_for_nospace(kind):
 )
 def test_bad_flags_are_rejected(flags, error):
     with contextlib.closing(Backend()) as one, contextlib.closing(Backend()) as other:
-        given = f"--listen-addr=127.0.0.1:0 --endpoints={{one}} {flags}".format(one=one.address, other=other.address)
-        command = [sys.executable, "-m", "kvorum.gateway", "start", *given.split()]
+        arguments = f"--listen-addr=127.0.0.1:0 --endpoints={{one}} {flags}".format(
+            one=one.address, other=other.address
+        )
+        command = [sys.executable, "-m", "kvorum.gateway", "start", *arguments.split()]
         result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert result.returncode == 1
     assert error in result.stderr

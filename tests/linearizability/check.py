@@ -1,10 +1,10 @@
-"""Whether a correct store could have shown its clients what they saw.
+"""Checks that a history is linearizable.
 
-Every revision but the first has one transaction that made it, and every reply says at which revision it was given. So
-the order in which things happened need not be searched for, as in general (Wing & Gong, "Testing and Verifying
-Concurrent Objects", 1993): a write stands at its own revision, a read right after the one it names. What remains is to
-check that each reply is what its request gives in that place, that the places agree with real time, and that every
-revision was made by somebody, once: by an acknowledged write, or by one whose outcome is unknown, or by a lease's end.
+One transaction creates each revision but the first, and every reply carries its revision. So there is no need to search
+for an order, as in the general case (Wing & Gong, "Testing and Verifying Concurrent Objects", 1993): a write is
+linearized at its own revision, a read right after the one in its header. It remains to check that each reply is right
+at that point, that the order agrees with real time, and that every revision has exactly one cause: an acknowledged
+write, a write with an unknown outcome, or the end of a lease.
 """
 
 from __future__ import annotations
@@ -29,28 +29,28 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from tests.linearizability.history import History, Operation, Request, Session, one_line
-from tests.linearizability.leases import Leases
+from tests.linearizability.history import History, Operation, Request, Session, format_one_line
+from tests.linearizability.leases import LeaseChecker
 from tests.linearizability.replay import Execution, Replay
 from tests.linearizability.watching import check_watch
 
 
 def check(history: History, *, clock_error: float = 0.0) -> list[str]:
-    """Every way in which the history cannot be that of one correct store; empty for a correct one.
+    """Lists the violations in the history; empty if there are none.
 
-    `clock_error` is how much faster than the clients' clock a server's may run, as a fraction of the time that passes:
-    leases end by the server's.
+    `clock_error` is how much faster than the clients' clock a server's may run, as a fraction: leases expire by the
+    server's.
     """
     replay = Replay(history.revisions)
-    placed = [_Placed.of(operation) for operation in history.operations]
-    known = _known(history, placed)
-    leases = Leases(history, replay, _first_seen(known), clock_error)
+    linearized = [_Linearized.from_operation(operation) for operation in history.operations]
+    observations = _observations(history, linearized)
+    leases = LeaseChecker(history, replay, _first_seen(observations), clock_error)
     problems = [*replay.problems]
-    problems += _check_replies(replay, placed)
-    problems += _check_real_time(known, placed)
-    problems += _check_sessions(placed)
-    problems += _check_makers(replay, known, placed, leases)
-    problems += _check_compactions(placed)
+    problems += _check_replies(replay, linearized)
+    problems += _check_real_time(observations, linearized)
+    problems += _check_sessions(linearized)
+    problems += _check_revision_causes(replay, observations, linearized, leases)
+    problems += _check_compactions(linearized)
     problems += leases.problems
     for number, watch in enumerate(history.watches):
         problems += [f"watch {number}: {problem}" for problem in check_watch(watch, replay)]
@@ -58,18 +58,18 @@ def check(history: History, *, clock_error: float = 0.0) -> list[str]:
 
 
 @dataclass(slots=True)
-class _Placed:
-    """An operation and its place: the revision it was answered at (0: unknown), and whether it made that revision."""
+class _Linearized:
+    """An operation, the revision of its response (0: unknown), and whether it created that revision."""
 
     operation: Operation
     revision: int
     wrote: bool
-    fresh: bool  # must show all that was known when it began
+    linearizable: bool  # must reflect every revision seen before it began
 
     @classmethod
-    def of(cls, operation: Operation) -> _Placed:
+    def from_operation(cls, operation: Operation) -> _Linearized:
         reply = operation.outcome
-        if reply is None or isinstance(reply, Status | LeaseKeepAliveResponse):  # that one's header is the leader's
+        if reply is None or isinstance(reply, Status | LeaseKeepAliveResponse):  # a keep-alive has the leader's header
             return cls(operation, 0, False, False)
         wrote = isinstance(operation.request, PutRequest) or _has_written(reply)
         return cls(operation, reply.header.revision, wrote, not _is_serializable(operation.request))
@@ -87,7 +87,7 @@ def _has_written(reply: Message) -> bool:
 
 
 def _is_serializable(request: Request) -> bool:
-    """Whether the request allows an answer that is not the newest; what is logged is always new."""
+    """Whether the request allows a stale response. Requests that go through the log never do."""
     if isinstance(request, RangeRequest):
         return request.serializable
     if isinstance(request, TxnRequest):
@@ -116,16 +116,16 @@ def _execute(execution: Execution, request: Request) -> Message | None:
 # replies
 
 
-def _check_replies(replay: Replay, placed: Iterable[_Placed]) -> list[str]:
+def _check_replies(replay: Replay, linearized: Iterable[_Linearized]) -> list[str]:
     problems = []
-    for one in placed:
-        operation, revision = one.operation, one.revision
+    for op in linearized:
+        operation, revision = op.operation, op.revision
         if not revision:
             continue
         if revision > replay.last:
             problems.append(f"answered at a revision that was lost: {operation}")
             continue
-        execution = Execution(replay, revision - one.wrote)
+        execution = Execution(replay, revision - op.wrote)
         try:
             expected = _execute(execution, operation.request)
         except ApiError as error:
@@ -133,156 +133,159 @@ def _check_replies(replay: Replay, placed: Iterable[_Placed]) -> list[str]:
             continue
         if expected is None:
             continue
-        if one.wrote != bool(execution.events):
+        if op.wrote != bool(execution.events):
             problems.append(
-                f"changes {_lines(execution.events)} at {revision}, but was answered otherwise: {operation}"
+                f"changes {_format_events(execution.events)} at {revision}, but was answered otherwise: {operation}"
             )
-        elif one.wrote and not same_events(execution.events, replay.events(revision)):
-            problems.append(f"acknowledged, but revision {revision} is {_lines(replay.events(revision))}: {operation}")
-        elif _bare(operation.outcome) != expected:
-            problems.append(f"should have been answered with {one_line(expected)}: {operation}")
+        elif op.wrote and not same_events(execution.events, replay.events(revision)):
+            problems.append(
+                f"acknowledged, but revision {revision} is {_format_events(replay.events(revision))}: {operation}"
+            )
+        elif _with_revision_only_header(operation.outcome) != expected:
+            problems.append(f"should have been answered with {format_one_line(expected)}: {operation}")
     return problems
 
 
-def _lines(events: Iterable[Event]) -> str:
-    return " ".join(one_line(event) for event in events)
+def _format_events(events: Iterable[Event]) -> str:
+    return " ".join(format_one_line(event) for event in events)
 
 
-def _bare(reply: object) -> Message:
-    """A reply whose header has the revision alone."""
+def _with_revision_only_header(reply: object) -> Message:
     assert isinstance(reply, Message)
-    bare = type(reply)()
-    bare.CopyFrom(reply)
+    stripped = type(reply)()
+    stripped.CopyFrom(reply)
     revision = reply.header.revision  # type: ignore[attr-defined]  # every reply of the API has a header
-    bare.header.Clear()  # type: ignore[attr-defined]
-    bare.header.revision = revision  # type: ignore[attr-defined]
-    return bare
+    stripped.header.Clear()  # type: ignore[attr-defined]
+    stripped.header.revision = revision  # type: ignore[attr-defined]
+    return stripped
 
 
-def same_events(ones: Sequence[Event], others: Sequence[Event]) -> bool:
+def same_events(events: Sequence[Event], other_events: Sequence[Event]) -> bool:
     """Whether two transactions changed the same; previous values are not compared."""
-    return len(ones) == len(others) and all(
-        one.type == other.type and one.kv == other.kv for one, other in zip(ones, others, strict=True)
+    return len(events) == len(other_events) and all(
+        left.type == other.type and left.kv == other.kv for left, other in zip(events, other_events, strict=True)
     )
 
 
 # real time
 
 
-class _Known(NamedTuple):
-    """At that time somebody had seen that revision."""
+class _Observation(NamedTuple):
+    """A revision, and a time at which a client or the recorder had seen it."""
 
     at_s: float
     revision: int
 
 
-def _known(history: History, placed: Iterable[_Placed]) -> list[_Known]:
-    known = [_Known(one.operation.ended_s, one.revision) for one in placed if one.revision]
-    known += [
-        _Known(received.at_s, received.events[-1].kv.mod_revision)
+def _observations(history: History, linearized: Iterable[_Linearized]) -> list[_Observation]:
+    observations = [_Observation(op.operation.ended_s, op.revision) for op in linearized if op.revision]
+    observations += [
+        _Observation(received.at_s, received.events[-1].kv.mod_revision)
         for watch in history.watches
         for received in watch.received
         if received.events
     ]
-    known += [_Known(seen_s, number) for number, _, seen_s in history.revisions if seen_s < math.inf]
-    return sorted(known)
+    observations += [_Observation(seen_s, number) for number, _, seen_s in history.revisions if seen_s < math.inf]
+    return sorted(observations)
 
 
-def _first_seen(known: Iterable[_Known]) -> dict[int, float]:
-    """Since when each revision is known to be there: whoever sees one knows of all before it."""
+def _first_seen(observations: Iterable[_Observation]) -> dict[int, float]:
+    """When each revision was first known to exist: seeing one implies all before it."""
     first: dict[int, float] = {}
-    for at_s, revision in known:
+    for at_s, revision in observations:
         for seen in range(len(first) + 2, revision + 1):
             first[seen] = at_s
     return first
 
 
-class _Floor:
-    """The highest revision anybody had seen before a time; asked in order of time."""
+class _RevisionFloor:
+    """The highest revision seen before a time. Query it in order of time."""
 
-    def __init__(self, known: Sequence[_Known]) -> None:
-        self._known = known
-        self._at = 0
+    def __init__(self, observations: Sequence[_Observation]) -> None:
+        self._observations = observations
+        self._position = 0
         self._revision = 0
 
     def before(self, time_s: float) -> int:
-        while self._at < len(self._known) and self._known[self._at].at_s < time_s:
-            self._revision = max(self._revision, self._known[self._at].revision)
-            self._at += 1
+        while self._position < len(self._observations) and self._observations[self._position].at_s < time_s:
+            self._revision = max(self._revision, self._observations[self._position].revision)
+            self._position += 1
         return self._revision
 
 
-def _check_real_time(known: Sequence[_Known], placed: Sequence[_Placed]) -> list[str]:
-    """What was seen before an operation began lies before it: a later write is newer, a later read not older."""
+def _check_real_time(observations: Sequence[_Observation], linearized: Sequence[_Linearized]) -> list[str]:
+    """An operation is ordered after all revisions seen before it began: a write is newer, a read not older."""
     problems = []
-    floor = _Floor(known)
-    for one in sorted(placed, key=lambda one: one.operation.began_s):
-        least = floor.before(one.operation.began_s)
-        if one.revision and one.fresh and one.revision < least + one.wrote:
-            problems.append(f"stale: revision {least} was known before it began: {one.operation}")
+    floor = _RevisionFloor(observations)
+    for op in sorted(linearized, key=lambda op: op.operation.began_s):
+        floor_revision = floor.before(op.operation.began_s)
+        if op.revision and op.linearizable and op.revision < floor_revision + op.wrote:
+            problems.append(f"stale: revision {floor_revision} was known before it began: {op.operation}")
     return problems
 
 
-def _check_sessions(placed: Sequence[_Placed]) -> list[str]:
-    """One life of a member never goes back."""
+def _check_sessions(linearized: Sequence[_Linearized]) -> list[str]:
+    """Within one run of a member, revisions never decrease."""
     problems = []
-    by_session: dict[Session, list[_Placed]] = {}
-    for one in placed:
-        if one.revision:
-            by_session.setdefault(one.operation.session, []).append(one)
-    for of_session in by_session.values():
-        floor = _Floor(sorted(_Known(one.operation.ended_s, one.revision) for one in of_session))
-        for one in sorted(of_session, key=lambda one: one.operation.began_s):
-            known = floor.before(one.operation.began_s)
-            if one.revision < known:
-                problems.append(f"back in time: this member had answered at {known} before: {one.operation}")
+    by_session: dict[Session, list[_Linearized]] = {}
+    for op in linearized:
+        if op.revision:
+            by_session.setdefault(op.operation.session, []).append(op)
+    for session_ops in by_session.values():
+        floor = _RevisionFloor(sorted(_Observation(op.operation.ended_s, op.revision) for op in session_ops))
+        for op in sorted(session_ops, key=lambda op: op.operation.began_s):
+            floor_revision = floor.before(op.operation.began_s)
+            if op.revision < floor_revision:
+                problems.append(f"back in time: this member had answered at {floor_revision} before: {op.operation}")
     return problems
 
 
-# who made each revision
+# the cause of each revision
 
 
-class _Attempt(NamedTuple):
+class _UnknownWrite(NamedTuple):
     """A request with an unknown outcome, and the highest revision known when it began."""
 
     operation: Operation
-    known: int
+    known_revision: int
 
 
-def _check_makers(replay: Replay, known: Sequence[_Known], placed: Sequence[_Placed], leases: Leases) -> list[str]:
+def _check_revision_causes(
+    replay: Replay, observations: Sequence[_Observation], linearized: Sequence[_Linearized], leases: LeaseChecker
+) -> list[str]:
     problems = []
-    makers: dict[int, Operation] = {}
-    for one in placed:
-        if one.wrote:
-            other = makers.setdefault(one.revision, one.operation)
-            if other is not one.operation:
-                problems.append(f"both were acknowledged with revision {one.revision}: {other} and {one.operation}")
-    floor = _Floor(known)
+    writers: dict[int, Operation] = {}
+    for op in linearized:
+        if op.wrote:
+            other = writers.setdefault(op.revision, op.operation)
+            if other is not op.operation:
+                problems.append(f"both were acknowledged with revision {op.revision}: {other} and {op.operation}")
+    floor = _RevisionFloor(observations)
     attempts = [
-        _Attempt(one.operation, floor.before(one.operation.began_s))
-        for one in sorted(placed, key=lambda one: one.operation.began_s)
-        if one.operation.outcome is None
-        and isinstance(one.operation.request, PutRequest | DeleteRangeRequest | TxnRequest)
+        _UnknownWrite(op.operation, floor.before(op.operation.began_s))
+        for op in sorted(linearized, key=lambda op: op.operation.began_s)
+        if op.operation.outcome is None
+        and isinstance(op.operation.request, PutRequest | DeleteRangeRequest | TxnRequest)
     ]
     unclaimed = [
         revision
         for revision in range(2, replay.last + 1)
-        if revision not in makers and leases.ended_by(revision) is None
+        if revision not in writers and leases.lease_ended_at(revision) is None
     ]
     candidates = {
-        revision: [number for number, attempt in enumerate(attempts) if _could_make(replay, attempt, revision)]
+        revision: [number for number, attempt in enumerate(attempts) if _could_have_written(replay, attempt, revision)]
         for revision in unclaimed
     }
-    made_by = _match(candidates)
+    attempt_by_revision = _maximum_matching(candidates)
     for revision in unclaimed:
-        if revision not in made_by:
-            why = "by no request" if not candidates[revision] else "by one that made another revision"
-            problems.append(f"revision {revision} was made {why}: {_lines(replay.events(revision))}")
+        if revision not in attempt_by_revision:
+            cause = "by no request" if not candidates[revision] else "by one that made another revision"
+            problems.append(f"revision {revision} was made {cause}: {_format_events(replay.events(revision))}")
     return problems
 
 
-def _could_make(replay: Replay, attempt: _Attempt, revision: int) -> bool:
-    if revision <= attempt.known:
+def _could_have_written(replay: Replay, attempt: _UnknownWrite, revision: int) -> bool:
+    if revision <= attempt.known_revision:
         return False
     events = replay.events(revision)
     if not _may_touch(attempt.operation.request, events[0] if events else None):
@@ -296,14 +299,14 @@ def _could_make(replay: Replay, attempt: _Attempt, revision: int) -> bool:
 
 
 def _may_touch(request: Request, event: Event | None) -> bool:
-    """Spares most executions: a put of another value cannot have made this event."""
+    """A cheap filter: a put of another value cannot have caused this event."""
     if event is None or not isinstance(request, PutRequest):
         return event is not None
     return event.kv.key == request.key and (request.ignore_value or event.kv.value == request.value)
 
 
-def _match(candidates: dict[int, list[int]]) -> dict[int, int]:
-    """As many revisions as possible, each with an attempt of its own: augmenting paths (Kuhn, 1955)."""
+def _maximum_matching(candidates: dict[int, list[int]]) -> dict[int, int]:
+    """Matches as many revisions as possible with distinct attempts, by augmenting paths (Kuhn, 1955)."""
     owner: dict[int, int] = {}  # attempt -> revision
 
     def assign(revision: int, tried: set[int]) -> bool:
@@ -324,37 +327,38 @@ def _match(candidates: dict[int, list[int]]) -> dict[int, int]:
 # compaction
 
 
-def _check_compactions(placed: Sequence[_Placed]) -> list[str]:
-    """After a compaction is acknowledged no fresh read shows what lies below; before one began, all can be read."""
+def _check_compactions(linearized: Sequence[_Linearized]) -> list[str]:
+    """After an acknowledged compaction no linearizable read returns older revisions; before one began, all are
+    readable."""
     problems = []
-    compactions = [one for one in placed if isinstance(one.operation.request, CompactionRequest)]
-    for one in placed:
-        operation = one.operation
-        asked = operation.request.revision if isinstance(operation.request, RangeRequest | CompactionRequest) else 0
-        if asked <= 0:
+    compactions = [op for op in linearized if isinstance(op.operation.request, CompactionRequest)]
+    for op in linearized:
+        operation = op.operation
+        revision = operation.request.revision if isinstance(operation.request, RangeRequest | CompactionRequest) else 0
+        if revision <= 0:
             continue
         if operation.outcome == errors.COMPACTED:
             began = [
                 other.operation.began_s
                 for other in compactions
-                if other is not one
-                and _compacts_beyond(other.operation, asked, isinstance(operation.request, CompactionRequest))
+                if other is not op
+                and _compacts_beyond(other.operation, revision, isinstance(operation.request, CompactionRequest))
             ]
             if min(began, default=math.inf) > operation.ended_s:
                 problems.append(f"nobody had compacted that: {operation}")
-        elif one.revision and one.fresh and isinstance(operation.outcome, RangeResponse):
+        elif op.revision and op.linearizable and isinstance(operation.outcome, RangeResponse):
             problems += [
                 f"a revision compacted before it began: {operation}"
                 for other in compactions
                 if other.revision
                 and other.operation.ended_s < operation.began_s
-                and _compacts_beyond(other.operation, asked, False)
+                and _compacts_beyond(other.operation, revision, False)
             ]
     return problems
 
 
-def _compacts_beyond(operation: Operation, asked: int, inclusive: bool) -> bool:
+def _compacts_beyond(operation: Operation, revision: int, inclusive: bool) -> bool:
     assert isinstance(operation.request, CompactionRequest)
     if isinstance(operation.outcome, Status):
         return False
-    return operation.request.revision > asked or (inclusive and operation.request.revision == asked)
+    return operation.request.revision > revision or (inclusive and operation.request.revision == revision)

@@ -1,7 +1,7 @@
-"""What clients of a cluster asked and were told, in the form that the checker judges.
+"""The requests and responses of a cluster's clients, as the checker's input.
 
-Whoever runs clients, in a simulation or against real processes, records this. Times are those of one clock that all
-clients share, in seconds; it need not be anything that a server sees.
+The simulator and the crash tests record this. Times are in seconds, on one clock that all clients share; servers need
+not see it.
 """
 
 from __future__ import annotations
@@ -61,13 +61,13 @@ Reply = (
 _UNKNOWN_OUTCOMES = (Code.CANCELLED, Code.UNKNOWN, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNAVAILABLE)
 
 
-def is_refusal(status: Status) -> bool:
-    """Whether the error says that nothing was done; else the request may have been done, or may still be."""
+def is_rejection(status: Status) -> bool:
+    """Whether the error guarantees that the request was not applied."""
     return status == errors.REQUEST_TOO_MANY_REQUESTS or status.code not in _UNKNOWN_OUTCOMES
 
 
 class Session(NamedTuple):
-    """One life of one server as a client sees it: within it, time does not go back even for serializable reads."""
+    """One run of one member: within it, revisions never decrease, even for serializable reads."""
 
     member: int
     generation: int
@@ -75,11 +75,11 @@ class Session(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One request and what became of it.
+    """A request and its outcome.
 
-    `outcome` is the reply; or the error it was refused with, when that error says that nothing was done; or None when
-    nobody knows: a timeout, a lost connection, a leader that changed meanwhile. Then it may have happened, once, at any
-    time after it began, also after `ended_s`.
+    `outcome` is the reply; or the error, if that guarantees that nothing was applied; or None if it is unknown, as
+    after a timeout, a lost connection or a leader change. Then the request may take effect, once, at any time after it
+    began, even after `ended_s`.
     """
 
     began_s: float
@@ -90,18 +90,19 @@ class Operation:
 
     def __str__(self) -> str:
         outcome = self.outcome
-        answer = "?" if outcome is None else outcome.message if isinstance(outcome, Status) else one_line(outcome)
+        response = (
+            "?" if outcome is None else outcome.message if isinstance(outcome, Status) else format_one_line(outcome)
+        )
         span = f"{self.began_s:.6f} to {self.ended_s:.6f} s at {self.session.member:x}/{self.session.generation}"
-        return f"{type(self.request).__name__} {one_line(self.request)} -> {answer} ({span})"
+        return f"{type(self.request).__name__} {format_one_line(self.request)} -> {response} ({span})"
 
 
-def one_line(message: Message) -> str:
-    """A message as text for people."""
+def format_one_line(message: Message) -> str:
     return "{" + MessageToString(message, as_one_line=True) + "}"
 
 
 class Received(NamedTuple):
-    """One answer of a watch: its events in order (none: progress), and the header's revision."""
+    """One watch response: its events in order (none: a progress notification), and the header's revision."""
 
     at_s: float
     revision: int
@@ -110,10 +111,10 @@ class Received(NamedTuple):
 
 @dataclass(slots=True)
 class Watch:
-    """What one watcher was sent, over all its streams: it resumes after the last revision it has seen.
+    """The responses of one watcher over all its streams; it resumes after the last revision it has seen.
 
-    `start_revision` is that of the first event it is owed: what was asked, or 1 more than the revision of the `created`
-    answer. `seen_to`, if known, is a revision up to which it must have received everything.
+    `start_revision` is that of the first event it must get: the requested one, or 1 more than the revision of the
+    `created` response. `seen_to`, if known, is a revision up to which it must have received everything.
     """
 
     key: bytes
@@ -126,7 +127,7 @@ class Watch:
     seen_to: int = 0
 
     def resume_revision(self) -> int:
-        """From which revision on the next stream is to be asked."""
+        """The start revision for the next stream."""
         last = self.received[-1] if self.received else None
         if last is None:
             return self.start_revision
@@ -134,9 +135,9 @@ class Watch:
 
 
 class Revision(NamedTuple):
-    """One revision of the store: its events in the order in which its transaction wrote.
+    """One revision of the store, with its events in the transaction's order.
 
-    `seen_s`: a time at which it certainly was in the store of a member, if the recorder can look that deep.
+    `seen_s` is a time at which a member's store certainly had it, if the recorder can inspect stores.
     """
 
     number: int

@@ -1,6 +1,6 @@
-"""The store's states, as its log of revisions gives them, and what a request does to one: the plainest Python there is.
+"""A simple model of the store: its states, from the log of revisions, and the effect of a request on a state.
 
-No code of the store is used here, so that the two can be held against each other.
+It shares no code with the store, so that each checks the other.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from tests.linearizability.history import Revision, one_line
+from tests.linearizability.history import Revision, format_one_line
 
 _TARGETS = ("version", "create_revision", "mod_revision", "value", "lease")
 _SORT_FIELDS = ("key", "version", "create_revision", "mod_revision", "value")
@@ -37,11 +37,11 @@ def contains(key: bytes, range_end: bytes, candidate: bytes) -> bool:
     return candidate >= key and (range_end == b"\0" or candidate < range_end)
 
 
-class _Path(NamedTuple):
+class _TxnPath(NamedTuple):
     """Which branch a transaction takes, and each of those nested in that branch."""
 
     succeeded: bool
-    nested: list[_Path]
+    nested: list[_TxnPath]
 
 
 class _Versions(NamedTuple):
@@ -50,7 +50,7 @@ class _Versions(NamedTuple):
 
 
 class Replay:
-    """Every state the store had. `problems` says where the log is none that a store can have made."""
+    """Every state of the store. `problems` lists the inconsistencies of the log."""
 
     def __init__(self, revisions: Iterable[Revision]) -> None:
         self.problems: list[str] = []
@@ -63,29 +63,28 @@ class Replay:
         self._keys = sorted(self._versions)
 
     def events(self, revision: int) -> tuple[Event, ...]:
-        """What a revision changed; nothing for one that is not in the log."""
+        """Empty for a revision that is not in the log."""
         return self._events.get(revision, ())
 
-    def at(self, key: bytes, revision: int) -> KeyValue | None:
-        """A key's value in the state that a revision left."""
+    def value_at(self, key: bytes, revision: int) -> KeyValue | None:
         versions = self._versions.get(key)
         if versions is None:
             return None
-        place = bisect_right(versions.revisions, revision)
-        return versions.values[place - 1] if place else None
+        position = bisect_right(versions.revisions, revision)
+        return versions.values[position - 1] if position else None
 
-    def within(self, key: bytes, range_end: bytes, revision: int) -> list[KeyValue]:
-        """The live keys of a range in the state that a revision left, in order."""
+    def range_at(self, key: bytes, range_end: bytes, revision: int) -> list[KeyValue]:
+        """The live keys of a range, in order."""
         if not range_end:
             keys: Sequence[bytes] = [key]
         else:
             keys = [candidate for candidate in self._keys if contains(key, range_end, candidate)]
-        found = (self.at(candidate, revision) for candidate in keys)
+        found = (self.value_at(candidate, revision) for candidate in keys)
         return [kv for kv in found if kv is not None]
 
-    def attached(self, lease_id: int, revision: int) -> list[bytes]:
-        """The keys that hang on a lease in the state that a revision left, sorted."""
-        kvs = (self.at(key, revision) for key in self._keys)
+    def lease_keys_at(self, lease_id: int, revision: int) -> list[bytes]:
+        """Sorted."""
+        kvs = (self.value_at(key, revision) for key in self._keys)
         return [kv.key for kv in kvs if kv is not None and kv.lease == lease_id]
 
     def _add(self, revision: Revision) -> None:
@@ -98,11 +97,11 @@ class Replay:
         self._events[number] = events
         for event in events:
             key = event.kv.key
-            before = self.at(key, number - 1)
-            problem = _impossible(event, number, before)
+            before = self.value_at(key, number - 1)
+            problem = _event_problem(event, number, before)
             if problem:
                 self.problems.append(
-                    f"revision {number}: {problem}: {one_line(event)} after {before and one_line(before)}"
+                    f"revision {number}: {problem}: {format_one_line(event)} after {before and format_one_line(before)}"
                 )
             versions = self._versions.setdefault(key, _Versions([], []))
             if versions.revisions and versions.revisions[-1] == number:
@@ -111,7 +110,7 @@ class Replay:
             versions.values.append(None if event.type == Event.DELETE else event.kv)
 
 
-def _impossible(event: Event, number: int, before: KeyValue | None) -> str | None:
+def _event_problem(event: Event, number: int, before: KeyValue | None) -> str | None:
     kv = event.kv
     if kv.mod_revision != number:
         return "an event of another revision"
@@ -122,7 +121,7 @@ def _impossible(event: Event, number: int, before: KeyValue | None) -> str | Non
 
 
 class Execution:
-    """One request executed in the state that `revision` left: the events it makes, then at `revision` + 1."""
+    """Executes one request on the state at `revision`; its events have `revision` + 1."""
 
     def __init__(self, replay: Replay, revision: int) -> None:
         self._replay = replay
@@ -132,43 +131,43 @@ class Execution:
 
     @property
     def header(self) -> ResponseHeader:
-        """Revision alone: the other fields are those of whoever answers."""
+        """Only the revision: the other fields depend on the responding member."""
         return ResponseHeader(revision=self._revision + bool(self.events))
 
     def range(self, request: RangeRequest) -> RangeResponse:
-        """Raises FUTURE_REV. What was compacted is not known here."""
+        """Raises FUTURE_REV. Compactions are not modelled."""
         if request.revision > self._revision:
             raise ApiError(errors.FUTURE_REV)
         if request.revision > 0:
-            found = self._replay.within(request.key, request.range_end, request.revision)
+            found = self._replay.range_at(request.key, request.range_end, request.revision)
         else:
-            found = self._within(request.key, request.range_end)
+            found = self._range(request.key, request.range_end)
         response = RangeResponse(header=self.header, count=len(found))
         if request.count_only:
             return response
-        kept = [kv for kv in found if _passes(kv, request)]
+        matching = [kv for kv in found if _passes_filters(kv, request)]
         limit = request.limit
-        if request.sort_order == RangeRequest.NONE and not _filters(request) and limit > 0:
-            kept = kept[: limit + 1]
+        if request.sort_order == RangeRequest.NONE and not _has_revision_filters(request) and limit > 0:
+            matching = matching[: limit + 1]
         name = _SORT_FIELDS[request.sort_target]
         if name != "key" or request.sort_order == RangeRequest.DESCEND:
-            kept.sort(key=lambda kv: getattr(kv, name), reverse=request.sort_order == RangeRequest.DESCEND)
-        response.more = 0 < limit < len(kept)
-        for kv in kept[:limit] if limit > 0 else kept:
-            shown = response.kvs.add()
-            shown.CopyFrom(kv)
+            matching.sort(key=lambda kv: getattr(kv, name), reverse=request.sort_order == RangeRequest.DESCEND)
+        response.more = 0 < limit < len(matching)
+        for kv in matching[:limit] if limit > 0 else matching:
+            result_kv = response.kvs.add()
+            result_kv.CopyFrom(kv)
             if request.keys_only:
-                shown.ClearField("value")
+                result_kv.ClearField("value")
                 if request.sort_target != RangeRequest.VALUE:
-                    shown.ClearField("lease")
+                    result_kv.ClearField("lease")
         return response
 
     def put(self, request: PutRequest) -> PutResponse:
         """Raises KEY_NOT_FOUND."""
-        main = self._revision + 1
+        new_revision = self._revision + 1
         before = self._get(request.key)
         kv = KeyValue(key=request.key, value=request.value, lease=request.lease)
-        kv.mod_revision = kv.create_revision = main
+        kv.mod_revision = kv.create_revision = new_revision
         kv.version = 1
         if before is not None:
             kv.create_revision = before.create_revision
@@ -183,69 +182,70 @@ class Execution:
         return PutResponse(header=self.header, prev_kv=before if request.prev_kv else None)
 
     def delete_range(self, request: DeleteRangeRequest) -> DeleteRangeResponse:
-        """Every key of the range that is there."""
-        found = self._within(request.key, request.range_end)
+        found = self._range(request.key, request.range_end)
         self.delete([kv.key for kv in found])
         return DeleteRangeResponse(header=self.header, deleted=len(found), prev_kvs=found if request.prev_kv else ())
 
     def delete(self, keys: Iterable[bytes]) -> None:
-        """Those keys, which are there."""
-        main = self._revision + 1
+        """The keys must exist."""
+        new_revision = self._revision + 1
         for key in keys:
             self._changed[key] = None
-            self.events.append(Event(type=Event.DELETE, kv=KeyValue(key=key, mod_revision=main)))
+            self.events.append(Event(type=Event.DELETE, kv=KeyValue(key=key, mod_revision=new_revision)))
 
     def txn(self, request: TxnRequest) -> TxnResponse:
         """All compares first, nested ones too; then the operations. Raises what they raise."""
-        response = self._txn(request, self._path(request))
+        response = self._txn(request, self._choose_path(request))
         response.header.CopyFrom(self.header)
         return response
 
-    def _path(self, request: TxnRequest) -> _Path:
-        succeeded = all(self._holds(compare) for compare in request.compare)
+    def _choose_path(self, request: TxnRequest) -> _TxnPath:
+        succeeded = all(self._compare_holds(compare) for compare in request.compare)
         operations = request.success if succeeded else request.failure
-        nested = [self._path(operation.request_txn) for operation in operations if operation.HasField("request_txn")]
-        return _Path(succeeded, nested)
+        nested = [
+            self._choose_path(operation.request_txn) for operation in operations if operation.HasField("request_txn")
+        ]
+        return _TxnPath(succeeded, nested)
 
-    def _txn(self, request: TxnRequest, path: _Path) -> TxnResponse:
+    def _txn(self, request: TxnRequest, path: _TxnPath) -> TxnResponse:
         response = TxnResponse(header=ResponseHeader(), succeeded=path.succeeded)
         nested = iter(path.nested)
         for operation in request.success if path.succeeded else request.failure:
-            answer = response.responses.add()
+            response_op = response.responses.add()
             match operation.WhichOneof("request"):
                 case "request_put":
-                    answer.response_put.CopyFrom(self.put(operation.request_put))
+                    response_op.response_put.CopyFrom(self.put(operation.request_put))
                 case "request_range":
-                    answer.response_range.CopyFrom(self.range(operation.request_range))
+                    response_op.response_range.CopyFrom(self.range(operation.request_range))
                 case "request_delete_range":
-                    answer.response_delete_range.CopyFrom(self.delete_range(operation.request_delete_range))
+                    response_op.response_delete_range.CopyFrom(self.delete_range(operation.request_delete_range))
                 case "request_txn":
-                    answer.response_txn.CopyFrom(self._txn(operation.request_txn, next(nested)))
+                    response_op.response_txn.CopyFrom(self._txn(operation.request_txn, next(nested)))
         return response
 
-    def _holds(self, compare: Compare) -> bool:
+    def _compare_holds(self, compare: Compare) -> bool:
         name = _TARGETS[compare.target]
-        found = self._within(compare.key, compare.range_end)
+        found = self._range(compare.key, compare.range_end)
         if not found and name == "value":
             return False
-        wanted = getattr(compare, name)
+        expected = getattr(compare, name)
         for kv in found or [KeyValue()]:
             actual = getattr(kv, name)
-            held = {
-                Compare.EQUAL: actual == wanted,
-                Compare.NOT_EQUAL: actual != wanted,
-                Compare.GREATER: actual > wanted,
-                Compare.LESS: actual < wanted,
+            holds = {
+                Compare.EQUAL: actual == expected,
+                Compare.NOT_EQUAL: actual != expected,
+                Compare.GREATER: actual > expected,
+                Compare.LESS: actual < expected,
             }[compare.result]
-            if not held:
+            if not holds:
                 return False
         return True
 
     def _get(self, key: bytes) -> KeyValue | None:
-        return self._changed[key] if key in self._changed else self._replay.at(key, self._revision)
+        return self._changed[key] if key in self._changed else self._replay.value_at(key, self._revision)
 
-    def _within(self, key: bytes, range_end: bytes) -> list[KeyValue]:
-        found = {kv.key: kv for kv in self._replay.within(key, range_end, self._revision)}
+    def _range(self, key: bytes, range_end: bytes) -> list[KeyValue]:
+        found = {kv.key: kv for kv in self._replay.range_at(key, range_end, self._revision)}
         for changed, kv in self._changed.items():
             if contains(key, range_end, changed):
                 if kv is None:
@@ -255,7 +255,7 @@ class Execution:
         return [found[key] for key in sorted(found)]
 
 
-def _filters(request: RangeRequest) -> bool:
+def _has_revision_filters(request: RangeRequest) -> bool:
     return bool(
         request.min_mod_revision
         or request.max_mod_revision
@@ -264,7 +264,7 @@ def _filters(request: RangeRequest) -> bool:
     )
 
 
-def _passes(kv: KeyValue, request: RangeRequest) -> bool:
+def _passes_filters(kv: KeyValue, request: RangeRequest) -> bool:
     return (
         (not request.min_mod_revision or kv.mod_revision >= request.min_mod_revision)
         and (not request.max_mod_revision or kv.mod_revision <= request.max_mod_revision)

@@ -43,7 +43,7 @@ class Operation:
     index: int = 0
     response: dict | None = None
 
-    def end(self, now_s, index, response):
+    def finish(self, now_s, index, response):
         if response.get("errorCode") != INTERNAL:
             self.ended_s, self.index, self.response = now_s, index, response
 
@@ -97,7 +97,7 @@ class Workload:
         self._sequence = 0
         self._known = {}
 
-    def call(self):
+    def next_call(self):
         random = self._random
         self._sequence += 1
         key = random.choice(KEYS if self._all_visible else (*KEYS, HIDDEN))
@@ -119,9 +119,9 @@ class Workload:
             (8, EVERYTHING._replace(params=EVERYTHING.params | {"quorum": "true"})),
             (4, EVERYTHING),
         )
-        return random.choices([call for _, call in weighted], [weight for weight, _ in weighted])[0]
+        return random.choices([next_call for _, next_call in weighted], [weight for weight, _ in weighted])[0]
 
-    def learn(self, response):
+    def on_response(self, response):
         if "value" in (node := response.get("node", {})):
             self._known[node["key"]] = node
 
@@ -132,7 +132,7 @@ class Model:
     def __init__(self):
         self.nodes = {}
 
-    def outcome(self, call, index, expiration=None):
+    def expected_response(self, call, index, expiration=None):
         """The response if the call took `index`, or its error code. Nothing changes."""
         method, path, params = call
         if method == "POST":
@@ -149,7 +149,7 @@ class Model:
         if compares and params.get("prevValue", params.get("prevIndex")) not in (old["value"], old["modifiedIndex"]):
             return COMPARE_FAILED
         if method == "DELETE":
-            return self.removal("compareAndDelete" if compares else "delete", path, index)
+            return self.removal_event("compareAndDelete" if compares else "delete", path, index)
         action = "create" if creates else "compareAndSwap" if compares else "update" if "refresh" in params else "set"
         node = {"key": path, "modifiedIndex": index}
         node["createdIndex"] = index if action in ("create", "set") else old["createdIndex"]
@@ -157,7 +157,7 @@ class Model:
         node |= {"expiration": expiration} if "ttl" in params else {}
         return {"action": action, "node": node, **({"prevNode": old} if old else {})}
 
-    def removal(self, action, path, index):
+    def removal_event(self, action, path, index):
         old = self.nodes[path]
         node = {name: old[name] for name in ("key", "dir", "createdIndex") if name in old}
         return {"action": action, "node": node | {"modifiedIndex": index}, "prevNode": old}
@@ -181,39 +181,44 @@ def _is_removal(event):
     return event["action"] in ("delete", "compareAndDelete", "expire")
 
 
-def _timeless(value):
-    """A response without `ttl`, which depends on when it was rendered."""
+def _without_ttl(value):
+    """`ttl` depends on when the response was rendered."""
     if isinstance(value, dict):
-        return {name: _timeless(part) for name, part in value.items() if name != "ttl"}
-    return [_timeless(part) for part in value] if isinstance(value, list) else value
+        return {name: _without_ttl(part) for name, part in value.items() if name != "ttl"}
+    return [_without_ttl(part) for part in value] if isinstance(value, list) else value
 
 
 def _deadline_s(node):
     return datetime.fromisoformat(node["expiration"]).timestamp()
 
 
-class _Wrong(Exception):
-    """The replay cannot go on."""
+class _Violation(Exception):
+    """The replay cannot continue."""
 
 
 def check(history):
-    """The problems of a history."""
     try:
         _Replay(history).run()
-    except _Wrong as wrong:
-        return [f"v2: {wrong}"]
-    return [f"v2: {problem}" for problem in _stale(history.operations)]
+    except _Violation as violation:
+        return [f"v2: {violation}"]
+    return [f"v2: {problem}" for problem in _stale_operations(history.operations)]
 
 
-def _stale(operations):
+def _stale_operations(operations):
     """Writes and quorum reads that miss something that any client had seen before they began."""
-    known = sorted((one for one in operations if one.response is not None), key=lambda one: one.ended_s)
-    ends, seen = [one.ended_s for one in known], list(accumulate((one.index for one in known), max))
-    for one in known:
-        before = bisect_left(ends, one.began_s)
-        is_ordered = one.call.method != "GET" or "quorum" in one.call.params
-        if is_ordered and before and one.index - one.wrote < seen[before - 1]:
-            yield f"{one} is stale: index {seen[before - 1]} had been seen"
+    known = sorted(
+        (operation for operation in operations if operation.response is not None),
+        key=lambda operation: operation.ended_s,
+    )
+    end_times, seen = (
+        [operation.ended_s for operation in known],
+        list(accumulate((operation.index for operation in known), max)),
+    )
+    for operation in known:
+        before = bisect_left(end_times, operation.began_s)
+        is_ordered = operation.call.method != "GET" or "quorum" in operation.call.params
+        if is_ordered and before and operation.index - operation.wrote < seen[before - 1]:
+            yield f"{operation} is stale: index {seen[before - 1]} had been seen"
 
 
 class _Replay:
@@ -221,75 +226,82 @@ class _Replay:
         self._history = history
         self._model = Model()
         self._unknown = sorted(
-            (one for one in history.operations if one.response is None and one.call.method != "GET"),
-            key=lambda one: one.began_s,
+            (
+                operation
+                for operation in history.operations
+                if operation.response is None and operation.call.method != "GET"
+            ),
+            key=lambda operation: operation.began_s,
         )
         self._by_index = defaultdict(list)
-        for one in history.operations:
-            if one.response is not None:
-                self._by_index[one.index].append(one)
+        for operation in history.operations:
+            if operation.response is not None:
+                self._by_index[operation.index].append(operation)
         self._positions = [0] * len(history.watches)
-        self._possible_s = 0.0  # the current index cannot have existed earlier
+        self._earliest_s = 0.0  # the current index cannot have existed earlier
 
     def run(self):
         log = self._history.log
         self._check_responses(self._by_index.pop(FIRST_INDEX - 1, []), FIRST_INDEX - 1)
         for index in range(FIRST_INDEX, max(log, default=0) + 1):
             if index not in log:
-                raise _Wrong(f"the log has no event of index {index}")
-            event, seen_s = _timeless(log[index][0]), log[index][1]
+                raise _Violation(f"the log has no event of index {index}")
+            event, seen_s = _without_ttl(log[index][0]), log[index][1]
             operations = self._by_index.pop(index, [])
-            writes = [one for one in operations if one.wrote]
-            if any(_timeless(one.response) != event for one in writes) or len(writes) > 1:
-                raise _Wrong(f"an acknowledged write is lost: index {index} has {event}, not {writes}")
+            writes = [operation for operation in operations if operation.wrote]
+            if any(_without_ttl(operation.response) != event for operation in writes) or len(writes) > 1:
+                raise _Violation(f"an acknowledged write is lost: index {index} has {event}, not {writes}")
             if event["action"] == "expire":
                 self._check_expiry(index, event, seen_s)
                 is_visible = True
             else:
-                is_visible = "refresh" not in self._cause(index, event, seen_s, writes).call.params
+                is_visible = "refresh" not in self._find_cause(index, event, seen_s, writes).call.params
             if is_visible:
                 self._check_watches(index, event)
             self._model.apply(event)
             self._check_responses(operations, index)
         if self._by_index:
-            raise _Wrong(f"the log ends before {next(iter(self._by_index.values()))[0]}")
+            raise _Violation(f"the log ends before {next(iter(self._by_index.values()))[0]}")
         for watch, position in zip(self._history.watches, self._positions, strict=True):
             if position < len(watch.events):
-                raise _Wrong(f"a watch of {watch.path!r} got a repeated or foreign event: {watch.events[position]}")
+                raise _Violation(f"a watch of {watch.path!r} got a repeated or foreign event: {watch.events[position]}")
 
     def _check_expiry(self, index, event, seen_s):
         path = event["node"]["key"]
         old = self._model.nodes.get(path, {})
-        if "expiration" not in old or event != self._model.removal("expire", path, index):
-            raise _Wrong(f"{event} does not fit {old}")
-        self._possible_s = max(self._possible_s, _deadline_s(old) - ROUNDING_S)
-        if seen_s < self._possible_s:
-            raise _Wrong(f"{path} expired {self._possible_s - seen_s:.3f} s early, at index {index}")
+        if "expiration" not in old or event != self._model.removal_event("expire", path, index):
+            raise _Violation(f"{event} does not fit {old}")
+        self._earliest_s = max(self._earliest_s, _deadline_s(old) - ROUNDING_S)
+        if seen_s < self._earliest_s:
+            raise _Violation(f"{path} expired {self._earliest_s - seen_s:.3f} s early, at index {index}")
 
-    def _cause(self, index, event, seen_s, writes):
+    def _find_cause(self, index, event, seen_s, writes):
         """Of several unknown calls that fit, the earliest leaves the most freedom to the others."""
         node = event["node"]
-        for one in writes or self._unknown:
-            if self._model.outcome(one.call, index, node.get("expiration")) != event or one.began_s > seen_s:
+        for operation in writes or self._unknown:
+            if (
+                self._model.expected_response(operation.call, index, node.get("expiration")) != event
+                or operation.began_s > seen_s
+            ):
                 continue
             if "expiration" in node:
-                arrived_s = _deadline_s(node) - one.call.params["ttl"]
-                if not one.began_s - ROUNDING_S <= arrived_s <= min(one.ended_s, seen_s) + ROUNDING_S:
+                arrived_s = _deadline_s(node) - operation.call.params["ttl"]
+                if not operation.began_s - ROUNDING_S <= arrived_s <= min(operation.ended_s, seen_s) + ROUNDING_S:
                     continue
             if not writes:
-                self._unknown.remove(one)
-            self._possible_s = max(self._possible_s, one.began_s)
-            return one
-        raise _Wrong(f"no call explains {event}: {writes}; the model has {self._model.nodes.get(node['key'])}")
+                self._unknown.remove(operation)
+            self._earliest_s = max(self._earliest_s, operation.began_s)
+            return operation
+        raise _Violation(f"no call explains {event}: {writes}; the model has {self._model.nodes.get(node['key'])}")
 
     def _check_responses(self, operations, index):
-        for one in operations:
-            if one.ended_s < self._possible_s:
-                raise _Wrong(f"{one} ended before its index can have existed")
-            if not one.wrote:
-                expected = self._model.outcome(one.call, index + 1)
-                if one.response.get("errorCode", _timeless(one.response)) != expected:
-                    raise _Wrong(f"{one} should have got {expected}")
+        for operation in operations:
+            if operation.ended_s < self._earliest_s:
+                raise _Violation(f"{operation} ended before its index can have existed")
+            if not operation.wrote:
+                expected = self._model.expected_response(operation.call, index + 1)
+                if operation.response.get("errorCode", _without_ttl(operation.response)) != expected:
+                    raise _Violation(f"{operation} should have got {expected}")
 
     def _check_watches(self, index, event):
         key = event["node"]["key"]
@@ -298,9 +310,9 @@ class _Replay:
             if index < watch.start or not (removes_parent or watch.covers(key)):
                 continue
             position = self._positions[number]
-            got = _timeless(watch.events[position]) if position < len(watch.events) else None
+            got = _without_ttl(watch.events[position]) if position < len(watch.events) else None
             is_optional = removes_parent and watch.path not in self._model.nodes  # only the history has it
             if got == event:
                 self._positions[number] += 1
             elif not is_optional and (got is not None or watch.complete):
-                raise _Wrong(f"a watch of {watch.path!r} got {got} instead of {event}")
+                raise _Violation(f"a watch of {watch.path!r} got {got} instead of {event}")

@@ -1,39 +1,39 @@
-"""Whether a watcher was sent every event it is owed: whole revisions in order, once (docs/architecture.md, rule 6)."""
+"""Checks that a watcher received all its events: whole revisions, in order, once (docs/architecture.md, rule 6)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
 from kvorum.pb.mvcc_pb2 import Event
-from tests.linearizability.history import Watch, one_line
+from tests.linearizability.history import Watch, format_one_line
 from tests.linearizability.replay import Replay, contains
 
 
 def check_watch(watch: Watch, replay: Replay) -> Iterator[str]:
-    """What is wrong with what it received."""
+    """Yields the violations."""
     revision = watch.start_revision - 1  # all up to here was received
     for received in watch.received:
-        to = received.events[-1].kv.mod_revision if received.events else received.revision
-        if to > replay.last:
-            yield f"it saw revision {to}, which was lost"
+        last_revision = received.events[-1].kv.mod_revision if received.events else received.revision
+        if last_revision > replay.last:
+            yield f"it saw revision {last_revision}, which was lost"
             return
-        if received.events and to > received.revision:
-            yield f"an answer of revision {received.revision} has an event of {to}"
-        expected = _owed(watch, replay, revision + 1, to)
-        if not _same(watch, list(received.events), expected, replay):
-            yield f"after revision {revision} it received {_lines(received.events)} instead of {_lines(expected)}"
+        if received.events and last_revision > received.revision:
+            yield f"a response of revision {received.revision} has an event of {last_revision}"
+        expected = _expected_events(watch, replay, revision + 1, last_revision)
+        if not _events_match(watch, list(received.events), expected, replay):
+            yield f"after revision {revision} it received {_format_events(received.events)} instead of {_format_events(expected)}"
             return
-        revision = max(revision, to)
-    missing = _owed(watch, replay, revision + 1, min(watch.seen_to, replay.last))
+        revision = max(revision, last_revision)
+    missing = _expected_events(watch, replay, revision + 1, min(watch.seen_to, replay.last))
     if missing:
-        yield f"after revision {revision} it never received {_lines(missing)}"
+        yield f"after revision {revision} it never received {_format_events(missing)}"
 
 
-def _lines(events: Iterable[Event]) -> str:
-    return " ".join(one_line(event) for event in events) or "nothing"
+def _format_events(events: Iterable[Event]) -> str:
+    return " ".join(format_one_line(event) for event in events) or "nothing"
 
 
-def _owed(watch: Watch, replay: Replay, start: int, end: int) -> list[Event]:
+def _expected_events(watch: Watch, replay: Replay, start: int, end: int) -> list[Event]:
     return [
         event
         for revision in range(start, end + 1)
@@ -43,14 +43,14 @@ def _owed(watch: Watch, replay: Replay, start: int, end: int) -> list[Event]:
     ]
 
 
-def _same(watch: Watch, received: list[Event], expected: list[Event], replay: Replay) -> bool:
+def _events_match(watch: Watch, received: list[Event], expected: list[Event], replay: Replay) -> bool:
     if len(received) != len(expected):
         return False
-    for one, other in zip(received, expected, strict=True):
-        if one.type != other.type or one.kv != other.kv:
+    for actual, wanted_event in zip(received, expected, strict=True):
+        if actual.type != wanted_event.type or actual.kv != wanted_event.kv:
             return False
-        if one.HasField("prev_kv"):
-            before = replay.at(one.kv.key, one.kv.mod_revision - 1)
-            if not watch.prev_kv or before is None or one.prev_kv != before:
+        if actual.HasField("prev_kv"):
+            before = replay.value_at(actual.kv.key, actual.kv.mod_revision - 1)
+            if not watch.prev_kv or before is None or actual.prev_kv != before:
                 return False
     return True

@@ -24,7 +24,7 @@ def default_etcd(monkeypatch):
     monkeypatch.setattr(launcher, "_chosen_tools", {})
 
 
-def test_every_target_names_a_step():
+def test_production_targets_match_benchmark_steps():
     assert {figure.name.split()[0] for figure in METRICS if figure.case == "production-mtls"} == {*STEPS, "total"}
 
 
@@ -60,7 +60,7 @@ def test_rounds_are_saved_as_they_finish_and_survive_a_failed_one(monkeypatch, t
     assert saved() == [0.5]
 
 
-def test_any_etcd_binary(tmp_path):
+def test_use_etcd_accepts_only_a_working_etcd_binary(tmp_path):
     binary = tmp_path / "other-name"
     with pytest.raises(ValueError, match="cannot run etcd"):
         use_etcd(str(binary))
@@ -72,7 +72,7 @@ def test_any_etcd_binary(tmp_path):
 
 
 @pytest.mark.parametrize("flags", [[], ["--data"]], ids=["fsync", "fdatasync"])
-def test_a_child_s_sync_succeeds_no_earlier_than_the_delay(tmp_path, flags):
+def test_slow_syncs_delays_fsync_in_child_processes(tmp_path, flags):
     try:
         with slow_syncs(0.1) as thread:
             began = time.monotonic()
@@ -89,7 +89,7 @@ def test_cpu_by_role_includes_children_that_have_exited():
     assert (processes.cpu_ns_by_role(os.getpid()) - before)["supervisor background"] > 0.1e9
 
 
-def test_hard_links_count_once(tmp_path):
+def test_disk_usage_counts_hard_links_once(tmp_path):
     (tmp_path / "a").write_bytes(bytes(range(256)) * 64)
     (tmp_path / "b").hardlink_to(tmp_path / "a")
     assert disk_bytes(tmp_path) == (tmp_path / "a").stat().st_blocks * 512
@@ -101,6 +101,6 @@ def test_hard_links_count_once(tmp_path):
     [([1, 3, 6, 9, 9, 9, 9, 9, 9], True), ([9, 9, 9, 9, 9, 9, 9, 90, 9], True), ([1, 2, 3, 4, 5, 6, 7, 8, 9], False)],
     ids=["warm-up", "spike", "leak"],
 )
-def test_soak_verdict(name, values, flat):
+def test_soak_verdict_flags_leaks_but_not_warm_up_or_spikes(name, values, flat):
     samples = [dict.fromkeys(ALLOWED_GROWTH, 1) | {name: value} for value in values]
     assert [trend.name for trend in trends(samples) if not trend.is_flat] == ([] if flat else [name])

@@ -54,24 +54,26 @@ EXPECTED = {
     ),
     "noisy_neighbour": Expected(
         ("--noisy-users", "2"),
-        {f"{what} ({when})" for what in ("Put", "Range", "Watch event") for when in ("alone", "beside noise")}
+        {
+            f"{operation} ({phase})"
+            for operation in ("Put", "Range", "Watch event")
+            for phase in ("alone", "beside noise")
+        }
         | {"Put (noisy)", "Range (noisy list)"},
     ),
     "watch_fan_out": Expected(("--watches", "3"), {"Put", "Range (list)", "Watch create", "Watch event"}),
 }
 
 
-class Ended(NamedTuple):
-    """What a run of locust has left."""
-
+class LocustResult(NamedTuple):
     status: int
     output: str
     operations: dict[str, dict[str, Any]]
     errors: list[str]
 
 
-def start(scenario: Path, host: str, figures: Path, options: Sequence[str]) -> subprocess.Popen[str]:
-    command = [sys.executable, "-m", "locust", "-f", str(scenario), "--host", host, "--figures", str(figures)]
+def start_locust(scenario: Path, host: str, results_path: Path, options: Sequence[str]) -> subprocess.Popen[str]:
+    command = [sys.executable, "-m", "locust", "-f", str(scenario), "--host", host, "--figures", str(results_path)]
     return subprocess.Popen(
         [*command, *USERS, *options],
         stdout=subprocess.PIPE,
@@ -81,8 +83,7 @@ def start(scenario: Path, host: str, figures: Path, options: Sequence[str]) -> s
     )
 
 
-def finish(process: subprocess.Popen[str]) -> str:
-    """All that it says until it ends."""
+def wait_for_output(process: subprocess.Popen[str]) -> str:
     with process:
         try:
             return process.communicate(timeout=TIMEOUT_S)[0]
@@ -91,17 +92,17 @@ def finish(process: subprocess.Popen[str]) -> str:
             raise
 
 
-def ended(process: subprocess.Popen[str], path: Path) -> Ended:
-    output = finish(process)
+def collect_result(process: subprocess.Popen[str], path: Path) -> LocustResult:
+    output = wait_for_output(process)
     assert path.exists(), output
-    figures = json.loads(path.read_text())
-    operations = {one["name"]: one for one in figures["operations"]}
-    return Ended(process.returncode, output, operations, [one["error"] for one in figures["errors"]])
+    results = json.loads(path.read_text())
+    operations = {item["name"]: item for item in results["operations"]}
+    return LocustResult(process.returncode, output, operations, [item["error"] for item in results["errors"]])
 
 
 @pytest.fixture(scope="module")
-def runs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Ended]:
-    """All scenarios, and the one with a fault, at one time against one member."""
+def runs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, LocustResult]:
+    """Runs all scenarios, and the one with a planted fault, concurrently against one member."""
     folder = tmp_path_factory.mktemp("locust")
     scenarios = {name: run_scenario.SCENARIOS / f"{name}.py" for name in EXPECTED} | {LOSSY.stem: LOSSY}
     with contextlib.ExitStack() as stack:
@@ -109,17 +110,17 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Ended]:
         started = {}
         for name, path in scenarios.items():
             options = EXPECTED[name].options if name in EXPECTED else ()
-            started[name] = start(path, server.address, folder / name, options)
+            started[name] = start_locust(path, server.address, folder / name, options)
             stack.callback(started[name].kill)  # when another one has failed; else it has ended
-        return {name: ended(process, folder / name) for name, process in started.items()}
+        return {name: collect_result(process, folder / name) for name, process in started.items()}
 
 
-def test_all_scenarios_are_tried() -> None:
+def test_every_scenario_is_covered_by_a_test() -> None:
     assert run_scenario.scenario_names() == sorted([*EXPECTED, run_scenario.TENANT_MOVE])  # that one needs two clusters
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-def test_a_scenario_reports_each_operation_and_finds_no_fault(name: str, runs: dict[str, Ended]) -> None:
+def test_a_scenario_reports_each_operation_and_finds_no_fault(name: str, runs: dict[str, LocustResult]) -> None:
     run = runs[name]
     assert run.errors == [], run.output
     assert run.status == 0, run.output
@@ -131,21 +132,21 @@ def test_a_scenario_reports_each_operation_and_finds_no_fault(name: str, runs: d
         assert operation["p50"] <= operation["p90"] <= operation["p99"] <= operation["p99.9"]
 
 
-def test_a_lost_event_is_a_failure_and_ends_locust_with_1(runs: dict[str, Ended]) -> None:
+def test_lost_watch_event_makes_locust_exit_1(runs: dict[str, LocustResult]) -> None:
     run = runs[LOSSY.stem]
     assert run.status == 1, run.output
     assert run.errors == ["check Watch event: FaultError('an event was lost')"], run.output
 
 
-def test_a_cluster_that_does_not_answer_ends_the_run(tmp_path: Path) -> None:
-    process = start(run_scenario.SCENARIOS / "watch_fan_out.py", "127.0.0.1:1", tmp_path / "figures", ())
-    output = finish(process)
+def test_unreachable_cluster_makes_locust_exit_1(tmp_path: Path) -> None:
+    process = start_locust(run_scenario.SCENARIOS / "watch_fan_out.py", "127.0.0.1:1", tmp_path / "figures", ())
+    output = wait_for_output(process)
     assert process.returncode == 1, output
     assert "the scenario cannot be prepared: UNAVAILABLE" in output
 
 
-def test_a_run_from_the_web_page() -> None:
-    """The page's form starts it, with options of its own, and the page's button ends it."""
+def test_scenario_starts_and_stops_from_locust_web_ui() -> None:
+    """The page's form starts the run, with its own options, and its button stops it."""
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(start_kvorum())
         port = Port()
@@ -155,7 +156,7 @@ def test_a_run_from_the_web_page() -> None:
         locust = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL, cwd=run_scenario.ROOT))
         stack.callback(locust.kill)
 
-        def page(method: str, path: str, form: Mapping[str, object] | None = None) -> dict[str, Any]:
+        def web_request(method: str, path: str, form: Mapping[str, object] | None = None) -> dict[str, Any]:
             connection = http.client.HTTPConnection("127.0.0.1", port.number, timeout=TIMEOUT_S)
             with contextlib.closing(connection):
                 body = urlencode(form) if form else None
@@ -166,28 +167,28 @@ def test_a_run_from_the_web_page() -> None:
         def is_up() -> bool:
             assert locust.poll() is None
             try:
-                return bool(page("GET", "/stats/requests"))
+                return bool(web_request("GET", "/stats/requests"))
             except ConnectionRefusedError:
                 return False
 
         def count(name: str) -> int:
-            stats = page("GET", "/stats/requests")["stats"]
-            return sum(int(one["num_requests"]) for one in stats if one["name"] == name)
+            stats = web_request("GET", "/stats/requests")["stats"]
+            return sum(int(item["num_requests"]) for item in stats if item["name"] == name)
 
         wait_until(is_up, "locust's page", TIMEOUT_S)
         form = {"user_count": 4, "spawn_rate": 10, "host": server.address, "writers": 2, "user_rate": 50}
-        assert page("POST", "/swarm", form)["success"]
+        assert web_request("POST", "/swarm", form)["success"]
         wait_until(lambda: count("Watch event") > 100, "events", TIMEOUT_S)
-        assert page("POST", "/stop")["success"]
-        ended = page("GET", "/stats/requests")
-        assert ended["errors"] == []
+        assert web_request("POST", "/stop")["success"]
+        final_stats = web_request("GET", "/stats/requests")
+        assert final_stats["errors"] == []
         puts, events = count("Put"), count("Watch event")
         assert puts < events <= 2 * puts  # two users watch, and two write
         locust.send_signal(signal.SIGINT)
         assert locust.wait(TIMEOUT_S) == 0
 
 
-class Made(NamedTuple):
+class ScenarioRun(NamedTuple):
     """A run as `make loadtest` does it, and the names under which it must report."""
 
     scenario: str
@@ -197,27 +198,27 @@ class Made(NamedTuple):
 
 
 @pytest.mark.parametrize(
-    "made",
+    "scenario_run",
     [
         pytest.param(
-            Made("watch_fan_out", "gateway+proxy", ("--watches", "2"), {"Put", "Watch create", "Watch event"}),
+            ScenarioRun("watch_fan_out", "gateway+proxy", ("--watches", "2"), {"Put", "Watch create", "Watch event"}),
             marks=pytest.mark.full,
         ),
-        Made("tenant_move", "proxy", ("--move-every", "0.5"), {"Put", "Watch event", "Move"}),
-        Made(
+        ScenarioRun("tenant_move", "proxy", ("--move-every", "0.5"), {"Put", "Watch event", "Move"}),
+        ScenarioRun(
             "noisy_neighbour",
             "proxy",
             ("--tenants", "2", "--noisy-limit", "10"),
             {"Put (alone)", "Put (beside noise)", "Watch event (beside noise)", "Put (noisy) (refused)"},
         ),
     ],
-    ids=lambda made: f"{made.scenario}-{made.target}",
+    ids=lambda scenario_run: f"{scenario_run.scenario}-{scenario_run.target}",
 )
-def test_a_run_as_make_does_it(made: Made, tmp_path: Path) -> None:
-    """It starts its servers and stops them, and locust's report is there."""
-    command = [sys.executable, "-m", "loadtest.run_scenario", made.scenario, "--target", made.target]
+def test_run_scenario_starts_servers_and_writes_reports(scenario_run: ScenarioRun, tmp_path: Path) -> None:
+    """As `make loadtest` does it."""
+    command = [sys.executable, "-m", "loadtest.run_scenario", scenario_run.scenario, "--target", scenario_run.target]
     run = subprocess.run(
-        [*command, "--users", "6", "--duration", "3s", "--results", str(tmp_path), *made.options],
+        [*command, "--users", "6", "--duration", "3s", "--results", str(tmp_path), *scenario_run.options],
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,
@@ -225,17 +226,17 @@ def test_a_run_as_make_does_it(made: Made, tmp_path: Path) -> None:
         check=False,
     )
     assert run.returncode == 0, run.stdout + run.stderr
-    assert f"{made.scenario} through {made.target}: passed" in run.stdout
-    [path] = tmp_path.glob(f"{made.scenario}-{made.target}-*.json")
-    figures = json.loads(path.read_text())
-    assert figures["errors"] == []
-    assert made.names <= {one["name"] for one in figures["operations"]}, run.stdout
+    assert f"{scenario_run.scenario} through {scenario_run.target}: passed" in run.stdout
+    [path] = tmp_path.glob(f"{scenario_run.scenario}-{scenario_run.target}-*.json")
+    results = json.loads(path.read_text())
+    assert results["errors"] == []
+    assert scenario_run.names <= {item["name"] for item in results["operations"]}, run.stdout
     assert "Put" in path.with_suffix(".html").read_text()
 
 
-def test_the_tenants_of_a_run_are_as_the_proxy_reads_them() -> None:
+def test_generated_namespaces_file_is_parsed_by_the_proxy() -> None:
     tenants = parse_namespaces_file(run_scenario.namespaces_file(2, 50.0), "file").tenants
-    assert [(one.name, one.authorities, one.limits.requests_per_second) for one in tenants] == [
+    assert [(item.name, item.authorities, item.limits.requests_per_second) for item in tenants] == [
         ("tenant-0", ("tenant-0.loadtest",), None),
         ("tenant-1", ("tenant-1.loadtest",), None),
         ("noisy", ("noisy.loadtest",), 50.0),
@@ -243,7 +244,7 @@ def test_the_tenants_of_a_run_are_as_the_proxy_reads_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "says"),
+    ("arguments", "message"),
     [
         (("--users", "0"), "0 is less than 1"),
         (("--members", "-1"), "-1 is less than 1"),
@@ -251,8 +252,8 @@ def test_the_tenants_of_a_run_are_as_the_proxy_reads_them() -> None:
         (("--duration", "10ms"), "'10ms' is not a duration of at least 1s"),
     ],
 )
-def test_a_run_that_cannot_be_is_refused_before_anything_starts(
-    wrong: tuple[str, str], says: str, tmp_path: Path
+def test_invalid_options_are_rejected_before_servers_start(
+    arguments: tuple[str, str], message: str, tmp_path: Path
 ) -> None:
     command = [
         sys.executable,
@@ -261,9 +262,9 @@ def test_a_run_that_cannot_be_is_refused_before_anything_starts(
         "mixed_kv",
         "--results",
         str(tmp_path / "results"),
-        *wrong,
+        *arguments,
     ]
-    ended = subprocess.run(command, cwd=run_scenario.ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
-    assert ended.returncode == 2
-    assert says in ended.stderr
+    result = subprocess.run(command, cwd=run_scenario.ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert result.returncode == 2
+    assert message in result.stderr
     assert not (tmp_path / "results").exists()

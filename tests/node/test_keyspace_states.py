@@ -35,7 +35,7 @@ def test_frozen_or_retired_cluster_rejects_clients_until_promoted():
             for lease in (1, 2):
                 api(rpc.LeaseGrantRequest(ID=lease, TTL=600))
             api(LockRequest(name=b"lock", lease=1))
-            waiter = api.begin(LockRequest(name=b"lock", lease=2))
+            waiter = api.start_call(LockRequest(name=b"lock", lease=2))
             wait_until(lambda: api(DescribeRequest()).keys == 2, "the second contender", 30)
             watch.send(CREATE)
             watch.wait(len)
@@ -50,7 +50,7 @@ def test_frozen_or_retired_cluster_rejects_clients_until_promoted():
             for stream, request in ((api.keep_alive(), rpc.LeaseKeepAliveRequest(ID=1)), (api.watch(), CREATE)):
                 with stream:
                     stream.send(request)
-                    assert stream.ended() == errors.IS_FROZEN
+                    assert stream.wait_closed() == errors.IS_FROZEN
             urlopen(f"{follower.endpoint}/livez", timeout=30).close()
             with pytest.raises(HTTPError, match="503") as raised:
                 urlopen(f"{follower.endpoint}/readyz", timeout=30)
@@ -58,7 +58,7 @@ def test_frozen_or_retired_cluster_rejects_clients_until_promoted():
             assert watch.status is None
 
             change(api, "RETIRE", attempt=Attempt(id=1))
-            assert watch.ended() == errors.IS_RETIRED
+            assert watch.wait_closed() == errors.IS_RETIRED
             assert waiter.outcome() in errors.NOT_ACTIVE
             assert api(DescribeRequest()).keys == 2
             change(api, "FORCE", epoch=1, bump_revision=100)

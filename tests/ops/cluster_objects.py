@@ -1,38 +1,40 @@
-"""What a Kubernetes cluster has before kvorum's manifests come to it: cert-manager's kinds, nodes and volumes.
+"""Kubernetes objects that kvorum's manifests need: cert-manager's CRDs, nodes and volumes.
 
-The schemas know the fields of cert-manager that the manifests use, so a misspelt one is refused.
+The schemas have the cert-manager fields that the manifests use, so a misspelt one is rejected.
 """
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-TEXT = {"type": "string"}
-TEXTS = {"type": "array", "items": TEXT}
+STRING = {"type": "string"}
+STRING_LIST = {"type": "array", "items": STRING}
 
 
-def _fields(*required: str, **fields: Any) -> dict[str, Any]:
+def _object_schema(*required: str, **fields: Any) -> dict[str, Any]:
     return {"type": "object", "properties": fields, "required": list(required)}
 
 
 USAGES = {"type": "array", "items": {"type": "string", "enum": ["server auth", "client auth"]}}
-CERTIFICATE = _fields(
+CERTIFICATE = _object_schema(
     "secretName",
     "issuerRef",
-    secretName=TEXT,
-    commonName=TEXT,
-    dnsNames=TEXTS,
+    secretName=STRING,
+    commonName=STRING,
+    dnsNames=STRING_LIST,
     isCA={"type": "boolean"},
-    duration=TEXT,
+    duration=STRING,
     usages=USAGES,
-    privateKey=_fields(algorithm={"type": "string", "enum": ["RSA", "ECDSA", "Ed25519"]}, size={"type": "integer"}),
-    issuerRef=_fields("name", name=TEXT, kind=TEXT, group=TEXT),
+    privateKey=_object_schema(
+        algorithm={"type": "string", "enum": ["RSA", "ECDSA", "Ed25519"]}, size={"type": "integer"}
+    ),
+    issuerRef=_object_schema("name", name=STRING, kind=STRING, group=STRING),
 )
-ISSUER = _fields(selfSigned=_fields(), ca=_fields("secretName", secretName=TEXT))
+ISSUER = _object_schema(selfSigned=_object_schema(), ca=_object_schema("secretName", secretName=STRING))
 
 
-def _kind(kind: str, spec: Mapping[str, Any]) -> dict[str, Any]:
+def _crd(kind: str, spec: Mapping[str, Any]) -> dict[str, Any]:
     plural = f"{kind.lower()}s"
-    schema = {"openAPIV3Schema": _fields("spec", spec=spec)}
+    schema = {"openAPIV3Schema": _object_schema("spec", spec=spec)}
     return {
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
@@ -46,28 +48,27 @@ def _kind(kind: str, spec: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-CERT_MANAGER = [_kind("Certificate", CERTIFICATE), _kind("Issuer", ISSUER)]
+CERT_MANAGER = [_crd("Certificate", CERTIFICATE), _crd("Issuer", ISSUER)]
 
 
-def machines(count: int) -> Sequence[dict[str, Any]]:
-    """Nodes, and a volume for each."""
-    room = {"cpu": "2", "memory": "4Gi", "pods": "10"}
-    made: list[dict[str, Any]] = []
+def nodes_and_volumes(count: int) -> Sequence[dict[str, Any]]:
+    capacity = {"cpu": "2", "memory": "4Gi", "pods": "10"}
+    objects: list[dict[str, Any]] = []
     for number in range(count):
         name = f"node-{number}"
-        made.append(
+        objects.append(
             {
                 "apiVersion": "v1",
                 "kind": "Node",
                 "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}},
                 "status": {
-                    "capacity": room,
-                    "allocatable": room,
+                    "capacity": capacity,
+                    "allocatable": capacity,
                     "conditions": [{"type": "Ready", "status": "True", "reason": "Made", "message": "by a test"}],
                 },
             }
         )
-        made.append(
+        objects.append(
             {
                 "apiVersion": "v1",
                 "kind": "PersistentVolume",
@@ -79,4 +80,4 @@ def machines(count: int) -> Sequence[dict[str, Any]]:
                 },
             }
         )
-    return made
+    return objects

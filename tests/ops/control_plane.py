@@ -1,6 +1,6 @@
-"""Kubernetes' own control plane on a cluster of kvorum: its API server, controllers and scheduler, without any node.
+"""A Kubernetes control plane on a kvorum cluster: API server, controllers and scheduler, without nodes.
 
-All of it listens on loopback alone. The programs are those on PATH.
+Everything listens only on loopback. The programs come from PATH.
 """
 
 import contextlib
@@ -30,13 +30,13 @@ KUBECTL_TIMEOUT_S = 120.0
 
 
 class ControlPlane:
-    """One API server on one store, and what works at it. Its files lie in `folder`, each process's log among them."""
+    """An API server with its controllers and scheduler. Files and logs are in `folder`."""
 
-    def __init__(self, folder: Path, store: Mapping[str, str]) -> None:
-        """`store`: the API server's `--etcd-…` flags."""
+    def __init__(self, folder: Path, etcd_flags: Mapping[str, str]) -> None:
+        """`etcd_flags` are the API server's `--etcd-…` flags."""
         self.folder = folder
         folder.mkdir(exist_ok=True)
-        self._store = dict(store)
+        self._etcd_flags = dict(etcd_flags)
         self._ports = {program: Port() for program in PROGRAMS[:3]}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self.url = f"https://127.0.0.1:{self._ports['kube-apiserver'].number}"
@@ -45,9 +45,9 @@ class ControlPlane:
         self._write_files()
 
     def _write_files(self) -> None:
-        wanted = [certificates.CertificateSpec(SERVER, ("127.0.0.1",)), certificates.CertificateSpec(ACCOUNTS, ())]
+        specs = [certificates.CertificateSpec(SERVER, ("127.0.0.1",)), certificates.CertificateSpec(ACCOUNTS, ())]
         validity = certificates.Validity(datetime.datetime.now(datetime.UTC), days=2, renew_days=1)
-        certificates.ensure_certificates(self.folder, wanted, validity)
+        certificates.ensure_certificates(self.folder, specs, validity)
         (self.folder / "tokens.csv").write_text(f'{self._token},admin,admin,"system:masters"\n')
         address = {"server": self.url, "certificate-authority": str(self.folder / "ca.pem")}
         config = {
@@ -64,7 +64,7 @@ class ControlPlane:
         key = str(self.folder / f"{ACCOUNTS}.key")
         flags = {"bind-address": "127.0.0.1", "secure-port": str(self._ports[program].number)}
         if program == "kube-apiserver":
-            flags |= self._store | {
+            flags |= self._etcd_flags | {
                 "advertise-address": "127.0.0.1",
                 "endpoint-reconciler-type": "none",  # an endpoint may not be on loopback
                 "tls-cert-file": str(self.folder / f"{SERVER}.pem"),
@@ -81,7 +81,7 @@ class ControlPlane:
             flags |= {name: str(self._kubeconfig) for name in KUBECONFIGS}
         if program == "kube-controller-manager":
             flags["service-account-private-key-file"] = key
-            flags["node-monitor-grace-period"] = "1h"  # nodes of objects alone send no heartbeats
+            flags["node-monitor-grace-period"] = "1h"  # the fake nodes send no heartbeats
         return [f"--{name}={value}" for name, value in flags.items()]
 
     def start(self, *programs: str) -> None:
@@ -95,19 +95,19 @@ class ControlPlane:
                 wait_until(self._is_ready, "the API server", START_TIMEOUT_S)
 
     def _is_ready(self) -> bool:
-        ended = self._processes["kube-apiserver"].poll()
-        assert ended is None, f"ended with {ended}:\n{self.log_path('kube-apiserver').read_text()[-3000:]}"
+        exit_code = self._processes["kube-apiserver"].poll()
+        assert exit_code is None, f"ended with {exit_code}:\n{self.log_path('kube-apiserver').read_text()[-3000:]}"
         time.sleep(0.5)  # kubectl takes its time, too
-        return self.run("get", "--raw=/readyz").stdout == "ok"
+        return self.run_kubectl("get", "--raw=/readyz").stdout == "ok"
 
     def log_path(self, program: str) -> Path:
         return self.folder / f"{program}.log"
 
-    def run(self, *arguments: str, given: str | None = None) -> subprocess.CompletedProcess[str]:
-        """kubectl, whatever comes of it."""
+    def run_kubectl(self, *arguments: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
+        """Does not check the exit status."""
         return subprocess.run(
             ["kubectl", f"--kubeconfig={self._kubeconfig}", f"--cache-dir={self.folder / 'cache'}", *arguments],
-            input=given,
+            input=stdin,
             capture_output=True,
             text=True,
             timeout=KUBECTL_TIMEOUT_S,
@@ -121,23 +121,23 @@ class ControlPlane:
         context = ssl.create_default_context(cafile=self.folder / "ca.pem")
         return urllib.request.urlopen(request, timeout=KUBECTL_TIMEOUT_S, context=context)
 
-    def kubectl(self, *arguments: str, given: str | None = None) -> str:
-        """What kubectl prints. It must succeed and warn of nothing."""
-        done = self.run(*arguments, given=given)
-        assert (done.returncode, done.stderr) == (0, ""), f"kubectl {' '.join(arguments)}: {done.stderr}"
-        return done.stdout
+    def kubectl(self, *arguments: str, stdin: str | None = None) -> str:
+        """Returns stdout. kubectl must succeed without warnings."""
+        result = self.run_kubectl(*arguments, stdin=stdin)
+        assert (result.returncode, result.stderr) == (0, ""), f"kubectl {' '.join(arguments)}: {result.stderr}"
+        return result.stdout
 
     def get(self, *arguments: str) -> dict[str, Any]:
         """Objects as JSON."""
         return json.loads(self.kubectl("get", "--output=json", *arguments))
 
     def apply(self, objects: Sequence[Mapping[str, Any]], *arguments: str) -> str:
-        given = json.dumps({"apiVersion": "v1", "kind": "List", "items": list(objects)})
-        return self.kubectl("apply", "--filename=-", *arguments, given=given)
+        stdin = json.dumps({"apiVersion": "v1", "kind": "List", "items": list(objects)})
+        return self.kubectl("apply", "--filename=-", *arguments, stdin=stdin)
 
     @contextlib.contextmanager
-    def following(self, *arguments: str) -> Iterator[Callable[[], list[str]]]:
-        """Follows objects from now on; gives what asks for the lines about them so far."""
+    def watching(self, *arguments: str) -> Iterator[Callable[[], list[str]]]:
+        """Runs `kubectl get --watch`; yields a function that returns the lines so far."""
         path = self.folder / "followed"
         with path.open("wb") as out:
             command = ["kubectl", f"--kubeconfig={self._kubeconfig}", "get", "--watch", *arguments]
@@ -168,9 +168,9 @@ class ControlPlane:
 
 
 @contextlib.contextmanager
-def running_control_plane(folder: Path, store: Mapping[str, str], *programs: str) -> Iterator[ControlPlane]:
-    """A control plane that is ready; ended on exit."""
-    plane = ControlPlane(folder, store)
+def running_control_plane(folder: Path, etcd_flags: Mapping[str, str], *programs: str) -> Iterator[ControlPlane]:
+    """Yields once it is ready."""
+    plane = ControlPlane(folder, etcd_flags)
     try:
         plane.start(*programs)
         yield plane

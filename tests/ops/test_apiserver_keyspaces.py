@@ -11,12 +11,12 @@ import pytest
 from loadtest.harness.fleet import running_fleet, tenant
 from loadtest.harness.launcher import wait_until
 from tests.ops.control_plane import MISSING, running_control_plane
-from tests.ops.test_apiserver_migration import MAPS, TIMEOUT_S, Writer, versions
+from tests.ops.test_apiserver_migration import CONFIG_MAPS, TIMEOUT_S, Writer, resource_versions
 
 pytestmark = pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}")
 
 
-def test_one_compacts_and_moves_while_the_other_fills_its_quota(tmp_path):
+def test_tenant_compacts_and_moves_while_another_exceeds_its_quota(tmp_path):
     with contextlib.ExitStack() as stack:
         enter = stack.enter_context
         fleet = enter(running_fleet(2, 3))
@@ -36,28 +36,30 @@ def test_one_compacts_and_moves_while_the_other_fills_its_quota(tmp_path):
                 return client.hash_keys(proxy.address)[1]
 
         moving, full = start("moving", "1GiB", "5s"), start("full", "8MiB", "1h")
-        watch = enter(moving.request(f"{MAPS}?watch=true&resourceVersion=0"))
+        watch = enter(moving.request(f"{CONFIG_MAPS}?watch=true&resourceVersion=0"))
         writer = Writer(moving)
         with ThreadPoolExecutor(1) as pool:
             writing = pool.submit(writer.run)
             try:
                 wait_until(lambda: compacted("moving") > 0, "a compaction", TIMEOUT_S)
                 assert compacted("full") <= 0
-                with pytest.raises(HTTPError) as refusal:
+                with pytest.raises(HTTPError) as rejection:
                     for number in range(40):
-                        full.request(MAPS, {"metadata": {"name": f"c{number}"}, "data": {"a": "x" * 500_000}}).close()
-                with refusal.value as response:
+                        full.request(
+                            CONFIG_MAPS, {"metadata": {"name": f"c{number}"}, "data": {"a": "x" * 500_000}}
+                        ).close()
+                with rejection.value as response:
                     assert b"database space exceeded" in response.read()
                 writer.wait_for(50)
                 fleet.run(0, "move", "moving", "--freeze-timeout=30s", to=1)
                 writer.wait_for(50)
             finally:
-                writer.stop.set()
+                writer.kill.set()
                 writing.result()
         for name, version in writer.versions.items():
             metadata = json.loads(watch.readline())["object"]["metadata"]
             assert (metadata["name"], metadata["resourceVersion"]) == (name, version)
-        assert versions(moving, MAPS) == writer.versions
+        assert resource_versions(moving, CONFIG_MAPS) == writer.versions
         assert writer.errors == 0
         pause_s = max(after - before for before, after in itertools.pairwise(writer.times))
         print(f"{len(writer.versions)} writes, longest pause {pause_s:.2f} s")

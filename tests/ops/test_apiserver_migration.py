@@ -21,12 +21,12 @@ from tests.ops.control_plane import MISSING, ControlPlane, running_control_plane
 
 pytestmark = pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}")
 
-MAPS = "/api/v1/namespaces/kube-public/configmaps"
+CONFIG_MAPS = "/api/v1/namespaces/kube-public/configmaps"
 ROLES = "/apis/rbac.authorization.k8s.io/v1/clusterroles"
 TIMEOUT_S = 120
 
 
-def versions(plane: ControlPlane, path: str) -> dict[str, str]:
+def resource_versions(plane: ControlPlane, path: str) -> dict[str, str]:
     with plane.request(path) as response:
         return {item["metadata"]["name"]: item["metadata"]["resourceVersion"] for item in json.load(response)["items"]}
 
@@ -36,23 +36,23 @@ class Writer:
 
     def __init__(self, plane: ControlPlane) -> None:
         self.plane = plane
-        self.stop = threading.Event()
+        self.kill = threading.Event()
         self.versions: dict[str, str] = {}
         self.times: list[float] = []
         self.errors = 0
 
     def run(self) -> None:
-        while not self.stop.wait(0.01):
+        while not self.kill.wait(0.01):
             name = f"c{len(self.versions)}"
             try:
-                with self.plane.request(MAPS, {"metadata": {"name": name}}) as response:
+                with self.plane.request(CONFIG_MAPS, {"metadata": {"name": name}}) as response:
                     self.versions[name] = json.load(response)["metadata"]["resourceVersion"]
                 self.times.append(time.monotonic())
             except HTTPError as error:
                 error.close()
                 self.errors += 1
                 if error.code == HTTPStatus.CONFLICT:  # the previous attempt was applied
-                    self.versions[name] = versions(self.plane, MAPS)[name]
+                    self.versions[name] = resource_versions(self.plane, CONFIG_MAPS)[name]
                 elif error.code < HTTPStatus.INTERNAL_SERVER_ERROR:
                     raise
 
@@ -73,9 +73,9 @@ def test_resource_versions_and_a_watch_survive_the_migration(tmp_path: Path) -> 
         store = {"etcd-cafile": tls.ca, "etcd-certfile": tls.certificate, "etcd-keyfile": tls.key}
         store["etcd-servers"] = f"https://{gateway.address}"
         plane = enter(running_control_plane(tmp_path, store, "kube-apiserver"))
-        roles = versions(plane, ROLES)
+        roles = resource_versions(plane, ROLES)
         assert roles
-        watch = enter(plane.request(f"{MAPS}?watch=true&resourceVersion=0"))
+        watch = enter(plane.request(f"{CONFIG_MAPS}?watch=true&resourceVersion=0"))
 
         writer = Writer(plane)
         stop_etcd = "kill -KILL " + " ".join(str(member.pid) for member in etcd.members)
@@ -87,7 +87,7 @@ def test_resource_versions_and_a_watch_survive_the_migration(tmp_path: Path) -> 
                 subprocess.run(command, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S, check=True)
                 writer.wait_for(50)
             finally:
-                writer.stop.set()
+                writer.kill.set()
                 writing.result()
 
         for member in etcd.members:
@@ -97,13 +97,13 @@ def test_resource_versions_and_a_watch_survive_the_migration(tmp_path: Path) -> 
             assert event["type"] == "ADDED", event
             metadata = event["object"]["metadata"]
             assert (metadata["name"], metadata["resourceVersion"]) == (name, version)
-        assert versions(plane, MAPS) == writer.versions
-        assert versions(plane, ROLES) == roles
+        assert resource_versions(plane, CONFIG_MAPS) == writer.versions
+        assert resource_versions(plane, ROLES) == roles
         # The API server may have served those lists from its cache.
         with replica.client(replica.addresses) as client:
             for prefix, expected in (("configmaps/kube-public", writer.versions), ("clusterroles", roles)):
                 stored = client.scan(prefix=f"/registry/{prefix}/")
                 assert {item.name.rpartition("/")[2]: str(item.mod_revision) for item in stored} == expected
-        wait_until(lambda: plane.run("get", "--raw=/readyz").stdout == "ok", "readiness", TIMEOUT_S)
+        wait_until(lambda: plane.run_kubectl("get", "--raw=/readyz").stdout == "ok", "readiness", TIMEOUT_S)
         pause_s = max(after - before for before, after in itertools.pairwise(writer.times))
         print(f"{len(writer.versions)} writes, {writer.errors} failed attempts, longest pause {pause_s:.2f} s")

@@ -15,7 +15,7 @@ import yaml
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import wait_until
 from ops import certificates
-from tests.ops.cluster_objects import CERT_MANAGER, machines
+from tests.ops.cluster_objects import CERT_MANAGER, nodes_and_volumes
 from tests.ops.control_plane import MISSING, ControlPlane, running_control_plane
 from tests.servers import SUBJECT
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(
 
 MANIFESTS = Path(__file__).parents[2] / "ops" / "kubernetes" / "kvorum.yaml"
 SIZE = 3
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 
 
 @pytest.fixture(scope="module")
@@ -32,16 +32,16 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def store(folder: Path) -> Iterator[Cluster]:
-    """Three members that ask API servers for certificates."""
+def etcd_cluster(folder: Path) -> Iterator[Cluster]:
+    """Three members that require client certificates."""
     tls = folder / "tls"
     validity = certificates.Validity(datetime.datetime.now(datetime.UTC), days=2, renew_days=1)
-    wanted = [certificates.CertificateSpec("member", ("127.0.0.1",)), certificates.CertificateSpec("client", ())]
-    certificates.ensure_certificates(tls, wanted, validity)
+    expected = [certificates.CertificateSpec("member", ("127.0.0.1",)), certificates.CertificateSpec("client", ())]
+    certificates.ensure_certificates(tls, expected, validity)
     files = {"cert-file": "member.pem", "key-file": "member.key", "trusted-ca-file": "ca.pem"}
     flags = {name: str(tls / file) for name, file in files.items()} | {"client-cert-auth": "true"}
     cluster = Cluster(SUBJECT, folder, SIZE, flags)
-    for member in cluster.members:  # tests ask without TLS, on the same port
+    for member in cluster.members:  # tests connect without TLS, on the same port
         member.flags["listen-client-urls"] = f"https://{member.address},http://{member.address}"
     try:
         cluster.start()
@@ -51,15 +51,15 @@ def store(folder: Path) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def plane(folder: Path, store: Cluster) -> Iterator[ControlPlane]:
+def plane(folder: Path, etcd_cluster: Cluster) -> Iterator[ControlPlane]:
     files = {"etcd-cafile": "ca.pem", "etcd-certfile": "client.pem", "etcd-keyfile": "client.key"}
     flags = {name: str(folder / "tls" / file) for name, file in files.items()}
-    flags["etcd-servers"] = ",".join(f"https://{address}" for address in store.addresses)
+    flags["etcd-servers"] = ",".join(f"https://{address}" for address in etcd_cluster.addresses)
     with running_control_plane(folder / "plane", flags) as plane:
         yield plane
 
 
-def test_the_api_server_sees_its_store(plane: ControlPlane, store: Cluster) -> None:
+def test_apiserver_reports_etcd_healthy_with_storage_size(plane: ControlPlane, etcd_cluster: Cluster) -> None:
     checks = plane.kubectl("get", "--raw=/readyz?verbose").splitlines()
     assert {"[+]etcd ok", "[+]etcd-readiness ok"} <= set(checks)
     assert plane.kubectl("get", "--raw=/livez/etcd") == "ok"
@@ -68,75 +68,76 @@ def test_the_api_server_sees_its_store(plane: ControlPlane, store: Cluster) -> N
     assert size > 0
 
 
-def test_nothing_is_lost_with_the_leader(plane: ControlPlane, store: Cluster) -> None:
-    """Whoever follows objects sees each one once, also over the loss of the member that leads."""
+def test_leader_kill_loses_no_objects_or_watch_events(plane: ControlPlane, etcd_cluster: Cluster) -> None:
+    """A watch sees each object once."""
     plane.apply([{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}])
     names = [f"c{number}" for number in range(40)]
     created: list[str] = []
 
     def create() -> None:
         for name in names:
-            wanted = ("--namespace=shop", "create", "configmap", name)
-            wait_until(lambda wanted=wanted: is_there(plane.run(*wanted)), name, PATIENCE_S)
+            arguments = ("--namespace=shop", "create", "configmap", name)
+            wait_until(lambda arguments=arguments: is_created(plane.run_kubectl(*arguments)), name, TIMEOUT_S)
             created.append(name)
 
-    def is_there(done: Any) -> bool:
+    def is_created(done: Any) -> bool:
         return done.returncode == 0 or "already exists" in done.stderr
 
-    with plane.following("--namespace=shop", "configmaps", "--output=name") as seen:
+    with plane.watching("--namespace=shop", "configmaps", "--output=name") as seen:
         writer = threading.Thread(target=create)
         writer.start()
-        wait_until(lambda: len(created) >= 10, "the first objects", PATIENCE_S)
-        leader = store.wait_for_leader()
+        wait_until(lambda: len(created) >= 10, "the first objects", TIMEOUT_S)
+        leader = etcd_cluster.wait_for_leader()
         leader.kill()
         writer.join()
         leader.start()
-        wanted = {f"configmap/{name}" for name in names}
-        wait_until(lambda: wanted <= set(seen()), "all objects to be seen", PATIENCE_S)
+        expected = {f"configmap/{name}" for name in names}
+        wait_until(lambda: expected <= set(seen()), "all objects to be seen", TIMEOUT_S)
         assert len(seen()) == len(set(seen()))
 
 
-def test_the_manifests_make_a_cluster(plane: ControlPlane) -> None:
-    """By the commands that stand above them: all objects are accepted without a warning, and pods are made.
+def test_manifests_apply_cleanly_and_schedule_one_pod_per_node(plane: ControlPlane) -> None:
+    """Runs the kubectl commands in the manifest's header: all objects are accepted without a warning, and pods are
+    created.
 
-    Nobody runs the pods, so the test says that they are ready.
+    There is no kubelet, so the test marks the pods as ready.
     """
-    plane.apply([*CERT_MANAGER, *machines(SIZE + 1)])
+    plane.apply([*CERT_MANAGER, *nodes_and_volumes(SIZE + 1)])
     for kind in ("certificates", "issuers"):
         plane.kubectl("wait", "--for=condition=Established", f"crd/{kind}.cert-manager.io")
-    for command in commands(MANIFESTS):
+    for command in documented_commands(MANIFESTS):
         if "rollout" in command:
-            let_pods_be_ready(plane)
-        run(plane, MANIFESTS, command)
+            mark_pods_ready(plane)
+        run_documented_command(plane, MANIFESTS, command)
 
-    def may_go() -> int:
+    def disruptions_allowed() -> int:
         budget = plane.get("--namespace=kvorum", "poddisruptionbudget", "kvorum")
         return budget["status"]["disruptionsAllowed"]
 
-    wait_until(lambda: may_go() == 1, "one pod that may be taken away", PATIENCE_S)
+    wait_until(lambda: disruptions_allowed() == 1, "one pod that may be taken away", TIMEOUT_S)
 
 
-def test_a_snapshot_can_be_had_at_once(plane: ControlPlane) -> None:
-    """The manifests of the cluster are there from the test before."""
+def test_snapshot_manifests_schedule_an_on_demand_job(plane: ControlPlane) -> None:
+    """Relies on the cluster's manifests from the previous test."""
     snapshots = MANIFESTS.with_name("snapshots.yaml")
-    for command in commands(snapshots):
-        run(plane, snapshots, command)
+    for command in documented_commands(snapshots):
+        run_documented_command(plane, snapshots, command)
 
-    def has_machine() -> bool:
+    def is_scheduled() -> bool:
         pods = plane.get("--namespace=kvorum", "pods", "--selector=app=kvorum-snapshot")["items"]
         return bool(pods) and "nodeName" in pods[0]["spec"]
 
-    wait_until(has_machine, "a machine for the job", PATIENCE_S)
+    wait_until(is_scheduled, "a machine for the job", TIMEOUT_S)
 
 
-def commands(manifests: Path) -> list[list[str]]:
-    """Those that stand above the objects."""
+def documented_commands(manifests: Path) -> list[list[str]]:
+    """The kubectl commands in the manifest's comments."""
     lines = re.findall(r"^# +(kubectl .*)", manifests.read_text(), re.MULTILINE)
     return [shlex.split(line, comments=True)[1:] for line in lines]
 
 
-def run(plane: ControlPlane, manifests: Path, command: list[str]) -> None:
-    """One of them, which warns of nothing. The file is applied whole."""
+def run_documented_command(plane: ControlPlane, manifests: Path, command: list[str]) -> None:
+    """It must print no warning, and `apply` must create every object."""
     printed = plane.kubectl(*(str(manifests) if word == manifests.name else word for word in command))
     if "apply" in command:
         lines = printed.splitlines()
@@ -144,18 +145,18 @@ def run(plane: ControlPlane, manifests: Path, command: list[str]) -> None:
         assert all(line.endswith(" created") for line in lines)
 
 
-def let_pods_be_ready(plane: ControlPlane) -> None:
-    """Waits until each pod has a machine and a volume of its own, then does what a machine would do."""
+def mark_pods_ready(plane: ControlPlane) -> None:
+    """Waits until each pod has its own node and volume, then sets its status as a kubelet would."""
 
-    def on_machines() -> dict[str, str]:
+    def node_by_pod() -> dict[str, str]:
         pods = plane.get("--namespace=kvorum", "pods", "--selector=app=kvorum")["items"]
         return {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in pods if "nodeName" in pod["spec"]}
 
-    wait_until(lambda: len(on_machines()) == SIZE, "a machine for each pod", PATIENCE_S)
-    assert len(set(on_machines().values())) == SIZE
+    wait_until(lambda: len(node_by_pod()) == SIZE, "a machine for each pod", TIMEOUT_S)
+    assert len(set(node_by_pod().values())) == SIZE
     claims = plane.get("--namespace=kvorum", "persistentvolumeclaims")["items"]
     assert len({claim["spec"]["volumeName"] for claim in claims}) == SIZE
     ready = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
     change = f"--patch={json.dumps({'status': ready})}"
-    for pod in on_machines():
+    for pod in node_by_pod():
         plane.kubectl("--namespace=kvorum", "patch", "pod", pod, "--subresource=status", change)

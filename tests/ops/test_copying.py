@@ -1,4 +1,5 @@
-"""The table of docs/operations/copying.md: each procedure carries each kind of data over, or names it."""
+"""The table of docs/operations/copying.md: each procedure either copies each kind of data, or reports that it does
+not."""
 
 import json
 import subprocess
@@ -14,17 +15,17 @@ from loadtest.harness.replicas import tool_path
 from tests.kvorum.utl import commands as utl
 from tests.v2 import FLAGS, V2
 
-DEFAULT = {"keys", "history", "leases", "users"}
-NAMED = {f"alpha {kind}" for kind in (*DEFAULT, "settings")}
+DEFAULT_KEYSPACE_DATA = {"keys", "history", "leases", "users"}
+NAMED_KEYSPACE_DATA = {f"alpha {kind}" for kind in (*DEFAULT_KEYSPACE_DATA, "settings")}
 V2_DATA = {"v2 keys", "v2 users"}
 QUOTA = 50_000_000
 
 
 def ctl(server, line, code=0):
     command = [tool_path("kvorumctl"), f"--endpoints={server.address}", "--command-timeout=30s", *line.split()]
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
-    assert done.returncode == code and "Traceback" not in done.stderr, done.stderr
-    return done.stderr + done.stdout
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
+    assert result.returncode == code and "Traceback" not in result.stderr, result.stderr
+    return result.stderr + result.stdout
 
 
 def fill(db):
@@ -42,7 +43,7 @@ def fill_v2(server):
         assert v2.call("PUT", "auth/roles/app", json={"role": "app"}).status == 201
 
 
-def found(db):
+def data_kinds(db):
     key, leased = db.get("key"), db.call(api.RANGE, rpc.RangeRequest(key=b"leased")).kvs
     kinds = {
         "keys": key is not None and key.value == b"new",
@@ -50,24 +51,24 @@ def found(db):
         "leases": [kv.lease for kv in leased] == [7],
         "users": "user" in db.users() and "role" in db.call(api.ROLE_LIST, rpc.AuthRoleListRequest()).roles,
     }
-    return {kind for kind, is_there in kinds.items() if is_there}
+    return {kind for kind, is_present in kinds.items() if is_present}
 
 
-def in_keyspace(server, name):
+def keyspace_data_kinds(server, name):
     with Client([server.address], keyspace=name, timeout=30) as db:
-        kinds = found(db)
+        kinds = data_kinds(db)
     has_quota = json.loads(ctl(server, f"keyspace status {name} -w json"))["quota_bytes"] == QUOTA
     return {f"alpha {kind}" for kind in kinds | ({"settings"} if has_quota else set())}
 
 
-def contents(server):
+def server_data_kinds(server):
     """The kinds of data that a server has. Its named keyspaces must be active."""
     with Client([server.address], timeout=30) as db, V2(server.address) as v2:
-        kinds = found(db)
+        kinds = data_kinds(db)
         paths = {"v2 keys": "keys/lock", "v2 users": "auth/roles/app"}
         kinds |= {kind for kind, path in paths.items() if v2.call("GET", path).status == 200}
     has_alpha = server.kind is Kind.KVORUM and "alpha" in ctl(server, "keyspace list")
-    return kinds | (in_keyspace(server, "alpha") if has_alpha else set())
+    return kinds | (keyspace_data_kinds(server, "alpha") if has_alpha else set())
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +80,7 @@ def source(tmp_path_factory):
             with Client([server.address], keyspace=keyspace, timeout=30) as db:
                 fill(db)
         fill_v2(server)
-        assert contents(server) == DEFAULT | NAMED | V2_DATA
+        assert server_data_kinds(server) == DEFAULT_KEYSPACE_DATA | NAMED_KEYSPACE_DATA | V2_DATA
         path = tmp_path_factory.mktemp("saved") / "snapshot.db"
         yield server, path, ctl(server, f"snapshot save {path}")
 
@@ -88,40 +89,40 @@ def source(tmp_path_factory):
 def restored(file, directory, *flags, kind=Kind.KVORUM):
     directory.mkdir(exist_ok=True)
     with closing(Server(kind, directory, FLAGS if kind is Kind.KVORUM else {})) as server:
-        done = utl.restore(kind, file, server, *flags)
-        assert done.returncode == 0, done.stderr
+        result = utl.restore(kind, file, server, *flags)
+        assert result.returncode == 0, result.stderr
         server.start()
-        yield server, done.stderr
+        yield server, result.stderr
 
 
 def activate(server):
     ctl(server, "--keyspace=alpha replica promote --force --keep-leases --yes")
 
 
-def test_restore_force_new_cluster_and_salvage_carry_everything(source, tmp_path):
+def test_restore_force_new_cluster_and_salvage_preserve_all_data(source, tmp_path):
     with restored(source[1], tmp_path / "first") as (server, log):
         assert "named keyspaces start retired" in log
         activate(server)
-        assert contents(server) == DEFAULT | NAMED | V2_DATA
+        assert server_data_kinds(server) == DEFAULT_KEYSPACE_DATA | NAMED_KEYSPACE_DATA | V2_DATA
         server.stop()
         server.flags = {**server.flags, "force-new-cluster": "true"}
         server.start()
         activate(server)
-        assert contents(server) == DEFAULT | NAMED | V2_DATA
+        assert server_data_kinds(server) == DEFAULT_KEYSPACE_DATA | NAMED_KEYSPACE_DATA | V2_DATA
         server.stop()
         with restored(server.data_dir, tmp_path / "second") as (salvaged, _):
             activate(salvaged)
-            assert contents(salvaged) == DEFAULT | NAMED | V2_DATA
+            assert server_data_kinds(salvaged) == DEFAULT_KEYSPACE_DATA | NAMED_KEYSPACE_DATA | V2_DATA
 
 
-def test_restore_into_etcd_carries_the_default_keyspace_and_save_names_the_rest(source, tmp_path):
+def test_restore_into_etcd_keeps_default_keyspace_and_save_warns_of_the_rest(source, tmp_path):
     _, file, output = source
     assert "keyspaces (alpha) and v2 data, which etcd does not restore" in output
     with restored(file, tmp_path, kind=Kind.ETCD) as (etcd, _):
-        assert contents(etcd) == DEFAULT
+        assert server_data_kinds(etcd) == DEFAULT_KEYSPACE_DATA
 
 
-def test_cutover_names_what_stays_and_only_one_cluster_serves_a_v2_lock(source, tmp_path):
+def test_cutover_reports_uncopied_data_and_only_one_cluster_serves_a_v2_lock(source, tmp_path):
     def grants_lock(server):
         with V2(server.address) as v2:
             return v2.set("/lock", "other", prevExist="false").status == 201
@@ -146,15 +147,15 @@ def test_cutover_names_what_stays_and_only_one_cluster_serves_a_v2_lock(source, 
             assert renews_lock(old) and not renews_lock(new)
             assert "at the target: alpha" in ctl(new, f"{cutover} --leave-behind")
             assert not renews_lock(old) and not grants_lock(old) and not grants_lock(new) and renews_lock(new)
-            assert contents(new) == DEFAULT | {"v2 keys"}
+            assert server_data_kinds(new) == DEFAULT_KEYSPACE_DATA | {"v2 keys"}
 
             ctl(old, f"keyspace move alpha --to={new.address} --freeze-timeout=30s")
-            assert in_keyspace(new, "alpha") == NAMED
+            assert keyspace_data_kinds(new, "alpha") == NAMED_KEYSPACE_DATA
             output = ctl(new, "replica retire", 1)
             assert "stops serving its 1 v2 keys" in output and "retired with --keyspace: alpha" in output
 
 
-def test_failover_names_what_it_loses(source, tmp_path):
+def test_forced_promotion_reports_the_data_it_loses(source, tmp_path):
     origin, file, _ = source
     with restored(file, tmp_path, "--replica") as (server, _):
         follow = f"--endpoints={server.address} --keyspace=beta replica follow --source={origin.address}"
@@ -170,48 +171,48 @@ def test_failover_names_what_it_loses(source, tmp_path):
         output = ctl(server, "replica promote --force --yes")
         for text in ("v2 keys, and its named keyspaces", "promoted with --keyspace: beta", "leases are revoked"):
             assert text in output
-        assert contents(server) == DEFAULT - {"leases"}
+        assert server_data_kinds(server) == DEFAULT_KEYSPACE_DATA - {"leases"}
 
 
-def test_keyspace_import_and_restore_carry_one_keyspace_and_name_the_rest(source):
+def test_keyspace_import_and_restore_copy_one_keyspace_and_report_the_rest(source):
     file = source[1]
     with running(Kind.KVORUM) as server:
         for line in (f"import plain {file}", f"restore plain {file} --yes --from-keyspace=-"):
             output = ctl(server, f"keyspace {line}")
             assert "named keyspaces (alpha)" in output and "v2 keys" in output
-            assert in_keyspace(server, "plain") == NAMED - {"alpha settings"}
+            assert keyspace_data_kinds(server, "plain") == NAMED_KEYSPACE_DATA - {"alpha settings"}
         ctl(server, f"keyspace import alpha {file} --from-keyspace=alpha")
-        assert in_keyspace(server, "alpha") == NAMED
+        assert keyspace_data_kinds(server, "alpha") == NAMED_KEYSPACE_DATA
 
 
-def test_mirror_carries_keys_and_names_the_rest(source):
+def test_make_mirror_copies_keys_and_reports_uncopied_data(source):
     with running(Kind.KVORUM, FLAGS) as target:
         output = ctl(source[0], f"make-mirror --once {target.address}")
         assert "history, users, roles, settings, other keyspaces and v2 keys" in output and "no lease" in output
-        assert contents(target) == {"keys"}
+        assert server_data_kinds(target) == {"keys"}
         assert "no lease" not in ctl(source[0], f"make-mirror --once --leases {target.address}")
-        assert contents(target) == {"keys", "leases"}
+        assert server_data_kinds(target) == {"keys", "leases"}
 
 
-def test_migrations_from_etcd_carry_v3_data_and_name_v2_data(tmp_path):
+def test_migrations_from_etcd_copy_v3_data_and_warn_about_v2_data(tmp_path):
     with running(Kind.ETCD, FLAGS) as etcd:
         with Client([etcd.address], timeout=30) as db:
             fill(db)
         fill_v2(etcd)
         file = utl.save(etcd.address, tmp_path / "etcd.db")
         with restored(file, tmp_path / "restored") as (server, log):
-            assert contents(server) == DEFAULT and "a snapshot of etcd has no v2 keys" in log
+            assert server_data_kinds(server) == DEFAULT_KEYSPACE_DATA and "a snapshot of etcd has no v2 keys" in log
         with restored(file, tmp_path / "new", "--replica") as (replica, _):
             assert "v2 keys under 1 top-level" in ctl(replica, f"replica cutover --source={etcd.address} --dry-run", 1)
         etcd.stop()
         with closing(Server(Kind.KVORUM, tmp_path, FLAGS)) as server:
-            done = utl.tool(Kind.KVORUM, "migrate", "--from", etcd.data_dir, *utl.new_member_flags(server))
-            assert "v2 keys are not migrated" in done.stderr and "v2 users" in done.stderr
+            result = utl.tool(Kind.KVORUM, "migrate", "--from", etcd.data_dir, *utl.new_member_flags(server))
+            assert "v2 keys are not migrated" in result.stderr and "v2 users" in result.stderr
             server.start()
-            assert contents(server) == DEFAULT
+            assert server_data_kinds(server) == DEFAULT_KEYSPACE_DATA
 
 
-def test_cutover_of_a_named_keyspace_carries_its_data_and_names_changed_settings(source, tmp_path):
+def test_named_keyspace_cutover_copies_its_data_and_reports_changed_settings(source, tmp_path):
     with restored(source[1], tmp_path) as (old, _), running(Kind.KVORUM, FLAGS) as new:
         activate(old)
         flags = f"--keyspace=alpha --source={old.address} --source-keyspace=alpha"
@@ -225,4 +226,4 @@ def test_cutover_of_a_named_keyspace_carries_its_data_and_names_changed_settings
         assert "quota" not in ctl(new, f"replica cutover {flags} --dry-run")
         ctl(old, f"keyspace update alpha --quota={2 * QUOTA}")
         assert "The quota or auto-compaction" in ctl(new, f"replica cutover {flags} --freeze-timeout=30s")
-        assert contents(new) == NAMED
+        assert server_data_kinds(new) == NAMED_KEYSPACE_DATA

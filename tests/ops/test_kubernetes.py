@@ -1,4 +1,4 @@
-"""Pods that find each other and replace a lost one: their start script, with real members on loopback addresses."""
+"""The pods' start script, with real members on loopback addresses: bootstrap, late join and replacement."""
 
 import contextlib
 import http.client
@@ -20,7 +20,7 @@ from tests.node.raft.peers.certificates import Authority
 
 ROOT = Path(__file__).parents[2]
 START = ROOT / "ops" / "kubernetes" / "start_member.py"
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
 
 
 class Pod:
@@ -42,16 +42,16 @@ class Pod:
         ]
         self._process: subprocess.Popen[bytes] | None = None
 
-    def start(self, *, founds: bool) -> None:
+    def start(self, *, may_bootstrap: bool) -> None:
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
-                [*self._command, *(["--founds"] if founds else []), "--", *self._flags],
+                [*self._command, *(["--founds"] if may_bootstrap else []), "--", *self._flags],
                 env={"PYTHONPATH": str(ROOT), "PATH": "/usr/bin:/bin"},
                 stdin=subprocess.DEVNULL,
                 stderr=log,
             )
 
-    def serves(self) -> bool:
+    def is_serving(self) -> bool:
         assert self._process is not None
         assert self._process.poll() is None, self.log_path.read_text()[-3000:]
         with Client(self.address, timeout=2.0) as client:
@@ -73,30 +73,30 @@ class Pod:
 @pytest.fixture
 def pods(tmp_path: Path) -> Iterator[list[Pod]]:
     ports = (Port(), Port())
-    made = [Pod(tmp_path, number, (ports[0].number, ports[1].number)) for number in range(3)]
-    yield made
-    for pod in made:
+    created = [Pod(tmp_path, number, (ports[0].number, ports[1].number)) for number in range(3)]
+    yield created
+    for pod in created:
         pod.kill()
     for port in ports:
         port.release()
 
 
-def test_pods_found_a_cluster_come_late_and_are_replaced(pods: list[Pod]) -> None:
+def test_pods_bootstrap_join_late_and_rejoin_after_data_loss(pods: list[Pod]) -> None:
     first, second, late = pods
     for pod in (first, second):
-        pod.start(founds=True)
+        pod.start(may_bootstrap=True)
     for pod in (first, second):
-        wait_until(pod.serves, "two of three pods", PATIENCE_S)
-    late.start(founds=True)  # the others serve already
-    wait_until(late.serves, "the late pod", PATIENCE_S)
+        wait_until(pod.is_serving, "two of three pods", TIMEOUT_S)
+    late.start(may_bootstrap=True)  # the others serve already
+    wait_until(late.is_serving, "the late pod", TIMEOUT_S)
     with Client([first.address, second.address], timeout=30.0) as client:
         client.put("k", "v")
         before = {member.name: member.id for member in client.members()}
         assert sorted(before) == ["kvorum-0", "kvorum-1", "kvorum-2"]
         late.kill()
         shutil.rmtree(late.data)
-        late.start(founds=False)
-        wait_until(late.serves, "the pod that lost its data", PATIENCE_S)
+        late.start(may_bootstrap=False)
+        wait_until(late.is_serving, "the pod that lost its data", TIMEOUT_S)
         after = {member.name: member.id for member in client.members()}
     assert sorted(after) == sorted(before)
     assert after["kvorum-2"] != before["kvorum-2"]
@@ -106,10 +106,10 @@ def test_pods_found_a_cluster_come_late_and_are_replaced(pods: list[Pod]) -> Non
         assert item.text == "v"
 
 
-def test_a_pod_that_may_not_found_waits(pods: list[Pod]) -> None:
-    """It has lost its data while all others are down."""
-    pods[0].start(founds=False)
-    wait_until(lambda: "is waiting for peers" in pods[0].log_path.read_text(), "a word of it", PATIENCE_S)
+def test_pod_without_bootstrap_permission_waits_for_peers(pods: list[Pod]) -> None:
+    """The pod has lost its data while all others are down."""
+    pods[0].start(may_bootstrap=False)
+    wait_until(lambda: "is waiting for peers" in pods[0].log_path.read_text(), "the log line", TIMEOUT_S)
     assert not pods[0].data.exists()
 
 
@@ -126,7 +126,7 @@ def test_each_port_accepts_only_certificates_of_its_own_ca(tmp_path: Path) -> No
         context = client_context(
             certificate=folder / "tls.crt", key=folder / "tls.key", verify=False, alpn=["http/1.1"]
         )
-        connection = http.client.HTTPSConnection("127.0.0.10", port.number, context=context, timeout=PATIENCE_S)
+        connection = http.client.HTTPSConnection("127.0.0.10", port.number, context=context, timeout=TIMEOUT_S)
         with contextlib.closing(connection), contextlib.suppress(OSError):
             connection.request("GET", "/version")
             return connection.getresponse().status == 200
@@ -135,22 +135,22 @@ def test_each_port_accepts_only_certificates_of_its_own_ca(tmp_path: Path) -> No
     with Port() as client_port, Port() as peer_port:
         options = ("--size=1", "--tls", str(clients), "--peer-tls", str(peers))
         pod = Pod(tmp_path, 0, (client_port.number, peer_port.number), *options)
-        pod.start(founds=True)
+        pod.start(may_bootstrap=True)
         try:
-            wait_until(lambda: accepts(client_port, clients) and accepts(peer_port, peers), "both ports", PATIENCE_S)
+            wait_until(lambda: accepts(client_port, clients) and accepts(peer_port, peers), "both ports", TIMEOUT_S)
             assert not accepts(peer_port, clients)
             assert not accepts(client_port, peers)
         finally:
             pod.kill()
 
 
-class Refusing:
-    """A client of members that answer, and refuse."""
+class FailingClient:
+    """A client whose member list calls fail with these errors."""
 
     def __init__(self, texts: list[str]) -> None:
         self._texts = texts
 
-    def __enter__(self) -> "Refusing":
+    def __enter__(self) -> "FailingClient":
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -160,11 +160,11 @@ class Refusing:
         raise EtcdError(self._texts.pop(0))
 
 
-def test_where_members_answer_no_pod_founds_another_cluster() -> None:
+def test_pod_does_not_bootstrap_while_any_member_responds() -> None:
     urls = {f"kvorum-{number}": f"http://{number}:1" for number in range(3)}
     pods = Pods("kvorum-0", urls, urls)
     texts = ["etcdserver: no leader", "etcdserver: user name is empty", "connection refused"]
-    connect: Any = lambda _urls: Refusing(texts)  # noqa: E731
+    connect: Any = lambda _urls: FailingClient(texts)  # noqa: E731
 
     def pause(_seconds: float) -> None:
         if not texts:

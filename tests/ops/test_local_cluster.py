@@ -1,4 +1,4 @@
-"""`make cluster`'s command as a user has it: its output, its exit status, what it leaves."""
+"""The command behind `make cluster`: its output, exit status and files."""
 
 import contextlib
 import os
@@ -28,8 +28,8 @@ def address(port: int) -> str:
     return f"127.0.0.1:{port}"
 
 
-class Run:
-    """One run of the command, whose lines come as they are written."""
+class LocalClusterProcess:
+    """A running command, whose output is read line by line."""
 
     def __init__(self, kind: Kind, folder: Path, *options: str) -> None:
         command = [sys.executable, "-m", "ops.local_cluster", "--folder", str(folder), *PROGRAMS[kind], *options]
@@ -39,8 +39,7 @@ class Run:
         )
         self.lines: list[str] = []
 
-    def until(self, text: str) -> str:
-        """The first line with that text."""
+    def wait_for_line(self, text: str) -> str:
         assert self.process.stdout is not None
         for line in self.process.stdout:
             self.lines.append(line)
@@ -50,7 +49,7 @@ class Run:
         raise AssertionError(f"no line with {text!r} in {self.lines}; {self.process.stderr.read()}")
 
     def pids(self) -> list[int]:
-        """Of the members, as printed."""
+        """The members' process ids, as printed."""
         return [int(line.split(" pid ")[1].split()[0]) for line in self.lines if " pid " in line]
 
     def interrupt(self) -> int:
@@ -78,14 +77,14 @@ def ports() -> Iterator[list[int]]:
 
 
 @contextlib.contextmanager
-def run(kind: Kind, folder: Path, *options: str) -> Iterator[Run]:
-    one = Run(kind, folder, *options)
+def running_local_cluster(kind: Kind, folder: Path, *options: str) -> Iterator[LocalClusterProcess]:
+    process = LocalClusterProcess(kind, folder, *options)
     try:
-        yield one
+        yield process
     finally:
-        if one.process.poll() is None:
-            one.interrupt()
-        for stream in (one.process.stdout, one.process.stderr):
+        if process.process.poll() is None:
+            process.interrupt()
+        for stream in (process.process.stdout, process.process.stderr):
             if stream is not None:
                 stream.close()
 
@@ -96,14 +95,16 @@ def kind(request: pytest.FixtureRequest) -> Kind:
     return SUBJECT if kind is Kind.KVORUM else kind
 
 
-def option(ports: list[int]) -> str:
+def ports_flag(ports: list[int]) -> str:
     return f"--ports={','.join(map(str, ports))}"
 
 
-def test_three_members_serve_stop_and_go_on(kind: Kind, tmp_path: Path, ports: list[int]) -> None:
+def test_cluster_serves_stops_on_sigint_and_restarts_with_its_data(
+    kind: Kind, tmp_path: Path, ports: list[int]
+) -> None:
     folder = tmp_path / "c.kvorum"
-    with run(kind, folder, option(ports), "--", "--heartbeat-interval=50") as cluster:
-        line = cluster.until("endpoint status")
+    with running_local_cluster(kind, folder, ports_flag(ports), "--", "--heartbeat-interval=50") as cluster:
+        line = cluster.wait_for_line("endpoint status")
         assert all(f"127.0.0.1:{port}" in line for port in ports)
         members = call_json(address(ports[0]), "/v3/cluster/member/list", {})["members"]
         assert sorted(member["name"] for member in members) == ["infra0", "infra1", "infra2"]
@@ -111,23 +112,23 @@ def test_three_members_serve_stop_and_go_on(kind: Kind, tmp_path: Path, ports: l
         pids = [pid for root in cluster.pids() for pid in processes.tree(root)]
         assert "--heartbeat-interval=50" in processes.command_line(cluster.pids()[0])
         assert cluster.interrupt() == 0
-        assert [line for line in cluster.lines if "stopped" in line] == [f"infra{at} stopped" for at in (2, 1, 0)]
+        assert [line for line in cluster.lines if "stopped" in line] == [f"infra{index} stopped" for index in (2, 1, 0)]
         assert not any(map(processes.is_alive, pids))
-    with run(kind, folder) as cluster:
-        cluster.until("endpoint status")
+    with running_local_cluster(kind, folder) as cluster:
+        cluster.wait_for_line("endpoint status")
         assert len(cluster.pids()) == 3
         assert call_json(address(ports[2]), "/v3/kv/range", GET, 10.0)["count"] == "1"
         assert cluster.interrupt() == 0
 
 
-def test_a_member_that_dies_is_reported_and_the_others_go_on(kind: Kind, tmp_path: Path, ports: list[int]) -> None:
-    with run(kind, tmp_path / "c.kvorum", option(ports)) as cluster:
-        cluster.until("endpoint status")
+def test_member_death_is_reported_and_other_members_keep_serving(kind: Kind, tmp_path: Path, ports: list[int]) -> None:
+    with running_local_cluster(kind, tmp_path / "c.kvorum", ports_flag(ports)) as cluster:
+        cluster.wait_for_line("endpoint status")
         for pid in processes.tree(cluster.pids()[2]):
             os.kill(pid, signal.SIGKILL)
-        assert "infra2 exited with signal SIGKILL" in cluster.until("exited with")
-        assert "--name=infra2" in cluster.until("--name")
-        wait_until(lambda: serves(ports[0]), "two members to serve")
+        assert "infra2 exited with signal SIGKILL" in cluster.wait_for_line("exited with")
+        assert "--name=infra2" in cluster.wait_for_line("--name")
+        wait_until(lambda: is_serving(ports[0]), "two members to serve")
         for root in cluster.pids()[:2]:
             for pid in processes.tree(root):
                 os.kill(pid, signal.SIGKILL)
@@ -136,7 +137,7 @@ def test_a_member_that_dies_is_reported_and_the_others_go_on(kind: Kind, tmp_pat
         assert cluster.process.returncode == 1
 
 
-def serves(port: int) -> bool:
+def is_serving(port: int) -> bool:
     try:
         call_json(address(port), "/v3/kv/put", PUT)
     except OSError:
@@ -144,13 +145,13 @@ def serves(port: int) -> bool:
     return True
 
 
-@pytest.mark.parametrize("one", list(Kind), ids=lambda kind: kind.value)
-def test_a_member_that_cannot_start_ends_the_command_with_its_words(
-    one: Kind, tmp_path: Path, ports: list[int]
-) -> None:
+@pytest.mark.parametrize("server_kind", list(Kind), ids=lambda kind: kind.value)
+def test_member_startup_failure_exits_1_with_its_error(server_kind: Kind, tmp_path: Path, ports: list[int]) -> None:
     with (
         socket.create_server(("127.0.0.1", ports[0])),
-        run(SUBJECT if one is Kind.KVORUM else one, tmp_path / "c.kvorum", f"--ports={ports[0]}") as cluster,
+        running_local_cluster(
+            SUBJECT if server_kind is Kind.KVORUM else server_kind, tmp_path / "c.kvorum", f"--ports={ports[0]}"
+        ) as cluster,
     ):
         out, error = cluster.process.communicate(timeout=60)
         assert cluster.process.returncode == 1
@@ -159,37 +160,41 @@ def test_a_member_that_cannot_start_ends_the_command_with_its_words(
         assert out == ""
 
 
-def test_a_cluster_with_tls(kind: Kind, tmp_path: Path, ports: list[int]) -> None:
-    """The command that it prints works; without a certificate nobody is let in."""
-    with run(kind, tmp_path / "c.kvorum", option(ports), "--tls") as cluster:
-        line = cluster.until("endpoint status")
+def test_tls_cluster_requires_client_certificate(kind: Kind, tmp_path: Path, ports: list[int]) -> None:
+    """The printed command works; a client without a certificate is rejected."""
+    with running_local_cluster(kind, tmp_path / "c.kvorum", ports_flag(ports), "--tls") as cluster:
+        line = cluster.wait_for_line("endpoint status")
         command = shlex.split(line)
-        shown = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
-        assert shown.returncode == 0, shown.stderr
-        assert all(str(port) in shown.stdout for port in ports)
+        status = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+        assert status.returncode == 0, status.stderr
+        assert all(str(port) in status.stdout for port in ports)
         etcdctl = [str(etcd_tool("etcdctl")), *command[1 : command.index("endpoint")]]
         put = subprocess.run([*etcdctl, "put", "k", "v"], capture_output=True, text=True, timeout=30, check=False)
         assert (put.returncode, put.stdout) == (0, "OK\n"), put.stderr
-        bare = [argument for argument in etcdctl if not argument.startswith(("--cert=", "--key="))]
-        refused = subprocess.run(
-            [*bare, "--command-timeout=2s", "get", "k"], capture_output=True, text=True, timeout=30, check=False
+        without_certificate = [argument for argument in etcdctl if not argument.startswith(("--cert=", "--key="))]
+        rejected = subprocess.run(
+            [*without_certificate, "--command-timeout=2s", "get", "k"],
+            capture_output=True,
+            text=True,
+            timeout=30,
+            check=False,
         )
-        assert (refused.returncode, refused.stdout) == (1, "")
+        assert (rejected.returncode, rejected.stdout) == (1, "")
         assert cluster.interrupt() == 0
 
 
-def test_fresh_removes_all_data(tmp_path: Path, ports: list[int]) -> None:
+def test_fresh_flag_removes_all_data(tmp_path: Path, ports: list[int]) -> None:
     folder = tmp_path / "c.kvorum"
-    with run(SUBJECT, folder, f"--ports={ports[0]}") as cluster:
-        cluster.until("endpoint status")
+    with running_local_cluster(SUBJECT, folder, f"--ports={ports[0]}") as cluster:
+        cluster.wait_for_line("endpoint status")
         call_json(address(ports[0]), "/v3/kv/put", PUT)
         assert cluster.interrupt() == 0
-    with run(SUBJECT, folder, "--fresh", f"--ports={ports[1]}") as cluster:
-        cluster.until("endpoint status")
+    with running_local_cluster(SUBJECT, folder, "--fresh", f"--ports={ports[1]}") as cluster:
+        cluster.wait_for_line("endpoint status")
         assert "count" not in call_json(address(ports[1]), "/v3/kv/range", GET)
 
 
-def test_what_the_folder_was_made_with_stays(tmp_path: Path) -> None:
+def test_existing_folder_keeps_its_size_ports_and_tls_setting(tmp_path: Path) -> None:
     folder = tmp_path / "c.kvorum"
     assert prepare_folder(folder, None, None, False) == ([2379, 22379, 32379], False)
     assert prepare_folder(folder, 3, None, False) == ([2379, 22379, 32379], False)
@@ -205,7 +210,7 @@ def test_what_the_folder_was_made_with_stays(tmp_path: Path) -> None:
     assert prepare_folder(folder, 1, [7000], False) == ([7000], False)
 
 
-def test_a_folder_that_is_no_cluster_is_never_removed(tmp_path: Path) -> None:
+def test_non_cluster_folder_is_never_removed(tmp_path: Path) -> None:
     (tmp_path / "precious").touch()
     for fresh in (False, True):
         with pytest.raises(ClusterError, match="is not empty and was not created by this command"):
@@ -213,15 +218,15 @@ def test_a_folder_that_is_no_cluster_is_never_removed(tmp_path: Path) -> None:
     assert (tmp_path / "precious").exists()
 
 
-def test_size_and_ports_must_fit(tmp_path: Path) -> None:
+def test_size_must_match_number_of_ports(tmp_path: Path) -> None:
     with pytest.raises(ClusterError, match="3 members, but 2 ports"):
         prepare_folder(tmp_path / "c", 3, [1, 3], False)
 
 
-@pytest.mark.parametrize("bad", ["--size=0", "--size=6", "--size=x", "--ports=1,2", "--ports=0", "--ports=65535"])
-def test_options_that_make_no_cluster_are_refused(bad: str, tmp_path: Path) -> None:
-    with run(SUBJECT, tmp_path / "c", bad) as cluster:
+@pytest.mark.parametrize("flag", ["--size=0", "--size=6", "--size=x", "--ports=1,2", "--ports=0", "--ports=65535"])
+def test_invalid_size_or_ports_exit_2(flag: str, tmp_path: Path) -> None:
+    with running_local_cluster(SUBJECT, tmp_path / "c", flag) as cluster:
         _, error = cluster.process.communicate(timeout=60)
         assert cluster.process.returncode == 2
-        assert f"argument {bad.partition('=')[0]}" in error
+        assert f"argument {flag.partition('=')[0]}" in error
         assert not (tmp_path / "c").exists()

@@ -11,14 +11,14 @@ from kvorum.embed.ports import Port
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_printed_commands():
+def test_printed_example_commands_work():
     with Port() as port:
         command = [sys.executable, "-m", "ops.local_tenants", f"--port={port.number}"]
         with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as demo:
             try:
                 guide = list(itertools.takewhile(lambda line: "Ctrl-C" not in line, demo.stdout))
                 commands = [[*shlex.split(line), "--dial-timeout=30s"] for line in guide if line.startswith("    ")]
-                outputs = [subprocess.check_output(one, cwd=ROOT, text=True, timeout=60) for one in commands]
+                outputs = [subprocess.check_output(printed, cwd=ROOT, text=True, timeout=60) for printed in commands]
             finally:
                 demo.terminate()
                 demo.wait(60)

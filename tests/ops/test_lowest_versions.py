@@ -12,13 +12,13 @@ def test_each_requirement_is_pinned_to_the_low_end_of_its_range() -> None:
     assert lowest_constraints(project) == ["h11==0.14", "rocksdict==0.3.29", "google-crc32c==1.6"]
 
 
-def test_a_requirement_without_a_low_end_is_refused() -> None:
+def test_requirement_without_lower_bound_is_rejected() -> None:
     with pytest.raises(ValueError, match="h11<1 has no lower version bound"):
         lowest_constraints('[project]\ndependencies = ["h11<1"]\n')
 
 
-def test_every_requirement_of_the_package_has_one_and_its_lock_has_it_too() -> None:
-    """A package that is missing in the lock would be installed in whichever version is new that day."""
+def test_every_dependency_has_a_lower_bound_and_is_in_constraints_txt() -> None:
+    """A package that is missing from the lock would be installed in its latest version."""
     root = Path(__file__).parents[2]
     needed = {
         line.partition("==")[0].lower().replace("_", "-")

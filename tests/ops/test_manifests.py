@@ -13,49 +13,49 @@ DOCUMENTS: list[dict[str, Any]] = list(yaml.safe_load_all(MANIFESTS.read_text())
 SNAPSHOTS: list[dict[str, Any]] = list(yaml.safe_load_all(MANIFESTS.with_name("snapshots.yaml").read_text()))
 
 
-def named(kind: str) -> dict[str, dict[str, Any]]:
-    return {one["metadata"]["name"]: one for one in DOCUMENTS if one["kind"] == kind}
+def objects_of_kind(kind: str) -> dict[str, dict[str, Any]]:
+    return {item["metadata"]["name"]: item for item in DOCUMENTS if item["kind"] == kind}
 
 
 @pytest.mark.parametrize(
-    "document", [*DOCUMENTS, *SNAPSHOTS], ids=lambda one: f"{one['kind']}-{one['metadata']['name']}"
+    "document", [*DOCUMENTS, *SNAPSHOTS], ids=lambda item: f"{item['kind']}-{item['metadata']['name']}"
 )
-def test_the_schema(document: dict[str, Any]) -> None:
+def test_manifest_matches_kubernetes_schema(document: dict[str, Any]) -> None:
     if document["apiVersion"].startswith("cert-manager.io/"):
         assert set(document) == {"apiVersion", "kind", "metadata", "spec"}  # its schemas come with cert-manager
     else:
         kubernetes_validate.validate(document, "1.31", strict=True)
 
 
-def test_what_is_named_is_there() -> None:
-    pods = named("StatefulSet")["kvorum"]["spec"]
-    assert pods["serviceName"] in named("Service")
+def test_references_between_manifests_resolve() -> None:
+    pods = objects_of_kind("StatefulSet")["kvorum"]["spec"]
+    assert pods["serviceName"] in objects_of_kind("Service")
     labels = pods["template"]["metadata"]["labels"]
-    selectors = [one["spec"]["selector"] for one in named("Service").values()]
-    selectors += [one["spec"]["selector"]["matchLabels"] for one in named("PodDisruptionBudget").values()]
+    selectors = [item["spec"]["selector"] for item in objects_of_kind("Service").values()]
+    selectors += [item["spec"]["selector"]["matchLabels"] for item in objects_of_kind("PodDisruptionBudget").values()]
     assert all(selector == labels for selector in selectors)
     template = pods["template"]["spec"]
     (container,) = template["containers"]
-    certificates = [one["spec"] for one in named("Certificate").values()]
-    secrets = {one["secretName"] for one in certificates}
+    certificates = [item["spec"] for item in objects_of_kind("Certificate").values()]
+    secrets = {item["secretName"] for item in certificates}
     mounted = {
-        one["name"] for one in (*template["volumes"], *(one["metadata"] for one in pods["volumeClaimTemplates"]))
+        item["name"] for item in (*template["volumes"], *(item["metadata"] for item in pods["volumeClaimTemplates"]))
     }
-    assert {one["secret"]["secretName"] for one in template["volumes"]} <= secrets
-    assert {one["name"] for one in container["volumeMounts"]} == mounted
-    assert {one["issuerRef"]["name"] for one in certificates} == set(named("Issuer"))
-    ports = {one["name"] for one in container["ports"]}
+    assert {item["secret"]["secretName"] for item in template["volumes"]} <= secrets
+    assert {item["name"] for item in container["volumeMounts"]} == mounted
+    assert {item["issuerRef"]["name"] for item in certificates} == set(objects_of_kind("Issuer"))
+    ports = {item["name"] for item in container["ports"]}
     assert {container[f"{probe}Probe"]["httpGet"]["port"] for probe in ("readiness", "liveness", "startup")} <= ports
 
 
-def test_snapshots_are_of_that_cluster() -> None:
+def test_snapshot_job_targets_the_clusters_service_and_certificates() -> None:
     claim, job = SNAPSHOTS
     pod = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
-    endpoint = next(one["value"] for one in container["env"] if one["name"] == "ETCDCTL_ENDPOINTS")
+    endpoint = next(item["value"] for item in container["env"] if item["name"] == "ETCDCTL_ENDPOINTS")
     host = endpoint.removeprefix("https://").removesuffix(":2379")
-    certificates = {one["spec"]["secretName"]: one["spec"] for one in named("Certificate").values()}
-    assert host in named("Service")
+    certificates = {item["spec"]["secretName"]: item["spec"] for item in objects_of_kind("Certificate").values()}
+    assert host in objects_of_kind("Service")
     assert host in certificates["kvorum-member"]["dnsNames"]
     snapshots, files = pod["volumes"]
     assert snapshots["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
@@ -63,35 +63,35 @@ def test_snapshots_are_of_that_cluster() -> None:
     assert container["command"][1] in {mount["mountPath"] for mount in container["volumeMounts"]}
 
 
-def test_applying_them_again_lets_no_pod_found_a_cluster() -> None:
-    """What lets pods found one is an object that is made by hand, and removed once the cluster is there."""
-    (container,) = named("StatefulSet")["kvorum"]["spec"]["template"]["spec"]["containers"]
-    (founds,) = (one for one in container["env"] if one["name"] == "FOUNDS")
-    source = founds["valueFrom"]["configMapKeyRef"]
+def test_reapplying_manifests_does_not_enable_bootstrap() -> None:
+    """Bootstrap is enabled by a ConfigMap that is created by hand, and deleted once the cluster is up."""
+    (container,) = objects_of_kind("StatefulSet")["kvorum"]["spec"]["template"]["spec"]["containers"]
+    (bootstrap_variable,) = (item for item in container["env"] if item["name"] == "FOUNDS")
+    source = bootstrap_variable["valueFrom"]["configMapKeyRef"]
     assert source["optional"]
-    assert source["name"] not in named("ConfigMap")
+    assert source["name"] not in objects_of_kind("ConfigMap")
     assert f"create configmap {source['name']} --from-literal={source['key']}=" in MANIFESTS.read_text()
 
 
 def test_the_peer_ca_signs_no_other_certificate() -> None:
-    pod = named("StatefulSet")["kvorum"]["spec"]["template"]["spec"]
+    pod = objects_of_kind("StatefulSet")["kvorum"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     words = container["command"][2].split()
-    (mount,) = (one for one in container["volumeMounts"] if one["mountPath"] == words[words.index("--peer-tls") + 1])
-    (secret,) = (one["secret"]["secretName"] for one in pod["volumes"] if one["name"] == mount["name"])
+    (mount,) = (item for item in container["volumeMounts"] if item["mountPath"] == words[words.index("--peer-tls") + 1])
+    (secret,) = (item["secret"]["secretName"] for item in pod["volumes"] if item["name"] == mount["name"])
     signers = {
-        one["spec"]["secretName"]: named("Issuer")[one["spec"]["issuerRef"]["name"]]["spec"]
-        for one in named("Certificate").values()
+        item["spec"]["secretName"]: objects_of_kind("Issuer")[item["spec"]["issuerRef"]["name"]]["spec"]
+        for item in objects_of_kind("Certificate").values()
     }
     assert [name for name, signer in signers.items() if signer == signers[secret]] == [secret]
     assert signers[signers[secret]["ca"]["secretName"]] == {"selfSigned": {}}
 
 
-def test_only_members_reach_the_peer_port() -> None:
-    template = named("StatefulSet")["kvorum"]["spec"]["template"]
+def test_network_policy_limits_peer_port_to_members() -> None:
+    template = objects_of_kind("StatefulSet")["kvorum"]["spec"]["template"]
     members = {"matchLabels": template["metadata"]["labels"]}
-    names = {one["containerPort"]: one["name"] for one in template["spec"]["containers"][0]["ports"]}
-    policy = named("NetworkPolicy")["kvorum"]["spec"]
+    names = {item["containerPort"]: item["name"] for item in template["spec"]["containers"][0]["ports"]}
+    policy = objects_of_kind("NetworkPolicy")["kvorum"]["spec"]
     assert policy["podSelector"] == members
-    sources = [(names[one["port"]], rule.get("from")) for rule in policy["ingress"] for one in rule["ports"]]
+    sources = [(names[item["port"]], rule.get("from")) for rule in policy["ingress"] for item in rule["ports"]]
     assert sources == [("peer", [{"podSelector": members}]), ("client", None), ("metrics", None)]

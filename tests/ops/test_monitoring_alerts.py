@@ -1,4 +1,4 @@
-"""The alerts by Prometheus' own tool: each has series under which it comes, and a minute at which it must not yet."""
+"""Tests the alerts with promtool: each has series that fire it, and a minute at which it must not fire yet."""
 
 import json
 import shutil
@@ -16,18 +16,18 @@ PROMTOOL = shutil.which("promtool")
 pytestmark = pytest.mark.skipif(PROMTOOL is None, reason="needs promtool on PATH (Debian's package: prometheus)")
 
 ROUND_TRIP = 'etcd_network_peer_round_trip_time_seconds_bucket{job="etcd",cluster="c",instance="a"'
-REFUSED = 'kvorum_grpc_proxy_tenant_refused_total{job="kvorum-proxy",cluster="c",tenant="t",limit="keys"'
+REJECTED = 'kvorum_grpc_proxy_tenant_refused_total{job="kvorum-proxy",cluster="c",tenant="t",limit="keys"'
 CALLS = 'grpc_server_handled_total{job="etcd",cluster="c",instance="a",grpc_type="unary",grpc_method="Put"'
 
 
 class Case(NamedTuple):
-    """Series as promtool writes them, a value a minute. At the minute `quiet` the alert is not there, at `comes` it is,
-    with these labels and this summary."""
+    """Series in promtool's notation, one value per minute. The alert is inactive at `inactive_minute`, and fires at
+    `firing_minute` with these labels and this summary."""
 
     alert: str
     series: dict[str, str]
-    quiet: int
-    comes: int
+    inactive_minute: int
+    firing_minute: int
     labels: dict[str, str]
     summary: str
 
@@ -224,7 +224,7 @@ CASES = (
     ),
     Case(
         "KvorumTenantLimited",
-        {REFUSED + ',instance="a"}': "0+40x30", REFUSED + ',instance="b"}': "0+40x30"},
+        {REJECTED + ',instance="a"}': "0+40x30", REJECTED + ',instance="b"}': "0+40x30"},
         *(13, 15),
         {"cluster": "c", "tenant": "t", "limit": "keys"},
         "c: tenant t is over its limit of keys",
@@ -232,7 +232,7 @@ CASES = (
 )
 
 
-def expected(case: Case) -> dict[str, Any]:
+def expected_alert(case: Case) -> dict[str, Any]:
     rule = RULES[case.alert]
     return {
         "exp_labels": case.labels | rule["labels"],
@@ -241,27 +241,27 @@ def expected(case: Case) -> dict[str, Any]:
 
 
 def promtool(*arguments: str) -> str:
-    """What it says; empty when it has nothing against what it was given."""
-    done = subprocess.run([str(PROMTOOL), *arguments], capture_output=True, text=True, timeout=120, check=False)
-    return "" if done.returncode == 0 else done.stdout + done.stderr
+    """Returns its output on failure, and an empty string on success."""
+    result = subprocess.run([str(PROMTOOL), *arguments], capture_output=True, text=True, timeout=120, check=False)
+    return "" if result.returncode == 0 else result.stdout + result.stderr
 
 
-def test_settings_and_rules_are_valid() -> None:
+def test_prometheus_config_and_rules_are_valid() -> None:
     assert promtool("check", "config", str(FOLDER / "prometheus.yml")) == ""
 
 
-def test_every_alert_has_a_case() -> None:
+def test_every_alert_has_a_test_case() -> None:
     assert [case.alert for case in CASES] == list(RULES)
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.alert)
-def test_when_an_alert_comes(case: Case, tmp_path: Path) -> None:
+def test_alert_fires_at_expected_minute_and_not_earlier(case: Case, tmp_path: Path) -> None:
     test = {
         "interval": "1m",
         "input_series": [{"series": name, "values": values} for name, values in case.series.items()],
         "alert_rule_test": [
-            {"eval_time": f"{case.quiet}m", "alertname": case.alert, "exp_alerts": []},
-            {"eval_time": f"{case.comes}m", "alertname": case.alert, "exp_alerts": [expected(case)]},
+            {"eval_time": f"{case.inactive_minute}m", "alertname": case.alert, "exp_alerts": []},
+            {"eval_time": f"{case.firing_minute}m", "alertname": case.alert, "exp_alerts": [expected_alert(case)]},
         ],
     }
     path = tmp_path / "test.yml"

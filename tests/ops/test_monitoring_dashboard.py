@@ -31,7 +31,7 @@ tenants:
 
 RPC_ERRORS: Final = ("Unknown", "FailedPrecondition", "ResourceExhausted", "Internal", "Unavailable", "DataLoss")
 
-ASKED_OF_ETCD: Final = {
+ETCD_MONITORING_SERIES: Final = {
     # The alerts of etcd's mixin, which kube-prometheus-stack has too.
     "etcdMembersDown": [("etcd_network_peer_sent_failures_total", {"To": None})],
     "etcdNoLeader": [("etcd_server_has_leader", {})],
@@ -52,7 +52,7 @@ ASKED_OF_ETCD: Final = {
         ("etcd_mvcc_db_total_size_in_use_in_bytes", {}),
         ("etcd_server_quota_backend_bytes", {}),
     ],
-    # The panels of the mixin's dashboard, and of the one in etcd's manual. That one's `DB Size` asks for
+    # The panels of the mixin's dashboard, and of the one in etcd's manual. The latter's `DB Size` queries
     # etcd_debugging_mvcc_db_total_size_in_bytes, which etcd itself has no more since 3.5.
     "Up": [("etcd_server_has_leader", {})],
     "RPC Rate": [
@@ -75,15 +75,15 @@ ASKED_OF_ETCD: Final = {
         ("etcd_network_peer_sent_bytes_total", {"To": None}),
     ],
     "Raft Proposals": [
-        (f"etcd_server_proposals_{what}", {})
-        for what in ("failed_total", "pending", "committed_total", "applied_total")
+        (f"etcd_server_proposals_{suffix}", {})
+        for suffix in ("failed_total", "pending", "committed_total", "applied_total")
     ],
     "Snapshot Duration": [("etcd_debugging_snap_save_total_duration_seconds_bucket", {})],
 }
-"""Who asks, for which series, with which labels: their values, or None for any."""
+"""The series that each alert or panel queries, with their labels: a value, or None for any."""
 
 
-class Site:
+class MonitoredCluster:
     """Two members, a proxy with a tenant, a gateway, and Prometheus with the settings of `ops/monitoring`."""
 
     def __init__(self, cluster: Cluster, proxy: str, gateway: str, prometheus: str) -> None:
@@ -97,8 +97,7 @@ class Site:
         self._member.close()
         self._proxy.close()
 
-    def work(self) -> None:
-        """A little of everything that is counted."""
+    def generate_traffic(self) -> None:
         self._member(PutRequest(key=b"a", value=b"1"))
         self._member(RangeRequest(key=b"a"))
         self._member(LeaseGrantRequest(TTL=60))
@@ -108,19 +107,19 @@ class Site:
         self._proxy(RangeRequest(key=b"a", serializable=True))
         self._proxy(RangeRequest(key=b"a", serializable=True))
 
-    def ask(self, path: str, **parameters: str) -> Any:
-        """An answer of Prometheus."""
+    def query_api(self, path: str, **parameters: str) -> Any:
         url = f"http://{self._prometheus}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
         with urllib.request.urlopen(url, timeout=30) as response:
             return json.load(response)["data"]
 
-    def has(self, expression: str) -> bool:
-        """Whether a query has a number as its answer."""
-        return any(not math.isnan(float(one["value"][1])) for one in self.ask("query", query=expression)["result"])
+    def has_data(self, expression: str) -> bool:
+        return any(
+            not math.isnan(float(series["value"][1])) for series in self.query_api("query", query=expression)["result"]
+        )
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def monitored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredCluster]:
     if PROMETHEUS is None:
         pytest.skip("needs prometheus on PATH (Debian's package: prometheus)")
     folder = tmp_path_factory.mktemp("prometheus")
@@ -142,14 +141,13 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         stack.callback(port.release)
         address = f"127.0.0.1:{port.number}"
         stack.enter_context(prometheus(folder, address))
-        site = Site(cluster, proxy.address, gateway.address, address)
-        stack.callback(site.close)
-        yield site
+        monitored = MonitoredCluster(cluster, proxy.address, gateway.address, address)
+        stack.callback(monitored.close)
+        yield monitored
 
 
 @contextlib.contextmanager
 def prometheus(folder: Path, address: str) -> Iterator[None]:
-    """The server, until the end of the block."""
     command = [
         str(PROMETHEUS),
         f"--config.file={folder / 'prometheus.yml'}",
@@ -164,51 +162,50 @@ def prometheus(folder: Path, address: str) -> Iterator[None]:
             process.terminate()
 
 
-def test_every_panel_shows_something(site: Site) -> None:
-    board = json.loads((FOLDER / "dashboard.json").read_text())
-    left = {
+def test_every_dashboard_panel_has_data(monitored: MonitoredCluster) -> None:
+    dashboard = json.loads((FOLDER / "dashboard.json").read_text())
+    without_data = {
         target["expr"].replace("$cluster", "main").replace("$__rate_interval", "1m").replace("[1h]", "[1m]")
-        for panel in board["panels"]
+        for panel in dashboard["panels"]
         for target in panel.get("targets", ())
     }
-    assert len(left) > 40
+    assert len(without_data) > 40
 
-    def all_answered() -> bool:
-        site.work()
-        left.difference_update([expression for expression in left if site.has(expression)])
-        return not left
+    def all_have_data() -> bool:
+        monitored.generate_traffic()
+        without_data.difference_update([expression for expression in without_data if monitored.has_data(expression)])
+        return not without_data
 
     with contextlib.suppress(TimeoutError):
-        wait_until(all_answered, "all panels", 60.0)
-    assert left == set()
+        wait_until(all_have_data, "all panels", 60.0)
+    assert without_data == set()
 
 
-def test_the_alerts_find_their_series(site: Site) -> None:
-    """An alarm comes through; no rule stumbles over what is there."""
+def test_alarm_alert_fires_and_all_rules_evaluate(monitored: MonitoredCluster) -> None:
+    """No rule fails to evaluate."""
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=AlarmType.NOSPACE)
-    with Api(site.cluster.addresses[0]) as api:
+    with Api(monitored.cluster.addresses[0]) as api:
         api(alarm)
-        wait_until(lambda: site.has('ALERTS{alertname="KvorumAlarm",alertstate="firing"}'), "the alert")
+        wait_until(lambda: monitored.has_data('ALERTS{alertname="KvorumAlarm",alertstate="firing"}'), "the alert")
         alarm.action = AlarmRequest.DEACTIVATE
         api(alarm)
-    (group,) = site.ask("rules")["groups"]
+    (group,) = monitored.query_api("rules")["groups"]
     assert {rule["name"]: rule.get("lastError") for rule in group["rules"] if rule["health"] != "ok"} == {}
 
 
 @pytest.fixture(scope="module")
-def page(site: Site) -> list[Any]:
-    """What a member publishes."""
-    site.work()
-    with urllib.request.urlopen(f"http://{site.cluster.addresses[0]}/metrics", timeout=30) as response:
+def member_samples(monitored: MonitoredCluster) -> list[Any]:
+    monitored.generate_traffic()
+    with urllib.request.urlopen(f"http://{monitored.cluster.addresses[0]}/metrics", timeout=30) as response:
         text = response.read().decode()
     return [sample for family in text_string_to_metric_families(text) for sample in family.samples]
 
 
-@pytest.mark.parametrize("asks", ASKED_OF_ETCD)
-def test_dashboards_and_alerts_made_for_etcd_find_their_series(asks: str, page: list[Any]) -> None:
-    for name, labels in ASKED_OF_ETCD[asks]:
+@pytest.mark.parametrize("consumer", ETCD_MONITORING_SERIES)
+def test_member_exports_series_used_by_etcd_dashboards_and_alerts(consumer: str, member_samples: list[Any]) -> None:
+    for name, labels in ETCD_MONITORING_SERIES[consumer]:
         assert any(
             sample.name == name and all(value in (None, sample.labels[label]) for label, value in labels.items())
-            for sample in page
+            for sample in member_samples
             if labels.keys() <= sample.labels.keys()
         ), (name, labels)

@@ -19,10 +19,10 @@ ABBREVIATED = {
 """Errors that share a line of the manual."""
 
 NOT_IN_USE = {"ignoring MsgForgetLeader due to ReadOnlyLeaseBased"}
-"""The consensus core can do more than the member asks of it."""
+"""The raft core supports features that the member does not use."""
 
 
-def errors() -> set[str]:
+def logged_error_messages() -> set[str]:
     """The constant texts that are logged as errors, and the constant parts of others that come first."""
     found = set()
     for part in PARTS:
@@ -32,31 +32,31 @@ def errors() -> set[str]:
                 if not isinstance(call, ast.Call) or not call.args:
                     continue
                 if ast.unparse(call.func).endswith((".error", ".fatal")):
-                    found |= texts(call.args[0])
+                    found |= constant_texts(call.args[0])
                 elif {ast.unparse(argument) for argument in call.args} & {"Level.ERROR", "Level.FATAL"}:
-                    found.update(*map(texts, call.args))
+                    found.update(*map(constant_texts, call.args))
     return found
 
 
-def texts(node: ast.expr) -> set[str]:
+def constant_texts(node: ast.expr) -> set[str]:
     match node:
         case ast.Constant(value=str(text)):
             return {text}
         case ast.IfExp():
-            return texts(node.body) | texts(node.orelse)
+            return constant_texts(node.body) | constant_texts(node.orelse)
         case ast.JoinedStr(values=values):
-            return {next(text for value in values for text in texts(value) if text.strip())}
+            return {next(text for value in values for text in constant_texts(value) if text.strip())}
     return set()
 
 
-def test_the_manual_has_each_error() -> None:
+def test_every_logged_error_is_on_the_troubleshooting_page() -> None:
     page = (ROOT / "docs" / "operations" / "troubleshooting.md").read_text()
-    found = errors()
+    found = logged_error_messages()
     assert len(found) > 30
     assert NOT_IN_USE | ABBREVIATED.keys() <= found
     missing = set()
     for text in found - NOT_IN_USE:
-        shown = ABBREVIATED.get(text, "invalid format of Msg" if "invalid format of" in text else f"`{text}`")
-        if shown not in page:
+        documented = ABBREVIATED.get(text, "invalid format of Msg" if "invalid format of" in text else f"`{text}`")
+        if documented not in page:
             missing.add(text)
     assert missing == set()

@@ -13,9 +13,9 @@ from kvorum.telemetry.log import Level
 UNITS = Path(__file__).parents[2] / "ops" / "systemd"
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not there to ask")
-def test_systemd_has_nothing_to_say_against_the_units(tmp_path: Path) -> None:
-    """Their programs are those of this environment here."""
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
+def test_units_pass_systemd_analyze_verify(tmp_path: Path) -> None:
+    """The units' programs are replaced by a stub."""
     program = tmp_path / "program"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
@@ -28,42 +28,42 @@ def test_systemd_has_nothing_to_say_against_the_units(tmp_path: Path) -> None:
                 lines[number] = f"ExecStart={program} {line.partition(' ')[2]}"
         (tmp_path / unit.name).write_text("".join(lines))
     command = ["systemd-analyze", "verify", "--man=no", *(str(tmp_path / unit.name) for unit in units)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    about_ours = [line for line in done.stderr.splitlines() if "kvorum" in line]
-    assert (done.returncode, about_ours) == (0, [])
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    kvorum_lines = [line for line in result.stderr.splitlines() if "kvorum" in line]
+    assert (result.returncode, kvorum_lines) == (0, [])
 
 
-class Snapshots:
-    """The script, with tools that write what they are asked."""
+class SnapshotScript:
+    """The script, with stub tools that record their arguments."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "snapshots"
         self.folder.mkdir()
         self._tools = folder / "tools"
         self._tools.mkdir()
-        self.tool("kvorumctl", 'echo "$*" > "$3"')
-        self.tool("kvorumutl", 'test -s "$3"')
+        self.stub_tool("kvorumctl", 'echo "$*" > "$3"')
+        self.stub_tool("kvorumutl", 'test -s "$3"')
 
-    def tool(self, name: str, does: str) -> None:
+    def stub_tool(self, name: str, script: str) -> None:
         path = self._tools / name
-        path.write_text(f"#!/bin/sh\n{does}\n")
+        path.write_text(f"#!/bin/sh\n{script}\n")
         path.chmod(0o755)
 
     def run(self, count: int, endpoints: str = "") -> int:
-        done = subprocess.run(
+        result = subprocess.run(
             [str(UNITS / "kvorum-snapshot"), str(self.folder), str(count)],
             env={**os.environ, "KVORUM_TOOLS": str(self._tools), "ETCDCTL_ENDPOINTS": endpoints},
             timeout=30,
             check=False,
         )
-        return done.returncode
+        return result.returncode
 
     def names(self) -> list[str]:
         return sorted(path.name for path in self.folder.iterdir())
 
 
-def test_the_newest_snapshots_are_kept(tmp_path: Path) -> None:
-    snapshots = Snapshots(tmp_path)
+def test_snapshot_script_keeps_only_newest_snapshots(tmp_path: Path) -> None:
+    snapshots = SnapshotScript(tmp_path)
     old = [f"snapshot-2026010{day}T000000Z.db" for day in range(1, 6)]
     for name in (*old, "notes.txt"):
         (snapshots.folder / name).touch()
@@ -74,24 +74,24 @@ def test_the_newest_snapshots_are_kept(tmp_path: Path) -> None:
     assert (snapshots.folder / names[3]).read_text().startswith("snapshot save ")
 
 
-@pytest.mark.parametrize(("tool", "does"), [("kvorumctl", 'echo half > "$3"; exit 1'), ("kvorumutl", "exit 1")])
-def test_one_that_failed_costs_no_older_one(tool: str, does: str, tmp_path: Path) -> None:
-    snapshots = Snapshots(tmp_path)
+@pytest.mark.parametrize(("tool", "script"), [("kvorumctl", 'echo half > "$3"; exit 1'), ("kvorumutl", "exit 1")])
+def test_failed_snapshot_deletes_no_older_snapshot(tool: str, script: str, tmp_path: Path) -> None:
+    snapshots = SnapshotScript(tmp_path)
     (snapshots.folder / "snapshot-20260101T000000Z.db").touch()
-    snapshots.tool(tool, does)
+    snapshots.stub_tool(tool, script)
     assert snapshots.run(1) != 0
     assert snapshots.names() == ["snapshot-20260101T000000Z.db"]
 
 
-def test_a_member_that_is_lost_costs_no_snapshot(tmp_path: Path) -> None:
-    snapshots = Snapshots(tmp_path)
-    snapshots.tool("kvorumctl", 'test "$ETCDCTL_ENDPOINTS" = b:2379 && echo "$ETCDCTL_ENDPOINTS" > "$3"')
+def test_snapshot_script_tries_next_endpoint_when_one_fails(tmp_path: Path) -> None:
+    snapshots = SnapshotScript(tmp_path)
+    snapshots.stub_tool("kvorumctl", 'test "$ETCDCTL_ENDPOINTS" = b:2379 && echo "$ETCDCTL_ENDPOINTS" > "$3"')
     assert snapshots.run(1, "a:2379,b:2379,c:2379") == 0
     (name,) = snapshots.names()
     assert (snapshots.folder / name).read_text() == "b:2379\n"
 
 
-def test_the_settings_that_come_with_the_units_start_a_member() -> None:
+def test_bundled_member_config_parses_without_warnings() -> None:
     path = UNITS / "member.yaml"
     started = parse(["kvorum", f"--config-file={path}"], {}, read_file=lambda name: Path(name).read_bytes())
     assert isinstance(started, Start), started

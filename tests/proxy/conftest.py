@@ -6,9 +6,9 @@ import pytest
 
 from loadtest.harness.launcher import Server
 from tests.calls import Api
-from tests.servers import kvorum_server, reference_server, start_proxy
+from tests.servers import etcd_server, kvorum_server, start_proxy
 
-__all__ = ["kvorum_server", "reference_server"]
+__all__ = ["etcd_server", "kvorum_server"]
 
 
 @pytest.fixture(scope="package")

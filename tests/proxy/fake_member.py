@@ -1,4 +1,4 @@
-"""Members that are this project's own wire, and do as a test tells them."""
+"""Scripted fake members, served by kvorum's own gRPC server."""
 
 import asyncio
 import socket
@@ -25,20 +25,20 @@ DEADLINE_S = 30.0
 LIMITS = ClientLimits(connect_timeout_s=5.0, backoff_first_s=0.01, backoff_max_s=0.05)
 
 
-class Fake:
-    """A member that does as it is told: `act` says what becomes of a call."""
+class FakeMember:
+    """A scripted member: `on_call` handles each unary call."""
 
     def __init__(self) -> None:
-        self._sock = reusable(0)  # holds the port, and refuses connections
+        self._sock = reusable_socket(0)  # holds the port, and refuses connections
         self.address = f"127.0.0.1:{self._sock.getsockname()[1]}"
         self.endpoint = Endpoint(self.address, None)
-        self.act: Callable[[ServerConnection, int, str, bytes], None] = self.reply
+        self.on_call: Callable[[ServerConnection, int, str, bytes], None] = self.reply
         self.calls: list[str] = []
         self.heads: list[Head] = []
         self.streams: list[ServerStream] = []
-        self.ears: list[Ears] = []
-        """What has been heard on each stream."""
-        self.held: list[tuple[ServerConnection, int]] = []
+        self.recorders: list[StreamRecorder] = []
+        """One for each stream."""
+        self.held_calls: list[tuple[ServerConnection, int]] = []
         self._server: Server | None = None
         self._listener: asyncio.Server | None = None
 
@@ -46,7 +46,7 @@ class Fake:
         connection.reply(stream_id, self.address.encode() + b" " + message)
 
     def hold(self, connection: ServerConnection, stream_id: int, path: str, message: bytes) -> None:
-        self.held.append((connection, stream_id))
+        self.held_calls.append((connection, stream_id))
 
     def no_leader(self, connection: ServerConnection, stream_id: int, path: str, message: bytes) -> None:
         connection.fail(stream_id, *errors.NO_LEADER)
@@ -54,12 +54,12 @@ class Fake:
     def _on_call(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
         self.calls.append(head.path)
         self.heads.append(head)
-        self.act(connection, stream_id, head.path, message)
+        self.on_call(connection, stream_id, head.path, message)
 
     def _on_stream(self, stream: ServerStream, head: Head) -> Any:
         self.streams.append(stream)
-        self.ears.append(Ears())
-        return self.ears[-1]
+        self.recorders.append(StreamRecorder())
+        return self.recorders[-1]
 
     async def start(self) -> None:
         self._server = Server(
@@ -68,7 +68,7 @@ class Fake:
         )
         loop = asyncio.get_running_loop()
         port = self._sock.getsockname()[1]
-        self._listener = await loop.create_server(self._server.protocol_factory, sock=reusable(port))
+        self._listener = await loop.create_server(self._server.protocol_factory, sock=reusable_socket(port))
 
     async def stop(self, grace_s: float = 0.0) -> None:
         if self._listener is not None and self._server is not None:
@@ -80,13 +80,13 @@ class Fake:
         self._sock.close()
 
 
-class Ears:
-    """The client's side of a stream."""
+class StreamRecorder:
+    """Records the client's messages and cancellation of a stream."""
 
     def __init__(self) -> None:
         self.messages: list[bytes] = []
         self.cancelled: CancelReason | None = None
-        self.on_room: Callable[[], None] = lambda: None
+        self.writable_hook: Callable[[], None] = lambda: None
 
     def on_message(self, message: bytes) -> None:
         self.messages.append(message)
@@ -97,21 +97,21 @@ class Ears:
         self.cancelled = reason
 
     def on_writable(self) -> None:
-        self.on_room()
+        self.writable_hook()
 
 
-class Told:
-    """Where the answer of a call goes."""
+class UnaryResult:
+    """A callback that stores a call's outcome in a future."""
 
     def __init__(self) -> None:
-        self.answer: asyncio.Future[tuple[int, str, bytes]] = asyncio.get_running_loop().create_future()
+        self.future: asyncio.Future[tuple[int, str, bytes]] = asyncio.get_running_loop().create_future()
 
     def __call__(self, code: int, text: str, message: bytes) -> None:
-        self.answer.set_result((code, text, message))
+        self.future.set_result((code, text, message))
 
 
-class Ended:
-    """Where a stream's end goes."""
+class StreamResult:
+    """Collects a stream's messages, and its final status in a future."""
 
     def __init__(self) -> None:
         self.end: asyncio.Future[tuple[int, str]] = asyncio.get_running_loop().create_future()
@@ -126,12 +126,12 @@ class Ended:
         self.end.set_result((code, text))
 
 
-async def ask(
+async def call_upstream(
     upstream: Upstream, path: str, message: bytes = b"x", timeout_s: float | None = None
 ) -> tuple[int, bytes]:
-    told = Told()
-    upstream.call(path, message, told, None, timeout_s)
-    code, text, reply = await told.answer
+    result = UnaryResult()
+    upstream.call(path, message, result, None, timeout_s)
+    code, text, reply = await result.future
     return code, reply if not code else text.encode()
 
 
@@ -145,7 +145,7 @@ def with_members(count: int) -> Callable[[Callable[..., Awaitable[None]]], Calla
             async def guarded() -> None:
                 asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
                 async with asyncio.timeout(DEADLINE_S):
-                    members = [Fake() for _ in range(count)]
+                    members = [FakeMember() for _ in range(count)]
                     for member in members:
                         await member.start()
                     endpoints = Endpoints([member.endpoint for member in members], lambda found: found[0])
@@ -168,7 +168,7 @@ def with_members(count: int) -> Callable[[Callable[..., Awaitable[None]]], Calla
     return decorate
 
 
-def reusable(port: int) -> socket.socket:
+def reusable_socket(port: int) -> socket.socket:
     """A bound socket that does not listen, and shares its port."""
     sock = socket.socket()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -177,13 +177,13 @@ def reusable(port: int) -> socket.socket:
     return sock
 
 
-def lose(connection: ServerConnection) -> None:
-    """The member dies: its end of the connection is gone."""
+def abort_connection(connection: ServerConnection) -> None:
+    """Simulates the member's death."""
     protocol: GrpcProtocol = cast("partial[None]", connection.wake).args[0]
     protocol.abort()
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Some turns of the loop later; the test's own deadline bounds it."""
+async def poll_until(condition: Callable[[], bool]) -> None:
+    """The test's own deadline bounds the wait."""
     while not condition():
         await asyncio.sleep(0.005)

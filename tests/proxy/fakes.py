@@ -1,4 +1,4 @@
-"""An upstream without I/O: tests see what is asked, and answer it."""
+"""An upstream without I/O: tests inspect its calls and respond to them."""
 
 from google.protobuf.message import Message
 
@@ -13,11 +13,11 @@ class FakeStream:
         self.path = path
         self.handler = handler
         self.metadata = metadata
-        self.ended = False
+        self.closed = False
         self._sent: list[bytes] = []
 
     def send(self, message: bytes) -> None:
-        assert not self.ended
+        assert not self.closed
         self._sent.append(message)
 
     def half_close(self) -> None:
@@ -27,18 +27,18 @@ class FakeStream:
         self.end(1, "context canceled")
 
     def take(self) -> list[bytes]:
-        """What was sent since the last look."""
+        """Returns and clears the sent messages."""
         sent, self._sent = self._sent, []
         return sent
 
     def end(self, code: int, text: str) -> None:
-        if not self.ended:
-            self.ended = True
+        if not self.closed:
+            self.closed = True
             self.handler.on_end(code, text, grpc.NO_METADATA)
 
 
 class FakeUpstream:
-    """Holds the calls until a test answers them, oldest of a path first."""
+    """Holds calls until the test responds, to the oldest of a path first."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, bytes, UnaryDone, Fields | None]] = []
@@ -60,22 +60,20 @@ class FakeUpstream:
         self.streams.append(FakeStream(path, handler, metadata))
         return self.streams[-1]
 
-    def waits(self, path: str) -> int:
-        """How many calls of that path wait for an answer."""
+    def pending_count(self, path: str) -> int:
         return sum(call[0] == path for call in self.calls)
 
-    def answer(self, path: str, reply: Message) -> bytes:
-        """Answer a call; its request."""
+    def respond(self, path: str, reply: Message) -> bytes:
+        """Returns the call's request."""
         return self._end(path, 0, "", reply.SerializeToString())
 
-    def answer_last(self, path: str, reply: Message) -> bytes:
-        """Answer the youngest call of a path."""
+    def respond_to_last(self, path: str, reply: Message) -> bytes:
         index = max(index for index, call in enumerate(self.calls) if call[0] == path)
         self.calls.insert(0, self.calls.pop(index))
-        return self.answer(path, reply)
+        return self.respond(path, reply)
 
-    def refuse(self, path: str, code: int, text: str) -> bytes:
-        """End a call with an error; its request."""
+    def reject(self, path: str, code: int, text: str) -> bytes:
+        """Fails the call and returns its request."""
         return self._end(path, code, text, b"")
 
     def _end(self, path: str, code: int, text: str, reply: bytes) -> bytes:

@@ -9,7 +9,7 @@ from tests.calls import Api
 from tests.servers import start_kvorum, start_proxy
 
 
-def test_every_kind_of_call_is_logged_when_it_ends() -> None:
+def test_unary_and_streaming_calls_are_logged_on_completion() -> None:
     with start_kvorum() as member, start_proxy([member.address], {"experimental-enable-grpc-logging": "true"}) as proxy:
 
         def lines() -> list[tuple[str, str]]:
@@ -32,6 +32,8 @@ def test_every_kind_of_call_is_logged_when_it_ends() -> None:
             ("Watch", "finished streaming call with code Canceled"),
         ]
         assert EMPTY_KEY.code == Code.INVALID_ARGUMENT
-        wait_until(lambda: len([one for one in lines() if one[0] != "Authenticate"]) >= len(expected), "all lines")
+        wait_until(
+            lambda: len([entry for entry in lines() if entry[0] != "Authenticate"]) >= len(expected), "all lines"
+        )
         assert [line for line in lines() if line in expected] == expected
         assert "secret" not in proxy.log_path.read_text()

@@ -1,4 +1,4 @@
-"""Calls that pass through: what a member hears of them, and what their callers do."""
+"""Calls that the proxy forwards: metadata, errors, flow control, cancellation and retries."""
 
 import asyncio
 import gc
@@ -13,14 +13,14 @@ from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays, pass_through
 from kvorum.wire.client import Channel, RpcError
 from kvorum.wire.server import Server
-from tests.proxy.fake_member import Ended, Fake, reusable, until, with_members
+from tests.proxy.fake_member import FakeMember, StreamResult, poll_until, reusable_socket, with_members
 
-PIECE = b"x" * 64 * 1024
-PIECES = 400
+CHUNK = b"x" * 64 * 1024
+CHUNK_COUNT = 400
 
 
-class Front:
-    """A proxy's calls on a port, and a client of it."""
+class ProxyFront:
+    """The proxy's gRPC handlers on a port, and a channel to it."""
 
     def __init__(self, channel: Channel, relays: Relays) -> None:
         self.channel = channel
@@ -28,16 +28,16 @@ class Front:
 
 
 @asynccontextmanager
-async def front_of(upstream: Upstream) -> AsyncIterator[Front]:
+async def running_front(upstream: Upstream) -> AsyncIterator[ProxyFront]:
     callers = Callers()
     relays = Relays(upstream, callers)
     unary = pass_through(upstream.call, callers, (RANGE, PUT))
     server = Server(unary=unary, streams=relays.handlers_for((RANGE_STREAM, LOCK, OBSERVE)))
-    sock = reusable(0)
+    sock = reusable_socket(0)
     listener = await asyncio.get_running_loop().create_server(server.protocol_factory, sock=sock)
     channel = Channel(f"127.0.0.1:{sock.getsockname()[1]}")
     try:
-        yield Front(channel, relays)
+        yield ProxyFront(channel, relays)
     finally:
         await channel.close()
         listener.close()
@@ -45,23 +45,31 @@ async def front_of(upstream: Upstream) -> AsyncIterator[Front]:
 
 
 @with_members(1)
-async def test_what_means_something_to_a_member_is_passed_on(upstream: Upstream, one: Fake) -> None:
-    async with front_of(upstream) as front:
-        given = {"token": "t", "hasleader": "true", "client-api-version": "3.6.0", "x-other": "y", "authorization": "z"}
-        await front.channel.unary(RANGE, b"q", given, 20.0)
-        passed = {name: (value,) for name, value in given.items() if name != "x-other"}
-        assert one.heads[-1].metadata == passed
-        timeout_s = one.heads[-1].timeout_s
+async def test_known_metadata_and_deadline_are_forwarded_to_member(upstream: Upstream, member: FakeMember) -> None:
+    async with running_front(upstream) as front:
+        metadata = {
+            "token": "t",
+            "hasleader": "true",
+            "client-api-version": "3.6.0",
+            "x-other": "y",
+            "authorization": "z",
+        }
+        await front.channel.unary(RANGE, b"q", metadata, 20.0)
+        forwarded = {name: (value,) for name, value in metadata.items() if name != "x-other"}
+        assert member.heads[-1].metadata == forwarded
+        timeout_s = member.heads[-1].timeout_s
         assert timeout_s is not None and 15.0 < timeout_s <= 20.0
         await front.channel.unary(RANGE, b"q")
-        assert one.heads[-1].metadata == {}, "the next caller on the connection is another"
-        assert one.heads[-1].timeout_s is None
+        assert member.heads[-1].metadata == {}, "the next caller on the connection is another"
+        assert member.heads[-1].timeout_s is None
 
 
 @with_members(1)
-async def test_an_error_is_passed_on_as_it_came(upstream: Upstream, one: Fake) -> None:
-    one.act = lambda connection, stream_id, path, message: void(connection.fail(stream_id, 99, "a text: \u00e4%"))
-    async with front_of(upstream) as front:
+async def test_member_error_is_forwarded_unchanged(upstream: Upstream, member: FakeMember) -> None:
+    member.on_call = lambda connection, stream_id, path, message: ignore(
+        connection.fail(stream_id, 99, "a text: \u00e4%")
+    )
+    async with running_front(upstream) as front:
         try:
             await front.channel.unary(PUT, b"q")
         except RpcError as error:
@@ -71,159 +79,165 @@ async def test_an_error_is_passed_on_as_it_came(upstream: Upstream, one: Fake) -
 
 
 @with_members(1)
-async def test_a_client_that_does_not_read_holds_up_itself_alone(upstream: Upstream, one: Fake) -> None:
-    async with front_of(upstream) as front:
-        slow = Ended()
+async def test_slow_stream_reader_does_not_block_other_calls(upstream: Upstream, member: FakeMember) -> None:
+    async with running_front(upstream) as front:
+        slow = StreamResult()
         call = front.channel.open(RANGE_STREAM, slow)
         call.pause_reading()
         call.send(b"all")
         call.half_close()
-        await until(lambda: bool(one.streams) and bool(one.ears[0].messages))
-        stream = one.streams[0]
+        await poll_until(lambda: bool(member.streams) and bool(member.recorders[0].messages))
+        stream = member.streams[0]
         sent = 0
 
         def send_more() -> None:
             nonlocal sent
-            while sent < PIECES and stream.writable:
-                stream.send(PIECE)
+            while sent < CHUNK_COUNT and stream.writable:
+                stream.send(CHUNK)
                 sent += 1
-            if sent == PIECES:
+            if sent == CHUNK_COUNT:
                 stream.end()
 
-        one.ears[0].on_room = send_more
+        member.recorders[0].writable_hook = send_more
         send_more()
         for _ in range(20):
-            assert await front.channel.unary(PUT, b"q") == one.address.encode() + b" q"
-        assert sent < PIECES / 10, "what nobody reads waits at the member"
+            assert await front.channel.unary(PUT, b"q") == member.address.encode() + b" q"
+        assert sent < CHUNK_COUNT / 10, "unread data stays at the member"
         call.resume_reading()
         assert await slow.end == (0, "")
-        assert slow.messages == [PIECE] * PIECES
+        assert slow.messages == [CHUNK] * CHUNK_COUNT
 
 
 @with_members(1)
-async def test_a_caller_that_leaves_is_followed(upstream: Upstream, one: Fake) -> None:
-    async with front_of(upstream) as front:
-        waiting = Ended()
+async def test_client_cancellation_is_propagated_to_member(upstream: Upstream, member: FakeMember) -> None:
+    async with running_front(upstream) as front:
+        waiting = StreamResult()
         call = front.channel.open(LOCK, waiting)
         call.send(b"name")
         call.half_close()
-        await until(lambda: bool(one.ears) and one.ears[0].messages == [b"name"])
+        await poll_until(lambda: bool(member.recorders) and member.recorders[0].messages == [b"name"])
         call.cancel()
         assert (await waiting.end)[0] == Code.CANCELLED
-        await until(lambda: one.ears[0].cancelled is not None)
+        await poll_until(lambda: member.recorders[0].cancelled is not None)
         assert not front.relays.open
 
 
 @with_members(2)
-async def test_a_call_that_never_left_goes_to_the_next_member(upstream: Upstream, one: Fake, other: Fake) -> None:
-    async with front_of(upstream) as front:
-        await one.stop()
-        ended = Ended()
-        call = front.channel.open(LOCK, ended)
-        call.send(b"name")
-        call.half_close()
-        await until(lambda: bool(other.ears) and other.ears[0].messages == [b"name"])
-        other.streams[0].send(b"locked")
-        other.streams[0].end()
-        assert await ended.end == (0, "")
-        assert ended.messages == [b"locked"]
-
-
-@with_members(2)
-async def test_a_stream_that_has_begun_ends_with_its_member(upstream: Upstream, one: Fake, other: Fake) -> None:
-    async with front_of(upstream) as front:
-        ended = Ended()
-        call = front.channel.open(OBSERVE, ended)
-        call.send(b"name")
-        call.half_close()
-        await until(lambda: bool(one.streams) and bool(one.ears[0].messages))
-        one.streams[0].send(b"leader")
-        await until(lambda: ended.messages == [b"leader"])
-        await one.stop()
-        assert (await ended.end)[0] == Code.UNAVAILABLE
-        assert not other.streams
-
-
-@with_members(2)
-async def test_a_read_on_a_stream_is_made_again_while_nothing_was_answered(
-    upstream: Upstream, one: Fake, other: Fake
+async def test_unsent_stream_call_fails_over_to_next_member(
+    upstream: Upstream, member: FakeMember, other_member: FakeMember
 ) -> None:
-    async with front_of(upstream) as front:
-        ended = Ended()
-        call = front.channel.open(RANGE_STREAM, ended)
+    async with running_front(upstream) as front:
+        await member.stop()
+        result = StreamResult()
+        call = front.channel.open(LOCK, result)
+        call.send(b"name")
+        call.half_close()
+        await poll_until(lambda: bool(other_member.recorders) and other_member.recorders[0].messages == [b"name"])
+        other_member.streams[0].send(b"locked")
+        other_member.streams[0].end()
+        assert await result.end == (0, "")
+        assert result.messages == [b"locked"]
+
+
+@with_members(2)
+async def test_stream_with_delivered_response_fails_when_its_member_stops(
+    upstream: Upstream, member: FakeMember, other_member: FakeMember
+) -> None:
+    async with running_front(upstream) as front:
+        result = StreamResult()
+        call = front.channel.open(OBSERVE, result)
+        call.send(b"name")
+        call.half_close()
+        await poll_until(lambda: bool(member.streams) and bool(member.recorders[0].messages))
+        member.streams[0].send(b"leader")
+        await poll_until(lambda: result.messages == [b"leader"])
+        await member.stop()
+        assert (await result.end)[0] == Code.UNAVAILABLE
+        assert not other_member.streams
+
+
+@with_members(2)
+async def test_range_stream_is_retried_on_next_member_before_first_response(
+    upstream: Upstream, member: FakeMember, other_member: FakeMember
+) -> None:
+    async with running_front(upstream) as front:
+        result = StreamResult()
+        call = front.channel.open(RANGE_STREAM, result)
         call.send(b"all")
         call.half_close()
-        await until(lambda: bool(one.streams) and bool(one.ears[0].messages))
-        await one.stop()
-        await until(lambda: bool(other.streams) and other.ears[0].messages == [b"all"])
-        other.streams[0].end()
-        assert await ended.end == (0, "")
+        await poll_until(lambda: bool(member.streams) and bool(member.recorders[0].messages))
+        await member.stop()
+        await poll_until(lambda: bool(other_member.streams) and other_member.recorders[0].messages == [b"all"])
+        other_member.streams[0].end()
+        assert await result.end == (0, "")
 
 
 @with_members(1)
-async def test_a_request_is_one_message(upstream: Upstream, one: Fake) -> None:
-    async with front_of(upstream) as front:
-        none = Ended()
-        front.channel.open(LOCK, none).half_close()
-        assert await none.end == (Code.INTERNAL, "grpc: no message in a unary request")
-        two = Ended()
-        call = front.channel.open(LOCK, two)
+async def test_relayed_call_requires_exactly_one_request_message(upstream: Upstream, member: FakeMember) -> None:
+    async with running_front(upstream) as front:
+        without_message = StreamResult()
+        front.channel.open(LOCK, without_message).half_close()
+        assert await without_message.end == (Code.INTERNAL, "grpc: no message in a unary request")
+        with_two_messages = StreamResult()
+        call = front.channel.open(LOCK, with_two_messages)
         call.send(b"1")
         call.send(b"2")
-        assert await two.end == (Code.INTERNAL, "grpc: more than one message in a unary request")
+        assert await with_two_messages.end == (Code.INTERNAL, "grpc: more than one message in a unary request")
         assert not front.relays.open
 
 
 @with_members(1)
-async def test_at_a_stop_calls_without_an_end_get_one(upstream: Upstream, one: Fake) -> None:
-    async with front_of(upstream) as front:
-        endless, finite = Ended(), Ended()
-        for path, ended in ((OBSERVE, endless), (RANGE_STREAM, finite)):
-            call = front.channel.open(path, ended)
+async def test_shutdown_ends_observe_but_lets_range_stream_finish(upstream: Upstream, member: FakeMember) -> None:
+    async with running_front(upstream) as front:
+        endless, finite = StreamResult(), StreamResult()
+        for path, result in ((OBSERVE, endless), (RANGE_STREAM, finite)):
+            call = front.channel.open(path, result)
             call.send(b"q")
             call.half_close()
-        await until(lambda: len(one.streams) == 2)
-        front.relays.stop(errors.STOPPED)
+        await poll_until(lambda: len(member.streams) == 2)
+        front.relays.kill(errors.STOPPED)
         assert await endless.end == tuple(errors.STOPPED)
-        next(stream for stream in one.streams if stream.head.path == RANGE_STREAM).end()
+        next(stream for stream in member.streams if stream.head.path == RANGE_STREAM).end()
         assert await finite.end == (0, "")
 
 
-def void(_value: object) -> None:
-    """Nothing."""
+def ignore(_value: object) -> None:
+    """Discards a value."""
 
 
 @with_members(2)
-async def test_calls_leave_no_garbage_behind(upstream: Upstream, one: Fake, other: Fake) -> None:
-    async def some(front: Front) -> None:
+async def test_forwarded_calls_create_no_cyclic_garbage(
+    upstream: Upstream, member: FakeMember, other_member: FakeMember
+) -> None:
+    async def make_calls(front: ProxyFront) -> None:
         for path in (RANGE, PUT):
             await front.channel.unary(path, b"q", {"token": "t"}, 20.0)
-        ended = Ended()
-        call = front.channel.open(RANGE_STREAM, ended)
+        result = StreamResult()
+        call = front.channel.open(RANGE_STREAM, result)
         call.send(b"all")
         call.half_close()
-        await until(lambda: bool(one.streams))
-        one.streams.pop().end()
-        await ended.end
-        gone = Ended()
-        call = front.channel.open(LOCK, gone)
+        await poll_until(lambda: bool(member.streams))
+        member.streams.pop().end()
+        await result.end
+        cancelled = StreamResult()
+        call = front.channel.open(LOCK, cancelled)
         call.send(b"name")
-        await until(lambda: bool(one.streams))
-        one.streams.pop()
+        await poll_until(lambda: bool(member.streams))
+        member.streams.pop()
         call.cancel()
-        await gone.end
-        one.act = one.no_leader
+        await cancelled.end
+        member.on_call = member.no_leader
         await front.channel.unary(RANGE, b"q")
-        one.act = one.reply
-        one.ears.clear()
+        member.on_call = member.reply
+        member.recorders.clear()
 
-    async with front_of(upstream) as front:
-        await some(front)
+    async with running_front(upstream) as front:
+        await make_calls(front)
         gc.collect()
         gc.disable()
         try:
             for _ in range(5):
-                await some(front)
+                await make_calls(front)
             await asyncio.sleep(0.05)
             assert gc.collect() == 0
         finally:

@@ -1,4 +1,4 @@
-"""The name in a certificate that a proxy shows to members."""
+"""The common name of the proxy's client certificate."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -9,8 +9,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from kvorum.proxy.tls import common_name
 
 
-def test_of_several_common_names_the_last_counts(tmp_path):
-    """Members take a caller for the user of that name."""
+def test_last_of_several_common_names_is_used(tmp_path):
+    """Members authenticate a caller as the user of that name."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text) for text in ("first", "last")])
     now = datetime.now(UTC)

@@ -1,4 +1,4 @@
-"""The command line of a proxy: flags to settings, and what is refused with which words (PX26)."""
+"""The proxy's command line: flags, settings and error messages (PX26)."""
 
 import dataclasses
 import signal
@@ -16,8 +16,8 @@ from kvorum.telemetry.log import Logger
 
 
 @pytest.fixture
-def started(monkeypatch: pytest.MonkeyPatch) -> list[ProxyConfig]:
-    """The settings of what was started, instead of starting it."""
+def started_configs(monkeypatch: pytest.MonkeyPatch) -> list[ProxyConfig]:
+    """Records the configuration instead of starting the proxy."""
     configs: list[ProxyConfig] = []
 
     def serve(config: ProxyConfig, logger: Logger) -> int:
@@ -32,9 +32,9 @@ def start(*flags: str) -> int:
     return run(ROOT, ["start", *flags], "kvorum grpc-proxy")
 
 
-def config_of(started: list[ProxyConfig], *flags: str) -> ProxyConfig:
+def config_of(started_configs: list[ProxyConfig], *flags: str) -> ProxyConfig:
     assert start(*flags) == -signal.SIGTERM
-    return started.pop()
+    return started_configs.pop()
 
 
 DEFAULTS = {
@@ -65,16 +65,16 @@ DEFAULTS = {
 }
 
 
-def test_defaults(started: list[ProxyConfig]) -> None:
-    config = config_of(started)
+def test_config_without_flags_has_expected_defaults(started_configs: list[ProxyConfig]) -> None:
+    config = config_of(started_configs)
     assert {name: getattr(config, name) for name in DEFAULTS} == DEFAULTS
     assert not config.upstream_tls.is_enabled
     assert dataclasses.astuple(config.keepalive) == (None, 20.0, False, 5.0, 7200.0, 20.0)
 
 
-def test_every_setting_has_a_flag(started: list[ProxyConfig]) -> None:
+def test_every_setting_has_a_flag(started_configs: list[ProxyConfig]) -> None:
     config = config_of(
-        started,
+        started_configs,
         "--endpoints=http://a:1, https://b:2,",
         "--endpoints",
         "c:3",
@@ -130,8 +130,12 @@ def test_every_setting_has_a_flag(started: list[ProxyConfig]) -> None:
 
 
 @pytest.mark.parametrize("size", ["0", "-1", "-600000"])
-def test_sizes_that_are_none_are_the_go_client_s(started: list[ProxyConfig], size: str) -> None:
-    config = config_of(started, f"--max-send-bytes={size}", f"--max-recv-bytes={size}", "--max-concurrent-streams=0")
+def test_non_positive_message_sizes_fall_back_to_go_client_defaults(
+    started_configs: list[ProxyConfig], size: str
+) -> None:
+    config = config_of(
+        started_configs, f"--max-send-bytes={size}", f"--max-recv-bytes={size}", "--max-concurrent-streams=0"
+    )
     assert (config.max_send_bytes, config.max_recv_bytes) == (2 << 20, 2**31 - 1)
     assert config.max_concurrent_streams == 2**32 - 1
 
@@ -144,33 +148,37 @@ def test_sizes_that_are_none_are_the_go_client_s(started: list[ProxyConfig], siz
         ("1ms", (10.0, 0.001, False, 0.001, 1.0, 0.001)),
     ],
 )
-def test_no_time_and_too_little_of_it(started: list[ProxyConfig], time: str, keepalive: tuple[object, ...]) -> None:
+def test_non_positive_keepalive_times_disable_and_tiny_ones_are_clamped(
+    started_configs: list[ProxyConfig], time: str, keepalive: tuple[object, ...]
+) -> None:
     flags = ("dial-keepalive-time", "dial-keepalive-timeout", "grpc-keepalive-min-time", "grpc-keepalive-interval")
-    config = config_of(started, *(f"--{flag}={time}" for flag in (*flags, "grpc-keepalive-timeout")))
+    config = config_of(started_configs, *(f"--{flag}={time}" for flag in (*flags, "grpc-keepalive-timeout")))
     assert dataclasses.astuple(config.keepalive) == keepalive
 
 
-def test_the_profiler_is_warned_of(started: list[ProxyConfig], capfd: pytest.CaptureFixture[str]) -> None:
-    config_of(started, "--enable-pprof")
+def test_enable_pprof_is_ignored_with_warning(
+    started_configs: list[ProxyConfig], capfd: pytest.CaptureFixture[str]
+) -> None:
+    config_of(started_configs, "--enable-pprof")
     assert '"flag has no effect in kvorum and is ignored","flag":"--enable-pprof"' in capfd.readouterr().err
 
 
-def test_flags_may_come_before_the_command(started: list[ProxyConfig]) -> None:
+def test_flags_may_come_before_the_command(started_configs: list[ProxyConfig]) -> None:
     assert run(ROOT, ["--endpoints=a:1", "--debug", "--namespace", "n", "start", "--workers=2"], "p") < 0
-    config = started[0]
+    config = started_configs[0]
     assert (config.endpoints[0].address, config.debug, config.namespace, config.workers) == ("a:1", True, "n", 2)
 
 
-def test_a_domain_takes_the_place_of_endpoints(started: list[ProxyConfig]) -> None:
-    config = config_of(started, "--discovery-srv=example.com", "--discovery-srv-name=x")
+def test_discovery_srv_replaces_default_endpoints(started_configs: list[ProxyConfig]) -> None:
+    config = config_of(started_configs, "--discovery-srv=example.com", "--discovery-srv-name=x")
     assert (config.endpoints, config.discovery_srv, config.discovery_srv_name) == ((), "example.com", "x")
 
 
-def test_generated_certificates_lie_in_the_data_directory(started: list[ProxyConfig]) -> None:
-    config = config_of(started, "--auto-tls", "--data-dir=dir")
+def test_auto_tls_certificates_go_in_data_dir_unless_files_are_set(started_configs: list[ProxyConfig]) -> None:
+    config = config_of(started_configs, "--auto-tls", "--data-dir=dir")
     assert config.auto_tls and config.listen_tls is not None
     assert config.listen_tls.cert_file == "dir/fixtures/proxy/cert.pem"
-    config = config_of(started, "--auto-tls", "--cert-file=c", "--key-file=k")
+    config = config_of(started_configs, "--auto-tls", "--cert-file=c", "--key-file=k")
     assert not config.auto_tls and config.listen_tls is not None
     assert config.listen_tls.cert_file == "c"
 
@@ -220,12 +228,12 @@ def test_generated_certificates_lie_in_the_data_directory(started: list[ProxyCon
         (["--workers=2", "--listen-addr=127.0.0.1:0"], "--workers=2 needs a --listen-addr with a port"),
     ],
 )
-def test_values_that_cannot_be_meant(
-    started: list[ProxyConfig], capsys: pytest.CaptureFixture[str], flags: list[str], text: str
+def test_invalid_flag_combinations_and_values_exit_1(
+    started_configs: list[ProxyConfig], capsys: pytest.CaptureFixture[str], flags: list[str], text: str
 ) -> None:
     assert start(*flags) == 1
     assert capsys.readouterr().err.startswith(text)
-    assert not started
+    assert not started_configs
 
 
 @pytest.mark.parametrize(
@@ -239,17 +247,17 @@ def test_values_that_cannot_be_meant(
         ("--max-concurrent-streams=4294967296", 'Error: invalid argument "4294967296" for "--max-concurrent-streams"'),
     ],
 )
-def test_flags_that_cannot_be_read(
-    started: list[ProxyConfig], capsys: pytest.CaptureFixture[str], flag: str, text: str
+def test_unparsable_flag_prints_usage_and_exits_1(
+    started_configs: list[ProxyConfig], capsys: pytest.CaptureFixture[str], flag: str, text: str
 ) -> None:
     assert start(flag) == 1
     error = capsys.readouterr().err
     assert error.startswith(text)
     assert "Usage: kvorum grpc-proxy start" in error
-    assert not started
+    assert not started_configs
 
 
-def test_help_says_what_each_flag_takes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_shows_flag_types_and_defaults(capsys: pytest.CaptureFixture[str]) -> None:
     assert start("--help") == 0
     page = " ".join(capsys.readouterr().out.split())
     for line in (
@@ -266,11 +274,11 @@ def test_help_says_what_each_flag_takes(capsys: pytest.CaptureFixture[str]) -> N
 
 
 def serve_with(*flags: str) -> int:
-    """A start that comes to its end by itself."""
+    """For startups that fail."""
     return start("--listen-addr=127.0.0.1:0", *flags)
 
 
-def test_files_that_cannot_be_read(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_missing_or_invalid_tls_files_exit_1(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     missing = tmp_path / "missing"
     assert serve_with(f"--cacert={missing}") == 1
     assert capsys.readouterr().err == f"open {missing}: no such file or directory\n"
@@ -282,7 +290,7 @@ def test_files_that_cannot_be_read(capsys: pytest.CaptureFixture[str], tmp_path:
     assert capsys.readouterr().err == f"cannot use {garbage}: there is no certificate in it (PEM)\n"
 
 
-def test_a_port_in_use(capsys: pytest.CaptureFixture[str]) -> None:
+def test_listen_port_in_use_exits_1(capsys: pytest.CaptureFixture[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         for workers_flag in ("--workers=1", "--workers=2"):

@@ -39,29 +39,29 @@ BOTH = Zone(
 )
 
 
-def test_records_with_and_without_tls() -> None:
+def test_plaintext_srv_records_are_used_only_with_insecure_discovery() -> None:
     secure, plain = Endpoint("a.example.com:2379", True), Endpoint("b.example.com:2380", False)
     assert discover_endpoints("example.com", "", True, BOTH, LOG) == (secure, plain)
     assert discover_endpoints("example.com", "", False, BOTH, LOG) == (secure,)
 
 
-def test_a_service_s_own_name() -> None:
+def test_discovery_srv_name_is_appended_to_the_service() -> None:
     zone = Zone({"_etcd-client-ssl-blue._tcp.example.com": [SrvRecord("c.example.com.", 1, 0, 0)]})
     assert discover_endpoints("example.com", "blue", False, zone, LOG) == (Endpoint("c.example.com:1", True),)
 
 
-def test_a_domain_without_records() -> None:
+def test_domain_without_srv_records_fails_startup() -> None:
     text = f"dns lookup errors: lookup {SECURE}: no such host and lookup {PLAIN}: no such host"
     with pytest.raises(StartFailed, match=re.escape(text)):
         discover_endpoints("example.com", "", True, Zone({}), LOG)
 
 
-def test_a_domain_without_members_that_can_be_trusted() -> None:
+def test_domain_with_only_plaintext_records_fails_startup() -> None:
     with pytest.raises(StartFailed, match="no available endpoints"):
         discover_endpoints("example.com", "", False, Zone({PLAIN: [SrvRecord("b.example.com.", 1, 0, 0)]}), LOG)
 
 
-def test_members_that_serve_clients() -> None:
+def test_member_list_endpoints_skip_learners_unstarted_members_and_bad_urls() -> None:
     members = [
         Member(name="a", clientURLs=["http://10.0.0.1:2379", "https://a:2379"]),
         Member(name="", clientURLs=["http://10.0.0.2:2379"]),

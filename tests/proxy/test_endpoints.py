@@ -1,4 +1,4 @@
-"""The choice of an endpoint: given what is heard of each, this one is in use."""
+"""Choosing the current endpoint from the health of each."""
 
 import random
 
@@ -11,7 +11,7 @@ from kvorum.client.transport.endpoints import Endpoint, Endpoints, Health, parse
 A, B, C = (Endpoint(f"10.0.0.{n}:2379", None) for n in (1, 2, 3))
 
 
-def first_of(*endpoints: Endpoint) -> Endpoints:
+def starting_at_first(*endpoints: Endpoint) -> Endpoints:
     return Endpoints(endpoints, lambda found: found[0])
 
 
@@ -29,36 +29,36 @@ def first_of(*endpoints: Endpoint) -> Endpoints:
         ("unix:/run/member.sock", Endpoint("unix:/run/member.sock", None)),
     ],
 )
-def test_how_endpoints_are_written(text: str, endpoint: Endpoint) -> None:
+def test_endpoint_formats_are_parsed(text: str, endpoint: Endpoint) -> None:
     assert parse_endpoint(text) == endpoint
 
 
 @pytest.mark.parametrize(
     "text", ["", "http://", ":2379", "host:", "host:0", "host:65536", "ftp://host:1", "a:b:c", "h/p"]
 )
-def test_what_is_no_endpoint(text: str) -> None:
+def test_invalid_endpoint_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="endpoint"):
         parse_endpoint(text)
 
 
-def test_the_choice_is_made_by_chance_and_kept() -> None:
+def test_initial_endpoint_is_random_and_sticky() -> None:
     chosen = {Endpoints((A, B, C), random.Random(seed).choice).current for seed in range(50)}
     assert chosen == {A, B, C}
-    endpoints = first_of(A, B)
+    endpoints = starting_at_first(A, B)
     assert not endpoints.on_up(B)
     assert not endpoints.on_down(B)
     assert endpoints.current == A
 
 
-def test_one_that_is_lost_is_left_for_one_that_serves() -> None:
-    endpoints = first_of(A, B, C)
+def test_down_endpoint_is_replaced_by_a_healthy_one() -> None:
+    endpoints = starting_at_first(A, B, C)
     endpoints.on_up(C)
     assert endpoints.on_down(A)
     assert endpoints.current == C
 
 
-def test_when_all_are_lost_they_are_tried_in_turn() -> None:
-    endpoints = first_of(A, B, C)
+def test_endpoints_are_tried_round_robin_when_all_are_down() -> None:
+    endpoints = starting_at_first(A, B, C)
     tried = []
     for _ in range(6):
         tried.append(endpoints.current)
@@ -67,11 +67,11 @@ def test_when_all_are_lost_they_are_tried_in_turn() -> None:
     assert not endpoints.serving
 
 
-def test_a_sick_one_is_left_only_for_one_that_serves() -> None:
-    endpoints = first_of(A, B)
+def test_unhealthy_endpoint_is_left_only_for_a_healthy_one() -> None:
+    endpoints = starting_at_first(A, B)
     endpoints.on_up(B)
     assert not endpoints.on_unhealthy(A)
-    assert endpoints.current == A, "perhaps nobody serves"
+    assert endpoints.current == A, "perhaps no endpoint is healthy"
     assert not endpoints.on_unhealthy(B)
     assert not endpoints.on_up(A)
     assert endpoints.current == A, "it has recovered first"
@@ -80,20 +80,20 @@ def test_a_sick_one_is_left_only_for_one_that_serves() -> None:
     assert endpoints.current == B
 
 
-def test_one_that_cannot_be_reached_is_not_just_sick() -> None:
-    endpoints = first_of(A, B)
+def test_down_endpoint_stays_down_when_reported_unhealthy() -> None:
+    endpoints = starting_at_first(A, B)
     endpoints.on_down(B)
     endpoints.on_unhealthy(B)
     assert endpoints.health(B) is Health.DOWN
 
 
-def test_the_cluster_has_other_endpoints() -> None:
-    endpoints = first_of(A, B)
+def test_replacing_endpoints_switches_only_if_current_is_removed() -> None:
+    endpoints = starting_at_first(A, B)
     assert not endpoints.replace((A, C))
     assert endpoints.all == [A, C]
     assert endpoints.replace((B, C))
     assert endpoints.current == B
-    assert not endpoints.on_down(A), "what is heard of strangers changes nothing"
+    assert not endpoints.on_down(A), "reports about removed endpoints are ignored"
 
 
 EVENTS = st.lists(
@@ -106,19 +106,19 @@ EVENTS = st.lists(
 
 
 @given(EVENTS, st.randoms(use_true_random=False))
-def test_the_one_in_use_is_known_and_left_whenever_another_serves_and_it_does_not(
-    events: list[tuple[str, object]], chance: random.Random
+def test_current_endpoint_is_always_listed_and_serving_if_any_is_up(
+    events: list[tuple[str, object]], rng: random.Random
 ) -> None:
-    endpoints = Endpoints((A, B), chance.choice)
-    for name, what in events:
+    endpoints = Endpoints((A, B), rng.choice)
+    for name, argument in events:
         before = endpoints.current
         if name == "replace":
-            assert isinstance(what, tuple)
-            changed = endpoints.replace(what)
+            assert isinstance(argument, tuple)
+            changed = endpoints.replace(argument)
         else:
-            assert isinstance(what, Endpoint)
-            known = what in endpoints.all
-            changed = {"up": endpoints.on_up, "sick": endpoints.on_unhealthy, "down": endpoints.on_down}[name](what)
+            assert isinstance(argument, Endpoint)
+            known = argument in endpoints.all
+            changed = {"up": endpoints.on_up, "sick": endpoints.on_unhealthy, "down": endpoints.on_down}[name](argument)
             assert known or not changed
             if name == "up" and known:
                 assert endpoints.serving

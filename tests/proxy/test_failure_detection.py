@@ -8,19 +8,25 @@ from kvorum import errors
 from kvorum.client.transport import health
 from kvorum.methods import RANGE
 from kvorum.pb.rpc_pb2 import RangeRequest
-from tests.proxy.fake_member import Told, until, with_members
+from tests.proxy.fake_member import UnaryResult, poll_until, with_members
 
 READ = RangeRequest(key=b"k", serializable=True).SerializeToString()
 
 
 @pytest.fixture(autouse=True)
 def fast_probes(monkeypatch):
-    for name, value in {"INTERVAL_S": 0.02, "TIMEOUT_S": 0.3, "ANSWER_S": 0.3, "SILENCE_S": 0, "LOOK_S": 0.02}.items():
+    for name, value in {
+        "INTERVAL_S": 0.02,
+        "TIMEOUT_S": 0.3,
+        "FAST_PROBE_TIMEOUT_S": 0.3,
+        "UNRESPONSIVE_AFTER_S": 0,
+        "CHECK_INTERVAL_S": 0.02,
+    }.items():
         monkeypatch.setattr(health, name, value)
 
 
-def behave(member, *, quorum=True, rejection=None):
-    def act(connection, stream_id, path, message):
+def script_member(member, *, quorum=True, rejection=None):
+    def on_call(connection, stream_id, path, message):
         if not quorum and not RangeRequest.FromString(message).serializable:
             member.hold(connection, stream_id, path, message)
         elif rejection is not None:
@@ -28,7 +34,7 @@ def behave(member, *, quorum=True, rejection=None):
         else:
             member.reply(connection, stream_id, path, message)
 
-    member.act = act
+    member.on_call = on_call
 
 
 def detector(upstream):
@@ -37,51 +43,51 @@ def detector(upstream):
     return detector
 
 
-both = pytest.mark.parametrize("start", [health.HealthProber, detector], ids=["proxy", "client"])
+for_proxy_and_client = pytest.mark.parametrize("start", [health.HealthProber, detector], ids=["proxy", "client"])
 
 
-@both
+@for_proxy_and_client
 @pytest.mark.parametrize("rejection", [errors.IS_RETIRED, errors.IS_REPLICA], ids=["retired", "replica"])
 @pytest.mark.parametrize("is_hung", [True, False], ids=["hung", "partitioned"])
 def test_failed_member_is_left_although_the_default_keyspace_is_inactive(start, rejection, is_hung):
     @with_members(2)
-    async def check(upstream, one, other):
-        behave(one, quorum=False, rejection=rejection)
-        behave(other, rejection=rejection)
+    async def check(upstream, first, second):
+        script_member(first, quorum=False, rejection=rejection)
+        script_member(second, rejection=rejection)
         if is_hung:
-            one.act = one.hold
+            first.on_call = first.hold
         probes = start(upstream)
         async with asyncio.timeout(10):
-            await until(lambda: upstream.endpoints.current == other.endpoint)
+            await poll_until(lambda: upstream.endpoints.current == second.endpoint)
         probes.close()
 
     check()
 
 
-@both
+@for_proxy_and_client
 def test_serializable_read_moves_to_the_only_member_that_responds(start):
     @with_members(3)
-    async def check(upstream, one, other, third):
-        one.act, other.act = one.hold, other.hold
-        behave(third, quorum=False)
-        told, probes = Told(), start(upstream)
-        upstream.call(RANGE, READ, told, None, 10)
-        assert await told.answer == (0, "", third.address.encode() + b" " + READ)
+    async def check(upstream, first, second, third):
+        first.on_call, second.on_call = first.hold, second.hold
+        script_member(third, quorum=False)
+        result, probes = UnaryResult(), start(upstream)
+        upstream.call(RANGE, READ, result, None, 10)
+        assert await result.future == (0, "", third.address.encode() + b" " + READ)
         probes.close()
 
     check()
 
 
-@both
+@for_proxy_and_client
 def test_member_without_quorum_is_preferred_to_a_standby(start):
     @with_members(3)
-    async def check(upstream, one, standby, third):
-        one.act = one.hold
-        behave(standby, rejection=errors.IS_REPLICA)
-        behave(third, quorum=False)
+    async def check(upstream, first, standby, third):
+        first.on_call = first.hold
+        script_member(standby, rejection=errors.IS_REPLICA)
+        script_member(third, quorum=False)
         probes = start(upstream)
         async with asyncio.timeout(10):
-            await until(lambda: upstream.endpoints.current == third.endpoint)
+            await poll_until(lambda: upstream.endpoints.current == third.endpoint)
         probes.close()
 
     check()

@@ -1,4 +1,4 @@
-"""Which calls of a tenant the proxy holds back for the reply budget."""
+"""Which of a tenant's calls wait for the reply budget."""
 
 import asyncio
 from unittest.mock import Mock
@@ -24,7 +24,7 @@ CALLS = 5
 
 
 def burst(path: str, request: Message) -> tuple[Mock, Tenant]:
-    """Makes CALLS calls; returns the upstream, which has answered none."""
+    """Makes CALLS calls; returns the upstream, which has responded to none."""
     clock, upstream = Clock(), Mock()
     entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(read_bytes_per_second=1000))
     tenant = Tenant(entry, clock.time)
@@ -51,7 +51,7 @@ def burst(path: str, request: Message) -> tuple[Mock, Tenant]:
         (DELETE_RANGE, DeleteRangeRequest(**ALL), CALLS),
     ],
 )
-def test_calls_that_may_return_many_keys_take_turns(path: str, message: Message, in_flight: int) -> None:
+def test_calls_that_may_return_many_keys_are_sent_one_at_a_time(path: str, message: Message, in_flight: int) -> None:
     upstream, _ = burst(path, message)
     assert upstream.call.call_count == in_flight
     for number in range(CALLS):
@@ -59,14 +59,14 @@ def test_calls_that_may_return_many_keys_take_turns(path: str, message: Message,
     assert upstream.call.call_count == CALLS
 
 
-def test_queued_calls_are_held_to_the_read_rate() -> None:
+def test_queued_calls_are_subject_to_read_rate_limit() -> None:
     upstream, tenant = burst(TXN, PUT_AND_LIST)
     reply = TxnResponse(responses=[{"response_range": {"kvs": [{"key": b"a/k", "value": bytes(10_000)}]}}])
     upstream.call.call_args.args[2](0, "", reply.SerializeToString())
     assert (upstream.call.call_count, tenant.rejections["read_bytes_per_second"]) == (1, CALLS - 1)
 
 
-def test_range_streams_wait_for_the_budget() -> None:
+def test_range_streams_wait_for_reply_budget() -> None:
     async def opened() -> int:
         return burst(RANGE_STREAM, RangeRequest(**ALL))[0].open.call_count
 

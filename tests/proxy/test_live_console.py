@@ -22,7 +22,7 @@ EVERY_KEY = {"key": "AA==", "range_end": "AA=="}
 
 
 class Browser:
-    """What a browser sends to `host`, wherever that is."""
+    """Sends requests to the proxy with `host` as the Host header."""
 
     def __init__(self, proxy: Server, host: str) -> None:
         self.proxy = proxy
@@ -36,47 +36,49 @@ class Browser:
             with connection.getresponse() as reply:
                 yield reply
 
-    def ask(self, path: str, request: object = None) -> dict[str, object]:
+    def request_json(self, path: str, request: object = None) -> dict[str, object]:
         with self.open(path, request) as reply:
-            answer: dict[str, object] = json.load(reply)
-            assert reply.status == 200, answer
-            return answer
+            body: dict[str, object] = json.load(reply)
+            assert reply.status == 200, body
+            return body
 
 
 @pytest.fixture(scope="module")
-def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def namespaces_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("console") / "tenants.yaml"
     path.write_text(FILE)
     return path
 
 
-def test_each_tenant_sees_its_own(kvorum_server: Server, file: Path, direct: Api) -> None:
-    flags = {"namespaces-file": str(file), "workers": "2"}
+def test_json_api_and_usage_show_each_tenant_only_its_own_data(
+    kvorum_server: Server, namespaces_file: Path, direct: Api
+) -> None:
+    flags = {"namespaces-file": str(namespaces_file), "workers": "2"}
     with start_proxy([kvorum_server.address], flags) as proxy:
         alpha, beta = Browser(proxy, "alpha.test"), Browser(proxy, "beta.test:1")
         with alpha.open("/v3/watch", {"create_request": EVERY_KEY}) as watched:
             assert json.loads(watched.readline())["result"]["created"]
             direct(PutRequest(key=b"console-beta/a"))
-            alpha.ask("/v3/kv/put", {"key": "Yg==", "value": "MQ=="})
+            alpha.request_json("/v3/kv/put", {"key": "Yg==", "value": "MQ=="})
             assert json.loads(watched.readline())["result"]["events"][0]["kv"]["key"] == "Yg=="
-            use = alpha.ask("/console/api/use")
-            assert (use["tenant"], use["keys"], use["watches"]) == ("alpha", 1, 1)
-        assert beta.ask("/v3/kv/range", EVERY_KEY)["count"] == "1"
-        assert "alpha" not in json.dumps(beta.ask("/console/api/use"))
+            usage = alpha.request_json("/console/api/use")
+            assert (usage["tenant"], usage["keys"], usage["watches"]) == ("alpha", 1, 1)
+        assert beta.request_json("/v3/kv/range", EVERY_KEY)["count"] == "1"
+        assert "alpha" not in json.dumps(beta.request_json("/console/api/use"))
         with Browser(proxy, "elsewhere.test").open("/v3/kv/range", EVERY_KEY) as reply:
             assert reply.status == 403
 
 
-def test_the_proxy_s_own_figures(proxy: Server) -> None:
+def test_usage_endpoint_reports_proxy_totals_without_tenants(proxy: Server) -> None:
     browser = Browser(proxy, proxy.address)
-    before = browser.ask("/console/api/use")
-    browser.ask("/v3/kv/range", EVERY_KEY)
-    after = browser.ask("/console/api/use")
+    before = browser.request_json("/console/api/use")
+    browser.request_json("/v3/kv/range", EVERY_KEY)
+    after = browser.request_json("/console/api/use")
     assert (after["tenant"], after["workers"]) == (None, 1)
     assert after["requests"] == int(str(before["requests"])) + 1
 
 
-def test_it_can_be_turned_off(kvorum_server: Server) -> None:
+def test_disabling_console_also_disables_json_api(kvorum_server: Server) -> None:
     with start_proxy([kvorum_server.address], {"enable-console": "false"}) as proxy:
         for path in ("/console/", "/console/api/use", "/v3/kv/range"):
             with Browser(proxy, proxy.address).open(path) as reply:

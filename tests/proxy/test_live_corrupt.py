@@ -1,4 +1,4 @@
-"""A member whose replies are no messages of the API harms nobody but who asked it."""
+"""Malformed replies from a member affect only the calls that get them."""
 
 import json
 from pathlib import Path
@@ -17,7 +17,7 @@ from tests.kvorum.wire.serving import Serving
 from tests.servers import start_proxy
 
 GARBAGE: Final = (b"\xff\xff", b"\x0a\x7f", b"\x0a\x01\xff")
-"""Cut short, a header cut short, and one whose header is no message."""
+"""A truncated message, a truncated header, and an unparsable header."""
 
 STREAMS: Final = (paths.WATCH, paths.KEEP_ALIVE, paths.LOCK, paths.CAMPAIGN, paths.OBSERVE, paths.RANGE_STREAM)
 UNARY: Final = [path for path in paths.UNARY if path not in (*STREAMS, paths.HEALTH_CHECK) and ".Cluster/" not in path]
@@ -30,8 +30,8 @@ tenants:
 """
 
 
-class Babbling:
-    """The member's side of a stream: each request is answered with what nobody can read."""
+class GarbageStream:
+    """The member's side of a stream: responds to each request with garbage."""
 
     def __init__(self, stream: ServerStream, reply: bytes) -> None:
         self.stream = stream
@@ -47,26 +47,26 @@ class Babbling:
     def on_writable(self) -> None: ...
 
 
-def babbling(reply: bytes) -> Serving:
-    """A member."""
+def garbage_member(reply: bytes) -> Serving:
 
-    def answer(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+    def respond(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
         connection.reply(stream_id, reply)
 
-    def open_stream(stream: ServerStream, head: Head) -> Babbling:
-        return Babbling(stream, reply)
+    def open_stream(stream: ServerStream, head: Head) -> GarbageStream:
+        return GarbageStream(stream, reply)
 
-    unary = dict.fromkeys(set(paths.UNARY) - set(STREAMS), answer)
+    unary = dict.fromkeys(set(paths.UNARY) - set(STREAMS), respond)
     return Serving(unary=unary, streams=dict.fromkeys((*STREAMS, paths.HEALTH_WATCH), open_stream))
 
 
-def is_lost(error: grpc.RpcError) -> bool:
-    """Whether the proxy has gone under the call; what a limited tenant stores can indeed not be known."""
+def is_proxy_failure(error: grpc.RpcError) -> bool:
+    """Whether the proxy died during the call. Unknown storage usage is a legitimate UNAVAILABLE."""
     return error.code() is grpc.StatusCode.UNAVAILABLE and "is temporarily unknown" not in error.details()
 
 
-def ask_everything(address: str) -> None:
-    """Every call once, with an empty request and one that holds a key; whatever it ends with."""
+def call_every_method(address: str) -> None:
+    """Calls each method with an empty request and with one that has a key; any status but a proxy failure is
+    accepted."""
     with grpc.insecure_channel(address) as channel:
         for request in (b"", b"\x0a\x01k"):
             for path in UNARY:
@@ -74,32 +74,32 @@ def ask_everything(address: str) -> None:
                 try:
                     call(request, timeout=TIMEOUT_S)
                 except grpc.RpcError as error:
-                    assert not is_lost(error), (path, error)
+                    assert not is_proxy_failure(error), (path, error)
             replies = [channel.stream_stream(path)(iter([request]), timeout=TIMEOUT_S) for path in STREAMS]
             for path, stream in zip(STREAMS, replies, strict=True):
                 try:
                     list(stream)
                 except grpc.RpcError as error:
-                    assert not is_lost(error), (path, error)
+                    assert not is_proxy_failure(error), (path, error)
 
 
 @pytest.mark.parametrize("reply", GARBAGE)
-@pytest.mark.parametrize("what", ["plain", "registered", "leasing", "tenants"])
-def test_the_proxy_goes_on(what: str, reply: bytes, tmp_path: Path) -> None:
+@pytest.mark.parametrize("mode", ["plain", "registered", "leasing", "tenants"])
+def test_proxy_survives_malformed_member_replies(mode: str, reply: bytes, tmp_path: Path) -> None:
     flags = {"endpoints-auto-sync-interval": "100ms", "experimental-serializable-ordering": "true"}
-    if what == "registered":
+    if mode == "registered":
         flags |= {"resolver-prefix": "proxies/", "resolver-ttl": "2"}
-    elif what == "leasing":
+    elif mode == "leasing":
         flags |= {"experimental-leasing-prefix": "leasing/"}
-    elif what == "tenants":
+    elif mode == "tenants":
         file = tmp_path / "tenants.yaml"
         file.write_text(FILE)
         flags |= {"namespaces-file": str(file)}
-    with babbling(reply) as member, start_proxy([f"127.0.0.1:{member.port}"], flags) as proxy:
-        began = processes.tree(proxy.pid)
-        ask_everything(proxy.address)
-        if what == "tenants":
-            ask_everything(proxy.address.replace("127.0.0.1", "localhost"))
-        assert processes.tree(proxy.pid) == began
-        said = [json.loads(line) for line in proxy.log_path.read_text().splitlines() if line.startswith("{")]
-        assert all(line["level"] in ("info", "warn") for line in said), said
+    with garbage_member(reply) as member, start_proxy([f"127.0.0.1:{member.port}"], flags) as proxy:
+        pids = processes.tree(proxy.pid)
+        call_every_method(proxy.address)
+        if mode == "tenants":
+            call_every_method(proxy.address.replace("127.0.0.1", "localhost"))
+        assert processes.tree(proxy.pid) == pids
+        log_lines = [json.loads(line) for line in proxy.log_path.read_text().splitlines() if line.startswith("{")]
+        assert all(line["level"] in ("info", "warn") for line in log_lines), log_lines

@@ -29,7 +29,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def whole(cluster: Cluster) -> Iterator[Cluster]:
+def healthy_cluster(cluster: Cluster) -> Iterator[Cluster]:
     """All members run, before and after."""
     cluster.start()
     cluster.wait_for_leader()
@@ -37,14 +37,14 @@ def whole(cluster: Cluster) -> Iterator[Cluster]:
     cluster.start()
 
 
-def in_use(api: Api, cluster: Cluster) -> Server:
-    """The member that the proxy speaks to."""
+def current_member(api: Api, cluster: Cluster) -> Server:
+    """The member that the proxy is connected to."""
     member_id = api(StatusRequest()).header.member_id
     return next(member for member in cluster.running if status(member).member_id == member_id)
 
 
-def put_for_sure(api: Api, key: bytes, value: bytes) -> None:
-    """As a client does: again after an error that says that it may."""
+def put_with_retries(api: Api, key: bytes, value: bytes) -> None:
+    """Retries after UNAVAILABLE and DEADLINE_EXCEEDED, as a client would."""
     deadline = time.monotonic() + DEADLINE_S
     while True:
         try:
@@ -55,106 +55,106 @@ def put_for_sure(api: Api, key: bytes, value: bytes) -> None:
             assert time.monotonic() < deadline, error.status
 
 
-def test_the_member_in_use_dies(whole: Cluster) -> None:
-    with start_proxy(whole.addresses) as proxy, Api(proxy.address) as api:
+def test_proxy_fails_over_when_current_member_dies(healthy_cluster: Cluster) -> None:
+    with start_proxy(healthy_cluster.addresses) as proxy, Api(proxy.address) as api:
         api(PutRequest(key=b"failover/a", value=b"1"))
         for n in range(2):
-            dead = in_use(api, whole)
+            dead = current_member(api, healthy_cluster)
             dead.kill()
-            put_for_sure(api, b"failover/a", b"%d" % n)
+            put_with_retries(api, b"failover/a", b"%d" % n)
             assert api(RangeRequest(key=b"failover/a")).kvs[0].value == b"%d" % n
-            assert in_use(api, whole) is not dead
+            assert current_member(api, healthy_cluster) is not dead
             dead.start()
 
 
-def test_reads_notice_nothing(whole: Cluster) -> None:
-    with start_proxy(whole.addresses) as proxy, Api(proxy.address) as api:
+def test_reads_succeed_without_error_when_current_follower_dies(healthy_cluster: Cluster) -> None:
+    with start_proxy(healthy_cluster.addresses) as proxy, Api(proxy.address) as api:
         api(PutRequest(key=b"failover/b", value=b"1"))
-        leader = whole.wait_for_leader()
-        used = in_use(api, whole)
-        if used is leader:  # an election is another matter: here a follower is to die
-            whole.move_leader(next(member for member in whole.members if member is not used))
-            whole.wait_for_leader(lambda found: found is not used)
-        used.kill()
+        leader = healthy_cluster.wait_for_leader()
+        current = current_member(api, healthy_cluster)
+        if current is leader:  # an election is another matter: here a follower is to die
+            healthy_cluster.move_leader(next(member for member in healthy_cluster.members if member is not current))
+            healthy_cluster.wait_for_leader(lambda found: found is not current)
+        current.kill()
         for serializable in (True, False):
             read = api(RangeRequest(key=b"failover/b", serializable=serializable))
             assert read.kvs[0].value == b"1"
 
 
-def test_all_die_and_come_back(whole: Cluster) -> None:
-    with start_proxy(whole.addresses) as proxy, Api(proxy.address) as api:
+def test_proxy_recovers_after_all_members_restart(healthy_cluster: Cluster) -> None:
+    with start_proxy(healthy_cluster.addresses) as proxy, Api(proxy.address) as api:
         api(PutRequest(key=b"failover/c", value=b"1"))
-        for member in whole.members:
+        for member in healthy_cluster.members:
             member.kill()
-        whole.start()
-        put_for_sure(api, b"failover/c", b"2")
+        healthy_cluster.start()
+        put_with_retries(api, b"failover/c", b"2")
         assert api(RangeRequest(key=b"failover/c")).kvs[0].value == b"2"
 
 
-def test_keep_alives_keep_leases_alive_when_the_leader_dies_and_when_all_do(whole: Cluster) -> None:
-    with start_proxy(whole.addresses) as proxy, Api(proxy.address) as api, api.keep_alive() as stream:
+def test_keep_alive_stream_survives_leader_death_and_full_cluster_restart(healthy_cluster: Cluster) -> None:
+    with start_proxy(healthy_cluster.addresses) as proxy, Api(proxy.address) as api, api.keep_alive() as stream:
         lease = api(LeaseGrantRequest(TTL=30)).ID
 
         def renew() -> None:
-            asked = len(stream.replies)
+            reply_count = len(stream.replies)
             stream.send(LeaseKeepAliveRequest(ID=lease))
-            (reply,) = stream.wait(lambda replies: replies[asked:], timeout_s=DEADLINE_S)
+            (reply,) = stream.wait(lambda replies: replies[reply_count:], timeout_s=DEADLINE_S)
             assert (reply.ID, reply.TTL) == (lease, 30)
 
         renew()
-        leader = whole.wait_for_leader()
+        leader = healthy_cluster.wait_for_leader()
         leader.kill()
         renew()
         leader.start()
-        for member in whole.members:
+        for member in healthy_cluster.members:
             member.kill()
         stream.send(LeaseKeepAliveRequest(ID=lease))
-        whole.start()
-        answered = stream.wait(lambda replies: replies if len(replies) == 3 else [], timeout_s=DEADLINE_S)
-        assert [reply.TTL for reply in answered] == [30] * 3
+        healthy_cluster.start()
+        responses = stream.wait(lambda replies: replies if len(replies) == 3 else [], timeout_s=DEADLINE_S)
+        assert [reply.TTL for reply in responses] == [30] * 3
         renew()
         assert stream.status is None
 
 
-def test_owned_keys_are_never_old_when_the_endpoint_in_use_dies(whole: Cluster) -> None:
+def test_leasing_cache_is_never_stale_across_member_failover(healthy_cluster: Cluster) -> None:
     flags = {"experimental-leasing-prefix": "leasing/"}
     with (
-        start_proxy(whole.addresses, flags) as one,
-        start_proxy(whole.addresses, flags) as other,
-        Api(one.address) as reader,
+        start_proxy(healthy_cluster.addresses, flags) as reader_proxy,
+        start_proxy(healthy_cluster.addresses, flags) as other,
+        Api(reader_proxy.address) as reader,
         Api(other.address) as writer,
     ):
         for n in range(6):
-            put_for_sure(writer, b"failover/owned", b"%d" % n)
+            put_with_retries(writer, b"failover/owned", b"%d" % n)
             for _ in range(3):
                 assert reader(RangeRequest(key=b"failover/owned")).kvs[0].value == b"%d" % n
             if n % 3 == 1:
-                dead = in_use(reader, whole)
+                dead = current_member(reader, healthy_cluster)
                 dead.kill()
                 assert reader(RangeRequest(key=b"failover/owned")).kvs[0].value == b"%d" % n
                 dead.start()
 
 
-def test_a_member_that_stands_still_is_left(whole: Cluster) -> None:
-    with start_proxy(whole.addresses) as proxy, Api(proxy.address) as api:
+def test_proxy_fails_over_from_suspended_member(healthy_cluster: Cluster) -> None:
+    with start_proxy(healthy_cluster.addresses) as proxy, Api(proxy.address) as api:
         api(PutRequest(key=b"failover/d", value=b"1"))
-        used = in_use(api, whole)
-        used.suspend()
+        current = current_member(api, healthy_cluster)
+        current.suspend()
         try:
-            put_for_sure(api, b"failover/d", b"2")
+            put_with_retries(api, b"failover/d", b"2")
         finally:
-            used.resume()
+            current.resume()
 
 
-def test_endpoints_follow_the_members(whole: Cluster) -> None:
-    first, *others = whole.members
+def test_auto_sync_discovers_all_members_endpoints(healthy_cluster: Cluster) -> None:
+    first, *others = healthy_cluster.members
     flags = {"endpoints-auto-sync-interval": "100ms", "advertise-client-url": ""}
     with start_proxy([first.address], flags) as proxy, Api(proxy.address) as api:
         assert len(api(MemberListRequest()).members) == 3
 
-        def followed() -> bool:
+        def has_synced() -> bool:
             return all(other.address in proxy.log_path.read_text() for other in others)
 
-        wait_until(followed, "the endpoints to be those of all members")
+        wait_until(has_synced, "the endpoints to be those of all members")
         first.kill()
-        put_for_sure(api, b"failover/e", b"1")
+        put_with_retries(api, b"failover/e", b"1")

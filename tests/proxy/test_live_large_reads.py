@@ -46,7 +46,7 @@ def server(request: pytest.FixtureRequest, servers: dict[str, Server]) -> Server
     return servers[request.param]
 
 
-def listed(api: Api, request: RangeRequest | TxnRequest = LIST) -> list[bytes]:
+def list_keys(api: Api, request: RangeRequest | TxnRequest = LIST) -> list[bytes]:
     reply = api(request, timeout_s=120)
     kvs = reply.kvs if isinstance(request, RangeRequest) else reply.responses[0].response_range.kvs
     return [kv.key for kv in kvs if kv.value == VALUE]
@@ -74,28 +74,28 @@ def test_a_burst_of_lists_has_bounded_memory_and_fails_no_put(server: Server) ->
         Api(server.address, authority="quiet.test") as quiet,
         ThreadPoolExecutor(10) as threads,
     ):
-        lists = [threads.submit(listed, noisy) for _ in range(10)]
-        while not all(one.done() for one in lists):
+        lists = [threads.submit(list_keys, noisy) for _ in range(10)]
+        while not all(item.done() for item in lists):
             quiet(PutRequest(key=b"other"))
-        assert [one.result() for one in lists] == [KEYS] * 10
+        assert [item.result() for item in lists] == [KEYS] * 10
 
 
 def test_large_transactions_and_many_large_gets_all_succeed(server: Server) -> None:
     with Api(server.address) as api, ThreadPoolExecutor(3) as threads:
-        txns = [threads.submit(listed, api, TxnRequest(success=[{"request_range": LIST}])) for _ in range(3)]
-        gets = [api.begin(RangeRequest(key=key)) for key in KEYS * 2]
-        assert [one.result() for one in txns] == [KEYS] * 3
-        assert [one.outcome().kvs[0].key for one in gets] == KEYS * 2
+        txns = [threads.submit(list_keys, api, TxnRequest(success=[{"request_range": LIST}])) for _ in range(3)]
+        gets = [api.start_call(RangeRequest(key=key)) for key in KEYS * 2]
+        assert [item.result() for item in txns] == [KEYS] * 3
+        assert [item.outcome().kvs[0].key for item in gets] == KEYS * 2
 
 
-def test_a_client_that_stops_reading_starves_nobody(servers: dict[str, Server]) -> None:
+def test_stalled_client_does_not_block_other_large_reads(servers: dict[str, Server]) -> None:
     member, peer = servers["member"], ServerPeer()
     requests = [LIST] * 10 + [RangeRequest(key=KEYS[0])] * 600
-    calls = [peer.request(2 * n + 1, one.SerializeToString(), methods.RANGE) for n, one in enumerate(requests)]
+    calls = [peer.request(2 * n + 1, item.SerializeToString(), methods.RANGE) for n, item in enumerate(requests)]
     host, port = member.address.split(":")
     with bounded_memory(member), socket.create_connection((host, int(port))) as stalled, Api(member.address) as api:
         stalled.sendall(frames.PREFACE + frames.settings({}) + b"".join(calls))
-        assert [listed(api) for _ in range(3)] == [KEYS] * 3
+        assert [list_keys(api) for _ in range(3)] == [KEYS] * 3
 
 
 def test_a_range_stream_waits_for_a_slow_client(server: Server) -> None:
@@ -106,20 +106,22 @@ def test_a_range_stream_waits_for_a_slow_client(server: Server) -> None:
         call.half_close()
         for _ in range(2):  # time enough to have sent all of the stream
             await channel.unary(methods.RANGE, LIST.SerializeToString())
-        found = [kv.key async for one in call for kv in RangeStreamResponse.FromString(one).range_response.kvs]
+        found = [kv.key async for item in call for kv in RangeStreamResponse.FromString(item).range_response.kvs]
         await channel.close()
         return found
 
     assert asyncio.run(keys()) == KEYS
 
 
-def test_every_progress_request_is_answered_beside_lists(server: Server) -> None:
+def test_progress_requests_get_responses_during_large_reads(server: Server) -> None:
     with Api(server.address) as api, api.watch() as watch, ThreadPoolExecutor(10) as threads:
         watch.send(WatchRequest(create_request={"key": b"watched"}))
         watch.wait(len)
-        lists = [threads.submit(listed, api, RangeRequest(key=b"k", range_end=b"l", limit=10)) for _ in range(40)]
-        while not all(one.done() for one in lists):
-            at = api(PutRequest(key=b"watched")).header.revision
+        lists = [threads.submit(list_keys, api, RangeRequest(key=b"k", range_end=b"l", limit=10)) for _ in range(40)]
+        while not all(item.done() for item in lists):
+            revision = api(PutRequest(key=b"watched")).header.revision
             watch.send(WatchRequest(progress_request={}))
-            watch.wait(lambda replies, at=at: (replies[-1].watch_id, replies[-1].header.revision) == (-1, at))
-        assert [one.result() for one in lists] == [KEYS[:10]] * 40
+            watch.wait(
+                lambda replies, revision=revision: (replies[-1].watch_id, replies[-1].header.revision) == (-1, revision)
+            )
+        assert [item.result() for item in lists] == [KEYS[:10]] * 40

@@ -1,4 +1,4 @@
-"""Leasing with real members and proxies, the reference's among them."""
+"""Leasing with real members and proxies, including etcd's proxy."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -24,9 +24,7 @@ PREFIX = "leasing/"
 FLAGS = {"experimental-leasing-prefix": PREFIX}
 
 
-class Side(NamedTuple):
-    """A proxy and a client of it."""
-
+class ProxyAndClient(NamedTuple):
     proxy: Server
     api: Api
 
@@ -38,48 +36,48 @@ class Side(NamedTuple):
         self.api(PutRequest(key=key, value=value))
 
 
-def figure(proxy: Server, name: str) -> int:
+def metric(proxy: Server, name: str) -> int:
     with urlopen(f"http://{proxy.address}/proxy/metrics", timeout=30) as page:
         return next(
             int(float(line.split()[1])) for line in page.read().decode().splitlines() if line.startswith(f"{name} ")
         )
 
 
-def hits(side: Side) -> int:
-    return figure(side.proxy, "kvorum_grpc_proxy_leasing_hits_total")
+def hits(side: ProxyAndClient) -> int:
+    return metric(side.proxy, "kvorum_grpc_proxy_leasing_hits_total")
 
 
 @pytest.fixture(scope="module", params=["", "ns/"], ids=["plain", "namespace"])
 def namespace(request: pytest.FixtureRequest) -> str:
-    """Of both proxies."""
-    named: str = request.param
-    return named
+    """The namespace of both proxies."""
+    prefix: str = request.param
+    return prefix
 
 
 @pytest.fixture(scope="module")
-def sides(kvorum_server: Server, namespace: str) -> Iterator[tuple[Side, Side]]:
-    """Ours, and the reference's proxy, at the same member with the same prefix."""
+def proxies(kvorum_server: Server, namespace: str) -> Iterator[tuple[ProxyAndClient, ProxyAndClient]]:
+    """kvorum's proxy and etcd's, in front of the same member with the same prefix."""
     with ExitStack() as stack:
-        found: list[Side] = []
+        found: list[ProxyAndClient] = []
         flags = FLAGS | ({"namespace": namespace} if namespace else {})
         for kind in (Kind.KVORUM, Kind.ETCD):
             proxy = stack.enter_context(start_proxy([kvorum_server.address], flags, kind))
-            found.append(Side(proxy, stack.enter_context(Api(proxy.address))))
+            found.append(ProxyAndClient(proxy, stack.enter_context(Api(proxy.address))))
         ours, theirs = found
         wait_until(lambda: _owns(ours, b"ready"), "the session of the proxy")
         yield ours, theirs
 
 
-def _owns(side: Side, key: bytes) -> bool:
-    """Whether reads of the key are answered by the proxy itself; they make it owned."""
+def _owns(side: ProxyAndClient, key: bytes) -> bool:
+    """Whether the proxy serves reads of the key itself; reading acquires ownership."""
     side.get(key)
     before = hits(side)
     side.get(key)
     return hits(side) > before
 
 
-def test_reads_of_an_owned_key_are_the_proxy_s(sides: tuple[Side, Side]) -> None:
-    ours, _ = sides
+def test_owned_key_is_read_from_proxy_cache(proxies: tuple[ProxyAndClient, ProxyAndClient]) -> None:
+    ours, _ = proxies
     ours.put(b"own", b"1")
     assert _owns(ours, b"own")
     ours.put(b"own", b"2")
@@ -88,8 +86,10 @@ def test_reads_of_an_owned_key_are_the_proxy_s(sides: tuple[Side, Side]) -> None
     assert hits(ours) == before + 1
 
 
-def test_a_key_that_the_reference_owns_is_asked_for(sides: tuple[Side, Side], direct: Api, namespace: str) -> None:
-    ours, theirs = sides
+def test_write_revokes_ownership_held_by_etcd_proxy(
+    proxies: tuple[ProxyAndClient, ProxyAndClient], direct: Api, namespace: str
+) -> None:
+    ours, theirs = proxies
     leasing_key = RangeRequest(key=f"{namespace}leasing/theirs".encode())
     theirs.get(b"theirs")
     assert direct(leasing_key).kvs[0].lease
@@ -98,49 +98,55 @@ def test_a_key_that_the_reference_owns_is_asked_for(sides: tuple[Side, Side], di
     assert theirs.get(b"theirs") == b"1"
 
 
-@pytest.mark.parametrize("turned", [False, True])
-def test_each_proxy_sees_the_other_s_writes_at_once(sides: tuple[Side, Side], turned: bool) -> None:
-    one, other = sides[::-1] if turned else sides
-    key = b"both/%d" % turned
+@pytest.mark.parametrize("swapped", [False, True])
+def test_kvorum_and_etcd_proxies_see_each_others_writes_immediately(
+    proxies: tuple[ProxyAndClient, ProxyAndClient], swapped: bool
+) -> None:
+    owner, other = proxies[::-1] if swapped else proxies
+    key = b"both/%d" % swapped
     for number in range(8):
         value = b"%d" % number
         for _ in range(2):
-            one.get(key)  # acquires, unless it has been asked for a moment ago
+            owner.get(key)  # acquires, unless it was revoked a moment ago
         other.put(key, value)
-        assert one.get(key) == other.get(key) == value
-        one.put(key, value + b"!")
-        assert other.get(key) == one.get(key) == value + b"!"
+        assert owner.get(key) == other.get(key) == value
+        owner.put(key, value + b"!")
+        assert other.get(key) == owner.get(key) == value + b"!"
 
 
-@pytest.mark.parametrize("turned", [False, True])
-def test_ranges_and_transactions_ask_the_other(sides: tuple[Side, Side], turned: bool) -> None:
-    one, other = sides[::-1] if turned else sides
-    keys = [b"many/%d/%d" % (turned, number) for number in range(3)]
+@pytest.mark.parametrize("swapped", [False, True])
+def test_txn_and_delete_range_revoke_other_proxys_ownership(
+    proxies: tuple[ProxyAndClient, ProxyAndClient], swapped: bool
+) -> None:
+    owner, other = proxies[::-1] if swapped else proxies
+    keys = [b"many/%d/%d" % (swapped, number) for number in range(3)]
     for key in keys:
-        one.put(key, b"1")
-        one.get(key)
-    start = b"many/%d/" % turned
+        owner.put(key, b"1")
+        owner.get(key)
+    start = b"many/%d/" % swapped
     put = RequestOp(request_put=PutRequest(key=keys[0], value=b"2"))
     guard = Compare(key=keys[1], target=Compare.VALUE, result=Compare.EQUAL, value=b"1")
     assert other.api(TxnRequest(compare=[guard], success=[put])).succeeded
-    assert one.get(keys[0]) == b"2"
-    one.get(keys[2])
+    assert owner.get(keys[0]) == b"2"
+    owner.get(keys[2])
     assert other.api(DeleteRangeRequest(key=start, range_end=start[:-1] + b"0")).deleted == 3
-    assert [one.get(key) for key in keys] == [None] * 3
+    assert [owner.get(key) for key in keys] == [None] * 3
 
 
-def test_a_dead_proxy_s_keys_come_free(sides: tuple[Side, Side], kvorum_server: Server, namespace: str) -> None:
-    ours, _ = sides
+def test_stopped_proxy_releases_its_owned_keys(
+    proxies: tuple[ProxyAndClient, ProxyAndClient], kvorum_server: Server, namespace: str
+) -> None:
+    ours, _ = proxies
     with start_proxy([kvorum_server.address], {**FLAGS, "namespace": namespace}) as proxy, Api(proxy.address) as api:
-        third = Side(proxy, api)
+        third = ProxyAndClient(proxy, api)
         wait_until(lambda: _owns(third, b"stopped"), "ownership")
         proxy.stop()
     ours.put(b"stopped", b"1")  # its lease was revoked
     assert ours.get(b"stopped") == b"1"
 
 
-def test_keys_with_leases_are_not_owned(sides: tuple[Side, Side], direct: Api) -> None:
-    ours, _ = sides
+def test_keys_with_leases_are_not_owned(proxies: tuple[ProxyAndClient, ProxyAndClient], direct: Api) -> None:
+    ours, _ = proxies
     lease = ours.api(LeaseGrantRequest(TTL=2)).ID
     ours.api(PutRequest(key=b"leased", value=b"1", lease=lease))
     assert ours.get(b"leased") == b"1" and not _owns(ours, b"leased")

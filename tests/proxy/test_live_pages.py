@@ -1,4 +1,4 @@
-"""Health and metrics of a proxy over plain HTTP (PX23, PX24), and its end."""
+"""A proxy's health and metrics endpoints (PX23, PX24), and its shutdown."""
 
 import http.client
 import json
@@ -24,42 +24,42 @@ def get(address: str, path: str, method: str = "GET") -> tuple[int, bytes]:
         connection.close()
 
 
-def figures(page: bytes) -> dict[str, float]:
-    """Samples of a page of metrics: name with labels to value."""
+def parse_metrics(page: bytes) -> dict[str, float]:
+    """Maps each sample's name with labels to its value."""
     lines = [line for line in page.decode().splitlines() if line and not line.startswith("#")]
     return {name: float(value) for name, value in (line.rsplit(" ", 1) for line in lines)}
 
 
 @pytest.mark.parametrize("path", ["/health", "/proxy/health"])
-def test_health(proxy: Server, path: str) -> None:
+def test_health_endpoints_report_healthy(proxy: Server, path: str) -> None:
     status, body = get(proxy.address, path)
     assert (status, json.loads(body)) == (200, {"health": "true", "reason": ""})
 
 
-def test_other_pages_are_not_there(proxy: Server) -> None:
+def test_unknown_path_gets_404_and_post_gets_405(proxy: Server) -> None:
     for path in ("/", "/version", "/debug/vars"):
         assert get(proxy.address, path) == (404, b"404 page not found\n")
     assert get(proxy.address, "/health", "POST")[0] == 405
 
 
 @pytest.mark.parametrize("path", ["//metrics", "/proxy//health", "/proxy/../health"])
-def test_another_spelling_of_a_path_is_sent_to_the_clean_one(proxy: Server, path: str) -> None:
+def test_non_canonical_path_is_redirected(proxy: Server, path: str) -> None:
     assert get(proxy.address, path)[0] == 307
 
 
-def test_metrics_are_the_member_s(proxy: Server) -> None:
+def test_metrics_path_serves_the_members_metrics(proxy: Server) -> None:
     status, page = get(proxy.address, "/metrics")
     assert status == 200
-    assert "etcd_server_has_leader" in figures(page)
+    assert "etcd_server_has_leader" in parse_metrics(page)
 
 
-def test_own_metrics(proxy: Server, api: Api) -> None:
+def test_proxy_metrics_path_serves_the_proxys_own_metrics(proxy: Server, api: Api) -> None:
     label = '{grpc_code="OK",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}'
-    before = figures(get(proxy.address, "/proxy/metrics")[1]).get(f"grpc_server_handled_total{label}", 0.0)
+    before = parse_metrics(get(proxy.address, "/proxy/metrics")[1]).get(f"grpc_server_handled_total{label}", 0.0)
     api(PutRequest(key=b"pages/a"))
     status, page = get(proxy.address, "/proxy/metrics")
     assert status == 200
-    after = figures(page)
+    after = parse_metrics(page)
     assert after[f"grpc_server_handled_total{label}"] == before + 1
     assert after["kvorum_grpc_proxy_endpoint_serving"] == 1
     assert after["etcd_grpc_proxy_watchers_coalescing_total"] == 0
@@ -68,7 +68,7 @@ def test_own_metrics(proxy: Server, api: Api) -> None:
     assert b"# TYPE etcd_grpc_proxy_watchers_coalescing_total gauge\n" in page
 
 
-def test_without_a_member(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_health_and_member_metrics_fail_when_member_is_down(tmp_path_factory: pytest.TempPathFactory) -> None:
     with start_kvorum() as member:
         metrics = Server(SUBJECT, tmp_path_factory.mktemp("ports"))  # for its ports alone
         try:
@@ -88,27 +88,27 @@ def test_without_a_member(tmp_path_factory: pytest.TempPathFactory) -> None:
             metrics.close()
 
 
-def test_a_graceful_end_is_a_death_by_the_signal(kvorum_server: Server) -> None:
+def test_sigterm_closes_streams_and_exits_with_the_signal(kvorum_server: Server) -> None:
     with start_proxy([kvorum_server.address]) as proxy, Api(proxy.address) as api:
         api(PutRequest(key=b"pages/b"))
         with api.watch() as stream:
             assert proxy.stop() == -signal.SIGTERM
-            assert stream.ended().message == "etcdserver: server stopped"
+            assert stream.wait_closed().message == "etcdserver: server stopped"
 
 
-def test_several_workers(kvorum_server: Server) -> None:
+def test_metrics_sum_over_workers_and_killed_worker_is_restarted(kvorum_server: Server) -> None:
     with start_proxy([kvorum_server.address], {"workers": "2"}) as proxy:
         assert isinstance(proxy, Proxy)
 
         def puts() -> tuple[float, float]:
-            found = figures(get(proxy.address, "/proxy/metrics")[1])
+            found = parse_metrics(get(proxy.address, "/proxy/metrics")[1])
             done = [value for name, value in found.items() if "handled_total" in name and '"Put"' in name]
             return found["kvorum_grpc_proxy_workers"], sum(done)
 
         for _ in range(20):  # each on a connection of its own, so that both workers get some
             with Api(proxy.address) as api:
                 api(PutRequest(key=b"workers/a"))
-        assert puts() == (2, 20), "whichever worker is asked tells of all"
+        assert puts() == (2, 20), "any worker reports the total"
         first, second = processes.children(proxy.pid)
         processes.send_signal(first, signal.SIGHUP)
         processes.send_signal(proxy.pid, signal.SIGHUP)

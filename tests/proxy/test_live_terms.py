@@ -28,12 +28,12 @@ def response_to(stream, request):
     return stream.wait(lambda replies: replies[count:])[0]
 
 
-def renewal(api):
+def keep_alive(api):
     with api.keep_alive() as stream:
         return response_to(stream, rpc.LeaseKeepAliveRequest(ID=7))
 
 
-def create(stream):
+def create_watch(stream):
     return response_to(stream, rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"watched")))
 
 
@@ -44,8 +44,8 @@ def test_every_response_after_an_election_has_the_new_term():
         apis = [stack.enter_context(Api(address)) for address in (*cluster.addresses, proxy.address)]
         apis[0](rpc.LeaseGrantRequest(ID=7, TTL=600))
         streams = [stack.enter_context(api.watch()) for api in apis]
-        watch_ids = [create(stream).watch_id for stream in streams]
-        before = max(renewal(api).header.raft_term for api in apis)
+        watch_ids = [create_watch(stream).watch_id for stream in streams]
+        before = max(keep_alive(api).header.raft_term for api in apis)
         leader = cluster.wait_for_leader()
         cluster.move_leader(next(member for member in cluster.members if member is not leader))
 
@@ -57,7 +57,11 @@ def test_every_response_after_an_election_has_the_new_term():
 
             wait_until(has_new_term, "a write in the new term")
             cancel = rpc.WatchRequest(cancel_request=rpc.WatchCancelRequest(watch_id=watch_id))
-            responses = {"renewal": renewal(api), "cancel": response_to(stream, cancel), "create": create(stream)}
+            responses = {
+                "renewal": keep_alive(api),
+                "cancel": response_to(stream, cancel),
+                "create": create_watch(stream),
+            }
             responses["progress"] = response_to(stream, rpc.WatchRequest(progress_request={}))
             responses |= {type(request).__name__: api(request) for request in REQUESTS}
             assert not [name for name, response in responses.items() if response.header.raft_term <= before]

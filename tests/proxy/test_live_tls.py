@@ -23,28 +23,28 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def authority(folder: Path) -> Authority:
+def ca(folder: Path) -> Authority:
     return Authority(folder, "authority")
 
 
 @pytest.fixture(scope="module")
-def nameless(authority: Authority) -> Files:
-    """A certificate without a common name, for the proxy to show to members and clients."""
-    return authority.certificate("")
+def nameless_certificate(ca: Authority) -> Files:
+    """A certificate without a common name, which the proxy presents to members and clients."""
+    return ca.certificate("")
 
 
 @pytest.fixture(scope="module")
-def member(folder: Path, authority: Authority) -> Iterator[Server]:
-    """A member that takes only clients with a certificate."""
+def member(folder: Path, ca: Authority) -> Iterator[Server]:
+    """A member that requires client certificates."""
     (folder / "member").mkdir()
     server = Server(SUBJECT, folder / "member")
-    files = authority.certificate("member")
+    files = ca.certificate("member")
     server.flags |= {
         "listen-client-urls": f"https://{server.address}",
         "advertise-client-urls": f"https://{server.address}",
         "cert-file": str(files.certificate),
         "key-file": str(files.key),
-        "trusted-ca-file": str(authority.file),
+        "trusted-ca-file": str(ca.file),
         "client-cert-auth": "true",
     }
     with contextlib.closing(server):
@@ -53,7 +53,7 @@ def member(folder: Path, authority: Authority) -> Iterator[Server]:
 
 
 @contextlib.contextmanager
-def proxy_of(folder: Path, name: str, endpoint: str, flags: dict[str, str]) -> Iterator[Proxy]:
+def running_tls_proxy(folder: Path, name: str, endpoint: str, flags: dict[str, str]) -> Iterator[Proxy]:
     directory = folder / name
     directory.mkdir()
     with contextlib.closing(Proxy(SUBJECT, directory, [endpoint], flags)) as proxy:
@@ -61,7 +61,7 @@ def proxy_of(folder: Path, name: str, endpoint: str, flags: dict[str, str]) -> I
         yield proxy
 
 
-def ask(proxy: Server, *arguments: str) -> subprocess.CompletedProcess[str]:
+def etcdctl(proxy: Server, *arguments: str) -> subprocess.CompletedProcess[str]:
     """etcdctl over TLS to the proxy."""
     return subprocess.run(
         [str(etcd_tool("etcdctl")), f"--endpoints=https://{proxy.address}", *arguments],
@@ -73,82 +73,89 @@ def ask(proxy: Server, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def upstream_flags(authority: Authority, files: Files) -> dict[str, str]:
-    return {"cacert": str(authority.file), "cert": str(files.certificate), "key": str(files.key)}
+def upstream_flags(ca: Authority, files: Files) -> dict[str, str]:
+    return {"cacert": str(ca.file), "cert": str(files.certificate), "key": str(files.key)}
 
 
 def listen_flags(files: Files) -> dict[str, str]:
     return {"cert-file": str(files.certificate), "key-file": str(files.key)}
 
 
-def test_certificates_on_both_sides(folder: Path, authority: Authority, nameless: Files, member: Server) -> None:
+def test_mtls_works_on_client_and_member_side(
+    folder: Path, ca: Authority, nameless_certificate: Files, member: Server
+) -> None:
     flags = {
-        **upstream_flags(authority, nameless),
-        **listen_flags(nameless),
-        "trusted-ca-file": str(authority.file),
+        **upstream_flags(ca, nameless_certificate),
+        **listen_flags(nameless_certificate),
+        "trusted-ca-file": str(ca.file),
         "metrics-addr": "",
     }
-    with proxy_of(folder, "both", f"https://{member.address}", flags) as proxy:
-        client = authority.certificate("client")
-        known = (f"--cacert={authority.file}", f"--cert={client.certificate}", f"--key={client.key}")
-        assert ask(proxy, *known, "put", "tls/a", "1").stdout == "OK\n"
-        assert ask(proxy, *known, "get", "tls/a").stdout == "tls/a\n1\n"
-        stranger = ask(proxy, f"--cacert={authority.file}", "--dial-timeout=1s", "--command-timeout=2s", "get", "tls/a")
-        assert stranger.returncode != 0, "a client without a certificate"
+    with running_tls_proxy(folder, "both", f"https://{member.address}", flags) as proxy:
+        client = ca.certificate("client")
+        client_flags = (f"--cacert={ca.file}", f"--cert={client.certificate}", f"--key={client.key}")
+        assert etcdctl(proxy, *client_flags, "put", "tls/a", "1").stdout == "OK\n"
+        assert etcdctl(proxy, *client_flags, "get", "tls/a").stdout == "tls/a\n1\n"
+        untrusted = etcdctl(proxy, f"--cacert={ca.file}", "--dial-timeout=1s", "--command-timeout=2s", "get", "tls/a")
+        assert untrusted.returncode != 0, "a client without a certificate"
 
 
-def test_an_endpoint_without_a_scheme_speaks_tls_when_files_are_given(
-    folder: Path, authority: Authority, nameless: Files, member: Server
+def test_endpoint_without_scheme_uses_tls_when_certificate_flags_are_set(
+    folder: Path, ca: Authority, nameless_certificate: Files, member: Server
 ) -> None:
-    flags = {**upstream_flags(authority, nameless), "auto-tls": "true"}
-    with proxy_of(folder, "auto", member.address, flags) as proxy:
+    flags = {**upstream_flags(ca, nameless_certificate), "auto-tls": "true"}
+    with running_tls_proxy(folder, "auto", member.address, flags) as proxy:
         assert (
-            ask(proxy, "--insecure-transport=false", "--insecure-skip-tls-verify", "put", "tls/b", "2").stdout == "OK\n"
+            etcdctl(proxy, "--insecure-transport=false", "--insecure-skip-tls-verify", "put", "tls/b", "2").stdout
+            == "OK\n"
         )
-        made = proxy.data_dir / "fixtures" / "proxy"
-        assert (made / "cert.pem").exists() and (made / "key.pem").exists()
-        assert ask(proxy, f"--cacert={made / 'cert.pem'}", "get", "tls/b").stdout == "tls/b\n2\n"
+        fixtures_dir = proxy.data_dir / "fixtures" / "proxy"
+        assert (fixtures_dir / "cert.pem").exists() and (fixtures_dir / "key.pem").exists()
+        assert etcdctl(proxy, f"--cacert={fixtures_dir / 'cert.pem'}", "get", "tls/b").stdout == "tls/b\n2\n"
         page = subprocess.run(
             ["curl", "-s", "-k", f"https://{proxy.address}/health"], capture_output=True, timeout=TIMEOUT_S, check=True
         )
         assert json.loads(page.stdout) == {"health": "true", "reason": ""}
 
 
-def test_a_member_of_another_authority_is_not_spoken_to(
-    folder: Path, authority: Authority, nameless: Files, member: Server
+def test_member_with_untrusted_ca_is_rejected_unless_verify_is_skipped(
+    folder: Path, ca: Authority, nameless_certificate: Files, member: Server
 ) -> None:
     other = Authority(folder, "other")
-    flags = {**upstream_flags(other, nameless), **listen_flags(nameless)}
-    with proxy_of(folder, "wrong", member.address, flags) as proxy:
-        known = (f"--cacert={authority.file}", "--command-timeout=2s")
-        refused = ask(proxy, *known, "get", "tls/a")
-        assert refused.returncode != 0
+    flags = {**upstream_flags(other, nameless_certificate), **listen_flags(nameless_certificate)}
+    with running_tls_proxy(folder, "wrong", member.address, flags) as proxy:
+        client_flags = (f"--cacert={ca.file}", "--command-timeout=2s")
+        rejected = etcdctl(proxy, *client_flags, "get", "tls/a")
+        assert rejected.returncode != 0
         page = subprocess.run(
             ["curl", "-s", "-k", f"https://{proxy.address}/health"], capture_output=True, timeout=TIMEOUT_S, check=True
         )
         assert json.loads(page.stdout)["health"] == "false"
-        said = [json.loads(line) for line in proxy.log_path.read_text().splitlines()]
-        [lost] = [line for line in said if line["msg"] == "an endpoint cannot be reached"][:1]
+        log_lines = [json.loads(line) for line in proxy.log_path.read_text().splitlines()]
+        [lost] = [line for line in log_lines if line["msg"] == "an endpoint cannot be reached"][:1]
         assert (lost["level"], lost["endpoint"]) == ("warn", member.address)
         assert "certificate verify failed" in lost["error"]
-    with proxy_of(folder, "any", member.address, {**flags, "insecure-skip-tls-verify": "true"}) as proxy:
-        assert ask(proxy, f"--cacert={authority.file}", "put", "tls/c", "3").stdout == "OK\n"
+    with running_tls_proxy(folder, "any", member.address, {**flags, "insecure-skip-tls-verify": "true"}) as proxy:
+        assert etcdctl(proxy, f"--cacert={ca.file}", "put", "tls/c", "3").stdout == "OK\n"
 
 
-def test_a_certificate_with_a_common_name_would_lend_every_client_its_user(
-    folder: Path, authority: Authority, member: Server
-) -> None:
-    files = authority.certificate("root")
+def test_upstream_certificate_with_common_name_fails_startup(folder: Path, ca: Authority, member: Server) -> None:
+    files = ca.certificate("root")
     with (
         pytest.raises(RuntimeError, match="cert has non empty Common Name \\(root\\)"),
-        proxy_of(folder, "named", member.address, upstream_flags(authority, files)),
+        running_tls_proxy(folder, "named", member.address, upstream_flags(ca, files)),
     ):
         raise AssertionError("it started")
 
 
-def test_tls_versions(folder: Path, authority: Authority, nameless: Files, member: Server) -> None:
-    flags = {**upstream_flags(authority, nameless), **listen_flags(nameless), "tls-min-version": "TLS1.3"}
-    with proxy_of(folder, "versions", member.address, flags) as proxy:
+def test_tls_min_version_rejects_older_clients(
+    folder: Path, ca: Authority, nameless_certificate: Files, member: Server
+) -> None:
+    flags = {
+        **upstream_flags(ca, nameless_certificate),
+        **listen_flags(nameless_certificate),
+        "tls-min-version": "TLS1.3",
+    }
+    with running_tls_proxy(folder, "versions", member.address, flags) as proxy:
         old = subprocess.run(
             ["curl", "-s", "-k", "--tls-max", "1.2", f"https://{proxy.address}/health"], timeout=TIMEOUT_S, check=False
         )
@@ -156,30 +163,33 @@ def test_tls_versions(folder: Path, authority: Authority, nameless: Files, membe
         subprocess.run(["curl", "-s", "-k", f"https://{proxy.address}/health"], timeout=TIMEOUT_S, check=True)
 
 
-def test_renewed_files_count_without_a_restart(folder: Path, authority: Authority, member: Server) -> None:
-    """Towards members, which trust only the second certificate, and towards clients."""
-    stranger = Authority(folder, "stranger").certificate("")
+def test_certificates_and_crl_are_reloaded_without_restart(folder: Path, ca: Authority, member: Server) -> None:
+    """Both the client certificate towards members, which trust only the second, and the server certificate."""
+    untrusted = Authority(folder, "stranger").certificate("")
     flags = {
-        **upstream_flags(authority, stranger),
-        **listen_flags(stranger),
-        "trusted-ca-file": str(authority.file),
+        **upstream_flags(ca, untrusted),
+        **listen_flags(untrusted),
+        "trusted-ca-file": str(ca.file),
         "client-crl-file": str(folder / "revoked.pem"),
         "metrics-addr": "",
         "workers": "2",
     }
-    (folder / "revoked.pem").write_bytes(authority.revoked())
-    with proxy_of(folder, "renewed", f"https://{member.address}", flags) as proxy:
-        client = authority.certificate("client")
-        known = (f"--cert={client.certificate}", f"--key={client.key}", "--command-timeout=2s")
-        trusting = (f"--cacert={authority.file}", *known)
-        assert ask(proxy, "--insecure-skip-tls-verify", *known, "get", "tls/a").returncode != 0
-        good = authority.certificate("")
-        stranger.key.write_bytes(good.key.read_bytes())
-        stranger.certificate.write_bytes(good.certificate.read_bytes())
-        wait_until(lambda: ask(proxy, *trusting, "put", "tls/a", "1").stdout == "OK\n", "the renewed files to be used")
-        (folder / "revoked.pem").write_bytes(authority.revoked(client.certificate))
-        assert ask(proxy, *trusting, "get", "tls/a").returncode != 0
-        said = [json.loads(line) for line in proxy.log_path.read_text().splitlines()]
-        refused = [line for line in said if line["msg"] == "rejected connection on client endpoint"]
-        assert refused[-1]["error"].endswith(" is revoked")
-        assert refused[-1]["remote-addr"].startswith("127.0.0.1:")
+    (folder / "revoked.pem").write_bytes(ca.revoked())
+    with running_tls_proxy(folder, "renewed", f"https://{member.address}", flags) as proxy:
+        client = ca.certificate("client")
+        client_flags = (f"--cert={client.certificate}", f"--key={client.key}", "--command-timeout=2s")
+        trusting_flags = (f"--cacert={ca.file}", *client_flags)
+        assert etcdctl(proxy, "--insecure-skip-tls-verify", *client_flags, "get", "tls/a").returncode != 0
+        good = ca.certificate("")
+        untrusted.key.write_bytes(good.key.read_bytes())
+        untrusted.certificate.write_bytes(good.certificate.read_bytes())
+        wait_until(
+            lambda: etcdctl(proxy, *trusting_flags, "put", "tls/a", "1").stdout == "OK\n",
+            "the renewed files to be used",
+        )
+        (folder / "revoked.pem").write_bytes(ca.revoked(client.certificate))
+        assert etcdctl(proxy, *trusting_flags, "get", "tls/a").returncode != 0
+        log_lines = [json.loads(line) for line in proxy.log_path.read_text().splitlines()]
+        rejected = [line for line in log_lines if line["msg"] == "rejected connection on client endpoint"]
+        assert rejected[-1]["error"].endswith(" is revoked")
+        assert rejected[-1]["remote-addr"].startswith("127.0.0.1:")

@@ -1,4 +1,4 @@
-"""Unary calls through a proxy: the member's own answers and errors."""
+"""Unary calls through a proxy get the member's responses and errors."""
 
 import os
 import resource
@@ -17,7 +17,7 @@ from tests.calls import Api
 from tests.servers import start_proxy
 
 
-def test_keys_written_through_the_proxy_are_the_member_s(api: Api, direct: Api) -> None:
+def test_put_range_and_delete_are_forwarded_to_member(api: Api, direct: Api) -> None:
     put = api(PutRequest(key=b"unary/a", value=b"1"))
     assert direct(RangeRequest(key=b"unary/a")).kvs[0].mod_revision == put.header.revision
     assert api(RangeRequest(key=b"unary/a")) == direct(RangeRequest(key=b"unary/a"))
@@ -25,23 +25,23 @@ def test_keys_written_through_the_proxy_are_the_member_s(api: Api, direct: Api) 
     assert not direct(RangeRequest(key=b"unary/a")).kvs
 
 
-def test_an_error_is_the_member_s_code_and_text(api: Api, direct: Api) -> None:
+def test_member_error_code_and_message_are_preserved(api: Api, direct: Api) -> None:
     for request in (PutRequest(), RangeRequest(key=b"a", revision=10**9), TxnRequest(success=[{}])):
         assert api.status(request) == direct.status(request)
         assert api.status(request).code != Code.UNKNOWN
 
 
-def test_other_services(api: Api, direct: Api) -> None:
+def test_lease_grant_and_status_are_forwarded(api: Api, direct: Api) -> None:
     assert api(LeaseGrantRequest(TTL=100)).TTL == 100
     assert api(StatusRequest()).version == direct(StatusRequest()).version
 
 
-def test_a_method_that_no_service_has(api: Api) -> None:
+def test_unknown_method_is_unimplemented(api: Api) -> None:
     status, _ = api.raw("/etcdserverpb.KV/Nothing", b"")
     assert status.code == Code.UNIMPLEMENTED
 
 
-def test_connections_may_take_all_the_descriptors_that_the_hard_limit_leaves(kvorum_server: Server) -> None:
+def test_proxy_raises_fd_soft_limit_to_hard_limit(kvorum_server: Server) -> None:
     soft, hard = resource.prlimit(os.getpid(), resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 256), hard))
     try:

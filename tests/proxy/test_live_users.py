@@ -1,4 +1,4 @@
-"""Users behind a proxy and its cache, also where it puts a namespace before all keys."""
+"""Authentication through a proxy and its cache, with and without a namespace."""
 
 from __future__ import annotations
 
@@ -43,22 +43,22 @@ def proxy(realm: Realm) -> Iterator[Proxy]:
         yield lambda **flags: stack.enter_context(start_proxy([realm.address], flags))
 
 
-def test_what_is_taken_away_at_a_member_is_not_read_from_the_cache(realm: Realm, proxy: Proxy) -> None:
+def test_revoked_permission_is_not_bypassed_by_cache(realm: Realm, proxy: Proxy) -> None:
     realm(PutRequest(key=b"a", value=b"seen"))
     realm.add_user("alice", read(b"a"))
-    asked = RangeRequest(key=b"a", serializable=True)
+    request = RangeRequest(key=b"a", serializable=True)
     with Api(proxy().address, metadata=[("token", realm.token("alice", "secret"))]) as alice:
         for _ in range(3):
-            assert alice(asked).count == 1
+            assert alice(request).count == 1
         realm(AuthUserRevokeRoleRequest(name="alice", role="alice"))
-        assert alice.status(asked) == errors.PERMISSION_DENIED
-        assert alice.status(asked, metadata=()) == errors.PERMISSION_DENIED
+        assert alice.status(request) == errors.PERMISSION_DENIED
+        assert alice.status(request, metadata=()) == errors.PERMISSION_DENIED
         realm(AuthUserChangePasswordRequest(name="alice", password="new"))
-        assert alice.status(asked) == errors.INVALID_AUTH_TOKEN
+        assert alice.status(request) == errors.INVALID_AUTH_TOKEN
 
 
-def test_a_namespace_is_part_of_rights(realm: Realm, proxy: Proxy) -> None:
-    """Whoever grants through the proxy names keys as clients there see them."""
+def test_permissions_apply_to_namespace_prefixed_keys(realm: Realm, proxy: Proxy) -> None:
+    """A grant through the proxy uses the keys as the proxy's clients see them."""
     address = proxy(namespace="team/").address
     realm.add_user("alice", read_write(b"team/a"))
     realm.add_user("bob", read_write(b"a"))
@@ -77,8 +77,8 @@ def test_a_namespace_is_part_of_rights(realm: Realm, proxy: Proxy) -> None:
         assert realm.log_in("bob").status(RangeRequest(key=b"team/", range_end=b"z")) == errors.PERMISSION_DENIED
 
 
-def test_one_user_s_watch_is_no_other_s(realm: Realm, proxy: Proxy) -> None:
-    """Those of one user share one at the member; who has lost his right gets none of it."""
+def test_coalesced_watch_checks_each_users_permission(realm: Realm, proxy: Proxy) -> None:
+    """One user's watches share an upstream watch; a user who has lost the permission cannot join it."""
     create = WatchRequest(create_request=WatchCreateRequest(key=b"a"))
     realm.add_user("alice", read(b"a"))
     realm.add_user("bob", read(b"b"))
@@ -102,4 +102,4 @@ def test_M10_member_list_requires_a_login(realm: Realm, proxy: Proxy) -> None:
     with Api(proxy(**{"advertise-client-url": "proxy.test:1"}).address) as api:
         assert api.status(MemberListRequest()) == errors.USER_EMPTY
         api.metadata = (("token", realm.token("alice", "secret")),)
-        assert [list(one.clientURLs) for one in api(MemberListRequest()).members] == [["proxy.test:1"]]
+        assert [list(member.clientURLs) for member in api(MemberListRequest()).members] == [["proxy.test:1"]]

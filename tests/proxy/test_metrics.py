@@ -1,4 +1,4 @@
-"""The proxy's figures: sums over workers, and the page."""
+"""The proxy's metrics: sums over workers, and the metrics page."""
 
 import gc
 from typing import NoReturn
@@ -13,35 +13,35 @@ from kvorum.proxy.metrics import SERIES, add, grpc_metrics, total
 from kvorum.wire.routes import StreamRoute, UnaryRoute
 
 
-def test_numbers_add_up() -> None:
+def test_worker_metrics_are_summed_by_label() -> None:
     assert add(1, 2) == 3
-    one = [[["a", "x"], 1], [["b", "x"], 2]]
+    first = [[["a", "x"], 1], [["b", "x"], 2]]
     other = [[["b", "x"], 3], [["c", "x"], 4]]
-    assert add(one, other) == [[["a", "x"], 1], [["b", "x"], 5], [["c", "x"], 4]]
+    assert add(first, other) == [[["a", "x"], 1], [["b", "x"], 5], [["c", "x"], 4]]
     assert total([{"p": 1, "q": 2}, {"p": 3}]) == {"p": 4, "q": 2}
 
 
-def test_what_the_wire_counts() -> None:
+def test_grpc_route_counters_become_grpc_server_metrics() -> None:
     put = UnaryRoute("/etcdserverpb.KV/Put", lambda connection, stream_id, head, message: None)
     put.started, put.received, put.ok = 5, 4, 3
     put.failed = {Code.CANCELLED: 1, 99: 1}
     watch = StreamRoute("/etcdserverpb.Watch/Watch", None)  # type: ignore[arg-type]  # never opened here
     watch.started, watch.sent = 1, 7
-    figures = grpc_metrics({"/etcdserverpb.KV/Put": put, "/etcdserverpb.Watch/Watch": watch})
+    values = grpc_metrics({"/etcdserverpb.KV/Put": put, "/etcdserverpb.Watch/Watch": watch})
     labels = ["unary", "etcdserverpb.KV", "Put"]
     stream_labels = ["bidi_stream", "etcdserverpb.Watch", "Watch"]
-    assert figures["grpc_server_started_total"] == [[labels, 5], [stream_labels, 1]]
-    assert figures["grpc_server_handled_total"] == [
+    assert values["grpc_server_started_total"] == [[labels, 5], [stream_labels, 1]]
+    assert values["grpc_server_handled_total"] == [
         [[*labels, "OK"], 3],
         [[*labels, "Canceled"], 1],
         [[*labels, "Code(99)"], 1],
     ]
-    assert figures["grpc_server_msg_sent_total"] == [[labels, 3], [stream_labels, 7]]
+    assert values["grpc_server_msg_sent_total"] == [[labels, 3], [stream_labels, 7]]
 
 
-def test_the_page_has_the_names_that_dashboards_know() -> None:
-    figures: metrics.MetricValues = {name: 1 for name, series in SERIES.items() if not series.labels}
-    lines = render(figures).decode().splitlines()
+def test_page_has_etcd_grpc_proxy_metric_names_and_types() -> None:
+    values: metrics.MetricValues = {name: 1 for name, series in SERIES.items() if not series.labels}
+    lines = render(values).decode().splitlines()
     for name, kind in (
         ("etcd_grpc_proxy_cache_hits_total", "gauge"),
         ("etcd_grpc_proxy_cache_misses_total", "gauge"),
@@ -53,7 +53,7 @@ def test_the_page_has_the_names_that_dashboards_know() -> None:
         assert f"{name} 1" in lines
 
 
-def test_a_process_that_cannot_be_read_does_not_cost_the_page(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_collector_error_does_not_break_metrics_page(monkeypatch: pytest.MonkeyPatch) -> None:
     def unlimited(_collector: ProcessCollector) -> NoReturn:
         raise ValueError("could not convert string to float: 'unlimited'")
 
@@ -63,14 +63,14 @@ def test_a_process_that_cannot_be_read_does_not_cost_the_page(monkeypatch: pytes
     assert b"process_" not in page
 
 
-def test_a_page_leaves_no_garbage_behind() -> None:
-    figures: metrics.MetricValues = {"grpc_server_started_total": [[["unary", "s", "m"], 1]]}
-    render(figures)
+def test_rendering_metrics_creates_no_cyclic_garbage() -> None:
+    values: metrics.MetricValues = {"grpc_server_started_total": [[["unary", "s", "m"], 1]]}
+    render(values)
     gc.collect()
     gc.disable()
     try:
         for _ in range(3):
-            render(figures)
+            render(values)
         assert gc.collect() == 0
     finally:
         gc.enable()

@@ -34,7 +34,7 @@ from tests.servers import start_proxy
 LOGGER = Logger((lambda _level, _line: None,), Level.INFO, LogFormat.JSON)
 
 
-def test_PX25_what_is_written() -> None:
+def test_PX25_registration_value_has_etcds_json_format() -> None:
     value = encode_registration("10.0.0.1:23790", "host")
     assert value == b'{"Op":0,"Addr":"10.0.0.1:23790","Metadata":"{\\"name\\":\\"host\\"}"}'
     assert decode_registration(value) == Member(name="host", clientURLs=["10.0.0.1:23790"])
@@ -43,12 +43,12 @@ def test_PX25_what_is_written() -> None:
 @pytest.mark.parametrize(
     "value", [b"", b"{", b"[]", b'{"Op":1,"Addr":"a"}', b'{"Op":0}', b'{"Addr":"a","Metadata":"{"}', b"\xff"]
 )
-def test_what_is_no_registration(value: bytes) -> None:
+def test_invalid_registration_value_is_ignored(value: bytes) -> None:
     assert decode_registration(value) is None
 
 
-class Registering:
-    """A registration among fakes."""
+class RegistrationHarness:
+    """A registration with a fake upstream."""
 
     def __init__(self) -> None:
         self.upstream = FakeUpstream()
@@ -58,99 +58,99 @@ class Registering:
         )
 
     def register(self, lease: int) -> None:
-        self.upstream.answer(LEASE_GRANT, LeaseGrantResponse(ID=lease, TTL=6))
-        put = PutRequest.FromString(self.upstream.answer(PUT, PutResponse()))
+        self.upstream.respond(LEASE_GRANT, LeaseGrantResponse(ID=lease, TTL=6))
+        put = PutRequest.FromString(self.upstream.respond(PUT, PutResponse()))
         assert put == PutRequest(key=b"p/me", value=b"value", lease=lease)
 
 
 @pytest.fixture
-def registering() -> Registering:
-    made = Registering()
-    made.registration.start()
-    return made
+def harness() -> RegistrationHarness:
+    created = RegistrationHarness()
+    created.registration.start()
+    return created
 
 
-def test_the_lease_is_renewed_at_a_third_of_its_time(registering: Registering) -> None:
-    registering.register(7)
+def test_lease_is_renewed_every_third_of_its_ttl(harness: RegistrationHarness) -> None:
+    harness.register(7)
     for _ in range(3):
-        registering.clock.advance(2.0)
-        stream = registering.upstream.streams[0]
+        harness.clock.advance(2.0)
+        stream = harness.upstream.streams[0]
         assert len(stream.take()) == 1
         stream.handler.on_message(LeaseKeepAliveResponse(ID=7, TTL=6).SerializeToString())
-    assert [stream.path for stream in registering.upstream.streams] == [KEEP_ALIVE]
+    assert [stream.path for stream in harness.upstream.streams] == [KEEP_ALIVE]
 
 
-def test_a_lost_lease_is_granted_anew(registering: Registering) -> None:
-    registering.register(7)
-    registering.clock.advance(2.0)
-    registering.upstream.streams[0].handler.on_message(LeaseKeepAliveResponse(ID=7).SerializeToString())
-    registering.register(8)
+def test_expired_lease_is_granted_again(harness: RegistrationHarness) -> None:
+    harness.register(7)
+    harness.clock.advance(2.0)
+    harness.upstream.streams[0].handler.on_message(LeaseKeepAliveResponse(ID=7).SerializeToString())
+    harness.register(8)
 
 
-def test_a_failure_is_tried_again(registering: Registering) -> None:
-    registering.upstream.refuse(LEASE_GRANT, 14, "no")
-    registering.clock.advance(1.0)
-    registering.upstream.answer(LEASE_GRANT, LeaseGrantResponse(ID=7, TTL=6))
-    registering.upstream.refuse(PUT, 14, "no")
-    registering.clock.advance(1.0)
-    registering.register(8)
-    registering.clock.advance(1.9)
-    assert not registering.upstream.streams  # the chain of the first lease has ended
-    registering.clock.advance(0.1)
-    assert len(registering.upstream.streams) == 1
+def test_failed_grant_or_put_is_retried(harness: RegistrationHarness) -> None:
+    harness.upstream.reject(LEASE_GRANT, 14, "no")
+    harness.clock.advance(1.0)
+    harness.upstream.respond(LEASE_GRANT, LeaseGrantResponse(ID=7, TTL=6))
+    harness.upstream.reject(PUT, 14, "no")
+    harness.clock.advance(1.0)
+    harness.register(8)
+    harness.clock.advance(1.9)
+    assert not harness.upstream.streams  # the chain of the first lease has ended
+    harness.clock.advance(0.1)
+    assert len(harness.upstream.streams) == 1
 
 
-def test_a_lost_stream_is_opened_again_and_asks_once(registering: Registering) -> None:
-    registering.register(7)
-    registering.clock.advance(2.0)
-    registering.upstream.streams[0].end(14, "lost")
-    registering.clock.advance(1.0)
-    assert len(registering.upstream.streams) == 2
-    assert len(registering.upstream.streams[1].take()) == 1
-    registering.upstream.streams[1].handler.on_message(LeaseKeepAliveResponse(ID=7, TTL=6).SerializeToString())
-    registering.upstream.streams[1].end(14, "lost")  # with no ask under way: the next is due anyway
-    registering.clock.advance(2.0)
-    assert len(registering.upstream.streams) == 3
-    assert len(registering.upstream.streams[2].take()) == 1
+def test_lost_keep_alive_stream_is_reopened_with_one_request(harness: RegistrationHarness) -> None:
+    harness.register(7)
+    harness.clock.advance(2.0)
+    harness.upstream.streams[0].end(14, "lost")
+    harness.clock.advance(1.0)
+    assert len(harness.upstream.streams) == 2
+    assert len(harness.upstream.streams[1].take()) == 1
+    harness.upstream.streams[1].handler.on_message(LeaseKeepAliveResponse(ID=7, TTL=6).SerializeToString())
+    harness.upstream.streams[1].end(14, "lost")  # with no keep-alive in flight: the next is due anyway
+    harness.clock.advance(2.0)
+    assert len(harness.upstream.streams) == 3
+    assert len(harness.upstream.streams[2].take()) == 1
 
 
-def test_another_endpoint_gets_the_renewals(registering: Registering) -> None:
-    registering.register(7)
-    registering.clock.advance(2.0)
-    registering.registration.reconnect()  # the ask there may never be answered
-    registering.clock.advance(1.0)
-    assert len(registering.upstream.streams[1].take()) == 1
+def test_endpoint_change_reopens_keep_alive_stream(harness: RegistrationHarness) -> None:
+    harness.register(7)
+    harness.clock.advance(2.0)
+    harness.registration.reconnect()  # the keep-alive there may never get a response
+    harness.clock.advance(1.0)
+    assert len(harness.upstream.streams[1].take()) == 1
 
 
-def test_a_key_that_somebody_deleted_is_written_again(registering: Registering) -> None:
-    registering.register(7)
-    registering.registration.on_deleted(b"p/other")
-    assert not registering.upstream.calls
-    registering.registration.on_deleted(b"p/me")
-    assert PutRequest.FromString(registering.upstream.answer(PUT, PutResponse())).lease == 7
+def test_deleted_registration_key_is_rewritten(harness: RegistrationHarness) -> None:
+    harness.register(7)
+    harness.registration.on_deleted(b"p/other")
+    assert not harness.upstream.calls
+    harness.registration.on_deleted(b"p/me")
+    assert PutRequest.FromString(harness.upstream.respond(PUT, PutResponse())).lease == 7
 
 
-def test_the_lease_is_revoked_at_the_stop(registering: Registering) -> None:
-    registering.register(7)
+def test_lease_is_revoked_on_shutdown(harness: RegistrationHarness) -> None:
+    harness.register(7)
     done: list[bool] = []
-    registering.registration.stop(lambda: done.append(True))
+    harness.registration.kill(lambda: done.append(True))
     assert not done
-    assert LeaseRevokeRequest.FromString(registering.upstream.refuse(LEASE_REVOKE, 14, "away")).ID == 7
+    assert LeaseRevokeRequest.FromString(harness.upstream.reject(LEASE_REVOKE, 14, "away")).ID == 7
     assert done
-    registering.clock.advance(10.0)
-    assert not registering.upstream.streams
+    harness.clock.advance(10.0)
+    assert not harness.upstream.streams
 
 
-def test_the_registry_follows() -> None:
+def test_registry_tracks_proxies_across_stream_loss_and_compaction() -> None:
     upstream, clock = FakeUpstream(), Clock()
     registry = Registry(upstream, b"p/", call_later=clock.call_later, logger=LOGGER)
     deleted: list[bytes] = []
     registry.on_deleted = deleted.append
     registry.start()
-    upstream.refuse(RANGE, 14, "away")
+    upstream.reject(RANGE, 14, "away")
     clock.advance(1.0)
     kvs = [{"key": b"p/b", "value": encode_registration("b:1", "hb")}, {"key": b"p/x", "value": b"junk"}]
-    read = RangeRequest.FromString(upstream.answer(RANGE, RangeResponse(header={"revision": 5}, kvs=kvs)))
+    read = RangeRequest.FromString(upstream.respond(RANGE, RangeResponse(header={"revision": 5}, kvs=kvs)))
     assert (read.key, read.range_end) == (b"p/", b"p0")
     stream = upstream.streams[0]
     assert stream.path == WATCH
@@ -168,12 +168,12 @@ def test_the_registry_follows() -> None:
         {"key": b"p/a", "value": encode_registration("a:1", "ha")},
         {"key": b"p/c", "value": encode_registration("c", "")},
     ]
-    upstream.answer(RANGE, RangeResponse(header={"revision": 3}, kvs=kvs))  # restored: its revisions begin anew
+    upstream.respond(RANGE, RangeResponse(header={"revision": 3}, kvs=kvs))  # restored: its revisions start over
     assert WatchRequest.FromString(upstream.streams[1].take()[0]).create_request.start_revision == 4
     assert [member.clientURLs[0] for member in registry.members] == ["a:1", "c"]
     upstream.streams[1].handler.on_message(WatchResponse(canceled=True, compact_revision=20).SerializeToString())
     clock.advance(1.0)
-    upstream.answer(RANGE, RangeResponse(header={"revision": 30}))
+    upstream.respond(RANGE, RangeResponse(header={"revision": 30}))
     assert registry.members == []
     assert deleted == [b"p/b", b"p/a", b"p/c"]
     registry.stop()
@@ -181,18 +181,16 @@ def test_the_registry_follows() -> None:
     assert not upstream.calls
 
 
-# Live, beside the reference.
+# Real proxies, kvorum's and etcd's.
 
 
 @pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)
-def pair(
-    request: pytest.FixtureRequest, kvorum_server: Server, reference_server: Server
-) -> Iterator[tuple[Kind, Server]]:
+def pair(request: pytest.FixtureRequest, kvorum_server: Server, etcd_server: Server) -> Iterator[tuple[Kind, Server]]:
     kind: Kind = request.param
-    yield kind, kvorum_server if kind is Kind.KVORUM else reference_server
+    yield kind, kvorum_server if kind is Kind.KVORUM else etcd_server
 
 
-def test_PX1_a_proxy_shows_itself(pair: tuple[Kind, Server]) -> None:
+def test_PX1_member_list_returns_the_proxy_itself(pair: tuple[Kind, Server]) -> None:
     kind, member = pair
     flags = {"advertise-client-url": "proxy.test:1"}
     with start_proxy([member.address], flags, kind) as proxy, Api(proxy.address) as api:
@@ -205,7 +203,7 @@ def test_PX1_a_proxy_shows_itself(pair: tuple[Kind, Server]) -> None:
             assert not reply.HasField("header")
 
 
-def test_PX1_without_an_address_it_shows_the_members(pair: tuple[Kind, Server]) -> None:
+def test_PX1_member_list_returns_members_without_advertise_url(pair: tuple[Kind, Server]) -> None:
     kind, member = pair
     with (
         start_proxy([member.address], {"advertise-client-url": ""}, kind) as proxy,
@@ -215,7 +213,7 @@ def test_PX1_without_an_address_it_shows_the_members(pair: tuple[Kind, Server]) 
         assert api(MemberListRequest()).members == direct(MemberListRequest()).members
 
 
-def test_PX25_GP9_registered_proxies_show_each_other(pair: tuple[Kind, Server]) -> None:
+def test_PX25_GP9_member_list_returns_all_registered_proxies(pair: tuple[Kind, Server]) -> None:
     kind, member = pair
     flags = {"resolver-prefix": "___proxies", "resolver-ttl": "60", "namespace": "reg/"}
 
@@ -223,23 +221,23 @@ def test_PX25_GP9_registered_proxies_show_each_other(pair: tuple[Kind, Server]) 
         return {member.clientURLs[0] for member in api(MemberListRequest()).members}
 
     with (
-        start_proxy([member.address], {**flags, "advertise-client-url": "one.test:1"}, kind) as one,
-        Api(one.address) as first,
+        start_proxy([member.address], {**flags, "advertise-client-url": "one.test:1"}, kind) as proxy_one,
+        Api(proxy_one.address) as first,
         Api(member.address) as direct,
     ):
-        with start_proxy([member.address], {**flags, "advertise-client-url": "two.test:1"}, kind) as two:
-            with Api(two.address) as second:
+        with start_proxy([member.address], {**flags, "advertise-client-url": "two.test:1"}, kind) as proxy_two:
+            with Api(proxy_two.address) as second:
                 for api in (first, second):
                     wait_for(lambda api=api: addresses(api) == {"one.test:1", "two.test:1"})  # type: ignore[misc]
             kvs = direct(RangeRequest(key=b"reg/___proxies/", range_end=b"reg/___proxies0")).kvs
             assert [kv.key for kv in kvs] == [b"reg/___proxies/one.test:1", b"reg/___proxies/two.test:1"]
             assert decode_registration(kvs[0].value) == Member(name=socket.gethostname(), clientURLs=["one.test:1"])
             assert direct(LeaseTimeToLiveRequest(ID=kvs[0].lease)).grantedTTL == 60
-        if kind is Kind.KVORUM:  # the reference leaves its key to the lease's end
+        if kind is Kind.KVORUM:  # etcd leaves its key until the lease expires
             wait_for(lambda: addresses(first) == {"one.test:1"})
             lost = direct(RangeRequest(key=kvs[0].key)).kvs[0].lease
             direct(LeaseRevokeRequest(ID=lost))
             wait_for(lambda: direct(RangeRequest(key=kvs[0].key)).count == 1)
-    direct_left = DeleteRangeRequest(key=b"reg/", range_end=b"reg0")
+    cleanup = DeleteRangeRequest(key=b"reg/", range_end=b"reg0")
     with Api(member.address) as direct:
-        direct(direct_left)
+        direct(cleanup)

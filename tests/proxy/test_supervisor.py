@@ -1,4 +1,4 @@
-"""A proxy that fails begins anew on the same socket, and gives up when that does not help."""
+"""A proxy that crashes restarts on the same socket, and exits if restarts keep failing."""
 
 import os
 import signal
@@ -15,77 +15,77 @@ from kvorum.proxy.worker_context import WorkerContext
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_url
-from tests.proxy.test_command import config_of, started
+from tests.proxy.test_command import config_of, started_configs
 
-__all__ = ["started"]
+__all__ = ["started_configs"]
 
 LOG = Logger((), Level.FATAL, LogFormat.JSON)
 
 
 @pytest.fixture
-def place() -> Iterator[BoundSocket]:
-    (place,) = listeners.bind_clients("127.0.0.1:0", 1)
-    yield place
-    place.close()
+def bound_socket() -> Iterator[BoundSocket]:
+    (bound_socket,) = listeners.bind_clients("127.0.0.1:0", 1)
+    yield bound_socket
+    bound_socket.close()
 
 
-class Lives:
-    """What the worker does each time it is run: fails before or after it was ready, or ends by SIGTERM."""
+class ScriptedWorker:
+    """Each run crashes before or after it is ready, or exits on SIGTERM."""
 
-    def __init__(self, *lives: str) -> None:
-        self.left = list(lives)
+    def __init__(self, *runs: str) -> None:
+        self.remaining = list(runs)
 
     def __call__(self, worker: WorkerContext, logger: Logger, control: Control) -> None:
-        life = self.left.pop(0)
+        outcome = self.remaining.pop(0)
         with worker.clients.socket() as sock:
             sock.listen()
             with socket.create_connection(sock.getsockname()):
                 pass
-        if life != "unready":
+        if outcome != "unready":
             control.ready()
-        if life != "ends":
-            raise RuntimeError(life)
+        if outcome != "ends":
+            raise RuntimeError(outcome)
         assert isinstance(control, supervisor._SignalControl)
         control.received = signal.SIGTERM
 
 
-def serve(monkeypatch: pytest.MonkeyPatch, config: ProxyConfig, place: BoundSocket, lives: Lives) -> int:
-    monkeypatch.setattr(supervisor, "run", lives)
+def serve(monkeypatch: pytest.MonkeyPatch, config: ProxyConfig, bound_socket: BoundSocket, runs: ScriptedWorker) -> int:
+    monkeypatch.setattr(supervisor, "run", runs)
     monkeypatch.setattr(supervisor, "RESTART_WAIT_S", 0.0)
-    return supervisor._serve_single(WorkerContext(config, 0, None, place, None), LOG)
+    return supervisor._serve_single(WorkerContext(config, 0, None, bound_socket, None), LOG)
 
 
-def test_a_failure_is_followed_by_another_life(
-    monkeypatch: pytest.MonkeyPatch, started: list[ProxyConfig], place: BoundSocket
+def test_crashed_worker_is_restarted(
+    monkeypatch: pytest.MonkeyPatch, started_configs: list[ProxyConfig], bound_socket: BoundSocket
 ) -> None:
-    lives = Lives("fails", "unready", "unready", "fails", "unready", "unready", "ends")
-    assert serve(monkeypatch, config_of(started), place, lives) == -signal.SIGTERM
-    assert not lives.left
+    runs = ScriptedWorker("fails", "unready", "unready", "fails", "unready", "unready", "ends")
+    assert serve(monkeypatch, config_of(started_configs), bound_socket, runs) == -signal.SIGTERM
+    assert not runs.remaining
 
 
-def test_one_that_never_gets_ready_is_given_up(
-    monkeypatch: pytest.MonkeyPatch, started: list[ProxyConfig], place: BoundSocket
+def test_supervisor_exits_after_three_restarts_that_never_become_ready(
+    monkeypatch: pytest.MonkeyPatch, started_configs: list[ProxyConfig], bound_socket: BoundSocket
 ) -> None:
-    lives = Lives("fails", "unready", "unready", "unready", "ends")
-    assert serve(monkeypatch, config_of(started), place, lives) == 1
-    assert lives.left == ["ends"]
+    runs = ScriptedWorker("fails", "unready", "unready", "unready", "ends")
+    assert serve(monkeypatch, config_of(started_configs), bound_socket, runs) == 1
+    assert runs.remaining == ["ends"]
 
 
-def test_the_two_listeners_cannot_have_one_port(place: BoundSocket) -> None:
-    with socket.socket(fileno=os.dup(place.fd)) as bound:
+def test_metrics_listener_cannot_share_client_port(bound_socket: BoundSocket) -> None:
+    with socket.socket(fileno=os.dup(bound_socket.fd)) as bound:
         host, port = bound.getsockname()
     with pytest.raises(StartFailed, match=f"listen tcp {host}:{port}: bind: address already in use"):
         listeners.bind_url(parse_url(f"http://{host}:{port}"))
 
 
-def test_a_place_that_is_given_up_refuses_connections(place: BoundSocket) -> None:
-    sock = place.socket()
+def test_closed_bound_socket_refuses_connections(bound_socket: BoundSocket) -> None:
+    sock = bound_socket.socket()
     sock.listen()
     address = sock.getsockname()
     sock.close()
     with socket.create_connection(address):
         pass  # it waits in the socket that is still held
-    place.close()
-    place.close()
+    bound_socket.close()
+    bound_socket.close()
     with pytest.raises(ConnectionRefusedError), socket.create_connection(address):
-        raise AssertionError("nobody should listen")
+        raise AssertionError("the socket should be closed")

@@ -18,8 +18,8 @@ from kvorum.wire import frames
 from kvorum.wire.deadlines import WRITE_GRACE_S
 from tests.kvorum.wire.peer import ServerPeer, data, message, request_fields
 from tests.kvorum.wire.serving import Serving
-from tests.proxy.fake_member import Fake, Told, lose, until, with_members
-from tests.proxy.test_calls import front_of
+from tests.proxy.fake_member import FakeMember, UnaryResult, abort_connection, poll_until, with_members
+from tests.proxy.test_calls import running_front
 
 STALE_TOKEN = (errors.INVALID_AUTH_TOKEN.message, errors.AUTH_OLD_REVISION.message)
 
@@ -57,12 +57,12 @@ def test_documented_table_matches_the_retry_rules_of_the_clients():
 def test_every_api_error_that_triggers_a_retry_means_not_applied():
     """CANCELLED and DEADLINE_EXCEEDED are covered by the transport's tests below."""
     not_applied = {text for _, text, applied, *_ in documented_rows() if applied == "no"}
-    for status in [one for one in vars(errors).values() if isinstance(one, Status)]:
+    for status in [value for value in vars(errors).values() if isinstance(value, Status)]:
         if status.code not in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) and go_retries(*status):
             assert status.message in not_applied and not may_be_applied(*status)
 
 
-def held_call(path, timeout=b""):
+def pending_call(path, timeout=b""):
     peer = ServerPeer(unary={route_of(path): lambda *_: None}).started()
     peer.shared.clock = lambda: peer.now
     more = [(b"grpc-timeout", timeout)] if timeout else []
@@ -80,17 +80,17 @@ def advance(peer, seconds):
 
 @pytest.mark.parametrize("path", [*sorted(AT_MOST_ONCE), path_prefix(7, 1) + PUT])
 def test_expired_write_waits_for_its_client_then_reports_an_unknown_outcome(path):
-    peer = held_call(path, b"20m")
+    peer = pending_call(path, b"20m")
     assert advance(peer, WRITE_GRACE_S) == []
     assert advance(peer, 0.04) == [errors.TIMEOUT]
 
 
 def test_expired_read_gets_deadline_exceeded():
-    assert advance(held_call(RANGE, b"20m"), 0.04) == [(Code.DEADLINE_EXCEEDED, "context deadline exceeded")]
+    assert advance(pending_call(RANGE, b"20m"), 0.04) == [(Code.DEADLINE_EXCEEDED, "context deadline exceeded")]
 
 
-def test_early_deadline_of_an_upstream_is_not_forwarded_for_a_write():
-    peer = held_call(PUT, b"5S")
+def test_upstream_deadline_exceeded_for_write_becomes_etcd_timeout_error():
+    peer = pending_call(PUT, b"5S")
     assert advance(peer, 4.99) == []
     peer.core.fail_waiting(1, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
     assert advance(peer, 1) == [errors.TIMEOUT]
@@ -98,13 +98,13 @@ def test_early_deadline_of_an_upstream_is_not_forwarded_for_a_write():
 
 @pytest.mark.parametrize("timeout", [b"", b"30S"])
 def test_write_that_was_never_proposed_keeps_its_status(timeout):
-    peer = held_call(PUT, timeout)
+    peer = pending_call(PUT, timeout)
     advance(peer, 7)
     peer.core.fail_waiting(1, *NEVER_PROPOSED)
     assert advance(peer, 0) == [NEVER_PROPOSED]
 
 
-def test_deadline_counts_from_the_real_clock_under_uvloop():
+def test_request_arrival_time_uses_uncached_clock_under_uvloop():
     arrivals = []
 
     with Serving(unary={RANGE: lambda connection, *_: arrivals.append(connection.now)}, loop="uvloop") as serving:
@@ -119,23 +119,23 @@ def test_deadline_counts_from_the_real_clock_under_uvloop():
 
 
 @with_members(1)
-async def test_proxy_reports_every_failure_of_a_sent_write_as_not_retryable(upstream, member: Fake):
+async def test_proxy_reports_every_failure_of_a_sent_write_as_not_retryable(upstream, member: FakeMember):
     failures = {
         "member's deadline": lambda core, stream_id: core.end_stream(core.streams[stream_id], 4, "deadline", False),
         "member's reset": lambda core, stream_id: core._reset(core.streams[stream_id], 8),
-        "lost connection": lambda core, _: lose(core),
+        "lost connection": lambda core, _: abort_connection(core),
         "proxy's deadline": lambda *_: None,
         "closed upstream": lambda *_: closing.append(asyncio.ensure_future(upstream.close())),
     }
     closing = []
-    member.act = member.hold
-    async with front_of(upstream) as front:
+    member.on_call = member.hold
+    async with running_front(upstream) as front:
         for name, fail in failures.items():
-            told = Told()
-            call = front.channel.call(PUT, b"", told, timeout_s=0.9 if "deadline" in name else None)
-            await until(lambda: bool(member.held))
+            result = UnaryResult()
+            call = front.channel.call(PUT, b"", result, timeout_s=0.9 if "deadline" in name else None)
+            await poll_until(lambda: bool(member.held_calls))
             call.deadline_at = None  # as a client whose timer is late
-            fail(*member.held.pop())
-            code, text, _ = await told.answer
+            fail(*member.held_calls.pop())
+            code, text, _ = await result.future
             assert code == Code.UNAVAILABLE and not go_retries(code, text) and may_be_applied(code, text), name
         await asyncio.gather(*closing)

@@ -22,16 +22,18 @@ def main() -> int:
     parser.add_argument("--lines", type=int, default=TRACE_LINES, help="how many lines of the trace, from its end")
     arguments = parser.parse_args()
     if arguments.seed is not None:
-        wanted = str(hash_seed(arguments.seed))
-        if os.environ.get("PYTHONHASHSEED") != wanted:  # it replays exactly only with the same order of sets
-            environment = {**os.environ, "PYTHONHASHSEED": wanted}
+        required_hash_seed = str(hash_seed(arguments.seed))
+        if (
+            os.environ.get("PYTHONHASHSEED") != required_hash_seed
+        ):  # it replays exactly only with the same order of sets
+            environment = {**os.environ, "PYTHONHASHSEED": required_hash_seed}
             os.chdir(REPOSITORY)
             os.execve(sys.executable, [sys.executable, "-m", "tests.sim", *sys.argv[1:]], environment)
         outcome = replay(arguments.seed, arguments.lines)
         return 1 if outcome.problems else 0
     first = seed("KVORUM_SIM_FIRST_SEED") if arguments.first is None else arguments.first
     report: Report = run_seeds(range(first, first + arguments.seeds), print)
-    print(report.text())
+    print(report.summary())
     return 1 if report.failures else 0
 
 

@@ -1,4 +1,4 @@
-"""Who changes the cluster's members: adds, promotes, removes and replaces them, and moves the leadership."""
+"""Operator clients: membership changes, leadership transfers and alarms."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from kvorum.pb.rpc_pb2 import (
 from tests.sim.clients import METHODS, Client
 from tests.sim.cluster import Cluster
 
-MOST_MEMBERS = 5
+MAX_MEMBERS = 5
 
 METHODS.update(
     {
@@ -41,48 +41,50 @@ METHODS.update(
 
 
 class Administrator(Client):
-    """Looks at the list of members, starts those that it does not know yet, and then changes something."""
+    """Lists the members, starts the new ones, and then makes a random change."""
 
-    def __init__(self, cluster: Cluster, number: int, *, most_members: int = MOST_MEMBERS) -> None:
+    def __init__(self, cluster: Cluster, number: int, *, max_members: int = MAX_MEMBERS) -> None:
         super().__init__(cluster, number)
         self._cluster = cluster
-        self._most_members = most_members
-        self.think_s = 1.0
+        self._max_members = max_members
+        self.think_time_s = 1.0
 
-    def think(self) -> None:
-        self.ask(MemberListRequest(linearizable=True), self._on_list, recorded=False)
+    def send_next_request(self) -> None:
+        self.send_request(MemberListRequest(linearizable=True), self._on_list, recorded=False)
 
     def _on_list(self, outcome: Any) -> None:
         if not isinstance(outcome, MemberListResponse):
-            self.begin()
+            self.schedule_next()
             return
         for member in outcome.members:
-            self._cluster.meet(member)
-        request = self._change(list(outcome.members))
+            self._cluster.provision(member)
+        request = self._choose_change(list(outcome.members))
         if request is None:
-            self.begin()
+            self.schedule_next()
         else:
-            self._cluster.note(0, f"asks for {type(request).__name__} {request}".replace("\n", " "))
-            self.ask(request, self._on_changed, recorded=False)
+            self._cluster.note(0, f"requests {type(request).__name__} {request}".replace("\n", " "))
+            self.send_request(request, self._on_changed, recorded=False)
 
     def _on_changed(self, outcome: Any) -> None:
-        answer = outcome.message if isinstance(outcome, Status) else type(outcome).__name__
-        self._cluster.note(0, f"the change of members ends: {answer}")
-        self.begin()
+        result = outcome.message if isinstance(outcome, Status) else type(outcome).__name__
+        self._cluster.note(0, f"the membership change ends: {result}")
+        self.schedule_next()
 
-    def _change(self, members: list[Member]) -> Any:
+    def _choose_change(self, members: list[Member]) -> Any:
         random = self.random
         learners = [member for member in members if member.isLearner]
         draw = random.random()
         if learners and draw < 0.5:
             return MemberPromoteRequest(ID=random.choice(learners).ID)
-        if draw < 0.75 and len(members) < self._most_members:
-            url = f"http://added-{self.value().decode()}:2380"
+        if draw < 0.75 and len(members) < self._max_members:
+            url = f"http://added-{self.unique_value().decode()}:2380"
             return MemberAddRequest(peerURLs=[url], isLearner=random.random() < 0.6)
         if draw < 0.9 and len(members) > 1:
             return MemberRemoveRequest(ID=random.choice(members).ID)
         if draw < 0.93:
-            return MemberUpdateRequest(ID=random.choice(members).ID, peerURLs=[f"http://{self.value().decode()}:2380"])
+            return MemberUpdateRequest(
+                ID=random.choice(members).ID, peerURLs=[f"http://{self.unique_value().decode()}:2380"]
+            )
         leader = self._cluster.leader()
         if leader is not None:
             self.member = leader
@@ -90,20 +92,20 @@ class Administrator(Client):
         return None
 
 
-class Caretaker(Client):
-    """Ends alarms, again and again."""
+class AlarmDisarmer(Client):
+    """Disarms alarms periodically."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         super().__init__(cluster, number)
-        self.think_s = 1.0
+        self.think_time_s = 1.0
 
-    def think(self) -> None:
-        self.ask(AlarmRequest(action=AlarmRequest.GET), self._on_alarms, recorded=False)
+    def send_next_request(self) -> None:
+        self.send_request(AlarmRequest(action=AlarmRequest.GET), self._on_alarms, recorded=False)
 
     def _on_alarms(self, outcome: Any) -> None:
         if isinstance(outcome, AlarmResponse) and outcome.alarms:
             alarm = outcome.alarms[0]
             request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
-            self.ask(request, lambda _: self.begin(), recorded=False)
+            self.send_request(request, lambda _: self.schedule_next(), recorded=False)
         else:
-            self.begin()
+            self.schedule_next()

@@ -1,7 +1,7 @@
 """Clients that take snapshots while others write, and compare each file with the model.
 
-The file is written by the product's own code, from a checkpoint of the simulated database. What is left out is its way
-through the front: it arrives whole.
+The product's own code writes the file, from a checkpoint of the simulated database. Streaming it through the front is
+not simulated.
 """
 
 from __future__ import annotations
@@ -20,36 +20,34 @@ from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from tests.linearizability import v2
 from tests.linearizability.history import Operation, Session
-from tests.sim.clients import Client, Servers, some_front
-from tests.sim.cluster import Broken
+from tests.sim.clients import Client, ClusterView, random_serving_front
+from tests.sim.cluster import InvariantViolation
 from tests.sim.database import DatabaseFiles, SimulatedDatabase
 from tests.sim.member import Generation
 
 ROW_BYTES = 17
-"""Of a key's version: its revision, `_` and its number within that. A deletion has a byte more."""
+"""The row key of a version: its main revision, `_` and its sub-revision. A tombstone has one more byte."""
 
-EVERYTHING = RangeRequest(key=b"\0", range_end=b"\0", serializable=True)
+ALL_KEYS = RangeRequest(key=b"\0", range_end=b"\0", serializable=True)
 
-PATIENCE_S = 5.0
+TIMEOUT_S = 5.0
 
 
-class Snapshot:
-    """What a file holds."""
-
+class SnapshotContents:
     def __init__(self, data: bytes) -> None:
         with tempfile.TemporaryFile() as file:
             file.write(data)
             file.flush()
             database = BackupDatabase(file.fileno())
             rows = list(database.rows(b"key"))
-            marks = dict(database.rows(b"meta"))
+            meta = dict(database.rows(b"meta"))
             self.v2_rows = list(database.rows(V2_BUCKET))
             self.leases = {int.from_bytes(row, "big") for row, _ in database.rows(b"lease")}
         self.compacted = max(
-            (int.from_bytes(marks[name][:8], "big") for name in (FINISHED, SCHEDULED) if name in marks), default=0
+            (int.from_bytes(meta[name][:8], "big") for name in (FINISHED, SCHEDULED) if name in meta), default=0
         )
         self.revisions: dict[int, list[Event]] = {}
-        """The events that are left of each revision; after `compacted` all."""
+        """The remaining events of each revision; complete after `compacted`."""
         self.current: dict[bytes, KeyValue] = {}
         for row, value in rows:
             revision = int.from_bytes(row[:8], "big")
@@ -65,54 +63,58 @@ class Snapshot:
 
 
 class BackupClient(Client):
-    """Takes one snapshot after the other. To the checker each is a range over all keys, at the member that gave it."""
+    """Takes snapshots in a loop. The checker sees each as a range over all keys at that member."""
 
-    def __init__(self, servers: Servers, number: int) -> None:
+    def __init__(self, servers: ClusterView, number: int) -> None:
         super().__init__(servers, number)
-        self.think_s = 0.2
+        self.think_time_s = 0.2
 
-    def think(self) -> None:
-        generation = self.generation()
-        front = some_front(self.scheduler, generation)
+    def send_next_request(self) -> None:
+        generation = self.pick_generation()
+        front = random_serving_front(self.scheduler, generation)
         if generation is None or front is None:
-            self.begin()
+            self.schedule_next()
             return
         began_s = self.scheduler.now_s
-        ended = False
+        is_finished = False
 
-        def end(path: str | None) -> None:
-            nonlocal ended
+        def finish(path: str | None) -> None:
+            nonlocal is_finished
             if path is not None:
                 data = generation.member.disk.databases.read_and_remove(path)
                 assert data is not None, f"{path} is not there"
-                if not ended:
-                    self._compare(generation, began_s, Snapshot(data))
-            if not ended:
-                ended = True
+                if not is_finished:
+                    self._compare(generation, began_s, SnapshotContents(data))
+            if not is_finished:
+                is_finished = True
                 timer.cancel()
-                self.begin()
+                self.schedule_next()
 
-        timer = self.scheduler.after(PATIENCE_S, lambda: end(None))
-        front.worker.post(lambda: front.take_snapshot(end))
+        timer = self.scheduler.call_after(TIMEOUT_S, lambda: finish(None))
+        front.worker.post(lambda: front.take_snapshot(finish))
 
-    def _compare(self, generation: Generation, began_s: float, snapshot: Snapshot) -> None:
-        known = self.servers.history.revisions
+    def _compare(self, generation: Generation, began_s: float, snapshot: SnapshotContents) -> None:
+        known = self.cluster_view.history.revisions
         for revision in range(snapshot.compacted + 1, snapshot.revision + 1):
             events = list(known[revision - 2].events) if revision > 1 else []
             if snapshot.revisions.get(revision, []) != events:
-                raise Broken(f"a snapshot has at revision {revision} {snapshot.revisions.get(revision)}, not {events}")
-        lost = {kv.lease for kv in snapshot.current.values() if kv.lease} - snapshot.leases
-        if lost:
-            raise Broken(f"a snapshot at revision {snapshot.revision} has keys of the leases {lost}, but not these")
+                raise InvariantViolation(
+                    f"a snapshot has at revision {revision} {snapshot.revisions.get(revision)}, not {events}"
+                )
+        missing_leases = {kv.lease for kv in snapshot.current.values() if kv.lease} - snapshot.leases
+        if missing_leases:
+            raise InvariantViolation(
+                f"a snapshot at revision {snapshot.revision} has keys of the leases {missing_leases}, but not these"
+            )
         kvs = [snapshot.current[key] for key in sorted(snapshot.current)]
         found = RangeResponse(kvs=kvs, count=len(kvs))
         found.header.revision = snapshot.revision
         session = Session(generation.member.id, generation.number)
-        self.servers.history.operations.append(Operation(began_s, self.scheduler.now_s, session, EVERYTHING, found))
+        self.cluster_view.history.operations.append(Operation(began_s, self.scheduler.now_s, session, ALL_KEYS, found))
         if generation.world.settings.v2:
             self._compare_v2(began_s, snapshot)
 
-    def _compare_v2(self, began_s: float, snapshot: Snapshot) -> None:
+    def _compare_v2(self, began_s: float, snapshot: SnapshotContents) -> None:
         """To the checker the restored tree is a listing, and its event window a watch."""
         database = SimulatedDatabase(DatabaseFiles())
         restore_tree(snapshot.v2_rows, database, 0)
@@ -124,5 +126,5 @@ class BackupClient(Client):
             event = json.loads(packed[EVENT.size + EVENT.unpack_from(packed)[2] :])
             if watch.covers(event["node"]["key"]):
                 watch.events.append(event)
-        self.servers.v2.operations.append(read)
-        self.servers.v2.watches.append(watch)
+        self.cluster_view.v2.operations.append(read)
+        self.cluster_view.v2.watches.append(watch)

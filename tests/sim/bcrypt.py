@@ -1,4 +1,4 @@
-"""Passwords in the simulation: real is the line in which they wait, and not the work."""
+"""Simulated password hashing: the queue is real, the computation is not."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ HASH_BYTES = 60
 
 
 class SimulatedBcrypt:
-    """Compares passwords by their text, in some time."""
+    """Compares passwords as plain text, after a delay."""
 
     slots = 2
 
@@ -25,6 +25,6 @@ class SimulatedBcrypt:
         """See `kvorum.node.front.auth.passwords.Worker`."""
         number, length = HEAD.unpack_from(packet)
         hashed, password = packet[HEAD.size : HEAD.size + length], packet[HEAD.size + length :]
-        made = (SETTINGS + password).ljust(HASH_BYTES, b".")
-        answer = HEAD.pack(number, 1) + made if length <= len(SETTINGS) else HEAD.pack(number, hashed == made)
-        self._worker.later(self._random.uniform(0.001, 0.1), lambda: self.passwords.on_result(answer))
+        new_hash = (SETTINGS + password).ljust(HASH_BYTES, b".")
+        response = HEAD.pack(number, 1) + new_hash if length <= len(SETTINGS) else HEAD.pack(number, hashed == new_hash)
+        self._worker.call_later(self._random.uniform(0.001, 0.1), lambda: self.passwords.on_result(response))

@@ -1,4 +1,4 @@
-"""A cluster of simulated members: what is true of all of them together, and what may happen to them."""
+"""A cluster of simulated members: its invariants, crashes and restarts."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ TRACE_LINES = 4000
 FIRST_MEMBER = 0xA1
 
 
-class Broken(Exception):
+class InvariantViolation(Exception):
     """The run has shown a fault."""
 
 
 class Cluster:
-    """All members, what they have agreed on so far, and the clients' history."""
+    """All members, the state that they have agreed on, and the clients' history."""
 
     def __init__(self, seed: int, settings: Settings, base: Config, size: int, *, traced: bool) -> None:
         self.scheduler = Scheduler(seed)
@@ -45,56 +45,57 @@ class Cluster:
         self.history = History()
         self.v2 = v2.History()
         self.pending: dict[int, Operation] = {}
-        """Operations under way, by the identity of their call."""
-        self.busy = False
-        """Whether clients ask for anything new."""
-        self.troubled = False
-        """Whether members that die may stay dead for a while."""
+        """Operations in flight, by the id of their call."""
+        self.clients_active = False
+        self.faults_active = False
+        """Whether crashed members may stay down for long."""
         self.trace: deque[str] = deque(maxlen=TRACE_LINES)
         self.members: dict[int, SimulatedMember] = {}
         self.restarts_after_log_failure = False
         """A member whose WAL fails restarts immediately, with its page cache intact."""
         self.crashes = 0
         self.probes = 0
-        self.most_entries = 0
-        """The last entry that any apply was given."""
+        self.max_delivered_index = 0
+        """The highest index delivered to any apply process."""
         self._traced = traced
         self._base = base
         self._names = count(1)
-        self._entries: dict[int, tuple[int, int]] = {}  # index -> term, checksum: what every apply must be given
-        self._leaders: dict[int, int] = {}  # term -> who leads in it
-        founders = [
+        self._entries: dict[
+            int, tuple[int, int]
+        ] = {}  # index -> term, checksum: the entry that every member must apply
+        self._leaders: dict[int, int] = {}  # term -> leader
+        initial_members = [
             Member(ID=FIRST_MEMBER + number, name=f"m{number + 1}", peerURLs=[f"http://m{number + 1}:2380"])
             for number in range(size)
         ]
-        founding = Founding(members=founders).SerializeToString(deterministic=True)
-        for founder in founders:
-            remotes = {other.ID: other.peerURLs for other in founders if other.ID != founder.ID}
-            self.add(founder.ID, founding, remotes, founder.peerURLs)
+        bootstrap = Founding(members=initial_members).SerializeToString(deterministic=True)
+        for initial_member in initial_members:
+            remotes = {other.ID: other.peerURLs for other in initial_members if other.ID != initial_member.ID}
+            self.add(initial_member.ID, bootstrap, remotes, initial_member.peerURLs)
 
     def add(
-        self, member_id: int, founding: bytes, remotes: Mapping[int, Sequence[str]], peer_urls: Sequence[str]
+        self, member_id: int, bootstrap: bytes, remotes: Mapping[int, Sequence[str]], peer_urls: Sequence[str]
     ) -> SimulatedMember:
-        """A member with empty disks, that is yet to be started."""
+        """Adds a member with empty disks, without starting it."""
         config = member_config(self._base, self.settings, f"m{next(self._names)}")
-        member = self.members[member_id] = SimulatedMember(self, config, member_id, founding, remotes, peer_urls)
+        member = self.members[member_id] = SimulatedMember(self, config, member_id, bootstrap, remotes, peer_urls)
         return member
 
-    def meet(self, known: Member) -> None:
-        """The list of members has this one: its machine is set up if it is new, and begins some time later."""
-        if known.ID in self.members:
+    def provision(self, listed: Member) -> None:
+        """Sets up a machine for a listed member if it is new, and starts it after a delay."""
+        if listed.ID in self.members:
             return
-        remotes = {one.id: one.peer_urls for one in self.members.values() if one.finished is None}
-        member = self.add(known.ID, b"", remotes, list(known.peerURLs))
-        self.note(known.ID, "joins")
-        self.scheduler.after(self.scheduler.random.uniform(0.0, 2.0), lambda: self._restart(member))
+        remotes = {other.id: other.peer_urls for other in self.members.values() if other.exit_reason is None}
+        member = self.add(listed.ID, b"", remotes, list(listed.peerURLs))
+        self.note(listed.ID, "joins")
+        self.scheduler.call_after(self.scheduler.random.uniform(0.0, 2.0), lambda: self._restart(member))
 
-    def meet_all(self) -> None:
-        """Sets up also those whose addition nobody heard the answer to."""
+    def provision_all(self) -> None:
+        """Also covers members whose MemberAdd response was lost."""
         for member in self.membership().values():
-            self.meet(member)
+            self.provision(member)
 
-    # what the members tell
+    # callbacks from the members
 
     def note(self, member: int, text: str) -> None:
         """See World."""
@@ -117,94 +118,100 @@ class Cluster:
                     or event.kv != _key_value(is_delete, key, kv, number)
                     for event, (is_delete, key, kv, _) in zip(events, changes, strict=True)
                 ):
-                    raise Broken(f"member {member:x} has at revision {number} {changes}, others have {events}")
+                    raise InvariantViolation(
+                        f"member {member:x} has at revision {number} {changes}, others have {events}"
+                    )
                 continue
             if number != len(known) + 2:
-                raise Broken(f"member {member:x} committed revision {number}, but nobody {len(known) + 2}")
-            made = tuple(
+                raise InvariantViolation(
+                    f"member {member:x} committed revision {number}, but no member committed {len(known) + 2}"
+                )
+            new_events = tuple(
                 Event(type=Event.DELETE if is_delete else Event.PUT, kv=_key_value(is_delete, key, kv, number))
                 for is_delete, key, kv, _ in changes
             )
-            known.append(Revision(number, made, self.scheduler.now_s))
+            known.append(Revision(number, new_events, self.scheduler.now_s))
 
     def on_v2_event(self, member: int, index: int, event: bytes, executed_s: float) -> None:
         """See World. As with revisions, the first store decides."""
         found = json.loads(event)
         known, _ = self.v2.log.setdefault(index, (found, executed_s))
         if found != known:
-            raise Broken(f"v2: member {member:x} has at index {index} {found}, others have {known}")
+            raise InvariantViolation(f"v2: member {member:x} has at index {index} {found}, others have {known}")
 
     def on_entries(self, member: int, frame: bytes) -> None:
         """See World. State machine safety: at one index all members apply the same entry (Raft paper, figure 3)."""
-        at = HEADER_BYTES
-        while at < len(frame):
-            index, term, type_, length = ENTRY_HEADER.unpack_from(frame, at)
-            at += ENTRY_HEADER.size
-            found = (term, zlib.crc32(frame[at : at + length], type_))
-            at += length
+        offset = HEADER_BYTES
+        while offset < len(frame):
+            index, term, type_, length = ENTRY_HEADER.unpack_from(frame, offset)
+            offset += ENTRY_HEADER.size
+            found = (term, zlib.crc32(frame[offset : offset + length], type_))
+            offset += length
             if self._entries.setdefault(index, found) != found:
-                raise Broken(f"member {member:x} applies at index {index} another entry than others: {found}")
-            self.most_entries = max(self.most_entries, index)
+                raise InvariantViolation(
+                    f"member {member:x} applies at index {index} another entry than others: {found}"
+                )
+            self.max_delivered_index = max(self.max_delivered_index, index)
 
     def on_leader(self, term: int, leader: int) -> None:
         """See World. Election safety: one per term (Raft paper, figure 3)."""
         if leader and self._leaders.setdefault(term, leader) != leader:
-            raise Broken(f"term {term} has two leaders, {leader:x} and {self._leaders[term]:x}")
+            raise InvariantViolation(f"term {term} has two leaders, {leader:x} and {self._leaders[term]:x}")
 
     @property
-    def terms(self) -> dict[int, int]:
-        """Who led in each term that somebody heard of."""
+    def leaders_by_term(self) -> dict[int, int]:
+        """The leader of each term that any member has seen."""
         return self._leaders
 
-    def on_ended(self, member: SimulatedMember, why: str) -> None:
+    def on_generation_exit(self, member: SimulatedMember, reason: str) -> None:
         """See World."""
         if member.generation is None:
             return
-        self.crash(member, why)
+        self.crash(member, reason)
 
     def on_failure(self, member: int, process: str, error: BaseException) -> None:
         """See World."""
-        if isinstance(error, Broken):
+        if isinstance(error, InvariantViolation):
             raise error
         if isinstance(error, LogFailed) or (process == "start" and isinstance(error, OSError | LogFull)):
-            power_lost, away_s = (False, 0.05) if self.restarts_after_log_failure else (None, None)
-            self.crash(self.members[member], f"{process}: {error}", power_lost=power_lost, away_s=away_s)
+            power_lost, downtime_s = (False, 0.05) if self.restarts_after_log_failure else (None, None)
+            self.crash(self.members[member], f"{process}: {error}", power_lost=power_lost, downtime_s=downtime_s)
             return
         text = "".join(traceback.format_exception(error))
-        raise Broken(f"member {member:x}: {process} failed: {text}") from error
+        raise InvariantViolation(f"member {member:x}: {process} failed: {text}") from error
 
-    # what happens to members
+    # crashes and restarts
 
-    def servers(self) -> list[SimulatedMember]:
-        """See Servers."""
+    def live_members(self) -> list[SimulatedMember]:
+        """See ClusterView."""
         return [member for member in self.members.values() if member.alive]
 
     def start_all(self) -> None:
-        """Whoever is down starts."""
+        """Starts the members that are down."""
         for member in self.members.values():
-            if not member.alive and member.finished is None:
+            if not member.alive and member.exit_reason is None:
                 member.start()
 
     def crash(
-        self, member: SimulatedMember, why: str, *, power_lost: bool | None = None, away_s: float | None = None
+        self, member: SimulatedMember, reason: str, *, power_lost: bool | None = None, downtime_s: float | None = None
     ) -> None:
-        """It dies, and comes back after a while."""
+        """The member restarts after `downtime_s`."""
         random = self.scheduler.random
         self.crashes += 1
-        member.stop(why, power_lost=random.random() < 0.6 if power_lost is None else power_lost)
-        if member.finished is None:
-            most_s = random.choice((0.5, 3.0, 10.0)) if self.troubled else 0.5
-            away_s = random.uniform(0.05, most_s) if away_s is None else away_s
-            self.scheduler.after(away_s, lambda: self._restart(member))
+        member.kill(reason, power_lost=random.random() < 0.6 if power_lost is None else power_lost)
+        if member.exit_reason is None:
+            max_downtime_s = random.choice((0.5, 3.0, 10.0)) if self.faults_active else 0.5
+            downtime_s = random.uniform(0.05, max_downtime_s) if downtime_s is None else downtime_s
+            self.scheduler.call_after(downtime_s, lambda: self._restart(member))
 
     def _restart(self, member: SimulatedMember) -> None:
-        if not member.alive and member.finished is None:
+        if not member.alive and member.exit_reason is None:
             member.start()
 
-    # what must be true when nothing happens
+    # invariants of an idle cluster
 
     def leader(self) -> SimulatedMember | None:
-        """Who leads in the newest term, as far as somebody alive knows."""
+        """The leader of the newest known term, if it is alive."""
         terms = [term for term, leader in self._leaders.items() if leader in self.members]
         if not terms:
             return None
@@ -212,15 +219,15 @@ class Cluster:
         return member if member.alive else None
 
     def membership(self) -> dict[int, Member]:
-        """As the store shows it that has applied most."""
+        """According to the store with the highest applied index."""
         running = [member.generation for member in self.members.values() if member.generation is not None]
         if not running:
             return {}
         newest = max(running, key=lambda generation: generation.store.cursor.index)
         return {member.ID: member for member in newest.members()}
 
-    def settled(self) -> bool:
-        """Whether all members that should run do, serve, and have applied all; and no others think that they belong."""
+    def is_settled(self) -> bool:
+        """Whether all members serve and have applied everything, and no removed member still has a leader."""
         members = self.membership()
         if not members:
             return False
@@ -232,29 +239,29 @@ class Cluster:
                 continue
             if generation is None or not generation.serving:
                 return False
-            if generation.store.cursor.index != self.most_entries:
+            if generation.store.cursor.index != self.max_delivered_index:
                 return False
         return members.keys() <= self.members.keys()
 
-    def leases(self) -> int:
-        """How many leases there are in the store that has applied most."""
+    def lease_count(self) -> int:
+        """In the store with the highest applied index."""
         running = [member.generation for member in self.members.values() if member.generation is not None]
         newest = max(running, key=lambda generation: generation.store.cursor.index)
         return sum(1 for _ in newest.store.database.keys(LEASE_TABLE, bytes((LEASE_TABLE[0] + 1,))))
 
-    def compare(self) -> None:
-        """All stores at the same entry hold the same: HashKV, and every row of the tables that it does not cover."""
-        belong = self.membership()
+    def check_stores_equal(self) -> None:
+        """Stores at the same index must be equal: HashKV, and every row of the tables that it does not cover."""
+        current_members = self.membership()
         digests = {
             member.id: _digest(member.generation.store)
             for member in self.members.values()
-            if member.generation is not None and member.id in belong
+            if member.generation is not None and member.id in current_members
         }
         first = next(iter(digests))
         for member_id, found in digests.items():
             for name, value in found.items():
                 if value != digests[first][name]:
-                    raise Broken(
+                    raise InvariantViolation(
                         f"members {first:x} and {member_id:x} differ in {name}: {digests[first][name]} and {value}"
                     )
 
@@ -264,13 +271,13 @@ def _key_value(is_delete: bool, key: bytes, kv: bytes, revision: int) -> KeyValu
 
 
 def _digest(store: Store) -> dict[str, object]:
-    """What must be equal on all members at one entry, whatever compaction has come to."""
+    """The state that must be equal on all members at one index, regardless of compaction progress."""
     reading = store.begin_hash_kv(b"")
     while (body := reading.step(1000)) is None:
         pass
-    answer = HashKVResponse.FromString(body)
+    response = HashKVResponse.FromString(body)
     tables: dict[str, object] = {
-        "HashKV": (answer.hash, answer.compact_revision, answer.hash_revision),
+        "HashKV": (response.hash, response.compact_revision, response.hash_revision),
         "revision": store.revision,
     }
     for row in store.database.scan(b"", b"\xff"):

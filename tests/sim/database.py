@@ -1,8 +1,8 @@
-"""The database under the store, in memory: what RocksDB promises, and at a crash no more than that.
+"""An in-memory database with RocksDB's guarantees, and no more than those after a crash.
 
-Every write is atomic, and readers see the moment at which they began. RocksDB's own log is off, so a crash leaves what
-was flushed, and of the writes since then some first ones (it flushes by itself as well), never a later without an
-earlier one. `tests/sim/test_database.py` holds this against the real thing.
+Every write is atomic, and readers see a snapshot. RocksDB's own WAL is off, so a crash leaves the flushed data and a
+prefix of the later writes (it also flushes by itself). `tests/sim/test_database.py` compares this with the real
+database.
 """
 
 from __future__ import annotations
@@ -41,46 +41,45 @@ class _Seeker:
 
     def __init__(self, view: _View) -> None:
         self._view = view
-        self._at = -1
+        self._index = -1
 
     def seek(self, row: bytes) -> None:
-        self._at = bisect_left(self._view.keys, row)
+        self._index = bisect_left(self._view.keys, row)
 
     def seek_for_prev(self, row: bytes) -> None:
-        self._at = bisect_right(self._view.keys, row) - 1
+        self._index = bisect_right(self._view.keys, row) - 1
 
     def next(self) -> None:
-        self._at += 1
+        self._index += 1
 
     def prev(self) -> None:
-        self._at -= 1
+        self._index -= 1
 
     def valid(self) -> bool:
-        return 0 <= self._at < len(self._view.keys)
+        return 0 <= self._index < len(self._view.keys)
 
     def key(self) -> bytes:
-        return self._view.keys[self._at]
+        return self._view.keys[self._index]
 
     def value(self) -> bytes:
-        return self._view.rows[self._view.keys[self._at]]
+        return self._view.rows[self._view.keys[self._index]]
 
 
 class DatabaseFiles:
-    """What lies on the disk of one database, and what would after a crash."""
+    """The durable and the unflushed state of one database."""
 
-    def __init__(self, rows: _Rows | None = None, *, is_half: bool = False) -> None:
-        self.is_half = is_half
-        """A removal of it was begun and not finished."""
+    def __init__(self, rows: _Rows | None = None, *, is_partly_removed: bool = False) -> None:
+        self.is_partly_removed = is_partly_removed
         self.flushed: _Rows = rows if rows is not None else {}
         self.unflushed: list[_Write] = []
         self.unflushed_bytes = 0
 
     def crash(self, random: Random) -> DatabaseFiles:
-        """What the next process finds."""
+        """The state that the next process finds."""
         rows = dict(self.flushed)
         for write in self.unflushed[: random.randint(0, len(self.unflushed))]:
             _apply(rows, write)
-        return DatabaseFiles(rows, is_half=self.is_half)
+        return DatabaseFiles(rows, is_partly_removed=self.is_partly_removed)
 
 
 def _apply(rows: _Rows, write: _Write) -> None:
@@ -91,30 +90,31 @@ def _apply(rows: _Rows, write: _Write) -> None:
             rows[row] = value
 
 
-Put = Callable[[str, DatabaseFiles], None]
+CheckpointSink = Callable[[str, DatabaseFiles], None]
 
 
 class Disk(Protocol):
-    """What a database lies on."""
+    """The disk under a database."""
 
     def before_write(self) -> None:
-        """Raises when there is no room, or the member dies here."""
+        """Raises if the disk is full, or the member crashes here."""
 
     def after_write(self) -> None:
         """Raises when the member dies here."""
 
 
 class SimulatedDatabase(Database):
-    """`Database` on `DatabaseFiles`: what it makes of rows and batches is the real code, where they lie is not."""
+    """`Database` on `DatabaseFiles`: the handling of rows and batches is the real code, only their storage is
+    simulated."""
 
-    def __init__(self, files: DatabaseFiles, put: Put | None = None, disk: Disk | None = None) -> None:
+    def __init__(self, files: DatabaseFiles, put: CheckpointSink | None = None, disk: Disk | None = None) -> None:
         """`put(path, files)` takes the checkpoints that are made."""
         self.files = files
         self._disk = disk
         self._put = put
         self._view = _View(sorted(files.flushed), dict(files.flushed))
         for write in files.unflushed:
-            self._change(write)
+            self._apply_to_view(write)
         self._shared = False
         self._db: Any = self
         self.pending = {}
@@ -123,8 +123,8 @@ class SimulatedDatabase(Database):
         self.closed = False
         self.position = self._load_position()
 
-    def _look(self) -> _View:
-        """The rows as they are now; the next write leaves them alone."""
+    def _snapshot_view(self) -> _View:
+        """The current rows, which later writes do not change."""
         assert not self.closed, "read after it was closed"
         self._shared = True
         return self._view
@@ -148,15 +148,15 @@ class SimulatedDatabase(Database):
         return overlay(rows, changed, reverse=True)
 
     def scan_committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        view = self._look()
+        view = self._snapshot_view()
         rows = view.rows
         return ((key, rows[key]) for key in view.between(start, end))
 
     def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        return self._look().between(start, end)
+        return self._snapshot_view().between(start, end)
 
     def seeker(self) -> Any:
-        return _Seeker(self._look())
+        return _Seeker(self._snapshot_view())
 
     # writing
 
@@ -170,11 +170,11 @@ class SimulatedDatabase(Database):
         if self._shared:
             self._shared = False
             self._view = _View(self._view.keys[:], dict(self._view.rows))
-        self._change(write)
+        self._apply_to_view(write)
         if self._disk is not None:
             self._disk.after_write()
 
-    def _change(self, write: _Write) -> None:
+    def _apply_to_view(self, write: _Write) -> None:
         view = self._view
         for row, value in write:
             known = row in view.rows
@@ -192,21 +192,21 @@ class SimulatedDatabase(Database):
     def flush(self) -> Cursor:
         if self._disk is not None:
             self._disk.before_write()
-        self.files.flushed = self._look().rows
+        self.files.flushed = self._snapshot_view().rows
         self.files.unflushed = []
         self.files.unflushed_bytes = 0
         return self.position.cursor
 
     def checkpoint(self, path: str) -> None:
         assert self._put is not None
-        self._put(path, DatabaseFiles(self._look().rows))
+        self._put(path, DatabaseFiles(self._snapshot_view().rows))
 
     def defragment(self, *_: float) -> None:
         """There are no files to rewrite."""
 
     rewrite_tables = rewrite_blobs = check_space = defragment
 
-    # figures
+    # metrics
 
     table_bytes = 0
     table_usage = TableUsage(0, 0, 0)

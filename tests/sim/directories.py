@@ -1,7 +1,7 @@
-"""The directories in which databases lie: `db`, and the snapshots that come and go beside it; and files for clients.
+"""The directories of a member's databases (`db` and its snapshots), and snapshot files for clients.
 
-A name that was changed is safe when its directory was synced. Until then a crash of the machine may keep the change or
-undo it, and a removal that was not finished may leave half a database.
+A rename is durable once its directory is synced. Until then a power loss may keep or undo it, and an unfinished removal
+may leave half a database.
 """
 
 from __future__ import annotations
@@ -39,22 +39,22 @@ class Directories(Files):
     def rename(self, old: str, new: str) -> None:
         self._before()
         assert new not in self._entries, f"{new} exists already"
-        self._do(_Change(old, new, self._entries[old]))
+        self._record_change(_Change(old, new, self._entries[old]))
 
     def sync(self, directory: str) -> None:
         self._before()
-        left: list[_Change] = []
+        remaining: list[_Change] = []
         for change in self._unsynced:
             if directory in (_parent(change.old), _parent(change.new)):
                 _apply(self._synced, change)
             else:
-                left.append(change)
-        self._unsynced = left
+                remaining.append(change)
+        self._unsynced = remaining
 
     def remove_tree(self, path: str) -> None:
         if path in self._entries:
             self._before()
-            self._do(_Change(path, None, self._entries[path]))
+            self._record_change(_Change(path, None, self._entries[path]))
 
     def write(self, path: str, data: bytes) -> None:
         self._before()
@@ -75,41 +75,40 @@ class Directories(Files):
     # databases
 
     def put(self, path: str, files: DatabaseFiles) -> None:
-        """A database is made there, whole and on disk; its name is not safe yet."""
+        """Creates a database with durable contents; its name is not durable yet."""
         self._before()
         assert path not in self._entries, f"{path} exists already"
-        self._do(_Change(None, path, files))
+        self._record_change(_Change(None, path, files))
 
     def open(self, path: str) -> DatabaseFiles:
-        """That of a path, made if there is none."""
+        """Creates the database if it does not exist."""
         if path not in self._entries:
             self.put(path, DatabaseFiles())
         files = self._entries[path]
-        assert not files.is_half, f"{path} is half removed"
+        assert not files.is_partly_removed, f"{path} is half removed"
         return files
 
     def crash(self, random: Random, *, power_lost: bool) -> None:
-        """What is left of it."""
         if power_lost:
             names = dict(self._synced)
-            odds = random.choice((0.1, 0.5, 0.9))
+            survival_probability = random.choice((0.1, 0.5, 0.9))
             for change in self._unsynced:
-                if random.random() < odds:
+                if random.random() < survival_probability:
                     _apply(names, change)
                 elif change.new is None and change.old in names and random.random() < 0.5:
-                    names[change.old] = DatabaseFiles(is_half=True)
+                    names[change.old] = DatabaseFiles(is_partly_removed=True)
             self._entries = names
             self._synced = dict(names)
             self._unsynced = []
         for path, files in self._entries.items():
             after = files.crash(random)
             self._entries[path] = after
-            self._synced = {name: after if one is files else one for name, one in self._synced.items()}
+            self._synced = {name: after if other is files else other for name, other in self._synced.items()}
             self._unsynced = [
                 change._replace(files=after) if change.files is files else change for change in self._unsynced
             ]
 
-    def _do(self, change: _Change) -> None:
+    def _record_change(self, change: _Change) -> None:
         _apply(self._entries, change)
         self._unsynced.append(change)
 

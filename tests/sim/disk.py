@@ -1,4 +1,4 @@
-"""A member's disk: the log's files, the database's, and how slow it is."""
+"""A member's disk: the WAL's files, the databases, and its latency."""
 
 from __future__ import annotations
 
@@ -22,57 +22,54 @@ class MemberDisk:
         self.log = SimulatedDisk()
         self.databases = Directories(self._may_crash)
         self.sync_s = 0.002
-        """A sync takes about so long."""
+        """The typical duration of a sync."""
         self._hangs_until_s = 0.0
         self.crash_after: int | None = None
-        """The member dies at the so-manyth operation on its disk from now on."""
+        """The member crashes after this many more disk operations."""
         self.fails_sync = False
         """The next sync fails."""
-        self._hidden_bytes: int | None = None  # of the room for the log, while the disk is full
-        self.sync: Sync | None = None
-        """The one that is under way in a thread."""
-        self.waited_for: list[Callable[[], None]] = []
-        """The effects of one that raft's loop waits for, until it is over to everybody else, too."""
-        self._watch()
+        self._hidden_bytes: int | None = None  # the WAL's free space, while the disk is full
+        self.sync: BackgroundSync | None = None
+        """The sync in flight in a thread."""
+        self.inline_sync_effects: list[Callable[[], None]] = []
+        """The effects of the sync that raft's loop waits for, withheld until it completes in simulated time."""
+        self._install_hook()
 
-    def _watch(self) -> None:
+    def _install_hook(self) -> None:
         self.log.before = self._before
 
     @property
     def is_full(self) -> bool:
-        """Nothing more can be written."""
         return self._hidden_bytes is not None
 
     def fill(self) -> None:
-        """Others have taken all its room."""
+        """Takes all free space."""
         if self._hidden_bytes is None:
             self._hidden_bytes = self.log.free_bytes
             self.log.free_bytes = 0
 
-    def make_room(self) -> None:
-        """There is room again."""
+    def free_space(self) -> None:
         if self._hidden_bytes is not None:
             self.log.free_bytes += self._hidden_bytes
             self._hidden_bytes = None
 
     def before_write(self) -> None:
-        """A database is to be written. Raises what RocksDB raises, by way of rocksdict, on a full disk; and Crash."""
+        """Raises Crash, or on a full disk the exception that RocksDB raises through rocksdict."""
         self._may_crash()
         if self.is_full:
             raise Exception("IO error: No space left on device: While appending to file")
 
     def after_write(self) -> None:
-        """It is written. Raises Crash."""
+        """May raise Crash."""
         self._may_crash()
 
-    def end_waiting(self) -> None:
-        """What the loop has waited for is done."""
-        effects, self.waited_for = self.waited_for, []
+    def finish_inline_sync(self) -> None:
+        effects, self.inline_sync_effects = self.inline_sync_effects, []
         for effect in effects:
             effect()
 
     def _before(self, operation: str, name: str) -> None:
-        self.end_waiting()  # since the loop goes on
+        self.finish_inline_sync()  # since the loop goes on
         if operation == "sync" and self.fails_sync and name != ".":
             self.fails_sync = False
             raise OSError(errno.EIO, "Input/output error")
@@ -87,45 +84,44 @@ class MemberDisk:
                 raise Crash
 
     def directory(self) -> SimulatedDirectory:
-        """That of the log."""
+        """The WAL's directory."""
         return SimulatedDirectory(self.log)
 
     def hang(self, seconds: float) -> None:
         """No sync that begins from now on returns before this time has passed."""
         self._hangs_until_s = self._scheduler.now_s + seconds
 
-    def sync_takes_s(self) -> float:
-        """Drawn anew for each."""
+    def draw_sync_duration_s(self) -> float:
         random = self._scheduler.random
         hangs_s = max(0.0, self._hangs_until_s - self._scheduler.now_s - self._scheduler.elapsed_s)
         return hangs_s + self.sync_s * (
             random.uniform(0.3, 2.0) if random.random() < 0.97 else random.uniform(2.0, 30.0)
         )
 
-    def die(self, power_lost: bool) -> None:
-        """The member's processes end: what they had not made sure of may be lost."""
+    def on_member_death(self, power_lost: bool) -> None:
+        """Unsynced data may be lost."""
         random = self._scheduler.random
         self.sync = None
-        self.waited_for = []
+        self.inline_sync_effects = []
         self.crash_after = None
         self.log = self.log.crash(random) if power_lost else self.log.killed()
         if random.random() < 0.2:
             self.log.evict(random)
         self.log.open_files = 0
         self.databases.crash(random, power_lost=power_lost)
-        self._watch()
+        self._install_hook()
 
 
-class Sync:
-    """A sync of the log in a thread: what it covers was written before it began, and is safe when it has ended.
+class BackgroundSync:
+    """A WAL sync in a thread: it covers what was written before it began, which is durable once it has finished.
 
-    Everything is done by the real `WriteAheadLog.sync`, when it begins; its effects are held back until it ends.
+    The real `WriteAheadLog.sync` runs at its start; the effects are withheld until its end.
     """
 
     def __init__(self, log: WriteAheadLog, disk: MemberDisk) -> None:
         self._log = log
         self._disk = disk
-        self.ended = False
+        self.is_finished = False
         before = log._synced
         effects: list[Callable[[], None]] = []
         disk.log.deferred = effects
@@ -137,9 +133,8 @@ class Sync:
         log._synced = before
         self._effects = effects
 
-    def end(self) -> None:
-        """It is done."""
-        self.ended = True
+    def finish(self) -> None:
+        self.is_finished = True
         self._disk.sync = None
         for effect in self._effects:
             effect()
@@ -147,23 +142,23 @@ class Sync:
 
 
 class _SyncLock:
-    """The log's lock around a sync: who wants it while another sync is under way has to wait for its end."""
+    """The WAL's sync lock: acquiring it waits for the sync in flight."""
 
     def __init__(self, disk: MemberDisk) -> None:
         self._disk = disk
 
     def __enter__(self) -> None:
         if self._disk.sync is not None:
-            self._disk.sync.end()
+            self._disk.sync.finish()
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         pass
 
 
 class LogThreads:
-    """`Disk` of the driver: what the real one does in threads, in its own time."""
+    """The driver's `Disk`: the real one's background work, in simulated time."""
 
     def __init__(
         self,
@@ -171,9 +166,9 @@ class LogThreads:
         disk: MemberDisk,
         worker: Worker,
         scheduler: Scheduler,
-        say: Callable[[str], None],
+        note: Callable[[str], None],
     ) -> None:
-        self._say = say
+        self._note = note
         self._log = log
         self._disk = disk
         self._worker = worker
@@ -182,41 +177,41 @@ class LogThreads:
         log.sync = self._sync_in_loop  # type: ignore[method-assign]
 
     def _sync_in_loop(self) -> None:
-        """A sole voter's loop waits for its disk, while the member's other processes go on, and it may die."""
+        """A single voter's loop blocks on its disk, while the member's other processes continue and it may crash."""
         disk = self._disk
         effects = disk.log.deferred = []
         try:
             WriteAheadLog.sync(self._log)
         finally:
             disk.log.deferred = None
-        disk.waited_for = effects
-        self._scheduler.elapsed_s += disk.sync_takes_s()
+        disk.inline_sync_effects = effects
+        self._scheduler.elapsed_s += disk.draw_sync_duration_s()
 
-        def end() -> None:
-            if disk.waited_for is effects:
-                disk.end_waiting()
+        def finish() -> None:
+            if disk.inline_sync_effects is effects:
+                disk.finish_inline_sync()
 
-        self._scheduler.after(0.0, end)
+        self._scheduler.call_after(0.0, finish)
 
     def sync(self, done: Callable[[BaseException | None, float], None]) -> None:
         """See `Disk`."""
         disk = self._disk
-        takes_s = disk.sync_takes_s()
+        duration_s = disk.draw_sync_duration_s()
         assert disk.sync is None, "two syncs at the same time"
         try:
-            sync = disk.sync = Sync(self._log, disk)
+            sync = disk.sync = BackgroundSync(self._log, disk)
         except LogError as error:
             failure = error
-            self._scheduler.after(takes_s, lambda: self._worker.post(lambda: done(failure, takes_s)))
+            self._scheduler.call_after(duration_s, lambda: self._worker.post(lambda: done(failure, duration_s)))
             return
 
-        def end() -> None:
+        def finish() -> None:
             if disk.sync is sync:
-                sync.end()
-            if sync.ended:  # else the member died meanwhile
-                self._worker.post(lambda: done(None, takes_s))
+                sync.finish()
+            if sync.is_finished:  # else the member died meanwhile
+                self._worker.post(lambda: done(None, duration_s))
 
-        self._scheduler.after(takes_s, end)
+        self._scheduler.call_after(duration_s, finish)
 
     def run(self, work: Callable[[], None]) -> None:
         """See `Disk`."""
@@ -225,6 +220,6 @@ class LogThreads:
             try:
                 work()
             except (OSError, LogError) as error:  # the next append meets it again
-                self._say(f"WAL housekeeping failed: {error}")
+                self._note(f"WAL housekeeping failed: {error}")
 
-        self._scheduler.after(self._disk.sync_takes_s(), lambda: self._worker.post(guarded))
+        self._scheduler.call_after(self._disk.draw_sync_duration_s(), lambda: self._worker.post(guarded))

@@ -1,4 +1,4 @@
-"""A front without its wire: the real services, calls and watch streams, with clients where the connections would be."""
+"""A front without its transport: the real services, calls and watch streams, with clients in place of connections."""
 
 from __future__ import annotations
 
@@ -35,48 +35,48 @@ FRAMED = struct.Struct(">BI")
 
 
 NO_HEAD = Head()
-MARK_BYTES = 4096
-"""A stream takes no more while so much lies unread on the way to its client."""
+HIGH_WATER_BYTES = 4096
+"""A stream is unwritable while this much is in flight to its client."""
 
 
-class StreamEnd(Protocol):
+class StreamClient(Protocol):
     """The client's end of a stream."""
 
-    def on_answer(self, message: bytes) -> None:
+    def on_response(self, message: bytes) -> None:
         """A message of the server."""
 
     def on_end(self, code: int, text: str) -> None:
         """The server has ended the stream."""
 
-    def delay_s(self) -> float:
-        """How long it takes to read what has come."""
+    def read_delay_s(self) -> float:
+        """The delay until the client reads the buffered messages."""
 
 
 class SimulatedStream:
-    """The wire of one stream, server's side: what is sent lies there until the client has read it."""
+    """The server's side of a stream: sent messages are buffered until the client has read them."""
 
     peer_common_name = "root"
 
-    def __init__(self, end: StreamEnd, scheduler: Scheduler, worker: Worker) -> None:
+    def __init__(self, client: StreamClient, scheduler: Scheduler, worker: Worker) -> None:
         self.handler: Any = None
-        self._end = end
+        self._client = client
         self._scheduler = scheduler
         self._worker = worker
         self._buffer: deque[bytes] = deque()
         self._buffered_bytes = 0
-        self._told = True
+        self._writable_notified = True
         self._in_flight = False
         self._status: tuple[int, str] | None = None
         self._cancelled = False
         self._reading = True
         self._unread: deque[bytes] = deque()
 
-    # what the service sees
+    # the service's side
 
     @property
     def writable(self) -> bool:
-        if self._buffered_bytes >= MARK_BYTES:
-            self._told = False
+        if self._buffered_bytes >= HIGH_WATER_BYTES:
+            self._writable_notified = False
             return False
         return True
 
@@ -84,18 +84,18 @@ class SimulatedStream:
         self.send_framed(FRAMED.pack(0, len(message)) + message, 1)
 
     def send_framed(self, framed: bytes, _messages: int) -> None:
-        at = 0
-        while at < len(framed):
-            _, size = FRAMED.unpack_from(framed, at)
-            at += FRAMED.size
-            self._buffer.append(framed[at : at + size])
-            at += size
+        offset = 0
+        while offset < len(framed):
+            _, size = FRAMED.unpack_from(framed, offset)
+            offset += FRAMED.size
+            self._buffer.append(framed[offset : offset + size])
+            offset += size
         self._buffered_bytes += len(framed)
-        self._carry()
+        self._schedule_delivery()
 
     def end(self, code: int, text: str) -> None:
         self._status = (code, text)
-        self._carry()
+        self._schedule_delivery()
 
     def pause_reading(self) -> None:
         self._reading = False
@@ -104,41 +104,40 @@ class SimulatedStream:
         self._reading = True
         self._worker.post(self._read)
 
-    # what the client does
+    # the client's side
 
-    def arrive(self, message: bytes) -> None:
-        """A message of the client is here."""
+    def receive(self, message: bytes) -> None:
         self._unread.append(message)
         self._read()
 
     def cancel(self) -> None:
-        """The client is gone."""
+        """The client has disconnected."""
         if not self._cancelled and self._status is None:
             self._cancelled = True
             self.handler.on_cancel(None)
 
-    # on the way
+    # delivery
 
     def _read(self) -> None:
         while self._reading and self._unread and self._status is None and not self._cancelled:
             self.handler.on_message(self._unread.popleft())
 
-    def _carry(self) -> None:
+    def _schedule_delivery(self) -> None:
         if not self._in_flight:
             self._in_flight = True
-            self._scheduler.after(self._end.delay_s(), self._deliver)
+            self._scheduler.call_after(self._client.read_delay_s(), self._deliver)
 
     def _deliver(self) -> None:
         if not self._worker.alive or self._cancelled:
             return
         self._in_flight = False
         while self._buffer:
-            self._end.on_answer(self._buffer.popleft())
+            self._client.on_response(self._buffer.popleft())
         self._buffered_bytes = 0
         if self._status is not None:
-            self._end.on_end(*self._status)
-        elif not self._told:
-            self._told = True
+            self._client.on_end(*self._status)
+        elif not self._writable_notified:
+            self._writable_notified = True
             self._worker.post(self._on_writable)
 
     def _on_writable(self) -> None:
@@ -147,7 +146,7 @@ class SimulatedStream:
 
 
 class SimulatedFront:
-    """What `kvorum.node.front.process.Front` does between its links and its services."""
+    """Stands in for `kvorum.node.front.process.Front` between its links and its services."""
 
     def __init__(
         self,
@@ -183,16 +182,16 @@ class SimulatedFront:
             incarnation=incarnation,
             send=links.send,
             call_soon=self._soon.append,
-            call_later=worker.later,
+            call_later=worker.call_later,
             now=worker.now,
             timeout_s=limits.request_timeout_s,
             timeout_error=self._leaders.timeout_error,
         )
-        states = self._states = StateQueries(links.send_control, worker.later)
+        states = self._states = StateQueries(links.send_control, worker.call_later)
         self.member = Member(member_id, cluster_id, limits, self.calls)
         self.member.client_cert_auth = True
         tokens = self.member.tokens = SimpleTokenProvider(
-            self.calls, worker.later, config.auth_tokens.ttl_s, random.choice
+            self.calls, worker.call_later, config.auth_tokens.ttl_s, random.choice
         )
         passwords = SimulatedBcrypt(worker, random).passwords
         logins = Authenticator(self.calls, tokens, passwords)
@@ -212,7 +211,7 @@ class SimulatedFront:
             self.member,
             send=links.send,
             call_soon=self._soon.append,
-            call_later=worker.later,
+            call_later=worker.call_later,
             now=worker.now,
             random=random.random,
             progress_interval_s=config.watch_progress_notify_interval_s,
@@ -223,7 +222,7 @@ class SimulatedFront:
             "LeaseKeepAlive": lease.keep_alive_opener(self.member),
             "RangeStream": kv.range_stream_opener(self.member),
         }
-        self._asked_snapshots = 0
+        self._snapshot_requests = 0
         self._snapshots: dict[int, Callable[[str | None], None]] = {}
         self.serving = False
         publish = Publish(
@@ -232,44 +231,45 @@ class SimulatedFront:
             client_urls=[str(url) for url in config.advertise_client_urls],
             version=API_VERSION,
         )
-        self._announcement = Publisher(
-            self.member, self.calls, publish if number == 0 else None, on_published=lambda: None, on_ready=self._serve
+        self._publisher = Publisher(
+            self.member,
+            self.calls,
+            publish if number == 0 else None,
+            on_published=lambda: None,
+            on_ready=self._start_serving,
         )
         for sender, kind in senders:
             links.open_inlet(sender, kind)
-        worker.turn = self._turn
+        worker.run_once = self._run_once
         self._tick()
-        worker.later(config.election_timeout_s, self._check_leader)
+        worker.call_later(config.election_timeout_s, self._check_leader)
 
-    def _serve(self) -> None:
+    def _start_serving(self) -> None:
         self.serving = True
 
     # clients
 
     @property
     def has_leader(self) -> bool:
-        """Whether the member knows one."""
         return self.member.leader != 0
 
     def call(self, path: str, message: bytes, sink: Any, head: Head) -> None:
-        """A unary call."""
         self.unary[path](sink, 0, head, message)
 
     def take_snapshot(self, done: Callable[[str | None], None]) -> None:
         """Gives `done` the file's path on the member's disk, or None."""
-        self._asked_snapshots += 1
-        self._snapshots[self._asked_snapshots] = done
-        self._links.send_control(Process.APPLY, Kind.BACKUP_REQUEST, BACKUP_REQUEST.pack(self._asked_snapshots, 0))
+        self._snapshot_requests += 1
+        self._snapshots[self._snapshot_requests] = done
+        self._links.send_control(Process.APPLY, Kind.BACKUP_REQUEST, BACKUP_REQUEST.pack(self._snapshot_requests, 0))
 
-    def open_stream(self, name: str, end: StreamEnd) -> SimulatedStream:
-        """A streaming call."""
-        stream = SimulatedStream(end, self._scheduler, self.worker)
+    def open_stream(self, name: str, client: StreamClient) -> SimulatedStream:
+        stream = SimulatedStream(client, self._scheduler, self.worker)
         stream.handler = self._openers[name](stream, NO_HEAD)
         return stream
 
-    # what arrives
+    # incoming frames
 
-    def _turn(self) -> float:
+    def _run_once(self) -> float:
         links = self._links
         for frame in links.receive_control():
             kind = frame.kind
@@ -280,17 +280,17 @@ class SimulatedFront:
             elif kind == Kind.LEADERSHIP:
                 self._on_leadership(*LEADERSHIP.unpack_from(frame.data, HEADER_BYTES)[:2])
             elif kind == Kind.BACKUP:
-                number, is_made = BACKUP.unpack_from(frame.data, HEADER_BYTES)
+                number, succeeded = BACKUP.unpack_from(frame.data, HEADER_BYTES)
                 text = frame.data[HEADER_BYTES + BACKUP.size :].decode()
-                self._snapshots.pop(number)(text if is_made else None)
+                self._snapshots.pop(number)(text if succeeded else None)
             elif kind == Kind.MEMBERS:
                 state = MembershipState.FromString(frame.data[HEADER_BYTES:])
-                self._leaders.voters = [one.ID for one in state.members if not one.isLearner]
-                self._announcement.on_members(state)
+                self._leaders.voters = [member.ID for member in state.members if not member.isLearner]
+                self._publisher.on_members(state)
             else:
                 assert kind == Kind.SERVING, f"a front got a control frame of kind {kind}"
                 self.calls.on_serving(*SERVING.unpack_from(frame.data, HEADER_BYTES)[1:])
-                self._announcement.on_caught_up()
+                self._publisher.on_caught_up()
         for frame in links.receive():
             if frame.kind == Kind.REPLIES:
                 self.calls.on_replies(frame.data)
@@ -308,15 +308,15 @@ class SimulatedFront:
         self.member.leader = leader
         self._leaders.on_leadership(leader, self.worker.now())
         self.calls.leader_reads.on_leader(leader)
-        self._announcement.advance()
+        self._publisher.advance()
 
     def _tick(self) -> None:
-        self.worker.later(TICK_S, self._tick)
+        self.worker.call_later(TICK_S, self._tick)
         oldest_s = self.calls.oldest_proposal_s
         if oldest_s is not None and self.worker.now() - oldest_s > self.member.limits.request_timeout_s / 2:
             self._states.query({Process.RAFT}, self._on_raft_state)
         self.calls.expire()
-        self._announcement.advance()
+        self._publisher.advance()
 
     def _on_raft_state(self, states: States) -> None:
         connected = states.get(Process.RAFT, {}).get("connected_since")
@@ -326,5 +326,5 @@ class SimulatedFront:
         if self._leaders.check_leaderless():
             self.watches.close_leaderless()
             for stream in list(self.member.leader_streams):
-                stream.stop(errors.NO_LEADER)
-        self.worker.later(self._config.election_timeout_s, self._check_leader)
+                stream.kill(errors.NO_LEADER)
+        self.worker.call_later(self._config.election_timeout_s, self._check_leader)

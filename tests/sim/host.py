@@ -1,4 +1,4 @@
-"""What stands around apply in a simulated member: its store, its threads, its files."""
+"""The environment of apply in a simulated member: its store, threads and files."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from tests.sim.database import SimulatedDatabase
 from tests.sim.directories import Directories
 from tests.sim.worker import Crash, Worker
 
-SLOW = b"slow"
-"""To delete this key takes `Settings.slow_delete_s`: it stands for thousands of keys."""
+SLOW_KEY = b"slow"
+"""Deleting this key takes `Settings.slow_delete_s`: it stands for thousands of keys."""
 
 
-class Living(Protocol):
+class LiveGeneration(Protocol):
     """A member's generation."""
 
     alive: bool
@@ -36,20 +36,19 @@ class Living(Protocol):
     scheduler: Scheduler
 
     def on_crash(self) -> None:
-        """The member has died at its disk."""
+        """The member has crashed in a disk operation."""
 
 
 class _ObservedStore(Store):
-    """A store whose commits are told, also one in which the member dies: it may be on the disk."""
+    """A store that reports its commits, including one during which the member crashes: it may be on disk."""
 
     report: Callable[[list[StoreEvent]], None]
-    work: Callable[[], None]
-    """Passes the time that a slow request takes."""
+    simulate_slow_request: Callable[[], None]
     report_v2: Callable[[], None] | None = None
 
     def delete_range(self, request: bytes) -> bytes:
-        if SLOW in request:
-            self.work()
+        if SLOW_KEY in request:
+            self.simulate_slow_request()
         return super().delete_range(request)
 
     def commit(self, cursor: Cursor) -> None:
@@ -66,12 +65,14 @@ class _ObservedStore(Store):
 
 
 class _Job:
-    """Work aside that has its own time."""
+    """Background work that completes after a simulated delay."""
 
-    def __init__(self, generation: Living, scheduler: Scheduler, work: Callable[[], None], takes_s: float) -> None:
+    def __init__(
+        self, generation: LiveGeneration, scheduler: Scheduler, work: Callable[[], None], duration_s: float
+    ) -> None:
         self._work: Callable[[], None] | None = work
         self._generation = generation
-        scheduler.after(takes_s, self._run)
+        scheduler.call_after(duration_s, self._run)
 
     def _run(self) -> None:
         if self._generation.alive:
@@ -92,7 +93,7 @@ class _Job:
 class SimulatedHost:
     """`Host` of apply."""
 
-    def __init__(self, generation: Living, worker: Worker) -> None:
+    def __init__(self, generation: LiveGeneration, worker: Worker) -> None:
         self._generation = generation
         self._worker = worker
         self.now: Callable[[], float] = worker.now
@@ -115,10 +116,10 @@ class SimulatedHost:
         store = _ObservedStore(database, lessor, identity, cache_bytes=1 << 14)
         assert installed is None or store.cursor.index == installed
         store.report = lambda revisions: member.world.on_revisions(member.id, revisions)
-        store.work = self._work
+        store.simulate_slow_request = self._simulate_slow_request
         return store
 
-    def _work(self) -> None:
+    def _simulate_slow_request(self) -> None:
         scheduler = self._generation.scheduler
         scheduler.elapsed_s += self._generation.world.settings.slow_delete_s * scheduler.random.uniform(0.9, 1.1)
 

@@ -1,4 +1,4 @@
-"""Limits that a short run would never come to, made small for it: what happens there is part of the product."""
+"""Shrinks the product's limits, so that short runs reach them."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (proposer, "MAX_BACKLOG_BYTES", (2_000, 64 << 20)),
     (proposals, "MAX_HELD_BYTES", (500, 64 << 20)),
     (read_index, "MAX_WAITING", (2, 200_000)),
-    (watch_deliveries, "MAX_OWED_BYTES", (300, 64 << 20)),
+    (watch_deliveries, "MAX_RETAINED_BYTES", (300, 64 << 20)),
     (front_watch, "MAX_PENDING", (2, 128)),
     (auto_compaction, "REVISION_INTERVAL_S", (2.0,)),
 )
-"""By module: a constant, and what it may be in a run."""
+"""A module, one of its constants, and the values to choose from."""
 
 _V2_CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (window, "WINDOW_INDEXES", (20, 1000)),
@@ -54,30 +54,30 @@ _V2_CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (v2_machine, "SMALL_ROWS", (2, 1000)),
 )
 
-_ALWAYS: tuple[tuple[Any, str, Any], ...] = (
-    (lessor, "CHECKPOINT_S", 0.5),
-    (engine, "LARGE_BYTES", 20),
+_FIXED: tuple[tuple[Any, str, Any], ...] = (
+    (lessor, "CHECKPOINT_INTERVAL_S", 0.5),
+    (engine, "LARGE_VALUE_BYTES", 20),
     (migration, "SLICE_BYTES", 200),
 )
-"""What it is in every run."""
+"""The same in every run."""
 
 
 @contextmanager
 def small_limits(random: Random, *, fast_syncs: bool = False, v2: bool = False) -> Iterator[None]:
-    """Draws all of them, for as long as it is entered. With `fast_syncs` the paths for fast disks stay enabled."""
+    """Sets random limits for the duration of the block. With `fast_syncs` the paths for fast disks stay enabled."""
     choices = (*_CHOICES, *(_V2_CHOICES if v2 else ()))
-    kept = [(module, name, getattr(module, name)) for module, name, _ in (*choices, *_ALWAYS)]
+    originals = [(module, name, getattr(module, name)) for module, name, _ in (*choices, *_FIXED)]
     watch_module: Any = watch_process
     watch_registry = watch_module.Registry
     try:
         for module, name, values in choices:
             setattr(module, name, random.choice(values[1:] if fast_syncs and name == "FAST_SYNC_S" else values))
-        for module, name, value in _ALWAYS:
+        for module, name, value in _FIXED:
             setattr(module, name, value)
         ring_bytes = random.choice((1_000, 20_000, 16 << 20))
         watch_module.Registry = partial(watch_registry, ring_bytes=ring_bytes)
         yield
     finally:
-        for module, name, value in kept:
+        for module, name, value in originals:
             setattr(module, name, value)
         watch_module.Registry = watch_registry

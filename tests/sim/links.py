@@ -1,7 +1,7 @@
-"""The links between a member's processes, without their sockets: everything else is the real `Links`.
+"""The links between a member's processes with in-memory sockets; everything else is the real `Links`.
 
-Each way, ZeroMQ's queue and the datagrams, keeps the order of what one process sends to one inbox of another, and
-nothing more: the two ways, data and control, and two senders may overtake each other. Nothing is lost while both live.
+Each transport, ZeroMQ's queue and the datagrams, keeps the order from one process to one inbox, and nothing more: the
+two transports, data and control, and two senders may overtake each other. Nothing is lost while both processes live.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from tests.sim.clock import Scheduler
 
 _EMPTY = zmq.Again()
 _FULL = BlockingIOError()
-MOST_DATAGRAMS = 3
-"""That lie in one socket: Linux takes 11 by default."""
+MAX_DATAGRAMS = 3
+"""Queued per socket: Linux allows 11 by default."""
 
 
-class _Socket:
-    """The receiving end of one way: ZeroMQ's queue, or datagrams."""
+class _ReceivingSocket:
+    """Of ZeroMQ's queue, or of datagrams."""
 
     def __init__(self, wake: Callable[[], None], empty: Exception) -> None:
         self.frames: deque[bytes] = deque()
@@ -45,23 +45,23 @@ class _Socket:
         self.frames.clear()
 
 
-class _End:
-    """The sending end: what is sent arrives later, and in order."""
+class _SendingSocket:
+    """Frames arrive later, and in order."""
 
-    def __init__(self, links: GenerationLinks, to: _Socket, most: float = inf) -> None:
+    def __init__(self, links: GenerationLinks, to: _ReceivingSocket, max_frames: float = inf) -> None:
         self._links = links
         self._to = to
-        self._most = most
+        self._max_frames = max_frames
         self._last_s = 0.0
 
     def send(self, data: bytes, _flags: int = 0) -> None:
         links, to = self._links, self._to
-        if len(to.frames) + to.in_flight >= self._most:
+        if len(to.frames) + to.in_flight >= self._max_frames:
             raise _FULL.with_traceback(None)
         scheduler = links.scheduler
         at_s = self._last_s = max(self._last_s, scheduler.now_s + scheduler.elapsed_s + links.delay_s())
         to.in_flight += 1
-        scheduler.at(at_s, lambda: self._arrive(data))
+        scheduler.call_at(at_s, lambda: self._arrive(data))
 
     def _arrive(self, data: bytes) -> None:
         self._to.in_flight -= 1
@@ -73,39 +73,37 @@ class _End:
         pass
 
 
-class _Place(NamedTuple):
-    """Where an inbox is."""
-
-    queue: _Socket
-    datagrams: _Socket
+class _InboxSockets(NamedTuple):
+    queue: _ReceivingSocket
+    datagrams: _ReceivingSocket
 
 
 class GenerationLinks:
-    """All inboxes of one generation of a member. When it dies, what is on its way is gone."""
+    """All inboxes of one generation of a member. Frames in flight are lost when it dies."""
 
     def __init__(self, scheduler: Scheduler, window_bytes: int) -> None:
         self.scheduler = scheduler
         self.window_bytes = window_bytes
         self.alive = True
-        self._places: dict[tuple[int, bool], _Place] = {}
+        self._inboxes: dict[tuple[int, bool], _InboxSockets] = {}
 
     def delay_s(self) -> float:
-        """How long a frame is under way: mostly tens of microseconds, now and then a scheduler's whim."""
+        """A frame's latency: usually tens of microseconds, occasionally a scheduling delay."""
         random = self.scheduler.random
         return random.uniform(0.00002, 0.0002) if random.random() < 0.97 else random.uniform(0.0002, 0.02)
 
     def add(self, process: int, wake: Callable[[], None]) -> None:
-        """A process, and how it is woken; all before the first `links_of`."""
+        """Registers a process and its wake-up callback. Add all before the first `links_of`."""
         for control in (False, True):
-            self._places[process, control] = _Place(_Socket(wake, _EMPTY), _Socket(wake, _FULL))
+            self._inboxes[process, control] = _InboxSockets(
+                _ReceivingSocket(wake, _EMPTY), _ReceivingSocket(wake, _FULL)
+            )
 
     def links_of(self, process: int, peers: Iterable[int]) -> SimulatedLinks:
-        """The links of one process."""
         return SimulatedLinks(self, process, peers)
 
-    def place(self, process: int, *, control: bool) -> _Place:
-        """Where a process's inbox is."""
-        return self._places[process, control]
+    def inbox_sockets(self, process: int, *, control: bool) -> _InboxSockets:
+        return self._inboxes[process, control]
 
 
 class SimulatedLinks(Links):
@@ -113,10 +111,10 @@ class SimulatedLinks(Links):
 
     def __init__(self, generation: GenerationLinks, process: int, peers: Iterable[int]) -> None:
         self.process = process
-        self._places = [generation.place(process, control=control) for control in (False, True)]
-        self._data, self._control = (Inbox(*place) for place in self._places)
-        self._out = {peer: self._to(generation, peer, control=False) for peer in peers}
-        self._out_control = {peer: self._to(generation, peer, control=True) for peer in peers}
+        self._inboxes = [generation.inbox_sockets(process, control=control) for control in (False, True)]
+        self._data, self._control = (Inbox(*sockets) for sockets in self._inboxes)
+        self._out = {peer: self._sender_to(generation, peer, control=False) for peer in peers}
+        self._out_control = {peer: self._sender_to(generation, peer, control=True) for peer in peers}
         self._window_bytes = generation.window_bytes
         self._init_streams()
 
@@ -127,16 +125,16 @@ class SimulatedLinks(Links):
             inlet = self._inlets[sender, kind] = Inlet(self._window_bytes)
         return inlet
 
-    def _to(self, generation: GenerationLinks, peer: int, *, control: bool) -> Sender:
-        queue, datagrams = generation.place(peer, control=control)
-        return Sender(self.process, _End(generation, queue), _End(generation, datagrams, MOST_DATAGRAMS))
+    def _sender_to(self, generation: GenerationLinks, peer: int, *, control: bool) -> Sender:
+        queue, datagrams = generation.inbox_sockets(peer, control=control)
+        return Sender(
+            self.process, _SendingSocket(generation, queue), _SendingSocket(generation, datagrams, MAX_DATAGRAMS)
+        )
 
     @property
     def control_waiting(self) -> bool:
-        """Whether anything has come for control."""
-        return any(socket.frames for socket in self._places[True])
+        return any(socket.frames for socket in self._inboxes[True])
 
     @property
     def waiting(self) -> bool:
-        """Whether anything has come."""
-        return any(socket.frames for place in self._places for socket in place)
+        return any(socket.frames for sockets in self._inboxes for socket in sockets)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, DeleteRangeResponse
 from tests.sim.clients import KEYS, Client
-from tests.sim.cluster import Broken, Cluster
+from tests.sim.cluster import Cluster, InvariantViolation
 from tests.sim.member import Generation, SimulatedMember
 
 STALLED = "writes stalled"
@@ -23,19 +23,19 @@ class _Writer(Client):
         self._members = members
         self.committed = 0
 
-    def generation(self) -> Generation | None:
+    def pick_generation(self) -> Generation | None:
         return self.random.choice(self._members).generation
 
     def write(self) -> None:
         """A delete, which an exceeded quota does not reject."""
-        self.ask(DeleteRangeRequest(key=KEYS[0]), self._count)
+        self.send_request(DeleteRangeRequest(key=KEYS[0]), self._count)
 
     def _count(self, outcome: object) -> None:
         self.committed += isinstance(outcome, DeleteRangeResponse)
 
 
 def check_one_bad_disk(cluster: Cluster) -> None:
-    """The cluster must be settled. Raises Broken."""
+    """The cluster must be settled. Raises InvariantViolation."""
     scheduler, random = cluster.scheduler, cluster.scheduler.random
     voters = [cluster.members[member.ID] for member in cluster.membership().values() if not member.isLearner]
     if len(voters) < 3:
@@ -44,7 +44,7 @@ def check_one_bad_disk(cluster: Cluster) -> None:
     writer = _Writer(cluster, [member for member in voters if member is not victim])
     # The writes that prove the recovery take their own time.
     limit_s = RECOVERY_S + WRITES * INTERVAL_S
-    usual_s = victim.disk.sync_s
+    normal_sync_s = victim.disk.sync_s
     if random.random() < 0.7:
         fault = f"the disk of {victim.id:x} hangs"
         victim.disk.hang(limit_s + INTERVAL_S)
@@ -55,7 +55,7 @@ def check_one_bad_disk(cluster: Cluster) -> None:
     until_s = scheduler.now_s + limit_s
     while writer.committed < WRITES:
         if scheduler.now_s >= until_s:
-            raise Broken(f"{STALLED}: only {writer.committed} were committed in {limit_s} s while {fault}")
+            raise InvariantViolation(f"{STALLED}: only {writer.committed} were committed in {limit_s} s while {fault}")
         writer.write()
         scheduler.run_until(scheduler.now_s + INTERVAL_S)
-    victim.disk.sync_s = usual_s
+    victim.disk.sync_s = normal_sync_s

@@ -1,4 +1,4 @@
-"""One member: what outlives its generations, and a generation, which lives and dies as a whole."""
+"""A simulated member: its persistent state, and its generations, whose processes start and die together."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NoReturn, Protocol, cast
 
-from kvorum.node import snapshot_files as places
+from kvorum.node import snapshot_files as snapshot_files
 from kvorum.node.apply.loop import Apply
 from kvorum.node.apply.mvcc.state import Event as StoreEvent
 from kvorum.node.apply.mvcc.store import Store
@@ -36,7 +36,7 @@ from tests.sim.worker import Crash, Worker
 
 FRONTS = (Process.FRONT, Process.FRONT + 1)
 CLOCK_ERROR = 0.03
-"""Members' clocks run so much fast or slow at most, as a fraction."""
+"""The maximum drift of a member's clock, as a fraction."""
 CACHE_BYTES = 4 << 10
 LATE_TICKS = 2
 
@@ -45,11 +45,11 @@ class Call(Protocol):
     """A client's call."""
 
     def lost(self) -> None:
-        """The member has died before it answered."""
+        """The member has died before responding."""
 
 
 class World(Protocol):
-    """What a member belongs to."""
+    """The simulation, as a member sees it."""
 
     scheduler: Scheduler
     network: Network
@@ -69,21 +69,21 @@ class World(Protocol):
         """A member's store has committed this index of the v2 tree."""
 
     def on_entries(self, member: int, frame: bytes) -> None:
-        """A member's apply was given these."""
+        """These entries were delivered to a member's apply."""
 
     def on_leader(self, term: int, leader: int) -> None:
-        """A member knows who leads; 0: nobody."""
+        """A member has learned the leader of a term; 0: none."""
 
-    def on_ended(self, member: SimulatedMember, why: str) -> None:
-        """A generation has ended by itself: it crashed, finished or wants a new one."""
+    def on_generation_exit(self, member: SimulatedMember, reason: str) -> None:
+        """A generation has exited by itself: it crashed, finished or needs a restart."""
 
     def on_failure(self, member: int, process: str, error: BaseException) -> None:
-        """A process has raised what no process may raise."""
+        """A process has raised an unexpected exception."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What a run varies, the same for all its members."""
+    """The randomized settings of a run, the same for all its members."""
 
     election_timeout_s: float
     heartbeat_interval_s: float
@@ -94,15 +94,15 @@ class Settings:
     pre_vote: bool
     strict_reconfig_check: bool
     auto_compaction_revisions: int
-    """So many revisions are kept; 0: no automatic compaction."""
+    """The number of revisions retained; 0: no automatic compaction."""
     quota_bytes: int | None
     window_bytes: int
     """The credit of a stream between two processes of a member."""
     slow_delete_s: float
-    """A request may keep apply busy for so long, at all members: several heartbeats, or election timeouts."""
+    """How long a slow request keeps apply busy, at all members: several heartbeats, or election timeouts."""
     fsync: bool = True
     lease_checkpoints: bool = False
-    """What is left of leases is logged, and the next leader goes on from there."""
+    """Remaining TTLs are logged, and the next leader continues from them."""
     v2: bool = False
     """Some clients use the v2 API."""
 
@@ -119,14 +119,14 @@ def base_config() -> Config:
 
 
 class SimulatedMember:
-    """A member of the cluster, over its whole life."""
+    """A member across all its generations."""
 
     def __init__(
         self,
         world: World,
         config: Config,
         member_id: int,
-        founding: bytes,
+        bootstrap: bytes,
         remotes: Mapping[int, Sequence[str]],
         peer_urls: Sequence[str],
     ) -> None:
@@ -134,7 +134,7 @@ class SimulatedMember:
         self.id = member_id
         self.name = config.name
         self.config = config
-        self.founding = founding
+        self.bootstrap = bootstrap
         self.remotes = remotes
         self.peer_urls = peer_urls
         self.disk = MemberDisk(world.scheduler)
@@ -144,39 +144,37 @@ class SimulatedMember:
         )
         self.generations = 0
         self.generation: Generation | None = None
-        self.finished: str | None = None
+        self.exit_reason: str | None = None
 
     @property
     def alive(self) -> bool:
-        """Whether a generation of it runs."""
         return self.generation is not None
 
     def start(self) -> None:
-        """The next generation begins."""
         assert self.generation is None
         self.generations += 1
         self.world.note(self.id, f"starts generation {self.generations}")
         generation = Generation(self, self.generations)
         self.generation = generation
         try:
-            generation.begin()
+            generation.start()
         except Crash:
             generation.on_crash()
         except BaseException as error:
             generation.on_failure("start", error)
 
-    def stop(self, why: str, *, power_lost: bool) -> None:
-        """It dies now, all processes at once."""
+    def kill(self, reason: str, *, power_lost: bool) -> None:
+        """Kills all processes at once."""
         generation = self.generation
         assert generation is not None
         self.generation = None
-        generation.end()
-        self.disk.die(power_lost)
-        self.world.note(self.id, f"dies: {why}{', and with it the machine' if power_lost else ''}")
+        generation.kill()
+        self.disk.on_member_death(power_lost)
+        self.world.note(self.id, f"dies: {reason}{', and with it the machine' if power_lost else ''}")
 
 
 class SimulatedIndexes(SharedIndexes):
-    """A turn is made in one step, and takes time nevertheless: apply sees at its end that the log has something."""
+    """An iteration runs in one step but takes simulated time, so apply sees the synced index only at its end."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         super().__init__()
@@ -188,7 +186,7 @@ class SimulatedIndexes(SharedIndexes):
 
     @synced.setter
     def synced(self, index: int) -> None:
-        self._scheduler.after(0.0, lambda: self._numbers.__setitem__(0, index))
+        self._scheduler.call_after(0.0, lambda: self._numbers.__setitem__(0, index))
 
 
 class Generation:
@@ -219,7 +217,7 @@ class Generation:
         self.indexes = SimulatedIndexes(self.scheduler)
         self.driver: Driver
         self.calls: dict[Call, None] = {}
-        """Clients' calls that have reached this generation and have no answer yet."""
+        """Calls that have reached this generation and have no response yet."""
         self.store: Store
         self.endpoint: Endpoint
         self._log: WriteAheadLog | None = None
@@ -229,8 +227,7 @@ class Generation:
 
     # life
 
-    def begin(self) -> None:
-        """Starts all processes."""
+    def start(self) -> None:
         member = self.member
         child = ChildContext(
             role=Role.APPLY,
@@ -246,14 +243,13 @@ class Generation:
             lock=InheritedFd(-1),
             indexes=self.indexes,
         )
-        processes = [lambda: self._begin_apply(child), self._begin_watch, self._begin_raft]
-        processes += [partial(self._begin_front, front) for front in FRONTS]
+        processes = [lambda: self._start_apply(child), self._start_watch, self._start_raft]
+        processes += [partial(self._start_front, front) for front in FRONTS]
         self.scheduler.random.shuffle(processes)  # what each does at its start may come in any order
-        for begin in processes:
-            begin()
+        for start_process in processes:
+            start_process()
 
-    def end(self) -> None:
-        """No process does anything any more."""
+    def kill(self) -> None:
         self.alive = False
         self._links.alive = False
         if hasattr(self, "endpoint"):
@@ -263,7 +259,7 @@ class Generation:
 
     def on_crash(self) -> None:
         """See Owner."""
-        self.world.on_ended(self.member, "crash")
+        self.world.on_generation_exit(self.member, "crash")
 
     def on_failure(self, process: str, error: BaseException) -> None:
         """See Owner."""
@@ -271,46 +267,45 @@ class Generation:
 
     @property
     def has_leader(self) -> bool:
-        """Whether it knows one."""
         return any(front.has_leader for front in self.fronts)
 
     @property
     def serving(self) -> bool:
-        """Whether clients are taken, at every front."""
+        """Whether every front accepts clients."""
         return len(self.fronts) == len(FRONTS) and all(front.serving for front in self.fronts)
 
     def members(self) -> list[Member]:
-        """The cluster's, as its store has them."""
+        """The cluster's members according to this store."""
         return Membership(self.store.database.scan(TABLE, bytes((TABLE[0] + 1,)))).members()
 
     def pause(self, seconds: float) -> None:
-        """The machine stands still."""
+        """Suspends all processes."""
         for worker in self.workers.values():
             worker.pause(seconds)
 
-    def stop(self) -> None:
-        """The supervisor says stop: leadership is handed on, then apply flushes, then all is over."""
+    def stop_gracefully(self) -> None:
+        """Transfers leadership, flushes apply, and exits."""
         self.raft.post(self.driver.transfer_leadership)
-        give_up_at = self.scheduler.now_s + self.member.config.election_timeout_s
+        deadline = self.scheduler.now_s + self.member.config.election_timeout_s
 
-        def look() -> None:
+        def poll() -> None:
             if not self.alive:
                 return
-            if self.driver.is_transferring_leadership and self.scheduler.now_s < give_up_at:
-                self.scheduler.after(0.02, look)
+            if self.driver.is_transferring_leadership and self.scheduler.now_s < deadline:
+                self.scheduler.call_after(0.02, poll)
                 return
             try:
                 self._close_apply()
             except Crash:
                 self.on_crash()
             else:
-                self.world.on_ended(self.member, "stopped")
+                self.world.on_generation_exit(self.member, "stopped")
 
-        self.scheduler.after(0.02, look)
+        self.scheduler.call_after(0.02, poll)
 
     # processes
 
-    def _begin_apply(self, child: ChildContext) -> None:
+    def _start_apply(self, child: ChildContext) -> None:
         worker = self.apply
         links = self._links.links_of(Process.APPLY, [Process.RAFT, Process.WATCH, *FRONTS])
         process = Apply(child, links, self.logger, SimulatedHost(self, worker))
@@ -323,17 +318,17 @@ class Generation:
         process.start()
         member = self.member
 
-        ahead: list[bytes] = []  # the member may die before its log has them: then they never were
+        speculative_frames: list[bytes] = []  # lost if the member dies before its WAL has them
 
-        def tell_ahead() -> None:
-            while ahead:
-                member.world.on_entries(member.id, ahead.pop())
+        def report_speculative() -> None:
+            while speculative_frames:
+                member.world.on_entries(member.id, speculative_frames.pop())
 
-        def tell_answered() -> None:
-            if ahead and self.indexes.replied >= entry_index_of(unpack_frame(ahead[0])):
-                tell_ahead()
+        def report_if_responded() -> None:
+            if speculative_frames and self.indexes.replied >= entry_index_of(unpack_frame(speculative_frames[0])):
+                report_speculative()
 
-        def turn() -> float:
+        def run_once() -> float:
             control = links.receive_control()
             data = links.receive()
             for frame in data:
@@ -341,18 +336,18 @@ class Generation:
                     Kind.ENTRIES,
                     Kind.SYNCED,
                     Kind.SPECULATIVE_ENTRIES,
-                ):  # the log has what came ahead of these
-                    tell_ahead()
+                ):  # the WAL has the earlier speculative entries
+                    report_speculative()
                 if frame.kind == Kind.ENTRIES:
                     member.world.on_entries(member.id, frame.data)
                 elif frame.kind == Kind.SPECULATIVE_ENTRIES:
-                    ahead.append(frame.data)
-            tell_answered()  # by raft
+                    speculative_frames.append(frame.data)
+            report_if_responded()  # by raft
             process.run_once(Arrivals(control, data))
-            tell_answered()  # by apply
+            report_if_responded()  # by apply
             return 0.0 if links.has_more_data or links.waiting else process.poll_timeout_s()
 
-        worker.turn = turn
+        worker.run_once = run_once
         worker.wake()
 
     def _observe_v2(self, tree: Any) -> None:
@@ -371,20 +366,20 @@ class Generation:
         tree._advance_index = observed
         cast(Any, self.store).report_v2 = report
 
-    def _begin_watch(self) -> None:
+    def _start_watch(self) -> None:
         worker = self.watch
         links = self._links.links_of(Process.WATCH, [Process.APPLY, *FRONTS])
         process = Watch(FRONTS, links, worker.now)
         process.start()
 
-        def turn() -> float:
+        def run_once() -> float:
             process.run_once(Arrivals(links.receive_control(), links.receive()))
             return 0.0 if links.has_more_data or links.waiting else process.poll_timeout_s()
 
-        worker.turn = turn
+        worker.run_once = run_once
         worker.wake()
 
-    def _begin_front(self, process: int) -> None:
+    def _start_front(self, process: int) -> None:
         member = self.member
         links = self._links.links_of(process, [Process.RAFT, Process.APPLY, Process.WATCH, *FRONTS])
         front = SimulatedFront(
@@ -406,12 +401,12 @@ class Generation:
         )
         self.fronts.append(front)
 
-    def _begin_raft(self) -> None:
+    def _start_raft(self) -> None:
         member = self.member
         worker = self.raft
         log = self._log = self._open_log()
         snap_path, databases = member.config.snap_path, member.disk.databases
-        places.recover_snapshots(snap_path, log.snapshot.index, databases)
+        snapshot_files.recover_snapshots(snap_path, log.snapshot.index, databases)
         snapshots = MemberSnapshots(snap_path, databases, worker, self.scheduler)
         links = self._links.links_of(Process.RAFT, [Process.APPLY, *FRONTS])
         clock = member.clock
@@ -439,13 +434,13 @@ class Generation:
             restart=self._restart,
             indexes=self.indexes,
             call_soon=worker.post,
-            call_later=worker.later,
+            call_later=worker.call_later,
             is_cpu_saturated=lambda: self.incarnation % 2 == 0,
         )
         endpoint.handlers = driver
         snapshots.driver = driver
         self.world.network.join(endpoint)
-        worker.turn = lambda: self._raft_turn(links, driver)
+        worker.run_once = lambda: self._run_raft_once(links, driver)
         interval_s = member.config.heartbeat_interval_s
         next_tick_at = clock() + interval_s
 
@@ -455,14 +450,14 @@ class Generation:
             if now - next_tick_at > LATE_TICKS * interval_s:
                 next_tick_at = now
             next_tick_at += interval_s
-            worker.later(max(0.0, next_tick_at - now), tick)
+            worker.call_later(max(0.0, next_tick_at - now), tick)
             driver.tick()
 
-        worker.later(interval_s, tick)
+        worker.call_later(interval_s, tick)
         worker.wake()
 
     @staticmethod
-    def _raft_turn(links: SimulatedLinks, driver: Driver) -> float:
+    def _run_raft_once(links: SimulatedLinks, driver: Driver) -> float:
         if links.control_waiting:
             driver.on_control(links.receive_control())
         frames = links.receive()
@@ -483,20 +478,19 @@ class Generation:
             log = WriteAheadLog.create(
                 directory, metadata, segment_bytes=settings.segment_bytes, cache_bytes=CACHE_BYTES, fsync=settings.fsync
             )
-        write_bootstrap_entry(log, member.founding)
+        write_bootstrap_entry(log, member.bootstrap)
         return log
 
-    def _finish(self, why: str) -> None:
-        self.member.finished = why
-        self.world.on_ended(self.member, f"finished: {why}")
+    def _finish(self, reason: str) -> None:
+        self.member.exit_reason = reason
+        self.world.on_generation_exit(self.member, f"finished: {reason}")
 
-    def _restart(self, why: str) -> None:
-        self.member.disk.end_waiting()  # what raft's loop has waited for before it says so
-        self.world.on_ended(self.member, f"restarts: {why}")
+    def _restart(self, reason: str) -> None:
+        self.member.disk.finish_inline_sync()  # raft's loop has waited for this sync before restarting
+        self.world.on_generation_exit(self.member, f"restarts: {reason}")
 
 
 def member_config(base: Config, settings: Settings, name: str) -> Config:
-    """One member's settings."""
     return replace(
         base,
         name=name,

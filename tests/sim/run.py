@@ -1,4 +1,4 @@
-"""One run: a cluster, its clients, trouble, and what must be true afterwards; all of it from a seed."""
+"""One run from a seed: a cluster, its clients, faults, and the final checks."""
 
 from __future__ import annotations
 
@@ -11,52 +11,48 @@ from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
 from tests.linearizability import v2 as v2_model
 from tests.linearizability.check import check
 from tests.linearizability.history import Operation, Session
-from tests.sim.administrator import Administrator, Caretaker
+from tests.sim.administrator import Administrator, AlarmDisarmer
 from tests.sim.backups import BackupClient
 from tests.sim.clients import Client, KvClient, Probe, SlowClient
-from tests.sim.cluster import Broken, Cluster
-from tests.sim.host import SLOW
+from tests.sim.cluster import Cluster, InvariantViolation
+from tests.sim.faults import FaultInjector, Theme
+from tests.sim.host import SLOW_KEY
 from tests.sim.lease_clients import LeaseClient
 from tests.sim.limits import small_limits
 from tests.sim.liveness import check_one_bad_disk
 from tests.sim.member import CLOCK_ERROR, Settings, SimulatedMember, base_config
 from tests.sim.network import VotedTwice
-from tests.sim.trouble import Theme, Trouble
-from tests.sim.users import Registrar, users_of
+from tests.sim.users import UserAdmin, create_auth_clients
 from tests.sim.v2_clients import V2Client, V2Watcher, compare_v2_snapshot, settle_v2
 from tests.sim.watchers import WatchClient
 
-PROBE_S = 20.0
-"""Then a put is done within this."""
+PROBE_TIMEOUT_S = 20.0
 
-SETTLE_S = 60.0
-"""So long after all trouble has ended everything must work again."""
+SETTLE_TIMEOUT_S = 60.0
+"""The cluster must recover within this time after the last fault."""
 
-WATCHERS_S = 20.0
-"""So long after that every watcher has seen the last event."""
+WATCHERS_TIMEOUT_S = 20.0
+"""Watchers must see the last event within this further time."""
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
-    """What a run was."""
-
+class RunResult:
     seed: int
     simulated_s: float
     events: int
     operations: int
-    answered: int
+    responses: int
     revisions: int
-    watched: int
+    watch_responses: int
     crashes: int
     terms: int
     digest: int
-    """Of all that clients were told: equal for equal runs."""
+    """A checksum of all client operations: equal for equal runs."""
     problems: tuple[str, ...]
     trace: tuple[str, ...]
 
 
-def settings_of(random: Random) -> Settings:
-    """The settings of a run."""
+def random_settings(random: Random) -> Settings:
     return Settings(
         election_timeout_s=1.0,
         heartbeat_interval_s=0.1,
@@ -73,18 +69,18 @@ def settings_of(random: Random) -> Settings:
     )
 
 
-def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool | None = None) -> Outcome:
-    """Runs a seed to its end, or to the first fault. Unless they are given, it also decides the theme and whether some
+def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool | None = None) -> RunResult:
+    """Runs a seed to its end, or to the first violation. By default the seed also decides the theme and whether some
     clients use the v2 API."""
     v2 = seed % 3 != 1 if v2 is None else v2
-    shape = Random(f"shape of {seed}")
+    scenario_rng = Random(f"shape of {seed}")
     if theme is None:
-        draw = shape.random()
+        draw = scenario_rng.random()
         theme = Theme.ELECTIONS if draw < 0.1 else Theme.MEMBERS if draw < 0.2 else Theme.ANYTHING
         if draw > 0.95:
             theme = Theme.POWER
-    settings = replace(settings_of(shape), lease_checkpoints=seed % 2 == 0, v2=v2)
-    size = shape.choice((1, 2, 3, 3, 3, 3, 5))
+    settings = replace(random_settings(scenario_rng), lease_checkpoints=seed % 2 == 0, v2=v2)
+    size = scenario_rng.choice((1, 2, 3, 3, 3, 3, 5))
     if theme is Theme.ELECTIONS:
         settings = replace(settings, pre_vote=False)
         size = 3
@@ -94,66 +90,69 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool
     elif theme is Theme.POWER:
         size = 1
     cluster = Cluster(seed, settings, base_config(), size, traced=traced)
-    clients, watchers = _people(cluster, shape, theme)
+    clients, watchers = _create_clients(cluster, scenario_rng, theme)
     if seed % 4 == 3 and theme is not Theme.ELECTIONS:
         clients += [BackupClient(cluster, 700), BackupClient(cluster, 701)]
     v2_watchers: list[V2Watcher] = []
     if v2:
         clients += [V2Client(cluster, 800), V2Client(cluster, 801)]
-        v2_watchers = [V2Watcher(cluster, 900, *watched) for watched in shape.sample(v2_model.WATCHED, 2)]
+        v2_watchers = [V2Watcher(cluster, 900, *path) for path in scenario_rng.sample(v2_model.WATCHED, 2)]
     problems: list[str] = []
     try:
-        with small_limits(shape, fast_syncs=theme is Theme.POWER, v2=v2):
-            _play(cluster, shape, theme, clients, watchers, v2_watchers)
-    except (Broken, VotedTwice) as error:
+        with small_limits(scenario_rng, fast_syncs=theme is Theme.POWER, v2=v2):
+            _run_scenario(cluster, scenario_rng, theme, clients, watchers, v2_watchers)
+    except (InvariantViolation, VotedTwice) as error:
         problems.append(str(error))
     cluster.history.operations += cluster.pending.values()
     if settings.auto_compaction_revisions:
         # whatever was compacted may have been so by the cluster itself
-        anything = CompactionRequest(revision=1 << 62)
-        cluster.history.operations.append(Operation(0.0, inf, Session(0, 0), anything, None))
+        any_compaction = CompactionRequest(revision=1 << 62)
+        cluster.history.operations.append(Operation(0.0, inf, Session(0, 0), any_compaction, None))
     problems += check(cluster.history, clock_error=2 * CLOCK_ERROR)
     if not problems:  # the log of an aborted run may lack acknowledged writes
         problems += v2_model.check(cluster.v2)
     history = cluster.history
-    return Outcome(
+    return RunResult(
         seed,
         cluster.scheduler.now_s,
-        cluster.scheduler.events,
+        cluster.scheduler.event_count,
         len(history.operations) + len(cluster.v2.operations),
         sum(operation.outcome is not None for operation in history.operations),
         len(history.revisions),
         sum(len(watch.received) for watch in history.watches),
         cluster.crashes,
-        len(cluster.terms),
+        len(cluster.leaders_by_term),
         zlib.crc32("".join(map(str, (*history.operations, *cluster.v2.operations))).encode()),
         tuple(problems),
         tuple(cluster.trace),
     )
 
 
-def _people(cluster: Cluster, shape: Random, theme: Theme) -> tuple[list[Client], list[WatchClient]]:
-    """Who uses the cluster."""
-    few = theme in (Theme.ELECTIONS, Theme.POWER)
-    clients: list[Client] = [KvClient(cluster, number) for number in range(1 if few else shape.choice((2, 4, 6)))]
-    clients += [LeaseClient(cluster, 100 + number) for number in range(0 if few else shape.choice((0, 1, 2)))]
+def _create_clients(cluster: Cluster, scenario_rng: Random, theme: Theme) -> tuple[list[Client], list[WatchClient]]:
+    is_minimal = theme in (Theme.ELECTIONS, Theme.POWER)
+    clients: list[Client] = [
+        KvClient(cluster, number) for number in range(1 if is_minimal else scenario_rng.choice((2, 4, 6)))
+    ]
+    clients += [
+        LeaseClient(cluster, 100 + number) for number in range(0 if is_minimal else scenario_rng.choice((0, 1, 2)))
+    ]
     if theme is Theme.MEMBERS:
-        administrator = Administrator(cluster, 300, most_members=shape.choice((2, 3)))
-        administrator.think_s = 0.2
+        administrator = Administrator(cluster, 300, max_members=scenario_rng.choice((2, 3)))
+        administrator.think_time_s = 0.2
         clients.append(administrator)
-    elif not few and shape.random() < 0.4:
+    elif not is_minimal and scenario_rng.random() < 0.4:
         clients.append(Administrator(cluster, 300))
-    clients.append(Caretaker(cluster, 400))
-    if not few and shape.random() < 0.3:
+    clients.append(AlarmDisarmer(cluster, 400))
+    if not is_minimal and scenario_rng.random() < 0.3:
         clients.append(SlowClient(cluster, 500))
-    if not few and shape.random() < 0.4:
-        clients += users_of(cluster, readers=shape.choice((1, 3)))
-    return clients, [WatchClient(cluster, 200 + number) for number in range(shape.choice((1, 3)))]
+    if not is_minimal and scenario_rng.random() < 0.4:
+        clients += create_auth_clients(cluster, readers=scenario_rng.choice((1, 3)))
+    return clients, [WatchClient(cluster, 200 + number) for number in range(scenario_rng.choice((1, 3)))]
 
 
-def _play(
+def _run_scenario(
     cluster: Cluster,
-    shape: Random,
+    scenario_rng: Random,
     theme: Theme,
     clients: list[Client],
     watchers: list[WatchClient],
@@ -161,38 +160,38 @@ def _play(
 ) -> None:
     scheduler = cluster.scheduler
     cluster.start_all()
-    for one in (*watchers, *v2_watchers):
-        one.begin()
-    for _ in range(shape.choice((1, 2, 3))):
+    for any_watcher in (*watchers, *v2_watchers):
+        any_watcher.schedule_next()
+    for _ in range(scenario_rng.choice((1, 2, 3))):
         cluster.note(0, "clients begin")
-        cluster.busy = True
+        cluster.clients_active = True
         for watcher in watchers:
-            watcher.restless = True
+            watcher.is_erratic = True
         for client in clients:
             if isinstance(client, SlowClient):
-                client.think_s = 2.0
+                client.think_time_s = 2.0
             elif isinstance(client, V2Client):
-                client.think_s = 0.2 if theme is Theme.ELECTIONS else shape.choice((0.03, 0.1))
+                client.think_time_s = 0.2 if theme is Theme.ELECTIONS else scenario_rng.choice((0.03, 0.1))
             elif theme is Theme.POWER and isinstance(client, KvClient):
-                client.think_s = 0.02
-            elif not isinstance(client, Administrator | Caretaker | Registrar | BackupClient):
-                client.think_s = 0.2 if theme is Theme.ELECTIONS else shape.choice((0.01, 0.05, 0.2))
-            client.begin()
-        trouble = Trouble(cluster, shape, theme)
-        trouble.begin()
-        scheduler.run_until(scheduler.now_s + shape.uniform(3.0, 9.0))
-        trouble.end()
-        cluster.note(0, "trouble ends")
-        scheduler.run_until(scheduler.now_s + shape.uniform(0.5, 3.0))
-        cluster.busy = False
+                client.think_time_s = 0.02
+            elif not isinstance(client, Administrator | AlarmDisarmer | UserAdmin | BackupClient):
+                client.think_time_s = 0.2 if theme is Theme.ELECTIONS else scenario_rng.choice((0.01, 0.05, 0.2))
+            client.schedule_next()
+        faults = FaultInjector(cluster, scenario_rng, theme)
+        faults.start()
+        scheduler.run_until(scheduler.now_s + scenario_rng.uniform(3.0, 9.0))
+        faults.stop()
+        cluster.note(0, "faults end")
+        scheduler.run_until(scheduler.now_s + scenario_rng.uniform(0.5, 3.0))
+        cluster.clients_active = False
         for watcher in watchers:
-            watcher.restless = False
+            watcher.is_erratic = False
         _settle(cluster, watchers, v2_watchers)
     check_one_bad_disk(cluster)
-    quiet = Quiet(cluster)
-    if not scheduler.run_until(scheduler.now_s + SETTLE_S, quiet):
-        raise Broken(f"the cluster did not settle after a bad disk: {quiet.why()}")
-    cluster.compare()
+    is_settled = SettledCheck(cluster)
+    if not scheduler.run_until(scheduler.now_s + SETTLE_TIMEOUT_S, is_settled):
+        raise InvariantViolation(f"the cluster did not settle after a bad disk: {is_settled.describe()}")
+    cluster.check_stores_equal()
     if v2_watchers:
         settle_v2(cluster, v2_watchers)
         compare_v2_snapshot(cluster)
@@ -201,108 +200,109 @@ def _play(
 
 
 def _settle(cluster: Cluster, watchers: list[WatchClient], v2_watchers: list[V2Watcher]) -> None:
-    """Nothing bad happens any more, and nobody asks for anything: all must come to the same, and soon."""
+    """Without faults and requests, all members must converge soon."""
     scheduler = cluster.scheduler
-    until_s = scheduler.now_s + SETTLE_S
-    cluster.note(0, "all is to settle")
-    quiet = Quiet(cluster)
-    if not scheduler.run_until(until_s, quiet):
-        raise Broken(f"the cluster did not settle: {quiet.why()}")
-    while cluster.leases():
+    until_s = scheduler.now_s + SETTLE_TIMEOUT_S
+    cluster.note(0, "waiting for the cluster to settle")
+    is_settled = SettledCheck(cluster)
+    if not scheduler.run_until(until_s, is_settled):
+        raise InvariantViolation(f"the cluster did not settle: {is_settled.describe()}")
+    while cluster.lease_count():
         if scheduler.now_s > until_s:
-            raise Broken(f"{cluster.leases()} leases that nobody keeps alive do not end")
-        cluster.meet_all()
-        scheduler.run_until(scheduler.now_s + 1.0, lambda: cluster.leases() == 0)
+            raise InvariantViolation(f"{cluster.lease_count()} leases without keep-alives do not expire")
+        cluster.provision_all()
+        scheduler.run_until(scheduler.now_s + 1.0, lambda: cluster.lease_count() == 0)
     if v2_watchers:
         settle_v2(cluster, v2_watchers)
-    _probe(cluster)
-    if not scheduler.run_until(until_s, Quiet(cluster)):
-        raise Broken("the cluster did not settle after a put")
-    _end_quiet_hours(cluster)
-    if not scheduler.run_until(until_s, Quiet(cluster)):
-        raise Broken("the cluster did not settle after a slow request")
-    cluster.compare()
+    _check_put_succeeds(cluster)
+    if not scheduler.run_until(until_s, SettledCheck(cluster)):
+        raise InvariantViolation("the cluster did not settle after a put")
+    _check_leader_stable_after_idle(cluster)
+    if not scheduler.run_until(until_s, SettledCheck(cluster)):
+        raise InvariantViolation("the cluster did not settle after a slow request")
+    cluster.check_stores_equal()
     last = cluster.history.revisions[-1].number if cluster.history.revisions else 1
 
-    def seen() -> bool:
+    def all_seen() -> bool:
         return all(watcher.has_seen(last) for watcher in watchers)
 
-    until_s = min(until_s, scheduler.now_s + WATCHERS_S)
-    while not seen():
+    until_s = min(until_s, scheduler.now_s + WATCHERS_TIMEOUT_S)
+    while not all_seen():
         if scheduler.now_s > until_s:
-            raise Broken(f"a watcher did not come to revision {last}")
+            raise InvariantViolation(f"a watcher did not come to revision {last}")
         for watcher in watchers:
             if not watcher.has_seen(last):
-                watcher.ask_progress()
-        scheduler.run_until(scheduler.now_s + 1.0, seen)
+                watcher.request_progress()
+        scheduler.run_until(scheduler.now_s + 1.0, all_seen)
     for watcher in watchers:
-        watcher.must_have_seen(last)
+        watcher.expect_seen_up_to(last)
 
 
-def _end_quiet_hours(cluster: Cluster) -> None:
-    """Nothing was asked for longer than an election timeout; then something comes that takes a while. The leader stays:
-    another one would give all leases their full time again."""
+def _check_leader_stable_after_idle(cluster: Cluster) -> None:
+    """After an idle period longer than an election timeout, a slow request must not change the leader: a new one would
+    extend all leases to their full TTL."""
     scheduler = cluster.scheduler
     scheduler.run_until(scheduler.now_s + scheduler.random.uniform(1.0, 3.0) * cluster.settings.election_timeout_s)
-    term = max(cluster.terms)
-    ended: list[object] = []
-    Client(cluster, 2000).ask(DeleteRangeRequest(key=SLOW), ended.append)
-    scheduler.run_until(inf, lambda: bool(ended))
-    if max(cluster.terms) != term:
-        raise Broken(f"leadership moved, from term {term} to {max(cluster.terms)}, though nothing was wrong")
+    term = max(cluster.leaders_by_term)
+    outcomes: list[object] = []
+    Client(cluster, 2000).send_request(DeleteRangeRequest(key=SLOW_KEY), outcomes.append)
+    scheduler.run_until(inf, lambda: bool(outcomes))
+    if max(cluster.leaders_by_term) != term:
+        raise InvariantViolation(
+            f"leadership moved, from term {term} to {max(cluster.leaders_by_term)}, though nothing was wrong"
+        )
 
 
-def _probe(cluster: Cluster) -> None:
-    """A put is done soon; it brings the store to where every watch has begun.
+def _check_put_succeeds(cluster: Cluster) -> None:
+    """A put must succeed soon; it also advances the store to every watch's start revision.
 
-    Where there is no space left, what an operator does about it (a compaction, then the end of the alarms) must help.
+    Under NOSPACE, compacting and disarming the alarms must suffice.
     """
     cluster.probes += 1
     probe = Probe(cluster, 1000 + cluster.probes)
-    caretaker = Caretaker(cluster, 0)
-    caretaker.think_s = 0.1
-    cluster.busy = True
-    caretaker.begin()
-    probe.begin()
-    done = cluster.scheduler.run_until(cluster.scheduler.now_s + PROBE_S, lambda: probe.done)
-    cluster.busy = False
+    disarmer = AlarmDisarmer(cluster, 0)
+    disarmer.think_time_s = 0.1
+    cluster.clients_active = True
+    disarmer.schedule_next()
+    probe.schedule_next()
+    done = cluster.scheduler.run_until(cluster.scheduler.now_s + PROBE_TIMEOUT_S, lambda: probe.done)
+    cluster.clients_active = False
     if not done:
-        raise Broken("a put is not done though nothing is in its way")
+        raise InvariantViolation("a put does not succeed without faults")
 
 
-class Quiet:
-    """Whether the cluster has been settled for a second, so that what was under way has come to its end."""
+class SettledCheck:
+    """Whether the cluster has been settled for a second, so that work in flight has finished."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._next_look_s = 0.0
+        self._next_check_s = 0.0
         self._since: tuple[float, int] | None = None
 
     def __call__(self) -> bool:
         cluster = self._cluster
         now_s = cluster.scheduler.now_s
-        if now_s < self._next_look_s:
+        if now_s < self._next_check_s:
             return False
-        self._next_look_s = now_s + 0.05
-        cluster.meet_all()
-        if not cluster.settled():
+        self._next_check_s = now_s + 0.05
+        cluster.provision_all()
+        if not cluster.is_settled():
             self._since = None
             return False
-        if self._since is None or self._since[1] != cluster.most_entries:
-            self._since = (now_s, cluster.most_entries)
+        if self._since is None or self._since[1] != cluster.max_delivered_index:
+            self._since = (now_s, cluster.max_delivered_index)
         return now_s - self._since[0] > 1.0
 
-    def why(self) -> str:
-        """What is missing."""
-        return "; ".join(_where(member, self._cluster) for member in self._cluster.members.values())
+    def describe(self) -> str:
+        return "; ".join(_describe_member(member, self._cluster) for member in self._cluster.members.values())
 
 
-def _where(member: SimulatedMember, cluster: Cluster) -> str:
+def _describe_member(member: SimulatedMember, cluster: Cluster) -> str:
     generation = member.generation
     if generation is None:
-        return f"{member.id:x} is down ({member.finished})"
+        return f"{member.id:x} is down ({member.exit_reason})"
     state = generation.driver.state()
     return (
         f"{member.id:x} term {state['term']} leader {state['leader']:x} committed {state['committed']} "
-        f"applied {generation.store.cursor.index} of {cluster.most_entries} serving {generation.serving}"
+        f"applied {generation.store.cursor.index} of {cluster.max_delivered_index} serving {generation.serving}"
     )

@@ -1,5 +1,5 @@
-"""Many seeds, on all cores. Each class of seeds runs in a process with a hash seed of its own, so that an order of sets
-that decided anything would show, and yet every seed replays."""
+"""Runs many seeds on all cores. Each class of seeds runs in a process with its own hash seed, so that a dependency on
+set order shows, while every seed still replays."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
-from tests.sim.run import Outcome, run
+from tests.sim.run import RunResult, run
 
 REPOSITORY = Path(__file__).parents[2]
 CLASSES = 4
@@ -29,7 +29,7 @@ def hash_seed(seed: int) -> int:
 
 @dataclass(slots=True)
 class Report:
-    """What many runs were, all together."""
+    """The totals of many runs."""
 
     seeds: int = 0
     took_s: float = 0.0
@@ -39,7 +39,7 @@ class Report:
     failures: list[str] = field(default_factory=list)
 
     def add(self, line: dict[str, Any]) -> None:
-        """One run, as its process told of it."""
+        """Adds one run, as its process reported it."""
         self.seeds += 1
         self.simulated_s += line["simulated_s"]
         self.operations += line["operations"]
@@ -47,8 +47,7 @@ class Report:
         if line["failure"]:
             self.failures.append(line["failure"])
 
-    def text(self) -> str:
-        """For people."""
+    def summary(self) -> str:
         took_s = max(self.took_s, 1e-9)
         return (
             f"{self.seeds} seeds in {took_s:.1f} s ({self.seeds / took_s:.2f} per second): "
@@ -59,28 +58,28 @@ class Report:
 
 
 def run_seeds(seeds: Iterable[int], on_failure: Callable[[str], object] = lambda text: None) -> Report:
-    """Runs them all; `failures` has a text for each that failed, and `on_failure` is told of each at once."""
+    """`failures` has a text for each failed seed; `on_failure` gets each at once."""
     by_class: dict[int, list[int]] = {}
     for seed in seeds:
         by_class.setdefault(hash_seed(seed), []).append(seed)
     began = time.perf_counter()
     lines: SimpleQueue[str | None] = SimpleQueue()
-    processes = [_start_class(number, of_class) for number, of_class in by_class.items()]
+    processes = [_start_class(number, class_seeds) for number, class_seeds in by_class.items()]
     readers = [threading.Thread(target=_read, args=(process, lines)) for process in processes]
     for reader in readers:
         reader.start()
     report = Report()
     try:
-        open_ = len(processes)
-        while open_:
+        running = len(processes)
+        while running:
             line = lines.get()
             if line is None:
-                open_ -= 1
+                running -= 1
                 continue
-            run_ = json.loads(line)
-            report.add(run_)
-            if run_["failure"]:
-                on_failure(run_["failure"])
+            result = json.loads(line)
+            report.add(result)
+            if result["failure"]:
+                on_failure(result["failure"])
         for process in processes:
             if process.wait():
                 report.failures.append(f"a process of the simulator ended with {process.returncode}")
@@ -98,8 +97,8 @@ def run_seeds(seeds: Iterable[int], on_failure: Callable[[str], object] = lambda
     return report
 
 
-def digest_under(number: int, seed: int) -> int:
-    """Of what clients were told in the run of a seed, in a process with this hash seed."""
+def digest_with_hash_seed(number: int, seed: int) -> int:
+    """The digest of a seed's client operations, in a process with this hash seed."""
     with _start_class(number, [seed]) as process:
         output, _ = process.communicate()
     digest: int = json.loads(output)["digest"]
@@ -119,15 +118,15 @@ def _read(process: subprocess.Popen[str], lines: SimpleQueue[str | None]) -> Non
     lines.put(None)
 
 
-def replay(seed: int, lines: int = TRACE_LINES) -> Outcome:
+def replay(seed: int, lines: int = TRACE_LINES) -> RunResult:
     """Runs a seed again, and prints the end of its trace and what is wrong."""
     outcome = run(seed, traced=True)
     print(describe(outcome, lines))
     return outcome
 
 
-def describe(outcome: Outcome, lines: int = TRACE_LINES) -> str:
-    """A run for people: the end of its trace, and what is wrong with it."""
+def describe(outcome: RunResult, lines: int = TRACE_LINES) -> str:
+    """The end of a run's trace, and its problems."""
     problems = [f"PROBLEM: {problem}" for problem in outcome.problems] or ["no problem"]
     return "\n".join(
         [

@@ -1,10 +1,10 @@
-"""Snapshots of a simulated member: received whole, in one moment, but kept and decided on as the real ones."""
+"""A simulated member's snapshots: they arrive in one step, but are stored and accepted like real ones."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvorum.node import snapshot_files as places
+from kvorum.node import snapshot_files as snapshot_files
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.driver import Driver
 from tests.sim.clock import Scheduler
@@ -14,7 +14,7 @@ from tests.sim.worker import Worker
 
 
 class MemberSnapshots:
-    """`ReceivedSnapshots` of the driver, and what stands for the real receiver: one snapshot at a time."""
+    """The driver's `ReceivedSnapshots`, and a stand-in for the real receiver: one snapshot at a time."""
 
     def __init__(self, snap_path: str, databases: Directories, worker: Worker, scheduler: Scheduler) -> None:
         self.driver: Driver
@@ -22,24 +22,24 @@ class MemberSnapshots:
         self._databases = databases
         self._worker = worker
         self._scheduler = scheduler
-        self._index = 0  # of the one that waits for the core's word, or was decided on
+        self._index = 0  # of the snapshot that awaits the core's decision, or was accepted
 
     # ReceivedSnapshots
 
     def mark_for_install(self, index: int) -> None:
         """See ReceivedSnapshots."""
         assert index == self._index
-        places.mark_committed(self._snap_path, index, self._databases)
+        snapshot_files.mark_committed(self._snap_path, index, self._databases)
 
     def reject(self, index: int) -> None:
         """See ReceivedSnapshots."""
         assert index == self._index
         self._index = 0
-        self._aside(lambda: places.discard_received(self._snap_path, index, self._databases))
+        self._run_in_background(lambda: snapshot_files.discard_received(self._snap_path, index, self._databases))
 
     def is_install_pending(self) -> bool:
         """See ReceivedSnapshots."""
-        return places.pending_snapshot_index(self._snap_path, self._databases) is not None
+        return snapshot_files.pending_snapshot_index(self._snap_path, self._databases) is not None
 
     def remove(self, path: str) -> None:
         """See ReceivedSnapshots."""
@@ -61,20 +61,22 @@ class MemberSnapshots:
         if snapshot.index <= commit:
             return True
         index = self._index = snapshot.index
-        arriving = places.snapshot_path(self._snap_path, index, places.RECEIVING)
+        receiving_path = snapshot_files.snapshot_path(self._snap_path, index, snapshot_files.RECEIVING)
         names = self._databases.list_names(self._snap_path)
-        if index in places.snapshot_indexes(names, places.RECEIVED):  # one that was refused is not removed yet
+        if index in snapshot_files.snapshot_indexes(
+            names, snapshot_files.RECEIVED
+        ):  # a rejected one is not removed yet
             self._index = 0
             return False
 
         def write() -> None:
-            self._databases.remove_tree(arriving)
-            self._databases.put(arriving, files)
-            places.mark_received(self._snap_path, index, self._databases)
+            self._databases.remove_tree(receiving_path)
+            self._databases.put(receiving_path, files)
+            snapshot_files.mark_received(self._snap_path, index, self._databases)
             self.driver.on_snapshot_received(message)
 
-        self._aside(write)
+        self._run_in_background(write)
         return True
 
-    def _aside(self, work: Callable[[], None]) -> None:
-        self._scheduler.after(self._scheduler.random.uniform(0.001, 0.2), lambda: self._worker.post(work))
+    def _run_in_background(self, work: Callable[[], None]) -> None:
+        self._scheduler.call_after(self._scheduler.random.uniform(0.001, 0.2), lambda: self._worker.post(work))

@@ -1,4 +1,4 @@
-"""The simulated database does what the real one does, and a crash takes from it what a crash may take."""
+"""The simulated database behaves like RocksDB, also in a crash."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ STEPS = st.lists(
 )
 
 
-def everything(database: Database, start: bytes, end: bytes) -> list[object]:
-    """All that can be read of a range."""
+def read_all_ways(database: Database, start: bytes, end: bytes) -> list[object]:
+    """The results of every read method for a range."""
     seeker = database.seeker()
     seeker.seek(start)
     sought = []
@@ -54,7 +54,9 @@ def everything(database: Database, start: bytes, end: bytes) -> list[object]:
 
 @settings(max_examples=rounds(40), deadline=None)
 @given(steps=STEPS, start=ROWS, end=ROWS)
-def test_it_reads_as_the_real_one(steps: list[tuple[str, dict[bytes, bytes | None]]], start: bytes, end: bytes) -> None:
+def test_simulated_database_reads_match_rocksdb(
+    steps: list[tuple[str, dict[bytes, bytes | None]]], start: bytes, end: bytes
+) -> None:
     with tempfile.TemporaryDirectory(prefix="kvorum-sim-") as directory:
         path = str(Path(directory) / "db")
         real, files = Database(path), DatabaseFiles()
@@ -72,12 +74,14 @@ def test_it_reads_as_the_real_one(steps: list[tuple[str, dict[bytes, bytes | Non
                 elif step == "flush":
                     assert database.flush() == database.position.cursor
             if step == "open readers":
-                readers.append([(one.scan_committed(b"a", b"z"), one.scan(b"a", b"z")) for one in (real, simulated)])
+                readers.append(
+                    [(opened.scan_committed(b"a", b"z"), opened.scan(b"a", b"z")) for opened in (real, simulated)]
+                )
             elif step == "reopen" and not readers:
                 real.close()
                 simulated.close()
                 real, simulated = Database(path), SimulatedDatabase(files)
-            assert everything(real, start, end) == everything(simulated, start, end)
+            assert read_all_ways(real, start, end) == read_all_ways(simulated, start, end)
         for (committed, scanned), (model_committed, model_scanned) in readers:
             assert list(committed) == list(model_committed)
             assert list(scanned) == list(model_scanned)
@@ -85,22 +89,22 @@ def test_it_reads_as_the_real_one(steps: list[tuple[str, dict[bytes, bytes | Non
         real.close()
 
 
-def test_a_crash_leaves_first_writes_but_no_later_without_an_earlier_one() -> None:
+def test_crash_keeps_a_prefix_of_unflushed_writes() -> None:
     files = DatabaseFiles()
     database = SimulatedDatabase(files)
     database.write_unbatched([(b"a", b"0")])
     database.flush()
     for number in range(1, 4):
         database.write_unbatched([(b"a", b"%d" % number), (b"b%d" % number, b"")])
-    left = set()
+    outcomes = set()
     for seed in range(40):
         after = SimulatedDatabase(files.crash(Random(seed)))
-        left.add(tuple(after.scan(b"a", b"z")))
+        outcomes.add(tuple(after.scan(b"a", b"z")))
     written = [(b"b1", b""), (b"b2", b""), (b"b3", b"")]
-    assert left == {((b"a", b"%d" % number), *written[:number]) for number in range(4)}
+    assert outcomes == {((b"a", b"%d" % number), *written[:number]) for number in range(4)}
 
 
-def test_nothing_is_read_or_written_after_it_was_closed() -> None:
+def test_closed_database_rejects_reads_and_writes() -> None:
     database = SimulatedDatabase(DatabaseFiles())
     database.close()
     with pytest.raises(AssertionError):

@@ -1,4 +1,4 @@
-"""Whole clusters under trouble, from seeds: nothing that clients were told may be wrong, whatever happens."""
+"""Simulated clusters under random faults: no client may get a wrong response."""
 
 from __future__ import annotations
 
@@ -6,28 +6,28 @@ import pytest
 
 from tests.seeds import rounds
 from tests.sim.run import run
-from tests.sim.seeds import digest_under, run_seeds
+from tests.sim.seeds import digest_with_hash_seed, run_seeds
 
 SEEDS = rounds(40, "KVORUM_SIM_SEEDS")
 
 
 @pytest.mark.parametrize("seed", [3, pytest.param(7, marks=pytest.mark.full)])
-def test_a_seed_replays_exactly(seed: int) -> None:
+def test_same_seed_replays_identically(seed: int) -> None:
     """Also when it is traced."""
-    one, other = run(seed), run(seed, traced=True)
-    assert one.digest == other.digest
-    assert one.events == other.events
+    first, second = run(seed), run(seed, traced=True)
+    assert first.digest == second.digest
+    assert first.events == second.events
 
 
 @pytest.mark.parametrize("seed", [pytest.param(2, marks=pytest.mark.full), 5])
-def test_no_order_of_sets_decides_anything(seed: int) -> None:
-    assert digest_under(1, seed) == digest_under(2, seed)
+def test_result_does_not_depend_on_hash_seed(seed: int) -> None:
+    assert digest_with_hash_seed(1, seed) == digest_with_hash_seed(2, seed)
 
 
 # Last, because it can use all cores if the other workers have finished.
-def test_seeds() -> None:
+def test_simulated_clusters_violate_no_invariant_under_random_faults() -> None:
     """`make sim SEEDS=…` runs more of them, `make sim SEED=…` one again, with its trace."""
     report = run_seeds(range(1, 1 + SEEDS))
     assert report.seeds == SEEDS, "a process of the simulator ended early"
-    assert not report.failures, "\n".join([*report.failures, report.text()])
-    print(report.text())
+    assert not report.failures, "\n".join([*report.failures, report.summary()])
+    print(report.summary())

@@ -1,7 +1,7 @@
-"""Users of the simulated cluster. One administrator gives them rights and takes these away again; nobody may read by a
-right that was taken away before the read began, nor be refused while he surely has it.
+"""Users of the simulated cluster. An administrator grants and revokes their permissions. A read that began after a
+revocation must fail, and one that is certainly permitted must not be denied.
 
-Everybody else calls with a certificate that names root, so all that clients do is done with users on.
+All other clients use a certificate for root, so they also run with authentication enabled.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from kvorum.pb.rpc_pb2 import (
     RangeRequest,
 )
 from tests.sim.clients import END, METHODS, PREFIX, Client, Outcome
-from tests.sim.cluster import Broken, Cluster
+from tests.sim.cluster import Cluster, InvariantViolation
 
 _AUTH = "/etcdserverpb.Auth/"
 METHODS.update(
@@ -61,91 +61,93 @@ METHODS.update(
 )
 
 ROOT = "root"
-THERE_ALREADY = (errors.USER_ALREADY_EXIST, errors.ROLE_ALREADY_EXIST)
-REFUSED_RIGHTS = (errors.PERMISSION_DENIED, errors.USER_NOT_FOUND, errors.USER_EMPTY)
+ALREADY_EXISTS = (errors.USER_ALREADY_EXIST, errors.ROLE_ALREADY_EXIST)
+AUTH_ERRORS = (errors.PERMISSION_DENIED, errors.USER_NOT_FOUND, errors.USER_EMPTY)
 
 
 @dataclass(eq=False)
-class Visitor:
-    """A user that comes once, and the times between which he surely may read, and from which on he surely may not."""
+class TemporaryUser:
+    """A user who certainly may read between the first two times, and certainly may not from the third."""
 
     name: str
-    may_from_s: float = inf
-    may_until_s: float = inf
-    may_not_from_s: float = inf
+    granted_at_s: float = inf
+    revoke_sent_at_s: float = inf
+    revoked_at_s: float = inf
 
-    def judge(self, began_s: float, ended_s: float, outcome: Outcome) -> None:
-        """Raises Broken for an answer that he cannot have got."""
+    def check_read(self, began_s: float, ended_s: float, outcome: Outcome) -> None:
+        """Raises InvariantViolation for an impossible outcome."""
         if isinstance(outcome, Status):
-            if outcome in REFUSED_RIGHTS and self.may_from_s <= began_s and ended_s <= self.may_until_s:
-                raise Broken(f"{self.name} was refused what he might do: {outcome.message}")
-        elif outcome is not None and self.may_not_from_s <= began_s:
-            raise Broken(f"{self.name} read at {began_s} by a right that was taken away at {self.may_not_from_s}")
+            if outcome in AUTH_ERRORS and self.granted_at_s <= began_s and ended_s <= self.revoke_sent_at_s:
+                raise InvariantViolation(f"{self.name} was denied a permitted read: {outcome.message}")
+        elif outcome is not None and self.revoked_at_s <= began_s:
+            raise InvariantViolation(
+                f"{self.name} read at {began_s} with a permission that was revoked at {self.revoked_at_s}"
+            )
 
 
 Steps = Generator[Any, Outcome, None]
 
 
-class Registrar(Client):
-    """Turns users on, then lets one visitor after the other in and out.
+class UserAdmin(Client):
+    """Enables authentication, then grants and revokes access for one user after another.
 
-    Each has a name and a role of his own: a change of unknown outcome may still be done at any later time, and then
-    nothing is known of that visitor any more.
+    Each user has its own name and role: a change with an unknown outcome may be applied at any later time, after which
+    nothing is known about that user.
     """
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         super().__init__(cluster, number)
-        self.visitors: list[Visitor] = []
+        self.users: list[TemporaryUser] = []
         self._cluster = cluster
         self._steps: Steps | None = None
 
-    def begin(self) -> None:
-        """Goes to work, unless it is there already."""
+    def schedule_next(self) -> None:
+        """Starts the script, unless it is running."""
         if self._steps is None:
-            self._steps = self._work_on()
-            self.scheduler.after(self.random.uniform(0.0, 0.5), lambda: self._go_on(None))
+            self._steps = self._script()
+            self.scheduler.call_after(self.random.uniform(0.0, 0.5), lambda: self._resume(None))
 
-    def _go_on(self, outcome: Outcome) -> None:
+    def _resume(self, outcome: Outcome) -> None:
         assert self._steps is not None
-        wanted = None
-        if self.servers.busy:
+        step = None
+        if self.cluster_view.clients_active:
             with suppress(StopIteration):
-                wanted = self._steps.send(outcome)
-        if wanted is None:
+                step = self._steps.send(outcome)
+        if step is None:
             self._steps = None
-        elif isinstance(wanted, float):
-            self.scheduler.after(wanted, lambda: self._go_on(None))
+        elif isinstance(step, float):
+            self.scheduler.call_after(step, lambda: self._resume(None))
         else:
-            self.ask(wanted, self._go_on, recorded=False)
+            self.send_request(step, self._resume, recorded=False)
 
-    def _work_on(self) -> Steps:
+    def _script(self) -> Steps:
         for request in (
             AuthUserAddRequest(name=ROOT, password=ROOT),
             AuthUserGrantRoleRequest(user=ROOT, role=ROOT),
             AuthEnableRequest(),
         ):
-            while not is_done((yield request)):
+            while not was_applied((yield request)):
                 yield self.random.uniform(0.05, 0.5)
         while True:
-            yield from self._receive(Visitor(f"visitor{len(self.visitors)}"))
+            yield from self._grant_then_revoke(TemporaryUser(f"visitor{len(self.users)}"))
 
-    def _receive(self, visitor: Visitor) -> Steps:
-        name = visitor.name
-        self.visitors.append(visitor)
-        everything = Permission(permType=Permission.READ, key=PREFIX, range_end=END)
+    def _grant_then_revoke(self, user: TemporaryUser) -> Steps:
+        name = user.name
+        self.users.append(user)
+        read_all = Permission(permType=Permission.READ, key=PREFIX, range_end=END)
         for request in (
             AuthUserAddRequest(name=name, password=name),
             AuthRoleAddRequest(name=name),
-            AuthRoleGrantPermissionRequest(name=name, perm=everything),
+            AuthRoleGrantPermissionRequest(name=name, perm=read_all),
             AuthUserGrantRoleRequest(user=name, role=name),
         ):
-            if not is_done((yield request)):
+            if not was_applied((yield request)):
                 yield self.random.uniform(0.05, 0.5)
                 return
-        visitor.may_from_s = self.scheduler.now_s
+        user.granted_at_s = self.scheduler.now_s
         yield self.random.uniform(0.05, 1.5)
-        visitor.may_until_s = self.scheduler.now_s
-        taking = self.random.choice(
+        user.revoke_sent_at_s = self.scheduler.now_s
+        revocation = self.random.choice(
             (
                 AuthUserRevokeRoleRequest(name=name, role=name),
                 AuthRoleRevokePermissionRequest(role=name, key=PREFIX, range_end=END),
@@ -154,57 +156,57 @@ class Registrar(Client):
                 AuthUserChangePasswordRequest(name=name, password="another"),
             )
         )
-        if is_done((yield taking)):
-            visitor.may_not_from_s = self.scheduler.now_s
-            self._cluster.note(0, f"{type(taking).__name__} has ended the visit of {name}")
+        if was_applied((yield revocation)):
+            user.revoked_at_s = self.scheduler.now_s
+            self._cluster.note(0, f"{type(revocation).__name__} has revoked the access of {name}")
         yield self.random.uniform(0.05, 0.5)
 
 
-def is_done(outcome: Outcome) -> bool:
-    """Whether a change has surely been made."""
-    return outcome in THERE_ALREADY or not (outcome is None or isinstance(outcome, Status))
+def was_applied(outcome: Outcome) -> bool:
+    """Whether a change was certainly applied."""
+    return outcome in ALREADY_EXISTS or not (outcome is None or isinstance(outcome, Status))
 
 
 class Reader(Client):
-    """Logs in as one visitor after the other, and reads, also when he has gone."""
+    """Logs in as one user after another and reads, also after the revocation."""
 
-    def __init__(self, registrar: Registrar, number: int) -> None:
-        super().__init__(registrar.servers, number)
-        self._registrar = registrar
-        self._tokens: dict[Visitor, str] = {}
+    def __init__(self, admin: UserAdmin, number: int) -> None:
+        super().__init__(admin.cluster_view, number)
+        self._admin = admin
+        self._tokens: dict[TemporaryUser, str] = {}
 
-    def think(self) -> None:
-        latest = self._registrar.visitors[-2:]
+    def send_next_request(self) -> None:
+        latest = self._admin.users[-2:]
         if not latest:
-            self.begin()
+            self.schedule_next()
             return
-        visitor = self.random.choice(latest)
-        token = self._tokens.get(visitor)
+        user = self.random.choice(latest)
+        token = self._tokens.get(user)
         if token is None:
             self.token = ""
-            request = AuthenticateRequest(name=visitor.name, password=visitor.name)
-            self.ask(request, lambda outcome: self._on_login(visitor, outcome), recorded=False)
+            request = AuthenticateRequest(name=user.name, password=user.name)
+            self.send_request(request, lambda outcome: self._on_login(user, outcome), recorded=False)
             return
         began_s = self.scheduler.now_s
         self.token = token
         request = RangeRequest(key=PREFIX, range_end=END, limit=1)
-        self.ask(request, lambda outcome: self._on_read(visitor, began_s, outcome), recorded=False)
+        self.send_request(request, lambda outcome: self._on_read(user, began_s, outcome), recorded=False)
 
-    def _on_login(self, visitor: Visitor, outcome: Outcome) -> None:
+    def _on_login(self, user: TemporaryUser, outcome: Outcome) -> None:
         if isinstance(outcome, AuthenticateResponse):
-            self._tokens[visitor] = outcome.token
-        self.begin()
+            self._tokens[user] = outcome.token
+        self.schedule_next()
 
-    def _on_read(self, visitor: Visitor, began_s: float, outcome: Outcome) -> None:
-        visitor.judge(began_s, self.scheduler.now_s, outcome)
+    def _on_read(self, user: TemporaryUser, began_s: float, outcome: Outcome) -> None:
+        user.check_read(began_s, self.scheduler.now_s, outcome)
         if isinstance(outcome, Status) and outcome.code == Code.UNAUTHENTICATED:
-            del self._tokens[visitor]  # a member that restarts forgets them
-        self.begin()
+            del self._tokens[user]  # simple tokens do not survive a member's restart
+        self.schedule_next()
 
 
-def users_of(cluster: Cluster, readers: int) -> Iterator[Client]:
-    """The administrator, and those whom he lets in."""
-    registrar = Registrar(cluster, 600)
-    yield registrar
+def create_auth_clients(cluster: Cluster, readers: int) -> Iterator[Client]:
+    """The administrator and the readers."""
+    admin = UserAdmin(cluster, 600)
+    yield admin
     for number in range(readers):
-        yield Reader(registrar, 601 + number)
+        yield Reader(admin, 601 + number)

@@ -10,14 +10,14 @@ from urllib.parse import urlencode
 from kvorum.node.apply.v2 import rows, window
 from kvorum.wire.exchange import Request
 from tests.linearizability import v2
-from tests.sim.backups import Snapshot
-from tests.sim.clients import Client, delay_s, some_front
-from tests.sim.cluster import Broken
+from tests.sim.backups import SnapshotContents
+from tests.sim.clients import Client, client_latency_s, random_serving_front
+from tests.sim.cluster import InvariantViolation
 
-MARK_BYTES = 400
-"""A response takes no more while this much is on its way to the client."""
+HIGH_WATER_BYTES = 400
+"""A response is unwritable while this much is in flight to the client."""
 
-SETTLE_S = 20.0
+SETTLE_TIMEOUT_S = 20.0
 
 
 class SimulatedExchange:
@@ -36,14 +36,14 @@ class SimulatedExchange:
         self._read_s = read_s
         self._index = 0
         self._unread = deque()
-        self._is_over = False
-        self._generation = client.generation()
+        self._is_done = False
+        self._generation = client.pick_generation()
         self._front = None
-        self._timer = self._scheduler.after(timeout_s, self._give_up)
-        self._scheduler.after(delay_s(self._scheduler), self._arrive)
+        self._timer = self._scheduler.call_after(timeout_s, self._time_out)
+        self._scheduler.call_after(client_latency_s(self._scheduler), self._arrive)
 
     def _arrive(self):
-        front = self._front = some_front(self._scheduler, self._generation)
+        front = self._front = random_serving_front(self._scheduler, self._generation)
         if front is None:
             self.lost()
         else:
@@ -54,7 +54,7 @@ class SimulatedExchange:
 
     @property
     def writable(self):
-        return not self.ended and sum(map(len, self._unread)) < MARK_BYTES
+        return not self.ended and sum(map(len, self._unread)) < HIGH_WATER_BYTES
 
     def respond(self, status, headers, body):
         self.start(status, headers)
@@ -67,7 +67,7 @@ class SimulatedExchange:
     def write(self, chunk):
         if not self.ended:
             if not self._unread:
-                self._scheduler.after(delay_s(self._scheduler) + self._read_s, self._read)
+                self._scheduler.call_after(client_latency_s(self._scheduler) + self._read_s, self._read)
             self._unread.append(chunk)
 
     def finish(self):
@@ -77,20 +77,20 @@ class SimulatedExchange:
     # the client's side
 
     def _read(self):
-        while self._unread and not self._is_over:
+        while self._unread and not self._is_done:
             if line := self._unread.popleft():
                 self._on_json(self._index, json.loads(line))
             else:
-                self._end()
+                self._finish_call()
         self._front.worker.post(lambda: self.writable and self.on_writable and self.on_writable())
 
     def lost(self):
-        self._scheduler.after(self._scheduler.random.uniform(0.01, 0.3), self._end)
+        self._scheduler.call_after(self._scheduler.random.uniform(0.01, 0.3), self._finish_call)
 
-    def _give_up(self):
+    def _time_out(self):
         if self._front is not None:
             self._front.worker.post(self._disconnect)
-        self._end()
+        self._finish_call()
 
     def _disconnect(self):
         if not self.ended:
@@ -98,9 +98,9 @@ class SimulatedExchange:
             if self.on_disconnect is not None:
                 self.on_disconnect()
 
-    def _end(self):
-        if not self._is_over:
-            self._is_over = True
+    def _finish_call(self):
+        if not self._is_done:
+            self._is_done = True
             self._timer.cancel()
             if self._generation is not None:
                 self._generation.calls.pop(self, None)
@@ -114,18 +114,18 @@ class V2Client(Client):
         super().__init__(cluster, number)
         self._workload = v2.Workload(number, self.random, all_visible=False)
 
-    def think(self):
-        operation = v2.Operation(self._workload.call(), self.scheduler.now_s)
-        self.servers.v2.operations.append(operation)
+    def send_next_request(self):
+        operation = v2.Operation(self._workload.next_call(), self.scheduler.now_s)
+        self.cluster_view.v2.operations.append(operation)
 
         def on_json(index, response):
-            operation.end(self.scheduler.now_s, index, response)
-            self._workload.learn(response)
+            operation.finish(self.scheduler.now_s, index, response)
+            self._workload.on_response(response)
 
         def on_end():
             if operation.response is None:
                 self.member = None
-            self.begin()
+            self.schedule_next()
 
         SimulatedExchange(self, operation.call, self.random.choice((1.0, 3.0, 10.0)), on_json, on_end)
 
@@ -138,15 +138,17 @@ class V2Watcher(Client):
         self.watch = v2.Watch(path, recursive)
         cluster.v2.watches.append(self.watch)
 
-    def begin(self):
-        self.scheduler.after(self.random.choice((0.001, 0.001, 0.001, 0.05, 0.5)), self.think)
+    def schedule_next(self):
+        self.scheduler.call_after(self.random.choice((0.001, 0.001, 0.001, 0.05, 0.5)), self.send_next_request)
 
-    def think(self):
+    def send_next_request(self):
         random = self.random
         if random.random() < 0.3:
             self.member = None
         call = v2.Call("GET", self.watch.path, self.watch.params(stream=random.random() < 0.5))
-        SimulatedExchange(self, call, random.uniform(0.5, 4.0), self._on_json, self.begin, random.choice((0, 0, 0.2)))
+        SimulatedExchange(
+            self, call, random.uniform(0.5, 4.0), self._on_json, self.schedule_next, random.choice((0, 0, 0.2))
+        )
 
     def _on_json(self, index, response):
         code = response.get("errorCode")
@@ -154,13 +156,13 @@ class V2Watcher(Client):
             self.watch.events.append(response)
         elif code == v2.CLEARED and index - self.watch.next_index >= window.WINDOW_INDEXES:
             self.watch = v2.Watch(self.watch.path, self.watch.recursive, index + 1)
-            self.servers.v2.watches.append(self.watch)
+            self.cluster_view.v2.watches.append(self.watch)
         elif code != v2.INTERNAL:
-            raise Broken(f"v2: a watch from {self.watch.next_index} got {response}")
+            raise InvariantViolation(f"v2: a watch from {self.watch.next_index} got {response}")
 
-    def has_all(self):
+    def is_caught_up(self):
         """Whether it has the last event of its path that is not a refresh."""
-        log = self.servers.v2.log
+        log = self.cluster_view.v2.log
         events = (log[index][0] for index in range(self.watch.next_index, max(log, default=0) + 1))
         return not any(self.watch.covers(event["node"]["key"]) and event["action"] != "update" for event in events)
 
@@ -173,13 +175,13 @@ def settle_v2(cluster, watchers):
         if not all(generations):
             return ["a member is down"]
         tables = (rows.DEADLINES, rows.GARBAGE)
-        found = [row for one in generations for table in tables for row in _rows(one, table)]
-        return found + [f"the watch of {one.watch.path!r}" for one in watchers if not one.has_all()]
+        found = [row for item in generations for table in tables for row in _rows(item, table)]
+        return found + [f"the watch of {item.watch.path!r}" for item in watchers if not item.is_caught_up()]
 
-    until_s = cluster.scheduler.now_s + SETTLE_S
-    while left := leftovers():
+    until_s = cluster.scheduler.now_s + SETTLE_TIMEOUT_S
+    while remaining := leftovers():
         if cluster.scheduler.now_s > until_s:
-            raise Broken(f"v2: still waiting for {left}")
+            raise InvariantViolation(f"v2: still waiting for {remaining}")
         cluster.scheduler.run_until(cluster.scheduler.now_s + 0.5)
 
 
@@ -189,11 +191,11 @@ def compare_v2_snapshot(cluster):
     generation = cluster.members[scheduler.random.choice(list(cluster.membership()))].generation
     front, paths = generation.fronts[0], []
     front.worker.post(partial(front.take_snapshot, paths.append))
-    if not scheduler.run_until(scheduler.now_s + SETTLE_S, lambda: bool(paths)) or paths[0] is None:
-        raise Broken("a settled member makes no snapshot")
-    found = Snapshot(generation.member.disk.databases.read_and_remove(paths[0])).v2_rows
+    if not scheduler.run_until(scheduler.now_s + SETTLE_TIMEOUT_S, lambda: bool(paths)) or paths[0] is None:
+        raise InvariantViolation("a settled member makes no snapshot")
+    found = SnapshotContents(generation.member.disk.databases.read_and_remove(paths[0])).v2_rows
     if [(rows.V2 + row, value) for row, value in found] != _rows(generation, rows.V2):
-        raise Broken(f"v2: a snapshot has the rows {found}, its member {_rows(generation, rows.V2)}")
+        raise InvariantViolation(f"v2: a snapshot has the rows {found}, its member {_rows(generation, rows.V2)}")
 
 
 def _rows(generation, table):

@@ -1,4 +1,4 @@
-"""Clients that watch: several ranges on one stream, from one revision on, whatever becomes of the members."""
+"""Watch clients: several ranges on one stream, resumed across member failures."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from tests.linearizability.history import History, Received, Watch
-from tests.sim.clients import END, KEYS, PREFIX, Client, Servers, delay_s, some_front
+from tests.sim.clients import END, KEYS, PREFIX, Client, ClusterView, client_latency_s, random_serving_front
 from tests.sim.front import SimulatedFront, SimulatedStream
 from tests.sim.member import Generation
 
 POLL_S = 0.3
-EVERY_WATCH = -1
-"""The id in an answer that speaks of all watches of a stream."""
+ALL_WATCHES_ID = -1
+"""The watch id of a progress response for the whole stream."""
 
 
-class Watched:
-    """One thing that a client watches, over all streams; `watch` is what it has been sent since it began anew."""
+class WatchedRange:
+    """One range that a client watches across streams; `watch` has the responses since it last started over."""
 
     def __init__(self, random: Random, history: History) -> None:
         key, range_end = random.choice(((PREFIX, END), (PREFIX, b"\0"), (KEYS[0], b""), (KEYS[2], KEYS[5])))
@@ -38,83 +38,79 @@ class Watched:
         self._history = history
         self.watch: Watch | None = None
 
-    def create(self, watch_id: int) -> WatchCreateRequest:
-        """What a stream is asked: to go on after what was seen."""
-        create = WatchCreateRequest()
-        create.CopyFrom(self._create)
-        create.watch_id = watch_id
+    def create_request(self, watch_id: int) -> WatchCreateRequest:
+        """Resumes after the last revision seen."""
+        create_request = WatchCreateRequest()
+        create_request.CopyFrom(self._create)
+        create_request.watch_id = watch_id
         if self.watch is not None:
-            create.start_revision = self.watch.resume_revision()
-        return create
+            create_request.start_revision = self.watch.resume_revision()
+        return create_request
 
     def on_created(self, revision: int) -> None:
-        """It is owed everything from there on, if it was not told before from where."""
+        """Sets the start revision, unless the watch is resuming."""
         if self.watch is None:
-            self.begin(self._create.start_revision or revision + 1)
+            self.expect_from(self._create.start_revision or revision + 1)
 
-    def begin(self, start: int) -> None:
-        """It is owed everything from there on."""
-        create = self._create
+    def expect_from(self, start: int) -> None:
+        """Starts a new record, which must get all events from `start`."""
+        create_request = self._create
         self.watch = Watch(
-            create.key,
-            create.range_end,
+            create_request.key,
+            create_request.range_end,
             start,
-            prev_kv=create.prev_kv,
-            no_puts=WatchCreateRequest.NOPUT in create.filters,
-            no_deletes=WatchCreateRequest.NODELETE in create.filters,
+            prev_kv=create_request.prev_kv,
+            no_puts=WatchCreateRequest.NOPUT in create_request.filters,
+            no_deletes=WatchCreateRequest.NODELETE in create_request.filters,
         )
         self._history.watches.append(self.watch)
 
     def has_seen(self, revision: int) -> bool:
-        """Whether it was given everything up to there."""
+        """Whether all events up to that revision were received."""
         return self.watch is not None and self.watch.resume_revision() > revision
 
 
 class WatchClient(Client):
-    """Keeps a stream open somewhere."""
+    """Keeps a stream open to some member."""
 
-    def __init__(self, servers: Servers, number: int) -> None:
+    def __init__(self, servers: ClusterView, number: int) -> None:
         super().__init__(servers, number)
-        self.watched = [Watched(self.random, servers.history) for _ in range(self.random.choice((1, 1, 2, 4)))]
+        self.watched = [WatchedRange(self.random, servers.history) for _ in range(self.random.choice((1, 1, 2, 4)))]
         self.stream: _WatchStream | None = None
-        self.restless = False
-        """Leaves streams, reads slowly and cancels watches now and then."""
+        self.is_erratic = False
+        """Occasionally closes streams, reads slowly and cancels watches."""
 
-    def begin(self) -> None:
+    def schedule_next(self) -> None:
         """Opens a stream, now or as soon as a member takes it."""
-        generation = self.generation()
-        front = some_front(self.scheduler, generation)
+        generation = self.pick_generation()
+        front = random_serving_front(self.scheduler, generation)
         if generation is None or front is None:
             self.member = None
-            self.scheduler.after(self.random.uniform(0.05, 0.3), self.begin)
+            self.scheduler.call_after(self.random.uniform(0.05, 0.3), self.schedule_next)
             return
         self.stream = _WatchStream(self, generation, front)
 
-    def lose(self) -> None:
-        """The stream is of no use any more."""
+    def reconnect(self) -> None:
         self.stream = None
         self.member = None
-        self.scheduler.after(self.random.uniform(0.01, 0.3), self.begin)
+        self.scheduler.call_after(self.random.uniform(0.01, 0.3), self.schedule_next)
 
-    def ask_progress(self) -> None:
-        """Asks how far everything was given."""
+    def request_progress(self) -> None:
         if self.stream is not None:
-            self.stream.ask_progress()
+            self.stream.request_progress()
 
     def has_seen(self, revision: int) -> bool:
-        """Whether all was given up to there."""
         return all(watched.has_seen(revision) for watched in self.watched)
 
-    def must_have_seen(self, revision: int) -> None:
-        """Lets the checker know."""
+    def expect_seen_up_to(self, revision: int) -> None:
+        """Records the expectation for the checker."""
         for watched in self.watched:
             assert watched.watch is not None
             watched.watch.seen_to = revision
 
 
 class _WatchStream:
-    """One stream: left now and then for another one, or read slowly for a while; its watches are now and then canceled
-    and created again."""
+    """One stream. Occasionally it is replaced or read slowly, and its watches are canceled and recreated."""
 
     def __init__(self, client: WatchClient, generation: Generation, front: SimulatedFront) -> None:
         self._client = client
@@ -123,11 +119,11 @@ class _WatchStream:
         self._stream: SimulatedStream | None = None
         self._slow_until_s = 0.0
         self._last_id = 0
-        self._by_id: dict[int, Watched] = {}
+        self._by_id: dict[int, WatchedRange] = {}
         self._created: set[int] = set()
         self._canceling: set[int] = set()
         front.worker.post(self._open)
-        client.scheduler.after(POLL_S, self._look)
+        client.scheduler.call_after(POLL_S, self._poll)
 
     def _open(self) -> None:
         if self._client.stream is self:
@@ -135,89 +131,89 @@ class _WatchStream:
             for watched in self._client.watched:
                 self._create(watched)
 
-    def _create(self, watched: Watched) -> None:
+    def _create(self, watched: WatchedRange) -> None:
         self._last_id += 1
         self._by_id[self._last_id] = watched
-        self._say(WatchRequest(create_request=watched.create(self._last_id)))
+        self._send(WatchRequest(create_request=watched.create_request(self._last_id)))
 
-    def _say(self, request: WatchRequest) -> None:
+    def _send(self, request: WatchRequest) -> None:
         stream = self._stream
         if stream is not None:
             message = request.SerializeToString()
-            self._front.worker.post(lambda: stream.arrive(message))
+            self._front.worker.post(lambda: stream.receive(message))
 
-    def _leave(self) -> None:
+    def _close(self) -> None:
         if self._stream is not None:
             self._front.worker.post(self._stream.cancel)
-        self._client.lose()
+        self._client.reconnect()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         client = self._client
         if client.stream is not self:
             return
         random = client.random
-        if not self._generation.alive or (client.restless and random.random() < 0.05):
-            self._leave()
+        if not self._generation.alive or (client.is_erratic and random.random() < 0.05):
+            self._close()
             return
-        if client.restless and random.random() < 0.05:
+        if client.is_erratic and random.random() < 0.05:
             self._slow_until_s = client.scheduler.now_s + random.uniform(0.2, 3.0)
-        if client.restless and random.random() < 0.1:
-            known = sorted(self._created - self._canceling)
-            if known:
-                self._cancel(random.choice(known))
-        client.scheduler.after(POLL_S, self._look)
+        if client.is_erratic and random.random() < 0.1:
+            active_ids = sorted(self._created - self._canceling)
+            if active_ids:
+                self._cancel(random.choice(active_ids))
+        client.scheduler.call_after(POLL_S, self._poll)
 
     def _cancel(self, watch_id: int) -> None:
         self._canceling.add(watch_id)
-        self._say(WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch_id)))
+        self._send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch_id)))
 
-    def ask_progress(self) -> None:
+    def request_progress(self) -> None:
         """See WatchClient."""
-        self._say(WatchRequest(progress_request=WatchProgressRequest()))
+        self._send(WatchRequest(progress_request=WatchProgressRequest()))
 
-    def delay_s(self) -> float:
-        """See StreamEnd."""
+    def read_delay_s(self) -> float:
+        """See StreamClient."""
         scheduler = self._client.scheduler
-        return max(delay_s(scheduler), self._slow_until_s - scheduler.now_s)
+        return max(client_latency_s(scheduler), self._slow_until_s - scheduler.now_s)
 
-    def on_answer(self, message: bytes) -> None:
-        """See StreamEnd."""
+    def on_response(self, message: bytes) -> None:
+        """See StreamClient."""
         client = self._client
         if client.stream is not self:
             return
-        answer = WatchResponse.FromString(message)
-        watch_id = answer.watch_id
-        if answer.created and answer.canceled:
-            assert answer.cancel_reason == AUTH_CHANGED_REASON, answer  # users have just been turned on
-            self._leave()
-        elif answer.created:
+        response = WatchResponse.FromString(message)
+        watch_id = response.watch_id
+        if response.created and response.canceled:
+            assert response.cancel_reason == AUTH_CHANGED_REASON, response  # authentication has just been enabled
+            self._close()
+        elif response.created:
             self._created.add(watch_id)
-            self._by_id[watch_id].on_created(answer.header.revision)
-        elif answer.canceled:
-            self._on_canceled(watch_id, answer.compact_revision)
+            self._by_id[watch_id].on_created(response.header.revision)
+        elif response.canceled:
+            self._on_canceled(watch_id, response.compact_revision)
         else:
-            received = Received(client.scheduler.now_s, answer.header.revision, tuple(answer.events))
-            ids = self._created - self._canceling if watch_id == EVERY_WATCH else {watch_id}
-            for one in ids:
-                watch = self._by_id[one].watch
+            received = Received(client.scheduler.now_s, response.header.revision, tuple(response.events))
+            ids = self._created - self._canceling if watch_id == ALL_WATCHES_ID else {watch_id}
+            for target_id in ids:
+                watch = self._by_id[target_id].watch
                 assert watch is not None
                 watch.received.append(received)
 
     def _on_canceled(self, watch_id: int, compact_revision: int) -> None:
-        """By the client, or by a compaction: then its id stays taken until the client gives it back."""
+        """By the client, or by a compaction: then its id stays in use until the client cancels it."""
         watched = self._by_id[watch_id]
         if watch_id not in self._created:
             return  # the two crossed
         self._created.discard(watch_id)
         if compact_revision:
-            watched.begin(compact_revision)
+            watched.expect_from(compact_revision)
             if watch_id not in self._canceling:
                 self._cancel(watch_id)
         else:
-            assert watch_id in self._canceling, f"watch {watch_id} was canceled, and nobody asked for it"
+            assert watch_id in self._canceling, f"watch {watch_id} was canceled, but not by the client"
         self._create(watched)
 
     def on_end(self, _code: int, _text: str) -> None:
-        """See StreamEnd."""
+        """See StreamClient."""
         if self._client.stream is self:
-            self._client.lose()
+            self._client.reconnect()

@@ -1,4 +1,4 @@
-"""One process of a simulated member: it makes turns, each of which takes time, and hears nothing meanwhile."""
+"""One process of a simulated member: each loop iteration takes simulated time, during which it receives nothing."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Protocol
 
 from tests.sim.clock import MemberClock, Scheduler, SimulatedTimer
 
-POLL_S = 0.00002
-"""What passes between two looks at the clock within a turn."""
+CLOCK_READ_S = 0.00002
+"""The time that passes between two clock reads within an iteration."""
 
 
 class Crash(BaseException):
@@ -26,18 +26,18 @@ class Owner(Protocol):
         """A process of it died."""
 
     def on_failure(self, process: str, error: BaseException) -> None:
-        """A process of it raised what it must not raise."""
+        """One of its processes raised an unexpected exception."""
 
 
 class Worker:
-    """Turns of one process. `turn` returns after how many seconds it wants another one without being woken (inf: none).
+    """The event loop of one process. `run_once` returns the seconds until it must run again if not woken (inf: never).
 
-    `post` runs something in a turn: what arrives from outside the member, timers, ends of disk writes.
+    `post` runs a callback in an iteration: input from outside the member, timers, completed disk writes.
     """
 
     def __init__(self, name: str, owner: Owner, scheduler: Scheduler, clock: MemberClock) -> None:
         self.name = name
-        self.turn: Callable[[], float] = lambda: inf
+        self.run_once: Callable[[], float] = lambda: inf
         self._owner = owner
         self._scheduler = scheduler
         self._clock = clock
@@ -53,35 +53,34 @@ class Worker:
         return self._owner.alive
 
     def now(self) -> float:
-        """The member's monotonic clock, which goes on while a turn is made."""
+        """The member's monotonic clock, which advances during an iteration."""
         if self._running:
-            self._scheduler.elapsed_s += POLL_S
+            self._scheduler.elapsed_s += CLOCK_READ_S
         return self._clock()
 
     def wake(self) -> None:
-        """There is something to do."""
-        self._make_turn_at(self._scheduler.now_s)
+        self._schedule_run_at(self._scheduler.now_s)
 
     def post(self, work: Callable[[], None]) -> None:
-        """Runs `work` in the next turn, unless the member dies before."""
+        """Runs `work` in the next iteration, unless the member dies first."""
         if self._owner.alive:
             self._posted.append(work)
             self.wake()
 
-    def later(self, delay_s: float, work: Callable[[], None]) -> SimulatedTimer:
-        """Runs `work` in a turn when so much time has passed by the member's clock."""
-        return self._clock.after(delay_s, lambda: self.post(work))
+    def call_later(self, delay_s: float, work: Callable[[], None]) -> SimulatedTimer:
+        """The delay is measured by the member's clock."""
+        return self._clock.call_after(delay_s, lambda: self.post(work))
 
     def pause(self, seconds: float) -> None:
-        """It stands still so long."""
+        """Suspends the process."""
         self._busy_until = max(self._busy_until, self._scheduler.now_s) + seconds
         if self._timer is not None:
             due_s = self._due_s
             self._timer.cancel()
             self._timer = None
-            self._make_turn_at(due_s)
+            self._schedule_run_at(due_s)
 
-    def _make_turn_at(self, time_s: float) -> None:
+    def _schedule_run_at(self, time_s: float) -> None:
         if not self._owner.alive or self._running:
             return
         due_s = max(time_s, self._busy_until)
@@ -90,7 +89,7 @@ class Worker:
                 return
             self._timer.cancel()
         self._due_s = due_s
-        self._timer = self._scheduler.at(due_s, self._run)
+        self._timer = self._scheduler.call_at(due_s, self._run)
 
     def _run(self) -> None:
         self._timer = None
@@ -103,7 +102,7 @@ class Worker:
                 self._posted.popleft()()
                 if not self._owner.alive:  # it ended itself
                     return
-            patience_s = self.turn()
+            timeout_s = self.run_once()
         except Crash:
             self._owner.on_crash()
             return
@@ -116,6 +115,6 @@ class Worker:
             scheduler.elapsed_s = 0.0
         self._busy_until = scheduler.now_s + took_s + scheduler.random.uniform(0.00001, 0.0001)
         if self._posted:
-            patience_s = 0.0
-        if patience_s < inf:
-            self._make_turn_at(self._busy_until + patience_s / self._clock.rate)
+            timeout_s = 0.0
+        if timeout_s < inf:
+            self._schedule_run_at(self._busy_until + timeout_s / self._clock.rate)

@@ -17,7 +17,7 @@ WITH_V2 = "0bc06fb"
 """Release 0.7.0."""
 
 
-def export(commit: str, directory: Path) -> Path:
+def export_source_tree(commit: str, directory: Path) -> Path:
     """The source tree of a commit. Skips the test in a checkout without that history."""
     tree = directory / commit
     git = ["git", "-C", str(REPOSITORY)]
@@ -33,7 +33,7 @@ def export(commit: str, directory: Path) -> Path:
     return tree
 
 
-def install(member: Server, tree: Path | None) -> None:
+def use_source_tree(member: Server, tree: Path | None) -> None:
     """From its next start the member runs that tree; None selects the current code."""
     member.environment = {"PYTHONPATH": str(tree), "PYTHONSAFEPATH": "1", "PYTHONPYCACHEPREFIX": ""} if tree else {}
 

@@ -16,7 +16,7 @@ from kvorum.replication.catalog import CREATE
 from kvorum.replication.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import tool_path
-from tests.upgrade.releases import WITH_V2, export, install, release_of
+from tests.upgrade.releases import WITH_V2, export_source_tree, release_of, use_source_tree
 from tests.upgrade.test_rolling_upgrade import REPEATS, TIMEOUT_S, secure_cluster, writing
 from tests.v2 import FLAGS, V2
 
@@ -25,7 +25,7 @@ TENANT = {"keyspace": "alpha", "keyspace_user": "root", "keyspace_password": "te
 
 @pytest.fixture
 def cluster(tmp_path, tls):
-    with closing(secure_cluster(tmp_path, tls, export(WITH_V2, tmp_path), FLAGS)) as cluster:
+    with closing(secure_cluster(tmp_path, tls, export_source_tree(WITH_V2, tmp_path), FLAGS)) as cluster:
         cluster.start()
         yield cluster
 
@@ -36,7 +36,7 @@ def enable_auth(db, password):
     db.enable_auth()
 
 
-def test_nothing_is_lost_and_new_operations_wait_for_the_last_member(cluster, tls, tmp_path):
+def test_rolling_upgrade_keeps_data_and_gates_new_operations_until_last_member(cluster, tls, tmp_path):
     assert {release_of(member) for member in cluster.members} == {"0.7.0"}
     with Client(cluster.addresses, tls=tls, timeout=TIMEOUT_S) as db:
         enable_auth(db, "secret")
@@ -48,8 +48,8 @@ def test_nothing_is_lost_and_new_operations_wait_for_the_last_member(cluster, tl
         flags = f"--endpoints={member.address} --cacert={tls.ca} --cert={tls.certificate} --key={tls.key}"
         flags += f" --user=root:secret --dial-timeout={TIMEOUT_S}s --command-timeout={TIMEOUT_S}s"
         command = [tool_path("kvorumctl"), *flags.split(), *line.split()]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT_S)
-        return done.stderr if done.returncode else None
+        result = subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT_S)
+        return result.stderr if result.returncode else None
 
     def v2(member):
         with V2(member.address, tls) as probe:
@@ -65,7 +65,9 @@ def test_nothing_is_lost_and_new_operations_wait_for_the_last_member(cluster, tl
                 oldest = min(v2_keys)
                 assert db.delete(oldest).status == 200
                 del v2_keys[oldest]
-                assert {one["key"]: one["value"] for one in db.get("/queue").json["node"]["nodes"]} == v2_keys
+                assert {
+                    node_json["key"]: node_json["value"] for node_json in db.get("/queue").json["node"]["nodes"]
+                } == v2_keys
 
     def renew_under_nospace():
         with connect(first.address) as db, v2(first) as tree:
@@ -112,7 +114,7 @@ def test_nothing_is_lost_and_new_operations_wait_for_the_last_member(cluster, tl
                     change("THAW", attempt=Attempt(id=1))
                 member.kill() if member is last else member.stop()  # the last one replays its log
                 progress()
-                install(member, None)
+                use_source_tree(member, None)
                 member.start()
             progress()
             write_v2()
@@ -145,6 +147,6 @@ def test_nothing_is_lost_and_new_operations_wait_for_the_last_member(cluster, tl
     with connect(first.address) as db:
         db.get("k")  # waits for a leader
         db.call(replace, ChangeRequest(action="REPLACE", id=staged.id, version=1, revision=1, replaces=old.id))
-    install(last, tmp_path / WITH_V2)
+    use_source_tree(last, tmp_path / WITH_V2)
     last.launch()
     wait_until(lambda: last.log_records("(op 49, "), "the earlier release to stop", TIMEOUT_S)

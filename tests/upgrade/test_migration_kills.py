@@ -10,16 +10,16 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import hash_kv
 from tests.seeds import seed
-from tests.upgrade.releases import PREVIOUS, export, install
+from tests.upgrade.releases import PREVIOUS, export_source_tree, use_source_tree
 
 ROUNDS = int(os.environ.get("KVORUM_CRASH_ROUNDS", "3"))
 BATCHES = 10 * ROUNDS
 
 
-def test_kills_at_random_moments(tmp_path):
-    chosen = seed("KVORUM_CRASH_SEED")
-    print(f"KVORUM_CRASH_SEED={chosen}")
-    random, expected = Random(chosen), {}
+def test_random_kills_during_store_migration_lose_no_data(tmp_path):
+    run_seed = seed("KVORUM_CRASH_SEED")
+    print(f"KVORUM_CRASH_SEED={run_seed}")
+    random, expected = Random(run_seed), {}
 
     def write(api, batch):
         values = {b"%04d/%02d" % (batch, n): random.randbytes(random.choice((10, 3000))) for n in range(100)}
@@ -28,12 +28,12 @@ def test_kills_at_random_moments(tmp_path):
 
     # Frequent flushes make the intermediate states durable.
     with closing(Server(Kind.KVORUM, tmp_path, {"snapshot-count": "1"})) as member:
-        install(member, export(PREVIOUS, tmp_path))
+        use_source_tree(member, export_source_tree(PREVIOUS, tmp_path))
         member.start()
         with Api(member.address) as api:
             for batch in range(BATCHES):
                 write(api, batch)
-        install(member, None)
+        use_source_tree(member, None)
         for round_ in range(ROUNDS):
             time.sleep(random.random() * round_ / ROUNDS)
             member.kill()

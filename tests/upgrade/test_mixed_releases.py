@@ -17,12 +17,12 @@ from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import Api
 from tests.keyspaces import create_keyspace
 from tests.node.flags.parsing import config
-from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export, install
+from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export_source_tree, use_source_tree
 from tests.v2 import FLAGS, V2
 
 
 def test_users_are_rejected_until_every_member_supports_them(tmp_path):
-    oldest, previous = export(WITHOUT_AUTH, tmp_path), export(PREVIOUS, tmp_path)
+    oldest, previous = export_source_tree(WITHOUT_AUTH, tmp_path), export_source_tree(PREVIOUS, tmp_path)
     with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
         current, second, third = cluster.members
 
@@ -30,7 +30,7 @@ def test_users_are_rejected_until_every_member_supports_them(tmp_path):
             return call_json(current.address, f"/v3/{path}", request, 30)
 
         def restart(member, tree):
-            install(member, tree)
+            use_source_tree(member, tree)
             member.restart()
             call("kv/put", {"key": "aw=="})
 
@@ -40,8 +40,8 @@ def test_users_are_rejected_until_every_member_supports_them(tmp_path):
             assert {member for member in cluster.members if f"({member.name}," in str(raised.value)} == set(lacking)
             call("kv/put", {"key": "aw=="})
 
-        install(second, oldest)
-        install(third, oldest)
+        use_source_tree(second, oldest)
+        use_source_tree(third, oldest)
         cluster.start()
         assert_rejected(second, third)
         restart(second, None)
@@ -61,10 +61,10 @@ def test_users_are_rejected_until_every_member_supports_them(tmp_path):
 
 
 def test_keyspaces_are_rejected_until_every_member_supports_them(tmp_path):
-    previous = export(PREVIOUS, tmp_path)
+    previous = export_source_tree(PREVIOUS, tmp_path)
     with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
         current, _, older = cluster.members
-        install(older, previous)
+        use_source_tree(older, previous)
         cluster.start()
         with current.client() as db:
             db.get("k")  # linearizable, so it has applied every member's announcement
@@ -80,7 +80,7 @@ def test_keyspaces_are_rejected_until_every_member_supports_them(tmp_path):
         url = f"http://{older.peer_address}"
         assert fetch_hash(url, header.cluster_id, 0, config().peer_tls, 30, 1) == "404 page not found"
 
-        install(older, None)
+        use_source_tree(older, None)
         older.restart()
         create_keyspace(older, "alpha")
         for revision, member in enumerate(cluster.members, 2):
@@ -88,18 +88,18 @@ def test_keyspaces_are_rejected_until_every_member_supports_them(tmp_path):
                 assert db.put("k", "v").revision == revision
 
 
-def test_v2_writes_are_rejected_until_every_member_supports_them_and_then_applied_by_all(tmp_path):
-    previous = export(PREVIOUS, tmp_path)
+def test_v2_writes_are_rejected_until_every_member_supports_them(tmp_path):
+    previous = export_source_tree(PREVIOUS, tmp_path)
     with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
         current, other, older = cluster.members
         current.flags |= FLAGS
-        install(older, previous)
+        use_source_tree(older, previous)
         cluster.start()
         with V2(current.address) as db:
             assert 'capability "v2" requires an upgrade' in db.set("/k").json["cause"]
             assert db.get("/k", quorum="true").json["errorCode"] == 100
 
-            install(older, None)
+            use_source_tree(older, None)
             older.restart()
             wait_until(lambda: db.get("", quorum="true").status == 200, "a leader")
             assert db.set("/k", "v").status == 201

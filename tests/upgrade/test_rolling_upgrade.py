@@ -15,8 +15,8 @@ import pytest
 from kvorum import Client, EtcdError, __version__
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, wait_until
-from tests.servers import ALWAYS
-from tests.upgrade.releases import PREVIOUS, export, install, release_of
+from tests.servers import COMMON_FLAGS
+from tests.upgrade.releases import PREVIOUS, export_source_tree, release_of, use_source_tree
 
 WRITES = int(os.environ.get("KVORUM_UPGRADE_WRITES", "100"))
 WRITERS = 4
@@ -25,13 +25,13 @@ REPEATS = 300
 TIMEOUT_S = 60
 
 
-def secure_cluster(directory, tls, tree, more=()):
+def secure_cluster(directory, tls, tree, extra_flags=()):
     """Three members of that release, not yet started."""
     files = {"trusted-ca-file": tls.ca, "cert-file": tls.certificate, "key-file": tls.key, "client-cert-auth": "true"}
     flags = {side + name: str(value) for name, value in files.items() for side in ("", "peer-")}
-    cluster = Cluster(Kind.KVORUM, directory, 3, ALWAYS | flags | dict(more))
+    cluster = Cluster(Kind.KVORUM, directory, 3, COMMON_FLAGS | flags | dict(extra_flags))
     for member in cluster.members:
-        install(member, tree)
+        use_source_tree(member, tree)
         member.flags = {name: value.replace("http:", "https:") for name, value in member.flags.items()}
         member.flags |= dict.fromkeys(("listen-client-urls", "advertise-client-urls"), f"https://{member.address}")
         member.flags["listen-peer-urls"] = f"https://{member.peer_address}"
@@ -40,7 +40,7 @@ def secure_cluster(directory, tls, tree, more=()):
 
 @pytest.fixture
 def cluster(tmp_path, tls):
-    with closing(secure_cluster(tmp_path, tls, export(PREVIOUS, tmp_path))) as cluster:
+    with closing(secure_cluster(tmp_path, tls, export_source_tree(PREVIOUS, tmp_path))) as cluster:
         cluster.start()
         yield cluster
 
@@ -61,21 +61,21 @@ def writing(connect, acknowledged):
                     if not error.maybe_applied:
                         raise
 
-    def progress():
+    def wait_for_writes():
         target = len(acknowledged) + WRITES
-        wait_until(lambda: len(acknowledged) >= target or any(one.done() for one in writers), "writes", TIMEOUT_S)
+        wait_until(lambda: len(acknowledged) >= target or any(other.done() for other in writers), "writes", TIMEOUT_S)
 
     with ThreadPoolExecutor(WRITERS) as pool:
         writers = [pool.submit(write) for _ in range(WRITERS)]
         try:
-            yield progress
+            yield wait_for_writes
         finally:
             stop.set()
     for writer in writers:
         writer.result()
 
 
-def test_nothing_is_lost(cluster, tls):
+def test_rolling_upgrade_under_load_loses_no_write_event_lease_or_user(cluster, tls):
     assert {release_of(member) for member in cluster.members} == {"0.1.0"}
     with Client(cluster.addresses, tls=tls, timeout=TIMEOUT_S) as db:
         db.add_user("root", "secret")
@@ -93,19 +93,19 @@ def test_nothing_is_lost(cluster, tls):
 
     with connect(cluster.addresses) as db, db.lease(ttl=30) as lease, db.watch(prefix="k/", after=1) as changes:
         db.put("leased", "alive", lease=lease)
-        with writing(partial(connect, cluster.addresses), acknowledged) as progress:
-            progress()
+        with writing(partial(connect, cluster.addresses), acknowledged) as wait_for_writes:
+            wait_for_writes()
             for member in cluster.members:
                 member.stop()
-                progress()
+                wait_for_writes()
                 add_a_user_at_each_member()
                 assert not any(
-                    list(one.data_dir.glob("member/db/*.blob")) or one.log_records("migrating")
-                    for one in cluster.members
+                    list(other.data_dir.glob("member/db/*.blob")) or other.log_records("migrating")
+                    for other in cluster.members
                 )
-                install(member, None)
+                use_source_tree(member, None)
                 member.start()
-                progress()
+                wait_for_writes()
                 add_a_user_at_each_member()
         last = db.put("k/end", "k/end" * REPEATS).revision
         before_end = takewhile(lambda change: change.revision < last, changes)

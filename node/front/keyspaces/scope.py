@@ -141,4 +141,4 @@ class Scope:
     def close_streams(self, status: Status) -> None:
         self.watches.close_all(status)
         for stream in list(self.member.streams):
-            stream.stop(status)
+            stream.kill(status)

@@ -53,9 +53,9 @@ class RangeStreamCall:
             request = RangeRequest.FromString(message)
             check.check_range_stream(request)
         except DecodeError as error:
-            self.stop(unmarshal_error(error))
+            self.kill(unmarshal_error(error))
         except ApiError as error:
-            self.stop(error.status)
+            self.kill(error.status)
         else:
             flags = 0 if request.serializable else LINEARIZABLE
             resolve_user(self._member, self.caller, partial(self._read, message, flags | DEFERRABLE))
@@ -98,7 +98,7 @@ class RangeStreamCall:
             self.on_cancel(None)
             self._stream.end(code, text)
 
-    def stop(self, status: Status) -> None:
+    def kill(self, status: Status) -> None:
         self.fail(0, *status)
 
 

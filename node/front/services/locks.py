@@ -293,7 +293,7 @@ class ObserveStream:
         if self._run is not None:
             self._run.resume()
 
-    def stop(self, status: Status) -> None:
+    def kill(self, status: Status) -> None:
         self.on_finished(status)
 
     def send_response(self, message: bytes) -> bool:

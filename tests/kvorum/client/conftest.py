@@ -4,9 +4,9 @@ import pytest
 
 from kvorum import Client
 from loadtest.harness.launcher import Kind
-from tests.servers import kvorum_server, reference_server
+from tests.servers import etcd_server, kvorum_server
 
-__all__ = ["kvorum_server", "reference_server"]
+__all__ = ["etcd_server", "kvorum_server"]
 
 
 @pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)

@@ -13,12 +13,12 @@ from kvorum.pb.rpc_pb2 import PutResponse, ResponseHeader
 from loadtest.harness.launcher import Kind, running
 from tests.kvorum.client.recipes.test_locks import until
 from tests.kvorum.wire.serving import Serving
-from tests.servers import SUBJECT, start_kvorum_cluster, start_reference_cluster
+from tests.servers import SUBJECT, start_etcd_cluster, start_kvorum_cluster
 
 
 @pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)
 def cluster(request):
-    start = start_kvorum_cluster if request.param is Kind.KVORUM else start_reference_cluster
+    start = start_kvorum_cluster if request.param is Kind.KVORUM else start_etcd_cluster
     with start() as cluster:
         cluster.wait_for_leader()
         yield cluster

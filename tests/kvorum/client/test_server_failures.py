@@ -8,11 +8,11 @@ from kvorum import TLS, AsyncClient, Client, NoSpace, Timeout
 from loadtest.harness.launcher import Kind
 from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority
-from tests.servers import start_reference
+from tests.servers import start_etcd
 
 
 def test_nospace_error_is_marked_maybe_applied():
-    with start_reference({"quota-backend-bytes": "1"}) as server, Client(server.address, timeout=30) as db:
+    with start_etcd({"quota-backend-bytes": "1"}) as server, Client(server.address, timeout=30) as db:
         for write in (lambda: db.put("k", "v"), lambda: db.namespace("n/").put("k", "v"), lambda: db.grant_lease(60)):
             with pytest.raises(NoSpace) as raised:
                 write()

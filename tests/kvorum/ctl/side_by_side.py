@@ -8,7 +8,7 @@ from pathlib import Path
 
 from loadtest.harness.launcher import Port, Server, etcd_tool
 from tests.clients import etcdctl
-from tests.clients.etcdctl import TIMEOUT_S, Said, environment
+from tests.clients.etcdctl import TIMEOUT_S, CommandResult, environment
 
 KVORUMCTL = [sys.executable, "-m", "kvorum.ctl.command"]
 ETCDCTL = [str(etcd_tool("etcdctl"))]
@@ -20,7 +20,7 @@ UNUSED_ADDRESS, OTHER_UNUSED_ADDRESS = (f"127.0.0.1:{port.number}" for port in _
 
 def run(
     program: list[str], server: Server, line: str, stdin: str = "", variables: dict[str, str] | None = None
-) -> Said:
+) -> CommandResult:
     """Runs a command line to completion. Placeholders such as `LEASE` must already be replaced."""
     endpoints = [] if "--endpoints" in line else [f"--endpoints={server.address}"]
     result = subprocess.run(
@@ -34,13 +34,13 @@ def run(
     )
     out, errors = (text.decode("utf-8", "surrogateescape") for text in (result.stdout, result.stderr))
     lines = [error for error in errors.splitlines() if error.startswith("Error:")]
-    return Said(result.returncode, out, lines[-1] if lines else errors.strip().split("\n")[-1])
+    return CommandResult(result.returncode, out, lines[-1] if lines else errors.strip().split("\n")[-1])
 
 
 def normalise(text: str, server: Server) -> str:
     """Removes server- and time-specific values from the output. etcdctl 3.5 draws its tables with other characters."""
     text = text.translate(str.maketrans("│┌┬┐├┼┤└┴┘─", "|+++++++++-"))
-    return re.sub(r"[-+]{3,}", "---", etcdctl.comparable(text, server))
+    return re.sub(r"[-+]{3,}", "---", etcdctl.normalize(text, server))
 
 
 VERSION_DIFFERENCES = (
@@ -60,7 +60,7 @@ VERSION_DIFFERENCES = (
 """Patterns for the output that differs between etcdctl 3.7 and 3.5; test_output.py covers it."""
 
 
-def comparable(result: Said, server: Server) -> tuple[int, list[str], str]:
+def comparable(result: CommandResult, server: Server) -> tuple[int, list[str], str]:
     """Returns (exit code, lines, error). Member lists are sorted, because member ids are random."""
     out, error = (normalise(text, server) for text in (result.out, result.error))
     out = "" if "USAGE:" in out or "Usage:" in out else out  # 3.5 prints help to stdout, with different text

@@ -8,7 +8,7 @@ import pytest
 from loadtest.harness.launcher import Port
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.node.raft.peers.certificates import Authority
-from tests.servers import start_reference
+from tests.servers import start_etcd
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def flags_for(port, certificate, key):
 def server(files):
     """A server with TLS and the users root (password rp) and u (password up), who may access the key `open`."""
     authority, certificate, key, _ = files
-    with Port() as port, start_reference(flags_for(port, certificate, key)) as server:
+    with Port() as port, start_etcd(flags_for(port, certificate, key)) as server:
         address = f"--endpoints=https://127.0.0.1:{port.number} --cacert={authority}"
         for line in (
             "user add root:rp",
@@ -125,7 +125,7 @@ def test_zero_or_negative_command_timeout_fails_immediately(server, unresponsive
 
 def test_max_request_and_receive_bytes_flags_limit_message_size():
     error_prefix = "Error: rpc error: code = ResourceExhausted desc = "
-    with start_reference() as server:
+    with start_etcd() as server:
         assert run(KVORUMCTL, server, "put a 0123456789").status == 0
         assert run(KVORUMCTL, server, "get a --max-recv-bytes=10").error.startswith(
             f"{error_prefix}grpc: received message larger"

@@ -16,9 +16,9 @@ from kvorum.ctl.subcommands.benchmark_loads import PERCENTILES, Benchmark, Laten
 from kvorum.errors import Code
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
-from tests.clients.etcdctl import Running
+from tests.clients.etcdctl import RunningCommand
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
-from tests.servers import ALWAYS, start_kvorum
+from tests.servers import COMMON_FLAGS, start_kvorum
 
 PREFIX = "/kvorumctl-benchmark/"
 SMALL = ["--total=30", "--keys=10", "--clients=4"]
@@ -145,7 +145,7 @@ def test_failed_benchmark_cleanup_prints_the_prefix_to_delete(benchmark, db, mon
 
 
 def test_interrupted_benchmark_reports_results_and_cleans_up(server, db):
-    with Running(server, "benchmark", "watch", "--rate=50", "-wjson", program=KVORUMCTL) as running:
+    with RunningCommand(server, "benchmark", "watch", "--rate=50", "-wjson", program=KVORUMCTL) as running:
         wait_until(lambda: db.count(prefix="") > 2, "the first write")
         assert running.interrupt() == 130
         out = running.wait_lines(1)
@@ -153,7 +153,7 @@ def test_interrupted_benchmark_reports_results_and_cleans_up(server, db):
 
 
 def test_benchmark_works_with_mtls_and_a_user_limited_to_one_prefix(capfd):
-    with running_secure_cluster(ALWAYS, ["app"]) as cluster:
+    with running_secure_cluster(COMMON_FLAGS, ["app"]) as cluster:
         line = [*cluster.etcdctl(cluster.addresses, "benchmark", "watch")[1:], *SMALL, f"--user=app:{PASSWORD}"]
         line.append("--command-timeout=30s")
         assert run(ROOT, line) == 1

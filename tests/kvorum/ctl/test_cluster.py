@@ -3,12 +3,12 @@
 import pytest
 
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
-from tests.servers import start_reference_cluster
+from tests.servers import start_etcd_cluster
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    with start_reference_cluster() as cluster:
+    with start_etcd_cluster() as cluster:
         yield cluster
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from loadtest.harness.launcher import Server
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS, comparable, run
-from tests.servers import start_reference
+from tests.servers import start_etcd
 
 Line = str | tuple[str, str]
 
@@ -281,7 +281,7 @@ SESSION: dict[str, list[Line]] = {
 @pytest.fixture(scope="module")
 def servers() -> Iterator[tuple[Server, Server]]:
     with ExitStack() as stack:
-        yield stack.enter_context(start_reference()), stack.enter_context(start_reference())
+        yield stack.enter_context(start_etcd()), stack.enter_context(start_etcd())
 
 
 @pytest.mark.parametrize("name", SESSION)

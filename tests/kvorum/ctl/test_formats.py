@@ -16,9 +16,9 @@ from kvorum.ctl import session
 from kvorum.ctl.commands import ALL_FORMATS, ROOT
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeResponse, ResponseHeader
-from tests.clients.etcdctl import Said
+from tests.clients.etcdctl import CommandResult
 from tests.kvorum.ctl.side_by_side import ETCDCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS, comparable, run
-from tests.servers import start_reference
+from tests.servers import start_etcd
 
 LINES = (
     "put k-FORMAT 1",
@@ -76,7 +76,7 @@ LOOKUP_BEFORE = ("put k-FORMAT 1", f"member update MEMBER --peer-urls=http://{OT
 @pytest.fixture(scope="module")
 def servers():
     with ExitStack() as stack:
-        yield stack.enter_context(start_reference()), stack.enter_context(start_reference())
+        yield stack.enter_context(start_etcd()), stack.enter_context(start_etcd())
 
 
 def run_in_process(address, line, stdin, monkeypatch):
@@ -94,7 +94,7 @@ def run_in_process(address, line, stdin, monkeypatch):
     monkeypatch.setattr(session, "create_client", connect)
     status = commands.run(ROOT, [f"--endpoints={address}", *shlex.split(line)])
     sys.stdout.flush()
-    result = Said(status, out.getvalue().decode("utf-8", "surrogateescape"), errors.getvalue().strip())
+    result = CommandResult(status, out.getvalue().decode("utf-8", "surrogateescape"), errors.getvalue().strip())
     monkeypatch.undo()
     for client in clients:
         client.close()

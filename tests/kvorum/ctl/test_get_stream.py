@@ -2,7 +2,7 @@
 
 from kvorum import Client
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
-from tests.servers import start_kvorum, start_reference
+from tests.servers import start_etcd, start_kvorum
 
 
 def test_get_stream_prints_the_same_as_plain_get():
@@ -14,7 +14,7 @@ def test_get_stream_prints_the_same_as_plain_get():
 
 
 def test_get_stream_fails_on_server_without_range_stream():
-    with start_reference() as server:
+    with start_etcd() as server:
         result = run(KVORUMCTL, server, "get a --stream")
     assert result.status == 1
     assert "RangeStream" in result.error

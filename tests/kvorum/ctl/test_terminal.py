@@ -11,12 +11,12 @@ from kvorum.ctl.subcommands.txn import BLOCK_PROMPTS
 from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.kvorum.ctl.terminals import read
-from tests.servers import start_reference
+from tests.servers import start_etcd
 
 
 @pytest.fixture(scope="module")
 def server():
-    with start_reference() as server:
+    with start_etcd() as server:
         assert run(KVORUMCTL, server, "put a 1").status == 0
         yield server
 

@@ -20,14 +20,14 @@ from kvorum.node.front.http.access import HttpAccess
 from loadtest.harness.launcher import Server
 from tests.fakes import Clock
 from tests.http_fake import FakeExchange, run_inline
-from tests.servers import start_reference
+from tests.servers import start_etcd
 
 WAIT_S = 10.0
 
 
 @pytest.fixture(scope="module")
 def etcd() -> Iterator[Server]:
-    with start_reference() as server:
+    with start_etcd() as server:
         yield server
 
 

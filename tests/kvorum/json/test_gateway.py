@@ -17,7 +17,7 @@ from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeRespon
 from kvorum.runtime.side_thread import RunInThread
 from kvorum.wire.exchange import Fields
 from tests.fakes import Clock
-from tests.http_fake import FakeExchange, FakeUnary, HeldThread, run_inline
+from tests.http_fake import FakeExchange, FakeUnary, ManualThread, run_inline
 
 MESSAGE_BYTES = 1000
 HEADER = ResponseHeader(cluster_id=13455796455940752355, member_id=443629905751424238, revision=2, raft_term=2)
@@ -31,7 +31,7 @@ class GatewayHarness:
     def __init__(self, run_in_thread: RunInThread = run_inline) -> None:
         self.clock = Clock()
         self.put = FakeUnary(PutRequest)
-        self.put.answer = PutResponse(header=HEADER)
+        self.put.response = PutResponse(header=HEADER)
         self.range = FakeUnary(RangeRequest)
         self.gateway = JsonGateway(
             unary={"/etcdserverpb.KV/Put": self.put, "/etcdserverpb.KV/Range": self.range},
@@ -65,7 +65,7 @@ def harness() -> GatewayHarness:
 
 def test_json_put_is_decoded_and_its_response_encoded(harness: GatewayHarness) -> None:
     exchange = harness.send("/v3/kv/put", b'{"key":"Zm9v","value":"YmFy"}')
-    assert harness.put.asked == PutRequest(key=b"foo", value=b"bar")
+    assert harness.put.only_request == PutRequest(key=b"foo", value=b"bar")
     assert exchange.status == 200
     assert exchange.reply == (
         b'{"header":{"cluster_id":"13455796455940752355","member_id":"443629905751424238",'
@@ -76,7 +76,7 @@ def test_json_put_is_decoded_and_its_response_encoded(harness: GatewayHarness) -
 def test_body_split_into_single_bytes_is_reassembled(harness: GatewayHarness) -> None:
     exchange = harness.start_request("/v3/kv/put")
     exchange.body(*[bytes((octet,)) for octet in b'{"key":"Zm9v"}'])
-    assert harness.put.asked == PutRequest(key=b"foo")
+    assert harness.put.only_request == PutRequest(key=b"foo")
     assert exchange.status == 200
 
 
@@ -101,13 +101,13 @@ def test_a56_client_certificate_common_name_is_rejected_when_it_would_name_a_use
 @pytest.mark.parametrize("body", [b"", b"  \r\n", b"{}"])
 def test_j9_empty_body_is_an_empty_request(harness: GatewayHarness, body: bytes) -> None:
     assert harness.send("/v3/kv/put", body).status == 200
-    assert harness.put.asked == PutRequest()
+    assert harness.put.only_request == PutRequest()
 
 
 @pytest.mark.parametrize("rest", [b'{"key":"eA=="}', b" xyz", b'{"key":'])
 def test_j10_data_after_the_first_json_object_is_ignored(harness: GatewayHarness, rest: bytes) -> None:
     assert harness.send("/v3/kv/put", b'{"key":"Zm9v"}' + rest).status == 200
-    assert harness.put.asked == PutRequest(key=b"foo")
+    assert harness.put.only_request == PutRequest(key=b"foo")
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ def test_j13_response_has_json_headers_and_no_trailing_newline(harness: GatewayH
 
 
 def test_j14_error_body_has_code_and_message(harness: GatewayHarness) -> None:
-    harness.put.answer = errors.EMPTY_KEY
+    harness.put.response = errors.EMPTY_KEY
     exchange = harness.send("/v3/kv/put", b"{}")
     assert exchange.status == 400
     assert exchange.reply == b'{"code":3,"message":"etcdserver: key is not provided"}'
@@ -166,19 +166,19 @@ def test_j14_error_body_has_code_and_message(harness: GatewayHarness) -> None:
     ],
 )
 def test_j15_grpc_code_maps_to_http_status(harness: GatewayHarness, code: int, status: int) -> None:
-    harness.put.answer = (code, "text")
+    harness.put.response = (code, "text")
     exchange = harness.send("/v3/kv/put", b"{}")
     assert (exchange.status, exchange.json) == (status, {"code": code, "message": "text"})
 
 
 def test_j15_unauthenticated_error_sets_www_authenticate_header(harness: GatewayHarness) -> None:
-    harness.put.answer = errors.INVALID_AUTH_TOKEN
+    harness.put.response = errors.INVALID_AUTH_TOKEN
     exchange = harness.send("/v3/kv/put", b"{}")
     assert exchange.reply_headers["www-authenticate"] == "etcdserver: invalid auth token"
 
 
 def test_j15_error_text_cannot_inject_http_headers(harness: GatewayHarness) -> None:
-    harness.put.answer = (Code.UNAUTHENTICATED, "a\r\nset-cookie: é")
+    harness.put.response = (Code.UNAUTHENTICATED, "a\r\nset-cookie: é")
     assert harness.send("/v3/kv/put", b"{}").reply_headers["www-authenticate"] == "a set-cookie: ?"
 
 
@@ -197,7 +197,7 @@ def test_j17_unknown_path_returns_404(harness: GatewayHarness, path: str) -> Non
 @pytest.mark.parametrize("path", ["/v3beta/kv/put", "/v3/kv/put?key=eA==", "/v3/kv/%70ut", "http://h:1/v3/kv/put"])
 def test_j18_v3beta_query_percent_encoded_and_absolute_paths_are_routed(harness: GatewayHarness, path: str) -> None:
     assert harness.send(path, b"{}").status == 200
-    assert harness.put.asked == PutRequest()
+    assert harness.put.only_request == PutRequest()
 
 
 def test_j19_every_rpc_except_range_stream_has_a_json_path() -> None:
@@ -244,7 +244,7 @@ def test_j22_repeated_empty_and_trace_headers_map_to_expected_metadata(
 
 
 def test_j22_grpc_timeout_sets_the_deadline(harness: GatewayHarness) -> None:
-    harness.put.answer = None
+    harness.put.response = None
     exchange = harness.send("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "250m"})
     (timer,) = harness.clock.running
     assert timer.delay_s == 0.25
@@ -257,7 +257,7 @@ def test_j22_grpc_timeout_sets_the_deadline(harness: GatewayHarness) -> None:
 
 def test_j22_response_cancels_the_deadline_timer(harness: GatewayHarness) -> None:
     harness.send("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "1S"})
-    assert harness.clock.made and not harness.clock.running
+    assert harness.clock.timer_count and not harness.clock.running
 
 
 @pytest.mark.parametrize("timeout", ["5x", "S", "-1S", "1.5S", "5"])
@@ -274,7 +274,7 @@ def test_j22_binary_metadata_header_with_invalid_base64_is_rejected(harness: Gat
 
 
 def test_handler_can_respond_asynchronously(harness: GatewayHarness) -> None:
-    harness.put.answer = None
+    harness.put.response = None
     exchange = harness.send("/v3/kv/put", b"{}")
     assert not exchange.finished
     sink, token, _, _ = harness.put.calls[0]
@@ -283,7 +283,7 @@ def test_handler_can_respond_asynchronously(harness: GatewayHarness) -> None:
 
 
 def test_response_after_client_disconnect_is_dropped(harness: GatewayHarness) -> None:
-    harness.put.answer = None
+    harness.put.response = None
     exchange = harness.send("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "1S"})
     exchange.disconnect()
     sink, token, _, _ = harness.put.calls[0]
@@ -296,7 +296,7 @@ def test_response_after_client_disconnect_is_dropped(harness: GatewayHarness) ->
 def test_handler_is_notified_when_its_call_is_cancelled_by_disconnect_or_deadline(
     harness: GatewayHarness, end: str
 ) -> None:
-    harness.put.answer = None
+    harness.put.response = None
     exchange = harness.send("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "1S"})
     sink, token, _, _ = harness.put.calls[0]
     notified: list[str] = []
@@ -338,11 +338,11 @@ def test_oversized_body_is_rejected_before_it_is_fully_received(harness: Gateway
 
 
 def test_json_range_decodes_sort_order_and_encodes_kvs(harness: GatewayHarness) -> None:
-    harness.range.answer = RangeResponse(
+    harness.range.response = RangeResponse(
         header=HEADER, kvs=[{"key": b"foo", "create_revision": 2, "mod_revision": 2, "version": 1}], count=1
     )
     exchange = harness.send("/v3/kv/range", b'{"key":"Zm9v","sortOrder":"ASCEND"}')
-    assert harness.range.asked == RangeRequest(key=b"foo", sort_order=RangeRequest.ASCEND)
+    assert harness.range.only_request == RangeRequest(key=b"foo", sort_order=RangeRequest.ASCEND)
     assert exchange.json["kvs"] == [{"key": "Zm9v", "create_revision": "2", "mod_revision": "2", "version": "1"}]
 
 
@@ -351,7 +351,7 @@ def test_every_unary_json_path_is_routed_to_its_rpc() -> None:
         if route.server_streaming:
             continue
         unary = FakeUnary(route.request)
-        unary.answer = route.reply()
+        unary.response = route.reply()
         gateway = JsonGateway(
             unary={route.path: unary},
             streams={},
@@ -377,48 +377,48 @@ def large_reply() -> RangeResponse:
 
 
 def test_large_response_is_encoded_in_a_thread_while_other_calls_are_served() -> None:
-    thread = HeldThread()
+    thread = ManualThread()
     harness = GatewayHarness(thread.run)
-    harness.range.answer = large_reply()
+    harness.range.response = large_reply()
     large = harness.send("/v3/kv/range", b'{"key":"aw=="}')
-    assert len(thread.held) == 1
-    harness.range.answer = RangeResponse(header=HEADER)
+    assert len(thread.pending) == 1
+    harness.range.response = RangeResponse(header=HEADER)
     assert harness.send("/v3/kv/range", b"{}").status == 200
     assert harness.send("/v3/kv/put", b'{"key":"aw=="}').status == 200
     assert not large.finished
-    thread.release()
+    thread.run_next()
     assert (large.status, len(large.json["kvs"][0]["value"])) == (200, (THREAD_THRESHOLD_BYTES + 2) // 3 * 4)
     assert large.reply_headers == JSON_REPLY
 
 
 def test_response_at_the_thread_threshold_is_encoded_inline() -> None:
-    thread = HeldThread()
+    thread = ManualThread()
     harness = GatewayHarness(thread.run)
     response = RangeResponse(kvs=[{"value": b"v" * 60_000}])
     response.kvs[0].value += b"v" * (THREAD_THRESHOLD_BYTES - response.ByteSize())
     assert response.ByteSize() == THREAD_THRESHOLD_BYTES
-    harness.range.answer = response
+    harness.range.response = response
     assert harness.send("/v3/kv/range", b"{}").status == 200
-    assert not thread.held
+    assert not thread.pending
 
 
 def test_large_response_is_dropped_if_client_disconnects_during_encoding() -> None:
-    thread = HeldThread()
+    thread = ManualThread()
     harness = GatewayHarness(thread.run)
-    harness.range.answer = large_reply()
+    harness.range.response = large_reply()
     exchange = harness.send("/v3/kv/range", b"{}")
     exchange.disconnect()
-    thread.release()
+    thread.run_next()
     assert exchange.status is None
 
 
 def test_deadline_is_cancelled_while_a_large_response_is_encoded() -> None:
-    thread = HeldThread()
+    thread = ManualThread()
     harness = GatewayHarness(thread.run)
-    harness.range.answer = large_reply()
+    harness.range.response = large_reply()
     exchange = harness.send("/v3/kv/range", b"{}", headers={"Grpc-Timeout": "1S"})
     assert not harness.clock.running
-    thread.release()
+    thread.run_next()
     assert exchange.status == 200
 
 
@@ -427,15 +427,15 @@ def test_json_calls_are_counted_in_grpc_metrics(harness: GatewayHarness) -> None
     put = harness.gateway.routes["/etcdserverpb.KV/Put"]
     harness.send("/v3/kv/put", b'{"key":"Zm9v","value":"YmFy"}')
     assert (put.started, put.received, put.sent_messages, put.ok, put.failed) == (1, 1, 1, 1, {})
-    assert harness.put.answer is not None and not isinstance(harness.put.answer, tuple)
+    assert harness.put.response is not None and not isinstance(harness.put.response, tuple)
     traffic = harness.gateway.traffic
-    assert (traffic.received_bytes, traffic.sent_bytes) == (10, harness.put.answer.ByteSize())
-    harness.put.answer = (errors.EMPTY_KEY.code, errors.EMPTY_KEY.message)
+    assert (traffic.received_bytes, traffic.sent_bytes) == (10, harness.put.response.ByteSize())
+    harness.put.response = (errors.EMPTY_KEY.code, errors.EMPTY_KEY.message)
     harness.send("/v3/kv/put", b"{}")
     assert (put.started, put.received, put.sent_messages, put.failed) == (2, 2, 1, {Code.INVALID_ARGUMENT: 1})
     harness.send("/v3/kv/put", b"nope")
     assert put.started == 2
-    harness.put.answer = None
+    harness.put.response = None
     harness.send("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "1S"})
     harness.clock.running[0].fire()
     assert (put.started, put.failed[Code.DEADLINE_EXCEEDED]) == (3, 1)

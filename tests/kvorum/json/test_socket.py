@@ -47,7 +47,7 @@ class GatewayHarness:
         self.watch = FakeStreams(WatchRequest)
         self.keep_alive = FakeStreams(LeaseKeepAliveRequest)
         self.range = FakeUnary(RangeRequest)
-        self.range.answer = RangeResponse(count=1)
+        self.range.response = RangeResponse(count=1)
         self.gateway = JsonGateway(
             unary={"/etcdserverpb.KV/Range": self.range},
             streams={
@@ -174,7 +174,7 @@ def test_watch_requests_and_responses_flow_over_websocket(harness: GatewayHarnes
     assert client.messages == [{"result": {"created": True}}, {"result": {"watch_id": "7"}}]
     client.send_text('{"progress_request":{}}')
     assert len(harness.watch.requests) == 2
-    assert harness.watch.told[-1][0] == "message"
+    assert harness.watch.events[-1][0] == "message"
 
 
 def test_batched_responses_are_sent_as_separate_websocket_messages(harness: GatewayHarness) -> None:
@@ -199,7 +199,7 @@ def test_unary_call_over_websocket_responds_to_first_message_and_closes(harness:
     """etcd waits for the end of the client's messages, after which it can no longer respond."""
     client = harness.open("/v3/kv/range")
     client.send(TextMessage(data='{"key":"Zm9v"}'), TextMessage(data='{"key":"YmFy"}'))
-    assert harness.range.asked == RangeRequest(key=b"foo")
+    assert harness.range.only_request == RangeRequest(key=b"foo")
     message, close = client.events
     assert isinstance(message, TextMessage) and orjson.loads(message.data) == {"count": "1"}
     assert isinstance(close, CloseConnection) and close.code == 1000
@@ -285,17 +285,17 @@ def test_client_close_frame_is_echoed_and_cancels_the_call(harness: GatewayHarne
     client.send(CloseConnection(code=1001, reason="bye"))
     assert client.events == [CloseConnection(code=1001, reason="bye")]
     assert client.transport.closed
-    assert harness.watch.told[-1] == ("cancel", CancelReason.LOST)
+    assert harness.watch.events[-1] == ("cancel", CancelReason.LOST)
     client.send_raw(b"anything")
     client.server.connection_lost(None)
-    assert [call[0] for call in harness.watch.told].count("cancel") == 1
+    assert [call[0] for call in harness.watch.events].count("cancel") == 1
 
 
 def test_lost_websocket_connection_cancels_the_call(harness: GatewayHarness) -> None:
     client = harness.open()
     client.send_text(CREATE)
     client.server.connection_lost(None)
-    assert harness.watch.told[-1] == ("cancel", CancelReason.LOST)
+    assert harness.watch.events[-1] == ("cancel", CancelReason.LOST)
     harness.watch.stream.send(WatchResponse().SerializeToString())
     assert not client.transport.written
 
@@ -342,7 +342,7 @@ def test_invalid_json_in_later_message_only_half_closes_the_call(harness: Gatewa
     client = harness.open()
     client.send_text(CREATE)
     client.send_text("nope")
-    assert harness.watch.told[-1] == ("half_close",)
+    assert harness.watch.events[-1] == ("half_close",)
     harness.watch.stream.send(WatchResponse(watch_id=7).SerializeToString())
     assert client.messages == [{"result": {"watch_id": "7"}}]
 
@@ -365,7 +365,7 @@ def test_invalid_websocket_frame_closes_with_protocol_error_code(
     client.send_raw(octets)
     (close,) = client.events
     assert isinstance(close, CloseConnection) and close.code == code
-    assert harness.watch.told[-1] == ("cancel", CancelReason.LOST)
+    assert harness.watch.events[-1] == ("cancel", CancelReason.LOST)
     assert [timer.delay_s for timer in harness.clock.running] == [CLOSE_WAIT_S]
 
 
@@ -375,11 +375,11 @@ def test_oversized_websocket_message_closes_with_1009(harness: GatewayHarness, f
     limit = 2 * MESSAGE_BYTES + 65_536
     client.send(TextMessage(data='{"x":"', message_finished=False))
     for number in range(fragments):
-        assert not harness.watch.told
+        assert not harness.watch.events
         client.send(TextMessage(data="x" * (limit // fragments + 1), message_finished=number == fragments - 1))
     (close,) = client.events
     assert isinstance(close, CloseConnection) and close.code == 1009
-    assert harness.watch.told == [("cancel", CancelReason.LOST)]
+    assert harness.watch.events == [("cancel", CancelReason.LOST)]
 
 
 def test_request_over_grpc_size_limit_returns_resource_exhausted(harness: GatewayHarness) -> None:
@@ -391,17 +391,17 @@ def test_request_over_grpc_size_limit_returns_resource_exhausted(harness: Gatewa
 
 def test_pausing_the_stream_pauses_reading_from_the_websocket(harness: GatewayHarness) -> None:
     client = harness.open()
-    harness.watch.on_message_do = lambda _request: harness.watch.stream.pause_reading()
+    harness.watch.message_hook = lambda _request: harness.watch.stream.pause_reading()
     client.send(TextMessage(data=CREATE), TextMessage(data=CREATE))
     assert (len(harness.watch.requests), client.transport.paused) == (1, True)
-    harness.watch.on_message_do = lambda _request: None
+    harness.watch.message_hook = lambda _request: None
     harness.watch.stream.resume_reading()
     assert (len(harness.watch.requests), client.transport.paused) == (2, False)
 
 
 def test_paused_websocket_resumes_reading_when_the_call_ends(harness: GatewayHarness) -> None:
     client = harness.open()
-    harness.watch.on_message_do = lambda _request: harness.watch.stream.pause_reading()
+    harness.watch.message_hook = lambda _request: harness.watch.stream.pause_reading()
     client.send_text(CREATE)
     harness.watch.stream.end(0, "")
     assert not client.transport.paused
@@ -414,7 +414,7 @@ def test_websocket_write_backpressure_makes_the_stream_unwritable(harness: Gatew
     assert not harness.watch.stream.writable
     client.server.resume_writing()
     assert harness.watch.stream.writable
-    assert harness.watch.told[-1] == ("writable",)
+    assert harness.watch.events[-1] == ("writable",)
 
 
 def test_connection_is_aborted_when_unsent_responses_exceed_the_limit(harness: GatewayHarness) -> None:

@@ -27,7 +27,7 @@ from kvorum.wire import grpc
 from kvorum.wire.exchange import Request
 from kvorum.wire.server_connection import CancelReason
 from tests.fakes import Clock
-from tests.http_fake import FakeExchange, FakeStreams, HeldThread, run_inline
+from tests.http_fake import FakeExchange, FakeStreams, ManualThread, run_inline
 
 MESSAGE_BYTES = 1000
 REQUESTS = {
@@ -66,7 +66,7 @@ class StreamHarness:
 
     @property
     def callbacks(self) -> list[str]:
-        return [call[0] for call in self.service.told]
+        return [call[0] for call in self.service.events]
 
 
 @pytest.fixture
@@ -149,14 +149,14 @@ def test_j25_watch_response_stays_open_after_the_request_body_ends(watch: Stream
 def test_j25_client_disconnect_cancels_the_watch(watch: StreamHarness) -> None:
     watch.exchange.body(b'{"create_request":{"key":"Zm9v"}}')
     watch.exchange.disconnect()
-    assert watch.service.told[2] == ("cancel", CancelReason.LOST)
+    assert watch.service.events[2] == ("cancel", CancelReason.LOST)
     watch.stream.send(WatchResponse(created=True).SerializeToString())
     watch.stream.end(0, "")
     assert watch.exchange.status is None
 
 
 def test_j26_keep_alive_stream_sends_one_line_per_request(keep_alive: StreamHarness) -> None:
-    keep_alive.service.on_message_do = lambda request: keep_alive.stream.send(
+    keep_alive.service.message_hook = lambda request: keep_alive.stream.send(
         LeaseKeepAliveResponse(ID=request.ID, TTL=100 if request.ID == 5 else 0).SerializeToString()
     )
     keep_alive.exchange.body(b'{"ID":"5"}{"ID":6}')
@@ -219,7 +219,7 @@ def test_election_observe_request_is_decoded_and_dispatched() -> None:
 
 
 def test_paused_stream_holds_back_requests_until_resumed(watch: StreamHarness) -> None:
-    watch.service.on_message_do = lambda _request: watch.stream.pause_reading()
+    watch.service.message_hook = lambda _request: watch.stream.pause_reading()
     watch.exchange.body(b'{"create_request":{}}' * 3)
     assert watch.exchange.paused
     assert watch.callbacks == ["message"]
@@ -236,13 +236,13 @@ def test_service_can_pause_and_resume_inside_its_message_callback(watch: StreamH
         watch.stream.pause_reading()
         watch.stream.resume_reading()
 
-    watch.service.on_message_do = pause_and_resume
+    watch.service.message_hook = pause_and_resume
     watch.exchange.body(b'{"create_request":{}}' * 3)
     assert watch.callbacks == ["message", "message", "message", "half_close"]
 
 
 def test_service_can_end_the_call_inside_its_message_callback(watch: StreamHarness) -> None:
-    watch.service.on_message_do = lambda _request: watch.stream.end(Code.INVALID_ARGUMENT, "no")
+    watch.service.message_hook = lambda _request: watch.stream.end(Code.INVALID_ARGUMENT, "no")
     watch.exchange.body(b'{"create_request":{}}' * 3)
     assert watch.callbacks == ["message"]
     assert watch.exchange.lines == [{"error": {"code": 3, "message": "no"}}]
@@ -284,13 +284,13 @@ def test_j22_grpc_timeout_cancels_a_stream_with_deadline_exceeded() -> None:
     assert timer.delay_s == 1.0
     timer.fire()
     assert watch.exchange.lines[1] == {"error": {"code": 4, "message": "context deadline exceeded"}}
-    assert watch.service.told[2] == ("cancel", CancelReason.DEADLINE)
+    assert watch.service.events[2] == ("cancel", CancelReason.DEADLINE)
 
 
 def test_j22_finishing_a_stream_cancels_its_deadline_timer() -> None:
     watch = StreamHarness("/etcdserverpb.Watch/Watch", {"Grpc-Timeout": "1S"})
     watch.stream.end(0, "")
-    assert watch.clock.made and not watch.clock.running
+    assert watch.clock.timer_count and not watch.clock.running
 
 
 def test_service_can_reject_a_stream_when_it_is_opened() -> None:
@@ -310,7 +310,7 @@ def test_service_can_reject_a_stream_when_it_is_opened() -> None:
         message_bytes=MESSAGE_BYTES,
     )
     gateway.handle(Request(exchange))
-    assert (exchange.status, exchange.finished, service.told) == (503, True, [])
+    assert (exchange.status, exchange.finished, service.events) == (503, True, [])
 
 
 def test_finished_stream_drops_its_reference_to_the_handler(watch: StreamHarness) -> None:
@@ -330,7 +330,7 @@ class LargeWatch(StreamHarness):
     """A watch whose large messages are encoded only when the test releases the thread."""
 
     def __init__(self) -> None:
-        self.thread = HeldThread()
+        self.thread = ManualThread()
         super().__init__("/etcdserverpb.Watch/Watch", run_in_thread=self.thread.run)
         self.exchange.body(b'{"create_request":{}}', end=False)
 
@@ -352,7 +352,7 @@ def test_responses_stay_in_order_while_a_large_one_is_encoded_in_a_thread() -> N
     )
     for expected in ([1, 2], [1, 2, 3], [1, 2, 3, 4]):
         assert (watch.stream.writable, "writable" in watch.callbacks) == (False, False)
-        watch.thread.release()
+        watch.thread.run_next()
         assert watch.received == expected
     assert (watch.stream.writable, watch.stream.buffered_bytes, watch.callbacks[-1]) == (True, 0, "writable")
     watch.stream.send(event(5))
@@ -365,10 +365,10 @@ def test_stream_ends_only_after_its_large_response_is_encoded() -> None:
     watch.stream.end(*errors.NO_LEADER)
     watch.stream.send(event(2))
     assert not watch.exchange.finished
-    watch.thread.release()
+    watch.thread.run_next()
     assert (watch.received, watch.exchange.finished) == ([1], True)
     assert watch.exchange.lines[-1]["error"]["code"] == Code.UNAVAILABLE
-    assert not watch.thread.held
+    assert not watch.thread.pending
 
 
 def test_disconnect_during_large_response_encoding_drops_queued_responses() -> None:
@@ -376,22 +376,22 @@ def test_disconnect_during_large_response_encoding_drops_queued_responses() -> N
     watch.stream.send(event(1, THREAD_THRESHOLD_BYTES))
     watch.stream.send(event(2))
     watch.exchange.disconnect()
-    assert watch.service.told[-1] == ("cancel", CancelReason.LOST)
-    watch.thread.release()
-    assert (watch.exchange.reply, watch.thread.held) == (b"", [])
+    assert watch.service.events[-1] == ("cancel", CancelReason.LOST)
+    watch.thread.run_next()
+    assert (watch.exchange.reply, watch.thread.pending) == (b"", [])
 
 
 def test_stream_fails_when_service_ignores_backpressure_and_fills_the_queue() -> None:
     watch = LargeWatch()
     size = QUEUE_BYTES // 8
     sent = 0
-    while watch.service.told[-1] != ("cancel", CancelReason.OVERFLOW):
+    while watch.service.events[-1] != ("cancel", CancelReason.OVERFLOW):
         sent += 1
         watch.stream.send(event(sent, size))
         assert sent < 20
     assert watch.counts.failed == {Code.RESOURCE_EXHAUSTED: 1}
-    while watch.thread.held:
-        watch.thread.release()
+    while watch.thread.pending:
+        watch.thread.run_next()
     assert watch.received == list(range(1, sent))
     assert watch.exchange.lines[-1]["error"]["message"] == "grpc: stream queue is full"
 

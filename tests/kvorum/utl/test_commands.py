@@ -109,16 +109,19 @@ def test_restore_onto_full_disk_reports_no_space_and_leaves_no_files(tmp_path: P
     disk = SmallDisk(tmp_path / "disk", 80 << 20)
     try:
         for leave_bytes in (2 << 20, 30 << 20):  # for the database, and for the log as well
-            (disk.outside / "filler").unlink(missing_ok=True)
+            (disk.host_path / "filler").unlink(missing_ok=True)
             disk.fill(leave_bytes)
             command = [*TOOLS[Kind.KVORUM], "snapshot", "restore", "--skip-hash-check", str(tmp_path / "snapshot.db")]
             result = subprocess.run(
-                disk.inside(*command, "--data-dir", f"{disk.path}/made"), capture_output=True, check=False, text=True
+                disk.wrap_command(*command, "--data-dir", f"{disk.path}/made"),
+                capture_output=True,
+                check=False,
+                text=True,
             )
             assert result.returncode == 1
             *_, reason = result.stderr.splitlines()
             assert reason.startswith("Error: ")
             assert "no space left on device" in reason.lower()
-            assert [path.name for path in disk.outside.iterdir()] == ["filler"]
+            assert [path.name for path in disk.host_path.iterdir()] == ["filler"]
     finally:
         disk.close()

@@ -11,7 +11,7 @@ from kvorum.node.raft.wal.disk import DiskDirectory
 from kvorum.node.raft.wal.errors import LogError
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.utl.wal_salvage import entries_after
-from tests.damage.faults import flip
+from tests.damage.faults import flip_bit
 from tests.node.apply.fakes import LogCapture
 
 
@@ -34,6 +34,6 @@ def test_salvage_of_damaged_wal_returns_all_unapplied_entries_or_raises(tmp_path
     segments = sorted(tmp_path.glob("*.wal"))
     segment = random.choice(segments)
     offset = random.randrange(len(segment.read_bytes().rstrip(b"\0")))
-    random.choice([flip, os.truncate, lambda path, _offset: path.unlink()])(segment, offset)
+    random.choice([flip_bit, os.truncate, lambda path, _offset: path.unlink()])(segment, offset)
     with suppress(*([] if segment == segments[0] else [LogError])):  # all of the first segment is applied
         assert entries_after(tmp_path, cursor, b"owner", log) == entries[index:]

@@ -41,7 +41,7 @@ JOURNAL = {
 }
 
 
-def test_a_correct_journal_passes():
+def test_checker_accepts_correct_journal():
     assert check(list(JOURNAL.values())) == []
     assert longest_pause_s(list(JOURNAL.values()), 2) == 1.5
 
@@ -72,6 +72,6 @@ def test_a_correct_journal_passes():
         ("end", {"rows": [LOCKED]}, f"differ in {CALL}"),
     ],
 )
-def test_a_planted_fault_is_reported(record, change, report):
+def test_checker_reports_each_planted_fault(record, change, report):
     faults = check(list((JOURNAL | {record: JOURNAL[record] | change}).values()))
     assert any(report in fault.detail for fault in faults), faults

@@ -1,4 +1,4 @@
-"""The load processes against the reference: every request is answered, and what is no answer is never counted."""
+"""The load generators against etcd: every request gets a response, and errors never count as responses."""
 
 import itertools
 import os
@@ -27,19 +27,19 @@ def server() -> Iterator[Server]:
 
 
 @pytest.mark.parametrize(("connections", "streams"), [(1, 1), (1, 50), (3, 7)])
-def test_each_request_is_made_once(server: Server, connections: int, streams: int) -> None:
+def test_each_request_is_sent_exactly_once(server: Server, connections: int, streams: int) -> None:
     with Api(server.address) as api:
         before = api(RangeRequest(key=b"any")).header.revision
-        opened = [Connection(server.address, PUT) for _ in range(connections)]
+        open_connections = [Connection(server.address, PUT) for _ in range(connections)]
         messages = repeat_message(grpc_message(put_request(b"k", b"v")))
-        assert drive(opened, messages, 500, streams) > 0
-        assert drive(opened, messages, 123, streams) > 0
-        for connection in opened:
+        assert drive(open_connections, messages, 500, streams) > 0
+        assert drive(open_connections, messages, 123, streams) > 0
+        for connection in open_connections:
             connection.close()
         assert api(RangeRequest(key=b"any")).header.revision == before + 623
 
 
-def test_more_than_a_window_of_requests_is_held_back_until_it_opens(server: Server) -> None:
+def test_requests_beyond_flow_control_window_wait_and_complete(server: Server) -> None:
     connection = Connection(server.address, PUT)
     large = grpc_message(put_request(b"large", bytes(16_000)))
     drive([connection], itertools.repeat(large), 50, 10)
@@ -47,7 +47,7 @@ def test_more_than_a_window_of_requests_is_held_back_until_it_opens(server: Serv
     connection.close()
 
 
-def test_replies_larger_than_any_frame(server: Server) -> None:
+def test_replies_spanning_several_http2_frames_are_read(server: Server) -> None:
     fill(server, 2000)
     connection = Connection(server.address, RANGE)
     drive([connection], repeat_message(grpc_message(range_request(b"/fill/", b"/fill0"))), 20, 1)
@@ -58,14 +58,14 @@ def test_replies_larger_than_any_frame(server: Server) -> None:
     ("path", "message"),
     [(RANGE, b""), (PUT, b"\xff\xff"), (b"/etcdserverpb.KV/Nothing", b"")],
 )
-def test_an_error_is_not_an_answer(server: Server, path: bytes, message: bytes) -> None:
+def test_grpc_error_fails_the_load(server: Server, path: bytes, message: bytes) -> None:
     connection = Connection(server.address, path)
     with pytest.raises(LoadError, match="without a whole message"):
         drive([connection], repeat_message(grpc_message(message)), 5, 2)
     connection.close()
 
 
-def test_a_server_that_goes_away_is_an_error() -> None:
+def test_server_death_fails_the_load() -> None:
     with running(Kind.ETCD) as server:
         connection = Connection(server.address, PUT)
         drive([connection], repeat_message(grpc_message(put_request(b"k", b"v"))), 5, 1)
@@ -75,13 +75,13 @@ def test_a_server_that_goes_away_is_an_error() -> None:
         connection.close()
 
 
-def test_a_round_of_load_and_of_fan_out_measures_something(server: Server) -> None:
+def test_put_and_fan_out_rounds_report_positive_results(server: Server) -> None:
     measured = run_builtin_load([server], LOADS["put"]._replace(requests=300))
     assert min(measured["throughput"], measured["server CPU"], measured["mean latency"]) > 0
     assert measure_fan_out(server, 2, 300, 2)["server CPU"] > 0
 
 
-def test_a_tree_of_processes_is_found_and_its_cpu_counted() -> None:
+def test_process_tree_is_found_with_its_cpu_and_memory() -> None:
     code = "import subprocess, sys; subprocess.Popen([sys.executable, '-c', 'while True: pass']); print(1); input()"
     command = [sys.executable, "-u", "-c", code]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:

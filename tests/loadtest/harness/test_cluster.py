@@ -1,4 +1,4 @@
-"""The launcher of clusters and the faults it makes, shown at the reference."""
+"""The cluster launcher and its fault injection, tested with etcd."""
 
 from collections.abc import Iterator
 
@@ -35,16 +35,16 @@ def followers(cluster: Cluster) -> list[Server]:
     return [member for member in cluster.members if member is not leader]
 
 
-def test_members_agree_and_speak_through_the_relays_alone(cluster: Cluster) -> None:
-    said = cluster.statuses()
-    assert sorted(said) == ["m1", "m2", "m3"]
-    assert len({one.member_id for one in said.values()}) == 3
-    assert len({one.leader for one in said.values()}) == 1
+def test_members_agree_on_leader_and_connect_through_relays(cluster: Cluster) -> None:
+    statuses = cluster.statuses()
+    assert sorted(statuses) == ["m1", "m2", "m3"]
+    assert len({member_status.member_id for member_status in statuses.values()}) == 3
+    assert len({member_status.leader for member_status in statuses.values()}) == 1
     assert cluster.links is not None
     assert {source for source, _ in cluster.links.connections} == {"m1", "m2", "m3"}
 
 
-def test_an_isolated_leader_is_followed_by_another(cluster: Cluster) -> None:
+def test_isolated_leader_is_replaced_and_catches_up(cluster: Cluster) -> None:
     old = cluster.wait_for_leader()
     assert cluster.links is not None
     cluster.links.isolate(old.name)
@@ -55,19 +55,19 @@ def test_an_isolated_leader_is_followed_by_another(cluster: Cluster) -> None:
     wait_until(lambda: status(old).revision >= revision, "the old leader to catch up")
 
 
-def test_a_follower_that_hears_but_is_not_heard(cluster: Cluster) -> None:
-    """Entries reach it; its own messages, and what it forwards, reach nobody."""
-    silent = followers(cluster)[0]
+def test_follower_with_blocked_outgoing_links_receives_entries_but_cannot_write(cluster: Cluster) -> None:
+    """Entries reach it; its own messages and forwarded proposals are blocked."""
+    muted = followers(cluster)[0]
     assert cluster.links is not None
-    cluster.links.block(*((silent.name, other.name) for other in cluster.members if other is not silent))
+    cluster.links.block(*((muted.name, other.name) for other in cluster.members if other is not muted))
     leader = cluster.wait_for_leader()
     revision = put(leader)
-    wait_until(lambda: status(silent).revision >= revision, "the entry to come")
+    wait_until(lambda: status(muted).revision >= revision, "the entry to come")
     with pytest.raises(TimeoutError):
-        call_json(silent.address, "/v3/kv/put", PUT, 0.5)
+        call_json(muted.address, "/v3/kv/put", PUT, 0.5)
 
 
-def test_a_suspended_leader_loses_its_place_and_comes_back(cluster: Cluster) -> None:
+def test_suspended_leader_is_replaced_and_rejoins_as_follower(cluster: Cluster) -> None:
     old = cluster.wait_for_leader()
     old.suspend()
     assert old.suspended
@@ -77,13 +77,13 @@ def test_a_suspended_leader_loses_its_place_and_comes_back(cluster: Cluster) -> 
     wait_until(lambda: status(old).leader == leader_id, "the old leader to follow")
 
 
-def test_leadership_is_moved(cluster: Cluster) -> None:
+def test_move_leader_transfers_leadership(cluster: Cluster) -> None:
     target = followers(cluster)[0]
     cluster.move_leader(target)
     assert cluster.wait_for_leader(lambda member: member is target) is target
 
 
-def test_a_killed_member_comes_back_on_its_data(cluster: Cluster) -> None:
+def test_killed_member_restarts_with_its_data(cluster: Cluster) -> None:
     member = cluster.wait_for_leader()
     before = status(member)
     member.kill()
@@ -105,13 +105,13 @@ def test_a_wiped_member_is_replaced_by_a_new_one(cluster: Cluster) -> None:
     assert len(call_json(member.address, "/v3/cluster/member/list", {})["members"]) == 3
 
 
-def test_a_refusal_has_its_code_and_message(cluster: Cluster) -> None:
-    with pytest.raises(RejectedError, match="member not found") as refusal:
+def test_rejected_request_raises_with_grpc_code_and_message(cluster: Cluster) -> None:
+    with pytest.raises(RejectedError, match="member not found") as rejection:
         call_json(cluster.members[0].address, "/v3/cluster/member/remove", {"ID": "1"}, 10.0)
-    assert refusal.value.code == 5
+    assert rejection.value.code == 5
 
 
-def test_nothing_of_a_cluster_is_left() -> None:
+def test_closing_cluster_kills_all_processes() -> None:
     with running_cluster(Kind.ETCD, 2) as cluster:
         pids = [pid for member in cluster.members for pid in processes.tree(member.pid)]
         assert len(cluster.addresses) == len(set(cluster.addresses)) == 2

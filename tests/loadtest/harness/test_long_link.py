@@ -9,9 +9,9 @@ from loadtest.harness.long_link import long_link
 def test_relay_delays_each_direction_by_half_the_round_trip_and_forwards_the_close():
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
-        long_link(f"127.0.0.1:{server.getsockname()[1]}", 0.1) as far,
+        long_link(f"127.0.0.1:{server.getsockname()[1]}", 0.1) as relay_address,
     ):
-        host, port = far.split(":")
+        host, port = relay_address.split(":")
         with socket.create_connection((host, port), 30) as client, server.accept()[0] as accepted:
             for sender, receiver in ((client, accepted), (accepted, client)):
                 sent_at = time.monotonic()

@@ -1,4 +1,4 @@
-"""Relays between members: bytes pass, stand still in the blocked direction alone, and pass later."""
+"""Relays between members: bytes wait only in a blocked direction, and are delivered once it is healed."""
 
 import os
 import random
@@ -12,10 +12,10 @@ import pytest
 from loadtest.harness.launcher import Port, wait_until
 from loadtest.harness.peer_links import PeerLinks
 
-QUIET_S = 0.2  # how long nothing must come: a failure to block would show within microseconds
+QUIET_S = 0.2  # a failure to block would show within microseconds
 
 
-class Member:
+class FakePeer:
     """A peer listener, and the connections it has accepted."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Pair:
     """Members `a` and `b`; this process dials as `a`."""
 
     def __init__(self) -> None:
-        self.b = Member()
+        self.b = FakePeer()
         self.ports = [Port(), Port()]
         roots = {"a": os.getpid(), "b": None}
         self.links = PeerLinks(roots.get)
@@ -52,7 +52,7 @@ class Pair:
         self.dialled.append(connection)
         return connection
 
-    def connected(self) -> tuple[socket.socket, socket.socket]:
+    def connect(self) -> tuple[socket.socket, socket.socket]:
         return self.dial(), self.b.accept()
 
     def close(self) -> None:
@@ -71,7 +71,7 @@ def pair() -> Iterator[Pair]:
     pair.close()
 
 
-def is_quiet(connection: socket.socket) -> bool:
+def receives_nothing(connection: socket.socket) -> bool:
     connection.settimeout(QUIET_S)
     try:
         return connection.recv(1) == b"never sent"
@@ -81,45 +81,45 @@ def is_quiet(connection: socket.socket) -> bool:
         connection.settimeout(5)
 
 
-def test_bytes_pass_both_ways_and_the_end_too(pair: Pair) -> None:
-    one, other = pair.connected()
-    one.sendall(b"ask")
-    assert other.recv(9) == b"ask"
-    other.sendall(b"answer")
-    assert one.recv(9) == b"answer"
+def test_relay_forwards_bytes_both_ways_and_the_close(pair: Pair) -> None:
+    dialer, acceptor = pair.connect()
+    dialer.sendall(b"ask")
+    assert acceptor.recv(9) == b"ask"
+    acceptor.sendall(b"answer")
+    assert dialer.recv(9) == b"answer"
     assert pair.links.connections == {("a", "b"): 1}
-    other.close()
-    assert one.recv(9) == b""
+    acceptor.close()
+    assert dialer.recv(9) == b""
     wait_until(lambda: not pair.links.connections, "the relay to forget the connection")
 
 
-def test_one_direction_is_blocked_and_loses_nothing(pair: Pair) -> None:
-    one, other = pair.connected()
+def test_blocked_dialer_direction_delivers_after_heal(pair: Pair) -> None:
+    dialer, acceptor = pair.connect()
     pair.links.block(("a", "b"))
-    one.sendall(b"late")
-    other.sendall(b"now")
-    assert one.recv(9) == b"now"
-    assert is_quiet(other)
+    dialer.sendall(b"late")
+    acceptor.sendall(b"now")
+    assert dialer.recv(9) == b"now"
+    assert receives_nothing(acceptor)
     pair.links.heal()
-    assert other.recv(9) == b"late"
+    assert acceptor.recv(9) == b"late"
 
 
-def test_the_other_direction_is_blocked_on_the_same_connection(pair: Pair) -> None:
-    one, other = pair.connected()
+def test_blocked_acceptor_direction_delivers_after_heal(pair: Pair) -> None:
+    dialer, acceptor = pair.connect()
     pair.links.block(("b", "a"))
-    one.sendall(b"now")
-    other.sendall(b"late")
-    assert other.recv(9) == b"now"
-    assert is_quiet(one)
+    dialer.sendall(b"now")
+    acceptor.sendall(b"late")
+    assert acceptor.recv(9) == b"now"
+    assert receives_nothing(dialer)
     pair.links.heal()
-    assert one.recv(9) == b"late"
+    assert dialer.recv(9) == b"late"
 
 
 @pytest.mark.parametrize("direction", [("a", "b"), ("b", "a")])
-def test_no_connection_is_made_over_a_blocked_direction(pair: Pair, direction: tuple[str, str]) -> None:
+def test_new_connection_waits_while_either_direction_is_blocked(pair: Pair, direction: tuple[str, str]) -> None:
     pair.links.block(direction)
-    one = pair.dial()
-    one.sendall(b"hello")
+    dialer = pair.dial()
+    dialer.sendall(b"hello")
     pair.b.listener.settimeout(QUIET_S)
     with pytest.raises(TimeoutError):
         pair.b.accept()
@@ -129,50 +129,50 @@ def test_no_connection_is_made_over_a_blocked_direction(pair: Pair, direction: t
 
 
 def test_an_isolated_member_is_cut_off_in_every_direction(pair: Pair) -> None:
-    one, other = pair.connected()
+    dialer, acceptor = pair.connect()
     pair.links.isolate("a")
-    one.sendall(b"x")
-    other.sendall(b"y")
-    assert is_quiet(one) and is_quiet(other)
+    dialer.sendall(b"x")
+    acceptor.sendall(b"y")
+    assert receives_nothing(dialer) and receives_nothing(acceptor)
     pair.links.heal()
-    assert (other.recv(1), one.recv(1)) == (b"x", b"y")
+    assert (acceptor.recv(1), dialer.recv(1)) == (b"x", b"y")
 
 
-def test_dropped_connections_can_be_made_again(pair: Pair) -> None:
-    one, other = pair.connected()
+def test_dropped_connections_can_be_reopened(pair: Pair) -> None:
+    dialer, acceptor = pair.connect()
     pair.links.drop_connections()
-    assert one.recv(1) == other.recv(1) == b""
-    one, other = pair.connected()
-    one.sendall(b"again")
-    assert other.recv(9) == b"again"
+    assert dialer.recv(1) == acceptor.recv(1) == b""
+    dialer, acceptor = pair.connect()
+    dialer.sendall(b"again")
+    assert acceptor.recv(9) == b"again"
 
 
-def test_a_fast_sender_is_held_back_and_loses_nothing(pair: Pair) -> None:
-    one, other = pair.connected()
+def test_fast_sender_gets_backpressure_and_loses_nothing(pair: Pair) -> None:
+    dialer, acceptor = pair.connect()
     data = random.randbytes(1 << 20) * 32
-    one.settimeout(QUIET_S)
+    dialer.settimeout(QUIET_S)
     sent = 0
-    with pytest.raises(TimeoutError):  # the relay does not take what nobody reads
+    with pytest.raises(TimeoutError):  # the relay stops reading when the receiver does
         while sent < len(data):
-            sent += one.send(data[sent:])
-    one.settimeout(5)
+            sent += dialer.send(data[sent:])
+    dialer.settimeout(5)
     received = bytearray()
     while len(received) < sent:
-        received += other.recv(1 << 20)
+        received += acceptor.recv(1 << 20)
     assert bytes(received) == data[:sent]
 
 
-def test_a_member_that_does_not_listen_ends_the_connection(pair: Pair) -> None:
+def test_connection_to_non_listening_member_is_closed(pair: Pair) -> None:
     connection = socket.create_connection(("127.0.0.1", pair.ports[0].number), 5)  # `a` listens nowhere
     pair.dialled.append(connection)
     assert connection.recv(1) == b""
 
 
-def test_a_stranger_is_sent_away(pair: Pair) -> None:
-    """Whose bytes they are is known for certain: a process that is no member's gets no connection."""
+def test_connection_from_non_member_process_is_closed(pair: Pair) -> None:
+    """The relay identifies the dialing process, and closes connections that are not from a member."""
     code = f"import socket; print(socket.create_connection(('127.0.0.1', {pair.ports[1].number})).recv(1))"
     # `setsid --fork` ends at once, so that its child is no descendant of this process, which is member `a`
     command = ["setsid", "--fork", sys.executable, "-W", "ignore", "-c", code]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as stranger:
-        assert stranger.stdout is not None
-        assert stranger.stdout.read() == "b''\n"
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as non_member:
+        assert non_member.stdout is not None
+        assert non_member.stdout.read() == "b''\n"

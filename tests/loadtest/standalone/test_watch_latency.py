@@ -1,4 +1,4 @@
-"""The benchmark of events behind large reads, against a small server of the wire."""
+"""The benchmark of watch latency during large reads, against a stub gRPC server."""
 
 import argparse
 from types import SimpleNamespace
@@ -11,7 +11,7 @@ from loadtest.suite.loads import PUT, RANGE
 from tests.kvorum.wire.serving import Echo, Serving
 
 
-def test_it_reads_large_replies_and_times_every_event_beside_them(monkeypatch, capsys) -> None:
+def test_benchmark_measures_event_latency_during_large_reads(monkeypatch, capsys) -> None:
     monkeypatch.setattr(watch_latency, "PUT_INTERVAL_S", 0.01)
     streams = []
 

@@ -1,4 +1,4 @@
-"""The benchmark of the client library, without the other libraries: ours is measured, and it is said why alone."""
+"""The client benchmark without the other client libraries: it measures only kvorum's, and prints why."""
 
 import math
 
@@ -13,13 +13,13 @@ from loadtest.suite.targets import METRICS, Result
 
 
 @pytest.fixture(scope="module")
-def ready():
+def canned_server():
     with running_stub_server() as address:
         yield address
 
 
-def test_answers_that_are_ready(ready):
-    with Client(ready) as client:
+def test_canned_server_serves_gets_and_consecutive_watch_events(canned_server):
+    with Client(canned_server) as client:
         assert client.get("a").value == VALUE
         with client.watch("a") as changes:
             first = next(changes).revision
@@ -28,7 +28,7 @@ def test_answers_that_are_ready(ready):
                 assert (change.revision, change.events[0].value) == (first + number, VALUE)
 
 
-def test_an_interpreter_without_the_others(monkeypatch, capsys):
+def test_missing_other_client_libraries_are_reported(monkeypatch, capsys):
     monkeypatch.setenv("KVORUM_OTHER_CLIENTS", "/nowhere/python")
     assert other_clients_python() is None
     assert "measuring only kvorum: /nowhere/python lacks the other client libraries" in capsys.readouterr().err
@@ -38,15 +38,15 @@ CASES = ["client-put", "client-get-threads", "client-events", "client-alone-get-
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_ours_alone(kvorum_server, ready, case):
-    bench = ClientBench(QUICK._replace(share=0.001), kvorum_server.address, ready, None)
+def test_only_kvorum_client_is_measured_without_other_libraries(kvorum_server, canned_server, case):
+    bench = ClientBench(QUICK._replace(share=0.001), kvorum_server.address, canned_server, None)
     ours, theirs = bench.measure(case, Kind.KVORUM), bench.measure(case, Kind.ETCD)
-    figures = [figure for figure in METRICS if figure.case == case]
-    assert list(ours) == list(theirs) == [figure.name for figure in figures]
+    metrics = [metric for metric in METRICS if metric.case == case]
+    assert list(ours) == list(theirs) == [metric.name for metric in metrics]
     assert all(value > 0 for value in ours.values())
     assert all(math.isnan(value) for value in theirs.values())
-    assert {Result(figure, ours[figure.name], theirs[figure.name]).verdict for figure in figures} == {"-"}
+    assert {Result(metric, ours[metric.name], theirs[metric.name]).verdict for metric in metrics} == {"-"}
 
 
-def test_every_comparison_has_its_targets():
-    assert set(COMPARISONS) == {figure.case for figure in METRICS if figure.case.startswith("client-")}
+def test_every_client_comparison_has_targets():
+    assert set(COMPARISONS) == {metric.case for metric in METRICS if metric.case.startswith("client-")}

@@ -1,4 +1,4 @@
-"""Bytes through both gateways, as the benchmark sends them: all arrive, and the gateway's CPU is what is counted."""
+"""The byte-stream benchmark of kvorum's and etcd's gateways."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from loadtest.suite.gateway_bench import measure_byte_stream, running_sink
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_a_stream_of_bytes_is_measured(kind: Kind) -> None:
+def test_byte_stream_reports_throughput_and_gateway_cpu(kind: Kind) -> None:
     with running_sink() as sink, running_gateway(kind, [sink]) as gateway:
         measured = measure_byte_stream(gateway, 20_000_000, 2)
     assert set(measured) == {"throughput", "server CPU"}
@@ -16,7 +16,7 @@ def test_a_stream_of_bytes_is_measured(kind: Kind) -> None:
     assert measured["server CPU"] > 0
 
 
-def test_bytes_that_do_not_arrive_fail_the_round() -> None:
+def test_undelivered_bytes_fail_the_benchmark_round() -> None:
     with running_sink() as sink:
         host, _, port = sink.rpartition(":")
     with (

@@ -8,7 +8,7 @@ from loadtest.suite.loads import QUICK
 from loadtest.suite.targets import METRICS
 
 
-def test_ours_is_measured_alone_where_there_are_no_others():
+def test_only_kvorum_import_is_measured_without_other_libraries():
     bench = ImportBench(QUICK, None)
     for case in CASES:
         figures = [figure.name for figure in METRICS if figure.case == case]

@@ -1,4 +1,4 @@
-"""The benchmark's cases of proxies: what they measure, and the picture of what watchers cost."""
+"""The benchmark's proxy cases, and the plot of the cost of watchers."""
 
 import math
 from collections.abc import Iterator
@@ -27,26 +27,26 @@ def bench() -> Iterator[ProxyBench]:
 
 
 @pytest.mark.parametrize("case", ["proxy-idle", "proxy-put", "proxy-fan-out-connections", "watchers-10"])
-def test_a_case_measures_its_figures(bench: ProxyBench, case: str) -> None:
+def test_proxy_case_reports_its_metrics(bench: ProxyBench, case: str) -> None:
     measured = bench.measure(case, Kind.KVORUM)
     for figure in METRICS:
         if figure.case == case:
             assert measured[figure.name] >= 0
 
 
-def test_every_case_is_known() -> None:
-    of_proxies = {case for case in CASES if group_of(case) == "proxy"}
-    assert of_proxies == {*CASE_LOADS, *FAN_OUTS, *WATCHERS, "proxy-idle"}
+def test_every_proxy_case_has_an_implementation() -> None:
+    proxy_cases = {case for case in CASES if group_of(case) == "proxy"}
+    assert proxy_cases == {*CASE_LOADS, *FAN_OUTS, *WATCHERS, "proxy-idle"}
 
 
 @pytest.mark.parametrize("watchers", WATCHERS.values())
-def test_watchers_are_spread_without_a_rest(watchers: int) -> None:
-    connections, on_each, puts = split_watchers(watchers, 1.0)
-    assert connections * on_each == watchers
+def test_watchers_divide_evenly_over_connections(watchers: int) -> None:
+    connections, per_connection, puts = split_watchers(watchers, 1.0)
+    assert connections * per_connection == watchers
     assert 2 <= puts <= 200
 
 
-def test_rounds_without_a_figure_do_not_count() -> None:
+def test_nan_rounds_are_excluded_from_the_median() -> None:
     case = ("watchers-10", "proxy CPU")
     (result,) = median_results({case: [1.0, 3.0, 2.0]}, {case: [math.nan, 4.0, math.nan]})
     assert (result.kvorum, result.etcd) == (2.0, 4.0)
@@ -54,7 +54,7 @@ def test_rounds_without_a_figure_do_not_count() -> None:
     assert math.isnan(result.etcd)
 
 
-def test_the_picture_has_gaps_where_nothing_was_measured(tmp_path: Path) -> None:
+def test_watcher_plot_tolerates_nan_and_needs_several_cases(tmp_path: Path) -> None:
     figures = [figure for figure in METRICS if figure.case in WATCHERS]
     results = [Result(figure, 1.0, math.nan if "proxy" in figure.name else 2.0) for figure in figures]
     report.plot_watchers(results[:2], tmp_path / "one.png")

@@ -1,4 +1,4 @@
-"""Figures are judged as the table of targets says."""
+"""Benchmark results are graded against the table of targets."""
 
 import json
 import math
@@ -15,7 +15,7 @@ SMALL = Metric("idle", "memory (PSS)", "MiB", False, Against.ABSOLUTE, 180, 130)
 
 
 @pytest.mark.parametrize(
-    ("figure", "ours", "reference", "verdict"),
+    ("figure", "ours", "etcd", "verdict"),
     [
         (FASTER, 200.0, 100.0, "goal"),
         (FASTER, 130.0, 100.0, "target"),
@@ -30,27 +30,27 @@ SMALL = Metric("idle", "memory (PSS)", "MiB", False, Against.ABSOLUTE, 180, 130)
         (SMALL._replace(target=None, goal=None), 1.0, 1.0, "-"),
     ],
 )
-def test_verdicts(figure: Metric, ours: float, reference: float, verdict: str) -> None:
-    assert Result(figure, ours, reference).verdict == verdict
+def test_result_is_graded_against_target_and_goal(figure: Metric, ours: float, etcd: float, verdict: str) -> None:
+    assert Result(figure, ours, etcd).verdict == verdict
 
 
-def test_a_ratio_without_reference_is_none() -> None:
+def test_ratio_is_nan_when_etcd_result_is_zero() -> None:
     assert math.isnan(Result(FASTER, 1.0, 0.0).ratio)
 
 
-def test_medians_of_what_was_measured_at_both() -> None:
+def test_results_are_medians_of_metrics_measured_on_both_servers() -> None:
     ours = {("put", "throughput"): [10.0, 30.0, 1000.0], ("get", "throughput"): [1.0]}
     (result,) = median_results(ours, {("put", "throughput"): [10.0, 20.0, 30.0]})
     assert (result.kvorum, result.etcd, result.verdict) == (30.0, 20.0, "target")
 
 
-def test_goals_ask_for_more_than_targets() -> None:
+def test_goals_are_stricter_than_targets() -> None:
     for figure in METRICS:
         if figure.target is not None and figure.goal is not None:
             assert figure.goal > figure.target if figure.higher else figure.goal < figure.target
 
 
-def test_the_report_has_every_result(tmp_path: Path) -> None:
+def test_table_json_and_plot_include_every_result(tmp_path: Path) -> None:
     results = [Result(FASTER, 200.0, 100.0), Result(SMALL, 181.5, 20.0), Result(CHEAPER, 1.0, 0.0)]
     lines = format_table(results).splitlines()
     assert [line.split()[-1] for line in lines[2:]] == ["goal", "MISSED", "MISSED"]

@@ -1,4 +1,4 @@
-"""The benchmark of the command-line tools measures calls that were answered, and no others."""
+"""The benchmark of the command-line tools measures only successful calls."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from loadtest.suite.targets import METRICS
 from loadtest.suite.tool_bench import CASES, ToolBench
 
 
-def test_both_tools_are_measured(kvorum_server):
+def test_kvorumctl_and_etcdctl_are_both_measured(kvorum_server):
     bench = ToolBench(QUICK, kvorum_server)
     bench.prepare(list(CASES))
     for case in CASES:
@@ -20,7 +20,7 @@ def test_both_tools_are_measured(kvorum_server):
             assert measured["CPU"] > 0 < measured["time"]
 
 
-def test_a_wrong_answer_ends_the_benchmark(kvorum_server, monkeypatch):
+def test_unexpected_command_output_aborts_the_benchmark(kvorum_server, monkeypatch):
     monkeypatch.setitem(tool_bench.CASES, "tool-get", (["get", "nothing"], "something\n"))
     with pytest.raises(SystemExit, match="get nothing printed ''"):
         ToolBench(QUICK, kvorum_server).measure("tool-get", Kind.KVORUM)

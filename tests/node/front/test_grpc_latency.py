@@ -25,7 +25,7 @@ def test_timed_call_records_latency_and_preserves_peer_certificate_name() -> Non
     client = Client()
     times.timed({"/a.B/C": handler})["/a.B/C"](client, 7, Head(), b"m")
     assert seen == [("192.0.2.1:4711", "alice")]
-    assert client.said == [(7, b"m")]
+    assert client.responses == [(7, b"m")]
     metrics: Any = times.metrics()["grpc_server_handling_seconds"]
     ((labels, histogram),) = metrics
     assert labels[0] == "C"

@@ -56,7 +56,7 @@ class Client:
     async def wait_for_event(self, name: str) -> None:
         """Waits until the watch service receives the named event."""
         async with asyncio.timeout(WAIT_S):
-            while name not in [wait_for_event[0] for wait_for_event in self.watch.told]:
+            while name not in [wait_for_event[0] for wait_for_event in self.watch.events]:
                 await asyncio.sleep(0.001)
 
 
@@ -64,7 +64,7 @@ def serve(scenario: Scenario) -> None:
     async def run() -> None:
         loop = asyncio.get_running_loop()
         put, watch = FakeUnary(PutRequest), FakeStreams(WatchRequest)
-        put.answer = PutResponse(header=ResponseHeader(revision=2))
+        put.response = PutResponse(header=ResponseHeader(revision=2))
         services: dict[str, Any] = {PUT: put}
         streams: dict[str, Any] = {WATCH: watch}
         member = FakeMember()
@@ -100,7 +100,7 @@ def test_j13_json_put_response_has_exact_headers_and_body() -> None:
             b"content-type: application/json",
             b"grpc-metadata-content-type: application/grpc",
         ]
-        assert client.put.asked == PutRequest(key=b"foo")
+        assert client.put.only_request == PutRequest(key=b"foo")
 
     serve(scenario)
 
@@ -123,7 +123,7 @@ def test_base64_value_at_request_size_limit_is_accepted() -> None:
         value = "eHh4" * ((1 << 20) // 2)
         client.post("/v3/kv/put", b'{"key":"Zm9v","value":"%s"}' % value.encode())
         await client.until(rb'"revision":"2"\}\}')
-        assert len(client.put.asked.value) == 3 * ((1 << 20) // 2)
+        assert len(client.put.only_request.value) == 3 * ((1 << 20) // 2)
 
     serve(scenario)
 
@@ -180,7 +180,7 @@ def test_j25_client_disconnect_cancels_watch(created: bool) -> None:
             await client.until(rb'"created":true')
         client.writer.close()
         await client.wait_for_event("cancel")
-        assert client.watch.told[-1] == ("cancel", CancelReason.LOST)
+        assert client.watch.events[-1] == ("cancel", CancelReason.LOST)
         client.watch.stream.send(WatchResponse().SerializeToString())
 
     serve(scenario)
@@ -188,7 +188,7 @@ def test_j25_client_disconnect_cancels_watch(created: bool) -> None:
 
 def test_j22_grpc_timeout_header_returns_504_on_expiry() -> None:
     async def scenario(client: Client) -> None:
-        client.put.answer = None
+        client.put.response = None
         client.post("/v3/kv/put", b"{}", b"Grpc-Timeout: 10m")
         reply = await client.until(rb"context deadline exceeded")
         assert reply.startswith(b"HTTP/1.1 504")

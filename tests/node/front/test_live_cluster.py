@@ -265,7 +265,7 @@ def test_member_without_quorum_fails_consensus_requests_but_serves_local_ones(cl
             stream.wait(lambda replies: replies)
         for member in others:
             member.kill()
-        assert leader_watch.ended() == leader_keep_alive.ended() == errors.NO_LEADER
+        assert leader_watch.wait_closed() == leader_keep_alive.wait_closed() == errors.NO_LEADER
         leader_watch.close()
         leader_keep_alive.close()
         expected = {
@@ -288,7 +288,7 @@ def test_member_without_quorum_fails_consensus_requests_but_serves_local_ones(cl
         for name, (_, status) in expected.items():
             outcome = calls[name].result()
             assert (outcome if isinstance(outcome, Status) else None) == status, name
-        assert alive.ended() == errors.NO_LEADER
+        assert alive.wait_closed() == errors.NO_LEADER
         assert time.monotonic() - started_s > 5 + 2 * ELECTION_S - 0.1, "P10"
         assert api.status(serializable, metadata=HAS_LEADER) == errors.NO_LEADER
         assert list(api(StatusRequest()).errors) == [errors.NO_LEADER.message]

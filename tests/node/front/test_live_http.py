@@ -21,7 +21,7 @@ from wsproto.events import AcceptConnection, CloseConnection, Event, Ping, Pong,
 
 from kvorum import API_VERSION
 from loadtest.harness.launcher import Kind, Port, Server
-from tests.servers import start_kvorum, start_reference
+from tests.servers import start_etcd, start_kvorum
 
 WAIT_S = 20.0
 
@@ -34,7 +34,7 @@ def server() -> Iterator[Server]:
 
 @pytest.fixture(scope="module")
 def etcd() -> Iterator[Server]:
-    with start_reference() as running:
+    with start_etcd() as running:
         yield running
 
 

@@ -35,7 +35,7 @@ def test_LE7_lost_connection_removes_waiter_from_lock_queue(server: Server) -> N
 
         api(lock(api))
         with Api(server.address) as other:
-            waiting = other.begin(lock(api))
+            waiting = other.start_call(lock(api))
             queued(2)
             assert not waiting.done
         queued(1)
@@ -49,7 +49,7 @@ def test_LE7_lost_connection_removes_waiter_from_lock_queue(server: Server) -> N
 def test_shutdown_fails_lock_waiters_and_removes_their_keys(server: Server) -> None:
     with Api(server.address) as api:
         api(lock(api))
-        waiting = api.begin(lock(api))
+        waiting = api.start_call(lock(api))
         wait_until(lambda: api(HELD).count == 2, "both in the queue", 15)
         server.stop()
         assert waiting.outcome() == errors.STOPPED

@@ -17,7 +17,7 @@ from loadtest.harness.secure_cluster import running_secure_cluster
 from loadtest.standalone.rolling_restart import rolling_restart
 from tests.calls import Api
 from tests.kvorum.wire.peer import Frame, Peer, data, message, request_fields, split
-from tests.servers import ALWAYS, start_kvorum, start_kvorum_cluster, start_proxy
+from tests.servers import COMMON_FLAGS, start_kvorum, start_kvorum_cluster, start_proxy
 
 
 def received(file: IO[bytes]) -> Iterator[Frame]:
@@ -63,6 +63,6 @@ def test_leadership_transfer_is_not_reported_as_no_leader() -> None:
 
 
 def test_rolling_restarts_lose_no_put_watch_or_lease() -> None:
-    with running_secure_cluster(ALWAYS) as cluster:
+    with running_secure_cluster(COMMON_FLAGS) as cluster:
         outcomes = rolling_restart(cluster, 3)
     assert {route: outcome.failures for route, outcome in outcomes.items()} == {"direct": [], "proxy": []}

@@ -85,7 +85,7 @@ def test_forwarded_lease_requests_are_authorized_as_original_user(cluster: Clust
                     if status == OK:
                         found.append((status, stream.wait(lambda replies: replies)[0].TTL))
                     else:
-                        found.append((status, stream.ended().code))
+                        found.append((status, stream.wait_closed().code))
             return found
 
         denied = errors.PERMISSION_DENIED

@@ -184,7 +184,7 @@ def test_g8_malformed_keep_alive_closes_stream() -> None:
     front = Front()
     handler, stream = keep_alive(front)
     handler.on_message(b"\xff\xff")
-    assert stream.ended is not None and stream.ended[0] == Code.INTERNAL
+    assert stream.end_status is not None and stream.end_status[0] == Code.INTERNAL
     assert front.member.stream_failures[KEEP_ALIVE, RECEIVE] == 1
 
 
@@ -192,10 +192,10 @@ def test_l10_half_closed_keep_alive_stream_closes_ok_after_last_response() -> No
     handler, stream = keep_alive(Front())
     handler.on_message(PING)
     handler.on_half_close()
-    assert not stream.ended
+    assert not stream.end_status
     handler.reply(0, b"answer")
     assert stream.sent == [b"answer"]
-    assert stream.ended == (0, "")
+    assert stream.end_status == (0, "")
 
 
 def test_keep_alive_stream_pauses_reading_at_pending_limit() -> None:
@@ -227,7 +227,7 @@ class LeaderLost:
 
     def end_leaderless(self) -> None:
         for open_stream in list(self.front.member.leader_streams):
-            open_stream.stop(errors.NO_LEADER)
+            open_stream.kill(errors.NO_LEADER)
 
 
 def test_wp11_hasleader_streams_close_when_leader_is_lost() -> None:
@@ -237,7 +237,7 @@ def test_wp11_hasleader_streams_close_when_leader_is_lost() -> None:
     kv.range_stream_opener(world.front.member)(ranged, world.head)
     health.watch_opener(world.front.member, world.front.health)(health_watch, world.head)
     world.end_leaderless()
-    assert alive.ended == ranged.ended == health_watch.ended == tuple(errors.NO_LEADER)
+    assert alive.end_status == ranged.end_status == health_watch.end_status == tuple(errors.NO_LEADER)
     assert world.front.member.leader_streams == world.front.member.streams == {}
     handler.on_message(PING)
     handler.reply(0, b"late")
@@ -250,7 +250,7 @@ def test_wp12_wp13_streams_without_hasleader_true_survive_leader_loss(hasleader:
     stream = Stream()
     lease.keep_alive_opener(world.front.member)(stream, world.head)
     world.end_leaderless()
-    assert stream.ended is None
+    assert stream.end_status is None
 
 
 def test_closed_streams_are_unregistered() -> None:
@@ -270,7 +270,7 @@ def test_wp10_hasleader_stream_is_rejected_without_leader() -> None:
     streams = [Stream(), Stream()]
     lease.keep_alive_opener(world.front.member)(streams[0], world.head)
     ranged = kv.range_stream_opener(world.front.member)(streams[1], world.head)
-    assert [stream.ended for stream in streams] == [tuple(errors.NO_LEADER)] * 2
+    assert [stream.end_status for stream in streams] == [tuple(errors.NO_LEADER)] * 2
     ranged.on_message(RangeRequest(key=b"k").SerializeToString())
     ranged.on_half_close()
     assert world.front.sent == [] and world.front.member.leader_streams == {}
@@ -329,7 +329,7 @@ def test_m26_learner_rejects_streams() -> None:
     handler = health.watch_opener(front.member, front.health)(streams[2], Head())
     handler.on_message(b"")
     handler.on_half_close()
-    assert [stream.ended for stream in streams] == [tuple(errors.NOT_SUPPORTED_FOR_LEARNER)] * 3
+    assert [stream.end_status for stream in streams] == [tuple(errors.NOT_SUPPORTED_FOR_LEARNER)] * 3
     assert front.member.streams == {} and streams[2].sent == []
 
 
@@ -378,8 +378,8 @@ def test_p16_shutdown_closes_each_stream_once() -> None:
     watching = Stream()
     health.HealthWatch(front.member, front.health, watching)
     for open_stream in list(front.member.streams):
-        open_stream.stop(errors.STOPPED)
-    assert stream.ended == watching.ended == tuple(errors.STOPPED)
+        open_stream.kill(errors.STOPPED)
+    assert stream.end_status == watching.end_status == tuple(errors.STOPPED)
     handler.on_message(PING)
     handler.reply(0, b"late")
     assert stream.sent == []

@@ -90,7 +90,7 @@ class Watcher:
 def test_span_continues_callers_trace() -> None:
     harness = Harness()
     client = harness.call(methods.PUT, PutRequest(key=b"k", value=b"v").SerializeToString())
-    assert client.said == [(7, b"\n\x01k\x12\x01v")]
+    assert client.responses == [(7, b"\n\x01k\x12\x01v")]
     spans = harness.spans()
     assert list(spans) == ["put", "etcdserverpb.KV/Put"]
     call, inner = spans["etcdserverpb.KV/Put"], spans["put"]
@@ -126,7 +126,7 @@ def test_span_continues_callers_trace() -> None:
 )
 def test_sampling_follows_traceparent_or_else_sampling_rate(rate: int, head: Head, recorded: bool) -> None:
     harness = Harness(rate)
-    assert harness.call(methods.MEMBER_LIST, b"", head).said == [(7, b"")]
+    assert harness.call(methods.MEMBER_LIST, b"", head).responses == [(7, b"")]
     assert bool(harness.spans()) is recorded
 
 
@@ -135,7 +135,7 @@ def test_failed_call_span_has_status_code_and_is_error_only_for_server_errors(
     status: errors.Status, is_error: bool
 ) -> None:
     harness = Harness()
-    assert harness.call(methods.PUT, b"", status=status).said == [(7, *status)]
+    assert harness.call(methods.PUT, b"", status=status).responses == [(7, *status)]
     span = harness.spans()["etcdserverpb.KV/Put"]
     assert (span.attributes or {})["rpc.grpc.status_code"] == status.code
     assert span.status.is_ok is not is_error
@@ -144,7 +144,7 @@ def test_failed_call_span_has_status_code_and_is_error_only_for_server_errors(
 
 def test_malformed_request_reaches_service_and_gets_only_rpc_span() -> None:
     harness = Harness()
-    assert harness.call(methods.PUT, b"\xff").said == [(7, b"\xff")]
+    assert harness.call(methods.PUT, b"\xff").responses == [(7, b"\xff")]
     assert list(harness.spans()) == ["etcdserverpb.KV/Put"]
 
 
@@ -227,7 +227,7 @@ def test_stream_span_ends_on_client_cancel_or_server_close() -> None:
             assert watcher.events[-1] is CancelReason.RESET
         else:
             streams[0].end(*errors.NO_LEADER)
-            assert wire.ended == errors.NO_LEADER
+            assert wire.end_status == errors.NO_LEADER
         span = harness.spans()["etcdserverpb.Lease/LeaseKeepAlive"]
         code = Code.CANCELLED if by_client else errors.NO_LEADER.code
         assert (span.attributes or {})["rpc.grpc.status_code"] == code

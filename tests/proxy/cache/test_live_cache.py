@@ -26,12 +26,12 @@ from tests.servers import start_proxy
 
 
 @pytest.fixture
-def figures(proxy: Server) -> "MetricValues":
-    return MetricValues(proxy)
+def cache_counters(proxy: Server) -> "CacheCounters":
+    return CacheCounters(proxy)
 
 
-class MetricValues:
-    """Hits and misses since the last look."""
+class CacheCounters:
+    """Hits and misses since the last `take`."""
 
     def __init__(self, proxy: Server) -> None:
         self._proxy = proxy
@@ -50,7 +50,7 @@ class MetricValues:
 
 
 @pytest.fixture
-def elsewhere(direct: Api) -> Iterator[Api]:
+def bypass(direct: Api) -> Iterator[Api]:
     yield direct
     direct(DeleteRangeRequest(key=b"cache/", range_end=b"cache0"))
 
@@ -59,17 +59,19 @@ def read(api: Api, key: bytes, *, serializable: bool = True, range_end: bytes = 
     return [kv.value for kv in api(RangeRequest(key=key, range_end=range_end, serializable=serializable)).kvs]
 
 
-def test_hits_refreshes_and_own_writes(api: Api, elsewhere: Api, figures: MetricValues) -> None:
+def test_cache_hits_are_counted_and_writes_through_proxy_invalidate(
+    api: Api, bypass: Api, cache_counters: CacheCounters
+) -> None:
     key, prefix, end = b"cache/hits/a", b"cache/hits/", b"cache/hits0"
     api(PutRequest(key=key, value=b"1"))
     assert read(api, key) == read(api, key) == read(api, key) == [b"1"]
     assert read(api, prefix, range_end=end) == read(api, prefix, range_end=end) == [b"1"]
-    assert figures.take() == (3, 2)
-    elsewhere(PutRequest(key=key, value=b"2"))
+    assert cache_counters.take() == (3, 2)
+    bypass(PutRequest(key=key, value=b"2"))
     assert read(api, key, serializable=False) == [b"2"]
     assert read(api, key) == [b"2"]
     assert read(api, prefix, range_end=end) == [b"2"]
-    assert figures.take() == (1, 1)
+    assert cache_counters.take() == (1, 1)
     api(PutRequest(key=key, value=b"3"))
     assert read(api, key) == read(api, prefix, range_end=end) == [b"3"]
     guard = Compare(key=key, target=Compare.VALUE, result=Compare.EQUAL, value=b"3")
@@ -78,10 +80,10 @@ def test_hits_refreshes_and_own_writes(api: Api, elsewhere: Api, figures: Metric
     assert read(api, key) == read(api, prefix, range_end=end) == [b"4"]
     api(DeleteRangeRequest(key=prefix, range_end=end))
     assert read(api, key) == read(api, prefix, range_end=end) == []
-    assert figures.take() == (0, 6)
+    assert cache_counters.take() == (0, 6)
 
 
-def test_keys_of_a_revoked_lease_are_gone(api: Api, elsewhere: Api) -> None:
+def test_revoked_lease_keys_are_not_served_from_cache(api: Api, bypass: Api) -> None:
     lease = api(LeaseGrantRequest(TTL=600)).ID
     api(PutRequest(key=b"cache/leased", lease=lease))
     assert len(read(api, b"cache/leased")) == 1
@@ -90,40 +92,40 @@ def test_keys_of_a_revoked_lease_are_gone(api: Api, elsewhere: Api) -> None:
 
 
 @pytest.mark.parametrize("through_the_proxy", [True, False])
-def test_PX5_compacted_revisions_are_refused(api: Api, elsewhere: Api, through_the_proxy: bool) -> None:
+def test_PX5_compacted_revision_is_not_served_from_cache(api: Api, bypass: Api, through_the_proxy: bool) -> None:
     old = api(PutRequest(key=b"cache/compacted", value=b"1")).header.revision
-    now = api(PutRequest(key=b"cache/compacted", value=b"2")).header.revision
-    asked = RangeRequest(key=b"cache/compacted", revision=old, serializable=True)
-    assert api(asked) == api(asked)
+    current_revision = api(PutRequest(key=b"cache/compacted", value=b"2")).header.revision
+    request = RangeRequest(key=b"cache/compacted", revision=old, serializable=True)
+    assert api(request) == api(request)
     if through_the_proxy:
-        api(CompactionRequest(revision=now))
+        api(CompactionRequest(revision=current_revision))
     else:
-        elsewhere(CompactionRequest(revision=now))
+        bypass(CompactionRequest(revision=current_revision))
         assert api.status(RangeRequest(key=b"cache/b", revision=old)) == errors.COMPACTED
-    assert api.status(asked) == errors.COMPACTED
-    current = RangeRequest(key=b"cache/compacted", revision=now, serializable=True)
+    assert api.status(request) == errors.COMPACTED
+    current = RangeRequest(key=b"cache/compacted", revision=current_revision, serializable=True)
     assert api(current).kvs[0].value == api(current).kvs[0].value == b"2"
 
 
-def test_what_a_watcher_was_told_is_not_unknown_to_reads(api: Api, elsewhere: Api) -> None:
-    elsewhere(PutRequest(key=b"cache/watched/a", value=b"1"))
+def test_delivered_watch_event_invalidates_cached_reads(api: Api, bypass: Api) -> None:
+    bypass(PutRequest(key=b"cache/watched/a", value=b"1"))
     with api.watch() as stream:
         stream.send(WatchRequest(create_request=WatchCreateRequest(key=b"cache/watched/", range_end=b"cache/watched0")))
         stream.wait(lambda replies: replies)
         assert read(api, b"cache/watched/a") == read(api, b"cache/watched/", range_end=b"cache/watched0") == [b"1"]
-        elsewhere(PutRequest(key=b"cache/watched/a", value=b"2"))
+        bypass(PutRequest(key=b"cache/watched/a", value=b"2"))
         stream.wait(lambda replies: [event for reply in replies for event in reply.events])
         assert read(api, b"cache/watched/a") == read(api, b"cache/watched/", range_end=b"cache/watched0") == [b"2"]
 
 
-def test_a_write_elsewhere_is_seen_in_time(api: Api, elsewhere: Api) -> None:
-    elsewhere(PutRequest(key=b"cache/aged", value=b"1"))
+def test_write_bypassing_proxy_is_seen_after_entry_expires(api: Api, bypass: Api) -> None:
+    bypass(PutRequest(key=b"cache/aged", value=b"1"))
     assert read(api, b"cache/aged") == [b"1"]
-    elsewhere(PutRequest(key=b"cache/aged", value=b"2"))
-    wait_until(lambda: read(api, b"cache/aged") == [b"2"], "the reply to grow old")
+    bypass(PutRequest(key=b"cache/aged", value=b"2"))
+    wait_until(lambda: read(api, b"cache/aged") == [b"2"], "the cache entry to expire")
 
 
-def test_what_one_worker_has_written_no_other_forgets(kvorum_server: Server) -> None:
+def test_write_through_one_worker_invalidates_all_workers_caches(kvorum_server: Server) -> None:
     with start_proxy([kvorum_server.address], {"workers": "2"}) as proxy, ExitStack() as stack:
         apis = [stack.enter_context(Api(proxy.address)) for _ in range(8)]
         for number in range(5):

@@ -1,4 +1,4 @@
-"""The console of a proxy and the API as JSON: who calls is whom the gRPC calls of the same client would show."""
+"""The proxy's console and JSON API identify a caller as its gRPC calls would be identified."""
 
 import asyncio
 import gc
@@ -30,16 +30,16 @@ tenants:
 """
 
 
-class Member:
-    """Answers at once, and keeps what it was asked."""
+class FakeMember:
+    """Responds at once, and records the requests."""
 
     def __init__(self):
-        self.asked = []
+        self.requests = []
         self.streams = []
         self.status = (0, "")
 
     def call(self, path, message, done, metadata=None, timeout_s=None):
-        self.asked.append((path, message))
+        self.requests.append((path, message))
         reply = {RANGE: RangeResponse(count=3), PUT: PutResponse()}[path]
         done(*self.status, b"" if self.status[0] else reply.SerializeToString())
 
@@ -53,10 +53,10 @@ class Pages:
         exchange.respond(200, (), b"another page")
 
 
-class Front:
+class HttpHarness:
     def __init__(self, file=FILE):
         self.clock = Clock()
-        self.member = Member()
+        self.member = FakeMember()
         tenants = tokens = None
         if file:
             tenants, tokens = Tenants(self.now), Tokens(self.member)
@@ -70,13 +70,13 @@ class Front:
             run_in_thread=run_inline,
             message_bytes=1000,
         )
-        use = UsageEndpoint(self.callers, unary[RANGE], self.figures, asyncio.run, self.now)
-        self.http = ConsoleHttp(Pages(), gateway, use, has_tenants=bool(file))
+        usage_endpoint = UsageEndpoint(self.callers, unary[RANGE], self.metrics, asyncio.run, self.now)
+        self.http = ConsoleHttp(Pages(), gateway, usage_endpoint, has_tenants=bool(file))
 
     def now(self):
         return self.clock.now
 
-    async def figures(self):
+    async def metrics(self):
         return {
             "kvorum_grpc_proxy_tenant_requests_total": [[["by-name"], 1], [["by-authority"], 20]],
             "kvorum_grpc_proxy_tenant_refused_total": [[["by-name", "keys"], 7], [["by-authority", "keys"], 2]],
@@ -91,65 +91,68 @@ class Front:
             "kvorum_grpc_proxy_workers": 1,
         }
 
-    def ask(self, target, body=b"", method="POST", host="proxy.test:23790", name=None, **headers):
-        given = {header.replace("_", "-"): value for header, value in headers.items()}
-        exchange = FakeExchange(method, target, {"host": host, **given})
+    def request(self, target, body=b"", method="POST", host="proxy.test:23790", name=None, **headers):
+        extra_headers = {header.replace("_", "-"): value for header, value in headers.items()}
+        exchange = FakeExchange(method, target, {"host": host, **extra_headers})
         exchange.peer_common_name = name
         self.http.handle(exchange)
         exchange.body(body)
         return exchange
 
-    def get(self, target, **given):
-        return self.ask(target, method="GET", **given)
+    def get(self, target, **options):
+        return self.request(target, method="GET", **options)
 
 
 @pytest.fixture
-def front():
-    return Front()
+def harness():
+    return HttpHarness()
 
 
-A = orjson.dumps({"key": b64encode(b"a").decode()})
+KEY_A_BODY = orjson.dumps({"key": b64encode(b"a").decode()})
 
 
-@pytest.mark.parametrize(("given", "key"), [({}, b"authority/a"), ({"name": "cn"}, b"name/a")])
-def test_a_call_is_in_its_caller_s_namespace(front, given, key):
-    assert front.ask("/v3/kv/range", A, **given).status == 200
-    assert RangeRequest.FromString(front.member.asked[0][1]).key == key
+@pytest.mark.parametrize(("options", "key"), [({}, b"authority/a"), ({"name": "cn"}, b"name/a")])
+def test_json_call_uses_the_callers_namespace(harness, options, key):
+    assert harness.request("/v3/kv/range", KEY_A_BODY, **options).status == 200
+    assert RangeRequest.FromString(harness.member.requests[0][1]).key == key
 
 
-async def with_a_loop(test):
-    """Streams ask for the loop's time."""
+async def run_in_loop(test):
+    """Streams need a running loop."""
     return test()
 
 
-def test_a_websocket_has_the_caller_of_its_handshake(front):
+def test_websocket_uses_the_tenant_of_its_handshake(harness):
     handshake = {"upgrade": "websocket", "connection": "Upgrade", "sec_websocket_version": "13"}
     handshake["sec_websocket_key"] = "AAAAAAAAAAAAAAAAAAAAAA=="
-    exchange = asyncio.run(with_a_loop(lambda: front.get("/v3/election/observe", name="cn", **handshake)))
+    exchange = asyncio.run(run_in_loop(lambda: harness.get("/v3/election/observe", name="cn", **handshake)))
     assert exchange.status == 101
     mask = b"\x00" * 4
     text = orjson.dumps({"name": b64encode(b"e").decode()})
     message = b"\x81" + bytes([0x80 | len(text)]) + mask + text
-    asyncio.run(with_a_loop(lambda: exchange.switched.data_received(message)))
-    assert LeaderRequest.FromString(front.member.streams[0].take()[0]).name == b"name/e"
+    asyncio.run(run_in_loop(lambda: exchange.switched.data_received(message)))
+    assert LeaderRequest.FromString(harness.member.streams[0].take()[0]).name == b"name/e"
 
 
-def test_who_is_no_tenant_gets_nothing(front):
-    for exchange in (front.ask("/v3/kv/range", A, host="elsewhere.test"), front.get("/console/api/use", host="x")):
+def test_caller_without_tenant_gets_403(harness):
+    for exchange in (
+        harness.request("/v3/kv/range", KEY_A_BODY, host="elsewhere.test"),
+        harness.get("/console/api/use", host="x"),
+    ):
         assert exchange.status == 403
         assert exchange.json["message"] == "no namespace is served to this caller"
-    assert not front.member.asked
+    assert not harness.member.requests
 
 
-def test_limits_and_rights_are_those_of_other_calls(front):
-    assert "concerns the whole cluster" in front.ask("/v3/lease/leases", b"{}").json["message"]
-    assert [front.ask("/v3/kv/range", A).status for _ in range(3)] == [200, 200, 429]
-    assert front.get("/console/api/use").status == 429
-    assert len(front.member.asked) == 2
+def test_json_calls_obey_tenant_limits_and_permissions(harness):
+    assert "concerns the whole cluster" in harness.request("/v3/lease/leases", b"{}").json["message"]
+    assert [harness.request("/v3/kv/range", KEY_A_BODY).status for _ in range(3)] == [200, 200, 429]
+    assert harness.get("/console/api/use").status == 429
+    assert len(harness.member.requests) == 2
 
 
-def test_a_tenant_s_use(front):
-    assert front.get("/console/api/use").json == {
+def test_usage_endpoint_reports_tenant_usage_and_limits(harness):
+    assert harness.get("/console/api/use").json == {
         "at": 0.0,
         "tenant": "by-authority",
         "requests": 20,
@@ -172,17 +175,17 @@ def test_a_tenant_s_use(front):
     }
 
 
-def test_the_use_of_a_proxy_without_tenants():
-    shown = Front(file="").get("/console/api/use").json
-    assert (shown["tenant"], shown["requests"], shown["clients"], shown["keys"]) == (None, 9, 2, 3)
+def test_usage_endpoint_reports_totals_without_tenants():
+    usage = HttpHarness(file="").get("/console/api/use").json
+    assert (usage["tenant"], usage["requests"], usage["clients"], usage["keys"]) == (None, 9, 2, 3)
 
 
-def test_use_is_for_those_whom_the_cluster_knows(front):
-    front.member.status = (Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
-    assert front.get("/console/api/use").status == 401
-    front.member.status = (Code.PERMISSION_DENIED, "etcdserver: permission denied")
-    shown = front.get("/console/api/use")
-    assert (shown.status, shown.json["keys"]) == (200, 3), "as the proxy has counted them"
+def test_usage_endpoint_requires_valid_token_but_no_read_permission(harness):
+    harness.member.status = (Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
+    assert harness.get("/console/api/use").status == 401
+    harness.member.status = (Code.PERMISSION_DENIED, "etcdserver: permission denied")
+    usage = harness.get("/console/api/use")
+    assert (usage.status, usage.json["keys"]) == (200, 3), "as the proxy has counted them"
 
 
 @pytest.mark.parametrize(
@@ -198,32 +201,32 @@ def test_use_is_for_those_whom_the_cluster_knows(front):
         ({"sec_fetch_site": "same-site"}, 403),
     ],
 )
-def test_no_page_of_another_site_calls_in_a_browser_s_name(front, headers, status):
-    assert front.ask("/v3/kv/range", A, **headers).status == status
-    assert len(front.member.asked) == (status == 200)
+def test_cross_origin_browser_request_gets_403(harness, headers, status):
+    assert harness.request("/v3/kv/range", KEY_A_BODY, **headers).status == status
+    assert len(harness.member.requests) == (status == 200)
 
 
-def test_the_pages(front):
-    assert front.get("/console").reply_headers["location"] == "/console/"
-    assert b'data-served="tenants"' in front.get("/console/", sec_fetch_site="cross-site").reply
-    assert b'data-served="proxy"' in Front(file="").get("/console/").reply
-    assert front.ask("/console/").status == 405
-    assert front.get("/metrics").reply == b"another page"
+def test_console_pages_are_served_and_other_paths_fall_through(harness):
+    assert harness.get("/console").reply_headers["location"] == "/console/"
+    assert b'data-served="tenants"' in harness.get("/console/", sec_fetch_site="cross-site").reply
+    assert b'data-served="proxy"' in HttpHarness(file="").get("/console/").reply
+    assert harness.request("/console/").status == 405
+    assert harness.get("/metrics").reply == b"another page"
 
 
-def test_calls_leave_nothing_behind_that_only_a_collection_would_find():
-    front = Front(FILE.replace("requests_per_second: 2, keys: 5", "watches: 5"))
+def test_json_calls_create_no_cyclic_garbage():
+    harness = HttpHarness(FILE.replace("requests_per_second: 2, keys: 5", "watches: 5"))
 
     def calls():
-        assert front.ask("/v3/kv/range", A).status == 200
-        assert front.ask("/v3/kv/put", orjson.dumps({"key": "YQ==", "value": "YQ=="})).status == 200
-        left = front.ask("/v3/election/observe", orjson.dumps({"name": "YQ=="}))
-        front.member.streams.pop().handler.on_message(LeaderResponse().SerializeToString())
-        assert left.lines
-        left.disconnect()
-        front.member.asked.clear()
+        assert harness.request("/v3/kv/range", KEY_A_BODY).status == 200
+        assert harness.request("/v3/kv/put", orjson.dumps({"key": "YQ==", "value": "YQ=="})).status == 200
+        stream_exchange = harness.request("/v3/election/observe", orjson.dumps({"name": "YQ=="}))
+        harness.member.streams.pop().handler.on_message(LeaderResponse().SerializeToString())
+        assert stream_exchange.lines
+        stream_exchange.disconnect()
+        harness.member.requests.clear()
 
-    def collected():
+    def count_garbage():
         calls()
         gc.collect()
         gc.disable()
@@ -234,4 +237,4 @@ def test_calls_leave_nothing_behind_that_only_a_collection_would_find():
         finally:
             gc.enable()
 
-    assert asyncio.run(with_a_loop(collected)) == 0
+    assert asyncio.run(run_in_loop(count_garbage)) == 0

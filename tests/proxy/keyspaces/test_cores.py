@@ -29,13 +29,13 @@ OLD, NEW = Route("east", 1, 10, 7, 1), Route("west", 2, 20, 7, 2)
         ({}, OLD, "does not exist"),
     ],
 )
-def test_choice(copies, previous, expected):
+def test_route_selection_picks_serving_copy_or_reports_why_not(copies, previous, expected):
     listed = [Copy(route, CatalogEntry.State.Value(state), 1) for route, state in copies.items()]
     chosen = choose_route("a", listed, previous, all_responded=True)
     assert expected in chosen.message if isinstance(expected, str) else chosen == expected
 
 
-def test_a_keyspace_may_exist_in_an_unreachable_cluster():
+def test_missing_keyspace_is_unavailable_while_a_cluster_is_unreachable():
     assert choose_route("a", [], None, all_responded=False).code == errors.Code.UNAVAILABLE
 
 
@@ -51,7 +51,7 @@ def test_held_calls_are_bounded_by_bytes_and_deadline():
     assert total.size_bytes == 0
 
 
-def test_caches_share_one_bound():
+def test_keyspace_caches_share_one_byte_limit():
     pool = CachePool(50_000)
     caches = [RangeCache(pool=pool) for _ in range(20)]
     for number in range(500):
@@ -60,7 +60,7 @@ def test_caches_share_one_bound():
         assert cache.get(b"", key, 0.0) is not None
         if number % 50 == 0:
             cache.clear()
-        assert pool.size_bytes == sum(one.size_bytes for one in caches) <= 50_000
+        assert pool.size_bytes == sum(each_cache.size_bytes for each_cache in caches) <= 50_000
 
 
 A = "{name: a, keyspace: a, default: true}"
@@ -83,12 +83,12 @@ A = "{name: a, keyspace: a, default: true}"
         (f"tenants: [{A}]\nclusters: [{{name: c, endpoints: ['h:1']}}, {{name: c, endpoints: ['h:2']}}]", "twice"),
     ],
 )
-def test_invalid_files(text, error):
+def test_invalid_keyspace_or_cluster_config_is_rejected(text, error):
     with pytest.raises(NamespacesFileError, match=error):
         parse_namespaces_file(text, "file")
 
 
-def test_a_copy_is_not_chosen_beside_a_later_epoch_or_the_replica_of_the_previous_lineage():
+def test_superseded_or_unrelated_active_copy_is_not_routed_to():
     old, later, unrelated = Route("a", 1, 1, 7, 1), Route("b", 2, 2, 7, 9), Route("c", 3, 3, 8, 1)
     superseded = [Copy(old, CatalogEntry.ACTIVE, 1), Copy(later, CatalogEntry.RETIRED, 1)]
     assert "latest epoch" in choose_route("k", superseded, None, all_responded=True).message

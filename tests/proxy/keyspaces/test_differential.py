@@ -10,8 +10,8 @@ from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.replication.catalog import CREATE
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.differential.behind_proxy import MODULES
-from tests.proxy.tenants.test_two_at_once import begin, expect_success
-from tests.servers import ALWAYS, start_kvorum, start_proxy
+from tests.proxy.tenants.test_differential_two_tenants import expect_success, start_pytest
+from tests.servers import COMMON_FLAGS, start_kvorum, start_proxy
 
 HOSTS = ("127.0.0.1", "localhost")
 
@@ -23,11 +23,11 @@ def upstream(request):
         with start_kvorum() as member, Client(member.address, timeout=30) as operator:
             yield operator, [member.address], {}
     else:
-        with running_secure_cluster(ALWAYS) as cluster, cluster.client(cluster.addresses) as operator:
+        with running_secure_cluster(COMMON_FLAGS) as cluster, cluster.client(cluster.addresses) as operator:
             yield operator, cluster.addresses, cluster.client_flags
 
 
-def test_rows_hold_beside_a_neighbour(upstream, tmp_path):
+def test_differential_suite_passes_in_two_keyspaces_concurrently(upstream, tmp_path):
     operator, endpoints, flags = upstream
     with contextlib.ExitStack() as stack:
         ports = []
@@ -44,5 +44,5 @@ def test_rows_hold_beside_a_neighbour(upstream, tmp_path):
             ports.append(proxy.address.rpartition(":")[2])
         rows = tuple(sorted(name.partition(".test_")[2] for name in MODULES))
         expect_success(
-            *(begin(f"{host}:{ports[0]}", rows, KVORUM_SECOND_KEYSPACE=f"{host}:{ports[1]}") for host in HOSTS)
+            *(start_pytest(f"{host}:{ports[0]}", rows, KVORUM_SECOND_KEYSPACE=f"{host}:{ports[1]}") for host in HOSTS)
         )

@@ -25,7 +25,7 @@ tenants:
 """
 ALL = (*methods.UNARY, *methods.STREAMING)
 HEALTH = {methods.HEALTH_CHECK, methods.HEALTH_WATCH}
-OF_CLUSTER = {
+CLUSTER_WIDE = {
     methods.BY_NAME[name]
     for name in (
         "MemberAdd",
@@ -58,21 +58,21 @@ SPECIAL = {
 }
 
 
-def request_of(path):
-    """It names the key, lease, user and role that every keyspace has."""
+def request_for(path):
+    """The request refers to the key, lease, user and role that every keyspace has."""
     if path in SPECIAL:
         return SPECIAL[path]
-    kind = METHODS[path].request
-    fields = kind.DESCRIPTOR.fields_by_name
+    request_type = METHODS[path].request
+    fields = request_type.DESCRIPTOR.fields_by_name
     values = FIELDS | {"name": "k" if ".Auth/" in path else b"k", "leader": {"name": b"k", "key": b"k/7", "lease": 7}}
-    return kind(**{name: value for name, value in values.items() if name in fields})
+    return request_type(**{name: value for name, value in values.items() if name in fields})
 
 
-def fill(api, mark):
+def fill(api, marker_text):
     api(rpc.LeaseGrantRequest(ID=7, TTL=900))
-    for key in ("k", "k/7", mark):
-        api(rpc.PutRequest(key=key.encode(), value=mark.encode(), lease=7))
-    for name in ("root", "k", mark):
+    for key in ("k", "k/7", marker_text):
+        api(rpc.PutRequest(key=key.encode(), value=marker_text.encode(), lease=7))
+    for name in ("root", "k", marker_text):
         api(rpc.AuthUserAddRequest(name=name, password="p"))
         api(rpc.AuthRoleAddRequest(name=name))
         api(rpc.AuthUserGrantRoleRequest(user=name, role=name))
@@ -95,7 +95,7 @@ def state(api):
         rpc.AlarmRequest,
         rpc.MemberListRequest,
     )
-    return [api(kind()) for kind in requests]
+    return [api(request_type()) for request_type in requests]
 
 
 def call(address, path, body, metadata):
@@ -122,7 +122,7 @@ def http(address, path, body=None, token=""):
 
 
 @contextlib.contextmanager
-def world(tmp_path, tokens, workers=1):
+def two_tenant_setup(tmp_path, tokens, workers=1):
     (tmp_path / "secret").write_text("s" * 64)
     (tmp_path / "file").write_text(FILE)
     flags = {"auth-token": f"jwt,sign-method=HS256,priv-key={tmp_path}/secret"} if tokens == "jwt" else {}
@@ -140,16 +140,16 @@ def world(tmp_path, tokens, workers=1):
             yield cluster, own, other
 
 
-@pytest.mark.parametrize(("way", "tokens"), [("proxy", "jwt"), ("member", "simple"), ("json", "simple")])
-def test_no_method_leaves_the_keyspace(tmp_path, way, tokens):
-    assert set(ALL) - keyspaces.METHODS == OF_CLUSTER | HEALTH
-    with world(tmp_path, tokens) as (cluster, own, other):
+@pytest.mark.parametrize(("transport", "tokens"), [("proxy", "jwt"), ("member", "simple"), ("json", "simple")])
+def test_no_rpc_reads_or_changes_another_keyspace(tmp_path, transport, tokens):
+    assert set(ALL) - keyspaces.METHODS == CLUSTER_WIDE | HEALTH
+    with two_tenant_setup(tmp_path, tokens) as (cluster, own, other):
         fill(other, "SECRET")
         fill(own, "PUBLIC")
         before = state(cluster), state(other)
         prefixes = {
-            one.entry.name: keyspaces.path_prefix(one.entry.id, one.entry.epoch)
-            for one in cluster(ListRequest()).keyspaces
+            keyspace.entry.name: keyspaces.path_prefix(keyspace.entry.id, keyspace.entry.epoch)
+            for keyspace in cluster(ListRequest()).keyspaces
         }
         operator = ((keyspaces.OPERATOR_TOKEN, cluster.metadata[0][1]),)
 
@@ -158,8 +158,8 @@ def test_no_method_leaves_the_keyspace(tmp_path, way, tokens):
             for issuer in (cluster, own, other):
                 with Api(
                     api.address, metadata=issuer.metadata, authority="other.test" if api is other else None
-                ) as asking:
-                    assert (asking.status(rpc.RangeRequest(key=b"k")).code == Code.OK) == (issuer is api)
+                ) as client:
+                    assert (client.status(rpc.RangeRequest(key=b"k")).code == Code.OK) == (issuer is api)
         forged = (*own.metadata, (keyspaces.OPERATOR_TOKEN, own.metadata[0][1]))
         for path in (*ALL, *OPERATOR):
             assert call(own.address, prefixes["other"] + path, b"", operator)[0].code in (
@@ -174,27 +174,27 @@ def test_no_method_leaves_the_keyspace(tmp_path, way, tokens):
                 Code.DEADLINE_EXCEEDED,
             )
 
-        seen = b""
+        all_received = b""
         deletes = (methods.DELETE_RANGE, methods.LEASE_REVOKE, methods.AUTH_DISABLE, methods.COMPACT)
         for path in sorted(set(ALL) - HEALTH, key=lambda path: (path in deletes, path not in methods.IDEMPOTENT, path)):
-            request, token = request_of(path), log_in(own)
-            if way == "json":
+            request, token = request_for(path), log_in(own)
+            if transport == "json":
                 for route in [route for route, served in methods.JSON_PATHS.items() if served == path]:
                     code, received = http(
                         own.address, route, MessageToJson(request).encode(), dict(token).get("token", "")
                     )
-                    assert (code == 403) == (path in OF_CLUSTER or path == methods.ALARM), (route, received)
-                    seen += received.replace(b"U0VDUkVU", b"SECRET")
+                    assert (code == 403) == (path in CLUSTER_WIDE or path == methods.ALARM), (route, received)
+                    all_received += received.replace(b"U0VDUkVU", b"SECRET")
                 continue
-            target = (own.address, path) if way == "proxy" else (cluster.address, prefixes["own"] + path)
+            target = (own.address, path) if transport == "proxy" else (cluster.address, prefixes["own"] + path)
             status, received = call(*target, request.SerializeToString(), token + operator)
-            assert (status.code == Code.PERMISSION_DENIED) == (path in OF_CLUSTER or path == methods.ALARM), (
+            assert (status.code == Code.PERMISSION_DENIED) == (path in CLUSTER_WIDE or path == methods.ALARM), (
                 path,
                 status,
             )
-            seen += received
+            all_received += received
         own.status(rpc.AlarmRequest(action="ACTIVATE", memberID=0, alarm="NOSPACE"))
-        assert b"PUBLIC" in seen and b"SECRET" not in seen
+        assert b"PUBLIC" in all_received and b"SECRET" not in all_received
         assert (state(cluster), state(other)) == before
         other(rpc.PutRequest(key=b"k"))
         for page in ("/metrics", "/proxy/metrics"):
@@ -205,7 +205,7 @@ def test_no_method_leaves_the_keyspace(tmp_path, way, tokens):
 
 def test_each_keyspace_has_a_cache_that_all_workers_invalidate(tmp_path):
     read = rpc.RangeRequest(key=b"k", serializable=True)
-    with world(tmp_path, "simple", workers=2) as (cluster, own, other), contextlib.ExitStack() as stack:
+    with two_tenant_setup(tmp_path, "simple", workers=2) as (cluster, own, other), contextlib.ExitStack() as stack:
         readers = [stack.enter_context(Api(own.address)) for _ in range(12)]
         for number in range(4):
             own(rpc.PutRequest(key=b"k", value=b"%d" % number))

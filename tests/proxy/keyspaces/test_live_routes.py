@@ -48,7 +48,7 @@ def proxy(fleet):
         yield proxy
 
 
-def fails(call, text):
+def fails_with(call, text):
     try:
         call()
     except EtcdError as error:
@@ -62,7 +62,7 @@ def reload(proxy):
     wait_until(lambda: len(proxy.log_records("reloaded")) > count, "the reload")
 
 
-def test_writes_a_watch_and_a_queued_lock_survive_two_moves(fleet, proxy):
+def test_writes_watch_and_queued_lock_survive_two_keyspace_moves(fleet, proxy):
     fleet.run(0, "create", "moving")
     with fleet.client(proxy, "moving") as db:
         db.add_user("root", "own")
@@ -99,7 +99,7 @@ def test_writes_a_watch_and_a_queued_lock_survive_two_moves(fleet, proxy):
 def test_a_keyspace_is_served_from_its_creation_to_its_deletion(fleet, proxy):
     with fleet.client(proxy, "late") as db:
         for cluster in (0, 1):
-            wait_until(lambda: fails(lambda: db.get("k", serializable=True), '"late" does not exist'), "the error")
+            wait_until(lambda: fails_with(lambda: db.get("k", serializable=True), '"late" does not exist'), "the error")
             fleet.run(cluster, "create", "late")
             assert db.get("k", serializable=True) is None
             db.put("k", "v")
@@ -107,10 +107,10 @@ def test_a_keyspace_is_served_from_its_creation_to_its_deletion(fleet, proxy):
             fleet.run(cluster, "delete", "late", "--yes")
 
 
-def test_a_slow_poll_does_not_hide_a_new_keyspace(fleet, proxy):
+def test_slow_catalog_poll_does_not_hide_a_new_keyspace(fleet, proxy):
     (member,) = fleet.clusters[0].members
     with fleet.client(proxy, "slow") as db, ThreadPoolExecutor() as pool, ExitStack() as stack:
-        wait_until(lambda: fails(lambda: db.get("k"), '"slow" does not exist'), "the error")
+        wait_until(lambda: fails_with(lambda: db.get("k"), '"slow" does not exist'), "the error")
         for server in (proxy, member):
             stack.callback(server.resume)
         proxy.suspend()
@@ -124,16 +124,16 @@ def test_a_slow_poll_does_not_hide_a_new_keyspace(fleet, proxy):
         assert put.result(30).revision == 2
 
 
-def test_unrelated_keyspaces_with_one_name_are_refused(fleet, proxy):
+def test_unrelated_keyspaces_with_same_name_are_rejected(fleet, proxy):
     for cluster in (0, 1):
         fleet.run(cluster, "create", "twice")
     with fleet.client(proxy, "twice") as db:
-        wait_until(lambda: fails(lambda: db.get("k"), "unrelated keyspaces"), "the error")
+        wait_until(lambda: fails_with(lambda: db.get("k"), "unrelated keyspaces"), "the error")
         fleet.run(0, "delete", "twice", "--yes")
         db.put("k", "v")
 
 
-def test_quota_and_snapshot_are_the_tenants_own(fleet, proxy, tmp_path):
+def test_quota_alarm_and_snapshot_are_per_tenant(fleet, proxy, tmp_path):
     fleet.run(0, "create", "small", "--quota=100KiB")
     with fleet.client(proxy, "small") as small, fleet.client(proxy, "east") as east:
         with pytest.raises(NoSpace):
@@ -158,15 +158,15 @@ def test_quota_and_snapshot_are_the_tenants_own(fleet, proxy, tmp_path):
     assert b"own-key" in file.read_bytes() and b"foreign-key" not in file.read_bytes()
 
 
-def test_limits(fleet, proxy):
+def test_watch_and_byte_rate_limits_apply_to_keyspace_tenant(fleet, proxy):
     fleet.run(1, "create", "limited")
     with fleet.client(proxy, "limited") as db:
         with db.watch("k"):
-            assert fails(lambda: db.watch("other").__enter__(), "watches is 1")
+            assert fails_with(lambda: db.watch("other").__enter__(), "watches is 1")
         db.put("k", bytes(500_000))
-        assert fails(lambda: db.put("k", "v"), "write_bytes_per_second")
+        assert fails_with(lambda: db.put("k", "v"), "write_bytes_per_second")
         assert len(db.get("k").value) == 500_000
-        assert fails(lambda: db.get("k"), "read_bytes_per_second")
+        assert fails_with(lambda: db.get("k"), "read_bytes_per_second")
 
 
 def test_a_hung_cluster_affects_only_its_tenants(fleet, proxy):
@@ -176,13 +176,13 @@ def test_a_hung_cluster_affects_only_its_tenants(fleet, proxy):
         with fleet.proxy() as new:
             for server in (proxy, new):
                 with fleet.client(server, "west") as west, fleet.client(server, "east", timeout=0.5) as east:
-                    assert fails(lambda: east.get("k"), "")
+                    assert fails_with(lambda: east.get("k"), "")
                     west.put("k", "v")
     finally:
         member.resume()
 
 
-def test_the_proxy_logs_in_again(fleet, proxy):
+def test_proxy_reauthenticates_after_operator_token_is_invalidated(fleet, proxy):
     cluster = fleet.clusters[1]
     with fleet.client(proxy, "west") as db, db.watch("again") as changes:
         with cluster.client(cluster.addresses) as root:
@@ -193,12 +193,14 @@ def test_the_proxy_logs_in_again(fleet, proxy):
 
 
 def test_a_reload_adds_a_cluster_and_reassigns_a_tenant(fleet):
-    first, second = ({"name": f"c{at}", "endpoints": one.addresses} for at, one in enumerate(fleet.clusters))
+    first, second = (
+        {"name": f"c{index}", "endpoints": cluster.addresses} for index, cluster in enumerate(fleet.clusters)
+    )
     fleet.write_file([tenant("east"), tenant("west")], clusters=[first])
     try:
         with fleet.proxy() as proxy, fleet.client(proxy, "west") as west, fleet.client(proxy, "east") as east:
             east.put("owner", "east")
-            assert fails(lambda: west.get("k"), "does not exist")
+            assert fails_with(lambda: west.get("k"), "does not exist")
             second |= {"tls": fleet.clusters[1].client_flags, "operator": {"user": "root", "password": PASSWORD}}
             fleet.write_file([tenant("east"), tenant("west")], clusters=[first, second])
             reload(proxy)
@@ -206,7 +208,7 @@ def test_a_reload_adds_a_cluster_and_reassigns_a_tenant(fleet):
             fleet.write_file([tenant("east", keyspace="west")], clusters=[second])
             reload(proxy)
             assert east.get("owner").value == b"west"
-            assert fails(lambda: west.get("k"), "no namespace")
+            assert fails_with(lambda: west.get("k"), "no namespace")
     finally:
         fleet.write_file(TENANTS)
 
@@ -232,9 +234,9 @@ def test_watches_are_coalesced_within_a_keyspace(fleet):
         assert 'kvorum_grpc_proxy_cluster_up{cluster="c1"} 1' in metrics()
 
 
-def test_a_forced_promotion_outranks_the_epochs_that_the_copy_has_missed(fleet, proxy):
-    def replica(at, *arguments):
-        flags = connection_flags(fleet.clusters[at], "endpoints", "")
+def test_force_promoted_copy_is_routed_to_despite_missed_epochs(fleet, proxy):
+    def replica(index, *arguments):
+        flags = connection_flags(fleet.clusters[index], "endpoints", "")
         subprocess.run(
             [tool_path("kvorumctl"), "--keyspace=old", "replica", *arguments, "--yes", *flags], check=True, timeout=60
         )
@@ -278,21 +280,23 @@ def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(fleet, proxy):
 
 def test_new_endpoints_do_not_send_a_tenant_to_an_unrelated_keyspace(fleet):
     fleet.run(0, "create", "own")
-    first, second = ({"name": f"c{at}", "endpoints": one.addresses} for at, one in enumerate(fleet.clusters))
+    first, second = (
+        {"name": f"c{index}", "endpoints": cluster.addresses} for index, cluster in enumerate(fleet.clusters)
+    )
     fleet.write_file([tenant("own")])
     try:
         with Port() as closed, fleet.proxy() as proxy, fleet.client(proxy, "own") as db:
             db.put("k", "v")
             fleet.run(1, "create", "own")
-            wait_until(lambda: fails(lambda: db.get("k"), "unrelated keyspaces"), "the error")
+            wait_until(lambda: fails_with(lambda: db.get("k"), "unrelated keyspaces"), "the error")
             fleet.write_file([tenant("own")], clusters=[first | {"endpoints": [f"127.0.0.1:{closed.number}"]}, second])
             reload(proxy)
-            assert fails(lambda: db.put("k", "v"), "unrelated keyspaces")
+            assert fails_with(lambda: db.put("k", "v"), "unrelated keyspaces")
     finally:
         fleet.write_file(TENANTS)
 
 
-def test_member_list_and_disarm_check_the_keyspaces_login_first(fleet, proxy):
+def test_member_list_and_alarm_disarm_require_keyspace_authentication(fleet, proxy):
     fleet.run(1, "create", "guarded", "--quota=100KiB")
     with fleet.client(proxy, "guarded") as db, root_client(fleet.clusters[1]) as root:
         listed = db.call(api.MEMBER_LIST, MemberListRequest())
@@ -303,10 +307,10 @@ def test_member_list_and_disarm_check_the_keyspaces_login_first(fleet, proxy):
         db.grant_role("root", "root")
         db.put("k", bytes(200_000))
         db.enable_auth()
-        assert fails(lambda: db.call(api.MEMBER_LIST, MemberListRequest()), "user name is empty")
+        assert fails_with(lambda: db.call(api.MEMBER_LIST, MemberListRequest()), "user name is empty")
     with fleet.client(proxy, "guarded", user="plain", password="own") as db:
         assert db.call(api.MEMBER_LIST, MemberListRequest()).members == listed.members
-        assert fails(lambda: db.call(api.ALARM, AlarmRequest(action="DEACTIVATE", alarm="NOSPACE")), "denied")
+        assert fails_with(lambda: db.call(api.ALARM, AlarmRequest(action="DEACTIVATE", alarm="NOSPACE")), "denied")
 
 
 def test_endpoints_of_two_clusters_serve_the_keyspaces_of_both(fleet):
@@ -320,7 +324,7 @@ def test_endpoints_of_two_clusters_serve_the_keyspaces_of_both(fleet):
             with fleet.client(proxy, name) as db:
                 db.put("both", name)
         with fleet.client(proxy, "absent") as db:
-            wait_until(lambda: fails(lambda: db.get("k"), '"absent" does not exist'), "the error")
+            wait_until(lambda: fails_with(lambda: db.get("k"), '"absent" does not exist'), "the error")
 
 
 @pytest.mark.parametrize("name", ["east", "west", "absent"])
@@ -329,7 +333,7 @@ def test_client_finds_its_keyspace_among_the_endpoints_of_two_clusters(fleet, mo
     both = [address for cluster in fleet.clusters for address in cluster.addresses]
     with Client(both, tls=fleet.clusters[0].tls, user="root", password=PASSWORD, keyspace=name, timeout=30) as db:
         if name == "absent":
-            assert fails(lambda: db.put("k", "v"), '"absent" does not exist')
+            assert fails_with(lambda: db.put("k", "v"), '"absent" does not exist')
         else:
             db.put("k", "v")
 
@@ -348,7 +352,7 @@ def test_reload_warns_of_a_keyspace_that_does_not_exist(fleet, proxy):
 
 
 @pytest.mark.full
-def test_tenant_fails_over_while_the_default_keyspace_is_retired_and_without_a_quorum():
+def test_tenant_fails_over_with_default_keyspace_retired_or_quorum_lost():
     with running_fleet(1, 3, {"bcrypt-cost": "4"}) as fleet, ExitStack() as stack:
         (cluster,) = fleet.clusters
         fleet.run(0, "create", "alpha")
@@ -364,15 +368,17 @@ def test_tenant_fails_over_while_the_default_keyspace_is_retired_and_without_a_q
             member = by_id[db.call(api.MEMBER_LIST, MemberListRequest()).header.member_id]
             stack.callback(member.resume)
             member.suspend()
-            wait_until(lambda request=request: not fails(lambda: db.call(api.RANGE, request), ""), "the failover", 60)
+            wait_until(
+                lambda request=request: not fails_with(lambda: db.call(api.RANGE, request), ""), "the failover", 60
+            )
 
 
-def test_catalog_is_read_from_kvorum_when_the_endpoints_include_etcd(kvorum_server, reference_server, tmp_path):
+def test_catalog_is_read_from_kvorum_when_the_endpoints_include_etcd(kvorum_server, etcd_server, tmp_path):
     file = tmp_path / "tenants.yaml"
     file.write_text("tenants: [{name: a, keyspace: absent, default: true}]")
     with (
-        start_proxy([reference_server.address, kvorum_server.address], {"namespaces-file": str(file)}) as proxy,
+        start_proxy([etcd_server.address, kvorum_server.address], {"namespaces-file": str(file)}) as proxy,
         Client([proxy.address], timeout=30) as db,
     ):
-        wait_until(lambda: fails(lambda: db.get("k"), '"absent" does not exist'), "the error of kvorum's catalog")
+        wait_until(lambda: fails_with(lambda: db.get("k"), '"absent" does not exist'), "the error of kvorum's catalog")
         assert any(line["cluster"].startswith("default/") for line in proxy.log_records("read the catalog"))

@@ -13,7 +13,7 @@ from kvorum.proxy.keyspaces.routing import Copy, Route
 from kvorum.proxy.watch.service import WatchService
 
 
-def test_only_files_that_no_worker_maps_are_removed(tmp_path):
+def test_shared_cache_file_is_removed_only_when_no_worker_maps_it(tmp_path):
     path = tmp_path / "seen-1"
     workers = [open_shared(path, index, 2) for index in range(2)]
     while workers:
@@ -24,7 +24,7 @@ def test_only_files_that_no_worker_maps_are_removed(tmp_path):
     assert not path.exists()
 
 
-def test_a_keyspace_that_is_recreated_many_times_leaves_a_bounded_amount(tmp_path):
+def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_path):
     async def recreate():
         config = SimpleNamespace(workers=2, serializable_ordering=False)
         worker = SimpleNamespace(config=config, index=0, run_dir=str(tmp_path))
@@ -36,10 +36,10 @@ def test_a_keyspace_that_is_recreated_many_times_leaves_a_bounded_amount(tmp_pat
             cluster.copies["a"] = [Copy(Route("c", 1, lineage, lineage, 1), CatalogEntry.ACTIVE, 1)]
             keyspaces._route_all()
             await asyncio.sleep(0)
-        return sum(isinstance(one, WatchService) for one in gc.get_objects()) - before
+        return sum(isinstance(obj, WatchService) for obj in gc.get_objects()) - before
 
     gc.collect()
-    before = sum(isinstance(one, WatchService) for one in gc.get_objects())
+    before = sum(isinstance(obj, WatchService) for obj in gc.get_objects())
     gc.disable()
     try:
         assert 1 <= asyncio.run(recreate()) <= 10

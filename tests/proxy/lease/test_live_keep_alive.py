@@ -19,8 +19,8 @@ from tests.calls import OK, Api, KeepAliveStream
 from tests.servers import start_kvorum, start_proxy
 
 
-def ask(stream: KeepAliveStream, lease: int) -> int:
-    """The TTL that a keep-alive is answered with."""
+def renew(stream: KeepAliveStream, lease: int) -> int:
+    """Returns the TTL in the response."""
     seen = len(stream.replies)
     stream.send(LeaseKeepAliveRequest(ID=lease))
     (reply,) = stream.wait(lambda replies: replies[seen:])
@@ -28,8 +28,7 @@ def ask(stream: KeepAliveStream, lease: int) -> int:
     return int(reply.TTL)
 
 
-def renewals(member: Server) -> int:
-    """How often the member has renewed a lease."""
+def renewal_count(member: Server) -> int:
     with urlopen(f"http://{member.address}/metrics", timeout=30) as page:
         for line in page.read().decode().splitlines():
             name, _, value = line.rpartition(" ")
@@ -42,40 +41,40 @@ def test_many_streams_cause_one_renewal(kvorum_server: Server, proxy: Server) ->
     with ExitStack() as stack:
         apis = [stack.enter_context(Api(proxy.address)) for _ in range(10)]
         lease = apis[0](LeaseGrantRequest(TTL=600)).ID
-        before = renewals(kvorum_server)
+        before = renewal_count(kvorum_server)
         streams = [stack.enter_context(api.keep_alive()) for api in apis for _ in range(5)]
-        assert ask(streams[0], lease) == 600
+        assert renew(streams[0], lease) == 600
         for stream in streams[1:]:
-            assert 500 < ask(stream, lease) < 600
-        assert renewals(kvorum_server) == before + 1
-        assert ask(streams[7], lease) == 600
-        assert renewals(kvorum_server) == before + 2
+            assert 500 < renew(stream, lease) < 600
+        assert renewal_count(kvorum_server) == before + 1
+        assert renew(streams[7], lease) == 600
+        assert renewal_count(kvorum_server) == before + 2
 
 
-def test_L8_L10_unknown_leases_and_half_close(api: Api) -> None:
+def test_L8_L10_unknown_lease_gets_ttl_0_and_half_close_ends_ok(api: Api) -> None:
     lease = api(LeaseGrantRequest(TTL=600)).ID
     with api.keep_alive() as stream:
-        assert [ask(stream, number) for number in (lease, 4711, 0, lease)] == [600, 0, 0, 600]
+        assert [renew(stream, number) for number in (lease, 4711, 0, lease)] == [600, 0, 0, 600]
         stream.half_close()
-        assert stream.ended() == OK
+        assert stream.wait_closed() == OK
 
 
-def test_L10_half_close_with_answers_under_way(api: Api) -> None:
+def test_L10_half_close_delivers_responses_in_flight(api: Api) -> None:
     for _ in range(20):
         with api.keep_alive() as stream:
             for lease in (4711, 4712):
                 stream.send(LeaseKeepAliveRequest(ID=lease))
             stream.half_close()
-            assert stream.ended() == OK
+            assert stream.wait_closed() == OK
             assert [reply.TTL for reply in stream.replies] == [0, 0]
 
 
-def test_a_lease_revoked_through_the_proxy_is_gone_at_once(api: Api) -> None:
+def test_lease_revoked_through_proxy_gets_ttl_0_immediately(api: Api) -> None:
     lease = api(LeaseGrantRequest(TTL=600)).ID
     with api.keep_alive() as first, api.keep_alive() as second:
-        assert ask(first, lease) == 600
+        assert renew(first, lease) == 600
         api(LeaseRevokeRequest(ID=lease))
-        assert ask(second, lease) == 0
+        assert renew(second, lease) == 0
     assert api.status(LeaseRevokeRequest(ID=lease)) == errors.LEASE_NOT_FOUND
 
 
@@ -85,10 +84,10 @@ def own_member() -> Iterator[Server]:
         yield server
 
 
-def test_keep_alives_outlive_the_member_s_death(own_member: Server) -> None:
+def test_keep_alive_stream_survives_member_restart(own_member: Server) -> None:
     with start_proxy([own_member.address]) as proxy, Api(proxy.address) as api, api.keep_alive() as stream:
         lease = api(LeaseGrantRequest(TTL=600)).ID
-        assert ask(stream, lease) == 600
+        assert renew(stream, lease) == 600
         own_member.kill()
         stream.send(LeaseKeepAliveRequest(ID=lease))
         stream.send(LeaseKeepAliveRequest(ID=4711))
@@ -98,9 +97,9 @@ def test_keep_alives_outlive_the_member_s_death(own_member: Server) -> None:
         assert api(LeaseTimeToLiveRequest(ID=lease)).TTL > 0
 
 
-def test_a_stopping_proxy_ends_its_streams_as_a_member_does(kvorum_server: Server) -> None:
+def test_proxy_shutdown_closes_streams_with_server_stopped(kvorum_server: Server) -> None:
     with start_proxy([kvorum_server.address]) as proxy, Api(proxy.address) as api, api.keep_alive() as stream:
         lease = api(LeaseGrantRequest(TTL=600)).ID
-        assert ask(stream, lease) == 600
+        assert renew(stream, lease) == 600
         proxy.stop()
-        assert stream.ended() == Status(*errors.STOPPED)
+        assert stream.wait_closed() == Status(*errors.STOPPED)

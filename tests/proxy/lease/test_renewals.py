@@ -1,4 +1,4 @@
-"""Which keep-alives become renewals, and what those who ask are told."""
+"""Coalescing of keep-alives into renewals, and the TTLs in the responses."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ def reply(lease: int = LEASE, ttl_s: int = 9) -> LeaseKeepAliveResponse:
 
 def ttl_of(message: bytes | None) -> int:
     assert message is not None
-    answer = LeaseKeepAliveResponse.FromString(message)
-    assert (answer.header.revision, answer.header.member_id) == (5, 8)
-    return answer.TTL
+    response = LeaseKeepAliveResponse.FromString(message)
+    assert (response.header.revision, response.header.member_id) == (5, 8)
+    return response.TTL
 
 
-def renewed(core: Renewals, at: float = 0.0, lease: int = LEASE, ttl_s: int = 9, stream: int = A) -> None:
-    """A lease that `stream` has just had renewed."""
-    assert core.on_keep_alive(stream, 0, lease, at) is None
-    assert core.take_due(at, 10) == [lease]
+def complete_renewal(core: Renewals, time_s: float = 0.0, lease: int = LEASE, ttl_s: int = 9, stream: int = A) -> None:
+    """Renews the lease on behalf of `stream`."""
+    assert core.on_keep_alive(stream, 0, lease, time_s) is None
+    assert core.take_due(time_s, 10) == [lease]
     assert core.on_response(reply(lease, ttl_s)) == [(stream, 0)]
 
 
-def test_asks_while_a_renewal_is_under_way_share_its_reply() -> None:
+def test_keep_alives_during_in_flight_renewal_share_its_response() -> None:
     core = Renewals()
     assert core.on_keep_alive(A, 0, LEASE, 0.0) is None
     assert core.on_keep_alive(B, 0, LEASE, 0.0) is None
@@ -48,15 +48,15 @@ def test_asks_while_a_renewal_is_under_way_share_its_reply() -> None:
     assert core.on_response(reply()) == [(A, 0), (A, 1), (B, 0), (C, 0)]
 
 
-@pytest.mark.parametrize(("age_s", "left_s"), [(0.0, 9), (0.1, 8), (1.0, 8), (2.9, 6)])
-def test_an_ask_soon_after_a_renewal_is_told_what_is_left_rounded_down(age_s: float, left_s: int) -> None:
+@pytest.mark.parametrize(("age_s", "remaining_s"), [(0.0, 9), (0.1, 8), (1.0, 8), (2.9, 6)])
+def test_keep_alive_soon_after_renewal_gets_remaining_ttl_rounded_down(age_s: float, remaining_s: int) -> None:
     core = Renewals()
-    renewed(core)
-    assert ttl_of(core.on_keep_alive(B, 0, LEASE, age_s)) == left_s
+    complete_renewal(core)
+    assert ttl_of(core.on_keep_alive(B, 0, LEASE, age_s)) == remaining_s
     assert not core.has_queued
 
 
-def test_the_rest_counts_from_the_sending_of_the_renewal() -> None:
+def test_remaining_ttl_counts_from_when_renewal_was_sent() -> None:
     core = Renewals()
     core.on_keep_alive(A, 0, LEASE, 0.0)
     core.take_due(0.0, 10)
@@ -64,9 +64,9 @@ def test_the_rest_counts_from_the_sending_of_the_renewal() -> None:
     assert ttl_of(core.on_keep_alive(B, 0, LEASE, 2.0)) == 7
 
 
-def test_who_was_told_what_is_left_is_owed_a_renewal_at_the_end_of_the_interval() -> None:
+def test_cached_response_schedules_renewal_at_end_of_interval() -> None:
     core = Renewals()
-    renewed(core)
+    complete_renewal(core)
     core.on_keep_alive(B, 0, LEASE, 1.0)
     assert core.due_at == 3.0
     core.tick(2.9)
@@ -75,19 +75,19 @@ def test_who_was_told_what_is_left_is_owed_a_renewal_at_the_end_of_the_interval(
     assert core.take_due(3.0, 10) == [LEASE]
     assert core.on_response(reply()) == []
     core.tick(6.0)
-    assert core.is_idle  # nobody asked again
+    assert core.is_idle  # there was no further keep-alive
 
 
-def test_a_lease_nobody_asks_for_again_is_not_renewed() -> None:
+def test_lease_without_further_keep_alives_is_not_renewed() -> None:
     core = Renewals()
-    renewed(core)
+    complete_renewal(core)
     core.tick(3.0)
     assert core.is_idle and core.due_at is None
 
 
-def test_a_stream_that_asks_again_gets_another_renewal() -> None:
+def test_repeated_keep_alive_from_same_stream_triggers_new_renewal() -> None:
     core = Renewals()
-    renewed(core)
+    complete_renewal(core)
     assert core.on_keep_alive(A, 1, LEASE, 1.0) is None
     assert core.take_due(1.0, 10) == [LEASE]
     assert core.on_response(reply()) == [(A, 1)]
@@ -98,9 +98,9 @@ def test_a_stream_that_asks_again_gets_another_renewal() -> None:
     assert core.take_due(4.0, 10) == [LEASE]
 
 
-def test_a_stream_that_asks_again_and_again_waits_for_a_moment_each_time() -> None:
+def test_rapid_keep_alives_from_one_stream_are_throttled() -> None:
     core = Renewals()
-    renewed(core)
+    complete_renewal(core)
     assert core.on_keep_alive(A, 1, LEASE, 0.01) is None
     assert core.on_keep_alive(A, 2, LEASE, 0.02) is None
     assert not core.has_queued and core.due_at == REPEAT_S
@@ -110,14 +110,14 @@ def test_a_stream_that_asks_again_and_again_waits_for_a_moment_each_time() -> No
     assert core.on_response(reply()) == [(A, 1), (A, 2)]
 
 
-def test_when_less_than_a_second_is_left_the_lease_is_renewed() -> None:
+def test_lease_with_under_one_second_left_is_renewed_upstream() -> None:
     core = Renewals()
-    renewed(core, ttl_s=1)
+    complete_renewal(core, ttl_s=1)
     assert core.on_keep_alive(B, 0, LEASE, 0.2) is None
     assert core.take_due(0.2, 10) == [LEASE]
 
 
-def test_an_unknown_lease_answers_0_to_its_askers_alone_and_is_asked_for_anew() -> None:
+def test_unknown_lease_gets_ttl_0_and_is_not_cached() -> None:
     core = Renewals()
     core.on_keep_alive(A, 0, LEASE, 0.0)
     core.on_keep_alive(A, 1, 5, 0.0)
@@ -128,23 +128,23 @@ def test_an_unknown_lease_answers_0_to_its_askers_alone_and_is_asked_for_anew() 
     assert core.take_due(0.0, 10) == [LEASE]
 
 
-def test_the_interval_of_a_long_lease_is_bounded() -> None:
+def test_renewal_interval_of_long_lease_is_capped() -> None:
     core = Renewals()
-    renewed(core, ttl_s=9_000_000_000)
+    complete_renewal(core, ttl_s=9_000_000_000)
     assert core.due_at == MAX_INTERVAL_S
     assert ttl_of(core.on_keep_alive(B, 0, LEASE, 1.5)) == 8_999_999_998
 
 
-def test_a_revoked_lease_is_forgotten() -> None:
+def test_revoke_discards_cached_renewal() -> None:
     core = Renewals()
-    renewed(core)
+    complete_renewal(core)
     core.discard(LEASE)
     assert core.on_keep_alive(B, 0, LEASE, 0.1) is None
     assert core.take_due(0.1, 10) == [LEASE]
     assert core.on_response(reply(ttl_s=0)) == [(B, 0)]
 
 
-def test_an_answer_that_may_be_older_than_a_revoke_is_for_earlier_askers_alone() -> None:
+def test_renewal_sent_before_revoke_serves_only_earlier_keep_alives() -> None:
     core = Renewals()
     core.on_keep_alive(A, 0, LEASE, 0.0)
     core.take_due(0.0, 10)
@@ -156,9 +156,9 @@ def test_an_answer_that_may_be_older_than_a_revoke_is_for_earlier_askers_alone()
     assert core.is_idle
 
 
-def test_a_revoke_while_a_stream_waits_to_repeat_its_ask() -> None:
+def test_revoke_sends_throttled_keep_alive_immediately() -> None:
     core = Renewals()
-    renewed(core)
+    complete_renewal(core)
     core.on_keep_alive(A, 1, LEASE, 0.01)
     core.discard(LEASE)
     assert core.take_due(0.02, 10) == [LEASE]
@@ -167,7 +167,7 @@ def test_a_revoke_while_a_stream_waits_to_repeat_its_ask() -> None:
     assert core.is_idle and core.due_at is None
 
 
-def test_what_was_under_way_when_upstream_was_lost_is_sent_again_first() -> None:
+def test_in_flight_renewals_are_resent_first_after_upstream_loss() -> None:
     core = Renewals()
     core.on_keep_alive(A, 0, 1, 0.0)
     core.on_keep_alive(A, 1, 2, 0.0)
@@ -180,7 +180,7 @@ def test_what_was_under_way_when_upstream_was_lost_is_sent_again_first() -> None
     assert [core.on_response(reply(lease)) for lease in (1, 2, 3)] == [[(A, 0)], [(A, 1)], [(A, 2)]]
 
 
-def test_upstream_lost_between_a_revoke_and_the_answer() -> None:
+def test_upstream_loss_after_revoke_merges_waiters_into_one_renewal() -> None:
     core = Renewals()
     core.on_keep_alive(A, 0, LEASE, 0.0)
     core.take_due(0.0, 10)
@@ -192,19 +192,19 @@ def test_upstream_lost_between_a_revoke_and_the_answer() -> None:
     assert sorted(core.on_response(reply(ttl_s=0))) == [(A, 0), (B, 0)]
 
 
-def test_what_is_owed_is_renewed_when_upstream_is_back_while_it_was_promised() -> None:
-    for back_at, sent in ((11.9, [LEASE]), (12.1, [])):
+def test_scheduled_renewal_is_resent_only_within_promised_ttl() -> None:
+    for reconnect_at, sent in ((11.9, [LEASE]), (12.1, [])):
         core = Renewals()
-        renewed(core)
+        complete_renewal(core)
         core.on_keep_alive(B, 0, LEASE, 3.0)
         core.tick(3.0)
         assert core.take_due(3.0, 10) == [LEASE]
         core.on_stream_lost()
-        assert core.take_due(back_at, 10) == sent
+        assert core.take_due(reconnect_at, 10) == sent
         assert core.is_idle is not bool(sent)
 
 
-def test_who_has_left_is_not_asked_for() -> None:
+def test_queued_keep_alives_of_closed_stream_are_not_sent() -> None:
     core = Renewals()
     core.on_keep_alive(A, 0, 1, 0.0)
     core.on_keep_alive(A, 1, 2, 0.0)
@@ -217,7 +217,7 @@ def test_who_has_left_is_not_asked_for() -> None:
     assert core.is_idle
 
 
-def test_who_leaves_while_upstream_is_away_is_forgotten() -> None:
+def test_in_flight_keep_alive_of_closed_stream_is_not_resent() -> None:
     core = Renewals()
     core.on_keep_alive(A, 0, LEASE, 0.0)
     core.take_due(0.0, 10)
@@ -226,7 +226,7 @@ def test_who_leaves_while_upstream_is_away_is_forgotten() -> None:
     assert core.is_idle
 
 
-def test_an_error_with_one_renewal_under_way_is_for_its_askers() -> None:
+def test_error_with_single_renewal_in_flight_fails_its_waiters() -> None:
     core = Renewals()
     core.on_keep_alive(A, 0, LEASE, 0.0)
     core.on_keep_alive(B, 0, LEASE, 0.0)
@@ -235,7 +235,7 @@ def test_an_error_with_one_renewal_under_way_is_for_its_askers() -> None:
     assert core.is_idle
 
 
-def test_an_error_with_several_under_way_is_found_by_asking_one_by_one() -> None:
+def test_error_with_several_renewals_in_flight_retries_them_one_by_one() -> None:
     core = Renewals()
     for token, lease in enumerate((1, 2, 3)):
         core.on_keep_alive(A, token, lease, 0.0)
@@ -252,9 +252,9 @@ def test_an_error_with_several_under_way_is_found_by_asking_one_by_one() -> None
     assert core.take_due(0.0, 10) == [4, 5]
 
 
-def test_an_error_for_all_ends_all_waits_and_what_is_owed_stays() -> None:
+def test_stream_wide_error_fails_all_waiters_but_keeps_scheduled_renewals() -> None:
     core = Renewals()
-    renewed(core, lease=1)
+    complete_renewal(core, lease=1)
     core.on_keep_alive(B, 0, 1, 1.0)
     core.on_keep_alive(A, 1, 2, 1.0)
     core.take_due(1.0, 10)
@@ -264,7 +264,7 @@ def test_an_error_for_all_ends_all_waits_and_what_is_owed_stays() -> None:
     assert core.take_due(3.0, 10) == [1]
 
 
-def test_an_answer_out_of_turn_is_refused() -> None:
+def test_out_of_order_response_raises() -> None:
     core = Renewals()
     with pytest.raises(ValueError, match="out-of-order response"):
         core.on_response(reply())
@@ -275,7 +275,7 @@ def test_an_answer_out_of_turn_is_refused() -> None:
         core.on_response(reply(2))
 
 
-def test_no_more_than_a_window_of_renewals_is_under_way() -> None:
+def test_in_flight_renewals_are_bounded() -> None:
     core = Renewals()
     for lease in range(MAX_IN_FLIGHT + 5):
         core.on_keep_alive(A, lease, lease, 0.0)
@@ -285,18 +285,18 @@ def test_no_more_than_a_window_of_renewals_is_under_way() -> None:
     assert core.has_queued and core.take_due(0.0, 10) == [MAX_IN_FLIGHT]
 
 
-def test_beyond_the_bound_of_leases_none_is_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewal_is_not_cached_beyond_max_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_LEASES", 2)
     core = Renewals()
-    renewed(core, lease=1)
-    renewed(core, lease=2)
-    renewed(core, lease=3)
+    complete_renewal(core, lease=1)
+    complete_renewal(core, lease=2)
+    complete_renewal(core, lease=3)
     assert core.on_keep_alive(B, 0, 1, 0.1) is not None
     assert core.on_keep_alive(B, 0, 3, 0.1) is None
 
 
-class Member:
-    """Keeps the time of leases as a member does, and answers after a delay."""
+class ModelMember:
+    """Tracks lease expiry as a member does."""
 
     def __init__(self, ttls_s: dict[int, int]) -> None:
         self.ttls_s = ttls_s
@@ -309,28 +309,30 @@ class Member:
         return reply(lease, self.ttls_s[lease])
 
 
-asks = st.tuples(st.floats(0.0, 1.5), st.integers(1, 4), st.sampled_from((1, 2, 3, 99)))
+keep_alives = st.tuples(st.floats(0.0, 1.5), st.integers(1, 4), st.sampled_from((1, 2, 3, 99)))
 
 
 @settings(max_examples=rounds(150), deadline=None)
-@given(st.lists(asks, max_size=60), st.floats(0.0, 0.09))
-def test_leases_live_as_at_a_member_with_fewer_renewals(schedule: list[tuple[float, int, int]], delay_s: float) -> None:
+@given(st.lists(keep_alives, max_size=60), st.floats(0.0, 0.09))
+def test_coalescing_never_shortens_a_lease_and_limits_renewal_rate(
+    schedule: list[tuple[float, int, int]], delay_s: float
+) -> None:
     core = Renewals()
-    member = Member({1: 1, 2: 5, 3: 60})
-    alone = dict(member.ends_at)  # how long each lease lives when every ask is a renewal
+    member = ModelMember({1: 1, 2: 5, 3: 60})
+    uncoalesced_ends_at = dict(member.ends_at)  # how long each lease lives if every keep-alive is a renewal
     now = 0.0
-    answers_at: list[tuple[float, LeaseKeepAliveResponse]] = []
+    scheduled_responses: list[tuple[float, LeaseKeepAliveResponse]] = []
     waiting: set[tuple[int, int]] = set()
     sent: dict[int, list[float]] = {}
     repeated: set[int] = set()
-    last_asker: dict[int, set[int]] = {}
+    last_requesters: dict[int, set[int]] = {}
 
-    def check(lease: int, ttl_s: int, at: float) -> None:
-        """What is told is true."""
+    def check(lease: int, ttl_s: int, time_s: float) -> None:
+        """The reported TTL is not too long."""
         if ttl_s == 0:
-            assert lease == 99 or member.ends_at[lease] <= at
+            assert lease == 99 or member.ends_at[lease] <= time_s
         elif ttl_s < member.ttls_s[lease] or not delay_s:
-            assert member.ends_at[lease] >= at + ttl_s - ROUNDING_S
+            assert member.ends_at[lease] >= time_s + ttl_s - ROUNDING_S
 
     def run(until: float) -> None:
         nonlocal now
@@ -339,15 +341,17 @@ def test_leases_live_as_at_a_member_with_fewer_renewals(schedule: list[tuple[flo
             if core.has_queued:
                 for lease in core.take_due(now, 10):
                     sent.setdefault(lease, []).append(now)
-                    answers_at.append((now + delay_s, member.renew(lease, now)))
-            elif answers_at and answers_at[0][0] <= min(until, due_at if due_at is not None else until):
-                at, answer = answers_at.pop(0)
-                now = max(now, at)
-                last_asker.pop(answer.ID, None)
-                for ask in core.on_response(answer):
-                    waiting.remove(ask)
-                    last_asker.setdefault(answer.ID, set()).add(ask[0])
-                    check(answer.ID, answer.TTL, now)
+                    scheduled_responses.append((now + delay_s, member.renew(lease, now)))
+            elif scheduled_responses and scheduled_responses[0][0] <= min(
+                until, due_at if due_at is not None else until
+            ):
+                time_s, response = scheduled_responses.pop(0)
+                now = max(now, time_s)
+                last_requesters.pop(response.ID, None)
+                for waiter in core.on_response(response):
+                    waiting.remove(waiter)
+                    last_requesters.setdefault(response.ID, set()).add(waiter[0])
+                    check(response.ID, response.TTL, now)
             elif due_at is not None and due_at <= until:
                 now = max(now, due_at)
                 core.tick(now)
@@ -357,19 +361,19 @@ def test_leases_live_as_at_a_member_with_fewer_renewals(schedule: list[tuple[flo
 
     for token, (pause_s, stream, lease) in enumerate(schedule):
         run(now + pause_s)
-        if now < alone.get(lease, 0.0):
-            alone[lease] = now + member.ttls_s[lease]
-        if stream in last_asker.get(lease, ()):
+        if now < uncoalesced_ends_at.get(lease, 0.0):
+            uncoalesced_ends_at[lease] = now + member.ttls_s[lease]
+        if stream in last_requesters.get(lease, ()):
             repeated.add(lease)
-        told = core.on_keep_alive(stream, token, lease, now)
-        if told is None:
+        cached_response = core.on_keep_alive(stream, token, lease, now)
+        if cached_response is None:
             waiting.add((stream, token))
         else:
-            last_asker.setdefault(lease, set()).add(stream)
-            check(lease, LeaseKeepAliveResponse.FromString(told).TTL, now)
+            last_requesters.setdefault(lease, set()).add(stream)
+            check(lease, LeaseKeepAliveResponse.FromString(cached_response).TTL, now)
     run(now + 70.0)
     assert not waiting
-    for lease, ends_at in alone.items():
+    for lease, ends_at in uncoalesced_ends_at.items():
         assert member.ends_at[lease] >= ends_at - ROUNDING_S
         times = sent.get(lease, [])
         if times and ends_at > times[-1]:  # it did not end meanwhile
@@ -378,13 +382,13 @@ def test_leases_live_as_at_a_member_with_fewer_renewals(schedule: list[tuple[flo
     assert core.is_idle
 
 
-def test_the_core_makes_no_cyclic_garbage() -> None:
+def test_renewals_create_no_cyclic_garbage() -> None:
     core = Renewals()
     gc.collect()
     gc.disable()
     try:
         for lease in range(50):
-            renewed(core, lease=lease)
+            complete_renewal(core, lease=lease)
             core.on_keep_alive(B, 0, lease, 0.5)
         core.on_stream_lost()
         core.fail_waiting()

@@ -50,14 +50,12 @@ LOCK, ELECTION = "/v3lockpb.Lock/", "/v3electionpb.Election/"
 ALL = {**UNARY, **SERVER_STREAMS}
 
 
-def outwards(path: str, request: Any) -> Any:
-    """The request as the server gets it."""
+def prefixed_request(path: str, request: Any) -> Any:
     message, _ = ALL[path](NAMESPACE, request.SerializeToString())
     return type(request).FromString(message)
 
 
-def inwards(path: str, request: Any, reply: Any) -> Any:
-    """The reply as the caller gets it."""
+def stripped_reply(path: str, request: Any, reply: Any) -> Any:
     _, strip = ALL[path](NAMESPACE, request.SerializeToString())
     assert strip is not None
     return type(reply).FromString(strip(NAMESPACE, reply.SerializeToString()))
@@ -75,7 +73,7 @@ def fields_of(message: Descriptor, seen: set[str]) -> Iterator[FieldDescriptor]:
 
 
 def test_every_method_that_carries_keys_is_rewritten() -> None:
-    """Keys and names of locks are the API's fields of bytes; a method with one that is not here would leak."""
+    """Keys and lock names are the API's bytes fields; a method that has one and is not rewritten would leak."""
     with_bytes = set()
     for file in (rpc_pb2, lock_pb2, election_pb2):
         for service in file.DESCRIPTOR.services_by_name.values():
@@ -83,24 +81,24 @@ def test_every_method_that_carries_keys_is_rewritten() -> None:
                 fields = [*fields_of(method.input_type, set()), *fields_of(method.output_type, set())]
                 if any(field.type == FieldDescriptor.TYPE_BYTES for field in fields):
                     with_bytes.add(f"/{service.full_name}/{method.name}")
-    elsewhere = {
-        "/etcdserverpb.Watch/Watch",  # both ways a stream: `watch.py`
-        "/etcdserverpb.Maintenance/Snapshot",  # the whole store: no tenant's call
+    handled_elsewhere = {
+        "/etcdserverpb.Watch/Watch",  # a bidirectional stream: see `watch.py`
+        "/etcdserverpb.Maintenance/Snapshot",  # the whole store: denied to tenants
     }
-    assert set(ALL) | elsewhere == with_bytes
+    assert set(ALL) | handled_elsewhere == with_bytes
 
 
-def test_put() -> None:
-    assert outwards(KV + "Put", PutRequest(key=b"k", value=b"v", lease=7)) == PutRequest(
+def test_put_prefixes_key_and_strips_prev_kv() -> None:
+    assert prefixed_request(KV + "Put", PutRequest(key=b"k", value=b"v", lease=7)) == PutRequest(
         key=b"t/k", value=b"v", lease=7
     )
     reply = PutResponse(header=HEADER, prev_kv=KeyValue(key=b"t/k", value=b"t/", lease=7, version=2))
-    assert inwards(KV + "Put", PutRequest(key=b"k", prev_kv=True), reply) == PutResponse(
+    assert stripped_reply(KV + "Put", PutRequest(key=b"k", prev_kv=True), reply) == PutResponse(
         header=HEADER, prev_kv=KeyValue(key=b"k", value=b"t/", lease=7, version=2)
     )
 
 
-def test_a_reply_without_keys_is_not_looked_at() -> None:
+def test_reply_without_keys_is_not_parsed() -> None:
     for path, request in (
         ("Put", PutRequest(key=b"k")),
         ("DeleteRange", DeleteRangeRequest(key=b"k")),
@@ -112,7 +110,7 @@ def test_a_reply_without_keys_is_not_looked_at() -> None:
 
 
 @pytest.mark.parametrize(
-    "shown",
+    "operation",
     [
         {"request_range": RangeRequest(key=b"k")},
         {"request_put": PutRequest(key=b"k", prev_kv=True)},
@@ -120,12 +118,12 @@ def test_a_reply_without_keys_is_not_looked_at() -> None:
         {"request_txn": TxnRequest(failure=[{"request_range": RangeRequest(key=b"k")}])},
     ],
 )
-def test_a_txn_s_reply_is_looked_at_when_any_operation_may_show_a_key(shown: Any) -> None:
-    for request in (TxnRequest(success=[shown]), TxnRequest(failure=[shown])):
+def test_txn_reply_is_stripped_if_any_operation_may_return_a_key(operation: Any) -> None:
+    for request in (TxnRequest(success=[operation]), TxnRequest(failure=[operation])):
         assert UNARY[KV + "Txn"](NAMESPACE, request.SerializeToString())[1] is not None
 
 
-def test_txn_at_every_depth() -> None:
+def test_txn_keys_are_rewritten_at_every_nesting_depth() -> None:
     def request(key: bytes, end: bytes) -> TxnRequest:
         inner = TxnRequest(
             compare=[{"key": key, "range_end": end, "version": 1}], failure=[{"request_put": PutRequest(key=key)}]
@@ -139,7 +137,7 @@ def test_txn_at_every_depth() -> None:
             ],
         )
 
-    assert outwards(KV + "Txn", request(b"k", b"\0")) == request(b"t/k", b"t0")
+    assert prefixed_request(KV + "Txn", request(b"k", b"\0")) == request(b"t/k", b"t0")
 
     def reply(key: bytes) -> TxnResponse:
         kv = KeyValue(key=key, value=b"v")
@@ -150,24 +148,24 @@ def test_txn_at_every_depth() -> None:
             header=HEADER, responses=[{"response_range": {"kvs": [kv, kv]}}, {"response_txn": inner}, {}]
         )
 
-    assert inwards(KV + "Txn", request(b"k", b"\0"), reply(b"t/k")) == reply(b"k")
+    assert stripped_reply(KV + "Txn", request(b"k", b"\0"), reply(b"t/k")) == reply(b"k")
 
 
-def test_P7_T4_empty_keys_and_operations_reach_the_server_as_they_are() -> None:
+def test_P7_T4_empty_keys_and_operations_are_forwarded_unprefixed() -> None:
     request = TxnRequest(compare=[{"version": 1}], success=[{}, {"request_range": RangeRequest(limit=3)}])
-    assert outwards(KV + "Txn", request) == request
+    assert prefixed_request(KV + "Txn", request) == request
     for path, empty in (("Range", RangeRequest(limit=1)), ("Put", PutRequest(value=b"v"))):
-        assert outwards(KV + path, empty) == empty
-    assert outwards(KV + "DeleteRange", DeleteRangeRequest(range_end=b"\0")) == DeleteRangeRequest()
+        assert prefixed_request(KV + path, empty) == empty
+    assert prefixed_request(KV + "DeleteRange", DeleteRangeRequest(range_end=b"\0")) == DeleteRangeRequest()
 
 
-def test_the_last_of_two_key_fields_counts_and_gets_the_prefix() -> None:
+def test_last_of_duplicate_key_fields_wins_and_is_prefixed() -> None:
     message = PutRequest(key=b"a").SerializeToString() + PutRequest(key=b"b").SerializeToString()
     prefixed, _ = UNARY[KV + "Put"](NAMESPACE, message)
     assert prefixed == PutRequest(key=b"t/b").SerializeToString()
 
 
-def test_fields_that_are_not_known_do_not_pass() -> None:
+def test_unknown_protobuf_fields_are_dropped() -> None:
     unknown = b"\xfa\x07\x03u/k"  # field 127
     request = PutRequest(key=b"k", prev_kv=True)
     prefixed, strip = UNARY[KV + "Put"](NAMESPACE, request.SerializeToString() + unknown)
@@ -177,27 +175,29 @@ def test_fields_that_are_not_known_do_not_pass() -> None:
     assert strip(NAMESPACE, reply + unknown) == reply
 
 
-def test_G8_what_is_no_message() -> None:
+def test_G8_unparsable_request_fails_with_internal() -> None:
     with pytest.raises(ApiError) as raised:
         UNARY[KV + "Put"](NAMESPACE, b"\x0a\x7f")
     assert raised.value.status.code == Code.INTERNAL
     assert raised.value.status.message.startswith("grpc: error unmarshalling request: ")
 
 
-def test_a_key_of_others_in_a_reply_is_never_passed_on() -> None:
+def test_reply_with_key_outside_namespace_raises() -> None:
     with pytest.raises(ForeignKeyError):
-        inwards(KV + "Range", RangeRequest(key=b"k"), RangeResponse(kvs=[{"key": b"t/k"}, {"key": b"u/k"}]))
+        stripped_reply(KV + "Range", RangeRequest(key=b"k"), RangeResponse(kvs=[{"key": b"t/k"}, {"key": b"u/k"}]))
 
 
-def test_RS6_range_stream() -> None:
+def test_RS6_range_stream_is_prefixed_and_stripped() -> None:
     path = KV + "RangeStream"
     request = RangeRequest(key=b"\0", range_end=b"\0")
-    assert outwards(path, request) == RangeRequest(key=b"t/\0", range_end=b"t0")
+    assert prefixed_request(path, request) == RangeRequest(key=b"t/\0", range_end=b"t0")
     part = RangeStreamResponse(range_response={"kvs": [{"key": b"t/k", "value": b"v"}]})
-    assert inwards(path, request, part) == RangeStreamResponse(range_response={"kvs": [{"key": b"k", "value": b"v"}]})
+    assert stripped_reply(path, request, part) == RangeStreamResponse(
+        range_response={"kvs": [{"key": b"k", "value": b"v"}]}
+    )
 
 
-def test_watch_replies() -> None:
+def test_watch_event_keys_are_stripped() -> None:
     def reply(key: bytes) -> WatchResponse:
         put = Event(kv={"key": key, "value": b"2"}, prev_kv={"key": key, "value": b"1"})
         return WatchResponse(
@@ -212,66 +212,66 @@ def test_watch_replies() -> None:
     assert created == WatchResponse(header=HEADER, created=True)
 
 
-def test_the_keys_of_a_lease() -> None:
+def test_lease_time_to_live_returns_only_keys_in_namespace() -> None:
     path = "/etcdserverpb.Lease/LeaseTimeToLive"
-    ask = LeaseTimeToLiveRequest(ID=7, keys=True)
-    assert outwards(path, ask) == ask
-    held = LeaseTimeToLiveResponse(header=HEADER, ID=7, TTL=3, grantedTTL=5, keys=[b"t/a", b"u/b", b"t/", b"t/c"])
-    assert inwards(path, ask, held) == LeaseTimeToLiveResponse(
+    request = LeaseTimeToLiveRequest(ID=7, keys=True)
+    assert prefixed_request(path, request) == request
+    response = LeaseTimeToLiveResponse(header=HEADER, ID=7, TTL=3, grantedTTL=5, keys=[b"t/a", b"u/b", b"t/", b"t/c"])
+    assert stripped_reply(path, request, response) == LeaseTimeToLiveResponse(
         header=HEADER, ID=7, TTL=3, grantedTTL=5, keys=[b"a", b"c"]
     )
-    assert has_foreign_keys(NAMESPACE, held)
+    assert has_foreign_keys(NAMESPACE, response)
     assert not has_foreign_keys(NAMESPACE, LeaseTimeToLiveResponse(keys=[b"t/a"]))
     assert has_foreign_keys(NAMESPACE, LeaseTimeToLiveResponse(keys=[b"t/a", b"t/"]))
     assert UNARY[path](NAMESPACE, LeaseTimeToLiveRequest(ID=7).SerializeToString())[1] is None
 
 
-def test_locks() -> None:
-    assert outwards(LOCK + "Lock", LockRequest(name=b"n", lease=7)) == LockRequest(name=b"t/n", lease=7)
-    assert outwards(LOCK + "Lock", LockRequest()) == LockRequest(name=b"t/")  # LE1: the key will be t//…
-    assert inwards(LOCK + "Lock", LockRequest(name=b"n"), LockResponse(header=HEADER, key=b"t/n/7")) == LockResponse(
-        header=HEADER, key=b"n/7"
-    )
-    assert outwards(LOCK + "Unlock", UnlockRequest(key=b"n/7")) == UnlockRequest(key=b"t/n/7")
-    assert outwards(LOCK + "Unlock", UnlockRequest()) == UnlockRequest()
+def test_lock_names_and_keys_are_prefixed_and_stripped() -> None:
+    assert prefixed_request(LOCK + "Lock", LockRequest(name=b"n", lease=7)) == LockRequest(name=b"t/n", lease=7)
+    assert prefixed_request(LOCK + "Lock", LockRequest()) == LockRequest(name=b"t/")  # LE1: the key will be t//…
+    assert stripped_reply(
+        LOCK + "Lock", LockRequest(name=b"n"), LockResponse(header=HEADER, key=b"t/n/7")
+    ) == LockResponse(header=HEADER, key=b"n/7")
+    assert prefixed_request(LOCK + "Unlock", UnlockRequest(key=b"n/7")) == UnlockRequest(key=b"t/n/7")
+    assert prefixed_request(LOCK + "Unlock", UnlockRequest()) == UnlockRequest()
 
 
-def test_elections() -> None:
-    assert outwards(ELECTION + "Campaign", CampaignRequest(name=b"n", value=b"v")) == CampaignRequest(
+def test_election_names_and_keys_are_prefixed_and_stripped() -> None:
+    assert prefixed_request(ELECTION + "Campaign", CampaignRequest(name=b"n", value=b"v")) == CampaignRequest(
         name=b"t/n", value=b"v"
     )
-    inside, whole = (
+    unprefixed, prefixed = (
         LeaderKey(name=b"n", key=b"n/7", rev=3, lease=7),
         LeaderKey(name=b"t/n", key=b"t/n/7", rev=3, lease=7),
     )
-    assert inwards(
-        ELECTION + "Campaign", CampaignRequest(name=b"n"), CampaignResponse(header=HEADER, leader=whole)
-    ) == CampaignResponse(header=HEADER, leader=inside)
-    assert outwards(ELECTION + "Proclaim", ProclaimRequest(leader=inside, value=b"v")) == ProclaimRequest(
-        leader=whole, value=b"v"
+    assert stripped_reply(
+        ELECTION + "Campaign", CampaignRequest(name=b"n"), CampaignResponse(header=HEADER, leader=prefixed)
+    ) == CampaignResponse(header=HEADER, leader=unprefixed)
+    assert prefixed_request(ELECTION + "Proclaim", ProclaimRequest(leader=unprefixed, value=b"v")) == ProclaimRequest(
+        leader=prefixed, value=b"v"
     )
-    assert outwards(ELECTION + "Resign", ResignRequest(leader=inside)) == ResignRequest(leader=whole)
+    assert prefixed_request(ELECTION + "Resign", ResignRequest(leader=unprefixed)) == ResignRequest(leader=prefixed)
     for path, missing in (("Proclaim", ProclaimRequest(value=b"v")), ("Resign", ResignRequest())):
-        assert outwards(ELECTION + path, missing) == missing
+        assert prefixed_request(ELECTION + path, missing) == missing
     for path in ("Leader", "Observe"):
-        assert outwards(ELECTION + path, LeaderRequest(name=b"n")) == LeaderRequest(name=b"t/n")
+        assert prefixed_request(ELECTION + path, LeaderRequest(name=b"n")) == LeaderRequest(name=b"t/n")
         found = LeaderResponse(header=HEADER, kv=KeyValue(key=b"t/n/7", value=b"v"))
-        assert inwards(ELECTION + path, LeaderRequest(name=b"n"), found) == LeaderResponse(
+        assert stripped_reply(ELECTION + path, LeaderRequest(name=b"n"), found) == LeaderResponse(
             header=HEADER, kv=KeyValue(key=b"n/7", value=b"v")
         )
 
 
-def test_permissions() -> None:
+def test_role_permissions_are_prefixed_and_clipped_to_namespace() -> None:
     grant = AuthRoleGrantPermissionRequest(name="r", perm=Permission(permType="WRITE", key=b"a", range_end=b"\0"))
-    assert outwards(AUTH + "RoleGrantPermission", grant) == AuthRoleGrantPermissionRequest(
+    assert prefixed_request(AUTH + "RoleGrantPermission", grant) == AuthRoleGrantPermissionRequest(
         name="r", perm=Permission(permType="WRITE", key=b"t/a", range_end=b"t0")
     )
     without = AuthRoleGrantPermissionRequest(name="r")
-    assert outwards(AUTH + "RoleGrantPermission", without) == without
-    assert outwards(
+    assert prefixed_request(AUTH + "RoleGrantPermission", without) == without
+    assert prefixed_request(
         AUTH + "RoleRevokePermission", AuthRoleRevokePermissionRequest(role="r", key=b"a", range_end=b"c")
     ) == AuthRoleRevokePermissionRequest(role="r", key=b"t/a", range_end=b"t/c")
-    whole = AuthRoleGetResponse(
+    prefixed = AuthRoleGetResponse(
         header=HEADER,
         perm=[
             Permission(permType="READ", key=b"a", range_end=b"c"),
@@ -280,6 +280,6 @@ def test_permissions() -> None:
             Permission(key=b"u/a", range_end=b"\0"),
         ],
     )
-    assert inwards(AUTH + "RoleGet", AuthRoleGetRequest(role="r"), whole) == AuthRoleGetResponse(
+    assert stripped_reply(AUTH + "RoleGet", AuthRoleGetRequest(role="r"), prefixed) == AuthRoleGetResponse(
         header=HEADER, perm=[Permission(permType="WRITE", key=b"a"), Permission(key=b"\0", range_end=b"m")]
     )

@@ -1,7 +1,7 @@
-"""Whatever is done through a namespace is as if its keys were the only ones: two models of the store, side by side.
+"""A namespace behaves like a store that has only its keys: two models of the store, side by side.
 
-One has nothing but the namespace's keys, under their names inside. The other has keys of others, too, all around the
-prefix; it is asked through the rewriting. Both must answer the same, and the keys of others must stay as they are.
+One has only the namespace's keys, unprefixed. The other also has foreign keys all around the prefix, and is called
+through the rewriting. Both must respond alike, and the foreign keys must not change.
 """
 
 from typing import Any
@@ -30,73 +30,75 @@ PREFIXES = (b"t/", b"\xff", b"a\xff", b"a", b"\0")
 
 
 def neighbours(prefix: bytes) -> list[bytes]:
-    """Keys of others, as near to the namespace as can be."""
+    """Foreign keys as close to the namespace as possible."""
     nearest = [prefix, prefix[:-1], prefix[:-1] + bytes((max(prefix[-1] - 1, 0),)), b"\0", b"a", b"b", b"z", b"\xff"]
     if Namespace(prefix).end != b"\0":
         nearest += [Namespace(prefix).end, Namespace(prefix).end + b"a", Namespace(prefix).end + b"\0"]
     return [key for key in nearest if key and (key == prefix or not key.startswith(prefix))]
 
 
-class TwoModels(RuleBasedStateMachine):
+class NamespaceMachine(RuleBasedStateMachine):
     @initialize(prefix=st.sampled_from(PREFIXES))
     def open(self, prefix: bytes) -> None:
         self.namespace = Namespace(prefix)
-        self.alone = Model()
-        self.among_others = Model()
+        self.isolated = Model()
+        self.shared = Model()
 
-    def foreign(self) -> dict[bytes, Any]:
+    def foreign_keys(self) -> dict[bytes, Any]:
         prefix = self.namespace.prefix
-        live = self.among_others.live()
+        live = self.shared.live()
         return {key: kv for key, kv in live.items() if key == prefix or not key.startswith(prefix)}
 
-    def through(self, path: str, method: Any, request_type: Any, reply_type: Any, message: bytes) -> Any:
-        before = self.foreign()
+    def call_through_namespace(self, path: str, method: Any, request_type: Any, reply_type: Any, message: bytes) -> Any:
+        before = self.foreign_keys()
         request, strip = calls.UNARY[path](self.namespace, message)
         reply = outcome(method, request_type.FromString(request))
-        assert self.foreign() == before
+        assert self.foreign_keys() == before
         if not isinstance(reply, reply_type):
             return reply
         raw = reply.SerializeToString()
         return reply_type.FromString(strip(self.namespace, raw) if strip is not None else raw)
 
     @rule(data=st.data(), value=st.binary(max_size=3))
-    def somebody_else_puts(self, data: st.DataObject, value: bytes) -> None:
+    def put_foreign_key(self, data: st.DataObject, value: bytes) -> None:
         key = data.draw(st.sampled_from(neighbours(self.namespace.prefix)))
-        self.among_others.put(PutRequest(key=key, value=value))
-        self.alone.revision += 1
+        self.shared.put(PutRequest(key=key, value=value))
+        self.isolated.revision += 1
 
     @rule(request=PUTS)
     def put(self, request: PutRequest) -> None:
-        theirs = self.through(
-            "/etcdserverpb.KV/Put", self.among_others.put, PutRequest, PutResponse, request.SerializeToString()
+        response = self.call_through_namespace(
+            "/etcdserverpb.KV/Put", self.shared.put, PutRequest, PutResponse, request.SerializeToString()
         )
-        assert theirs == outcome(self.alone.put, request)
+        assert response == outcome(self.isolated.put, request)
 
     @rule(request=RANGES)
     def range(self, request: RangeRequest) -> None:
-        theirs = self.through(
-            "/etcdserverpb.KV/Range", self.among_others.range, RangeRequest, RangeResponse, request.SerializeToString()
+        response = self.call_through_namespace(
+            "/etcdserverpb.KV/Range", self.shared.range, RangeRequest, RangeResponse, request.SerializeToString()
         )
-        assert theirs == outcome(self.alone.range, request)
+        assert response == outcome(self.isolated.range, request)
 
     @rule(request=DELETES)
     def delete(self, request: DeleteRangeRequest) -> None:
-        theirs = self.through(
+        response = self.call_through_namespace(
             "/etcdserverpb.KV/DeleteRange",
-            self.among_others.delete_range,
+            self.shared.delete_range,
             DeleteRangeRequest,
             DeleteRangeResponse,
             request.SerializeToString(),
         )
-        assert theirs == outcome(self.alone.delete_range, request)
+        assert response == outcome(self.isolated.delete_range, request)
 
     @rule(request=txns(2))
     def txn(self, request: TxnRequest) -> None:
-        theirs = self.through(
-            "/etcdserverpb.KV/Txn", self.among_others.txn, TxnRequest, TxnResponse, request.SerializeToString()
+        response = self.call_through_namespace(
+            "/etcdserverpb.KV/Txn", self.shared.txn, TxnRequest, TxnResponse, request.SerializeToString()
         )
-        assert theirs == outcome(self.alone.txn, request)
+        assert response == outcome(self.isolated.txn, request)
 
 
-TestTwoModels = TwoModels.TestCase
-TestTwoModels.settings = settings(max_examples=rounds(60), stateful_step_count=30, deadline=None)
+TestNamespaceBehavesLikeIsolatedStore = NamespaceMachine.TestCase
+TestNamespaceBehavesLikeIsolatedStore.settings = settings(
+    max_examples=rounds(60), stateful_step_count=30, deadline=None
+)

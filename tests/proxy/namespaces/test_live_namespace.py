@@ -1,4 +1,4 @@
-"""`--namespace` in front of members: only the keys under the prefix are there, and under their short names."""
+"""`--namespace` in front of real members: clients see only the keys under the prefix, without it."""
 
 import os
 from collections.abc import Iterator
@@ -34,9 +34,9 @@ def namespaced(kvorum_server: Server) -> Iterator[Api]:
 
 
 @pytest.fixture(scope="module")
-def namespaced_reference(reference_server: Server) -> Iterator[Api]:
-    """The same in front of the reference, which serves what kvorum does not serve yet."""
-    with start_proxy([reference_server.address], {"namespace": "live/"}) as proxy, Api(proxy.address) as api:
+def namespaced_etcd(etcd_server: Server) -> Iterator[Api]:
+    """The same in front of etcd."""
+    with start_proxy([etcd_server.address], {"namespace": "live/"}) as proxy, Api(proxy.address) as api:
         yield api
 
 
@@ -61,7 +61,7 @@ def test_PX22_keys_are_prefixed_and_stripped(namespaced: Api, direct: Api) -> No
     assert direct(RangeRequest(key=b"live.", range_end=b"live1")).count == 2
 
 
-def test_a_prefix_may_have_any_bytes(kvorum_server: Server, direct: Api) -> None:
+def test_namespace_prefix_may_be_non_utf8(kvorum_server: Server, direct: Api) -> None:
     with (
         start_proxy([kvorum_server.address], {"namespace": os.fsdecode(b"\xff\xfe")}) as proxy,
         Api(proxy.address) as api,
@@ -72,7 +72,7 @@ def test_a_prefix_may_have_any_bytes(kvorum_server: Server, direct: Api) -> None
         assert [kv.key for kv in api(RangeRequest(key=b"\0", range_end=b"\0")).kvs] == [b"\xffa"]
 
 
-def test_P7_an_empty_key_is_the_server_s_to_refuse(namespaced: Api) -> None:
+def test_P7_empty_key_is_rejected_by_the_member(namespaced: Api) -> None:
     for request in (
         RangeRequest(range_end=b"\0"),
         PutRequest(value=b"v"),
@@ -82,21 +82,21 @@ def test_P7_an_empty_key_is_the_server_s_to_refuse(namespaced: Api) -> None:
         assert namespaced.status(request) == errors.EMPTY_KEY
 
 
-def test_the_keys_of_a_lease(namespaced: Api, direct: Api) -> None:
+def test_lease_time_to_live_lists_only_keys_in_namespace(namespaced: Api, direct: Api) -> None:
     lease = namespaced(LeaseGrantRequest(TTL=60)).ID
     direct(PutRequest(key=b"other", lease=lease))
     namespaced(PutRequest(key=b"leased", lease=lease))
     assert list(namespaced(LeaseTimeToLiveRequest(ID=lease, keys=True)).keys) == [b"leased"]
 
 
-def test_LE22_locks_and_elections_are_within_the_namespace(namespaced_reference: Api, reference_server: Server) -> None:
-    api = namespaced_reference
+def test_LE22_locks_and_elections_are_within_the_namespace(namespaced_etcd: Api, etcd_server: Server) -> None:
+    api = namespaced_etcd
     lock = api(LockRequest(name=b"lock"))
     assert lock.key.startswith(b"lock/")
     leader = api(CampaignRequest(name=b"election", value=b"1")).leader
     assert leader.name == b"election"
     assert leader.key.startswith(b"election/")
-    with Api(reference_server.address) as direct:
+    with Api(etcd_server.address) as direct:
         keys = [kv.key for kv in direct(RangeRequest(key=b"live/", range_end=b"live0")).kvs]
         assert keys == [b"live/" + leader.key, b"live/" + lock.key]
     api(ProclaimRequest(leader=leader, value=b"2"))
@@ -110,11 +110,11 @@ def test_LE22_locks_and_elections_are_within_the_namespace(namespaced_reference:
     assert not api(RangeRequest(key=b"\0", range_end=b"\0")).kvs
 
 
-def test_permissions_of_a_role(namespaced_reference: Api, reference_server: Server) -> None:
-    api = namespaced_reference
+def test_role_permissions_are_prefixed_and_filtered(namespaced_etcd: Api, etcd_server: Server) -> None:
+    api = namespaced_etcd
     api(AuthRoleAddRequest(name="live-role"))
     api(AuthRoleGrantPermissionRequest(name="live-role", perm=Permission(key=b"a", range_end=b"\0")))
-    with Api(reference_server.address) as direct:
+    with Api(etcd_server.address) as direct:
         assert list(direct(AuthRoleGetRequest(role="live-role")).perm) == [
             Permission(key=b"live/a", range_end=b"live0")
         ]

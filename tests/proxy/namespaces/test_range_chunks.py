@@ -11,7 +11,7 @@ from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.range_chunks import RangeChunks
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
 
-PASSAGE = ResponseFilter(Namespace(b"a/"), strip_range)
+RESPONSE_FILTER = ResponseFilter(Namespace(b"a/"), strip_range)
 
 
 def reply(seed: int) -> bytes:
@@ -20,22 +20,22 @@ def reply(seed: int) -> bytes:
     return RangeResponse(header={"revision": 9}, kvs=kvs, more=True, count=1000).SerializeToString()
 
 
-def in_pieces(message: bytes, frame_bytes: int) -> list[bytes]:
-    pieces = RangeChunks(PASSAGE)
-    for at in range(0, len(message), frame_bytes):
-        pieces.feed(message[at : at + frame_bytes])
-    return pieces.finish()
+def strip_in_chunks(message: bytes, frame_bytes: int) -> list[bytes]:
+    chunks = RangeChunks(RESPONSE_FILTER)
+    for offset in range(0, len(message), frame_bytes):
+        chunks.feed(message[offset : offset + frame_bytes])
+    return chunks.finish()
 
 
 @pytest.mark.parametrize("frame_bytes", [97, 4096, 16_384])
-def test_the_result_is_the_same(frame_bytes: int) -> None:
+def test_chunked_stripping_equals_stripping_whole_reply(frame_bytes: int) -> None:
     message = reply(frame_bytes) + b"\xfa\x01\x03b/k"  # an unknown field
-    pieces = in_pieces(message, frame_bytes)
-    assert len(pieces) > 3
-    assert b"".join(pieces) == PASSAGE.reply(message)
+    chunks = strip_in_chunks(message, frame_bytes)
+    assert len(chunks) > 3
+    assert b"".join(chunks) == RESPONSE_FILTER.reply(message)
 
 
 @pytest.mark.parametrize("bad", [RangeResponse(kvs=[{"key": b"b/k"}]).SerializeToString(), b"\x12" + b"\xff" * 20])
-def test_a_foreign_key_or_garbage_fails_the_call(bad: bytes) -> None:
+def test_foreign_key_or_garbage_in_chunked_reply_fails_the_call(bad: bytes) -> None:
     with pytest.raises(ApiError):
-        in_pieces(reply(1) + bad + reply(2), 16_384)
+        strip_in_chunks(reply(1) + bad + reply(2), 16_384)

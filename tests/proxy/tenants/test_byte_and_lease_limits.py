@@ -46,12 +46,12 @@ def workers(tmp_path: Path, clock: Clock) -> Iterator[Workers]:
 
 def admits(tenant: Tenant, path: str, request: Message, reply: bytes = b"", code: int = 0) -> bool:
     try:
-        _, passage = tenant.admit(path, request.SerializeToString())
+        _, response_filter = tenant.admit(path, request.SerializeToString())
     except ApiError as error:
         assert error.status.code == Code.RESOURCE_EXHAUSTED
         return False
-    if passage is not None:
-        passage.filter_unary(code, "", reply)
+    if response_filter is not None:
+        response_filter.filter_unary(code, "", reply)
     return True
 
 
@@ -59,7 +59,7 @@ def admits(tenant: Tenant, path: str, request: Message, reply: bytes = b"", code
     ("path", "write"),
     [(PUT, LARGE_PUT), (TXN, rpc.TxnRequest(failure=[{"request_txn": {"success": [{"request_put": LARGE_PUT}]}}]))],
 )
-def test_rewriting_one_key_is_held_to_the_rate(workers: Workers, clock: Clock, path: str, write: Message) -> None:
+def test_rewriting_one_key_is_limited_by_write_rate(workers: Workers, clock: Clock, path: str, write: Message) -> None:
     tenants = workers(write_bytes_per_second=5000)
     for step in range(1000):
         admits(tenants[step % 2], path, write)
@@ -79,7 +79,7 @@ def test_a_tenant_over_its_write_rate_may_read_and_delete(workers: Workers) -> N
 
 
 @pytest.mark.parametrize("keys", [None, 5])
-def test_a_put_that_keeps_the_value_is_charged_for_it(workers: Workers, keys: int | None) -> None:
+def test_ignore_value_put_is_charged_for_existing_value(workers: Workers, keys: int | None) -> None:
     tenant, _ = workers(write_bytes_per_second=5000, keys=keys)
     assert tenant.usage is not None
     tenant.usage.begin_listing()
@@ -89,58 +89,60 @@ def test_a_put_that_keeps_the_value_is_charged_for_it(workers: Workers, keys: in
     assert [admits(tenant, PUT, rpc.PutRequest(key=b"k", ignore_value=True)) for _ in range(2)] == [True, False]
 
 
-def test_reads_are_rejected_until_a_large_reply_is_paid_for(workers: Workers, clock: Clock) -> None:
-    one, other = workers(read_bytes_per_second=1000)
+def test_reads_are_rejected_until_large_reply_is_paid_off(workers: Workers, clock: Clock) -> None:
+    first, second = workers(read_bytes_per_second=1000)
     get = rpc.RangeRequest(key=b"k")
-    assert admits(one, RANGE, get, rpc.RangeResponse(kvs=[{"key": b"a/k", "value": bytes(10_000)}]).SerializeToString())
+    assert admits(
+        first, RANGE, get, rpc.RangeResponse(kvs=[{"key": b"a/k", "value": bytes(10_000)}]).SerializeToString()
+    )
     clock.advance(8.9)
-    assert not admits(other, RANGE, get)
-    assert not admits(other, RANGE_STREAM, get)
-    assert not admits(other, TXN, rpc.TxnRequest(success=[{"request_range": get}]))
-    assert admits(other, PUT, LARGE_PUT)
+    assert not admits(second, RANGE, get)
+    assert not admits(second, RANGE_STREAM, get)
+    assert not admits(second, TXN, rpc.TxnRequest(success=[{"request_range": get}]))
+    assert admits(second, PUT, LARGE_PUT)
     clock.advance(0.2)
-    assert admits(other, RANGE, get)
+    assert admits(second, RANGE, get)
 
 
-class Cluster:
-    """Answers the lease checks: every lease has `ttl_s` left."""
+class FakeCluster:
+    """Responds to the lease checks: every lease has `ttl_s` left."""
 
     def __init__(self, tenants: list[Tenant], clock: Clock, ttl_s: int) -> None:
         self.ttl_s = ttl_s
         self.status = (0, "")
-        self.asked: list[int] = []
+        self.checked_leases: list[int] = []
         self._clock = clock
         LeaseChecks(lambda: [tenant.leases for tenant in tenants], self._call, clock.call_later, LogCapture().logger)
 
     def _call(self, _path: str, request: bytes, done: UnaryDone) -> None:
-        self.asked.append(rpc.LeaseTimeToLiveRequest.FromString(request).ID)
+        self.checked_leases.append(rpc.LeaseTimeToLiveRequest.FromString(request).ID)
         reply = rpc.LeaseTimeToLiveResponse(TTL=self.ttl_s).SerializeToString()
         self._clock.call_later(0, lambda: done(*self.status, reply))
 
 
-def test_grants_in_flight_count_and_failed_or_revoked_ones_do_not(workers: Workers) -> None:
-    one, other = workers(leases=2)
-    one.admit(LEASE_GRANT, GRANT.SerializeToString())
-    assert admits(other, LEASE_GRANT, GRANT, code=Code.OUT_OF_RANGE)
-    assert admits(other, LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=60))
-    assert not admits(one, LEASE_GRANT, GRANT)
-    assert admits(other, LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=7))
-    assert admits(one, LEASE_GRANT, GRANT)
+def test_lease_limit_counts_in_flight_grants_but_not_failed_or_revoked(workers: Workers) -> None:
+    first, second = workers(leases=2)
+    first.admit(LEASE_GRANT, GRANT.SerializeToString())
+    assert admits(second, LEASE_GRANT, GRANT, code=Code.OUT_OF_RANGE)
+    assert admits(second, LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=60))
+    assert not admits(first, LEASE_GRANT, GRANT)
+    assert admits(second, LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=7))
+    assert admits(first, LEASE_GRANT, GRANT)
 
 
-def test_a_duplicate_grant_does_not_uncount_the_lease(workers: Workers) -> None:
+def test_failed_duplicate_grant_keeps_lease_counted(workers: Workers) -> None:
     tenant, _ = workers(leases=1)
     for code in (0, Code.FAILED_PRECONDITION):
         assert admits(tenant, LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=60), code=code)
     assert not admits(tenant, LEASE_GRANT, GRANT)
 
 
-def test_a_lease_counts_until_the_cluster_reports_it_gone(workers: Workers, clock: Clock) -> None:
+def test_lease_counts_until_cluster_reports_it_expired(workers: Workers, clock: Clock) -> None:
     tenant, _ = tenants = workers(leases=1)
-    cluster = Cluster(tenants, clock, 60)
+    cluster = FakeCluster(tenants, clock, 60)
     assert admits(tenant, LEASE_GRANT, GRANT)
     clock.advance(150)
-    assert (len(tenant.leases), len(cluster.asked)) == (1, 2)
+    assert (len(tenant.leases), len(cluster.checked_leases)) == (1, 2)
     cluster.ttl_s, cluster.status = -1, (Code.UNAVAILABLE, "no member")
     clock.advance(60)
     assert len(tenant.leases) == 1
@@ -149,47 +151,49 @@ def test_a_lease_counts_until_the_cluster_reports_it_gone(workers: Workers, cloc
     assert admits(tenant, LEASE_GRANT, GRANT)
 
 
-def test_a_rejection_makes_all_workers_find_leases_revoked_elsewhere(workers: Workers, clock: Clock) -> None:
-    one, other = tenants = workers(leases=1)
-    Cluster(tenants, clock, -1)
-    assert admits(one, LEASE_GRANT, GRANT)
-    assert not admits(other, LEASE_GRANT, GRANT)
+def test_rejected_grant_makes_all_workers_recheck_their_leases(workers: Workers, clock: Clock) -> None:
+    first, second = tenants = workers(leases=1)
+    FakeCluster(tenants, clock, -1)
+    assert admits(first, LEASE_GRANT, GRANT)
+    assert not admits(second, LEASE_GRANT, GRANT)
     clock.advance(POLL_INTERVAL_S)
-    assert admits(other, LEASE_GRANT, GRANT)
+    assert admits(second, LEASE_GRANT, GRANT)
 
 
 def test_a_grant_with_an_unknown_outcome_counts_while_it_may_be_applied(workers: Workers, clock: Clock) -> None:
     tenant, _ = tenants = workers(leases=1)
-    cluster = Cluster(tenants, clock, -1)
+    cluster = FakeCluster(tenants, clock, -1)
     assert admits(tenant, LEASE_GRANT, GRANT, code=Code.DEADLINE_EXCEEDED)
     for _ in range(int(UNKNOWN_OUTCOME_S)):
         assert not admits(tenant, LEASE_GRANT, GRANT)
         clock.advance(1)
     assert admits(tenant, LEASE_GRANT, GRANT)
-    assert len(cluster.asked) == 1 and cluster.asked[0] > 0
+    assert len(cluster.checked_leases) == 1 and cluster.checked_leases[0] > 0
 
 
-def test_a_kept_value_of_unknown_size_is_charged_as_a_large_one(workers: Workers) -> None:
+def test_ignore_value_put_of_unknown_size_is_charged_as_large(workers: Workers) -> None:
     tenant, _ = workers(write_bytes_per_second=1_000_000)
     assert [admits(tenant, PUT, rpc.PutRequest(key=b"k", ignore_value=True)) for _ in range(2)] == [True, False]
 
 
 @pytest.mark.parametrize(
-    ("path", "kind", "reply"),
+    ("path", "request_type", "reply"),
     [
         (LOCK, LockRequest, LockResponse(key=b"a/x/1f")),
         (CAMPAIGN, CampaignRequest, CampaignResponse(leader={"name": b"a/x", "key": b"a/x/1f", "lease": 31})),
     ],
 )
-def test_implicit_leases_count(workers: Workers, clock: Clock, path: str, kind: type[Message], reply: Message) -> None:
-    one, other = tenants = workers(leases=1)
-    Cluster(tenants, clock, -1)
-    assert admits(one, path, kind(name=b"x"), reply.SerializeToString())
-    assert not admits(other, path, kind(name=b"x"))
-    assert admits(other, path, kind(name=b"x", lease=31), reply.SerializeToString())
-    assert admits(one, LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=31))
-    assert admits(one, path, kind(name=b"x"), code=Code.CANCELLED)
+def test_implicit_lock_and_campaign_leases_count_toward_limit(
+    workers: Workers, clock: Clock, path: str, request_type: type[Message], reply: Message
+) -> None:
+    first, second = tenants = workers(leases=1)
+    FakeCluster(tenants, clock, -1)
+    assert admits(first, path, request_type(name=b"x"), reply.SerializeToString())
+    assert not admits(second, path, request_type(name=b"x"))
+    assert admits(second, path, request_type(name=b"x", lease=31), reply.SerializeToString())
+    assert admits(first, LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=31))
+    assert admits(first, path, request_type(name=b"x"), code=Code.CANCELLED)
     clock.advance(SESSION_TTL_S - POLL_INTERVAL_S)
-    assert not admits(one, LEASE_GRANT, GRANT)
+    assert not admits(first, LEASE_GRANT, GRANT)
     clock.advance(2 * POLL_INTERVAL_S)
-    assert admits(one, LEASE_GRANT, GRANT)
+    assert admits(first, LEASE_GRANT, GRANT)

@@ -1,4 +1,4 @@
-"""Who a request's caller is, by the namespaces file."""
+"""Resolving a request's tenant from the namespaces file."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -15,7 +15,7 @@ from kvorum.proxy.tenants.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens
 from tests.proxy.fakes import FakeUpstream
-from tests.proxy.tenants.test_tokens import token_of
+from tests.proxy.tenants.test_tokens import make_jwt
 
 FILE = """
 tenants:
@@ -24,11 +24,11 @@ tenants:
   - {name: by-authority, namespace: authority/, authorities: [Proxy.test, "other.test:1"]}
 """
 DEFAULT = "  - {name: rest, namespace: rest/, default: true}\n"
-JWT = token_of({"alg": "RS256"}, {"username": "alice"})
+JWT = make_jwt({"alg": "RS256"}, {"username": "alice"})
 
 
-class Door:
-    """Callers with a file, and connections to them."""
+class CallersHarness:
+    """`Callers` with a namespaces file and a fake upstream."""
 
     def __init__(self, text: str = FILE) -> None:
         self.upstream = FakeUpstream()
@@ -57,30 +57,30 @@ class Door:
         )
         return self.callers.resolve_or_wait(connection, head)
 
-    def tenant(self, **given: Any) -> str:
-        """The name of the tenant, or the text of the refusal."""
+    def tenant(self, **options: Any) -> str:
+        """The tenant's name, or the error text."""
         try:
-            tenant = self.caller(**given).tenant
+            tenant = self.caller(**options).tenant
         except ApiError as error:
             return error.status.message
         assert tenant is not None
         return tenant.name
 
 
-def test_a_user_comes_before_a_certificate_and_that_before_an_authority() -> None:
-    door = Door()
-    door.tokens.remember("t", "alice")
-    door.tokens.remember("u", "bob")
-    assert door.tenant(token="t", name="cn", authority="proxy.test") == "by-user"
-    assert door.tenant(authorization="Bearer t") == "by-user"
-    assert door.tenant(token="u", name="cn", authority="proxy.test") == "by-name"
-    assert door.tenant(name="someone", authority="PROXY.test:2379") == "by-authority"
-    assert door.tenant(authority="other.test:1") == "by-authority"
-    assert door.tenant(authority="other.test:2") == NO_TENANT.message
-    assert door.tenant(token="u") == NO_TENANT.message
+def test_tenant_precedence_is_user_then_certificate_then_authority() -> None:
+    harness = CallersHarness()
+    harness.tokens.remember("t", "alice")
+    harness.tokens.remember("u", "bob")
+    assert harness.tenant(token="t", name="cn", authority="proxy.test") == "by-user"
+    assert harness.tenant(authorization="Bearer t") == "by-user"
+    assert harness.tenant(token="u", name="cn", authority="proxy.test") == "by-name"
+    assert harness.tenant(name="someone", authority="PROXY.test:2379") == "by-authority"
+    assert harness.tenant(authority="other.test:1") == "by-authority"
+    assert harness.tenant(authority="other.test:2") == NO_TENANT.message
+    assert harness.tenant(token="u") == NO_TENANT.message
 
 
-def test_blanks_around_metadata_are_no_part_of_it() -> None:
+def test_whitespace_around_metadata_values_is_stripped() -> None:
     connection: Any = SimpleNamespace(context=None, peer_common_name=None)
     head: Any = SimpleNamespace(
         metadata={"token": ("\v\fa b \t", "\xe9"), "authorization": (" ",), "hasleader": (" true",)},
@@ -97,86 +97,86 @@ def test_blanks_around_metadata_are_no_part_of_it() -> None:
     )
 
 
-def test_the_default_is_for_everybody_else() -> None:
-    door = Door(FILE + DEFAULT)
-    door.tokens.remember("u", "bob")
-    assert door.tenant(token="u") == "rest"
-    assert door.tenant(name="cn") == "by-name"
+def test_unmatched_caller_gets_default_tenant() -> None:
+    harness = CallersHarness(FILE + DEFAULT)
+    harness.tokens.remember("u", "bob")
+    assert harness.tenant(token="u") == "rest"
+    assert harness.tenant(name="cn") == "by-name"
 
 
-def test_a_token_that_is_not_known_makes_nobody_the_default() -> None:
-    door = Door(FILE + DEFAULT)
+def test_invalid_token_is_rejected_instead_of_getting_default_tenant() -> None:
+    harness = CallersHarness(FILE + DEFAULT)
     outcome: list[Status | None] = []
     with pytest.raises(AdmissionPending) as raised:
-        door.caller(token="stranger")
+        harness.caller(token="stranger")
     raised.value.enqueue(outcome.append, 0)
-    door.upstream.refuse(AUTH_STATUS, *errors.INVALID_AUTH_TOKEN)
+    harness.upstream.reject(AUTH_STATUS, *errors.INVALID_AUTH_TOKEN)
     assert outcome == [errors.INVALID_AUTH_TOKEN]
 
 
-def test_a_token_that_came_another_way_is_tried_with_the_file_s_users() -> None:
-    door = Door()
+def test_token_issued_elsewhere_is_probed_against_configured_users() -> None:
+    harness = CallersHarness()
     outcome: list[Status | None] = []
     with pytest.raises(AdmissionPending) as raised:
-        door.caller(token="simple.7")
+        harness.caller(token="simple.7")
     raised.value.enqueue(outcome.append, 0)
-    door.upstream.answer(AUTH_STATUS, AuthStatusResponse(enabled=True))
-    door.upstream.refuse(USER_GET, *errors.PERMISSION_DENIED)  # root
-    door.upstream.answer(USER_GET, AuthUserGetResponse())
+    harness.upstream.respond(AUTH_STATUS, AuthStatusResponse(enabled=True))
+    harness.upstream.reject(USER_GET, *errors.PERMISSION_DENIED)  # root
+    harness.upstream.respond(USER_GET, AuthUserGetResponse())
     assert outcome == [None]
-    assert door.tenant(token="simple.7") == "by-user"
+    assert harness.tenant(token="simple.7") == "by-user"
 
 
-def test_where_no_user_is_named_tokens_do_not_matter() -> None:
-    door = Door("tenants:\n" + DEFAULT)
-    assert door.tenant(token="anything") == "rest"
+def test_token_is_not_checked_when_no_tenant_lists_users() -> None:
+    harness = CallersHarness("tenants:\n" + DEFAULT)
+    assert harness.tenant(token="anything") == "rest"
 
 
-def test_a_json_web_token_waits_for_the_cluster_s_word() -> None:
-    door = Door()
+def test_jwt_is_admitted_only_after_cluster_verifies_it() -> None:
+    harness = CallersHarness()
     outcome: list[Status | None] = []
     with pytest.raises(AdmissionPending) as raised:
-        door.caller(token=JWT)
+        harness.caller(token=JWT)
     raised.value.enqueue(outcome.append, 0)
-    door.upstream.answer(AUTH_STATUS, AuthStatusResponse(enabled=True))
-    door.upstream.answer(USER_GET, AuthUserGetResponse())
+    harness.upstream.respond(AUTH_STATUS, AuthStatusResponse(enabled=True))
+    harness.upstream.respond(USER_GET, AuthUserGetResponse())
     assert outcome == [None]
-    assert door.tenant(token=JWT) == "by-user"
+    assert harness.tenant(token=JWT) == "by-user"
 
 
-def test_who_cannot_wait_is_told_to_come_again() -> None:
-    door = Door()
+def test_non_waiting_resolve_fails_until_token_is_verified() -> None:
+    harness = CallersHarness()
     head: Any = SimpleNamespace(metadata={"token": (JWT,)}, authority="h:1", path=RANGE)
     connection: Any = SimpleNamespace(context=None, peer_common_name=None)
     with pytest.raises(ApiError) as raised:
-        door.callers.resolve(connection, head)
+        harness.callers.resolve(connection, head)
     assert raised.value.status == NOT_CHECKED
-    door.upstream.answer(AUTH_STATUS, AuthStatusResponse(enabled=True))
-    door.upstream.answer(USER_GET, AuthUserGetResponse())
-    assert door.callers.resolve(connection, head).tenant is not None
+    harness.upstream.respond(AUTH_STATUS, AuthStatusResponse(enabled=True))
+    harness.upstream.respond(USER_GET, AuthUserGetResponse())
+    assert harness.callers.resolve(connection, head).tenant is not None
 
 
-def test_what_everybody_may_call_gives_nobody_a_place() -> None:
-    door = Door()
+def test_authenticate_needs_no_tenant_and_grants_none() -> None:
+    harness = CallersHarness()
     connection = SimpleNamespace(context=None, peer_common_name=None)
-    everybody = door.caller(path="/etcdserverpb.Auth/Authenticate", connection=connection)
-    assert everybody.tenant is None
+    anonymous = harness.caller(path="/etcdserverpb.Auth/Authenticate", connection=connection)
+    assert anonymous.tenant is None
     assert connection.context is None
     with pytest.raises(ApiError):
-        door.caller(connection=connection)
+        harness.caller(connection=connection)
 
 
-def test_a_reload_changes_who_a_connection_s_caller_is() -> None:
-    door = Door(FILE + DEFAULT)
+def test_reload_invalidates_cached_caller_of_connection() -> None:
+    harness = CallersHarness(FILE + DEFAULT)
     connection = SimpleNamespace(context=None, peer_common_name=None)
     metadata: Any = {}
     head: Any = SimpleNamespace(metadata=metadata, authority="h:1", path=RANGE)
-    first = door.callers.resolve(connection, head)  # type: ignore[arg-type]
-    assert door.callers.resolve(connection, head) is first  # type: ignore[arg-type]
-    door.apply(FILE + DEFAULT.replace("rest/", "elsewhere/"))
-    second = door.callers.resolve(connection, head)  # type: ignore[arg-type]
+    first = harness.callers.resolve(connection, head)  # type: ignore[arg-type]
+    assert harness.callers.resolve(connection, head) is first  # type: ignore[arg-type]
+    harness.apply(FILE + DEFAULT.replace("rest/", "elsewhere/"))
+    second = harness.callers.resolve(connection, head)  # type: ignore[arg-type]
     assert second.tenant is first.tenant
     assert (first.prefix, second.prefix) == (b"rest/", b"elsewhere/")
-    door.apply(FILE)
+    harness.apply(FILE)
     with pytest.raises(ApiError):
-        door.callers.resolve(connection, head)  # type: ignore[arg-type]
+        harness.callers.resolve(connection, head)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Calls leave nothing behind that only a garbage collection would find: workers run without one."""
+"""Calls create no cyclic garbage: workers run without a garbage collector."""
 
 import gc
 
@@ -11,7 +11,7 @@ from kvorum.proxy.tenants.tenant import Tenant
 KV = "/etcdserverpb.KV/"
 
 
-def test_admitted_refused_and_waiting_calls() -> None:
+def test_admitted_rejected_and_pending_calls_create_no_cyclic_garbage() -> None:
     entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(1e9, 10, 2, 1000))
     tenant = Tenant(entry, lambda: 0.0)
     assert tenant.usage is not None
@@ -24,21 +24,21 @@ def test_admitted_refused_and_waiting_calls() -> None:
     many = TxnRequest(success=[{"request_put": PutRequest(key=b"%d" % n)} for n in range(3)]).SerializeToString()
 
     def calls() -> None:
-        _, passage = tenant.admit(KV + "Put", put)
-        assert passage is not None
-        assert passage.filter_unary(0, "", reply)[0] == 0
-        _, passage = tenant.admit(KV + "Range", RangeRequest(key=b"k").SerializeToString())
-        assert passage is not None
-        assert passage.filter_unary(0, "", foreign)[0] != 0
-        refused = 0
+        _, response_filter = tenant.admit(KV + "Put", put)
+        assert response_filter is not None
+        assert response_filter.filter_unary(0, "", reply)[0] == 0
+        _, response_filter = tenant.admit(KV + "Range", RangeRequest(key=b"k").SerializeToString())
+        assert response_filter is not None
+        assert response_filter.filter_unary(0, "", foreign)[0] != 0
+        rejected = 0
         for path, message in (("Compact", b""), ("Put", b"\xff"), ("Txn", many)):
             try:
                 tenant.admit(KV + path, message)
             except ApiError as error:
-                refused += error.status.code != 0
-            except AdmissionPending as later:
-                refused += later.enqueue is not None
-        assert refused == 3
+                rejected += error.status.code != 0
+            except AdmissionPending as pending:
+                rejected += pending.enqueue is not None
+        assert rejected == 3
 
     calls()
     gc.collect()

@@ -23,21 +23,21 @@ TIMEOUT_S = 30.0
 
 
 @pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("authority"), "authority")
 
 
 @pytest.fixture(scope="module")
-def secured(kvorum_server: Server, authority: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxy]:
-    """A proxy that takes only clients with a certificate."""
+def mtls_proxy(kvorum_server: Server, ca: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxy]:
+    """A proxy that requires client certificates."""
     directory = tmp_path_factory.mktemp("secured")
     path = directory / "tenants.yaml"
     path.write_text(FILE)
-    files = authority.certificate("proxy")
+    files = ca.certificate("proxy")
     flags = {
         "cert-file": str(files.certificate),
         "key-file": str(files.key),
-        "trusted-ca-file": str(authority.file),
+        "trusted-ca-file": str(ca.file),
         "namespaces-file": str(path),
     }
     with contextlib.closing(Proxy(SUBJECT, directory, [kvorum_server.address], flags)) as proxy:
@@ -45,13 +45,13 @@ def secured(kvorum_server: Server, authority: Authority, tmp_path_factory: pytes
         yield proxy
 
 
-def test_each_certificate_has_the_keys_of_its_tenant(secured: Proxy, authority: Authority) -> None:
-    def ask(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-        files = authority.certificate(name)
-        command = [str(etcd_tool("etcdctl")), f"--endpoints=https://{secured.address}"]
-        known = [f"--cacert={authority.file}", f"--cert={files.certificate}", f"--key={files.key}"]
+def test_client_certificate_selects_tenant_namespace(mtls_proxy: Proxy, ca: Authority) -> None:
+    def etcdctl(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+        files = ca.certificate(name)
+        command = [str(etcd_tool("etcdctl")), f"--endpoints=https://{mtls_proxy.address}"]
+        tls_flags = [f"--cacert={ca.file}", f"--cert={files.certificate}", f"--key={files.key}"]
         return subprocess.run(
-            [*command, *known, *arguments],
+            [*command, *tls_flags, *arguments],
             capture_output=True,
             text=True,
             timeout=TIMEOUT_S,
@@ -59,18 +59,18 @@ def test_each_certificate_has_the_keys_of_its_tenant(secured: Proxy, authority: 
             check=False,
         )
 
-    assert ask("alpha-client", "put", "k", "of alpha").stdout == "OK\n"
-    assert ask("beta-client", "put", "k", "of beta").stdout == "OK\n"
-    assert ask("alpha-client", "get", "--prefix", "").stdout == "k\nof alpha\n"
-    assert ask("beta-client", "get", "--from-key", "a").stdout == "k\nof beta\n"
-    stranger = ask("stranger", "get", "k")
-    assert "no namespace is served to this caller" in stranger.stderr
+    assert etcdctl("alpha-client", "put", "k", "of alpha").stdout == "OK\n"
+    assert etcdctl("beta-client", "put", "k", "of beta").stdout == "OK\n"
+    assert etcdctl("alpha-client", "get", "--prefix", "").stdout == "k\nof alpha\n"
+    assert etcdctl("beta-client", "get", "--from-key", "a").stdout == "k\nof beta\n"
+    unknown_client = etcdctl("stranger", "get", "k")
+    assert "no namespace is served to this caller" in unknown_client.stderr
 
 
-def test_common_names_need_an_authority(tmp_path: Path) -> None:
+def test_common_names_require_trusted_ca_file(tmp_path: Path) -> None:
     path = tmp_path / "tenants.yaml"
     path.write_text(FILE)
     command = [sys.executable, "-m", "kvorum.proxy", "start", "--listen-addr=127.0.0.1:0", f"--namespaces-file={path}"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert ended.returncode == 1
-    assert f"{path}: tenants[0].common_names: needs --trusted-ca-file" in ended.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert result.returncode == 1
+    assert f"{path}: tenants[0].common_names: needs --trusted-ca-file" in result.stderr

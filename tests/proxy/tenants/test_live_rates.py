@@ -9,7 +9,7 @@ from kvorum.client import api
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest
 from loadtest.harness.launcher import Port, wait_until
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
-from tests.servers import ALWAYS
+from tests.servers import COMMON_FLAGS
 
 FILE = f"""reader: {{user: counter, password: {PASSWORD}}}
 tenants:
@@ -20,8 +20,8 @@ tenants:
 """
 
 
-def test_the_limits_hold_and_show_in_the_metrics() -> None:
-    with running_secure_cluster(ALWAYS, ["a", "counter"]) as cluster, Port() as port:
+def test_byte_rate_and_lease_limits_are_enforced_and_exported_as_metrics() -> None:
+    with running_secure_cluster(COMMON_FLAGS, ["a", "counter"]) as cluster, Port() as port:
         file, url = cluster.directory / "tenants.yaml", f"http://127.0.0.1:{port.number}"
         file.write_text(FILE)
 

@@ -69,25 +69,25 @@ Connect = Callable[[str], Api]
 def wait_for(condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while not condition():
-        assert time.monotonic() < deadline, "not so within the deadline"
+        assert time.monotonic() < deadline, "the condition did not hold within the deadline"
         time.sleep(0.01)
 
 
 @pytest.fixture(scope="module")
-def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def namespaces_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("tenants") / "tenants.yaml"
     path.write_text(FILE)
     return path
 
 
 @pytest.fixture(scope="module")
-def tenants_proxy(kvorum_server: Server, file: Path) -> Iterator[Server]:
-    with start_proxy([kvorum_server.address], {"namespaces-file": str(file)}) as proxy:
+def tenants_proxy(kvorum_server: Server, namespaces_file: Path) -> Iterator[Server]:
+    with start_proxy([kvorum_server.address], {"namespaces-file": str(namespaces_file)}) as proxy:
         yield proxy
 
 
 @pytest.fixture
-def tenant(tenants_proxy: Server) -> Iterator[Connect]:
+def connect_tenant(tenants_proxy: Server) -> Iterator[Connect]:
     """Opens connections of tenants, by name."""
     opened: list[Api] = []
 
@@ -100,24 +100,24 @@ def tenant(tenants_proxy: Server) -> Iterator[Connect]:
         api.close()
 
 
-def everything(api: Api) -> list[bytes]:
+def all_keys(api: Api) -> list[bytes]:
     return [kv.key for kv in api(RangeRequest(key=b"\0", range_end=b"\0")).kvs]
 
 
-def test_each_tenant_has_keys_of_its_own(tenant: Connect, direct: Api) -> None:
-    alpha, beta = tenant("alpha"), tenant("beta")
+def test_tenants_keys_are_isolated(connect_tenant: Connect, direct: Api) -> None:
+    alpha, beta = connect_tenant("alpha"), connect_tenant("beta")
     alpha(PutRequest(key=b"a", value=b"of alpha"))
     beta(PutRequest(key=b"a", value=b"of beta"))
     assert alpha(RangeRequest(key=b"a")).kvs[0].value == b"of alpha"
-    assert everything(alpha) == [b"a"]
+    assert all_keys(alpha) == [b"a"]
     assert beta(DeleteRangeRequest(key=b"\0", range_end=b"\0")).deleted == 1
-    assert everything(beta) == []
+    assert all_keys(beta) == []
     assert direct(RangeRequest(key=b"alpha/a")).count == 1
 
 
-def test_who_is_no_tenant_is_refused(tenants_proxy: Server) -> None:
-    with Api(tenants_proxy.address) as stranger:
-        status = stranger.status(RangeRequest(key=b"a"))
+def test_caller_without_tenant_is_rejected(tenants_proxy: Server) -> None:
+    with Api(tenants_proxy.address) as unknown_client:
+        status = unknown_client.status(RangeRequest(key=b"a"))
         assert (status.code, status.message) == (Code.PERMISSION_DENIED, "no namespace is served to this caller")
 
 
@@ -134,25 +134,25 @@ def test_who_is_no_tenant_is_refused(tenants_proxy: Server) -> None:
         AlarmRequest(action="DEACTIVATE", alarm="NOSPACE"),
     ],
 )
-def test_what_concerns_the_whole_cluster_is_no_tenant_s(tenant: Connect, request_: object) -> None:
-    assert tenant("alpha").status(request_).code == Code.PERMISSION_DENIED  # type: ignore[arg-type]
+def test_cluster_wide_rpcs_are_denied_to_tenants(connect_tenant: Connect, request_: object) -> None:
+    assert connect_tenant("alpha").status(request_).code == Code.PERMISSION_DENIED  # type: ignore[arg-type]
 
 
-def test_nor_is_a_snapshot(tenant: Connect) -> None:
+def test_snapshot_is_denied_to_tenants(connect_tenant: Connect) -> None:
     with pytest.raises(errors.ApiError) as raised:
-        list(tenant("alpha").stream(SnapshotRequest()))
+        list(connect_tenant("alpha").stream(SnapshotRequest()))
     assert raised.value.status.code == Code.PERMISSION_DENIED
     assert "it concerns the whole cluster" in raised.value.status.message
 
 
-def test_what_harms_nobody_is(tenant: Connect) -> None:
-    alpha = tenant("alpha")
+def test_status_member_list_alarm_list_and_lease_grant_are_allowed(connect_tenant: Connect) -> None:
+    alpha = connect_tenant("alpha")
     for request in (StatusRequest(), MemberListRequest(), AlarmRequest(), LeaseGrantRequest(TTL=60)):
         alpha(request)
 
 
-def test_limits_of_keys_and_bytes(tenant: Connect, direct: Api) -> None:
-    small = tenant("small")
+def test_key_and_byte_limits_reject_growth_until_deletes_free_quota(connect_tenant: Connect, direct: Api) -> None:
+    small = connect_tenant("small")
     for key in (b"a", b"b", b"c"):
         small(PutRequest(key=key, value=b"1"))
     status = small.status(PutRequest(key=b"d"))
@@ -162,7 +162,7 @@ def test_limits_of_keys_and_bytes(tenant: Connect, direct: Api) -> None:
     assert small.status(txn).message == 'tenant "small" is over its limit: keys is 3'
     large = PutRequest(key=b"a", value=b"x" * 100)
     assert small.status(large).message == 'tenant "small" is over its limit: bytes is 100'
-    # What is deleted makes room at once, whoever deleted it.
+    # A delete frees quota at once, even if it bypasses the proxy.
     for number in range(20):
         small(DeleteRangeRequest(key=b"a"))
         small(PutRequest(key=b"a", value=b"%d" % number))
@@ -176,114 +176,124 @@ def test_limits_of_keys_and_bytes(tenant: Connect, direct: Api) -> None:
     small(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
 
 
-def test_two_proxies_agree_on_what_a_tenant_stores(
-    tenant: Connect, kvorum_server: Server, file: Path, direct: Api
+def test_two_proxies_agree_on_tenant_storage_usage(
+    connect_tenant: Connect, kvorum_server: Server, namespaces_file: Path, direct: Api
 ) -> None:
-    small = tenant("small")
+    small = connect_tenant("small")
     with (
-        start_proxy([kvorum_server.address], {"namespaces-file": str(file)}) as other,
-        Api(other.address, authority="small.test") as elsewhere,
+        start_proxy([kvorum_server.address], {"namespaces-file": str(namespaces_file)}) as other,
+        Api(other.address, authority="small.test") as via_other_proxy,
     ):
         small(PutRequest(key=b"a"))
-        elsewhere(PutRequest(key=b"b"))
+        via_other_proxy(PutRequest(key=b"b"))
         direct(PutRequest(key=b"small/c"))
-        fresh = itertools.count()
+        key_numbers = itertools.count()
 
-        def is_refused(api: Api) -> bool:
-            return api.status(PutRequest(key=b"x%d" % next(fresh))).code == Code.RESOURCE_EXHAUSTED
+        def is_over_limit(api: Api) -> bool:
+            return api.status(PutRequest(key=b"x%d" % next(key_numbers))).code == Code.RESOURCE_EXHAUSTED
 
-        for api in (small, elsewhere):
-            wait_for(partial(is_refused, api))
-        elsewhere(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
+        for api in (small, via_other_proxy):
+            wait_for(partial(is_over_limit, api))
+        via_other_proxy(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
         small(PutRequest(key=b"d"))
         small(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
 
 
-def test_requests_per_second(tenant: Connect) -> None:
-    slow, beta = tenant("slow"), tenant("beta")
+def test_request_rate_limit_rejects_only_that_tenant(connect_tenant: Connect) -> None:
+    slow, beta = connect_tenant("slow"), connect_tenant("beta")
     statuses = [slow.status(RangeRequest(key=b"a")) for _ in range(20)]
-    refused = [status for status in statuses if status.code == Code.RESOURCE_EXHAUSTED]
-    assert refused
-    assert refused[0].message == 'tenant "slow" is over its limit: requests_per_second is 1'
+    rejected = [status for status in statuses if status.code == Code.RESOURCE_EXHAUSTED]
+    assert rejected
+    assert rejected[0].message == 'tenant "slow" is over its limit: requests_per_second is 1'
     beta(RangeRequest(key=b"a"))
     wait_for(lambda: slow.status(RangeRequest(key=b"a")).code == Code.OK)
 
 
-def created(replies: list[WatchResponse], count: int) -> list[WatchResponse]:
+def created_replies(replies: list[WatchResponse], count: int) -> list[WatchResponse]:
     found = [reply for reply in replies if reply.created]
     return found if len(found) >= count else []
 
 
-def test_watches(tenant: Connect) -> None:
-    narrow = tenant("narrow")
-    with narrow.watch() as one, narrow.watch() as other:
-        for stream in (one, other):
+def test_watch_limit_rejects_create_until_a_watch_is_canceled(connect_tenant: Connect) -> None:
+    narrow = connect_tenant("narrow")
+    with narrow.watch() as first, narrow.watch() as other:
+        for stream in (first, other):
             stream.send(WatchRequest(create_request=WatchCreateRequest(key=b"k")))
-            assert not stream.wait(lambda replies: created(replies, 1))[0].canceled
+            assert not stream.wait(lambda replies: created_replies(replies, 1))[0].canceled
         other.send(WatchRequest(create_request=WatchCreateRequest(key=b"m")))
-        refused = other.wait(lambda replies: created(replies, 2))[1]
-        assert refused.canceled
-        assert refused.watch_id == -1
-        assert refused.cancel_reason == (
+        rejected = other.wait(lambda replies: created_replies(replies, 2))[1]
+        assert rejected.canceled
+        assert rejected.watch_id == -1
+        assert rejected.cancel_reason == (
             'rpc error: code = ResourceExhausted desc = tenant "narrow" is over its limit: watches is 2'
         )
-        one.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=0)))
-        one.wait(lambda replies: [reply for reply in replies if reply.canceled])
+        first.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=0)))
+        first.wait(lambda replies: [reply for reply in replies if reply.canceled])
         other.send(WatchRequest(create_request=WatchCreateRequest(key=b"m")))
-        assert not other.wait(lambda replies: created(replies, 3))[2].canceled
-    wait_for(lambda: watches_of("narrow", tenant) == 0)
+        assert not other.wait(lambda replies: created_replies(replies, 3))[2].canceled
+    wait_for(lambda: watch_count("narrow", connect_tenant) == 0)
 
 
-def watches_of(name: str, tenant: Connect) -> float:
-    page = urllib.request.urlopen(f"http://{tenant(name).address}/proxy/metrics", timeout=DEADLINE_S).read().decode()
+def watch_count(name: str, connect_tenant: Connect) -> float:
+    page = (
+        urllib.request.urlopen(f"http://{connect_tenant(name).address}/proxy/metrics", timeout=DEADLINE_S)
+        .read()
+        .decode()
+    )
     prefix = f'kvorum_grpc_proxy_tenant_watches{{tenant="{name}"}} '
     return float(next(line.removeprefix(prefix) for line in page.splitlines() if line.startswith(prefix)))
 
 
-def test_two_tenants_watch_everything_and_see_their_own(tenant: Connect) -> None:
+def test_watch_of_all_keys_sees_only_own_tenants_events(connect_tenant: Connect) -> None:
     everything_request = WatchRequest(create_request=WatchCreateRequest(range_end=b"\0", prev_kv=True))
-    alpha, beta = tenant("alpha"), tenant("beta")
-    with alpha.watch() as of_alpha, beta.watch() as of_beta:
-        for stream in (of_alpha, of_beta):
+    alpha, beta = connect_tenant("alpha"), connect_tenant("beta")
+    with alpha.watch() as alpha_stream, beta.watch() as beta_stream:
+        for stream in (alpha_stream, beta_stream):
             stream.send(everything_request)
-            stream.wait(lambda replies: created(replies, 1))
+            stream.wait(lambda replies: created_replies(replies, 1))
         for number in range(20):
             alpha(PutRequest(key=b"w", value=b"alpha %d" % number))
             beta(PutRequest(key=b"w", value=b"beta %d" % number))
-        for name, stream in (("alpha", of_alpha), ("beta", of_beta)):
-            wanted = [(b"w", f"{name} {number}".encode()) for number in range(20)]
+        for name, stream in (("alpha", alpha_stream), ("beta", beta_stream)):
+            expected = [(b"w", f"{name} {number}".encode()) for number in range(20)]
 
-            def seen(replies: list[WatchResponse], wanted: list[tuple[bytes, bytes]] = wanted) -> list[Event]:
+            def expected_events(
+                replies: list[WatchResponse], expected: list[tuple[bytes, bytes]] = expected
+            ) -> list[Event]:
                 events = [event for reply in replies for event in reply.events]
-                return events if [(event.kv.key, event.kv.value) for event in events] == wanted else []
+                return events if [(event.kv.key, event.kv.value) for event in events] == expected else []
 
-            events = stream.wait(seen)
+            events = stream.wait(expected_events)
             assert all(event.prev_kv.key == b"w" for event in events[1:])
     for api in (alpha, beta):
         api(DeleteRangeRequest(key=b"w"))
 
 
-def test_a_reload_ends_the_watches_of_those_that_it_moves_and_no_other(
-    tenant: Connect, tenants_proxy: Server, file: Path
+def test_reload_closes_only_watches_of_changed_or_removed_tenants(
+    connect_tenant: Connect, tenants_proxy: Server, namespaces_file: Path
 ) -> None:
     everything_request = WatchRequest(create_request=WatchCreateRequest(range_end=b"\0"))
-    with tenant("alpha").watch() as of_alpha, tenant("beta").watch() as of_beta, tenant("slow").watch() as of_slow:
-        for stream in (of_alpha, of_beta, of_slow):
+    with (
+        connect_tenant("alpha").watch() as alpha_stream,
+        connect_tenant("beta").watch() as beta_stream,
+        connect_tenant("slow").watch() as slow_stream,
+    ):
+        for stream in (alpha_stream, beta_stream, slow_stream):
             stream.send(everything_request)
-            stream.wait(lambda replies: created(replies, 1))
+            stream.wait(lambda replies: created_replies(replies, 1))
         try:
-            file.write_text(
+            namespaces_file.write_text(
                 FILE.replace("namespace: beta/", "namespace: elsewhere/").replace("name: slow", "name: swift")
             )
             os.kill(tenants_proxy.pid, signal.SIGHUP)
-            assert of_beta.ended() == Status(Code.UNAVAILABLE, 'the namespace of tenant "beta" has changed')
-            assert of_slow.ended() == Status(Code.PERMISSION_DENIED, 'tenant "slow" is no longer served')
-            tenant("alpha")(PutRequest(key=b"w"))
-            of_alpha.wait(lambda replies: [reply for reply in replies if reply.events])
+            assert beta_stream.wait_closed() == Status(Code.UNAVAILABLE, 'the namespace of tenant "beta" has changed')
+            assert slow_stream.wait_closed() == Status(Code.PERMISSION_DENIED, 'tenant "slow" is no longer served')
+            connect_tenant("alpha")(PutRequest(key=b"w"))
+            alpha_stream.wait(lambda replies: [reply for reply in replies if reply.events])
         finally:
-            file.write_text(FILE)
+            namespaces_file.write_text(FILE)
             os.kill(tenants_proxy.pid, signal.SIGHUP)
-            wait_for(lambda: tenant("slow").status(RangeRequest(key=b"a")).code != Code.PERMISSION_DENIED)
+            wait_for(lambda: connect_tenant("slow").status(RangeRequest(key=b"a")).code != Code.PERMISSION_DENIED)
 
 
 def test_several_workers_share_limits_and_reload_together(kvorum_server: Server, tmp_path: Path) -> None:
@@ -295,8 +305,8 @@ def test_several_workers_share_limits_and_reload_together(kvorum_server: Server,
         began = time.monotonic()
         statuses = [api.status(RangeRequest(key=b"a")) for _ in range(3) for api in opened]
         assert [status.code for status in statuses].count(Code.OK) <= 2 + time.monotonic() - began
-        over = 'tenant "slow" is over its limit: requests_per_second is 1'
-        assert over in [status.message for status in statuses]
+        over_limit_message = 'tenant "slow" is over its limit: requests_per_second is 1'
+        assert over_limit_message in [status.message for status in statuses]
         path.write_text(FILE.replace("requests_per_second: 1", "requests_per_second: 100000"))
         os.kill(proxy.pid, signal.SIGHUP)
         wait_for(lambda: all(api.status(RangeRequest(key=b"a")).code == Code.OK for api in opened * 3))
@@ -304,26 +314,26 @@ def test_several_workers_share_limits_and_reload_together(kvorum_server: Server,
             api.close()
 
 
-def test_a_reload_drops_no_connection(tenant: Connect, tenants_proxy: Server, file: Path) -> None:
-    alpha, small = tenant("alpha"), tenant("small")
+def test_a_reload_drops_no_connection(connect_tenant: Connect, tenants_proxy: Server, namespaces_file: Path) -> None:
+    alpha, small = connect_tenant("alpha"), connect_tenant("small")
     alpha(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
     alpha(PutRequest(key=b"r"))
     small(PutRequest(key=b"a"))
     try:
-        file.write_text(FILE + "  - {name: gamma}")
+        namespaces_file.write_text(FILE + "  - {name: gamma}")
         os.kill(tenants_proxy.pid, signal.SIGHUP)
         wait_for(lambda: "cannot reload the namespaces file" in tenants_proxy.log_path.read_text())
         assert "is missing" in tenants_proxy.log_path.read_text()
-        assert everything(alpha) == [b"r"]
+        assert all_keys(alpha) == [b"r"]
         assert small.status(PutRequest(key=b"a")).code == Code.OK
-        file.write_text(FILE.replace("keys: 3", "keys: 1").replace("- {name: beta", "- {name: delta"))
+        namespaces_file.write_text(FILE.replace("keys: 3", "keys: 1").replace("- {name: beta", "- {name: delta"))
         os.kill(tenants_proxy.pid, signal.SIGHUP)
-        fresh = itertools.count()
-        over = 'tenant "small" is over its limit: keys is 1'
-        wait_for(lambda: small.status(PutRequest(key=b"z%d" % next(fresh))).message == over)
-        assert everything(alpha) == [b"r"]
+        key_numbers = itertools.count()
+        over_limit_message = 'tenant "small" is over its limit: keys is 1'
+        wait_for(lambda: small.status(PutRequest(key=b"z%d" % next(key_numbers))).message == over_limit_message)
+        assert all_keys(alpha) == [b"r"]
     finally:
-        file.write_text(FILE)
+        namespaces_file.write_text(FILE)
         os.kill(tenants_proxy.pid, signal.SIGHUP)
         small(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
         small(PutRequest(key=b"a"))
@@ -332,7 +342,7 @@ def test_a_reload_drops_no_connection(tenant: Connect, tenants_proxy: Server, fi
         alpha(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
 
 
-def test_a_worker_starts_again_while_the_file_is_broken(kvorum_server: Server, tmp_path: Path) -> None:
+def test_worker_restarts_while_namespaces_file_is_invalid(kvorum_server: Server, tmp_path: Path) -> None:
     path = tmp_path / "tenants.yaml"
     path.write_text(FILE)
     with start_proxy([kvorum_server.address], {"namespaces-file": str(path), "workers": "2"}) as proxy:
@@ -340,19 +350,19 @@ def test_a_worker_starts_again_while_the_file_is_broken(kvorum_server: Server, t
         os.kill(proxy.pid, signal.SIGHUP)
         log = proxy.log_path
         wait_for(lambda: log.read_text().count("cannot reload the namespaces file") == 2)
-        died = processes.children(proxy.pid)[0]
-        processes.send_signal(died, signal.SIGKILL)
-        wait_for(lambda: died not in (now := processes.children(proxy.pid)) and len(now) == 2)
+        killed_pid = processes.children(proxy.pid)[0]
+        processes.send_signal(killed_pid, signal.SIGKILL)
+        wait_for(lambda: killed_pid not in (now := processes.children(proxy.pid)) and len(now) == 2)
         for _ in range(10):  # some at the new worker
             with Api(proxy.address, authority="alpha.test") as api:
                 api(RangeRequest(key=b"a"), wait_for_ready=True)
         assert "a worker failed" not in log.read_text()
 
 
-def test_a_broken_file_ends_the_start(tmp_path: Path) -> None:
+def test_invalid_namespaces_file_fails_startup(tmp_path: Path) -> None:
     path = tmp_path / "broken.yaml"
     path.write_text(FILE + "  - {name: gamma, namespace: alpha/x, users: [g]}")
     command = [sys.executable, "-m", "kvorum.proxy", "start", "--listen-addr=127.0.0.1:0", f"--namespaces-file={path}"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert ended.returncode == 1
-    assert f"{path}:17: tenants[5].namespace: b'alpha/x' overlaps the namespace b'alpha/'" in ended.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert result.returncode == 1
+    assert f"{path}:17: tenants[5].namespace: b'alpha/x' overlaps the namespace b'alpha/'" in result.stderr

@@ -1,4 +1,4 @@
-"""Tenants by user, in front of a member with users on: whose a token is, is learnt from the cluster."""
+"""Tenants by user, in front of a member with authentication: the proxy learns a token's user from the cluster."""
 
 import base64
 from collections.abc import Iterator
@@ -36,8 +36,7 @@ tenants:
 
 
 @pytest.fixture(scope="module")
-def keys(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """A private and a public key for tokens."""
+def jwt_keys(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     directory = tmp_path_factory.mktemp("keys")
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     private, public = directory / "private.pem", directory / "public.pem"
@@ -53,16 +52,19 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
 
 
 @pytest.fixture(scope="module", params=["simple", "jwt"])
-def auth(request: pytest.FixtureRequest) -> str:
-    """The kind of tokens."""
+def token_type(request: pytest.FixtureRequest) -> str:
     kind: str = request.param
     return kind
 
 
 @pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)
-def cluster(auth: str, keys: tuple[Path, Path], request: pytest.FixtureRequest) -> Iterator[Server]:
-    """A server with users: alice and bob may do everything, so that only the proxy keeps them apart."""
-    option = auth if auth == "simple" else f"jwt,pub-key={keys[1]},priv-key={keys[0]},sign-method=RS256,ttl=10m"
+def cluster(token_type: str, jwt_keys: tuple[Path, Path], request: pytest.FixtureRequest) -> Iterator[Server]:
+    """A server with authentication: alice and bob may access all keys, so only the proxy isolates them."""
+    option = (
+        token_type
+        if token_type == "simple"
+        else f"jwt,pub-key={jwt_keys[1]},priv-key={jwt_keys[0]},sign-method=RS256,ttl=10m"
+    )
     with start(request.param, {"auth-token": option}) as server:
         with Api(server.address) as root:
             root(AuthRoleAddRequest(name="all"))
@@ -95,8 +97,8 @@ def connect(address: str, token: str) -> Api:
     return Api(address, metadata=(("token", token),))
 
 
-def forged(algorithm: str) -> str:
-    """A token that names alice, and is signed by somebody else, or not at all."""
+def forged_token(algorithm: str) -> str:
+    """A token for alice that is signed with an unknown key, or unsigned."""
     claims = {"username": "alice", "revision": 1 << 30, "exp": 1 << 33}
     parts = [base64.urlsafe_b64encode(orjson.dumps(part)).rstrip(b"=") for part in ({"alg": algorithm}, claims)]
     signature = b""
@@ -106,7 +108,7 @@ def forged(algorithm: str) -> str:
     return b".".join([*parts, base64.urlsafe_b64encode(signature).rstrip(b"=")]).decode()
 
 
-def test_a_user_s_keys_are_its_tenant_s(users_proxy: Server, cluster: Server) -> None:
+def test_authenticated_user_gets_its_tenants_namespace_and_limits(users_proxy: Server, cluster: Server) -> None:
     with (
         connect(users_proxy.address, login(users_proxy.address, "alice")) as alice,
         connect(users_proxy.address, login(users_proxy.address, "bob")) as bob,
@@ -121,25 +123,25 @@ def test_a_user_s_keys_are_its_tenant_s(users_proxy: Server, cluster: Server) ->
         alice(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
 
 
-def test_a_user_of_no_tenant_and_a_caller_without_a_token_are_refused(users_proxy: Server) -> None:
+def test_user_without_tenant_and_anonymous_caller_are_rejected(users_proxy: Server) -> None:
     with (
         connect(users_proxy.address, login(users_proxy.address, "eve")) as eve,
-        Api(users_proxy.address) as nobody,
+        Api(users_proxy.address) as anonymous,
     ):
-        for api in (eve, nobody):
+        for api in (eve, anonymous):
             assert api.status(RangeRequest(key=b"a")).message == "no namespace is served to this caller"
 
 
-def test_a_wrong_password_is_the_server_s_to_refuse(users_proxy: Server) -> None:
+def test_wrong_password_gets_the_members_auth_error(users_proxy: Server) -> None:
     with Api(users_proxy.address) as api:
         assert api.status(AuthenticateRequest(name="alice", password="wrong")) == errors.AUTH_FAILED
 
 
-def test_tokens_that_the_proxy_did_not_hand_out(users_proxy: Server, cluster: Server) -> None:
-    # A web token names its user, and the cluster vouches for it; a simple one is tried.
+def test_token_issued_by_member_is_accepted_and_forged_ones_are_not(users_proxy: Server, cluster: Server) -> None:
+    # A JWT names its user and the cluster verifies it; a simple token is probed.
     with connect(users_proxy.address, login(cluster.address, "bob")) as bob:
         assert bob(RangeRequest(key=b"\0", range_end=b"\0")).count == 0
-    for token in (forged("RS256"), forged("none"), "no token", "a.b.c", ".."):
-        with connect(users_proxy.address, token) as somebody:
-            assert somebody.status(RangeRequest(key=b"a")) == errors.INVALID_AUTH_TOKEN
-            assert somebody.status(PutRequest(key=b"a")) == errors.INVALID_AUTH_TOKEN
+    for token in (forged_token("RS256"), forged_token("none"), "no token", "a.b.c", ".."):
+        with connect(users_proxy.address, token) as forger:
+            assert forger.status(RangeRequest(key=b"a")) == errors.INVALID_AUTH_TOKEN
+            assert forger.status(PutRequest(key=b"a")) == errors.INVALID_AUTH_TOKEN

@@ -1,4 +1,4 @@
-"""The namespaces file: what it may say, and what it is refused for."""
+"""Parsing and validation of the namespaces file."""
 
 import pytest
 
@@ -23,13 +23,13 @@ def parse(text: str) -> NamespacesFile:
     return parse_namespaces_file(text, "tenants.yaml")
 
 
-def refusal(text: str) -> str:
+def parse_error(text: str) -> str:
     with pytest.raises(NamespacesFileError) as raised:
         parse(text)
     return str(raised.value)
 
 
-def test_everything_it_may_say() -> None:
+def test_all_supported_fields_are_parsed() -> None:
     file = parse(
         """
 reader: {user: counter, password: ""}
@@ -62,7 +62,7 @@ tenants:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("", "tenants.yaml: the file is empty"),
         ("tenants: [", "tenants.yaml:1: invalid YAML: "),
@@ -118,19 +118,19 @@ tenants:
         ),
     ],
 )
-def test_what_is_refused_names_line_and_field(text: str, said: str) -> None:
-    assert said in refusal(text)
+def test_validation_error_names_line_and_field(text: str, message: str) -> None:
+    assert message in parse_error(text)
 
 
 @pytest.mark.parametrize("namespace", ["alpha/", "alpha", "alpha/x", "a"])
-def test_overlapping_namespaces_are_refused(namespace: str) -> None:
+def test_overlapping_namespaces_are_rejected(namespace: str) -> None:
 
-    said = refusal(ALPHA + f"  - {{name: beta, namespace: {namespace}, users: [bob]}}")
-    assert said.startswith("tenants.yaml:6: tenants[1].namespace: ")
-    assert "overlaps the namespace b'alpha/' of tenants[0] \"alpha\"" in said
+    message = parse_error(ALPHA + f"  - {{name: beta, namespace: {namespace}, users: [bob]}}")
+    assert message.startswith("tenants.yaml:6: tenants[1].namespace: ")
+    assert "overlaps the namespace b'alpha/' of tenants[0] \"alpha\"" in message
 
 
-def test_neighbouring_namespaces_are_not() -> None:
+def test_adjacent_namespaces_are_accepted() -> None:
     assert len(parse(ALPHA + "  - {name: beta, namespace: alpha0, users: [bob]}").tenants) == 2
 
 
@@ -143,8 +143,8 @@ def test_sizes_may_have_units(name: str) -> None:
 
 @pytest.mark.parametrize("text", ["0", "0MiB", "-1MiB", "1,5MiB", "MiB", "1Mbit", "9999999999TiB", "1.5", "[1]", ""])
 def test_a_bad_byte_rate_is_rejected(text: str) -> None:
-    said = refusal(f"{ALPHA}    limits:\n      read_bytes_per_second: {text}")
-    assert said.startswith("tenants.yaml:7: tenants[0].limits.read_bytes_per_second: ")
+    message = parse_error(f"{ALPHA}    limits:\n      read_bytes_per_second: {text}")
+    assert message.startswith("tenants.yaml:7: tenants[0].limits.read_bytes_per_second: ")
 
 
 def test_numbers_may_be_quoted() -> None:
@@ -152,5 +152,5 @@ def test_numbers_may_be_quoted() -> None:
     assert tenant.limits == Limits(requests_per_second=0.5, leases=10, bytes=4096)
 
 
-def test_a_no_break_space_is_named() -> None:
-    assert "no-break space" in refusal(ALPHA.replace("name: ", "name:\xa0"))
+def test_error_points_out_no_break_space() -> None:
+    assert "no-break space" in parse_error(ALPHA.replace("name: ", "name:\xa0"))

@@ -1,4 +1,4 @@
-"""What workers see of each other's use."""
+"""Usage counters shared between workers."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,27 +16,27 @@ from kvorum.proxy.tenants.tenant import Tenant
 def workers(tmp_path: Path) -> Iterator[list[SharedUsage]]:
     opened = [SharedUsage(str(tmp_path / "tenants"), index, 3) for index in range(3)]
     yield opened
-    for shares in opened:
-        shares.close()
+    for shared_usage in opened:
+        shared_usage.close()
 
 
-def test_a_worker_s_requests_are_taken_once_by_each_other(workers: list[SharedUsage]) -> None:
-    one, two, three = [shares.row("alpha") for shares in workers]
-    one.add_request()
-    one.add_request()
-    three.add_request()
-    assert [row.take_other_requests() for row in (one, two, three)] == [1, 3, 2]
-    assert [row.take_other_requests() for row in (one, two, three)] == [0, 0, 0]
+def test_each_worker_counts_other_workers_requests_once(workers: list[SharedUsage]) -> None:
+    first, second, third = [shared_usage.row("alpha") for shared_usage in workers]
+    first.add_request()
+    first.add_request()
+    third.add_request()
+    assert [row.take_other_requests() for row in (first, second, third)] == [1, 3, 2]
+    assert [row.take_other_requests() for row in (first, second, third)] == [0, 0, 0]
 
 
-def test_watches_are_those_of_all(workers: list[SharedUsage]) -> None:
-    rows = [shares.row("alpha") for shares in workers]
+def test_watch_count_is_summed_over_workers(workers: list[SharedUsage]) -> None:
+    rows = [shared_usage.row("alpha") for shared_usage in workers]
     for row, count in zip(rows, (5, 7, -2), strict=True):
         row.add_watches(count)
     assert [row.watches for row in rows] == [10, 10, 10]
 
 
-def test_tenants_have_rows_of_their_own(workers: list[SharedUsage]) -> None:
+def test_each_tenant_has_its_own_counters(workers: list[SharedUsage]) -> None:
     names = [f"tenant-{number}" for number in range(2000)]
     for number, name in enumerate(names):
         workers[number % 3].row(name).add_watches(number + 1)
@@ -44,25 +44,25 @@ def test_tenants_have_rows_of_their_own(workers: list[SharedUsage]) -> None:
     assert len(names) < ROWS
 
 
-def test_the_watches_of_a_worker_that_died_are_gone(workers: list[SharedUsage], tmp_path: Path) -> None:
-    one, two, _ = [shares.row("alpha") for shares in workers]
-    one.add_watches(3)
-    two.add_watches(4)
-    two.add_request()
-    again = SharedUsage(str(tmp_path / "tenants"), 1, 3)
+def test_restarted_worker_resets_its_watch_count(workers: list[SharedUsage], tmp_path: Path) -> None:
+    first, second, _ = [shared_usage.row("alpha") for shared_usage in workers]
+    first.add_watches(3)
+    second.add_watches(4)
+    second.add_request()
+    restarted = SharedUsage(str(tmp_path / "tenants"), 1, 3)
     try:
-        assert one.watches == 3
-        assert one.take_other_requests() == 1
-        again.row("alpha").add_watches(1)
-        assert one.watches == 4
+        assert first.watches == 3
+        assert first.take_other_requests() == 1
+        restarted.row("alpha").add_watches(1)
+        assert first.watches == 4
     finally:
-        again.close()
+        restarted.close()
 
 
 def test_limits_hold_for_all_workers_together(workers: list[SharedUsage]) -> None:
     entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(requests_per_second=10, watches=4))
     now = 0.0
-    tenants = [Tenant(entry, lambda: now, shares.row("a")) for shares in workers]
+    tenants = [Tenant(entry, lambda: now, shared_usage.row("a")) for shared_usage in workers]
 
     def admitted(calls: int) -> int:
         count = 0

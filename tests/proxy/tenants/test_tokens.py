@@ -1,4 +1,4 @@
-"""Whose a token is."""
+"""Finding the user of an auth token."""
 
 import base64
 
@@ -23,13 +23,13 @@ from tests.proxy.fakes import FakeUpstream
 METADATA = ((b"token", b"t"),)
 
 
-def token_of(header: object, claims: object) -> str:
+def make_jwt(header: object, claims: object) -> str:
     parts = [base64.urlsafe_b64encode(orjson.dumps(part)).rstrip(b"=").decode() for part in (header, claims)]
     return ".".join([*parts, "signature"])
 
 
-def test_A14_the_user_that_a_json_web_token_names() -> None:
-    assert jwt_username(token_of({"alg": "RS256"}, {"username": "alice", "exp": 1})) == "alice"
+def test_A14_username_is_read_from_jwt_claims() -> None:
+    assert jwt_username(make_jwt({"alg": "RS256"}, {"username": "alice", "exp": 1})) == "alice"
 
 
 @pytest.mark.parametrize(
@@ -40,24 +40,24 @@ def test_A14_the_user_that_a_json_web_token_names() -> None:
         "..",
         "a.b.c",
         "\xff.\xff.\xff",
-        token_of([], {"username": "alice"}),
-        token_of({}, {"username": "alice"}),
-        token_of({"alg": "RS256"}, ["alice"]),
-        token_of({"alg": "RS256"}, {"username": 7}),
-        token_of({"alg": "RS256"}, {"username": ""}),
-        token_of({"alg": "RS256"}, {"username": "a" * 9000}),
+        make_jwt([], {"username": "alice"}),
+        make_jwt({}, {"username": "alice"}),
+        make_jwt({"alg": "RS256"}, ["alice"]),
+        make_jwt({"alg": "RS256"}, {"username": 7}),
+        make_jwt({"alg": "RS256"}, {"username": ""}),
+        make_jwt({"alg": "RS256"}, {"username": "a" * 9000}),
     ],
 )
-def test_what_names_nobody(token: str) -> None:
+def test_malformed_or_simple_token_yields_no_username(token: str) -> None:
     assert jwt_username(token) is None
 
 
-def test_A15_a_bearer_token_is_the_token() -> None:
+def test_A15_bearer_prefix_is_stripped() -> None:
     assert strip_bearer("Bearer abc") == "abc"
     assert strip_bearer("abc") == "abc"
 
 
-def test_what_the_cluster_gave_out_is_known_and_the_oldest_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_cache_evicts_least_recently_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tokens_module, "MAX_TOKENS", 2)
     tokens = Tokens(FakeUpstream())
     tokens.remember("a", "alice")
@@ -67,7 +67,7 @@ def test_what_the_cluster_gave_out_is_known_and_the_oldest_are_forgotten(monkeyp
     assert [tokens.user_of(token) for token in "abc"] == ["alice", None, "carol"]
 
 
-class Checking:
+class TokenCheckHarness:
     def __init__(self) -> None:
         self.upstream = FakeUpstream()
         self.tokens = Tokens(self.upstream)
@@ -76,24 +76,24 @@ class Checking:
     def check(self, token: str = "t") -> None:
         self.tokens.verify_user(token, "alice", METADATA, self.outcomes.append, 0)
 
-    def is_on(self) -> None:
-        self.upstream.answer(AUTH_STATUS, AuthStatusResponse(enabled=True))
+    def respond_auth_enabled(self) -> None:
+        self.upstream.respond(AUTH_STATUS, AuthStatusResponse(enabled=True))
 
 
-def test_a_token_is_checked_once_for_all_who_wait() -> None:
-    checking = Checking()
-    checking.check()
-    checking.check()
-    checking.is_on()
-    assert [call[3] for call in checking.upstream.calls] == [METADATA]
-    asked = AuthUserGetRequest.FromString(checking.upstream.answer(USER_GET, AuthUserGetResponse()))
-    assert asked.name == "alice"
-    assert checking.outcomes == [None, None]
-    assert checking.tokens.user_of("t") == "alice"
+def test_concurrent_checks_of_one_token_share_one_upstream_call() -> None:
+    harness = TokenCheckHarness()
+    harness.check()
+    harness.check()
+    harness.respond_auth_enabled()
+    assert [call[3] for call in harness.upstream.calls] == [METADATA]
+    request = AuthUserGetRequest.FromString(harness.upstream.respond(USER_GET, AuthUserGetResponse()))
+    assert request.name == "alice"
+    assert harness.outcomes == [None, None]
+    assert harness.tokens.user_of("t") == "alice"
 
 
 @pytest.mark.parametrize(
-    ("answer", "outcome"),
+    ("status", "outcome"),
     [
         (errors.INVALID_AUTH_TOKEN, errors.INVALID_AUTH_TOKEN),
         (errors.PERMISSION_DENIED, errors.INVALID_AUTH_TOKEN),  # another user's
@@ -103,118 +103,118 @@ def test_a_token_is_checked_once_for_all_who_wait() -> None:
         (Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded"), NOT_CHECKED),
     ],
 )
-def test_a_token_that_the_cluster_does_not_take(answer: Status, outcome: Status) -> None:
-    checking = Checking()
-    checking.check()
-    checking.is_on()
-    checking.upstream.refuse(USER_GET, *answer)
-    assert checking.outcomes == [outcome]
-    assert checking.tokens.user_of("t") is None
+def test_failed_token_check_reports_error_and_caches_nothing(status: Status, outcome: Status) -> None:
+    harness = TokenCheckHarness()
+    harness.check()
+    harness.respond_auth_enabled()
+    harness.upstream.reject(USER_GET, *status)
+    assert harness.outcomes == [outcome]
+    assert harness.tokens.user_of("t") is None
 
 
-def test_A18_while_authentication_is_off_no_token_proves_anything() -> None:
-    checking = Checking()
-    checking.check()
-    checking.upstream.answer(AUTH_STATUS, AuthStatusResponse(enabled=False))
-    assert checking.outcomes == [errors.INVALID_AUTH_TOKEN]
-    assert not checking.upstream.calls
+def test_A18_token_is_invalid_while_auth_is_disabled() -> None:
+    harness = TokenCheckHarness()
+    harness.check()
+    harness.upstream.respond(AUTH_STATUS, AuthStatusResponse(enabled=False))
+    assert harness.outcomes == [errors.INVALID_AUTH_TOKEN]
+    assert not harness.upstream.calls
 
 
-def test_A5_members_that_tell_only_root_have_it_on() -> None:
-    checking = Checking()
-    checking.check()
-    checking.upstream.refuse(AUTH_STATUS, *errors.PERMISSION_DENIED)
-    checking.upstream.answer(USER_GET, AuthUserGetResponse())
-    assert checking.outcomes == [None]
+def test_A5_permission_denied_on_auth_status_means_auth_is_enabled() -> None:
+    harness = TokenCheckHarness()
+    harness.check()
+    harness.upstream.reject(AUTH_STATUS, *errors.PERMISSION_DENIED)
+    harness.upstream.respond(USER_GET, AuthUserGetResponse())
+    assert harness.outcomes == [None]
 
 
-def test_a_cluster_that_cannot_be_asked() -> None:
-    checking = Checking()
-    checking.check()
-    checking.upstream.refuse(AUTH_STATUS, 14, "away")
-    assert checking.outcomes == [NOT_CHECKED]
+def test_unreachable_cluster_leaves_token_unchecked() -> None:
+    harness = TokenCheckHarness()
+    harness.check()
+    harness.upstream.reject(AUTH_STATUS, 14, "away")
+    assert harness.outcomes == [NOT_CHECKED]
 
 
-def test_checks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_token_checks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tokens_module, "MAX_CHECKS", 2)
     monkeypatch.setattr(tokens_module, "MAX_WAITING_BYTES", 3 * WAITING_OVERHEAD_BYTES)
-    checking = Checking()
+    harness = TokenCheckHarness()
     for token in ("a", "b", "c"):
-        checking.check(token)
-    assert checking.outcomes == [NOT_CHECKED]
-    checking.check("a")
-    checking.check("a")
-    assert checking.outcomes == [NOT_CHECKED, NOT_CHECKED]
+        harness.check(token)
+    assert harness.outcomes == [NOT_CHECKED]
+    harness.check("a")
+    harness.check("a")
+    assert harness.outcomes == [NOT_CHECKED, NOT_CHECKED]
 
 
-class Finding(Checking):
-    """A token that is no web token, and a file with two users."""
+class TokenProbeHarness(TokenCheckHarness):
+    """A simple token, and a namespaces file with two users."""
 
     def __init__(self, users: tuple[str, ...] = ("alice", "bob")) -> None:
         super().__init__()
         self.tokens.probe_users("t", users, METADATA, self.outcomes.append, 0)
 
-    def tried(self, answer: Status | None) -> str:
-        """Whom the cluster is asked for next, and answers so."""
-        if answer is None:
-            message = self.upstream.answer(USER_GET, AuthUserGetResponse())
+    def respond_to_probe(self, status: Status | None) -> str:
+        """Responds to the next UserGet, and returns the user that it was for."""
+        if status is None:
+            message = self.upstream.respond(USER_GET, AuthUserGetResponse())
         else:
-            message = self.upstream.refuse(USER_GET, *answer)
+            message = self.upstream.reject(USER_GET, *status)
         return AuthUserGetRequest.FromString(message).name
 
 
-def test_the_one_user_that_a_token_may_see_is_its_own() -> None:
-    finding = Finding()
-    finding.is_on()
-    assert finding.tried(errors.PERMISSION_DENIED) == "root"
-    assert finding.tried(errors.PERMISSION_DENIED) == "alice"
-    assert finding.tried(None) == "bob"
-    assert finding.outcomes == [None]
-    assert finding.tokens.user_of("t") == "bob"
+def test_simple_token_belongs_to_the_only_user_it_may_get() -> None:
+    harness = TokenProbeHarness()
+    harness.respond_auth_enabled()
+    assert harness.respond_to_probe(errors.PERMISSION_DENIED) == "root"
+    assert harness.respond_to_probe(errors.PERMISSION_DENIED) == "alice"
+    assert harness.respond_to_probe(None) == "bob"
+    assert harness.outcomes == [None]
+    assert harness.tokens.user_of("t") == "bob"
 
 
-def test_who_may_see_everybody_is_nobody_s_tenant_by_that() -> None:
-    finding = Finding()
-    finding.is_on()
-    assert finding.tried(None) == "root"
-    assert finding.outcomes == [errors.INVALID_AUTH_TOKEN]
-    assert finding.tokens.user_of("t") is None
-    assert not finding.upstream.calls
+def test_simple_token_with_root_access_is_not_mapped_to_a_user() -> None:
+    harness = TokenProbeHarness()
+    harness.respond_auth_enabled()
+    assert harness.respond_to_probe(None) == "root"
+    assert harness.outcomes == [errors.INVALID_AUTH_TOKEN]
+    assert harness.tokens.user_of("t") is None
+    assert not harness.upstream.calls
 
 
-def test_a_token_of_none_of_them_is_a_stranger_s_until_the_file_is_read_again() -> None:
-    finding = Finding()
-    finding.is_on()
-    for answer in (errors.PERMISSION_DENIED, errors.USER_NOT_FOUND, errors.PERMISSION_DENIED):
-        finding.tried(answer)
-    assert finding.outcomes == [None]
-    assert finding.tokens.user_of("t") == UNLISTED_USER
-    finding.tokens.remember("u", "alice")
-    finding.tokens.evict_unlisted()
-    assert [finding.tokens.user_of(token) for token in "tu"] == [None, "alice"]
+def test_token_matching_no_configured_user_is_cached_until_reload() -> None:
+    harness = TokenProbeHarness()
+    harness.respond_auth_enabled()
+    for status in (errors.PERMISSION_DENIED, errors.USER_NOT_FOUND, errors.PERMISSION_DENIED):
+        harness.respond_to_probe(status)
+    assert harness.outcomes == [None]
+    assert harness.tokens.user_of("t") == UNLISTED_USER
+    harness.tokens.remember("u", "alice")
+    harness.tokens.evict_unlisted()
+    assert [harness.tokens.user_of(token) for token in "tu"] == [None, "alice"]
 
 
 @pytest.mark.parametrize(
-    ("answer", "outcome"),
+    ("status", "outcome"),
     [
         (errors.INVALID_AUTH_TOKEN, errors.INVALID_AUTH_TOKEN),
         (errors.AUTH_OLD_REVISION, errors.AUTH_OLD_REVISION),
         (errors.STOPPED, NOT_CHECKED),
     ],
 )
-def test_a_token_that_cannot_be_tried_is_not_tried_further(answer: Status, outcome: Status) -> None:
-    finding = Finding()
-    finding.is_on()
-    assert finding.tried(errors.PERMISSION_DENIED) == "root"
-    finding.tried(answer)
-    assert finding.outcomes == [outcome]
-    assert finding.tokens.user_of("t") is None
-    assert not finding.upstream.calls
+def test_probing_stops_at_invalid_token_or_upstream_error(status: Status, outcome: Status) -> None:
+    harness = TokenProbeHarness()
+    harness.respond_auth_enabled()
+    assert harness.respond_to_probe(errors.PERMISSION_DENIED) == "root"
+    harness.respond_to_probe(status)
+    assert harness.outcomes == [outcome]
+    assert harness.tokens.user_of("t") is None
+    assert not harness.upstream.calls
 
 
-def test_so_many_users_are_not_tried(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simple_token_is_rejected_when_too_many_users_to_probe(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tokens_module, "MAX_PROBED_USERS", 2)
-    assert Finding().upstream.waits(AUTH_STATUS) == 1
-    finding = Finding(("alice", "bob", "carol"))
-    assert finding.outcomes == [errors.INVALID_AUTH_TOKEN]
-    assert not finding.upstream.calls
+    assert TokenProbeHarness().upstream.pending_count(AUTH_STATUS) == 1
+    harness = TokenProbeHarness(("alice", "bob", "carol"))
+    assert harness.outcomes == [errors.INVALID_AUTH_TOKEN]
+    assert not harness.upstream.calls

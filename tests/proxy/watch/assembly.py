@@ -1,4 +1,4 @@
-"""A member's watch machinery with a proxy's in front of it, wired together in one process."""
+"""A member's watch components with a proxy's in front, wired together in one process."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ DENIED = (Code.PERMISSION_DENIED, "etcdserver: permission denied")
 
 
 class Member(World):
-    """A member whose `run` brings the proxy to rest, too."""
+    """A member whose `run` also runs the proxy until idle."""
 
     outer: ProxyWorld
 
     def run(self) -> None:
         self.outer.settle()
 
-    def run_alone(self) -> None:
+    def run_member_only(self) -> None:
         super().run()
 
 
-class UpstreamEnd:
-    """A stream between proxy and member; what is sent lies on the way until a step."""
+class FakeUpstreamStream:
+    """A stream between proxy and member; messages stay in flight until a step delivers them."""
 
     def __init__(self, client: Client, handler: CallHandler, fields: Fields) -> None:
         self.client = client
@@ -43,11 +43,11 @@ class UpstreamEnd:
 
     def send_framed(self, framed: bytes) -> None:
         assert self.writable
-        at = 0
-        while at < len(framed):
-            _, size = struct.unpack_from(">BI", framed, at)
-            self.sent.append(framed[at + 5 : at + 5 + size])
-            at += 5 + size
+        offset = 0
+        while offset < len(framed):
+            _, size = struct.unpack_from(">BI", framed, offset)
+            self.sent.append(framed[offset + 5 : offset + 5 + size])
+            offset += 5 + size
 
     def cancel(self) -> None:
         self.end(Code.CANCELLED, "context canceled")
@@ -59,10 +59,10 @@ class UpstreamEnd:
                 self.client.handler.on_cancel(None)
             handler.on_end(code, text, {})
 
-    def step_requests(self, most: int = 1 << 30) -> bool:
-        """Requests reach the member."""
+    def step_requests(self, max_messages: int = 1 << 30) -> bool:
+        """Delivers requests to the member."""
         moved = False
-        while self.sent and self.handler is not None and most:
+        while self.sent and self.handler is not None and max_messages:
             message = self.sent.popleft()
             self.requests += 1
             assert self.client.handler is not None
@@ -70,19 +70,19 @@ class UpstreamEnd:
                 self.client.handler.on_message(message)
             else:
                 self.client.held.append(message)
-            most -= 1
+            max_messages -= 1
             moved = True
         return moved
 
-    def step_replies(self, most: int = 1 << 30) -> bool:
-        """Replies reach the proxy."""
+    def step_replies(self, max_messages: int = 1 << 30) -> bool:
+        """Delivers replies to the proxy."""
         moved = False
-        while self.client.buffer and self.handler is not None and most:
+        while self.client.buffer and self.handler is not None and max_messages:
             message = self.client.buffer[0]
             self.client.read(1)
             self.client.replies.clear()
             self.handler.on_message(message[5:])
-            most -= 1
+            max_messages -= 1
             moved = True
         if self.handler is not None and self.client.status is not None:
             self.end(*self.client.status)
@@ -90,7 +90,7 @@ class UpstreamEnd:
 
 
 class Call:
-    """A unary call on its way."""
+    """A unary call in flight."""
 
     def __init__(self, path: str, message: bytes, done: UnaryDone, fields: Fields) -> None:
         self.path = path
@@ -100,22 +100,22 @@ class Call:
 
 
 class FakeUpstream:
-    """The way to the cluster: one of a world's fronts at a time."""
+    """The proxy's upstream: one of the member's fronts at a time."""
 
     def __init__(self, member: Member) -> None:
         self.member = member
         self.endpoint = 0
         self.up = True
-        self.ends: list[UpstreamEnd] = []
+        self.streams: list[FakeUpstreamStream] = []
         self.calls: deque[Call] = deque()
         self.listeners: list[Callable[[], None]] = []
         self.denied: set[bytes] = set()
         self.version = "3.7.0"
         self.status_code = 0
-        self.most_ranges = 128
+        self.max_txn_ranges = 128
         self.checks = 0
         self.opened = 0
-        self.refusing: deque[UpstreamEnd] = deque()
+        self.failing_streams: deque[FakeUpstreamStream] = deque()
 
     def call(
         self,
@@ -128,22 +128,22 @@ class FakeUpstream:
         assert metadata is not None
         self.calls.append(Call(path, message, done, metadata))
 
-    def open(self, path: str, handler: CallHandler, metadata: Fields) -> UpstreamEnd:
+    def open(self, path: str, handler: CallHandler, metadata: Fields) -> FakeUpstreamStream:
         assert path == "/etcdserverpb.Watch/Watch"
         self.opened += 1
         client = Client(1 << 40)
-        end = UpstreamEnd(client, handler, metadata)
+        end = FakeUpstreamStream(client, handler, metadata)
         if self.up:
             client.handler = self.member.fronts[self.endpoint].service.open(client, Head())
-            self.ends.append(end)
+            self.streams.append(end)
         else:
-            self.refusing.append(end)
+            self.failing_streams.append(end)
         return end
 
-    # what the world does to it
+    # controls for tests
 
     def step_calls(self) -> bool:
-        moved = bool(self.calls or self.refusing)
+        moved = bool(self.calls or self.failing_streams)
         calls, self.calls = self.calls, deque()
         for call in calls:
             if not self.up:
@@ -153,21 +153,27 @@ class FakeUpstream:
                 call.done(self.status_code, "", b"" if self.status_code else status.SerializeToString())
             else:
                 self._txn(call)
-        while self.refusing:
-            self.refusing.popleft().end(Code.UNAVAILABLE, "connection error: refused")
+        while self.failing_streams:
+            self.failing_streams.popleft().end(Code.UNAVAILABLE, "connection error: refused")
         return moved
 
     def _txn(self, call: Call) -> None:
         request = TxnRequest.FromString(call.message)
         self.checks += 1
         ranges = [operation.request_range for operation in request.success]
-        assert ranges and not request.failure and all(isinstance(one, RangeRequest) for one in ranges)
-        assert all(one.serializable for one in ranges), "a check would wait for the leader"
-        (never,) = request.compare
-        assert (never.result, never.target, never.version) == (never.LESS, never.VERSION, 0)
-        if len(ranges) > self.most_ranges:
+        assert (
+            ranges and not request.failure and all(isinstance(range_request, RangeRequest) for range_request in ranges)
+        )
+        assert all(range_request.serializable for range_request in ranges), "a check would wait for the leader"
+        (false_compare,) = request.compare
+        assert (false_compare.result, false_compare.target, false_compare.version) == (
+            false_compare.LESS,
+            false_compare.VERSION,
+            0,
+        )
+        if len(ranges) > self.max_txn_ranges:
             call.done(Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request", b"")
-        elif {never.key, *[one.key for one in ranges]} & self.denied:
+        elif {false_compare.key, *[range_request.key for range_request in ranges]} & self.denied:
             call.done(*DENIED, b"")
         else:
             call.done(0, "", TxnResponse(header=self._header()).SerializeToString())
@@ -176,32 +182,30 @@ class FakeUpstream:
         revision = self.member.store.revision
         return ResponseHeader(cluster_id=CLUSTER_ID, member_id=MEMBER_ID, raft_term=TERM, revision=revision)
 
-    def lose(self) -> None:
-        """The connection is lost: all that is under way ends."""
-        ends, self.ends = self.ends, []
-        for end in ends:
+    def disconnect(self) -> None:
+        """Fails all streams and calls in flight."""
+        streams, self.streams = self.streams, []
+        for end in streams:
             end.end(Code.UNAVAILABLE, "connection lost")
         calls, self.calls = self.calls, deque()
         for call in calls:
             call.done(Code.UNAVAILABLE, "connection lost", b"")
 
     def stall(self, stalled: bool) -> None:
-        """Whether the streams to the member take nothing."""
-        for end in list(self.ends):
-            was, end.writable = end.writable, not stalled
-            if not was and not stalled and end.handler is not None:
+        """Makes the streams to the member unwritable, or writable again."""
+        for end in list(self.streams):
+            was_writable, end.writable = end.writable, not stalled
+            if not was_writable and not stalled and end.handler is not None:
                 end.handler.on_writable()
 
-    def switch(self) -> None:
-        """Another endpoint is in use; what was opened at the last one goes on there until it is given up."""
+    def switch_endpoint(self) -> None:
+        """Streams to the previous endpoint stay open until the proxy closes them."""
         self.endpoint = (self.endpoint + 1) % len(self.member.fronts)
         for listener in self.listeners:
             listener()
 
 
 class ProxyClient(Client):
-    """A client of the proxy."""
-
     connection = None
 
     def try_send_framed(self, framed: bytes, messages: int) -> bool:
@@ -212,8 +216,6 @@ class ProxyClient(Client):
 
 
 class Caller:
-    """Who calls."""
-
     def __init__(self, metadata: Fields, prefix: bytes, tenant: Tenant | None) -> None:
         self.metadata = metadata
         self.prefix = prefix
@@ -221,7 +223,7 @@ class Caller:
 
 
 class ProxyWorld:
-    """A member and a proxy; to tests it looks as a member's world does."""
+    """A member and a proxy, with the same interface as the member's harness."""
 
     def __init__(self, *, prefix: bytes = b"", **member: Any) -> None:
         self.member = Member(**member)
@@ -255,27 +257,27 @@ class ProxyWorld:
             callback()
         return bool(soon)
 
-    def fire(self, seconds: float) -> None:
-        """Time passes, and what is due is done; nothing else moves."""
+    def jump_clock(self, seconds: float) -> None:
+        """Fires due timers without delivering any message."""
         self.member.clock.jump(seconds)
 
     def settle(self) -> None:
-        """Until nothing moves any more, but for timers."""
+        """Runs until idle, without firing timers."""
         upstream = self.upstream
         for _ in range(10_000):
             moved = self.step_soon()
             moved |= upstream.step_calls()
-            for end in list(upstream.ends):
+            for end in list(upstream.streams):
                 moved |= end.step_requests()
-            self.member.run_alone()
-            for end in list(upstream.ends):
+            self.member.run_member_only()
+            for end in list(upstream.streams):
                 moved |= end.step_replies()
             if not moved and not self.soon:
                 return
-        raise AssertionError("it never comes to rest")
+        raise AssertionError("it never becomes idle")
 
     def run(self) -> None:
-        """Until nothing moves, and time enough for what the proxy does a moment later."""
+        """Runs until idle, including the proxy's short timers."""
         self.settle()
         self.member.pass_time(0.03)
 

@@ -1,4 +1,4 @@
-"""The rows of the contract that clients see: a proxy keeps them as a member does, by the member's own tests."""
+"""Runs the member's watch tests against a proxy, which must behave the same."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import pytest
 from tests.node.front.watch import test_watch, test_watch_events, test_watch_progress
 from tests.proxy.watch.assembly import ProxyClient, ProxyWorld
 
-OF_THE_MEMBER_ALONE: Final = {
-    # they step through the member's own processes, or look into them
+MEMBER_ONLY_TESTS: Final = {
+    # these step through or inspect the member's own processes
     "test_W1_events_during_creation_follow_created_response",
     "test_W12_X15_future_start_revision_is_honoured_after_event_feed_gap",
     "test_W21_closing_stream_removes_its_watches",
@@ -35,21 +35,21 @@ OF_THE_MEMBER_ALONE: Final = {
     # the interval is that of the stream at the member, and counts events of all watches that share one there
     "test_WP1_progress_interval_starts_when_stream_opens",
     "test_WP3_event_before_watch_creation_does_not_suppress_progress",
-    # a proxy still has what a member has just compacted; `test_ends` has the same rows
+    # a proxy still has what a member has just compacted; `test_errors_and_cleanup` covers the same rules
     "test_W15_compacted_watch_id_stays_reserved_until_client_cancels",
     "test_W16_compacted_watch_suppresses_stream_progress_until_cancelled",
 }
 
 
-def _take_over(module: ModuleType) -> None:
+def _import_tests(module: ModuleType) -> None:
     for name, test in inspect.getmembers(module, inspect.isfunction):
-        uses = inspect.signature(test).parameters.keys()
-        if name.startswith("test_") and "world" in uses and name not in OF_THE_MEMBER_ALONE:
+        parameters = inspect.signature(test).parameters.keys()
+        if name.startswith("test_") and "world" in parameters and name not in MEMBER_ONLY_TESTS:
             globals()[name] = test
 
 
 for _module in (test_watch, test_watch_events, test_watch_progress):
-    _take_over(_module)
+    _import_tests(_module)
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ def events_of(replies: list[WatchResponse], watch_id: int = 0) -> list[Event]:
     return [event for reply in replies if reply.watch_id == watch_id for event in reply.events]
 
 
-def figure(address: str, path: str, name: str) -> float:
+def metric(address: str, path: str, name: str) -> float:
     connection = http.client.HTTPConnection(address, timeout=30)
     try:
         connection.request("GET", path)
@@ -50,7 +50,7 @@ def figure(address: str, path: str, name: str) -> float:
     return float(line.split()[1])
 
 
-def test_many_watches_of_a_key_are_one_at_the_member() -> None:
+def test_many_watches_of_one_key_use_one_upstream_watch() -> None:
     with contextlib.ExitStack() as stack:
         member = stack.enter_context(start_kvorum())
         proxy = stack.enter_context(start_proxy([member.address]))
@@ -61,18 +61,18 @@ def test_many_watches_of_a_key_are_one_at_the_member() -> None:
                 stream.send(create(key=PREFIX))
         for stream in streams:
             stream.wait(lambda replies: len(replies) == 100)
-        assert figure(member.address, "/metrics", "etcd_debugging_mvcc_watcher_total") == 1
-        assert figure(proxy.address, "/proxy/metrics", "etcd_grpc_proxy_watchers_coalescing_total") == 999
-        at = api(PutRequest(key=PREFIX)).header.revision
+        assert metric(member.address, "/metrics", "etcd_debugging_mvcc_watcher_total") == 1
+        assert metric(proxy.address, "/proxy/metrics", "etcd_grpc_proxy_watchers_coalescing_total") == 999
+        put_revision = api(PutRequest(key=PREFIX)).header.revision
         for stream in streams:
             stream.wait(lambda replies: len(replies) == 200)
             replies = stream.replies
             assert {reply.watch_id for reply in replies[100:]} == set(range(100))
-            assert {reply.events[0].kv.mod_revision for reply in replies[100:]} == {at}
-        assert figure(proxy.address, "/proxy/metrics", "etcd_grpc_proxy_events_coalescing_total") == 999
+            assert {reply.events[0].kv.mod_revision for reply in replies[100:]} == {put_revision}
+        assert metric(proxy.address, "/proxy/metrics", "etcd_grpc_proxy_events_coalescing_total") == 999
 
 
-def test_what_a_client_asks_is_answered_as_by_a_member(api: Api) -> None:
+def test_create_progress_and_cancel_behave_as_on_a_member(api: Api) -> None:
     key = PREFIX + b"asks"
     first = api(PutRequest(key=key, value=b"1")).header.revision
     with api.watch() as stream:
@@ -83,20 +83,20 @@ def test_what_a_client_asks_is_answered_as_by_a_member(api: Api) -> None:
         assert [event.kv.mod_revision for event in events] == [first, second]
         assert events[1].prev_kv.value == b"1"
         stream.send(WatchRequest(progress_request=WatchProgressRequest()))
-        progress = stream.wait(lambda replies: [one for one in replies if one.watch_id == -1])
+        progress = stream.wait(lambda replies: [reply for reply in replies if reply.watch_id == -1])
         assert progress[0].header.revision >= second
         stream.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=7)))
-        canceled = stream.wait(lambda replies: [one for one in replies if one.canceled])
+        canceled = stream.wait(lambda replies: [reply for reply in replies if reply.canceled])
         assert (canceled[0].watch_id, canceled[0].compact_revision, canceled[0].cancel_reason) == (7, 0, "")
 
 
-def test_a_small_part_of_a_million_watches(proxy: Server) -> None:
+def test_million_watches_benchmark_runs_at_small_scale(proxy: Server) -> None:
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        figures = runner.run(watch_all(proxy, clients=30, watches=40, timeout_s=120.0))
-    assert figures["watches"] == 1200
+        results = runner.run(watch_all(proxy, clients=30, watches=40, timeout_s=120.0))
+    assert results["watches"] == 1200
 
 
-def test_the_only_member_comes_back_and_watches_go_on() -> None:
+def test_watches_resume_after_only_member_restarts() -> None:
     key = PREFIX + b"only"
     with (
         start_kvorum() as member,
@@ -106,20 +106,20 @@ def test_the_only_member_comes_back_and_watches_go_on() -> None:
     ):
         stream.send(create(key=key))
         stream.wait(lambda replies: replies)
-        at = [api(PutRequest(key=key)).header.revision]
+        put_revisions = [api(PutRequest(key=key)).header.revision]
         member.kill()
-        stream.send(create(key=key, start_revision=at[0], watch_id=9))
+        stream.send(create(key=key, start_revision=put_revisions[0], watch_id=9))
         member.start()
         with Api(member.address) as direct:  # perhaps before the proxy is back
-            at += [direct(PutRequest(key=key)).header.revision for _ in range(10)]
+            put_revisions += [direct(PutRequest(key=key)).header.revision for _ in range(10)]
         for watch_id in (0, 9):
-            replies = wait_for_revision(stream, watch_id, at[-1])
-            assert [event.kv.mod_revision for event in events_of(replies, watch_id)] == at
+            replies = wait_for_revision(stream, watch_id, put_revisions[-1])
+            assert [event.kv.mod_revision for event in events_of(replies, watch_id)] == put_revisions
         assert not any(reply.canceled for reply in stream.replies)
 
 
 class Writer:
-    """Puts one key after the other through a proxy, whatever happens, until it is closed."""
+    """Puts keys through a proxy, ignoring errors, until it is closed."""
 
     def __init__(self, address: str) -> None:
         self.written = 0
@@ -136,7 +136,7 @@ class Writer:
                 try:
                     api(PutRequest(key=PREFIX + b"%06d" % number, value=b"v"), timeout_s=10.0)
                 except ApiError:
-                    continue  # made or not: what the store says in the end counts
+                    continue  # applied or not: the store's final state decides
                 self.written += 1
 
     def close(self) -> None:
@@ -150,29 +150,29 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("how", ["kill", "suspend"])
-def test_members_that_go_cost_no_watcher_a_revision(cluster: Cluster, how: str) -> None:
-    """Each member in its turn is the one in use, or not; all of them go, one at a time, while there are writes."""
+@pytest.mark.parametrize("fault", ["kill", "suspend"])
+def test_watchers_miss_no_revision_when_members_fail(cluster: Cluster, fault: str) -> None:
+    """Every member fails in turn during writes, so the current endpoint does too."""
     with start_proxy(cluster.addresses) as proxy, Api(proxy.address) as api:
-        begin = api(PutRequest(key=PREFIX + b"begin")).header.revision
+        first_revision = api(PutRequest(key=PREFIX + b"begin")).header.revision
         live = [api.watch() for _ in range(3)]
         late: list[WatchStream] = []
         writer = Writer(proxy.address)
         try:
             for stream in live:
                 stream.send(create(key=PREFIX, range_end=END))
-                stream.send(create(key=PREFIX, range_end=END, start_revision=begin, prev_kv=True))
+                stream.send(create(key=PREFIX, range_end=END, start_revision=first_revision, prev_kv=True))
                 stream.wait(lambda replies: sum(reply.created for reply in replies) == 2)
             for member in cluster.members:
                 wait_for_more(live[0], 20)
-                if how == "kill":
+                if fault == "kill":
                     member.kill()
                 else:
                     member.suspend()
                 late.append(api.watch())
-                late[-1].send(create(key=PREFIX, range_end=END, start_revision=begin))
+                late[-1].send(create(key=PREFIX, range_end=END, start_revision=first_revision))
                 wait_for_more(live[0], 20)
-                if how == "kill":
+                if fault == "kill":
                     member.start()
                 else:
                     member.resume()
@@ -180,48 +180,48 @@ def test_members_that_go_cost_no_watcher_a_revision(cluster: Cluster, how: str) 
         finally:
             writer.close()
         try:
-            end = api(PutRequest(key=PREFIX + b"end")).header.revision
-            everything = _history(cluster.members[0], begin, end)
-            assert len(everything) > writer.written
+            last_revision = api(PutRequest(key=PREFIX + b"end")).header.revision
+            all_revisions = _history(cluster.members[0], first_revision, last_revision)
+            assert len(all_revisions) > writer.written
             for stream in (*live, *late):
                 for watch_id in (0, 1) if stream in live else (0,):
-                    replies = wait_for_revision(stream, watch_id, end)
-                    created = next(one for one in replies if one.created and one.watch_id == watch_id)
-                    got = [event.kv.mod_revision for event in events_of(replies, watch_id)]
-                    start = created.header.revision + 1 if stream in live and not watch_id else begin
-                    assert got == [revision for revision in everything if revision >= start]
+                    replies = wait_for_revision(stream, watch_id, last_revision)
+                    created = next(reply for reply in replies if reply.created and reply.watch_id == watch_id)
+                    received = [event.kv.mod_revision for event in events_of(replies, watch_id)]
+                    start = created.header.revision + 1 if stream in live and not watch_id else first_revision
+                    assert received == [revision for revision in all_revisions if revision >= start]
         finally:
             for stream in (*live, *late):
                 stream.close()
 
 
-def test_WP11_WP12_a_cluster_without_a_leader_ends_the_streams_that_want_one_and_no_other(cluster: Cluster) -> None:
+def test_WP11_WP12_leader_loss_closes_only_require_leader_streams(cluster: Cluster) -> None:
     key = PREFIX + b"leader"
     with (
         start_proxy(cluster.addresses) as proxy,
         Api(proxy.address) as api,
-        api.watch([("hasleader", "true")]) as wanting,
-        api.watch() as patient,
+        api.watch([("hasleader", "true")]) as require_leader,
+        api.watch() as default_stream,
     ):
-        for stream in (wanting, patient):
+        for stream in (require_leader, default_stream):
             stream.send(create(key=key))
             stream.wait(lambda replies: replies)
         for member in cluster.members[:2]:
             member.kill()
-        assert wanting.ended(60.0) == errors.NO_LEADER
-        assert patient.status is None
+        assert require_leader.wait_closed(60.0) == errors.NO_LEADER
+        assert default_stream.status is None
         for member in cluster.members[:2]:
             member.launch()
         for member in cluster.members[:2]:
             wait_until(member.is_ready, "a member to be back")
         wait_until(lambda: api.status(PutRequest(key=key), timeout_s=10.0) == OK, "a write to be made")
-        patient.wait(lambda replies: events_of(replies), 60.0)
-        revisions = [event.kv.mod_revision for event in events_of(patient.replies)]
+        default_stream.wait(lambda replies: events_of(replies), 60.0)
+        revisions = [event.kv.mod_revision for event in events_of(default_stream.replies)]
         assert revisions == sorted(set(revisions))
 
 
 def wait_for_more(stream: WatchStream, count: int) -> None:
-    """So many more events of the first watch."""
+    """Waits for `count` more events of the first watch."""
     before = len(events_of(stream.replies))
     stream.wait(lambda replies: len(events_of(replies)) > before + count, 60.0)
 
@@ -237,8 +237,8 @@ def wait_for_revision(stream: WatchStream, watch_id: int, revision: int) -> list
     return list(stream.replies)
 
 
-def _history(member: Server, begin: int, end: int) -> list[int]:
-    """Every revision with a key of the prefix, as a member tells it."""
+def _history(member: Server, first_revision: int, last_revision: int) -> list[int]:
+    """The revisions of all events under the prefix, read directly from a member."""
     with Api(member.address) as api, api.watch() as stream:
-        stream.send(create(key=PREFIX, range_end=END, start_revision=begin))
-        return [event.kv.mod_revision for event in events_of(wait_for_revision(stream, 0, end))]
+        stream.send(create(key=PREFIX, range_end=END, start_revision=first_revision))
+        return [event.kv.mod_revision for event in events_of(wait_for_revision(stream, 0, last_revision))]

@@ -19,7 +19,7 @@ def test_a_new_watch_does_not_inherit_a_position_from_before_a_restore() -> None
             member.wipe()
             member.start()
             new.send(CREATE)
-            assert old.ended().code == new.ended().code == Code.UNAVAILABLE
+            assert old.wait_closed().code == new.wait_closed().code == Code.UNAVAILABLE
         with api.watch() as resumed:
             resumed.send(CREATE)
             resumed.wait(len)

@@ -1,5 +1,5 @@
-"""Whatever happens to the proxy, its clients and its members: every watcher gets every revision it wants, once, in
-order and whole; nothing after its cancel; and `created` and progress replies say what is true."""
+"""Under any failures of proxy, clients and members, every watcher gets each of its revisions once, in order and whole;
+nothing after its cancel; and correct `created` and progress responses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OPERATIONS = [
     *("time", "time", "run", "run", "lose", "down", "up", "up", "switch", "stall", "go"),
 ]
 
-# what a stream takes before it is full, and what groups keep for those that are: ample, or always in the way
+# A stream's high-water mark, and the buffer limits per group and in total: ample, or always reached.
 SIZES = [(1 << 20, 1 << 20, 1 << 20), (300, 1 << 20, 1 << 20), (200, 600, 1 << 20), (200, 1 << 20, 1500), (150, 0, 0)]
 
 step = st.tuples(st.sampled_from(OPERATIONS), st.integers(0, 255), st.integers(0, 255), st.integers(0, 31))
@@ -33,7 +33,7 @@ step = st.tuples(st.sampled_from(OPERATIONS), st.integers(0, 255), st.integers(0
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that every limit is met."""
+    """Small enough that every limit is reached."""
     monkeypatch.setattr(watch_replies, "CHUNK_BYTES", 100)
     monkeypatch.setattr(batch, "FRAGMENT_BYTES", 300)
     monkeypatch.setattr(upstream_stream, "SEND_BYTES", 50)
@@ -44,14 +44,14 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 class Script:
     """Plays a list of steps."""
 
-    def __init__(self, mark_bytes: int, kept_bytes: int, all_kept_bytes: int) -> None:
+    def __init__(self, mark_bytes: int, buffer_bytes: int, total_buffer_bytes: int) -> None:
         self.world = ProxyWorld(fronts=2, ring_bytes=2500)
-        self.world.upstream.most_ranges = 1 if kept_bytes == 600 else 128
-        self.world.service.shared.max_buffered_bytes = all_kept_bytes
+        self.world.upstream.max_txn_ranges = 1 if buffer_bytes == 600 else 128
+        self.world.service.shared.max_buffered_bytes = total_buffer_bytes
         self.mark_bytes = mark_bytes
-        self.kept_bytes = kept_bytes
+        self.buffer_bytes = buffer_bytes
         self.streams = [self.open(), self.open(), self.open()]
-        self.left: list[StreamOracle] = []
+        self.closed_streams: list[StreamOracle] = []
 
     def open(self) -> StreamOracle:
         return StreamOracle(cast(World, self.world), self.world.open(self.mark_bytes))
@@ -73,7 +73,7 @@ class Script:
             case "calls":
                 upstream.step_calls()
             case "requests":
-                for end in list(upstream.ends):
+                for end in list(upstream.streams):
                     end.step_requests(1 + b % 3)
             case "member":
                 world.step_apply(with_prev=a % 4 != 0)
@@ -81,24 +81,24 @@ class Script:
                 world.member.step_front(0, 1 + b % 3)
                 world.member.step_front(1, c % 3)
             case "replies":
-                for end in list(upstream.ends):
+                for end in list(upstream.streams):
                     end.step_replies(1 + b % 3)
             case "time":
-                world.fire(b / 400)
+                world.jump_clock(b / 400)
             case "run":
                 world.run()
             case "lose":
                 if c < 16:
-                    upstream.lose()
+                    upstream.disconnect()
             case "down":
                 if c < 8:
                     upstream.up = False
-                    upstream.lose()
+                    upstream.disconnect()
             case "up":
                 upstream.up = True
             case "switch":
                 if c < 16:
-                    upstream.switch()
+                    upstream.switch_endpoint()
             case "stall":
                 upstream.stall(True)
             case "go":
@@ -121,7 +121,7 @@ class Script:
 
 
 def play_all(sizes: tuple[int, int, int], steps: list[tuple[str, int, int, int]]) -> None:
-    kept_bytes = group.MAX_BUFFER_BYTES
+    buffer_bytes = group.MAX_BUFFER_BYTES
     group.MAX_BUFFER_BYTES = sizes[1]  # type: ignore[misc]  # a limit made small
     try:
         script = Script(*sizes)
@@ -129,20 +129,20 @@ def play_all(sizes: tuple[int, int, int], steps: list[tuple[str, int, int, int]]
             script.play(name, a, b, c)
         script.finish()
     finally:
-        group.MAX_BUFFER_BYTES = kept_bytes  # type: ignore[misc]
+        group.MAX_BUFFER_BYTES = buffer_bytes  # type: ignore[misc]
 
 
 @pytest.mark.parametrize("sizes", SIZES, ids=str)
 @settings(max_examples=rounds(40), deadline=None, suppress_health_check=list(HealthCheck))
 @given(steps=st.lists(step, max_size=80))
-def test_every_revision_once_in_order_and_whole(
+def test_random_operations_deliver_every_revision_once_in_order(
     sizes: tuple[int, int, int], steps: list[tuple[str, int, int, int]]
 ) -> None:
     play_all(sizes, steps)
 
 
 @pytest.mark.parametrize("seed", range(0, 80, 20))
-def test_long_histories(seed: int) -> None:
+def test_long_random_histories_deliver_every_revision_once_in_order(seed: int) -> None:
     for number in range(seed, seed + rounds(20)):
         random = Random(number)
         sizes = random.choice(SIZES)

@@ -38,21 +38,21 @@ def test_creates_over_the_rate_are_delayed_in_order(world):
     assert 18 <= len(replies) <= 21
     world.pass_time(3)
     replies += client.take()
-    assert [(one.watch_id, one.canceled) for one in replies] == [*((id_, False) for id_ in range(40)), (39, True)]
+    assert [(reply.watch_id, reply.canceled) for reply in replies] == [*((id_, False) for id_ in range(40)), (39, True)]
     assert client.reading and world.tenant.watches == 39
 
 
-def test_delayed_creates_do_not_use_up_the_rate_of_calls(world):
+def test_delayed_creates_do_not_consume_unary_request_rate(world):
     with_creates(world, 40)
     for _ in range(10):
         world.tenant.admit(RANGE, b"")
 
 
-def test_streams_take_turns_and_a_closed_one_leaves_the_queue(world):
+def test_delayed_creates_are_served_round_robin_skipping_closed_streams(world):
     busy, closed, quiet = with_creates(world, 100), with_creates(world, 100), with_creates(world, 1)
     closed.handler.on_cancel(None)
     world.pass_time(0.5)
-    assert [one.canceled for one in quiet.take()] == [False]
+    assert [reply.canceled for reply in quiet.take()] == [False]
     assert not closed.take() and world.tenant.watches == len(busy.take()) + 1
 
 
@@ -61,7 +61,7 @@ def test_removing_the_limit_releases_delayed_creates(world):
     client = with_creates(world, 40)
     world.tenant.update(entry(None))
     world.pass_time(1.1)
-    assert [one.canceled for one in client.take()] == [False] * 40
+    assert [reply.canceled for reply in client.take()] == [False] * 40
 
 
 def test_login_over_the_rate_is_retriable(world):

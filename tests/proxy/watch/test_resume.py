@@ -1,4 +1,4 @@
-"""The upstream is lost, moves, lags or refuses: clients see nothing of it but what is their own affair."""
+"""Upstream loss, failover, lag and errors are hidden from clients unless they concern them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.upstream_stream import MAX_OPEN_REQUESTS, UpstreamStream, UpstreamWatch, UpstreamWatchStream
 from kvorum.wire.grpc import Metadata
 from tests.proxy.watch.assembly import ProxyWorld
-from tests.proxy.watch.test_coalescing import opened, revisions
+from tests.proxy.watch.test_coalescing import open_watch, revisions
 
 
 @pytest.fixture
@@ -24,11 +24,11 @@ def world() -> ProxyWorld:
     return ProxyWorld(fronts=2, ring_bytes=100_000)
 
 
-def test_a_lost_stream_is_opened_again_and_nothing_is_lost_or_repeated(world: ProxyWorld) -> None:
-    client = opened(world)
+def test_lost_upstream_stream_is_reopened_without_gaps_or_duplicates(world: ProxyWorld) -> None:
+    client = open_watch(world)
     seen = [world.put(), world.put()]
     world.run()
-    world.upstream.lose()
+    world.upstream.disconnect()
     missed = [world.put(), world.put()]
     world.pass_time(1)
     later = world.put()
@@ -38,81 +38,81 @@ def test_a_lost_stream_is_opened_again_and_nothing_is_lost_or_repeated(world: Pr
     assert not any(reply.created or reply.canceled for reply in replies)
 
 
-def test_events_on_their_way_when_the_stream_is_lost_come_from_the_next(world: ProxyWorld) -> None:
-    client = opened(world)
-    at = [world.put(), world.put()]
-    world.member.run_alone()
-    (end,) = world.upstream.ends
+def test_events_in_flight_at_upstream_loss_arrive_on_next_stream(world: ProxyWorld) -> None:
+    client = open_watch(world)
+    put_revisions = [world.put(), world.put()]
+    world.member.run_member_only()
+    (end,) = world.upstream.streams
     end.step_replies(1)
-    world.upstream.lose()
+    world.upstream.disconnect()
     world.pass_time(1)
-    assert revisions(client.take()) == at
+    assert revisions(client.take()) == put_revisions
 
 
-def test_while_no_endpoint_is_up_creates_wait_and_it_is_tried_less_and_less_often(world: ProxyWorld) -> None:
-    client = opened(world)
+def test_creates_wait_with_backoff_while_no_endpoint_is_up(world: ProxyWorld) -> None:
+    client = open_watch(world)
     world.upstream.up = False
-    world.upstream.lose()
+    world.upstream.disconnect()
     waiting = world.open()
     waiting.create()
     world.pass_time(60)
     assert waiting.take() == client.take() == []
     assert world.upstream.opened < 60
-    at = world.put()
+    put_revision = world.put()
     world.upstream.up = True
     world.pass_time(5)
-    assert revisions(client.take()) == [at]
+    assert revisions(client.take()) == [put_revision]
     (created,) = waiting.take()
-    assert (created.created, created.header.revision) == (True, at)
+    assert (created.created, created.header.revision) == (True, put_revision)
 
 
-def test_another_endpoint_in_use_takes_over_at_once(world: ProxyWorld) -> None:
-    client = opened(world)
+def test_endpoint_switch_moves_watches_immediately(world: ProxyWorld) -> None:
+    client = open_watch(world)
     behind = world.open()
     world.put()
-    world.upstream.switch()
-    at = world.put()
+    world.upstream.switch_endpoint()
+    put_revision = world.put()
     behind.create(start_revision=2)
     world.run()
-    assert revisions(client.take()) == revisions(behind.take()) == [2, at]
+    assert revisions(client.take()) == revisions(behind.take()) == [2, put_revision]
     assert world.member.fronts[0].deliveries.watches == 0
     assert world.member.fronts[1].deliveries.watches == 1
 
 
-def test_a_catch_up_that_is_cut_off_goes_on_where_it_was(world: ProxyWorld) -> None:
-    at = [world.put() for _ in range(5)]
+def test_interrupted_catch_up_resumes_without_gaps(world: ProxyWorld) -> None:
+    put_revisions = [world.put() for _ in range(5)]
     world.put(b"other")
-    opened(world)
+    open_watch(world)
     client = world.open()
-    client.create(start_revision=at[0])
+    client.create(start_revision=put_revisions[0])
     world.step_soon()
     world.upstream.step_calls()
-    world.upstream.lose()
+    world.upstream.disconnect()
     world.pass_time(2)
-    assert revisions(client.take()) == at
+    assert revisions(client.take()) == put_revisions
     assert world.upstream_watches == 1
 
 
-def test_a_group_is_told_of_progress_so_that_a_compaction_does_not_end_it_when_its_stream_is_lost(
+def test_idle_watch_survives_compaction_and_reconnect_due_to_progress_requests(
     world: ProxyWorld,
 ) -> None:
-    client = opened(world)
+    client = open_watch(world)
     for _ in range(10):
         last = world.put(b"other")
     world.pass_time(2 * REFRESH_S)
     world.compact(last)
-    world.upstream.lose()
+    world.upstream.disconnect()
     world.pass_time(1)
-    at = world.put()
+    put_revision = world.put()
     world.run()
-    assert revisions(client.take()) == [at]
+    assert revisions(client.take()) == [put_revision]
 
 
-def test_a_compaction_during_an_outage_ends_the_watches_that_missed_something(world: ProxyWorld) -> None:
-    client = opened(world, watch_id=7)
-    later = opened(world, start_revision=10)
+def test_compaction_during_outage_cancels_only_watches_that_missed_events(world: ProxyWorld) -> None:
+    client = open_watch(world, watch_id=7)
+    later = open_watch(world, start_revision=10)
     world.upstream.up = False
-    world.upstream.lose()
+    world.upstream.disconnect()
     for _ in range(4):
         world.put()
     world.compact(5)
@@ -126,82 +126,82 @@ def test_a_compaction_during_an_outage_ends_the_watches_that_missed_something(wo
     assert revisions(later.take()) == [10]
 
 
-def test_a_compaction_of_exactly_what_was_given_ends_nothing(world: ProxyWorld) -> None:
-    client = opened(world)
+def test_compaction_at_resume_revision_does_not_cancel_watch(world: ProxyWorld) -> None:
+    client = open_watch(world)
     world.put()
     world.run()
-    world.upstream.lose()
-    at = world.put()
-    world.compact(at)
+    world.upstream.disconnect()
+    put_revision = world.put()
+    world.compact(put_revision)
     world.pass_time(2)
-    assert revisions(client.take()) == [at - 1, at]
+    assert revisions(client.take()) == [put_revision - 1, put_revision]
 
 
 @pytest.mark.parametrize("code", [Code.UNAUTHENTICATED, Code.PERMISSION_DENIED, Code.UNIMPLEMENTED])
-def test_a_stream_that_the_member_refuses_ends_the_clients_streams(world: ProxyWorld, code: Code) -> None:
-    client = opened(world)
-    world.upstream.ends[0].end(code, "not you")
+def test_upstream_auth_or_unimplemented_error_closes_client_streams(world: ProxyWorld, code: Code) -> None:
+    client = open_watch(world)
+    world.upstream.streams[0].end(code, "not you")
     assert client.status == (code, "not you")
 
 
-def test_a_learner_that_serves_no_watches_is_not_the_end(world: ProxyWorld) -> None:
-    client = opened(world)
-    world.upstream.ends[0].end(*errors.NOT_SUPPORTED_FOR_LEARNER)
+def test_learner_rejection_is_retried_transparently(world: ProxyWorld) -> None:
+    client = open_watch(world)
+    world.upstream.streams[0].end(*errors.NOT_SUPPORTED_FOR_LEARNER)
     client.create(b"other")
     world.step_soon()
     world.upstream.calls.popleft().done(*errors.NOT_SUPPORTED_FOR_LEARNER, b"")
-    at = world.put()
+    put_revision = world.put()
     world.pass_time(1)
     replies = client.take()
-    assert revisions(replies) == [at]
+    assert revisions(replies) == [put_revision]
     assert [(reply.created, reply.canceled) for reply in replies if not reply.events] == [(True, False)]
 
 
-def test_WP11_PX17_a_lost_leader_ends_the_streams_that_wanted_one(world: ProxyWorld) -> None:
-    client = opened(world)
-    wanting = world.open(metadata={"hasleader": ("true",)})
-    wanting.create()
+def test_WP11_PX17_leader_loss_closes_only_require_leader_streams(world: ProxyWorld) -> None:
+    client = open_watch(world)
+    require_leader = world.open(metadata={"hasleader": ("true",)})
+    require_leader.create()
     world.run()
-    (end,) = [end for end in world.upstream.ends if end.fields]
+    (end,) = [end for end in world.upstream.streams if end.fields]
     end.end(*errors.NO_LEADER)
-    assert (client.status, wanting.status) == (None, tuple(errors.NO_LEADER))
+    assert (client.status, require_leader.status) == (None, tuple(errors.NO_LEADER))
 
 
 @pytest.mark.parametrize("event", ["none", "lost connection", "failover"])
 def test_PX17_stream_without_watches_ends_when_the_leader_is_lost(world: ProxyWorld, event: str) -> None:
-    client, wanting = world.open(), world.open(metadata={"hasleader": ("true",)})
+    client, require_leader = world.open(), world.open(metadata={"hasleader": ("true",)})
     world.run()
     if event == "lost connection":
-        world.upstream.lose()
+        world.upstream.disconnect()
     elif event == "failover":
-        world.upstream.switch()
+        world.upstream.switch_endpoint()
     world.pass_time(1)
-    (end,) = [end for end in world.upstream.ends if end.handler is not None]
+    (end,) = [end for end in world.upstream.streams if end.handler is not None]
     end.end(*errors.NO_LEADER)
-    assert (client.status, wanting.status) == (None, tuple(errors.NO_LEADER))
+    assert (client.status, require_leader.status) == (None, tuple(errors.NO_LEADER))
 
 
-def test_WP10_a_check_without_a_leader_ends_the_stream_that_wants_one(world: ProxyWorld) -> None:
-    wanting = world.open(metadata={"hasleader": ("true",)})
-    wanting.create()
+def test_WP10_no_leader_during_create_closes_require_leader_stream(world: ProxyWorld) -> None:
+    require_leader = world.open(metadata={"hasleader": ("true",)})
+    require_leader.create()
     world.step_soon()
     world.upstream.calls.popleft().done(*errors.NO_LEADER, b"")
-    assert wanting.status == tuple(errors.NO_LEADER)
+    assert require_leader.status == tuple(errors.NO_LEADER)
     world.run()
 
 
-def test_a_reply_that_cannot_be_read_is_a_lost_stream(world: ProxyWorld) -> None:
-    client = opened(world)
-    handler = world.upstream.ends[0].handler
+def test_unparsable_upstream_response_reopens_the_stream(world: ProxyWorld) -> None:
+    client = open_watch(world)
+    handler = world.upstream.streams[0].handler
     assert handler is not None
     handler.on_message(b"\xff")
-    at = world.put()
+    put_revision = world.put()
     world.pass_time(1)
-    assert revisions(client.take()) == [at]
+    assert revisions(client.take()) == [put_revision]
 
 
-class PatientStream:
-    """An upstream stream that takes everything."""
+class NullStream:
+    """An upstream stream that discards everything."""
 
     writable = True
 
@@ -210,8 +210,8 @@ class PatientStream:
     def cancel(self) -> None: ...
 
 
-class Owner:
-    """What a line tells."""
+class RecordingOwner:
+    """Records the progress callbacks of an upstream stream."""
 
     def __init__(self) -> None:
         self.covered: list[int] = []
@@ -224,8 +224,8 @@ class Owner:
     def on_upstream_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None: ...
 
 
-class Progressing(Group):
-    """A group that only notes what its cohorts are said to have been given."""
+class RecordingGroup(Group):
+    """A group that only records how far its cohorts are advanced."""
 
     __slots__ = ("advanced",)
 
@@ -233,70 +233,70 @@ class Progressing(Group):
         self.advanced = next_revision
 
 
-def test_WP5_a_progress_reply_that_overtakes_is_not_taken_for_a_later_watch() -> None:
-    """A member's replies to creates and to progress requests may come in another order than they were made in."""
-    owner = Owner()
-    line = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, PatientStream()))
-    line.open()
-    group = Progressing(cast("object", None), Spec(b"k", b"", 0, None))  # type: ignore[arg-type]  # asks for nothing
+def test_WP5_progress_response_does_not_advance_watch_created_after_request() -> None:
+    """A member's responses to creates and to progress requests may arrive out of order."""
+    owner = RecordingOwner()
+    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, NullStream()))
+    upstream_stream.open()
+    group = RecordingGroup(cast("object", None), Spec(b"k", b"", 0, None))  # type: ignore[arg-type]  # never used
     group.advanced = 0
     cohort = Cohort(group, CohortPhase.BEHIND, 3)
     created = WatchResponse(header=ResponseHeader(revision=9), created=True, watch_id=1).SerializeToString()
     progress = WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString()
-    line.request_progress()
-    line.create(UpstreamWatch(group, cohort, exact=True))
-    line.on_message(created)
-    line.on_message(progress)
+    upstream_stream.request_progress()
+    upstream_stream.create(UpstreamWatch(group, cohort, exact=True))
+    upstream_stream.on_message(created)
+    upstream_stream.on_message(progress)
     assert (owner.covered, group.advanced) == ([1], 0)
-    line.request_progress()  # may have been dropped, or not
-    line.request_progress()
-    line.on_message(progress)
+    upstream_stream.request_progress()  # may have been dropped, or not
+    upstream_stream.request_progress()
+    upstream_stream.on_message(progress)
     assert (owner.covered, group.advanced) == ([1, 2], 10)
 
 
-def test_WP5_a_late_progress_reply_is_not_taken_for_that_to_the_next_request() -> None:
-    owner = Owner()
-    line = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, PatientStream()))
-    line.open()
+def test_WP5_progress_responses_are_matched_to_requests_in_order() -> None:
+    owner = RecordingOwner()
+    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, NullStream()))
+    upstream_stream.open()
     progress = WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString()
-    line.request_progress()
-    line.request_progress()
-    line.on_message(progress)
-    line.request_progress()
-    line.on_message(progress)
-    line.on_message(progress)
-    line.on_message(progress)  # nobody asked for this one
+    upstream_stream.request_progress()
+    upstream_stream.request_progress()
+    upstream_stream.on_message(progress)
+    upstream_stream.request_progress()
+    upstream_stream.on_message(progress)
+    upstream_stream.on_message(progress)
+    upstream_stream.on_message(progress)  # unsolicited
     assert owner.covered == [1, 2, 3]
 
 
-def test_a_member_that_drops_progress_requests_is_understood_soon_after() -> None:
-    owner = Owner()
-    line = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, PatientStream()))
-    line.open()
+def test_dropped_progress_requests_are_tracked_only_up_to_a_limit() -> None:
+    owner = RecordingOwner()
+    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, NullStream()))
+    upstream_stream.open()
     for _ in range(100):
-        line.request_progress()
-    line.on_message(WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString())
+        upstream_stream.request_progress()
+    upstream_stream.on_message(WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString())
     assert owner.covered == [100 - MAX_OPEN_REQUESTS]
 
 
-def test_a_progress_reply_that_nobody_asked_for_means_nothing() -> None:
-    owner = Owner()
-    line = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, PatientStream()))
-    line.open()
-    line.on_message(WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString())
+def test_unsolicited_progress_response_is_ignored() -> None:
+    owner = RecordingOwner()
+    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, NullStream()))
+    upstream_stream.open()
+    upstream_stream.on_message(WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString())
     assert owner.covered == []
 
 
-def test_the_end_of_a_stream_is_told_once() -> None:
+def test_upstream_stream_loss_is_reported_once() -> None:
     lost: list[int] = []
 
-    class Counting(Owner):
+    class LossCountingOwner(RecordingOwner):
         def on_upstream_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
             lost.append(code)
 
-    line = UpstreamWatchStream(Counting(), lambda _: cast(UpstreamStream, PatientStream()))
+    line = UpstreamWatchStream(LossCountingOwner(), lambda _: cast(UpstreamStream, NullStream()))
     line.open()
-    none: Metadata = {}
-    line.on_end(14, "", none)
-    line.on_end(14, "", none)
+    no_trailers: Metadata = {}
+    line.on_end(14, "", no_trailers)
+    line.on_end(14, "", no_trailers)
     assert lost == [14]

@@ -1,4 +1,4 @@
-"""A stream that takes nothing: it delays nobody, what is kept for it is bounded, and it loses nothing."""
+"""A slow client stream delays no other, its buffer is bounded, and it loses no event."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from kvorum.proxy.watch import group
 from kvorum.proxy.watch.stream import MAX_PENDING
 from tests.proxy.watch.assembly import ProxyClient, ProxyWorld
-from tests.proxy.watch.test_coalescing import opened, revisions
+from tests.proxy.watch.test_coalescing import open_watch, revisions
 
 
 @pytest.fixture
@@ -15,7 +15,7 @@ def world() -> ProxyWorld:
     return ProxyWorld(ring_bytes=100_000)
 
 
-def slow(world: ProxyWorld, mark_bytes: int = 200, **fields: object) -> ProxyClient:
+def open_slow_watch(world: ProxyWorld, mark_bytes: int = 200, **fields: object) -> ProxyClient:
     client = world.open(mark_bytes)
     client.create(**fields)  # type: ignore[arg-type]  # a create's fields
     world.run()
@@ -24,7 +24,7 @@ def slow(world: ProxyWorld, mark_bytes: int = 200, **fields: object) -> ProxyCli
     return client
 
 
-def drained(world: ProxyWorld, client: ProxyClient) -> list[int]:
+def drain_revisions(world: ProxyWorld, client: ProxyClient) -> list[int]:
     got: list[int] = []
     while client.buffer:
         got += revisions(client.take())
@@ -32,18 +32,18 @@ def drained(world: ProxyWorld, client: ProxyClient) -> list[int]:
     return got
 
 
-def test_a_full_stream_delays_nobody_and_is_given_what_was_kept(world: ProxyWorld) -> None:
-    client, other = slow(world), opened(world)
-    at = [world.put(value=b"v" * 100) for _ in range(20)]
+def test_slow_client_delays_no_other_and_catches_up_from_buffer(world: ProxyWorld) -> None:
+    client, other = open_slow_watch(world), open_watch(world)
+    put_revisions = [world.put(value=b"v" * 100) for _ in range(20)]
     world.run()
-    assert revisions(other.take()) == at
+    assert revisions(other.take()) == put_revisions
     assert client.max_buffered_bytes < 600
-    assert drained(world, client) == at
-    assert world.upstream.ends[0].requests == 1, "no upstream watch was made for it"
+    assert drain_revisions(world, client) == put_revisions
+    assert world.upstream.streams[0].requests == 1, "no upstream watch was made for it"
     assert world.service.shared.buffered_bytes == 0
 
 
-def test_watches_of_one_stream_are_cut_between_them(world: ProxyWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delivery_to_full_stream_pauses_between_its_watches(world: ProxyWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvorum.watch_replies.CHUNK_BYTES", 100)
     client = world.open(400)
     for _ in range(10):
@@ -52,7 +52,7 @@ def test_watches_of_one_stream_are_cut_between_them(world: ProxyWorld, monkeypat
     while client.buffer:
         client.take()
         world.run()
-    at = [world.put(value=b"v" * 50) for _ in range(3)]
+    put_revisions = [world.put(value=b"v" * 50) for _ in range(3)]
     world.run()
     assert client.max_buffered_bytes < 1000
     got: dict[int, list[int]] = {}
@@ -60,35 +60,33 @@ def test_watches_of_one_stream_are_cut_between_them(world: ProxyWorld, monkeypat
         for reply in client.take():
             got.setdefault(reply.watch_id, []).extend(revisions([reply]))
         world.run()
-    assert got == dict.fromkeys(range(10), at)
+    assert got == dict.fromkeys(range(10), put_revisions)
     assert world.upstream_watches == 1
 
 
 @pytest.mark.parametrize("limit", ["group", "all"])
-def test_beyond_what_is_kept_it_catches_up_from_upstream(
+def test_slow_client_catches_up_from_upstream_after_buffer_overflow(
     world: ProxyWorld, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     if limit == "group":
         monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 2000)
     else:
         world.service.shared.max_buffered_bytes = 2000
-    client, other = slow(world), opened(world)
-    at = []
+    client, other = open_slow_watch(world), open_watch(world)
+    put_revisions = []
     for _ in range(50):
-        at.append(world.put(value=b"v" * 100))
+        put_revisions.append(world.put(value=b"v" * 100))
         world.settle()
         assert world.service.shared.buffered_bytes <= 2000
-    assert revisions(other.take()) == at
-    assert drained(world, client) == at
+    assert revisions(other.take()) == put_revisions
+    assert drain_revisions(world, client) == put_revisions
     world.pass_time(2)
     assert world.upstream_watches == 1
 
 
-def test_one_that_never_reads_holds_a_bounded_part_of_what_came(
-    world: ProxyWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_buffer_of_client_that_never_reads_is_bounded(world: ProxyWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 3000)
-    client = slow(world)
+    client = open_slow_watch(world)
     for _ in range(200):
         world.put(value=b"v" * 100)
         world.settle()
@@ -99,35 +97,35 @@ def test_one_that_never_reads_holds_a_bounded_part_of_what_came(
     assert world.service.shared.buffered_bytes == 0
 
 
-def test_a_parked_watch_can_be_canceled(world: ProxyWorld) -> None:
-    client = slow(world)
-    at = [world.put(value=b"v" * 100) for _ in range(5)]
+def test_watch_paused_by_backpressure_can_be_canceled(world: ProxyWorld) -> None:
+    client = open_slow_watch(world)
+    put_revisions = [world.put(value=b"v" * 100) for _ in range(5)]
     world.run()
     client.cancel(0)
     world.run()
     replies = client.take()
-    assert replies[-1].canceled and revisions(replies) == at[: len(replies) - 1]
+    assert replies[-1].canceled and revisions(replies) == put_revisions[: len(replies) - 1]
     world.run()
     assert client.take() == []
     assert (world.service.shared.buffered_bytes, world.upstream_watches) == (0, 0)
 
 
-def test_WE10_a_compaction_while_it_is_parked_ends_it_when_nothing_is_kept(
+def test_WE10_compaction_cancels_paused_watch_without_buffered_events(
     world: ProxyWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 0)
-    client = slow(world)
-    at = [world.put(value=b"v" * 100) for _ in range(10)]
+    client = open_slow_watch(world)
+    put_revisions = [world.put(value=b"v" * 100) for _ in range(10)]
     world.run()
-    world.compact(at[-1])
-    got = client.take()
+    world.compact(put_revisions[-1])
+    received = client.take()
     world.run()
     (canceled,) = client.take()
-    assert revisions(got) == at[: len(got)]
-    assert (canceled.canceled, canceled.compact_revision) == (True, at[-1])
+    assert revisions(received) == put_revisions[: len(received)]
+    assert (canceled.canceled, canceled.compact_revision) == (True, put_revisions[-1])
 
 
-def test_requests_of_a_stream_that_wait_are_bounded(world: ProxyWorld) -> None:
+def test_pending_creates_per_stream_are_bounded(world: ProxyWorld) -> None:
     client = world.open()
     for _ in range(3 * MAX_PENDING):
         client.create()
@@ -136,7 +134,7 @@ def test_requests_of_a_stream_that_wait_are_bounded(world: ProxyWorld) -> None:
     assert not client.held and len(client.take()) == 3 * MAX_PENDING
 
 
-def test_a_stream_that_does_not_read_is_not_read(world: ProxyWorld) -> None:
+def test_requests_are_not_read_while_client_does_not_read_responses(world: ProxyWorld) -> None:
     client = world.open(mark_bytes=100)
     for _ in range(100):
         client.create()
@@ -151,49 +149,49 @@ def test_a_stream_that_does_not_read_is_not_read(world: ProxyWorld) -> None:
     assert not client.held
 
 
-def test_a_stalled_upstream_stream_gets_what_it_is_owed_when_it_takes_it(world: ProxyWorld) -> None:
-    opened(world)
+def test_queued_creates_are_sent_when_upstream_becomes_writable(world: ProxyWorld) -> None:
+    open_watch(world)
     world.upstream.stall(True)
     clients = [world.open() for _ in range(3)]
     for number, client in enumerate(clients):
         client.create(b"k%d" % number)
     clients[0].cancel(0)
     world.settle()
-    at = world.put(b"k1")
+    put_revision = world.put(b"k1")
     world.upstream.stall(False)
     world.run()
-    assert revisions(clients[1].take()) == [at]
+    assert revisions(clients[1].take()) == [put_revision]
     assert world.upstream_watches == 3
 
 
-def test_a_future_start_that_is_missed_is_not_held_against_it(
+def test_paused_future_start_watch_survives_compaction_before_its_start(
     world: ProxyWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It needs nothing from before its start, however long the group's position had stood still."""
+    """It needs nothing before its start revision, however old the group's position is."""
     monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 0)
-    client = slow(world, start_revision=20)
+    client = open_slow_watch(world, start_revision=20)
     client.create(b"other")
     world.run()
     client.take()
-    at = world.put(b"other", value=b"v" * 400)
+    put_revision = world.put(b"other", value=b"v" * 400)
     world.settle()  # full
     while world.store.revision < 19:
         world.put(b"third")
     first = world.put()
     world.settle()
     world.compact(first - 2)
-    assert drained(world, client) == [at, first]
+    assert drain_revisions(world, client) == [put_revision, first]
 
 
-def test_a_progress_request_outlasts_a_long_catch_up(world: ProxyWorld) -> None:
+def test_progress_request_is_served_after_long_catch_up(world: ProxyWorld) -> None:
     past = [world.put() for _ in range(3)]
-    client = opened(world)
+    client = open_watch(world)
     client.create(start_revision=past[0])
     client.progress()
     while world.step_soon() or world.upstream.step_calls():
         pass
     for _ in range(5):
-        world.fire(1)
+        world.jump_clock(1)
     world.pass_time(2)
     _, *events, progress = client.take()
     assert (revisions(events), progress.watch_id) == (past, -1)

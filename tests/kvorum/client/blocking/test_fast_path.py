@@ -11,13 +11,13 @@ import pytest
 from kvorum import Client, LoginFailed, Unavailable
 from kvorum.client.blocking import connection
 from loadtest.harness.launcher import Port
-from tests.servers import start_reference
+from tests.servers import start_etcd
 
 
 @pytest.fixture(scope="module")
 def address():
     """A server with authentication enabled; root's password is `r`."""
-    with start_reference() as server:
+    with start_etcd() as server:
         with Client(server.address) as client:
             client.add_role("root")
             client.add_user("root", "r")

@@ -11,7 +11,7 @@ import time
 from loadtest.harness.launcher import Kind, Port, wait_until
 from loadtest.harness.peer_links import PeerLinks
 from tests.crash import faults
-from tests.crash.clients import Lives
+from tests.crash.clients import MemberRuns
 from tests.kvorum.client.faults.program import RESOURCES, TTL_S
 
 CLIENTS = "clients"
@@ -40,27 +40,27 @@ class ClientLinks(PeerLinks):
         self.block((CLIENTS, name), (name, CLIENTS))
 
 
-class Scene(faults.Scene):
+class Scene(faults.FaultContext):
     """Adds the client links and programs to the scene of the crash tests."""
 
     def __init__(self, cluster, client_links, choose, programs):
-        super().__init__(cluster, Lives(len(cluster.members), lasting=True), choose)
+        super().__init__(cluster, MemberRuns(len(cluster.members), stable_across_restarts=True), choose)
         self.client_links = client_links
         self.programs = programs
 
-    def victim(self):
+    def pick_victim(self):
         """Half of the time, picks the member that most clients use."""
         used = {member: count for (_, member), count in self.client_links.connections.items()}
-        if not used or self.choose.random() < 0.5:
-            return super().victim()
+        if not used or self.rng.random() < 0.5:
+            return super().pick_victim()
         name = max(used, key=used.get)
         return self.cluster.member(name), f"{name}, which most clients use"
 
     def pick_program(self):
         """Picks a program and waits until it has just held the lock or won the election."""
-        program = self.choose.choice(self.programs.alive)
+        program = self.rng.choice(self.programs.alive)
         before = len(program.records)
-        resource = self.choose.choice(RESOURCES)
+        resource = self.rng.choice(RESOURCES)
         wait_until(
             lambda: any(line[:2] == ["held", resource] for line in program.records[before:]),
             f"it to hold the {resource}",
@@ -73,7 +73,7 @@ def crash_member(scene):
     if scene.cluster.kind is Kind.KVORUM or "KVORUM_REFERENCE" in os.environ:
         yield from faults.kill(scene)
     else:
-        victim, name = scene.victim()
+        victim, name = scene.pick_victim()
         victim.stop()
         yield f"stopped {name}"
         victim.start()
@@ -96,7 +96,7 @@ def suspend_program(scene):
 
 
 def cut_clients(scene):
-    victim, name = scene.victim()
+    victim, name = scene.pick_victim()
     scene.client_links.cut(victim.name)
     yield f"cut all clients from {name}"
     scene.client_links.heal()
@@ -111,12 +111,12 @@ REQUIRED_FAULTS = (crash_member, faults.suspend, faults.isolate, kill_program, s
 """The faults that every run includes: each kind, at members and at clients."""
 
 EXTRA_FAULTS = (
-    faults.mute,
-    faults.deafen,
+    faults.block_outgoing,
+    faults.block_incoming,
     faults.cut_one_link,
     faults.cut_all_links,
     faults.drop_connections,
-    faults.restart_one_by_one,
+    faults.rolling_restart,
     faults.move_leader,
     drop_clients,
 )

@@ -14,13 +14,13 @@ import pytest
 
 from kvorum import Client, EtcdError
 from loadtest.harness.launcher import Kind, wait_until
-from tests.crash.faults import lasting
+from tests.crash.faults import injected
 from tests.kvorum.client.faults.checks import check_mutual_exclusion, check_watch, check_writes, history
 from tests.kvorum.client.faults.disturbances import REQUIRED_FAULTS, ClientLinks, Scene, random_faults
 from tests.kvorum.client.faults.processes import TIMEOUT_S, EtcdctlContender, Programs
 from tests.kvorum.client.faults.program import RESOURCES
 from tests.seeds import seed
-from tests.servers import start_kvorum_cluster, start_reference_cluster
+from tests.servers import start_etcd_cluster, start_kvorum_cluster
 
 SECONDS = float(os.environ.get("KVORUM_CLIENT_SECONDS", "0"))
 """The required faults are injected even if this is 0."""
@@ -32,7 +32,7 @@ FAULT_DURATIONS_S = (0.2, 1.0, 1.8)
 
 @pytest.fixture(params=[Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)], ids=lambda kind: kind.value)
 def cluster(request):
-    start = start_kvorum_cluster if request.param is Kind.KVORUM else start_reference_cluster
+    start = start_kvorum_cluster if request.param is Kind.KVORUM else start_etcd_cluster
     with start(relayed=True) as cluster:
         cluster.wait_for_leader()
         yield cluster
@@ -84,12 +84,12 @@ def test_faults_cause_no_lost_or_repeated_event_and_no_lock_held_twice(cluster):
 def inject_faults(scene):
     """Injects faults. After each one all programs must make progress."""
     deadline = time.monotonic() + SECONDS
-    for number, fault in enumerate(random_faults(scene.choose)):
+    for number, fault in enumerate(random_faults(scene.rng)):
         if number >= len(REQUIRED_FAULTS) and time.monotonic() >= deadline:
             return
         began_at = time.monotonic()
-        with lasting(fault, scene) as description:
-            time.sleep(scene.choose.choice(FAULT_DURATIONS_S))
+        with injected(fault, scene) as description:
+            time.sleep(scene.rng.choice(FAULT_DURATIONS_S))
         healed_at = time.monotonic()
         scene.programs.wait_for_progress()
         print(

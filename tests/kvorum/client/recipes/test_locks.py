@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from kvorum import AsyncClient, Client, Closed, LockError, LockLost, LockTimeout, NotLeader, Put
-from tests.clients.etcdctl import Running
+from tests.clients.etcdctl import RunningCommand
 
 
 def until(condition, timeout_s=15):
@@ -44,7 +44,7 @@ def test_lock_and_election_interoperate_with_etcdctl(db, server):
         assert lock.key == b"n/%x" % lock.lease_id
         found = db.get(lock.key)
         assert (found.value, found.lease, found.create_revision) == (b"", lock.lease_id, lock.fence)
-        with Running(server, "lock", "n") as etcdctl:
+        with RunningCommand(server, "lock", "n") as etcdctl:
             until(lambda: db.count(prefix="n/") == 2)
             assert not etcdctl.out
             lock.release()
@@ -53,7 +53,7 @@ def test_lock_and_election_interoperate_with_etcdctl(db, server):
                 lock.acquire(wait=0)
             etcdctl.interrupt()
         lock.acquire()
-    with db.campaign("e", "host-1", ttl=30), Running(server, "elect", "-l", "e") as observer:
+    with db.campaign("e", "host-1", ttl=30), RunningCommand(server, "elect", "-l", "e") as observer:
         assert observer.wait_lines(2).endswith("\nhost-1\n")
 
 

@@ -7,24 +7,24 @@ from kvorum.client.transport import standby
 from kvorum.errors import IS_FROZEN, IS_REPLICA, Code
 from kvorum.methods import LOCK, PUT, RANGE, WATCH
 from kvorum.pb.lock_pb2 import LockRequest
-from tests.proxy.fake_member import Ended, ask, until, with_members
-from tests.proxy.test_calls import front_of
+from tests.proxy.fake_member import StreamResult, call_upstream, poll_until, with_members
+from tests.proxy.test_calls import running_front
 
 
 def reject(member, status):
-    member.act = lambda connection, stream_id, path, message: connection.fail(stream_id, *status)
+    member.on_call = lambda connection, stream_id, path, message: connection.fail(stream_id, *status)
 
 
 @with_members(2)
 async def test_write_rejected_by_frozen_cluster_is_resent_once_after_replica_promotion(upstream, source, replica):
     reject(source, IS_FROZEN)
     reject(replica, IS_REPLICA)
-    watch = Ended()
+    watch = StreamResult()
     upstream.open(WATCH, watch)
-    write = asyncio.create_task(ask(upstream, PUT))
-    await until(lambda: replica.calls.count(RANGE) > 1)
+    write = asyncio.create_task(call_upstream(upstream, PUT))
+    await poll_until(lambda: replica.calls.count(RANGE) > 1)
     with patch.object(standby, "DRAIN_S", 0.01):
-        replica.act = replica.reply
+        replica.on_call = replica.reply
         assert await write == (0, replica.address.encode() + b" x")
     assert (source.calls.count(PUT), replica.calls.count(PUT)) == (1, 1)
     assert await watch.end == (Code.UNAVAILABLE, "another cluster is active")
@@ -32,18 +32,18 @@ async def test_write_rejected_by_frozen_cluster_is_resent_once_after_replica_pro
 
 @with_members(1)
 async def test_write_to_unpromoted_replica_returns_the_rejection_before_its_deadline(upstream, replica):
-    await ask(upstream, RANGE)
+    await call_upstream(upstream, RANGE)
     reject(replica, IS_REPLICA)
-    assert await ask(upstream, PUT, timeout_s=1) == (Code.UNAVAILABLE, IS_REPLICA.message.encode())
+    assert await call_upstream(upstream, PUT, timeout_s=1) == (Code.UNAVAILABLE, IS_REPLICA.message.encode())
 
 
 @with_members(1)
 async def test_writes_held_for_a_frozen_cluster_are_limited_in_bytes(upstream, source):
     reject(source, IS_FROZEN)
     with patch.object(standby, "MAX_HELD_BYTES", 3000):
-        held, excess = (asyncio.create_task(ask(upstream, PUT, bytes(1000))) for _ in range(2))
+        held, excess = (asyncio.create_task(call_upstream(upstream, PUT, bytes(1000))) for _ in range(2))
         assert await excess == (Code.UNAVAILABLE, IS_FROZEN.message.encode())
-    source.act = source.reply
+    source.on_call = source.reply
     assert (await held)[0] == Code.OK
 
 
@@ -54,9 +54,9 @@ async def test_cancelled_write_to_frozen_cluster_is_not_retried(upstream, source
 
     reject(source, IS_FROZEN)
     cancelled, other = asyncio.create_task(write()), asyncio.create_task(write())
-    await until(lambda: RANGE in source.calls)
+    await poll_until(lambda: RANGE in source.calls)
     cancelled.cancel()
-    source.act = source.reply
+    source.on_call = source.reply
     await other
     assert cancelled.cancelled()
     assert source.calls.count(PUT) == 3
@@ -73,24 +73,24 @@ async def test_member_list_update_keeps_endpoints_of_the_standby_cluster(upstrea
 
 
 async def rejected_lock(front, source, lease):
-    observer = Ended()
+    observer = StreamResult()
     call = front.channel.open(LOCK, observer)
     call.send(LockRequest(name=b"a", lease=lease).SerializeToString())
     call.half_close()
-    await until(lambda: source.ears and source.ears[0].messages)
+    await poll_until(lambda: source.recorders and source.recorders[0].messages)
     source.streams[0].end(*IS_FROZEN)
     return observer
 
 
 @with_members(1)
 async def test_lock_without_lease_is_not_retried_after_frozen_rejection(upstream, source):
-    async with front_of(upstream) as front:
+    async with running_front(upstream) as front:
         assert await (await rejected_lock(front, source, 0)).end == IS_FROZEN
 
 
 @with_members(1)
 async def test_lock_with_lease_is_retried_after_frozen_rejection(upstream, source):
-    async with front_of(upstream) as front:
+    async with running_front(upstream) as front:
         await rejected_lock(front, source, 7)
-        await until(lambda: len(source.ears) == 2 and source.ears[1].messages)
-        assert source.ears[1].messages == source.ears[0].messages
+        await poll_until(lambda: len(source.recorders) == 2 and source.recorders[1].messages)
+        assert source.recorders[1].messages == source.recorders[0].messages

@@ -28,7 +28,7 @@ from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import ETCDCTL, UNUSED_ADDRESS
 from tests.kvorum.ctl.side_by_side import run as run_tool
 from tests.kvorum.ctl.v2.tools import http_response, in_process, scripted_server, secure_cluster
-from tests.servers import start_kvorum, start_reference, start_reference_cluster
+from tests.servers import start_etcd, start_etcd_cluster, start_kvorum
 from tests.v2 import FLAGS, V2
 
 LIMIT = 20_000
@@ -63,7 +63,7 @@ class Pair:
 @pytest.fixture(scope="module")
 def servers():
     limits = {"max-request-bytes": str(LIMIT), "max-txn-ops": "40"}
-    with start_reference(FLAGS) as source, start_kvorum(FLAGS | limits) as target:
+    with start_etcd(FLAGS) as source, start_kvorum(FLAGS | limits) as target:
         yield source, target
 
 
@@ -297,7 +297,7 @@ def test_migrate_from_kvorum_works_with_mtls_and_auth_on_both_sides(tmp_path, si
 
 
 def test_migrate_reports_target_auth_that_is_weaker_than_the_source():
-    with start_reference(FLAGS) as source, start_kvorum(FLAGS) as target, closing(Pair(source, target)) as pair:
+    with start_etcd(FLAGS) as source, start_kvorum(FLAGS) as target, closing(Pair(source, target)) as pair:
         revoke = {"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}}
         for v2 in (pair.source, pair.target):
             v2.auth = ("root", "p")
@@ -357,7 +357,7 @@ def test_migrate_warns_when_source_and_target_are_the_same_cluster(servers, pair
 
 def test_migrate_can_write_into_the_v2_tree_of_a_replica():
     with (
-        start_reference_cluster(1, FLAGS) as source,
+        start_etcd_cluster(1, FLAGS) as source,
         running_replica(source, size=1, flags=FLAGS) as replica,
         closing(Pair(source.members[0], replica.members[0])) as pair,
     ):
@@ -370,7 +370,7 @@ def test_migrate_can_write_into_the_v2_tree_of_a_replica():
 
 @pytest.mark.full
 def test_migrate_copies_100000_keys_into_v2_and_v3():
-    with start_reference(FLAGS) as source, start_kvorum(FLAGS) as target:
+    with start_etcd(FLAGS) as source, start_kvorum(FLAGS) as target:
 
         def write(part):
             with V2(source.address) as v2:

@@ -13,7 +13,7 @@ from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands import check
 from kvorum.ctl.subcommands.check import Workload, WriteResults, load_of, verdict
 from loadtest.harness.launcher import wait_until
-from tests.clients.etcdctl import Running
+from tests.clients.etcdctl import RunningCommand
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.servers import start_kvorum
 
@@ -84,7 +84,7 @@ def test_check_perf_and_datascale_run_and_clean_up_their_keys(capfdbinary):
             assert ("writes/s" if name == "perf" else "PASS: Approximate system memory used") in out
         with Client(server.address) as client:
             assert client.count(prefix="") == 0
-            with Running(server, "check", "perf", "--load=l", program=KVORUMCTL) as running:
+            with RunningCommand(server, "check", "perf", "--load=l", program=KVORUMCTL) as running:
                 wait_until(lambda: client.count(prefix="") > 0, "the first writes")
                 running.interrupt()
                 wait_until(lambda: running.out.endswith(("\nPASS\n", "\nFAIL\n")), "the verdict")

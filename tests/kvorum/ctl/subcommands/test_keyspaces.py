@@ -20,7 +20,7 @@ from kvorum.replication.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import Kind, wait_until
 from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import save, tool
-from tests.servers import start_kvorum, start_reference
+from tests.servers import start_etcd, start_kvorum
 
 ROOT = {"user": "root", "password": "operator"}
 
@@ -194,7 +194,7 @@ def test_interrupted_keyspace_move_can_be_finished_or_aborted(clusters, resoluti
 
 def test_etcd_snapshot_is_imported_and_live_etcd_is_followed_into_a_keyspace(clusters, tmp_path):
     east, _ = clusters
-    with start_reference() as etcd, etcd.client() as old:
+    with start_etcd() as etcd, etcd.client() as old:
         old.call(api.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=700))
         for number in range(20):
             old.put(f"k{number % 7}", bytes(5000), lease=7)

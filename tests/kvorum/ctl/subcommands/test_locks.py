@@ -7,14 +7,14 @@ import pytest
 from kvorum import Client
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.processes import is_alive
-from tests.clients.etcdctl import Running
+from tests.clients.etcdctl import RunningCommand
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
-from tests.servers import start_reference
+from tests.servers import start_etcd
 
 
 @pytest.fixture(scope="module")
 def server():
-    with start_reference() as server:
+    with start_etcd() as server:
         yield server
 
 
@@ -24,9 +24,9 @@ def keys(server, prefix):
 
 @pytest.mark.parametrize(("first", "second"), [(KVORUMCTL, ETCDCTL), (ETCDCTL, KVORUMCTL)])
 def test_lock_is_handed_over_between_kvorumctl_and_etcdctl(server, first, second):
-    with Running(server, "lock", "deploy", program=first) as holder:
+    with RunningCommand(server, "lock", "deploy", program=first) as holder:
         (held,) = holder.wait_lines(2).split()
-        with Running(server, "lock", "deploy", program=second) as waiter:
+        with RunningCommand(server, "lock", "deploy", program=second) as waiter:
             while len(keys(server, "deploy/")) < 2:
                 pass
             assert waiter.out == ""
@@ -39,9 +39,9 @@ def test_lock_is_handed_over_between_kvorumctl_and_etcdctl(server, first, second
 
 
 def test_interrupted_lock_waiter_removes_its_key(server):
-    with Running(server, "lock", "busy", program=KVORUMCTL) as holder:
+    with RunningCommand(server, "lock", "busy", program=KVORUMCTL) as holder:
         (held,) = holder.wait_lines(2).split()
-        with Running(server, "lock", "busy", program=KVORUMCTL) as waiter:
+        with RunningCommand(server, "lock", "busy", program=KVORUMCTL) as waiter:
             while len(keys(server, "busy/")) < 2:
                 pass
             assert waiter.interrupt() == 1
@@ -63,18 +63,18 @@ def test_lock_runs_program_with_lock_variables_and_returns_its_exit_code(server)
 
 
 def test_lock_exits_1_when_its_key_is_deleted_or_lease_revoked(server):
-    with Running(server, "lock", "taken", program=KVORUMCTL) as holder:
+    with RunningCommand(server, "lock", "taken", program=KVORUMCTL) as holder:
         (held,) = holder.wait_lines(2).split()
-        with Running(server, "lock", "taken", program=KVORUMCTL) as waiter:
+        with RunningCommand(server, "lock", "taken", program=KVORUMCTL) as waiter:
             while len(found := keys(server, "taken/")) < 2:
                 pass
             (waiter_key,) = set(found) - {held}
             run(ETCDCTL, server, f"del {waiter_key}")
-            assert waiter.ended() == 1
+            assert waiter.wait_exited() == 1
             assert keys(server, "taken/") == [held]
         lease = run(ETCDCTL, server, f"get {held} -w json").out.partition('"lease":')[2].partition("}")[0]
         run(ETCDCTL, server, f"lease revoke {int(lease):x}")
-        assert holder.ended() == 1
+        assert holder.wait_exited() == 1
 
 
 @pytest.mark.parametrize("line", [["watch", "b", "--rev=1"], ["lock", "quick"], ["elect", "quick", "x"]])
@@ -82,7 +82,7 @@ def test_watch_lock_and_elect_do_not_import_asyncio(server, line):
     """Importing asyncio would take longer than everything else that they do before waiting."""
     run(ETCDCTL, server, "put b 1")
     program = [sys.executable, "-X", "importtime", "-m", "kvorum.ctl.command"]
-    with Running(server, *line, program=program) as running:
+    with RunningCommand(server, *line, program=program) as running:
         running.wait_lines(2)
         running.interrupt()
     loaded = running.errors
@@ -91,10 +91,10 @@ def test_watch_lock_and_elect_do_not_import_asyncio(server, line):
 
 
 def test_elect_listen_follows_leadership_from_etcdctl_to_kvorumctl(server):
-    with Running(server, "elect", "-l", "office", program=KVORUMCTL) as observer:
-        with Running(server, "elect", "office", "one", program=ETCDCTL) as first:
+    with RunningCommand(server, "elect", "-l", "office", program=KVORUMCTL) as observer:
+        with RunningCommand(server, "elect", "office", "one", program=ETCDCTL) as first:
             assert first.wait_lines(2) == observer.wait_lines(2)
-            with Running(server, "elect", "office", "two", program=KVORUMCTL) as second:
+            with RunningCommand(server, "elect", "office", "two", program=KVORUMCTL) as second:
                 while len(keys(server, "office/")) < 2:
                     pass
                 assert first.interrupt() == 0
@@ -115,43 +115,47 @@ def test_losing_the_lock_is_reported_while_the_program_runs(server, tmp_path):
     script = f"echo $ETCD_LOCK_KEY; until [ -e {tmp_path}/end ]; do sleep 0.02; done; echo finished"
     with (
         Client(server.address, timeout=30) as db,
-        Running(server, "lock", "--ttl=600", "warned", "--", "sh", "-c", script, program=KVORUMCTL) as holder,
+        RunningCommand(server, "lock", "--ttl=600", "warned", "--", "sh", "-c", script, program=KVORUMCTL) as holder,
     ):
         try:
             db.revoke_lease(db.get(holder.wait_lines(1).strip()).lease)
             wait_until(lambda: "the lock was lost" in holder.errors, "the warning")
         finally:
             (tmp_path / "end").touch()
-        assert holder.ended() == 1
+        assert holder.wait_exited() == 1
         assert holder.wait_lines(2).endswith("finished\n")
 
 
 @pytest.mark.parametrize(("setup", "outcome"), [(":", "Terminated"), ("trap '' TERM", "Killed")])
 def test_terminate_on_loss_sends_sigterm_then_sigkill(server, setup, outcome):
     script = f"{setup}; echo $ETCD_LOCK_KEY; exec sleep 60"
-    with Running(server, "lock", "--terminate-on-loss", "ended", "--", "sh", "-c", script, program=KVORUMCTL) as holder:
+    with RunningCommand(
+        server, "lock", "--terminate-on-loss", "ended", "--", "sh", "-c", script, program=KVORUMCTL
+    ) as holder:
         run(ETCDCTL, server, f"del {holder.wait_lines(1)}")
-        assert holder.ended() == 1
+        assert holder.wait_exited() == 1
     assert "the lock was lost; terminating the program" in holder.errors
     assert f"signal: {outcome}" in holder.errors
 
 
 def test_terminate_on_loss_also_kills_child_processes(server):
     script = "sleep 60 & echo $ETCD_LOCK_KEY $!; wait"
-    with Running(server, "lock", "--terminate-on-loss", "group", "--", "sh", "-c", script, program=KVORUMCTL) as holder:
+    with RunningCommand(
+        server, "lock", "--terminate-on-loss", "group", "--", "sh", "-c", script, program=KVORUMCTL
+    ) as holder:
         key, pid = holder.wait_lines(1).split()
         run(ETCDCTL, server, f"del {key}")
         wait_until(lambda: not is_alive(int(pid)), "the program's child to exit")
-        assert holder.ended() == 1
+        assert holder.wait_exited() == 1
 
 
 def test_terminate_on_loss_stops_the_program_when_the_server_hangs(server):
     arguments = ("lock", "--ttl=2", "--terminate-on-loss", "cut", "--", "sh", "-c", "echo; exec sleep 60")
-    with Running(server, *arguments, program=KVORUMCTL) as holder:
+    with RunningCommand(server, *arguments, program=KVORUMCTL) as holder:
         holder.wait_lines(1)
         server.suspend()
         try:
-            assert holder.ended() == 1
+            assert holder.wait_exited() == 1
         finally:
             server.resume()
     assert "signal: Terminated" in holder.errors

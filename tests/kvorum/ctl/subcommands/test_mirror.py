@@ -10,15 +10,15 @@ from kvorum.cli.progress_bar import ProgressBar
 from kvorum.client.values import KeyValue
 from kvorum.ctl.subcommands.mirror import Batch, KeyMapping, Mirror, MirrorOptions, differences
 from loadtest.harness.launcher import wait_until
-from tests.clients.etcdctl import Running
+from tests.clients.etcdctl import RunningCommand
 from tests.kvorum.cli.test_progress_bar import Terminal
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
-from tests.servers import start_kvorum, start_reference
+from tests.servers import start_etcd, start_kvorum
 
 
 @pytest.fixture(scope="module")
 def servers():
-    with start_reference() as source, start_kvorum() as mirror:
+    with start_etcd() as source, start_kvorum() as mirror:
         yield source, mirror
 
 
@@ -116,7 +116,7 @@ def test_make_mirror_follows_changes_and_resumes_after_restart(servers, clients)
     source, mirror = clients
     source.put("a", "1")
     arguments = ("make-mirror", "--resume", "--check", servers[1].address)
-    with Running(servers[0], *arguments, program=KVORUMCTL) as running:
+    with RunningCommand(servers[0], *arguments, program=KVORUMCTL) as running:
         wait_until(lambda: keys(mirror) == {"a": "1"}, "the copy")
         source.delete("a")
         source.put("b", "2")
@@ -125,7 +125,7 @@ def test_make_mirror_follows_changes_and_resumes_after_restart(servers, clients)
     source.put("c", "3")
     source.delete("b")  # a copy would not see that
     mirror.put("mine", "stays")
-    with Running(servers[0], *arguments, program=KVORUMCTL) as running:
+    with RunningCommand(servers[0], *arguments, program=KVORUMCTL) as running:
         wait_until(lambda: keys(mirror) == {"c": "3", "mine": "stays"}, "the missed changes")
         assert running.interrupt() == 1  # since that key is not in the source
 
@@ -135,13 +135,13 @@ def test_make_mirror_recopies_when_its_resume_revision_is_compacted(servers, cli
     source.put("p/a", "1")
     source.put("p/b", "1")
     arguments = ("make-mirror", "--resume", "--prefix=p/", servers[1].address)
-    with Running(servers[0], *arguments, program=KVORUMCTL) as running:
+    with RunningCommand(servers[0], *arguments, program=KVORUMCTL) as running:
         wait_until(lambda: len(keys(mirror)) == 2, "the copy")
         running.interrupt()
     source.delete("p/a")
     source.compact(source.put("p/c", "2").revision)
     mirror.put("other", "stays")
-    with Running(servers[0], *arguments, program=KVORUMCTL):
+    with RunningCommand(servers[0], *arguments, program=KVORUMCTL):
         wait_until(lambda: keys(mirror) == {"p/b": "1", "p/c": "2", "other": "stays"}, "the new copy")
 
 
@@ -149,7 +149,7 @@ def test_mirrored_lease_keeps_id_and_ttl_and_is_revoked_with_the_source(servers,
     source, mirror = clients
     lease = source.grant_lease(600)
     source.put("leased", "1", lease=lease)
-    with Running(servers[0], "make-mirror", "--leases", servers[1].address, program=KVORUMCTL):
+    with RunningCommand(servers[0], "make-mirror", "--leases", servers[1].address, program=KVORUMCTL):
         wait_until(lambda: mirror.get("leased") is not None, "the copy")
         assert mirror.get("leased").lease == lease
         assert mirror.lease_info(lease).granted_ttl == 600
@@ -165,7 +165,7 @@ def test_lease_expired_only_at_destination_is_restored_with_its_keys(servers, cl
         source.put("leased/a", "1", lease=lease)
         source.put("leased/b", "1", lease=lease)
         source.put("other", "1")
-        with Running(servers[0], "make-mirror", "--leases", servers[1].address, program=KVORUMCTL):
+        with RunningCommand(servers[0], "make-mirror", "--leases", servers[1].address, program=KVORUMCTL):
             wait_until(lambda: len(keys(mirror)) == 3, "the copy")
             mirror.revoke_lease(lease.id)
             assert keys(mirror) == {"other": "1"}
@@ -180,11 +180,11 @@ def test_lease_expired_at_destination_between_runs_is_restored(servers, clients)
     lease = source.grant_lease(600)
     source.put("leased", "1", lease=lease)
     arguments = ("make-mirror", "--resume", "--leases", servers[1].address)
-    with Running(servers[0], *arguments, program=KVORUMCTL) as running:
+    with RunningCommand(servers[0], *arguments, program=KVORUMCTL) as running:
         wait_until(lambda: len(keys(mirror)) == 1, "the copy")
         running.interrupt()
     mirror.revoke_lease(lease)
-    with Running(servers[0], *arguments, program=KVORUMCTL):
+    with RunningCommand(servers[0], *arguments, program=KVORUMCTL):
         wait_until(lambda: keys(mirror) == {"leased": "1"}, "the key")
         assert mirror.get("leased").lease == lease
         source.revoke_lease(lease)
@@ -255,8 +255,10 @@ def test_keys_missing_from_source_are_listed_and_removed_with_prune(servers, cli
     source.put("p/a", "1")
     for name in ("other", *(f"p/gone{number:02}" for number in range(22))):
         mirror.put(name, "1")
-    with Running(servers[0], "make-mirror", "--once", "--prefix=p/", servers[1].address, program=KVORUMCTL) as running:
-        assert running.ended() == 1
+    with RunningCommand(
+        servers[0], "make-mirror", "--once", "--prefix=p/", servers[1].address, program=KVORUMCTL
+    ) as running:
+        assert running.wait_exited() == 1
     assert '"p/gone19": not in the source\n  and 2 more\n--prune' in running.errors
     assert "cannot be combined" in mirror_once(servers, "--prefix=p/ --prune --no-dest-prefix").error
     assert mirror_once(servers, "--prefix=p/ --prune").status == 0

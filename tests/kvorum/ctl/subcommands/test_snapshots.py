@@ -8,10 +8,10 @@ import pytest
 
 from loadtest.harness.launcher import etcd_tool
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
-from tests.servers import start_kvorum, start_reference
+from tests.servers import start_etcd, start_kvorum
 
 
-@pytest.mark.parametrize("start", [start_reference, start_kvorum])
+@pytest.mark.parametrize("start", [start_etcd, start_kvorum])
 def test_saved_snapshot_is_private_and_readable_by_etcdutl(start, tmp_path):
     path = tmp_path / "s.db"
     with start() as server:
@@ -25,7 +25,7 @@ def test_saved_snapshot_is_private_and_readable_by_etcdutl(start, tmp_path):
 
 
 def test_failed_snapshot_save_exits_like_etcdctl_and_leaves_no_file(tmp_path):
-    with start_reference() as server:
+    with start_etcd() as server:
         for line in (
             "snapshot save",
             f"snapshot save {tmp_path}/a/b",
@@ -43,7 +43,7 @@ def test_snapshot_save_does_not_overwrite_pipes_or_directories(tmp_path):
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "folder").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "pipe")
-    with start_reference() as server:
+    with start_etcd() as server:
         for name in ("pipe", "folder", "link"):
             result = run(KVORUMCTL, server, f"snapshot save {tmp_path}/{name}")
             message = f"Error: could not save the snapshot: {tmp_path}/{name}: not a regular file"
@@ -54,7 +54,7 @@ def test_snapshot_save_does_not_overwrite_pipes_or_directories(tmp_path):
 
 def test_snapshot_save_follows_a_symlink(tmp_path):
     (tmp_path / "latest").symlink_to(tmp_path / "s.db")
-    with start_reference() as server:
+    with start_etcd() as server:
         assert run(KVORUMCTL, server, f"snapshot save {tmp_path}/latest").status == 0
     assert (tmp_path / "latest").is_symlink()
     assert (tmp_path / "s.db").stat().st_size % 512 == 32

@@ -9,7 +9,7 @@ from kvorum.ctl.subcommands.top import HEADINGS, MemberSample, _MemberSampler, m
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER
 from kvorum.pb.rpc_pb2 import ResponseHeader, StatusRequest, StatusResponse
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
-from tests.servers import start_kvorum, start_reference
+from tests.servers import start_etcd, start_kvorum
 
 STATUS = StatusResponse(header=ResponseHeader(member_id=7, revision=30), leader=7, dbSize=25000, dbSizeInUse=20000)
 
@@ -68,7 +68,7 @@ def test_top_shows_learner_role_without_read_latency():
 
 
 def test_top_prints_one_table_for_kvorum_and_for_etcd():
-    for start in (start_kvorum, start_reference):
+    for start in (start_kvorum, start_etcd):
         with start() as server:
             result = run(KVORUMCTL, server, "top --interval=200ms")
             head, line = result.out.splitlines()

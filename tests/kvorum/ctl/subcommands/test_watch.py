@@ -10,20 +10,20 @@ from kvorum.cli.flags import parse
 from kvorum.ctl.commands import WATCH
 from kvorum.ctl.subcommands.watch import parse_watch_spec
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
-from tests.clients.etcdctl import Running
+from tests.clients.etcdctl import RunningCommand
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, normalise, run
-from tests.servers import start_reference
+from tests.servers import start_etcd
 
 
 @pytest.fixture(scope="module")
 def server():
-    with start_reference() as server:
+    with start_etcd() as server:
         yield server
 
 
 def start_watch(server, program, *arguments, stdin=""):
     """Starts a watch command. Callers pass `--rev`, so that the output does not depend on when it starts."""
-    running = Running(server, *arguments, program=program)
+    running = RunningCommand(server, *arguments, program=program)
     if stdin:
         running.write(stdin)
     return running

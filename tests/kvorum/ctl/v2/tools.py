@@ -16,7 +16,7 @@ from loadtest.harness.launcher import wait_until
 from tests.clients.etcdctl import TIMEOUT_S, environment
 from tests.kvorum.ctl.side_by_side import ETCDCTL
 from tests.node.raft.peers.certificates import Authority
-from tests.servers import ALWAYS
+from tests.servers import COMMON_FLAGS
 from tests.v2 import FLAGS
 
 TIMEOUTS = "--timeout 30s --total-timeout 30s "
@@ -98,7 +98,7 @@ def secure_cluster(kind, folder, size, more_flags=None):
     authority = Authority(folder, "ca")
     member, client = authority.certificate("member"), authority.certificate("client")
     files = {"cert-file": member.certificate, "key-file": member.key, "trusted-ca-file": authority.file}
-    flags = {**ALWAYS, **FLAGS, "client-cert-auth": "true", **{name: str(file) for name, file in files.items()}}
+    flags = {**COMMON_FLAGS, **FLAGS, "client-cert-auth": "true", **{name: str(file) for name, file in files.items()}}
     with closing(Cluster(kind, folder, size, flags | (more_flags or {}))) as cluster:
         urls = [f"https://{server.address}" for server in cluster.members]
         for server, url in zip(cluster.members, urls, strict=True):

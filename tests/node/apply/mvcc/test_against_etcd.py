@@ -23,7 +23,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from tests.calls import Api
 from tests.node.apply.mvcc.store import StoreUnderTest
-from tests.servers import start_reference
+from tests.servers import start_etcd
 
 STEPS = 500
 KEYS = [b"a", b"a\0", b"ab", b"b", b"c", b"d", b"\xff"]
@@ -139,7 +139,7 @@ def test_random_requests_give_same_responses_and_hashes_as_etcd(tmp_path: Path) 
     store = StoreUnderTest(tmp_path / "db", cache_bytes=2000)
     requests = Requests(seed=3)
     hashes = 0
-    with start_reference() as server, Api(server.address) as etcd:
+    with start_etcd() as server, Api(server.address) as etcd:
         for lease in (1, 2, -7):
             etcd(LeaseGrantRequest(ID=lease, TTL=100_000))
         for step in range(STEPS):

@@ -19,7 +19,7 @@ from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.pointers import POINTER
 from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, VERSIONS
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
-from tests.damage.faults import flip
+from tests.damage.faults import flip_bit
 from tests.node.apply.mvcc.store import DiskFullError, StoreUnderTest, finish
 
 SIZE = 3000
@@ -149,7 +149,7 @@ def with_garbage(migrated, monkeypatch):
 
 def test_damaged_blob_file_is_not_rewritten_and_writes_continue(migrated, with_garbage):
     oldest = min(migrated.path.glob("*.blob"))
-    flip(oldest, 1000)
+    flip_bit(oldest, 1000)
     assert oldest.name in reclaim(migrated)
     fill(migrated, [1])
 

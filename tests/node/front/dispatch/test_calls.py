@@ -128,9 +128,9 @@ def test_large_reply_is_reassembled_for_non_streaming_sink() -> None:
     h.calls.read(h.sink, 5, Op.RANGE, b"r")
     h.calls.read(h.sink, 6, Op.RANGE, b"r")
     for frame in pieces(FIRST_READ_SEQUENCE, b"one ", b"two ", b"three"):
-        assert h.sink.said == []
+        assert h.sink.responses == []
         h.calls.on_piece(frame)
-    assert h.sink.said == [(5, b"one two three")]
+    assert h.sink.responses == [(5, b"one two three")]
     assert h.calls.in_flight == 1
 
 
@@ -181,7 +181,7 @@ def test_reads_and_proposals_use_separate_sequence_ranges() -> None:
         READ.pack(1, Op.RANGE, 0, 0, FIRST_READ_SEQUENCE) + b"r",
     )
     h.reply((FIRST_READ_SEQUENCE, 0, b"read"), (1, 0, b"written"))
-    assert h.sink.said == [(1, b"read"), (2, b"written")]
+    assert h.sink.responses == [(1, b"read"), (2, b"written")]
     assert h.calls.in_flight == 0
 
 
@@ -192,7 +192,7 @@ def test_errors_and_partial_replies_reach_sink_and_unknown_replies_are_dropped()
     h.run_once()
     stream, failing = FIRST_READ_SEQUENCE, FIRST_READ_SEQUENCE + 1
     h.reply((stream, MORE, b"1"), (failing, 11, b"no"), (stream, 0, b"2"), (stream, 0, b"late"), (999, 0, b"?"))
-    assert h.sink.said == [("part", 5, b"1"), (6, 11, "no"), (5, b"2")]
+    assert h.sink.responses == [("part", 5, b"1"), (6, 11, "no"), (5, b"2")]
 
 
 def test_proposals_are_split_into_batches_below_size_limit() -> None:
@@ -206,7 +206,7 @@ def test_proposals_are_split_into_batches_below_size_limit() -> None:
     assert sizes == [3, 3, 1] or sizes == [2, 2, 2, 1]
     assert next(b.first_sequence for _, _, p in h.sent for b in iter_batches(p)) == 1
     h.reply(*[(n, 0, b"") for n in range(1, 8)])
-    assert len(h.sink.said) == 7
+    assert len(h.sink.responses) == 7
     assert h.calls.proposal_bytes == 0
 
 
@@ -223,12 +223,12 @@ def test_proposal_over_pending_limit_is_rejected_without_affecting_others() -> N
     for n in range(module.MAX_PROPOSALS + 1):
         h.calls.propose(h.sink, n, Op.PUT, b"")
     h.run_once()
-    assert h.sink.said == [(module.MAX_PROPOSALS, *errors.REQUEST_TOO_MANY_REQUESTS)]
+    assert h.sink.responses == [(module.MAX_PROPOSALS, *errors.REQUEST_TOO_MANY_REQUESTS)]
     h.reply((1, 0, b"ok"))
     h.calls.propose(h.sink, 7, Op.PUT, b"")
     h.run_once()
     h.reply((module.MAX_PROPOSALS + 1, 0, b"ok"))
-    assert h.sink.said[1:] == [(0, b"ok"), (7, b"ok")]
+    assert h.sink.responses[1:] == [(0, b"ok"), (7, b"ok")]
 
 
 def test_P5_urgent_proposal_gets_own_batch_and_extra_capacity() -> None:
@@ -260,7 +260,7 @@ def test_pending_proposal_bytes_are_bounded() -> None:
     body = b"x" * (1 << 20)
     for n in range(65):
         h.calls.propose(h.sink, n, Op.PUT, body)
-    assert h.sink.said == [(64, *errors.REQUEST_TOO_MANY_REQUESTS)]
+    assert h.sink.responses == [(64, *errors.REQUEST_TOO_MANY_REQUESTS)]
 
 
 def test_p12_proposal_times_out_and_late_reply_is_dropped() -> None:
@@ -273,12 +273,12 @@ def test_p12_proposal_times_out_and_late_reply_is_dropped() -> None:
     h.run_once()
     h.time = 7.5
     h.calls.expire()
-    assert h.sink.said == [(1, *errors.TIMEOUT)]
+    assert h.sink.responses == [(1, *errors.TIMEOUT)]
     h.reply((1, 0, b"late"), (2, 0, b"in time"))
-    assert h.sink.said[1:] == [(2, b"in time")]
+    assert h.sink.responses[1:] == [(2, b"in time")]
     h.time = 100.0
     h.calls.expire()
-    assert h.sink.said[2:] == []
+    assert h.sink.responses[2:] == []
     assert h.calls.proposal_bytes == 0
 
 
@@ -292,16 +292,16 @@ def test_p12_lost_batch_times_out_although_later_batches_completed() -> None:
     h.reply((3, 0, b""), (5, 0, b""))
     assert (h.calls.proposal_bytes, h.calls.oldest_proposal_s) == (0, 0.0)
     h.reply((4, 0, b"in the end"))
-    h.sink.said.clear()
+    h.sink.responses.clear()
     h.time = 7.0
     h.calls.expire()
-    assert h.sink.said == []
+    assert h.sink.responses == []
     h.time = 7.1
     h.calls.expire()
-    assert h.sink.said == [(0, *errors.TIMEOUT)] * 2
+    assert h.sink.responses == [(0, *errors.TIMEOUT)] * 2
     h.time = 20.0
     h.calls.expire()
-    assert (h.sink.said[2:], h.calls.in_flight, h.calls.oldest_proposal_s) == ([], 0, None)
+    assert (h.sink.responses[2:], h.calls.in_flight, h.calls.oldest_proposal_s) == ([], 0, None)
 
 
 def test_p12_timeout_error_depends_on_send_time() -> None:
@@ -315,7 +315,7 @@ def test_p12_timeout_error_depends_on_send_time() -> None:
     h.run_once()
     h.time = 20.0
     h.calls.expire()
-    assert sorted(h.sink.said, key=str) == [
+    assert sorted(h.sink.responses, key=str) == [
         (1, Code.UNAVAILABLE, "sent at 0"),
         (2, Code.UNAVAILABLE, "sent at 1"),
         (3, Code.UNAVAILABLE, "sent at 1"),
@@ -331,11 +331,11 @@ def test_p11_only_raft_can_report_that_a_write_was_never_proposed() -> None:
         h.run_once()
     h.time = 7.5
     h.calls.expire()
-    assert h.sink.said == []
+    assert h.sink.responses == []
     h.reply((1, NEVER_PROPOSED.code, NEVER_PROPOSED.message.encode()))
     h.time = 8.1
     h.calls.expire()
-    assert h.sink.said == [(1, *NEVER_PROPOSED), (2, *errors.TIMEOUT)]
+    assert h.sink.responses == [(1, *NEVER_PROPOSED), (2, *errors.TIMEOUT)]
 
 
 def test_c7_applied_physical_compaction_does_not_time_out() -> None:
@@ -346,9 +346,9 @@ def test_c7_applied_physical_compaction_does_not_time_out() -> None:
     h.reply((2, MORE, b""))
     h.time = 20.0
     h.calls.expire()
-    assert h.sink.said == [(1, *errors.TIMEOUT)]
+    assert h.sink.responses == [(1, *errors.TIMEOUT)]
     h.reply((2, 0, b"gone"))
-    assert h.sink.said[1:] == [(2, b"gone")]
+    assert h.sink.responses[1:] == [(2, b"gone")]
 
 
 def test_p16_shutdown_fails_pending_calls_with_stopped() -> None:
@@ -357,7 +357,7 @@ def test_p16_shutdown_fails_pending_calls_with_stopped() -> None:
     h.calls.read(h.sink, 2, Op.RANGE, b"")
     h.run_once()
     h.calls.fail_all()
-    assert h.sink.said == [(1, *errors.STOPPED), (2, *errors.STOPPED)]
+    assert h.sink.responses == [(1, *errors.STOPPED), (2, *errors.STOPPED)]
 
 
 def test_empty_reply_at_end_of_frame_is_delivered() -> None:
@@ -367,7 +367,7 @@ def test_empty_reply_at_end_of_frame_is_delivered() -> None:
     frame = pack_frame(Process.APPLY, Kind.REPLIES, 0, REPLY.pack(1, 0, 0))
     assert len(frame) == HEADER_BYTES + REPLY.size
     h.calls.on_replies(frame)
-    assert h.sink.said == [(1, b"")]
+    assert h.sink.responses == [(1, b"")]
 
 
 def test_membership_change_is_sent_immediately_in_own_batch() -> None:
@@ -388,7 +388,7 @@ def test_membership_change_is_sent_immediately_in_own_batch() -> None:
     (batch,) = iter_batches(h.sent[2][2])
     assert (batch.first_sequence, batch.size) == (1, 1)  # proposals leave no number out
     h.reply((FIRST_CHANGE_SEQUENCE + 1, 9, b"no"), (FIRST_CHANGE_SEQUENCE, 0, b"yes"))
-    assert h.sink.said == [(3, 9, "no"), (2, b"yes")]
+    assert h.sink.responses == [(3, 9, "no"), (2, b"yes")]
 
 
 def test_completed_membership_change_does_not_cancel_timeouts_of_older_calls() -> None:
@@ -402,7 +402,7 @@ def test_completed_membership_change_does_not_cancel_timeouts_of_older_calls() -
     assert h.calls.proposal_bytes == 1
     h.time = 7.1
     h.calls.expire()
-    assert h.sink.said == [(3, b"yes"), (1, *errors.TIMEOUT), (2, *errors.TIMEOUT)]
+    assert h.sink.responses == [(3, b"yes"), (1, *errors.TIMEOUT), (2, *errors.TIMEOUT)]
 
 
 def test_membership_change_times_out_but_move_leader_does_not() -> None:
@@ -411,21 +411,21 @@ def test_membership_change_times_out_but_move_leader_does_not() -> None:
     h.calls.send_change(h.sink, 2, Op.MOVE_LEADER, b"l")
     h.time = 7.1
     h.calls.expire()
-    assert h.sink.said == [(1, *errors.TIMEOUT)]
+    assert h.sink.responses == [(1, *errors.TIMEOUT)]
     h.reply((FIRST_CHANGE_SEQUENCE, 0, b"late"), (FIRST_CHANGE_SEQUENCE + 1, 0, b"moved"))
-    assert h.sink.said[1:] == [(2, b"moved")]
+    assert h.sink.responses[1:] == [(2, b"moved")]
     h.calls.send_change(h.sink, 3, Op.MEMBER_ADD, b"m")
     h.calls.fail_all()
     h.time = 20.0
     h.calls.expire()
-    assert h.sink.said[2:] == [(3, *errors.STOPPED)]
+    assert h.sink.responses[2:] == [(3, *errors.STOPPED)]
 
 
 def test_pending_membership_changes_are_bounded() -> None:
     h = Harness()
     for token in range(MAX_CHANGES + 1):
         h.calls.send_change(h.sink, token, Op.MEMBER_ADD, b"m")
-    assert h.sink.said == [(MAX_CHANGES, *errors.REQUEST_TOO_MANY_REQUESTS)]
+    assert h.sink.responses == [(MAX_CHANGES, *errors.REQUEST_TOO_MANY_REQUESTS)]
     assert len(h.sent) == MAX_CHANGES
     h.reply((FIRST_CHANGE_SEQUENCE, 0, b""))
     h.calls.send_change(h.sink, 0, Op.MEMBER_ADD, b"m")

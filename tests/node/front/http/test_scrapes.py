@@ -11,7 +11,7 @@ from kvorum.node.front.http.interfaces import States
 from kvorum.node.front.http.scrapes import ScrapeQueue
 from kvorum.node.links.frames import Process
 from kvorum.wire.exchange import Request
-from tests.http_fake import FakeExchange, HeldThread
+from tests.http_fake import FakeExchange, ManualThread
 from tests.node.front.http.test_routes import FakeMember
 
 
@@ -33,7 +33,7 @@ class SlowMember(FakeMember):
 class World:
     def __init__(self) -> None:
         self.member = SlowMember()
-        self.thread = HeldThread()
+        self.thread = ManualThread()
         self.scrapes = ScrapeQueue(self.member, dict, self.thread.run)
 
     def scrape(self, encoding: str = "") -> FakeExchange:
@@ -55,10 +55,10 @@ def puts(exchange: FakeExchange) -> int:
 
 def test_scrape_waits_for_metric_collection_and_rendering(world: World) -> None:
     scrape = world.scrape()
-    assert (len(world.member.gathering), len(world.thread.held), scrape.status) == (1, 0, None)
+    assert (len(world.member.gathering), len(world.thread.pending), scrape.status) == (1, 0, None)
     world.member.complete(puts=3)
-    assert (len(world.thread.held), scrape.status) == (1, None)
-    world.thread.release()
+    assert (len(world.thread.pending), scrape.status) == (1, None)
+    world.thread.run_next()
     assert (scrape.status, puts(scrape)) == (200, 3)
 
 
@@ -68,11 +68,11 @@ def test_scrapes_during_collection_share_the_next_page(world: World) -> None:
     while_gathering = world.scrape("gzip")
     world.member.complete(puts=3)
     while_writing = world.scrape()
-    world.thread.release()
+    world.thread.run_next()
     assert (puts(first), while_gathering.status, while_writing.status) == (3, None, None)
-    assert (len(world.member.gathering), len(world.thread.held)) == (1, 0)
+    assert (len(world.member.gathering), len(world.thread.pending)) == (1, 0)
     world.member.complete(puts=4)
-    world.thread.release()
+    world.thread.run_next()
     assert (puts(while_gathering), puts(while_writing)) == (4, 4)
     assert while_gathering.reply_headers["content-encoding"] == "gzip"
     assert "content-encoding" not in while_writing.reply_headers
@@ -82,7 +82,7 @@ def test_scrapes_during_collection_share_the_next_page(world: World) -> None:
 def test_collection_timeout_yields_page_without_unresponsive_processes(world: World) -> None:
     scrape = world.scrape()
     world.member.complete(puts=3)
-    world.thread.release()
+    world.thread.run_next()
     lines = scrape.reply.decode().splitlines()
     assert 'kvorum_process_up{process="apply"} 1' in lines
     assert 'kvorum_process_up{process="raft"} 0' in lines
@@ -92,7 +92,7 @@ def test_collection_timeout_yields_page_without_unresponsive_processes(world: Wo
 def test_scrape_succeeds_if_no_process_responds(world: World) -> None:
     scrape = world.scrape()
     world.member.gathering.pop()({})
-    world.thread.release()
+    world.thread.run_next()
     assert scrape.status == 200
     assert b'kvorum_process_up{process="apply"} 0\n' in scrape.reply
 
@@ -102,7 +102,7 @@ def test_disconnected_scraper_does_not_block_others(world: World) -> None:
     disconnected.disconnect()
     other = world.scrape()
     world.member.complete(puts=1)
-    world.thread.release()
+    world.thread.run_next()
     world.member.complete(puts=2)
-    world.thread.release()
+    world.thread.run_next()
     assert (disconnected.status, puts(other)) == (None, 2)

@@ -237,6 +237,6 @@ def test_MA2_status_depends_only_on_local_raft_and_apply_processes(responding: s
             )
     front.clock.advance(TIMEOUT_S)
     if len(responding) == 2:
-        assert front.sink.said == [(5, maintenance.status_response(RAFT, APPLY))]
+        assert front.sink.responses == [(5, maintenance.status_response(RAFT, APPLY))]
     else:
-        assert front.sink.said == [(5, *errors.TIMEOUT)]
+        assert front.sink.responses == [(5, *errors.TIMEOUT)]

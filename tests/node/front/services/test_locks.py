@@ -253,7 +253,7 @@ def test_observe_stream_is_cleaned_up_on_cancel_and_on_shutdown(front: Front, wr
         assert front.watches == writable and call in front.member.streams
         close(call)
         assert front.watches == 0 and not front.member.streams and not front.requests
-    assert stream.ended == tuple(errors.STOPPED)
+    assert stream.end_status == tuple(errors.STOPPED)
 
 
 @pytest.mark.parametrize("waits", [True, False])

@@ -65,7 +65,7 @@ def test_a6_correct_password_proposes_login_and_returns_response(front: Front) -
     login = Login.FromString(body)
     assert (op, login.name, login.hash) == (Op.AUTHENTICATE, "älice", HASHED)
     front.apply.reply(sequence, b"response")
-    assert front.connection.said == [(5, b"response")]
+    assert front.connection.responses == [(5, b"response")]
 
 
 def test_a7_wrong_password_and_unknown_user_get_same_error(front: Front) -> None:
@@ -92,7 +92,7 @@ def test_login_and_a_token_lookup_survive_a_leader_change(front: Front) -> None:
     changed = errors.LEADER_CHANGED.message.encode(), errors.LEADER_CHANGED.code
     front.apply.reply(front.begin(), *changed)
     front.apply.reply(front.apply.read()[0], HASH)
-    assert (front.connection.said, front.worker.passwords.waiting) == ([], 1)
+    assert (front.connection.responses, front.worker.passwords.waiting) == ([], 1)
     found = []
     front.logins.tokens.resolve("token.9", found.append)
     front.apply.reply(front.apply.read()[0], *changed)
@@ -110,5 +110,5 @@ def test_disconnected_client_leaves_password_queue(front: Front) -> None:
     front.connection.disconnect()
     assert front.worker.passwords.waiting == 0
     front.worker.complete(True)
-    assert front.connection.said == []
+    assert front.connection.responses == []
     assert not front.apply.has_requests()

@@ -89,12 +89,12 @@ def test_snapshot_chunks_report_remaining_bytes_and_end_with_checksum_message(fr
     assert b"".join(part.blob for part in parts) == data
     assert [part.remaining_bytes for part in parts] == [max(0, size - at) for at in range(32768, size + 32768, 32768)]
     assert (last.blob, last.remaining_bytes) == (sha256(data).digest(), 0)
-    assert stream.ended == Status(errors.Code.OK, "")
+    assert stream.end_status == Status(errors.Code.OK, "")
     assert front.is_cleaned_up()
 
 
 def test_snapshot_stream_pauses_until_slow_client_is_writable(front: FrontUnderTest) -> None:
-    stream = Stream(room=1)
+    stream = Stream(capacity=1)
     call = front.open(stream)
     front.complete_file(bytes(32768 * 30))
     front.run()
@@ -108,7 +108,7 @@ def test_snapshot_stream_pauses_until_slow_client_is_writable(front: FrontUnderT
 
 @pytest.mark.parametrize("when", ["before the file is there", "while it waits", "while a part is read"])
 def test_client_disconnect_cleans_up_snapshot_file(front: FrontUnderTest, when: str) -> None:
-    stream = Stream(room=1)
+    stream = Stream(capacity=1)
     call = front.open(stream)
     if when.startswith("before"):
         call.on_cancel(None)
@@ -125,20 +125,20 @@ def test_client_disconnect_cleans_up_snapshot_file(front: FrontUnderTest, when: 
 
 
 def test_shutdown_closes_snapshot_stream_and_cleans_up(front: FrontUnderTest) -> None:
-    stream = Stream(room=1)
+    stream = Stream(capacity=1)
     front.open(stream)
     front.complete_file(bytes(1 << 20))
     front.run()
     for open_stream in list(front.member.streams):
-        open_stream.stop(errors.STOPPED)
-    assert stream.ended == errors.STOPPED
+        open_stream.kill(errors.STOPPED)
+    assert stream.end_status == errors.STOPPED
     front.run()
     assert front.is_cleaned_up()
 
 
 def test_snapshot_file_is_closed_off_the_event_loop(front: FrontUnderTest) -> None:
     """Otherwise other calls would wait for the disk."""
-    call = front.open(Stream(room=1))
+    call = front.open(Stream(capacity=1))
     front.complete_file(bytes(1 << 20))
     front.run()
     call.on_cancel(None)
@@ -158,7 +158,7 @@ def test_snapshot_creation_error_is_returned_to_client(front: FrontUnderTest) ->
     stream = Stream()
     front.open(stream)
     front.service.on_backup_result(BACKUP.pack(front.requests[0], False) + b"the disk is full", 0)
-    assert stream.ended == Status(errors.Code.UNKNOWN, "the disk is full")
+    assert stream.end_status == Status(errors.Code.UNKNOWN, "the disk is full")
     assert front.is_cleaned_up()
 
 
@@ -166,7 +166,7 @@ def test_snapshots_over_concurrency_limit_are_rejected(front: FrontUnderTest) ->
     streams = [Stream() for _ in range(MAX_SNAPSHOTS + 1)]
     for stream in streams:
         front.open(stream)
-    assert [stream.ended for stream in streams] == [None] * MAX_SNAPSHOTS + [errors.REQUEST_TOO_MANY_REQUESTS]
+    assert [stream.end_status for stream in streams] == [None] * MAX_SNAPSHOTS + [errors.REQUEST_TOO_MANY_REQUESTS]
 
 
 def test_learner_serves_snapshot(front: FrontUnderTest) -> None:
@@ -180,7 +180,7 @@ def test_snapshot_slots_are_limited_per_keyspace_and_reserved_for_operators(fron
     def is_admitted(member: Member, keyspace_id: int, user: bytes = b"") -> bool:
         stream = Stream()
         front.service.open(stream, Head(), member, keyspace_id)._on_user(user)
-        return stream.ended is None
+        return stream.end_status is None
 
     def keyspace() -> Member:
         return replace(front.member, streams={})

@@ -116,7 +116,7 @@ def test_http2_frame_flood_closes_only_that_connection(flood: bytes) -> None:
 async def open_and_close(stream: OpenedStream) -> None:
     await until(lambda: bool(stream.messages))
     stream.stream.half_close()
-    await until(lambda: stream.ended is not None)
+    await until(lambda: stream.end_status is not None)
 
 
 def test_unknown_senders_cannot_grow_metric_labels_without_bound() -> None:
@@ -163,7 +163,7 @@ def test_malformed_message_batch_closes_only_its_connection(name: str, path: str
         await until(lambda: bool(stream.messages and other.messages))
         batch = bad_batches()[name]
         stream.stream.send(batch.replace(struct.pack("<Q", 1), struct.pack("<Q", 9)))
-        await until(lambda: stream.ended is not None and other.ended is not None)
+        await until(lambda: stream.end_status is not None and other.end_status is not None)
         (line,) = m2.recorder.logged(NO_MESSAGE)
         assert (line["level"], line["remote-peer-id"]) == ("warn", "9")
         assert m2.recorder.messages == []
@@ -184,7 +184,9 @@ def test_repeated_streams_from_one_sender_leave_only_one_registered() -> None:
         channel = Channel(m2.urls[0].removeprefix("http://"))
         streams = [OpenedStream(channel, FORWARD, sender=9, to=2) for _ in range(200)]
         # Each takes the place of the one before; those above the limit wait for their turn.
-        await until(lambda: all(stream.ended is not None for stream in streams[:-1]) and bool(streams[-1].messages))
+        await until(
+            lambda: all(stream.end_status is not None for stream in streams[:-1]) and bool(streams[-1].messages)
+        )
         assert len(m2.transport._incoming._streams) == 1
         await channel.close()
         await close(m2)
@@ -203,7 +205,7 @@ def test_closed_cancelled_and_lost_streams_are_unregistered() -> None:
         await until(lambda: bool(half_closed.messages and cancelled.messages and lost.messages))
         half_closed.stream.half_close()
         cancelled.stream.cancel()
-        await until(lambda: half_closed.ended == (0, "") and len(m2.transport._incoming._streams) == 1)
+        await until(lambda: half_closed.end_status == (0, "") and len(m2.transport._incoming._streams) == 1)
         await channel.close()
         await until(lambda: not m2.transport._incoming._streams)
         await close(m2)
@@ -217,8 +219,8 @@ def test_client_api_method_on_peer_port_is_unimplemented() -> None:
         await m2.start()
         channel = Channel(m2.urls[0].removeprefix("http://"))
         stream = OpenedStream(channel, "/etcdserverpb.KV/Put", sender=1, to=2)
-        await until(lambda: stream.ended is not None)
-        assert stream.ended == (12, "unknown service etcdserverpb.KV")
+        await until(lambda: stream.end_status is not None)
+        assert stream.end_status == (12, "unknown service etcdserverpb.KV")
         await channel.close()
         await close(m2)
 

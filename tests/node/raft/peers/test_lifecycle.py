@@ -92,8 +92,8 @@ def test_extra_grpc_routes_are_served_on_peer_port() -> None:
         stream: ClientStream = channel.open("/kvorum.Peer/Snapshot", replies, PeerIdentity(0xC1, 1).metadata(2))
         stream.send(b"chunk")
         stream.half_close()
-        await until(lambda: replies.ended is not None)
-        assert (replies.messages, replies.ended) == ([b"chunk"], (0, ""))
+        await until(lambda: replies.end_status is not None)
+        assert (replies.messages, replies.end_status) == ([b"chunk"], (0, ""))
         await channel.close()
         await close(m2)
 

@@ -29,7 +29,7 @@ class HeldStream(Stream):
 
     def deliver(self) -> None:
         assert self.handler is not None
-        while self.waiting and self.reading and self.ended is None:
+        while self.waiting and self.reading and self.end_status is None:
             self.handler.on_message(self.waiting.popleft())
 
 
@@ -48,11 +48,11 @@ class SenderUnderTest:
 
     @property
     def status(self) -> tuple[int, str] | None:
-        return self.stream.ended
+        return self.stream.end_status
 
     @property
     def code(self) -> int | None:
-        return self.stream.ended[0] if self.stream.ended is not None else None
+        return self.stream.end_status[0] if self.stream.end_status is not None else None
 
     def send(self, message: bytes) -> None:
         self.stream.waiting.append(message)

@@ -1,4 +1,4 @@
-"""What a tenant stores is known again after the member was away, and after its history was compacted meanwhile."""
+"""A tenant's usage is recounted after the member was down and its history was compacted."""
 
 from functools import partial
 from pathlib import Path
@@ -15,7 +15,7 @@ tenants:
 """
 
 
-def test_the_member_is_killed_and_comes_back(tmp_path: Path) -> None:
+def test_key_count_recovers_after_member_restart_and_compaction(tmp_path: Path) -> None:
     path = tmp_path / "tenants.yaml"
     path.write_text(FILE)
     with (
@@ -28,18 +28,18 @@ def test_the_member_is_killed_and_comes_back(tmp_path: Path) -> None:
         member.kill()
         member.start()
         with Api(member.address) as direct:
-            # Behind the proxy's back, and with no history left that would tell of it.
+            # Bypass the proxy, and compact the history that would reveal the changes.
             direct(DeleteRangeRequest(key=b"small/a"), wait_for_ready=True)
             direct(PutRequest(key=b"small/c"))
             revision = direct(PutRequest(key=b"small/d")).header.revision
             direct(CompactionRequest(revision=revision, physical=True))
-            wait_for(partial(is_refused, api, b"e"))
+            wait_for(partial(is_over_limit, api, b"e"))
             api(PutRequest(key=b"b", value=b"an update"))
             direct(DeleteRangeRequest(key=b"small/d"))
             api(PutRequest(key=b"e"))
-            assert is_refused(api, b"f")
+            assert is_over_limit(api, b"f")
             assert direct(RangeRequest(key=b"small/", range_end=b"small0", count_only=True)).count == 3
 
 
-def is_refused(api: Api, key: bytes) -> bool:
+def is_over_limit(api: Api, key: bytes) -> bool:
     return api.status(PutRequest(key=key)).code == Code.RESOURCE_EXHAUSTED

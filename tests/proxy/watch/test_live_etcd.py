@@ -1,4 +1,4 @@
-"""Watches through the proxy in front of the reference's member: one with users, and too old for progress requests."""
+"""Watches through the proxy in front of etcd, with authentication; this etcd's progress responses are unreliable."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.proxy.watch.test_live import create, events_of
-from tests.servers import start_proxy, start_reference
+from tests.servers import start_etcd, start_proxy
 
 PASSWORD = "p"
 
@@ -30,7 +30,7 @@ PASSWORD = "p"
 @pytest.fixture(scope="module")
 def member() -> Iterator[Server]:
     """A member with a user who may read the keys from `open/` on, before `open0`."""
-    with start_reference() as server, Api(server.address) as api:
+    with start_etcd() as server, Api(server.address) as api:
         for name in ("root", "alice"):
             api(AuthUserAddRequest(name=name, password=PASSWORD))
             api(AuthRoleAddRequest(name=name))
@@ -68,7 +68,7 @@ def replies_to(api: Api, metadata: list[tuple[str, str]], *creates: WatchRequest
         return list(stream.replies)
 
 
-def test_W25_W26_who_may_watch_what(proxy: Server) -> None:
+def test_W25_W26_watch_requires_valid_token_and_read_permission(proxy: Server) -> None:
     with Api(proxy.address) as api:
         allowed, denied, wider = replies_to(
             api,
@@ -81,27 +81,27 @@ def test_W25_W26_who_may_watch_what(proxy: Server) -> None:
         for reply in (denied, wider):
             assert (reply.created, reply.canceled, reply.watch_id) == (True, True, -1)
             assert reply.cancel_reason == "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
-        (nobody,) = replies_to(api, [], create(key=b"open/a"))
-        assert nobody.cancel_reason == "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
-        assert nobody.header.member_id, "which the Go client looks at"
+        (anonymous,) = replies_to(api, [], create(key=b"open/a"))
+        assert anonymous.cancel_reason == "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
+        assert anonymous.header.member_id, "the Go client reads it"
         (unknown,) = replies_to(api, [("token", "forged.1")], create(key=b"open/a"))
         assert unknown.cancel_reason == "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
 
 
-def test_callers_with_different_tokens_share_nothing(proxy: Server, root: Api) -> None:
+def test_callers_with_different_tokens_both_receive_events(proxy: Server, root: Api) -> None:
     alice, other = token_of(proxy, "alice"), token_of(proxy, "root")
-    with Api(proxy.address) as api, api.watch(alice) as hers, api.watch(other) as roots:
-        for stream in (hers, roots):
+    with Api(proxy.address) as api, api.watch(alice) as alice_stream, api.watch(other) as root_stream:
+        for stream in (alice_stream, root_stream):
             stream.send(create(key=b"open/shared"))
             stream.wait(lambda replies: replies)
-        at = root(PutRequest(key=b"open/shared")).header.revision
-        for stream in (hers, roots):
+        put_revision = root(PutRequest(key=b"open/shared")).header.revision
+        for stream in (alice_stream, root_stream):
             stream.wait(lambda replies: events_of(replies))
-            assert [event.kv.mod_revision for event in events_of(stream.replies)] == [at]
+            assert [event.kv.mod_revision for event in events_of(stream.replies)] == [put_revision]
 
 
-def test_a_member_that_is_too_old_for_progress_requests_is_asked_for_none(proxy: Server, root: Api) -> None:
-    """X14: its answer might come before events of its revision."""
+def test_progress_requests_are_not_sent_to_old_etcd(proxy: Server, root: Api) -> None:
+    """X14: the response might precede events of its revision."""
     metadata = token_of(proxy, "root")
     past = root(PutRequest(key=b"old/a")).header.revision
     root(PutRequest(key=b"old/other"))
@@ -111,9 +111,9 @@ def test_a_member_that_is_too_old_for_progress_requests_is_asked_for_none(proxy:
         late.send(create(key=b"old/a", start_revision=past))
         late.send(WatchRequest(progress_request=WatchProgressRequest()))
         late.wait(lambda replies: events_of(replies))
-        at = [root(PutRequest(key=b"old/a")).header.revision for _ in range(3)]
+        put_revisions = [root(PutRequest(key=b"old/a")).header.revision for _ in range(3)]
         live.wait(lambda replies: len(events_of(replies)) == 3)
         late.wait(lambda replies: len(events_of(replies)) == 4)
-        assert [event.kv.mod_revision for event in events_of(live.replies)] == at
-        assert [event.kv.mod_revision for event in events_of(late.replies)] == [past, *at]
+        assert [event.kv.mod_revision for event in events_of(live.replies)] == put_revisions
+        assert [event.kv.mod_revision for event in events_of(late.replies)] == [past, *put_revisions]
         assert all(reply.watch_id != -1 for reply in late.replies)

@@ -1,4 +1,4 @@
-"""kvorum's proxy before the reference: services that need more of a member than keys."""
+"""kvorum's proxy in front of etcd: locks, elections, snapshots and authentication."""
 
 import hashlib
 import threading
@@ -30,37 +30,35 @@ from tests.servers import start_proxy
 
 
 @pytest.fixture(scope="module")
-def proxy(reference_server: Server) -> Iterator[Server]:
-    with start_proxy([reference_server.address]) as server:
+def proxy(etcd_server: Server) -> Iterator[Server]:
+    with start_proxy([etcd_server.address]) as server:
         yield server
 
 
-def test_a_lock_is_waited_for_and_given_up_by_those_who_leave(
-    proxy: Server, api: Api, reference_server: Server
-) -> None:
+def test_lock_passes_to_next_waiter_skipping_timed_out_one(proxy: Server, api: Api, etcd_server: Server) -> None:
     first, second, third = (api(LeaseGrantRequest(TTL=60)).ID for _ in range(3))
     held = api(LockRequest(name=b"lock", lease=first))
-    got: list[bytes] = []
+    acquired: list[bytes] = []
 
-    def wait_for_it() -> None:
+    def acquire() -> None:
         with Api(proxy.address) as other:
-            got.append(other(LockRequest(name=b"lock", lease=third)).key)
+            acquired.append(other(LockRequest(name=b"lock", lease=third)).key)
 
     with pytest.raises(ApiError, match=r"[Dd]eadline"):
         api(LockRequest(name=b"lock", lease=second), timeout_s=0.5)
-    waiting = threading.Thread(target=wait_for_it)
+    waiting = threading.Thread(target=acquire)
     waiting.start()
     try:
-        assert not got
+        assert not acquired
         api(UnlockRequest(key=held.key))
     finally:
         waiting.join(30.0)
-    assert got == [b"lock/%x" % third], "the one that left is not in the way"
+    assert acquired == [b"lock/%x" % third], "the waiter that timed out does not block the lock"
     for lease in (first, second, third):
         api(LeaseRevokeRequest(ID=lease))
 
 
-def test_an_election(api: Api) -> None:
+def test_campaign_leader_and_resign_work_through_proxy(api: Api) -> None:
     lease = api(LeaseGrantRequest(TTL=60)).ID
     won = api(CampaignRequest(name=b"election", lease=lease, value=b"me"))
     assert api(LeaderRequest(name=b"election")).kv.value == b"me"
@@ -68,7 +66,7 @@ def test_an_election(api: Api) -> None:
     assert api.status(LeaderRequest(name=b"election")).message == "election: no leader"
 
 
-def test_a_snapshot_comes_whole(api: Api) -> None:
+def test_snapshot_through_proxy_has_valid_checksum(api: Api) -> None:
     for n in range(20):
         api(PutRequest(key=b"snapshot/%d" % n, value=b"%d" % n * 10_000))
     parts = list(api.stream(SnapshotRequest()))
@@ -77,7 +75,7 @@ def test_a_snapshot_comes_whole(api: Api) -> None:
     assert hashlib.sha256(database[:-32]).digest() == database[-32:]
 
 
-def test_each_caller_has_its_own_token(api: Api, proxy: Server) -> None:
+def test_each_callers_token_is_forwarded_and_permissions_enforced(api: Api, proxy: Server) -> None:
     api(AuthRoleAddRequest(name="root"))
     api(AuthUserAddRequest(name="root", password="r"))
     api(AuthUserGrantRoleRequest(user="root", role="root"))
@@ -95,7 +93,7 @@ def test_each_caller_has_its_own_token(api: Api, proxy: Server) -> None:
         api(PutRequest(key=b"few/a", value=b"1"), metadata=user)
         assert api.status(PutRequest(key=b"many/a"), metadata=user) == errors.PERMISSION_DENIED
         api(PutRequest(key=b"many/a"), metadata=root)
-        # What is kept for one caller is not shown to another.
+        # One caller's response is not served to another from the cache.
         read = RangeRequest(key=b"many/a", serializable=True)
         assert len(api(read, metadata=root).kvs) == 1
         assert len(api(read, metadata=root).kvs) == 1

@@ -1,4 +1,4 @@
-"""Watches that a member refuses or ends, callers that may not, names of a namespace, and the end of it all."""
+"""Rejected and canceled watches, permissions, namespaces and cleanup."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import UpstreamWatchStream
 from tests.fakes import Head
 from tests.proxy.watch.assembly import ProxyClient, ProxyWorld
-from tests.proxy.watch.test_coalescing import opened, revisions
+from tests.proxy.watch.test_coalescing import open_watch, revisions
 
 DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 
@@ -32,7 +32,7 @@ def world() -> ProxyWorld:
     return ProxyWorld(ring_bytes=100_000)
 
 
-def test_W25_a_caller_that_may_not_read_is_refused_and_the_others_of_its_turn_are_not(world: ProxyWorld) -> None:
+def test_W25_denied_create_does_not_affect_others_in_same_check(world: ProxyWorld) -> None:
     world.upstream.denied.add(b"secret")
     client = world.open()
     client.create(b"k")
@@ -41,14 +41,14 @@ def test_W25_a_caller_that_may_not_read_is_refused_and_the_others_of_its_turn_ar
     client.create(b"l")
     world.run()
     replies = client.take()
-    assert [(one.created, one.canceled, one.watch_id) for one in replies] == [
+    assert [(item.created, item.canceled, item.watch_id) for item in replies] == [
         (True, False, 0),
         (True, True, -1),
         (True, True, -1),
         (True, False, 2),
     ]
-    assert [one.cancel_reason for one in replies[1:3]] == [DENIED] * 2
-    assert all(one.header.revision == world.store.revision for one in replies)
+    assert [item.cancel_reason for item in replies[1:3]] == [DENIED] * 2
+    assert all(item.header.revision == world.store.revision for item in replies)
     world.upstream.denied.clear()
     client.create(b"secret", watch_id=9)
     world.run()
@@ -56,48 +56,51 @@ def test_W25_a_caller_that_may_not_read_is_refused_and_the_others_of_its_turn_ar
 
 
 @pytest.mark.parametrize("status_code", [0, Code.PERMISSION_DENIED])
-def test_W25_a_refusal_has_a_header_also_when_nothing_was_allowed_before(world: ProxyWorld, status_code: int) -> None:
+def test_W25_denied_create_has_header_even_as_first_response(world: ProxyWorld, status_code: int) -> None:
     world.upstream.denied.add(b"secret")
     world.upstream.status_code = status_code
     client = world.open()
     client.create(b"secret")
     world.run()
-    (refused,) = client.take()
-    assert (refused.canceled, refused.cancel_reason) == (True, DENIED)
-    assert refused.HasField("header")
-    assert refused.header.revision == (0 if status_code else world.store.revision)
+    (rejected,) = client.take()
+    assert (rejected.canceled, rejected.cancel_reason) == (True, DENIED)
+    assert rejected.HasField("header")
+    assert rejected.header.revision == (0 if status_code else world.store.revision)
     client.create(b"k")
     world.run()
     (created,) = client.take()
     assert (created.canceled, created.header.revision) == (False, world.store.revision)
 
 
-def test_W25_who_joins_a_group_is_checked_too(world: ProxyWorld) -> None:
-    client = opened(world)
+def test_W25_watch_joining_coalesced_group_is_permission_checked(world: ProxyWorld) -> None:
+    client = open_watch(world)
     world.upstream.denied.add(b"k")
     late = world.open()
     late.create()
     world.run()
-    (refused,) = late.take()
-    assert (refused.canceled, refused.cancel_reason) == (True, DENIED)
-    at = world.put()
+    (rejected,) = late.take()
+    assert (rejected.canceled, rejected.cancel_reason) == (True, DENIED)
+    put_revision = world.put()
     world.run()
-    assert revisions(client.take()) == [at], "W24: it runs on"
+    assert revisions(client.take()) == [put_revision], "W24: it runs on"
     assert late.take() == []
 
 
-def test_a_create_canceled_before_its_answer_is_created_and_canceled(world: ProxyWorld) -> None:
+def test_create_canceled_before_response_gets_created_then_canceled(world: ProxyWorld) -> None:
     client = world.open()
     client.create(watch_id=4, progress_notify=True)
     client.cancel(4)
     world.put()
     world.run()
-    assert [(one.created, one.canceled, one.watch_id) for one in client.take()] == [(True, False, 4), (False, True, 4)]
+    assert [(item.created, item.canceled, item.watch_id) for item in client.take()] == [
+        (True, False, 4),
+        (False, True, 4),
+    ]
     assert world.upstream_watches == 0 and world.service.shared.watches == 0
 
 
-def test_a_stream_that_ends_before_its_answer_leaves_nothing(world: ProxyWorld) -> None:
-    opened(world)
+def test_stream_closed_during_create_leaks_no_watch(world: ProxyWorld) -> None:
+    open_watch(world)
     client = world.open()
     client.create(b"other", progress_notify=True)
     client.create(progress_notify=True)
@@ -112,12 +115,12 @@ def test_a_stream_that_ends_before_its_answer_leaves_nothing(world: ProxyWorld) 
 def test_W15_W16_a_compacted_watch_keeps_its_id_and_stops_progress_until_it_is_canceled(world: ProxyWorld) -> None:
     world.put()
     world.compact(world.put())
-    client = opened(world, key=b"other")
+    client = open_watch(world, key=b"other")
     client.create(start_revision=2, watch_id=4)
     client.create(start_revision=1, watch_id=5)
     world.run()
     replies = client.take()
-    assert [(one.watch_id, one.canceled, one.compact_revision) for one in replies] == [
+    assert [(item.watch_id, item.canceled, item.compact_revision) for item in replies] == [
         (4, False, 0),
         (5, False, 0),
         (4, True, 3),
@@ -132,27 +135,27 @@ def test_W15_W16_a_compacted_watch_keeps_its_id_and_stops_progress_until_it_is_c
     client.cancel(5)
     client.progress()
     world.run()
-    assert [(one.watch_id, one.canceled) for one in client.take()] == [(4, True), (5, True), (-1, False)]
+    assert [(item.watch_id, item.canceled) for item in client.take()] == [(4, True), (5, True), (-1, False)]
     assert world.service.shared.watches == 1
 
 
-def test_a_member_that_ends_a_running_watch_ends_those_it_serves(world: ProxyWorld) -> None:
-    client, other = opened(world, watch_id=3), opened(world)
-    (end,) = world.upstream.ends
+def test_upstream_cancel_is_forwarded_to_all_coalesced_watches(world: ProxyWorld) -> None:
+    client, other = open_watch(world, watch_id=3), open_watch(world)
+    (end,) = world.upstream.streams
     assert end.handler is not None
     end.handler.on_message(WatchResponse(watch_id=1, canceled=True, cancel_reason=DENIED).SerializeToString())
-    assert [(one.watch_id, one.cancel_reason) for one in client.take()] == [(3, DENIED)]
-    assert [(one.watch_id, one.cancel_reason) for one in other.take()] == [(0, DENIED)]
+    assert [(item.watch_id, item.cancel_reason) for item in client.take()] == [(3, DENIED)]
+    assert [(item.watch_id, item.cancel_reason) for item in other.take()] == [(0, DENIED)]
     client.create(watch_id=3)
-    at = world.put()
+    put_revision = world.put()
     world.run()
     created, *events = client.take()
     assert created.created and not created.canceled
-    assert revisions(events) == [] and created.header.revision == at
+    assert revisions(events) == [] and created.header.revision == put_revision
 
 
-def test_G8_garbage_ends_the_stream_and_its_watches(world: ProxyWorld) -> None:
-    client = opened(world)
+def test_G8_unparsable_request_closes_stream_and_its_watches(world: ProxyWorld) -> None:
+    client = open_watch(world)
     assert client.handler is not None
     client.handler.on_message(b"\xff")
     assert client.status is not None and client.status[0] == Code.INTERNAL
@@ -163,20 +166,20 @@ def test_G8_garbage_ends_the_stream_and_its_watches(world: ProxyWorld) -> None:
     assert world.upstream_watches == 0
 
 
-def test_P16_a_stopping_proxy_ends_every_stream(world: ProxyWorld) -> None:
-    clients = [opened(world), opened(world)]
-    world.service.stop(errors.STOPPED)
+def test_P16_proxy_shutdown_closes_every_stream(world: ProxyWorld) -> None:
+    clients = [open_watch(world), open_watch(world)]
+    world.service.kill(errors.STOPPED)
     assert [client.status for client in clients] == [tuple(errors.STOPPED)] * 2
     assert not world.service._sessions
 
 
-def test_a_caller_that_nobody_knows_is_refused() -> None:
-    def refuse(connection: object, head: object) -> Any:
+def test_unresolvable_caller_is_rejected() -> None:
+    def reject(connection: object, head: object) -> Any:
         raise ApiError(errors.PERMISSION_DENIED)
 
     world = ProxyWorld()
     service = WatchService(
-        world.upstream, refuse, call_soon=world.soon.append, call_later=world.clock.call_later, now=lambda: 0.0
+        world.upstream, reject, call_soon=world.soon.append, call_later=world.clock.call_later, now=lambda: 0.0
     )
     client = ProxyClient(1000)
     assert service.open(client, Head()) is None
@@ -184,7 +187,7 @@ def test_a_caller_that_nobody_knows_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "range_end", "wanted"),
+    ("key", "range_end", "expected"),
     [
         (b"k", b"", [b"k"]),
         (b"k", b"l", [b"k", b"kk"]),
@@ -192,9 +195,9 @@ def test_a_caller_that_nobody_knows_is_refused() -> None:
         (b"", b"\0", [b"a", b"k", b"kk", b"z"]),
     ],
 )
-def test_PX22_a_namespace_is_all_there_is(key: bytes, range_end: bytes, wanted: list[bytes]) -> None:
+def test_PX22_watch_sees_only_keys_in_namespace(key: bytes, range_end: bytes, expected: list[bytes]) -> None:
     world = ProxyWorld(prefix=b"ns/")
-    client = opened(world, key=key, range_end=range_end, prev_kv=True)
+    client = open_watch(world, key=key, range_end=range_end, prev_kv=True)
     names = (b"ns", b"ns/a", b"ns/k", b"ns/kk", b"ns/z", b"ns0", b"z", b"k")
     for name in names:
         world.put(name)
@@ -202,49 +205,53 @@ def test_PX22_a_namespace_is_all_there_is(key: bytes, range_end: bytes, wanted: 
         world.put(name)
     world.run()
     events = [event for reply in client.take() for event in reply.events]
-    assert [event.kv.key for event in events] == wanted * 2
-    assert [event.prev_kv.key for event in events] == [b""] * len(wanted) + wanted
+    assert [event.kv.key for event in events] == expected * 2
+    assert [event.prev_kv.key for event in events] == [b""] * len(expected) + expected
 
 
-def test_two_namespaces_share_nothing_but_the_stream() -> None:
+def test_two_namespaces_share_upstream_stream_but_not_watches() -> None:
     world = ProxyWorld(prefix=b"one/")
-    one = opened(world, key=b"k")
+    item = open_watch(world, key=b"k")
     world.prefix = b"two/"
-    two = opened(world, key=b"k")
+    second = open_watch(world, key=b"k")
     world.prefix = b"one/"
-    again = opened(world, key=b"k")
-    at = [world.put(b"one/k"), world.put(b"two/k")]
+    again = open_watch(world, key=b"k")
+    put_revisions = [world.put(b"one/k"), world.put(b"two/k")]
     world.run()
-    assert [revisions(client.take()) for client in (one, two, again)] == [at[:1], at[1:], at[:1]]
+    assert [revisions(client.take()) for client in (item, second, again)] == [
+        put_revisions[:1],
+        put_revisions[1:],
+        put_revisions[:1],
+    ]
     assert (world.upstream.opened, world.upstream_watches) == (1, 2)
 
 
-def test_W7_W9_refusals_in_a_namespace_name_the_caller_s_own_range() -> None:
+def test_W7_W9_invalid_range_and_revision_are_rejected_in_namespace() -> None:
     world = ProxyWorld(prefix=b"ns/")
     client = world.open()
     client.create(b"b", b"a")
     client.create(b"b", start_revision=-1)
     world.run()
-    assert [one.cancel_reason for one in client.take()] == [
+    assert [item.cancel_reason for item in client.take()] == [
         "mvcc: watcher range is empty",
         "etcdserver: mvcc: required revision has been compacted",
     ]
 
 
-def test_a_tenant_has_so_many_watches_and_others_notice_nothing() -> None:
+def test_tenant_watch_limit_does_not_affect_other_callers() -> None:
     world = ProxyWorld(prefix=b"acme/")
     entry = TenantEntry(name="acme", namespace=b"acme/", limits=Limits(watches=2))
     tenant = world.tenant = Tenant(entry, world.clock.time)
     client = world.open()
     world.tenant = None
     other = world.open()
-    for one in (client, other):
+    for item in (client, other):
         for _ in range(3):
-            one.create()
+            item.create()
     world.run()
-    *_, refused = client.take()
-    assert (refused.created, refused.canceled, refused.watch_id) == (True, True, -1)
-    assert refused.cancel_reason == (
+    *_, rejected = client.take()
+    assert (rejected.created, rejected.canceled, rejected.watch_id) == (True, True, -1)
+    assert rejected.cancel_reason == (
         'rpc error: code = ResourceExhausted desc = tenant "acme" is over its limit: watches is 2'
     )
     assert not any(reply.canceled for reply in other.take())
@@ -252,21 +259,21 @@ def test_a_tenant_has_so_many_watches_and_others_notice_nothing() -> None:
     client.cancel(0)
     client.create()
     world.run()
-    assert [one.canceled for one in client.take()] == [True, False]
+    assert [item.canceled for item in client.take()] == [True, False]
     assert client.handler is not None
     client.handler.on_cancel(None)
     assert tenant.watches == 0
 
 
-def test_nothing_that_has_ended_waits_for_the_collector_of_cycles() -> None:
-    """It never runs in a worker."""
+def test_closed_streams_create_no_cyclic_garbage() -> None:
+    """Workers run without a garbage collector."""
     world = ProxyWorld(ring_bytes=100_000)
     past = world.put()
     world.put(b"other")
     gc.collect()
     gc.disable()
     try:
-        kept = opened(world, key=b"other")
+        survivor = open_watch(world, key=b"other")
         client = world.open(mark_bytes=300)
         client.create(start_revision=past, progress_notify=True)
         client.create(start_revision=past + 5)
@@ -277,27 +284,27 @@ def test_nothing_that_has_ended_waits_for_the_collector_of_cycles() -> None:
             world.put(value=b"v" * 100)
         world.run()
         client.cancel(77)
-        world.upstream.lose()
+        world.upstream.disconnect()
         world.pass_time(2)
-        lone = world.open(metadata={"token": ("other",)})
-        lone.create(start_revision=past)
+        other_user = world.open(metadata={"token": ("other",)})
+        other_user.create(start_revision=past)
         world.settle()
         objects = [*_objects_of(world)]
-        assert {type(one) for one in objects} == {WatchSession, UpstreamWatchStream, Group, WatchStream}
-        for one in (client, lone):
-            assert one.handler is not None
-            one.handler.on_cancel(None)
-            one.handler = None
+        assert {type(item) for item in objects} == {WatchSession, UpstreamWatchStream, Group, WatchStream}
+        for item in (client, other_user):
+            assert item.handler is not None
+            item.handler.on_cancel(None)
+            item.handler = None
         world.run()
-        world.upstream.ends = [end for end in world.upstream.ends if end.handler is not None]
-        left = {id(one) for one in _objects_of(world)}
-        weak = [weakref.ref(one) for one in objects if id(one) not in left]
+        world.upstream.streams = [end for end in world.upstream.streams if end.handler is not None]
+        remaining = {id(item) for item in _objects_of(world)}
+        weak = [weakref.ref(item) for item in objects if id(item) not in remaining]
         assert len(weak) > 5
-        del objects, one
+        del objects, item
         assert not [ref() for ref in weak if ref() is not None]
     finally:
         gc.enable()
-    assert kept.status is None
+    assert survivor.status is None
 
 
 def _objects_of(world: ProxyWorld) -> Iterator[object]:
@@ -305,12 +312,12 @@ def _objects_of(world: ProxyWorld) -> Iterator[object]:
         yield from (session, session._live, session._behind, *session.groups.values(), *session.streams)
 
 
-def test_PX9_an_upstream_that_gives_watches_other_ids_is_told_from_a_member(world: ProxyWorld) -> None:
+def test_PX9_upstream_ignoring_watch_ids_is_reported_as_non_member(world: ProxyWorld) -> None:
     client = world.open()
     client.create()
     world.step_soon()
     world.upstream.step_calls()
-    (end,) = world.upstream.ends
+    (end,) = world.upstream.streams
     assert end.handler is not None
     end.handler.on_message(WatchResponse(watch_id=0, created=True).SerializeToString())
     assert client.status is not None and client.status[0] == Code.UNIMPLEMENTED
@@ -318,13 +325,13 @@ def test_PX9_an_upstream_that_gives_watches_other_ids_is_told_from_a_member(worl
 
 
 @pytest.mark.parametrize("error", [errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY])
-def test_a_watch_that_outlives_its_token_closes_the_stream(world: ProxyWorld, error: errors.Status) -> None:
-    clients = [opened(world), opened(world, key=b"other")]
-    world.upstream.switch()
-    handler = world.upstream.ends[-1].handler
+def test_expired_token_on_upstream_reconnect_closes_client_stream(world: ProxyWorld, error: errors.Status) -> None:
+    clients = [open_watch(world), open_watch(world, key=b"other")]
+    world.upstream.switch_endpoint()
+    handler = world.upstream.streams[-1].handler
     assert handler is not None
-    refusal = WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=rejection_text(*error))
-    handler.on_message(refusal.SerializeToString())
+    rejection = WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=rejection_text(*error))
+    handler.on_message(rejection.SerializeToString())
     world.run()
     for client in clients:
         assert client.take() == []

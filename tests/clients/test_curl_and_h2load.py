@@ -26,7 +26,7 @@ def grpc_frame(body: bytes) -> bytes:
 
 
 @curl
-def test_curl_over_http_1_1(server: Server, api: Api) -> None:
+def test_curl_reads_key_and_health_over_http_1_1(server: Server, api: Api) -> None:
     api(PutRequest(key=b"curl", value=b"1"))
     body = json.dumps({"key": base64.b64encode(b"curl").decode()})
     reply = json.loads(run("curl", "-sS", "--fail", f"http://{server.address}/v3/kv/range", "-d", body))
@@ -36,8 +36,8 @@ def test_curl_over_http_1_1(server: Server, api: Api) -> None:
 
 @curl
 def test_curl_streams_a_watch(server: Server, api: Api) -> None:
-    at = api(PutRequest(key=b"curl", value=b"1")).header.revision
-    create = {"key": base64.b64encode(b"curl").decode(), "start_revision": at}
+    revision = api(PutRequest(key=b"curl", value=b"1")).header.revision
+    create = {"key": base64.b64encode(b"curl").decode(), "start_revision": revision}
     url = f"http://{server.address}/v3/watch"
     command = ["curl", "-sS", "-N", url, "-d", json.dumps({"create_request": create})]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
@@ -45,11 +45,11 @@ def test_curl_streams_a_watch(server: Server, api: Api) -> None:
         first, second = json.loads(process.stdout.readline()), json.loads(process.stdout.readline())
         process.kill()
     assert first["result"]["created"] is True
-    assert second["result"]["events"][0]["kv"]["mod_revision"] == str(at)
+    assert second["result"]["events"][0]["kv"]["mod_revision"] == str(revision)
 
 
 @curl
-def test_curl_calls_grpc_with_prior_knowledge(server: Server, api: Api, tmp_path: Path) -> None:
+def test_curl_calls_grpc_with_http2_prior_knowledge(server: Server, api: Api, tmp_path: Path) -> None:
     api(PutRequest(key=b"curl", value=b"prior"))
     body, reply = tmp_path / "body", tmp_path / "reply"
     body.write_bytes(grpc_frame(RangeRequest(key=b"curl").SerializeToString()))
@@ -64,7 +64,7 @@ def test_curl_calls_grpc_with_prior_knowledge(server: Server, api: Api, tmp_path
 
 @h2load
 @pytest.mark.parametrize(("clients", "streams"), [(1, 1), (4, 32)])
-def test_h2load_gets_an_answer_to_each_request(
+def test_h2load_gets_a_response_to_every_request(
     server: Server, api: Api, tmp_path: Path, clients: int, streams: int
 ) -> None:
     api(PutRequest(key=b"h2load", value=b"v" * 100))

@@ -1,4 +1,4 @@
-"""Locks of several kinds of client take turns: etcdctl, the Rust client, and calls of the Lock service."""
+"""etcdctl, the Rust client and the Lock service exclude each other on one lock."""
 
 import asyncio
 import shlex
@@ -14,36 +14,36 @@ from tests.calls import Api
 from tests.clients.etcdctl import run
 
 NAME = "together"
-TURNS = 4
+ROUNDS = 4
 
 
-def test_holders_of_every_kind_exclude_each_other(server: Server, tmp_path: Path) -> None:
-    """Each writes a line when it enters and one when it leaves; between the two nobody else may write."""
+def test_etcdctl_rust_client_and_lock_service_exclude_each_other(server: Server, tmp_path: Path) -> None:
+    """Each holder writes a line on entry and one on exit; no other holder may write between the two."""
     log = tmp_path / "log"
 
     def write(line: str) -> None:
         with log.open("a") as file:
             file.write(f"{line}\n")
 
-    def by_etcdctl() -> None:
+    def lock_with_etcdctl() -> None:
         path = shlex.quote(str(log))
-        for _ in range(TURNS):
-            said = run(server, "lock", NAME, "--", "sh", "-c", f"echo etcdctl >> {path}; echo etcdctl >> {path}")
-            assert said.status == 0
+        for _ in range(ROUNDS):
+            result = run(server, "lock", NAME, "--", "sh", "-c", f"echo etcdctl >> {path}; echo etcdctl >> {path}")
+            assert result.status == 0
 
-    def by_service() -> None:
+    def lock_with_service() -> None:
         with Api(server.address) as api:
             lease = api(LeaseGrantRequest(TTL=60)).ID
-            for _ in range(TURNS):
+            for _ in range(ROUNDS):
                 key = api(LockRequest(name=NAME.encode(), lease=lease)).key
                 write("service")
                 write("service")
                 api(UnlockRequest(key=key))
 
-    def by_rust_client() -> None:
+    def lock_with_rust_client() -> None:
         async def hold() -> None:
             client = etcd_client.Client([f"http://{server.address}"])
-            for _ in range(TURNS):
+            for _ in range(ROUNDS):
                 async with client.with_lock(etcd_client.EtcdLockOption(lock_name=NAME.encode())):
                     write("rust")
                     write("rust")
@@ -51,8 +51,8 @@ def test_holders_of_every_kind_exclude_each_other(server: Server, tmp_path: Path
         asyncio.run(hold())
 
     with ThreadPoolExecutor() as pool:
-        for holder in [pool.submit(work) for work in (by_etcdctl, by_service, by_rust_client)]:
+        for holder in [pool.submit(work) for work in (lock_with_etcdctl, lock_with_service, lock_with_rust_client)]:
             holder.result(60)
     lines = log.read_text().split()
-    assert len(lines) == 3 * 2 * TURNS
+    assert len(lines) == 3 * 2 * ROUNDS
     assert lines[::2] == lines[1::2]

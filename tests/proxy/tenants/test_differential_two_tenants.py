@@ -1,7 +1,7 @@
-"""Two tenants of one proxy run the differential rows of keys, watches, leases and compaction at once, under the same
-names of keys.
+"""Two tenants of one proxy run the differential tests of keys, watches, leases and compaction concurrently, with the
+same key names.
 
-Which rows hold beside another, and why others do not, says `tests/differential/behind_proxy.py`.
+`tests/differential/behind_proxy.py` lists the tests that cannot run beside another tenant, and why.
 """
 
 import os
@@ -28,7 +28,7 @@ DEADLINE_S = 300.0
 
 @pytest.fixture
 def proxies(kvorum_server: Server, direct: Api, tmp_path: Path) -> Iterator[tuple[str, str]]:
-    """The addresses under which one and other reach their proxy; they have no keys."""
+    """The proxy's address for each of the two tenants, whose keys have been deleted."""
     for name in (b"one", b"other"):
         direct(DeleteRangeRequest(key=name + b"/", range_end=name + b"0"))
     path = tmp_path / "tenants.yaml"
@@ -38,8 +38,8 @@ def proxies(kvorum_server: Server, direct: Api, tmp_path: Path) -> Iterator[tupl
         yield f"127.0.0.1:{port}", f"localhost:{port}"
 
 
-def begin(proxy: str, rows: tuple[str, ...], **environment: str) -> subprocess.Popen[str]:
-    """The rows of these files, asked through the proxy."""
+def start_pytest(proxy: str, rows: tuple[str, ...], **environment: str) -> subprocess.Popen[str]:
+    """Runs these differential test files through the proxy."""
     files = [f"tests/differential/test_{name}.py" for name in rows]
     return subprocess.Popen(
         [sys.executable, "-m", "pytest", "--tb=short", "-p", "no:cacheprovider", "-k", "proxied", *files],
@@ -53,12 +53,12 @@ def begin(proxy: str, rows: tuple[str, ...], **environment: str) -> subprocess.P
 
 def expect_success(*runs: subprocess.Popen[str]) -> None:
     try:
-        said = [run.communicate(timeout=DEADLINE_S)[0] for run in runs]
+        outputs = [run.communicate(timeout=DEADLINE_S)[0] for run in runs]
     finally:
         for run in runs:
             run.kill()
             run.wait()
-    for run, text in zip(runs, said, strict=True):
+    for run, text in zip(runs, outputs, strict=True):
         assert run.returncode == 0, _abridged(text)
 
 
@@ -68,19 +68,17 @@ def _abridged(report: str) -> str:
     return "\n".join([*names, report[:6000]])
 
 
-def test_each_sees_only_its_own(proxies: tuple[str, str]) -> None:
+def test_two_tenants_pass_differential_suite_concurrently(proxies: tuple[str, str]) -> None:
     rows = ("lease", "locks", "put_delete", "range", "txn", "watch", "watch_events")
-    expect_success(*(begin(proxy, rows) for proxy in proxies))
+    expect_success(*(start_pytest(proxy, rows) for proxy in proxies))
 
 
 @pytest.mark.full
-def test_a_compaction_changes_nothing_for_who_does_not_look_back(
-    proxies: tuple[str, str], kvorum_server: Server
-) -> None:
-    """For one an administrator compacts. Meanwhile other runs rows that read nothing of the past, as RangeStream
-    and the `prev_kv` of events do."""
-    one, other = proxies
+def test_compaction_does_not_affect_tenant_reading_no_history(proxies: tuple[str, str], kvorum_server: Server) -> None:
+    """An administrator compacts for the first tenant, while the second runs tests that read no history (unlike
+    RangeStream and the `prev_kv` of events)."""
+    first, second = proxies
     expect_success(
-        begin(one, ("compact_hash", "watch", "watch_events"), KVORUM_MEMBER=kvorum_server.address),
-        begin(other, ("put_delete", "txn", "watch")),
+        start_pytest(first, ("compact_hash", "watch", "watch_events"), KVORUM_MEMBER=kvorum_server.address),
+        start_pytest(second, ("put_delete", "txn", "watch")),
     )
