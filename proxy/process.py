@@ -18,7 +18,7 @@ from kvorum.client.transport.endpoint_sync import EndpointSync
 from kvorum.client.transport.endpoints import Endpoint, Endpoints
 from kvorum.client.transport.health import HealthProber
 from kvorum.client.transport.upstream import Upstream
-from kvorum.json.gateway import JsonGateway
+from kvorum.json_api.gateway import JsonGateway
 from kvorum.methods import RANGE
 from kvorum.proxy import metrics
 from kvorum.proxy.config import ProxyConfig

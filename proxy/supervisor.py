@@ -23,8 +23,8 @@ from kvorum.net.self_signed import CertificateFailed, ensure_certificate
 from kvorum.proxy import listeners
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.listeners import BoundSocket
+from kvorum.proxy.namespaces_file import NamespacesFile
 from kvorum.proxy.process import DRAIN_S, run
-from kvorum.proxy.tenants.namespaces_file import NamespacesFile
 from kvorum.proxy.tls import listen_context, upstream_context
 from kvorum.proxy.worker_context import WorkerContext, load_namespaces_file
 from kvorum.runtime.exit import StartFailed

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.listeners import BoundSocket
-from kvorum.proxy.tenants.namespaces_file import NamespacesFile, NamespacesFileError
+from kvorum.proxy.namespaces_file import NamespacesFile, NamespacesFileError
 from kvorum.proxy.tenants.service import read_namespaces_file
 from kvorum.runtime.exit import StartFailed
 

@@ -64,7 +64,7 @@ REPLICA: Final = Command(
 MIGRATE: Final = Command(
     "migrate",
     "Copy the v2 keys of a running etcd or kvorum to the cluster at --endpoints.",
-    "kvorum.ctl.migrate.command:migrate",
+    "kvorum.ctl.v2.migrate.command:migrate",
     flags=(
         *cluster_flags("source", "source", "client URLs"),
         text("into", "Target API (required): v2 keeps the tree; v3 makes keys with leases.", values=("v2", "v3")),

@@ -9,9 +9,9 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvorum.node.backup.contents import V2_BUCKET, Buckets, KeyspaceBuckets, named_keyspaces
-from kvorum.node.backup.page import CorruptFile
-from kvorum.node.backup.reader import BackupDatabase
+from kvorum.etcd_files.contents import V2_BUCKET, Buckets, KeyspaceBuckets, named_keyspaces
+from kvorum.etcd_files.page import CorruptFile
+from kvorum.etcd_files.reader import BackupDatabase
 from kvorum.pb.auth_pb2 import Role, User
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.operator_pb2 import CatalogEntry, Users

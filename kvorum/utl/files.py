@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.cli.commands import CommandFailed, Invocation, format_os_error
+from kvorum.etcd_files.page import CorruptFile
 from kvorum.node.apply.mvcc.errors import is_database_error
-from kvorum.node.backup.page import CorruptFile
 from kvorum.node.datadir import DataDirError, format_syscall_error
 from kvorum.node.raft.wal.errors import LogError
 from kvorum.runtime.exit import StartFailed

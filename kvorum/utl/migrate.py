@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.cli.progress_bar import ProgressBar
+from kvorum.etcd_files.page import CorruptFile
+from kvorum.etcd_files.reader import BackupDatabase
+from kvorum.etcd_files.wal import EtcdWal
 from kvorum.net.resolver import Resolve
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.apply.snapshots.etcd_wal_import import EtcdWalImport
-from kvorum.node.backup.page import CorruptFile
-from kvorum.node.backup.reader import BackupDatabase
-from kvorum.node.backup.wal import EtcdWal
 from kvorum.node.datadir import DataDirError
 from kvorum.node.membership import Row
 from kvorum.pb.etcd_log_pb2 import LogChange, LogEntry

@@ -12,12 +12,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvorum.etcd_files.reader import BackupDatabase
 from kvorum.net.resolver import Resolve
 from kvorum.node import datadir
 from kvorum.node.apply.machine import catalog
 from kvorum.node.apply.machine.named import stored_ids
 from kvorum.node.apply.mvcc.database import Cursor, Database
-from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import MemberIdentity, encode_bootstrap_entry, write_identity
 from kvorum.node.membership import Membership, Row

@@ -13,11 +13,11 @@ from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, CommandFail
 from kvorum.cli.flags import BadFlag
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.cli.tables import format_size, format_table
-from kvorum.node.backup.contents import count_v2_nodes, named_keyspaces
-from kvorum.node.backup.hashing import FileHash, NoSuchRevision, hash_kv
-from kvorum.node.backup.page import CorruptFile
-from kvorum.node.backup.reader import BackupDatabase
-from kvorum.node.backup.summary import Summary, summarize, summarize_keyspace
+from kvorum.etcd_files.contents import count_v2_nodes, named_keyspaces
+from kvorum.etcd_files.hashing import FileHash, NoSuchRevision, hash_kv
+from kvorum.etcd_files.page import CorruptFile
+from kvorum.etcd_files.reader import BackupDatabase
+from kvorum.etcd_files.summary import Summary, summarize, summarize_keyspace
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.utl.files import file_errors, lock_timeout_s, locked
 

@@ -8,7 +8,7 @@ from typing import Final
 import orjson
 from google.protobuf.message import DecodeError
 
-from kvorum.node.backup.wal import EtcdWal
+from kvorum.etcd_files.wal import EtcdWal
 from kvorum.pb.etcd_log_pb2 import LogEntry, OldRequest, SnapFile
 from kvorum.telemetry.log import Logger
 

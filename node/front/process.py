@@ -13,7 +13,7 @@ from math import ceil
 from typing import Any, Final
 
 from kvorum import API_VERSION, errors, methods
-from kvorum.json.gateway import JsonGateway
+from kvorum.json_api.gateway import JsonGateway
 from kvorum.keyspaces import ROUTES
 from kvorum.methods import KEEP_ALIVE, RANGE_STREAM, SNAPSHOT, WATCH
 from kvorum.node.config import MetricsDetail
@@ -52,11 +52,11 @@ from kvorum.node.links.state import StateQueries, States, state_response
 from kvorum.node.links.stats import MetricValues, add_metric_values
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import ChildContext, Listener, ListenerKind
-from kvorum.node.raft.cpu_pressure import CpuPressure
 from kvorum.node.slow_log import SlowLog
 from kvorum.node.tls import reloading_server_context
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 from kvorum.runtime import malloc
+from kvorum.runtime.cpu_pressure import CpuPressure
 from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits

@@ -17,7 +17,6 @@ from kvorum.node.links.frames import Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
-from kvorum.node.raft.cpu_pressure import CpuPressure
 from kvorum.node.raft.data_check import LogMismatch
 from kvorum.node.raft.disk_watchdog import DiskWatchdog
 from kvorum.node.raft.driver import Driver
@@ -32,6 +31,7 @@ from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.errors import LogDamaged
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.runtime import malloc
+from kvorum.runtime.cpu_pressure import CpuPressure
 from kvorum.runtime.lifeline import Lifeline
 from kvorum.telemetry.log import Logger
 

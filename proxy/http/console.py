@@ -14,8 +14,8 @@ import orjson
 from kvorum import errors
 from kvorum.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, redirect_browser, send_file
 from kvorum.errors import ApiError, Code, Status
-from kvorum.json.call import JsonHead, metadata_of, respond_with_error
-from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
+from kvorum.json_api.call import JsonHead, metadata_of, respond_with_error
+from kvorum.json_api.gateway import BETA_PREFIX, PREFIX, JsonGateway
 from kvorum.methods import RANGE
 from kvorum.net.http_paths import redirect
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse

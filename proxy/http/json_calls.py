@@ -1,6 +1,6 @@
 """Adapts the proxy's gRPC handlers to the JSON gateway, so JSON clients get the same identity and limits.
 
-`kvorum.json` has no connection objects, but the handlers need one to identify the caller. Each call gets a stand-in.
+`kvorum.json_api` has no connection objects, but the handlers need one to identify the caller. Each call gets a stand-in.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
-from kvorum.json.call import JsonHead
+from kvorum.json_api.call import JsonHead
 from kvorum.wire.exchange import Exchange
 from kvorum.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 

@@ -22,7 +22,7 @@ from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.keyspaces.routing import Copy, Route
-from kvorum.proxy.tenants.namespaces_file import ClusterEntry
+from kvorum.proxy.namespaces_file import ClusterEntry
 from kvorum.telemetry.log import Logger
 from kvorum.wire.calls import Fields, RpcError
 from kvorum.wire.reply_budget import ReplyBudget

@@ -27,8 +27,8 @@ from kvorum.proxy.keyspaces.survey import EndpointSurvey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
 from kvorum.proxy.metrics import MetricValues, total
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
+from kvorum.proxy.namespaces_file import ClusterEntry, NamespacesFile
 from kvorum.proxy.registration import MemberList
-from kvorum.proxy.tenants.namespaces_file import ClusterEntry, NamespacesFile
 from kvorum.proxy.worker_context import WorkerContext
 from kvorum.telemetry.log import Logger
 from kvorum.wire.head import Head

@@ -25,8 +25,8 @@ from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import respond, retry_callback
 from kvorum.proxy.namespaces.lease import has_foreign_keys
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
+from kvorum.proxy.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
 from kvorum.proxy.tenants.leases import LeaseChecks
-from kvorum.proxy.tenants.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.tenants.tracking import UsageTracker

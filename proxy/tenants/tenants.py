@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from kvorum.errors import Code, Status
-from kvorum.proxy.tenants.namespaces_file import Account, NamespacesFile
+from kvorum.proxy.namespaces_file import Account, NamespacesFile
 from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenant import Tenant
 

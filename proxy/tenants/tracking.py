@@ -34,7 +34,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.namespaces.response_filter import Retry
-from kvorum.proxy.tenants.namespaces_file import Account
+from kvorum.proxy.namespaces_file import Account
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.tenants.usage import Usage
 from kvorum.ranges import FROM_KEY

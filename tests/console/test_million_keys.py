@@ -4,9 +4,9 @@ from contextlib import closing
 
 import pytest
 
+from kvorum.etcd_files.writer import write_database
 from kvorum.node.apply.mvcc.message import encode_key_value
 from kvorum.node.apply.mvcc.rows import encode_revision_mark
-from kvorum.node.backup.writer import write_database
 from loadtest.harness.launcher import Kind, Server
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.kvorum.utl.commands import restore

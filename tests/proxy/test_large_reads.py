@@ -11,7 +11,7 @@ from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest, TxnR
 from kvorum.proxy.callers import Caller
 from kvorum.proxy.calls import Relays
 from kvorum.proxy.large_reads import LargeReads
-from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.wire.reply_budget import CLIENT_BYTES, STREAM_BYTES, ReplyBudget
 from tests.fakes import Clock

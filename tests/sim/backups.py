@@ -9,12 +9,12 @@ from __future__ import annotations
 import json
 import tempfile
 
+from kvorum.etcd_files.reader import BackupDatabase
 from kvorum.node.apply.snapshots.etcd_export import FINISHED, SCHEDULED, V2_BUCKET
 from kvorum.node.apply.v2.listing import Listing
 from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.node.apply.v2.rows import ROOT
 from kvorum.node.apply.v2.tree import Tree
-from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.links.v2 import EVENT, RECURSIVE, Action, Request
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse

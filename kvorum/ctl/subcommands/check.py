@@ -16,11 +16,11 @@ from kvorum import AsyncClient, EtcdError
 from kvorum.cli.commands import EXIT_BAD_FORMAT, EXIT_FAILED, CommandFailed, Invocation
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.cli.quoting import quoted
-from kvorum.ctl.metrics import http_context, read_metrics, sum_series
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.scratch import SIGNALS, delete_in_batches, on_first_signal, open_client
 from kvorum.runtime.cpus import usable_cpus
 from kvorum.runtime.platforms import signals_blocked
+from kvorum.telemetry.scrape import http_context, read_metrics, sum_series
 
 EXIT_NOT_EMPTY: Final = 3
 

@@ -15,7 +15,7 @@ from kvorum.ctl.subcommands.operator import OperatorContext, operator_command, v
 from kvorum.ctl.subcommands.replica_shell import command_line
 from kvorum.ctl.text.replica_status import format_status, status_of
 from kvorum.durations import format_duration
-from kvorum.node.backup import checksum
+from kvorum.etcd_files import checksum
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.replication.catalog import SERVING, CatalogClient

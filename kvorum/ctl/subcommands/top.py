@@ -12,11 +12,11 @@ from typing import Any, Final, NamedTuple
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.cli.tables import format_size
 from kvorum.cli.terminal import format_columns, supports_escapes
-from kvorum.ctl.metrics import Sample, http_context, read_metrics, sum_series
 from kvorum.ctl.session import Session
 from kvorum.ctl.signals import Stopped, raise_on_signal
 from kvorum.ctl.subcommands.endpoints import linearizable_read
 from kvorum.pb.rpc_pb2 import MemberListRequest, StatusRequest, StatusResponse
+from kvorum.telemetry.scrape import Sample, http_context, read_metrics, sum_series
 
 HEADINGS: Final = (
     *("member", "endpoint", "role", "reads/s", "writes/s", "others/s", "read ms", "fsync ms"),

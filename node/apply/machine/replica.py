@@ -8,6 +8,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
+from kvorum.etcd_files.page import CorruptFile
 from kvorum.node.apply.machine import catalog, staging
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth.users import AuthStore
@@ -17,7 +18,6 @@ from kvorum.node.apply.mvcc.imports import add_row, parse_untrusted_row
 from kvorum.node.apply.mvcc.replay import plan_replay
 from kvorum.node.apply.mvcc.rows import MARK_BYTES
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.backup.page import CorruptFile
 from kvorum.node.links.requests import REJECTIONS, Op
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.operator_pb2 import (

@@ -6,13 +6,13 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from kvorum.etcd_files.page import CorruptFile
 from kvorum.node.apply.mvcc.message import encode_key_value, key_of
 from kvorum.node.apply.mvcc.message import encode_tombstone as tombstone_of
 from kvorum.node.apply.mvcc.migration import stored_form
 from kvorum.node.apply.mvcc.pointers import kv_size
 from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, MARK_BYTES, TOMBSTONE, versions_prefix
 from kvorum.node.apply.mvcc.state import MvccState
-from kvorum.node.backup.page import CorruptFile
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 REVISION_END: Final = 1 << 63

@@ -17,6 +17,15 @@ from heapq import merge
 from operator import itemgetter
 from typing import BinaryIO, Final
 
+from kvorum.etcd_files.contents import (
+    CATALOG_BUCKET,
+    CATALOG_CREATED,
+    CATALOG_ENTRY,
+    CATALOG_IDS,
+    V2_BUCKET,
+    keyspace_buckets,
+)
+from kvorum.etcd_files.writer import Row, write_database
 from kvorum.node.apply.machine import catalog
 from kvorum.node.apply.machine.alarms import TABLE as ALARM_TABLE
 from kvorum.node.apply.machine.auth import rows as auth_rows
@@ -26,15 +35,6 @@ from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import V2_FORMAT, Database
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
 from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END, V2, V2_END, encode_revision_mark
-from kvorum.node.backup.contents import (
-    CATALOG_BUCKET,
-    CATALOG_CREATED,
-    CATALOG_ENTRY,
-    CATALOG_IDS,
-    V2_BUCKET,
-    keyspace_buckets,
-)
-from kvorum.node.backup.writer import Row, write_database
 from kvorum.node.datadir import FILE_MODE
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.pb.varint import varint

@@ -10,6 +10,16 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from kvorum.etcd_files.contents import (
+    CATALOG_BUCKET,
+    CATALOG_CREATED,
+    CATALOG_ENTRY,
+    CATALOG_IDS,
+    V2_BUCKET,
+    Buckets,
+    KeyspaceBuckets,
+)
+from kvorum.etcd_files.page import CorruptFile
 from kvorum.node.apply.machine import catalog
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
@@ -41,16 +51,6 @@ from kvorum.node.apply.mvcc.rows import (
 )
 from kvorum.node.apply.snapshots.etcd_export import FINISHED, SCHEDULED
 from kvorum.node.apply.v2.restore import restore_tree
-from kvorum.node.backup.contents import (
-    CATALOG_BUCKET,
-    CATALOG_CREATED,
-    CATALOG_ENTRY,
-    CATALOG_IDS,
-    V2_BUCKET,
-    Buckets,
-    KeyspaceBuckets,
-)
-from kvorum.node.backup.page import CorruptFile
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest

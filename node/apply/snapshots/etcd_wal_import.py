@@ -13,10 +13,10 @@ from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 
+from kvorum.etcd_files.page import CorruptFile
 from kvorum.node.apply.machine.auth.etcd_authorizer import EtcdAuthorizer
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.offline import OfflineStore, execute_entries
-from kvorum.node.backup.page import CorruptFile
 from kvorum.node.links.frames import ENTRY_HEADER, Process
 from kvorum.node.links.requests import AuthMethod, Op, pack_batch, pack_record, pack_user
 from kvorum.node.membership import Row

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from kvorum.etcd_files.page import CorruptFile
 from kvorum.node import membership
 from kvorum.node.apply.machine import alarms, lessor
 from kvorum.node.apply.machine.auth import rows as auth_rows
@@ -13,7 +14,6 @@ from kvorum.node.apply.machine.state_machine import BrokenInvariant, StateMachin
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.backup.page import CorruptFile
 from kvorum.node.check import has_put
 from kvorum.node.links.frames import Kind, Process, pack_frame
 from kvorum.pb.rpc_pb2 import TxnRequest

@@ -5,12 +5,12 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable
 
+from kvorum.etcd_files.page import CorruptFile
 from kvorum.node.apply.mvcc.database import V2_FORMAT, Database
 from kvorum.node.apply.mvcc.rows import V2
 from kvorum.node.apply.v2.accounts import Accounts
 from kvorum.node.apply.v2.rows import NODES, STATE, unpack_node
 from kvorum.node.apply.v2.tree import Tree
-from kvorum.node.backup.page import CorruptFile
 
 _BATCH_BYTES = 1 << 20
 

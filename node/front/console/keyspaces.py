@@ -6,7 +6,7 @@ import orjson
 
 from kvorum.console.files import NO_STORE, SECURITY_HEADERS
 from kvorum.errors import Status
-from kvorum.json.call import respond_with_error
+from kvorum.json_api.call import respond_with_error
 from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import ANONYMOUS, BEARER, Caller, Member, resolve_user
 from kvorum.node.links.requests import Op

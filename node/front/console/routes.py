@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvorum.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, send_file
-from kvorum.json.call import respond_with_error
+from kvorum.json_api.call import respond_with_error
 from kvorum.node.front.console.cluster import ClusterView
 from kvorum.wire.exchange import JSON, Request
 

@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from kvorum import __version__
 from kvorum.errors import CODE_NAMES
-from kvorum.json.routes import METHODS
+from kvorum.json_api.routes import METHODS
 from kvorum.methods import HEALTH_WATCH, OPERATOR_SNAPSHOT, OPERATOR_WATCH
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import MetricValues

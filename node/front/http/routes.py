@@ -13,7 +13,7 @@ import orjson
 from kvorum import API_VERSION
 from kvorum.console.files import ROOT as CONSOLE_ROOT
 from kvorum.console.files import redirect_browser
-from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
+from kvorum.json_api.gateway import BETA_PREFIX, PREFIX, JsonGateway
 from kvorum.net.http_paths import redirect
 from kvorum.node.flags.command_line import redact_argv
 from kvorum.node.front.console.routes import Console

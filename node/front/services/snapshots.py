@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import API_VERSION, errors
 from kvorum.errors import Code, Status, unmarshal_error
-from kvorum.node.backup.checksum import CHECKSUM_BYTES
+from kvorum.etcd_files.checksum import CHECKSUM_BYTES
 from kvorum.node.front.member import (
     Caller,
     CallHeaders,

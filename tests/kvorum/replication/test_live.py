@@ -13,11 +13,11 @@ import pytest
 
 from kvorum import Client, EtcdError, Put
 from kvorum.client import api
-from kvorum.ctl.metrics import read_metrics, sum_series
 from kvorum.embed.ports import Port
 from kvorum.embed.process_group import wait_until
 from kvorum.methods import KEEP_ALIVE
 from kvorum.pb import rpc_pb2 as rpc
+from kvorum.telemetry.scrape import read_metrics, sum_series
 from loadtest.harness.launcher import Kind
 from loadtest.harness.replicas import replica_command, root_client, running_replica, tool_path
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster

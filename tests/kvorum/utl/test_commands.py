@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli.commands import Command, load_handler, run
+from kvorum.etcd_files.writer import write_database
 from kvorum.node.apply.mvcc.database import Cursor, Database, Position
 from kvorum.node.apply.mvcc.message import encode_key_value
 from kvorum.node.apply.mvcc.rows import encode_revision_mark
-from kvorum.node.backup.writer import write_database
 from kvorum.node.datadir import lock
 from kvorum.utl.command import ROOT
 from loadtest.harness.launcher import Kind

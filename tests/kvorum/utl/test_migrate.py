@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvorum.errors import Code
+from kvorum.etcd_files.reader import BackupDatabase
 from kvorum.node.apply.snapshots.etcd_export import write_backup
-from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.etcd_log_pb2 import LogChange
 from kvorum.pb.rpc_pb2 import (
@@ -32,8 +32,8 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
+from tests.kvorum.etcd_files.log_files import LogFiles, entry, snapshot, state
 from tests.kvorum.utl.commands import LEASE, fill, hash_kv, new_member_flags, save, token, tool, write_with_users
-from tests.node.backup.log_files import LogFiles, entry, snapshot, state
 
 KVORUM, ETCD = Kind.KVORUM, Kind.ETCD
 WAL_ONLY_FLAGS = {"backend-batch-interval": "1h", "backend-batch-limit": "1000000"}

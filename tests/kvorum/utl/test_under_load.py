@@ -3,8 +3,8 @@
 import threading
 from pathlib import Path
 
-from kvorum.node.backup.hashing import hash_kv
-from kvorum.node.backup.reader import BackupDatabase
+from kvorum.etcd_files.hashing import hash_kv
+from kvorum.etcd_files.reader import BackupDatabase
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, HashKVRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from loadtest.harness.launcher import Kind, running
 from tests.calls import Api

@@ -9,6 +9,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import ApiError
+from kvorum.etcd_files.reader import BackupDatabase
 from kvorum.node.apply.keyspaces import metrics
 from kvorum.node.apply.machine import named
 from kvorum.node.apply.machine.state_machine import BrokenInvariant
@@ -16,7 +17,6 @@ from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_export import cluster_buckets, write_store
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
-from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.links.frames import HEADER_BYTES, LEADERSHIP, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.requests import ADDRESS, INTERNAL_USER, MORE, Op, pack_batch, pack_read, pack_record
 from kvorum.pb import rpc_pb2 as rpc

@@ -10,7 +10,7 @@ from typing import Any
 import orjson
 import pytest
 
-from kvorum.json.gateway import JsonGateway
+from kvorum.json_api.gateway import JsonGateway
 from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import HealthChecks
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes

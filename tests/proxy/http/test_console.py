@@ -8,7 +8,7 @@ import orjson
 import pytest
 
 from kvorum.errors import Code
-from kvorum.json.gateway import JsonGateway
+from kvorum.json_api.gateway import JsonGateway
 from kvorum.methods import LEASE_LEASES, OBSERVE, PUT, RANGE
 from kvorum.pb.election_pb2 import LeaderRequest, LeaderResponse
 from kvorum.pb.rpc_pb2 import PutResponse, RangeRequest, RangeResponse
@@ -16,7 +16,7 @@ from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays, pass_through
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
-from kvorum.proxy.tenants.namespaces_file import parse_namespaces_file
+from kvorum.proxy.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from tests.fakes import Clock

@@ -11,7 +11,7 @@ from google.protobuf.json_format import MessageToJson
 
 from kvorum import Client, errors, keyspaces, methods
 from kvorum.errors import Code
-from kvorum.json.routes import METHODS
+from kvorum.json_api.routes import METHODS
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import CreateRequest, ListRequest
 from tests.calls import Api, status_of

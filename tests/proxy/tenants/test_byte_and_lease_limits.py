@@ -13,8 +13,8 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.mvcc_pb2 import KeyValue
+from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.leases import POLL_INTERVAL_S, LeaseChecks
-from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.tenants.usage import UNKNOWN_OUTCOME_S

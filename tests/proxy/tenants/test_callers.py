@@ -11,7 +11,7 @@ from kvorum.methods import AUTH_STATUS, RANGE, USER_GET
 from kvorum.pb.rpc_pb2 import AuthStatusResponse, AuthUserGetResponse
 from kvorum.proxy.callers import NO_TENANT, Caller, Callers
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
-from kvorum.proxy.tenants.namespaces_file import parse_namespaces_file
+from kvorum.proxy.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens
 from tests.proxy.fakes import FakeUpstream

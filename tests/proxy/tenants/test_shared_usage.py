@@ -7,7 +7,7 @@ import pytest
 
 from kvorum.errors import ApiError, Code
 from kvorum.methods import RANGE
-from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.shared_usage import ROWS, SharedUsage
 from kvorum.proxy.tenants.tenant import Tenant
 

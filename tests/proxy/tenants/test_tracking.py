@@ -19,8 +19,8 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
+from kvorum.proxy.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
 from kvorum.proxy.tenants import tenant as tenant_module
-from kvorum.proxy.tenants.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tracking import (
     FIRST_PAGE_KEYS,

@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.errors import ApiError, Code
 from kvorum.methods import AUTHENTICATE, RANGE
-from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.tenant import Tenant
 from tests.proxy.watch.assembly import ProxyWorld
 

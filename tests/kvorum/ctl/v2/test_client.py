@@ -222,7 +222,7 @@ def test_api_variable_selects_v2_or_v3_and_v3_imports_no_v2_code(variables, word
     )
     assert f"API version: {api}" in result.stdout
     assert ("'kvorum.ctl.v2" in result.stderr) == (not variables)
-    assert "'kvorum.ctl.migrate" not in result.stderr
+    assert "'kvorum.ctl.v2.migrate" not in result.stderr
 
 
 def test_cluster_health_forever_repeats_until_interrupted(monkeypatch):

@@ -8,11 +8,11 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import ApiError
+from kvorum.etcd_files.reader import BackupDatabase
 from kvorum.node.apply.machine.lessor import RETRY_S, WAIT, Lessor
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_export import write_store
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
-from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.links.requests import INTERNAL_USER, REJECTIONS, AuthMethod, pack_user
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Role, User

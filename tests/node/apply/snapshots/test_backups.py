@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.etcd_files import checksum
+from kvorum.etcd_files.reader import BackupDatabase
+from kvorum.etcd_files.summary import Summary, summarize
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError
 from kvorum.node.apply.host.snapshot_install import remove_outgoing
 from kvorum.node.apply.snapshots.backups import Backups, ExportJob, export_in_subprocess
 from kvorum.node.apply.snapshots.etcd_export import write_backup
-from kvorum.node.backup import checksum
-from kvorum.node.backup.reader import BackupDatabase
-from kvorum.node.backup.summary import Summary, summarize
 from kvorum.node.links.frames import BACKUP
 from kvorum.node.snapshot_files import Files
 from kvorum.pb.rpc_pb2 import PutRequest

@@ -9,6 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvorum.etcd_files.page import CorruptFile
+from kvorum.etcd_files.reader import BackupDatabase
+from kvorum.etcd_files.writer import Row, write_database
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.mvcc.message import encode_key_value, encode_tombstone
@@ -16,9 +19,6 @@ from kvorum.node.apply.mvcc.rows import encode_revision_mark
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.snapshots.etcd_export import write_backup
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
-from kvorum.node.backup.page import CorruptFile
-from kvorum.node.backup.reader import BackupDatabase
-from kvorum.node.backup.writer import Row, write_database
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmType, PutRequest, RangeRequest, RangeResponse
 from tests.node.apply.entries import IDENTITY, MachineUnderTest

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.etcd_files.page import CorruptFile
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_wal_import import EtcdWalImport
-from kvorum.node.backup.page import CorruptFile
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.etcd_log_pb2 import LogEntry, LoggedHeader, LoggedRequest

@@ -8,14 +8,14 @@ from functools import partial
 import pytest
 
 from kvorum import errors
+from kvorum.etcd_files.page import CorruptFile
+from kvorum.etcd_files.reader import BackupDatabase
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_export import V2_BUCKET, cluster_buckets, write_store
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.apply.v2 import accounts, listing, rows, window
 from kvorum.node.apply.v2.listing import Listing
 from kvorum.node.apply.v2.tree import Tree
-from kvorum.node.backup.page import CorruptFile
-from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.links import v2
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.requests import Op, pack_batch, pack_record

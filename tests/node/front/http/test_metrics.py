@@ -15,7 +15,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvorum.errors import CODE_NAMES, Code
-from kvorum.json.routes import METHODS
+from kvorum.json_api.routes import METHODS
 from kvorum.node.front.http.exporter import render
 from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, grpc_type, member_metrics
 from kvorum.node.front.http.process_metrics import process_metrics_of

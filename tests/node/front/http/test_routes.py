@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.json.gateway import JsonGateway
+from kvorum.json_api.gateway import JsonGateway
 from kvorum.node.flags.command_line import REDACTED
 from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import HealthChecks, OutcomeCallback

@@ -1,0 +1,83 @@
+"""The parts of a cluster's snapshot file that etcd ignores: named keyspaces and the v2 tree."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, Protocol
+
+from google.protobuf.message import DecodeError
+
+from kvorum.etcd_files.page import CorruptFile
+from kvorum.etcd_files.reader import BackupDatabase
+from kvorum.pb.operator_pb2 import CatalogEntry
+
+CATALOG_BUCKET: Final = b"kvorum"
+CATALOG_CREATED: Final = b"created"
+CATALOG_ENTRY: Final = b"entry"
+CATALOG_IDS: Final = b"ids"
+"""The bucket exists only with replication or named keyspaces. Its keys: see `named.py` and `catalog.py`."""
+
+V2_BUCKET: Final = b"kvorum_v2"
+"""The rows of the v2 tree, without their common prefix."""
+
+_ETCD_BUCKETS: Final = b"alarm auth authRoles authUsers cluster key lease members members_removed meta".split()
+_PREFERRED: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN, CatalogEntry.REPLICA)
+
+
+class Buckets(Protocol):
+    """Rows in etcd's layout; `BackupDatabase` reads them from a file."""
+
+    def rows(self, name: bytes, /) -> Iterable[tuple[bytes, bytes]]:
+        """The rows of a bucket, in order."""
+
+
+def keyspace_buckets(keyspace_id: int) -> tuple[bytes, bytes]:
+    """The names of a named keyspace's buckets. A key of the second is a bucket's name, a zero byte and its key."""
+    return b"kvorum/%016x/key" % keyspace_id, b"kvorum/%016x/rest" % keyspace_id
+
+
+class KeyspaceBuckets:
+    """The `Buckets` of a named keyspace in a cluster's file."""
+
+    def __init__(self, file: Buckets, keyspace_id: int) -> None:
+        self._file = file
+        self._history, rest = keyspace_buckets(keyspace_id)
+        self._rest = list(file.rows(rest))
+
+    @property
+    def buckets(self) -> tuple[bytes, ...]:
+        """The buckets that the keyspace's own snapshot has."""
+        return tuple(_ETCD_BUCKETS)
+
+    def rows(self, name: bytes) -> Iterable[tuple[bytes, bytes]]:
+        """See Buckets."""
+        if name == b"key":
+            return self._file.rows(self._history)
+        return [(key[len(name) + 1 :], value) for key, value in self._rest if key.startswith(name + b"\0")]
+
+
+def named_keyspaces(file: BackupDatabase) -> list[CatalogEntry]:
+    """Sorted by name; of several copies with one name, the one that serves it comes first. Starts a new pass. Raises
+    CorruptFile."""
+    file.rewind()
+    ids = dict(file.rows(CATALOG_BUCKET)).get(CATALOG_IDS, b"")
+    entries = []
+    for keyspace_id in (int.from_bytes(ids[offset : offset + 8]) for offset in range(0, len(ids), 8)):
+        rows = dict(KeyspaceBuckets(file, keyspace_id).rows(CATALOG_BUCKET))
+        try:
+            entries.append(CatalogEntry.FromString(rows.get(CATALOG_ENTRY, b"")))
+        except DecodeError as error:
+            raise CorruptFile(f"the catalog entry cannot be read: {error}") from None
+        if entries[-1].id != keyspace_id:
+            raise CorruptFile(f"keyspace {keyspace_id:x} has no catalog entry")
+    file.rewind()
+    return sorted(entries, key=lambda entry: (entry.name, (*_PREFERRED, entry.state).index(entry.state), -entry.epoch))
+
+
+def count_v2_nodes(file: BackupDatabase) -> int:
+    """The number of v2 keys and directories, with those of a removed directory that were not swept yet. Starts a new
+    pass. Raises CorruptFile."""
+    file.rewind()
+    count = sum(key.startswith(b"n") for key, _ in file.rows(V2_BUCKET))  # see `node/apply/v2/rows.py`
+    file.rewind()
+    return count
