@@ -11,10 +11,14 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from loadtest.harness.launcher import BUILD_CACHE_DIR
+from tests import fork_server, temporary_files
 from tests.live import is_live, is_long
 from tests.scheduling import Controller, Worker
 from tests.seeds import FRESH, FULL, seed
 from tests.servers import attach_logs
+from tests.temporary_files import tmp_path
+
+__all__ = ["tmp_path"]
 
 # Python may be told to keep nothing that it compiles. Then each worker would take half a minute for the tests alone.
 if sys.dont_write_bytecode:
@@ -38,15 +42,19 @@ SEED = seed("KVORUM_TEST_SEED")
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(Worker() if hasattr(config, "workerinput") else Controller())
+    fork_server.install()
+    config.add_cleanup(fork_server.stop)
 
 
 def pytest_report_header() -> str:
     return f"KVORUM_TEST_SEED={SEED}"
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Seeds the global generator for each test, independently of the tests that ran before."""
-    random.seed(f"{SEED} {item.nodeid}")
+    random.seed(f"{SEED} {item.nodeid}")  # independently of the tests that ran before
+    fork_server.enabled = item.get_closest_marker("real_exec") is None
+    temporary_files.select_for(item.path)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
