@@ -36,7 +36,7 @@ def campaign_request(name: bytes, lease: int) -> CampaignRequest:
     return CampaignRequest(name=name, lease=lease, value=b"me")
 
 
-lock_and_campaign = pytest.mark.parametrize("ask", [lock_request, campaign_request], ids=["lock", "campaign"])
+lock_and_campaign = pytest.mark.parametrize("make_request", [lock_request, campaign_request], ids=["lock", "campaign"])
 
 
 def as_unknown(status: Status) -> Status:

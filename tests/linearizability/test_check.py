@@ -75,12 +75,12 @@ def read(
     began_s: float,
     ended_s: float,
     key: bytes,
-    revision: int,
+    header_revision: int,
     *found: KeyValue,
     session: Session = SESSION,
     **options: Any,
 ) -> Operation:
-    reply = RangeResponse(header=header(revision), kvs=found, count=len(found))
+    reply = RangeResponse(header=header(header_revision), kvs=found, count=len(found))
     return operation(began_s, ended_s, RangeRequest(key=key, **options), reply, session)
 
 

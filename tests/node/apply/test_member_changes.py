@@ -84,7 +84,7 @@ def test_member_change_does_not_bump_revision(machine: MachineUnderTest) -> None
 
 
 @pytest.mark.parametrize(
-    ("op", "request", "status"),
+    ("op", "change_request", "status"),
     [
         (Op.MEMBER_ADD, MemberChange(ID=MEMBER), errors.MEMBER_EXIST),
         (Op.MEMBER_ADD, MemberChange(ID=5, peerURLs=["http://127.0.0.1:2380"]), errors.PEER_URL_EXIST),
@@ -94,10 +94,10 @@ def test_member_change_does_not_bump_revision(machine: MachineUnderTest) -> None
     ],
 )
 def test_invalid_member_change_returns_error_and_changes_nothing(
-    machine: MachineUnderTest, op: Op, request: MemberChange, status: errors.Status
+    machine: MachineUnderTest, op: Op, change_request: MemberChange, status: errors.Status
 ) -> None:
     before = (machine.membership.state(), machine.membership.changes, machine.rows())
-    code, text = change(machine, op, request)
+    code, text = change(machine, op, change_request)
     assert (code, text.decode()) == status
     assert (machine.membership.state(), machine.membership.changes, machine.rows()) == before
 

@@ -34,7 +34,7 @@ class CheckerUnderTest:
         calls = make_calls(member=ME)
         self.member = Member(ME, 1, Limits(1, 1, 1, 7.0), calls, leader=ME)
         self.clock = Clock()
-        self.local_hash: PeerHash | Status = PeerHash(DATA, 10)
+        self.hash_result: PeerHash | Status = PeerHash(DATA, 10)
         self.compactions: Sequence[StoreHash] = ()
         self.peer_responses: dict[int, PeerResponses] = {10: {OTHER: PeerHash(DATA, 10), THIRD: PeerHash(DATA, 10)}}
         self.queries: list[object] = []
@@ -44,9 +44,9 @@ class CheckerUnderTest:
         self.log = Logger((lambda _level, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
         self.checks = CorruptionChecker(self.member, self, self.accused.append, self.log)
 
-    def local_hash(self, done: Callable[[PeerHash | Status], None], *, is_current: bool) -> None:
-        self.queries.append("current" if is_current else "own")
-        done(self.local_hash)
+    def local_hash(self, done: Callable[[PeerHash | Status], None], *, linearizable: bool) -> None:
+        self.queries.append("current" if linearizable else "own")
+        done(self.hash_result)
 
     def compaction_hashes(self, done: Callable[[Sequence[StoreHash]], None]) -> None:
         self.queries.append("compactions")
@@ -108,7 +108,7 @@ def test_no_new_check_starts_while_peer_responses_are_pending() -> None:
 
 def test_local_hash_failure_aborts_only_current_check() -> None:
     under_test = CheckerUnderTest()
-    under_test.local_hash = errors.TIMEOUT
+    under_test.hash_result = errors.TIMEOUT
     under_test.checks.compare_current()
     assert under_test.take() == ["own"] and under_test.messages == ["failed to check hash KV"]
     under_test.checks.compare_current()
