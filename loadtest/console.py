@@ -61,7 +61,8 @@ def main() -> None:
             page_ms.append(1000 * metrics["TaskDuration"])
         first, page_cpu_ms, member_cpu_ms = (statistics.median(times) for times in (first_ms, page_ms, member_ms))
         print(
-            f"first screen: {first:.0f} ms (median); CPU: {page_cpu_ms:.0f} ms of the page, {member_cpu_ms:.0f} ms of all members"
+            f"first screen: {first:.0f} ms (median); CPU: {page_cpu_ms:.0f} ms of the page, "
+            f"{member_cpu_ms:.0f} ms of all members"
         )
         time.sleep(SETTLE_S)
         with_tabs = cpu_percent(member, arguments.seconds)

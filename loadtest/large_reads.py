@@ -65,7 +65,8 @@ def put_for(client: Client, seconds: float, label: str) -> int:
         time.sleep(PUT_INTERVAL_S)
     percentiles = statistics.quantiles(latencies_ms, n=100, method="inclusive")
     print(
-        f"{label}: {len(latencies_ms)} puts, {failures} failed, p50 {percentiles[49]:.1f} ms, p99 {percentiles[98]:.1f} ms"
+        f"{label}: {len(latencies_ms)} puts, {failures} failed, "
+        f"p50 {percentiles[49]:.1f} ms, p99 {percentiles[98]:.1f} ms"
     )
     return failures
 

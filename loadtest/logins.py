@@ -73,7 +73,10 @@ def measure(channel: grpc.Channel, names: list[str]) -> str:
         elapsed_s = time.perf_counter() - started
         for login in logins:
             login.result()
-    return f"{len(names)} logins in {elapsed_s:.1f} s; baseline {format_latencies(baseline)}; during logins {format_latencies(during_logins)}"
+    return (
+        f"{len(names)} logins in {elapsed_s:.1f} s; baseline {format_latencies(baseline)}; "
+        f"during logins {format_latencies(during_logins)}"
+    )
 
 
 def measure_latencies(calls: dict[str, Call], should_continue: Callable[[], bool]) -> dict[str, list[float]]:

@@ -5,7 +5,7 @@
 | `outgoing-<number>` | a checkpoint for followers | apply | raft, after use; apply, at its start |
 | `backup-<…>` | a file for a client | apply | the front, when it opens it; apply, at its start |
 | `<index>.receiving` | an incomplete or rejected snapshot | raft | raft, at its start at the latest |
-| `<index>.received` | complete and durable, but perhaps not recorded in the WAL | raft | raft: see `recover_snapshots` |
+| `<index>.received` | complete and durable, but perhaps not in the WAL yet | raft | raft: see `recover_snapshots` |
 | `<index>.db` | recorded in the WAL: the member's new database | raft | apply moves it to `db` |
 | `replaced` | the previous database | apply | apply |
 | `figures` | snapshot metrics, carried over the restart that installs a snapshot | raft | raft, at its start |

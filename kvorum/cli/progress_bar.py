@@ -62,7 +62,10 @@ class ProgressBar:
         if self.total:
             fraction = min(1.0, self._done / self.total)
             filled_cells = int(fraction * CELLS)
-            text = f"{self.label} {'█' * filled_cells}{'░' * (CELLS - filled_cells)} {fraction:4.0%} {minutes}:{seconds:02}"
+            text = (
+                f"{self.label} {'█' * filled_cells}{'░' * (CELLS - filled_cells)} "
+                f"{fraction:4.0%} {minutes}:{seconds:02}"
+            )
         self._file.write(_CLEAR + text)
         self._file.flush()
         self._drawn = True

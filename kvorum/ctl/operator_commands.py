@@ -74,6 +74,8 @@ MIGRATE: Final = Command(
         switch("allow-replaced", "Copy names and values with U+FFFD, which may stand for invalid UTF-8."),
         switch("dry-run", "Compare with the target and report, but write nothing."),
     ),
-    long_help="Exits with 1 if something was not copied or the source changed. A rerun skips the nodes already present.",
+    long_help=(
+        "Exits with 1 if something was not copied or the source changed. A rerun skips the nodes already present."
+    ),
     formats=("simple", "json"),
 )

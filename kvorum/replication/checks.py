@@ -159,7 +159,8 @@ async def compare_hashes(
                 verified_hash=replica_hash.hash,
             )
     raise Diverged(
-        f"HashKV at revision {revision} is {source_hash.hash} at the source, but {replica_hash.hash} here: {_NOT_A_COPY_HINT}"
+        f"HashKV at revision {revision} is {source_hash.hash} at the source, "
+        f"but {replica_hash.hash} here: {_NOT_A_COPY_HINT}"
     )
 
 

@@ -95,8 +95,8 @@ class UnaryClientCall(ClientCall):
     __slots__ = ("done", "message", "reply")
 
     def __init__(self, path: str, fields: Fields, deadline_at: float | None, message: bytes, done: UnaryDone) -> None:
-        # All fields are set here or in `start` and `send_initial_messages`: unset fields are free, while calling the base class's
-        # __init__ costs 0.15 us.
+        # All fields are set here or in `start` and `send_initial_messages`: unset fields are free, while calling the
+        # base class's __init__ costs 0.15 us.
         self.remote_closed = False
         self.local_closed = False
         self.reading = True

@@ -120,7 +120,8 @@ def other_clients_python() -> str | None:
 
 
 def _has_other_libraries(python: str) -> bool:
-    find = f"from importlib.util import find_spec; assert all(map(find_spec, {OTHER_LIBRARIES}))"  # they cannot share a process
+    # They cannot be imported into one process.
+    find = f"from importlib.util import find_spec; assert all(map(find_spec, {OTHER_LIBRARIES}))"
     try:
         return not subprocess.run([python, "-c", find], capture_output=True, check=False).returncode
     except FileNotFoundError:

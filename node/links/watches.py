@@ -3,8 +3,8 @@
 A front registers under a *handle*, a number that it never reuses; deliveries for a cancelled handle are dropped. Live
 registrations of one front for the same events form a *group*, so an event is addressed once for all of them.
 
-A front's creates and marker requests complete in order (`COMPLETED`), each with a store revision read after the request.
-DELIVERIES items are in revision order:
+A front's creates and marker requests complete in order (`COMPLETED`), each with a store revision read after the
+request. DELIVERIES items are in revision order:
 
     COMPLETED  the next n creates and marker requests are complete, with the revision and authentication state
     LIVE       a registration has joined a group and has all its events below a revision

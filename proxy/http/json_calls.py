@@ -1,6 +1,6 @@
 """Adapts the proxy's gRPC handlers to the JSON gateway, so JSON clients get the same identity and limits.
 
-`kvorum.json_api` has no connection objects, but the handlers need one to identify the caller. Each call gets a stand-in.
+`kvorum.json_api` has no connection objects, but handlers need one to identify the caller. Each call gets a stand-in.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ def test_released_lock_passes_to_the_waiter(v2_server, client):
 def test_client_discovers_members_and_survives_leader_loss():
     with start_kvorum_cluster(3, FLAGS) as cluster:
         leader = cluster.wait_for_leader()
-        wait_until(lambda: len(connect(leader).serve_machines) == 3, "all members to publish")
+        wait_until(lambda: len(connect(leader).machines) == 3, "all members to publish")
         client = connect(leader, allow_reconnect=True)
         assert {member["name"] for member in client.members.values()} == {"m1", "m2", "m3"}
         assert client.leader["name"] == leader.name and len(client.leader_stats["followers"]) == 2

@@ -73,7 +73,8 @@ def test_cluster_stays_linearizable_under_random_faults(tmp_path: Path) -> None:
                 healed_s = time.monotonic()
                 after_begin, after_end = wait_for_next_write(clients, began_s), wait_for_next_write(clients, ended_s)
                 print(
-                    f"{description} for {ended_s - began_s:.1f} s: writes answered {after_begin:.2f} s after its beginning, "
+                    f"{description} for {ended_s - began_s:.1f} s: "
+                    f"writes answered {after_begin:.2f} s after its beginning, "
                     f"{after_end:.2f} s after its end (over after {healed_s - ended_s:.2f} s)"
                 )
         finally:

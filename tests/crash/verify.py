@@ -78,7 +78,8 @@ def _differences(name: str, expected: list[Revision], log: list[Revision]) -> li
         (pair for pair in zip(expected, log, strict=False) if pair[0] != pair[1]), "the end of the shorter"
     )
     return [
-        f"the log of {name} is not what the first watcher had: {len(log)} and {len(expected)} revisions, {first_difference}"
+        f"the log of {name} is not what the first watcher had: "
+        f"{len(log)} and {len(expected)} revisions, {first_difference}"
     ]
 
 

@@ -62,8 +62,12 @@ _CHECK_ONLY_EVENTS: Final = frozenset({"test_WE12_revoke_deletes_all_lease_keys_
 _COUNTS_REVISIONS: Final = "counts revisions, which are cluster-wide"
 _HASHES_STORE: Final = "hashes the whole store, which tenants may not do and which holds other tenants' keys"
 EXCLUSIVE_STORE_TESTS: Final = {
-    "test_L20_revoke_deletes_the_keys_in_one_revision": f"{_COUNTS_REVISIONS}; WE12 checks the deletes through their events",
-    "test_C1_C3_compact_rejects_future_and_compacted_revisions_and_returns_current": f"{_COUNTS_REVISIONS}; and tenants may not call Compact",
+    "test_L20_revoke_deletes_the_keys_in_one_revision": (
+        f"{_COUNTS_REVISIONS}; WE12 checks the deletes through their events"
+    ),
+    "test_C1_C3_compact_rejects_future_and_compacted_revisions_and_returns_current": (
+        f"{_COUNTS_REVISIONS}; and tenants may not call Compact"
+    ),
     "test_H6_hashkv_rejects_future_and_compacted_revisions": _HASHES_STORE,
     "test_H6_H8_hashkv_at_compacted_revision_returns_hash_stored_by_compaction": _HASHES_STORE,
     "test_H7_hashkv_reports_the_hashed_revision": _HASHES_STORE,

@@ -21,7 +21,10 @@ def check_watch(watch: Watch, replay: Replay) -> Iterator[str]:
             yield f"a response of revision {received.revision} has an event of {last_revision}"
         expected = _expected_events(watch, replay, revision + 1, last_revision)
         if not _events_match(watch, list(received.events), expected, replay):
-            yield f"after revision {revision} it received {_format_events(received.events)} instead of {_format_events(expected)}"
+            yield (
+                f"after revision {revision} it received {_format_events(received.events)} "
+                f"instead of {_format_events(expected)}"
+            )
             return
         revision = max(revision, last_revision)
     missing = _expected_events(watch, replay, revision + 1, min(watch.seen_to, replay.last))

@@ -244,7 +244,8 @@ class FaultInjector:
         self._random.shuffle(members)
         split_index = self._random.randint(0, len(members))
         self._note(
-            f"cut apart: {[f'{first:x}' for first in members[:split_index]]} {[f'{first:x}' for first in members[split_index:]]}"
+            f"cut apart: {[f'{one:x}' for one in members[:split_index]]} "
+            f"{[f'{one:x}' for one in members[split_index:]]}"
         )
         for first in members[:split_index]:
             for other in members[split_index:]:

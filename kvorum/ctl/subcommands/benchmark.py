@@ -105,7 +105,10 @@ async def _check_quota(session: Session, connection: AsyncClient) -> None:
     if reason:
         sys.stderr.write(f"Warning: writing {format_size(needed)} without checking the storage quota: {reason}\n")
     elif 3 * needed > (free := max(0, status.dbSizeQuota - status.dbSize)):
-        text = f"the benchmark would write {format_size(needed)}, over a third of the free storage quota ({format_size(free)})"
+        text = (
+            f"the benchmark would write {format_size(needed)}, "
+            f"over a third of the free storage quota ({format_size(free)})"
+        )
         raise CommandFailed(text, hint="Lower --total, --keys or --value-size.")
 
 

@@ -203,8 +203,10 @@ async def retire(context: OperatorContext) -> None:
     description = await target.describe(v2=not context.session.keyspace)
     if description.entry.state != CatalogEntry.RETIRED:
         await context.confirm(
-            f"The {_subject(context)} at {description.header.cluster_id:x} ({state_name(description.entry)}, epoch {description.entry.epoch}, "
-            f"revision {description.header.revision}) will reject all clients. Only `replica promote --force` undoes that."
+            f"The {_subject(context)} at {description.header.cluster_id:x} "
+            f"({state_name(description.entry)}, epoch {description.entry.epoch}, "
+            f"revision {description.header.revision}) will reject all clients. "
+            "Only `replica promote --force` undoes that."
             + retirement_warning(description, await _other_keyspaces(context))
         )
         await recovery.retire(target, description.entry)

@@ -116,7 +116,9 @@ ROOT: Final = Command(
             "Start a program for every change of a key.",
             "KEY -- PROGRAM [ARGUMENT…]",
             *_WATCH_FLAGS,
-            long_help="The program gets ETCD_WATCH_ACTION, ETCD_WATCH_KEY, ETCD_WATCH_VALUE and ETCD_WATCH_MODIFIED_INDEX.",
+            long_help=(
+                "The program gets ETCD_WATCH_ACTION, ETCD_WATCH_KEY, ETCD_WATCH_VALUE and ETCD_WATCH_MODIFIED_INDEX."
+            ),
         ),
         _command(
             "members:cluster_health",

@@ -94,7 +94,8 @@ def in_lease(raft: Raft, message: Message) -> bool:
     ):
         return False
     raft.info(
-        f"{_describe_voter(raft)} ignored {_describe_request(message, 'from')} at term {raft.term}: lease is not expired "
+        f"{_describe_voter(raft)} ignored {_describe_request(message, 'from')} at term "
+        f"{raft.term}: lease is not expired "
         f"(remaining ticks: {raft.config.election_ticks - raft.election_elapsed})"
     )
     return True

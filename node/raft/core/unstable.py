@@ -66,7 +66,8 @@ class Unstable:
         elif local_term != term:
             self._log(
                 LogLevel.INFO,
-                f"entry at (index,term)=({index},{term}) mismatched with entry at ({index},{local_term}) in unstable log; "
+                f"entry at (index,term)=({index},{term}) mismatched with entry at "
+                f"({index},{local_term}) in unstable log; "
                 "ignoring",
             )
         else:

@@ -6,8 +6,9 @@ The sender writes a HEADER that lists all files, then the chunks of each file in
 | | per file: 8 size, 4 CRC-32C, 1 length of the name, the name |
 | CHUNK | 1 kind, 3 padding, 4 number of the file, 8 offset in it, 4 CRC-32C of the data, 4 padding; the data |
 
-The receiver responds with one POSITION (1 kind, 3 padding, 4 file number, 8 offset): the position to resume from after an
-interrupted stream. Status OK means that the snapshot is durable. A status in `PERMANENT_CODES` is permanent; others are retried.
+The receiver responds with one POSITION (1 kind, 3 padding, 4 file number, 8 offset): the position to resume from after
+an interrupted stream. Status OK means that the snapshot is durable. A status in `PERMANENT_CODES` is permanent; others
+are retried.
 """
 
 from __future__ import annotations

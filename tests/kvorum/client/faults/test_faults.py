@@ -76,7 +76,8 @@ def test_faults_cause_no_lost_or_repeated_event_and_no_lock_held_twice(cluster):
         check_writes(program, events)
     for resource in RESOURCES:
         print(
-            f"{resource}: {check_mutual_exclusion(resource, [*programs.all, etcdctl], events)} turns, {etcdctl.hold_count(resource)} of etcdctl"
+            f"{resource}: {check_mutual_exclusion(resource, [*programs.all, etcdctl], events)} turns, "
+            f"{etcdctl.hold_count(resource)} of etcdctl"
         )
     print(f"{len(events)} events")
 
@@ -93,5 +94,6 @@ def inject_faults(scene):
         healed_at = time.monotonic()
         scene.programs.wait_for_progress()
         print(
-            f"{description}: over after {healed_at - began_at:.1f} s, all went on {time.monotonic() - healed_at:.1f} s later"
+            f"{description}: over after {healed_at - began_at:.1f} s, "
+            f"all went on {time.monotonic() - healed_at:.1f} s later"
         )

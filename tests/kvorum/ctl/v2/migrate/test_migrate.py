@@ -279,7 +279,8 @@ def test_migrate_from_kvorum_works_with_mtls_and_auth_on_both_sides(tmp_path, si
         line = (
             f"migrate --source https://{UNUSED_ADDRESS},{source_urls[0]} --source-cacert {source_ca} "
             f"--source-cert {source_files.certificate} --source-key {source_files.key} "
-            f"--endpoints https://{UNUSED_ADDRESS},{','.join(urls)} --cacert {ca} --cert {files.certificate} --key {files.key}"
+            f"--endpoints https://{UNUSED_ADDRESS},{','.join(urls)} --cacert {ca} --cert "
+            f"{files.certificate} --key {files.key}"
         )
         login = {"KVORUMCTL_SOURCE_USER": "root:old"}
         assert "source: 110" in command(f"{line} --into v2 --source-user root:wrong").error
