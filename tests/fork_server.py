@@ -30,6 +30,7 @@ PRELOADED = {
         "kvorum.node.watch.process",
         "kvorum.node.front.process",
     ),
+    "tests.node.member": ("kvorum.node.__main__", "tests.node.children"),
     "kvorum.proxy": ("kvorum.proxy.command", "kvorum.proxy.supervisor", "kvorum.proxy.process"),
     "kvorum.gateway": ("kvorum.gateway.command", "kvorum.gateway.process"),
     "kvorum.ctl.command": ("kvorum.ctl.command", "kvorum.ctl.session", "kvorum.ctl.subcommands.*"),

@@ -1,14 +1,16 @@
 """Shared servers of the differential tests, and the choice of servers that each test runs against."""
 
 import contextlib
+import zlib
 from collections.abc import Callable, Iterator
 from functools import cache
 
 import pytest
 
 from loadtest.harness.launcher import Kind, Server
-from tests.differential import behind_proxy
+from tests.differential import routes
 from tests.differential.realm import Realm
+from tests.differential.routes import KEYSPACE, PROXIED, TENANT, ExternalProxy
 from tests.differential.side import Side
 from tests.servers import SUBJECT, etcd_server, kvorum_server, start, start_proxy_and_gateway
 
@@ -16,39 +18,63 @@ __all__ = ["etcd_server", "kvorum_server"]
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Runs each test against both servers unless etcd is known to differ, and against kvorum also through a proxy."""
+    """Runs each test against both servers unless etcd is known to differ, and against kvorum on its other routes."""
     if "kind" not in metafunc.fixturenames:
         return
     differs = hasattr(metafunc.function, "differs")
-    routes: list[tuple[Kind, str]] = []
-    if not (differs and SUBJECT is Kind.ETCD):
-        routes.append((Kind.KVORUM, "kvorum_server"))
+    kinds = [] if differs and SUBJECT is Kind.ETCD else [Kind.KVORUM]
     if not differs:
-        routes.append((Kind.ETCD, "etcd_server"))
+        kinds.append(Kind.ETCD)
+    # A run against etcd checks the test's expectations, not kvorum's code.
     if "route" not in metafunc.fixturenames:
-        metafunc.parametrize("kind", [pytest.param(kind, id=kind.value, marks=_marks(kind)) for kind, _ in routes])
+        metafunc.parametrize("kind", [_param(kind.name.lower(), kind is Kind.KVORUM, kind) for kind in kinds])
         return
-    if behind_proxy.runs_through_proxy(metafunc) and SUBJECT is Kind.KVORUM:
-        routes.append((Kind.KVORUM, "proxied_server"))
+    direct = {f"{kind.name.lower()}_server": kind for kind in kinds}
+    indirect = routes.indirect_routes(metafunc) if SUBJECT is Kind.KVORUM else []
+    chosen = indirect[zlib.crc32(metafunc.function.__name__.encode()) % len(indirect)] if indirect else None
     metafunc.parametrize(
         ("kind", "route"),
-        [pytest.param(kind, route, id=route.removesuffix("_server"), marks=_marks(kind)) for kind, route in routes],
+        [_param(route, kind is Kind.KVORUM, kind, route) for route, kind in direct.items()]
+        + [_param(route, route == chosen, Kind.KVORUM, route) for route in indirect],
     )
 
 
-def _marks(kind: Kind) -> list[pytest.MarkDecorator]:
-    """A run against etcd checks the test's expectations, not kvorum's code."""
-    return [pytest.mark.full] if kind is Kind.ETCD else []
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """A run at an external proxy has only the tests that use it."""
+    if routes.EXTERNAL_PROXY is not None:
+        items[:] = [
+            item
+            for item in items
+            if hasattr(item, "callspec") and item.callspec.params.get("route") in (KEYSPACE, TENANT)
+        ]
+
+
+def _param(name: str, is_in_make_test: bool, *values: object):
+    return pytest.param(*values, id=name.removesuffix("_server"), marks=() if is_in_make_test else pytest.mark.full)
 
 
 @pytest.fixture(scope="package")
-def proxied_server(request: pytest.FixtureRequest) -> Iterator[Server | behind_proxy.ExternalProxy]:
-    """The shared kvorum, behind a gateway and a proxy; or the proxy that KVORUM_PROXY names."""
-    if behind_proxy.EXTERNAL_PROXY is not None:
-        yield behind_proxy.EXTERNAL_PROXY
-        return
-    with start_proxy_and_gateway(request.getfixturevalue("kvorum_server")) as proxy:
+def proxied_server(kvorum_server: Server) -> Iterator[Server]:
+    with start_proxy_and_gateway(kvorum_server) as proxy:
         yield proxy
+
+
+@pytest.fixture(scope="package")
+def keyspace_server() -> Iterator[Server | ExternalProxy]:
+    if routes.EXTERNAL_PROXY is not None:
+        yield routes.EXTERNAL_PROXY
+        return
+    with start(Kind.KVORUM) as member, routes.start_keyspace_proxy(member) as proxy:
+        yield proxy
+
+
+@pytest.fixture(scope="package")
+def tenant_server() -> Iterator[ExternalProxy]:
+    if routes.EXTERNAL_PROXY is not None:
+        yield routes.EXTERNAL_PROXY
+        return
+    with start(Kind.KVORUM) as member, routes.start_tenant_proxy(member, namespace="tenant/") as proxy:
+        yield ExternalProxy(proxy.address, member.address)
 
 
 @pytest.fixture
@@ -61,8 +87,7 @@ def server(route: str, request: pytest.FixtureRequest) -> Server:
 @pytest.fixture
 def api(kind: Kind, server: Server, route: str) -> Iterator[Side]:
     """The shared server, under a key prefix of the test's own."""
-    is_shared = route == "proxied_server" and not behind_proxy.SECOND_KEYSPACE
-    with Side(kind, server, behind_proxy.EXTERNAL_PROXY if is_shared else None) as side:
+    with Side(kind, server, server if route == TENANT else None) as side:
         if side.shared is None:
             side.revoke_all()  # tests count revisions, and an earlier test's expiring lease or cancelled lock adds one
         yield side
@@ -76,29 +101,25 @@ def fresh(kind: Kind) -> Iterator[Side]:
 
 
 @pytest.fixture(scope="module")
-def auth_servers() -> Iterator[Callable[[Kind], Server]]:
-    """Servers dedicated to one module, because enabling authentication locks out other tests."""
+def auth_address() -> Iterator[Callable[[Kind, str], str]]:
+    """Servers dedicated to one module and route, because enabling authentication locks out other tests."""
     with contextlib.ExitStack() as stack:
-        yield cache(lambda kind: stack.enter_context(start(kind)))
 
+        @cache
+        def address(kind: Kind, route: str) -> str:
+            if routes.SECOND_KEYSPACE:
+                return routes.SECOND_KEYSPACE
+            server = stack.enter_context(start(kind))
+            start_in_front = {PROXIED: start_proxy_and_gateway, KEYSPACE: routes.start_keyspace_proxy}.get(route)
+            return (stack.enter_context(start_in_front(server)) if start_in_front else server).address
 
-@pytest.fixture(scope="module")
-def auth_proxy(auth_servers: Callable[[Kind], Server]) -> Iterator[Server]:
-    """A gateway and a proxy in front of the dedicated kvorum."""
-    if behind_proxy.SECOND_KEYSPACE:
-        yield behind_proxy.ExternalProxy(behind_proxy.SECOND_KEYSPACE, "")
-        return
-    with start_proxy_and_gateway(auth_servers(Kind.KVORUM)) as proxy:
-        yield proxy
+        yield address
 
 
 @pytest.fixture
-def realm_off(
-    kind: Kind, route: str, auth_servers: Callable[[Kind], Server], request: pytest.FixtureRequest
-) -> Iterator[Realm]:
+def realm_off(kind: Kind, route: str, auth_address: Callable[[Kind, str], str]) -> Iterator[Realm]:
     """A server without keys, users and roles."""
-    server = request.getfixturevalue("auth_proxy") if route == "proxied_server" else auth_servers(kind)
-    realm = Realm(kind, server.address)
+    realm = Realm(kind, auth_address(kind, route))
     realm.reset()
     yield realm
     realm.close()

@@ -28,8 +28,8 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.ranges import end_of_prefix
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import OK, Api, WatchStream
-from tests.differential.behind_proxy import ExternalProxy
 from tests.differential.exceptions import EXCEPTIONS
+from tests.differential.routes import ExternalProxy
 
 Test = TypeVar("Test", bound=Callable[..., None])
 _prefixes = itertools.count()

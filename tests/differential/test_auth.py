@@ -15,6 +15,7 @@ from kvorum.pb.auth_pb2 import Permission, UserAddOptions
 from kvorum.ranges import FROM_KEY
 from loadtest.harness.launcher import Kind
 from tests.calls import OK, Api
+from tests.differential.routes import PROXIED
 from tests.differential.side import Side, delete_op, differs, put_op, range_op, txn_op
 from tests.servers import start, start_proxy_and_gateway
 
@@ -87,7 +88,7 @@ def auth_server_factory() -> Iterator[Callable[[Kind, str], AuthServer]]:
         @cache
         def get_server(kind: Kind, route: str) -> AuthServer:
             server = stack.enter_context(start(kind))
-            if route == "proxied_server":
+            if route == PROXIED:
                 server = stack.enter_context(start_proxy_and_gateway(server))
             created = AuthServer(server.address)
             stack.callback(created.close)

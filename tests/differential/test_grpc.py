@@ -20,7 +20,7 @@ from kvorum.errors import Code, Status
 from kvorum.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, RangeResponse, StatusRequest
 from tests.calls import OK
-from tests.differential.behind_proxy import EXTERNAL_PROXY
+from tests.differential.routes import EXTERNAL_PROXY
 from tests.differential.side import Side, differs
 
 RANGE = "/etcdserverpb.KV/Range"

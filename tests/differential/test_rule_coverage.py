@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from tests.differential.behind_proxy import EXCLUSIVE_STORE_TESTS
+from tests.differential.routes import EXCLUSIVE_STORE_TESTS
 
 RULE_COUNTS = {
     "P": 20,

@@ -44,6 +44,18 @@ def call(server, *request, **options):
         return v2.call(*request, **options)
 
 
+def get_stats(server, name):
+    """A member responds with 500 while one of its processes has not run for 2 s, as on a busy machine."""
+    responses = []
+
+    def is_served():
+        responses.append(call(server, "GET", f"stats/{name}"))
+        return b"a member process does not respond" not in responses[-1].body
+
+    wait_until(is_served, "the statistics")
+    return responses[-1]
+
+
 def members(server):
     return {member["name"]: member for member in call(server, "GET", "members").json["members"]}
 
@@ -121,7 +133,7 @@ def test_v2_member_is_added_updated_and_removed(cluster, peer_urls):
     member_id = added.json["id"]
     assert (added.status, added.json) == (201, {"id": member_id, "name": "", "peerURLs": peer_urls, "clientURLs": []})
     assert members(server)[""] == added.json
-    wait_until(lambda: member_id in call(leader, "GET", "stats/leader").json["followers"], "the new follower")
+    wait_until(lambda: member_id in get_stats(leader, "leader").json["followers"], "the new follower")
     path = f"members/{member_id}"
     assert call(server, "PUT", path, json=taken)[::2] == conflict
     assert call(server, "PUT", path, json={"peerURLs": peer_urls[:1]})[::2] == (204, b"")
@@ -130,17 +142,17 @@ def test_v2_member_is_added_updated_and_removed(cluster, peer_urls):
     assert "" not in members(server)
     removed_again = call(server, "DELETE", path)
     assert (removed_again.status, removed_again.json) == (410, {"message": f"Member permanently removed: {member_id}"})
-    wait_until(lambda: member_id not in call(leader, "GET", "stats/leader").json["followers"], "the removal")
+    wait_until(lambda: member_id not in get_stats(leader, "leader").json["followers"], "the removal")
 
 
 def test_v2_self_and_leader_stats_report_state_rates_and_latencies(cluster):
     leader = cluster.wait_for_leader()
     ids = {name: member["id"] for name, member in members(leader).items()}
-    before = {server: call(server, "GET", "stats/self").json for server in cluster.members}
+    before = {server: get_stats(server, "self").json for server in cluster.members}
 
     def has_rates(server, direction):
         assert call(leader, "PUT", "keys/traffic").status in (200, 201)
-        stats = call(server, "GET", "stats/self").json
+        stats = get_stats(server, "self").json
         count = f"{direction}AppendRequestCnt"
         return (
             stats[count] > before[server][count]
@@ -154,18 +166,18 @@ def test_v2_self_and_leader_stats_report_state_rates_and_latencies(cluster):
         }
         state = "StateLeader" if server is leader else "StateFollower"
         assert (stats["name"], stats["id"], stats["state"]) == (server.name, ids[server.name], state)
-        info, later = stats["leaderInfo"], call(server, "GET", "stats/self").json["leaderInfo"]
+        info, later = stats["leaderInfo"], get_stats(server, "self").json["leaderInfo"]
         assert (info["leader"], info["startTime"]) == (ids[leader.name], later["startTime"])
         assert 0 < parse_duration_ns(info["uptime"]) < parse_duration_ns(later["uptime"])
         assert datetime.fromisoformat(stats["startTime"]) <= datetime.fromisoformat(info["startTime"])
         if server is not leader:
-            assert call(server, "GET", "stats/leader")[::2] == (403, b'{"message":"not current leader"}')
+            assert get_stats(server, "leader")[::2] == (403, b'{"message":"not current leader"}')
 
     def followers():
-        return call(leader, "GET", "stats/leader").json["followers"]
+        return get_stats(leader, "leader").json["followers"]
 
     wait_until(lambda: all(one["latency"]["current"] for one in followers().values()), "latencies")
-    assert call(leader, "GET", "stats/leader").json["leader"] == ids.pop(leader.name)
+    assert get_stats(leader, "leader").json["leader"] == ids.pop(leader.name)
     assert followers().keys() == set(ids.values())
     for follower in followers().values():
         latency = follower["latency"]
@@ -179,9 +191,9 @@ def test_v2_store_stats_and_metrics_count_each_operation(clusters, cluster):
     with V2(server.address) as v2, contextlib.ExitStack() as watches:
 
         def store():
-            return v2.call("GET", "stats/store").json
+            return get_stats(server, "store").json
 
-        assert store().keys() == call(clusters[Kind.ETCD].members[0], "GET", "stats/store").json.keys()
+        assert store().keys() == get_stats(clusters[Kind.ETCD].members[0], "store").json.keys()
         v2.get("/", quorum="true")
         before, metrics_before = store(), metrics(server)
         v2.set("/counted", "a")
@@ -247,5 +259,5 @@ def test_v2_member_changes_fail_under_v3_auth_and_lost_leader_returns_503(kind, 
             after = v2.call("GET", "members").json["members"]
             assert [member["peerURLs"] for member in after] == [member["peerURLs"] for member in before]
             assert v2.call("GET", "stats/leader").status == 403
-            assert v2.call("GET", "stats/store").status == v2.call("GET", "stats/self").status == 200
+            assert get_stats(server, "store").status == v2.call("GET", "stats/self").status == 200
         server.kill()

@@ -22,7 +22,8 @@ from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
 
 DEADLINE_S = 30.0
-LIMITS = ClientLimits(connect_timeout_s=5.0, backoff_first_s=0.01, backoff_max_s=0.05)
+LIMITS = ClientLimits(connect_timeout_s=5.0, backoff_first_s=0.01, backoff_max_s=0.05, max_stream_window_bytes=0)
+"""Windows do not grow with the first round trip, which takes any time on a busy machine."""
 
 
 class FakeMember:

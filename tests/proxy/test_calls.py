@@ -13,7 +13,7 @@ from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays, pass_through
 from kvorum.wire.client import Channel, RpcError
 from kvorum.wire.server import Server
-from tests.proxy.fake_member import FakeMember, StreamResult, poll_until, reusable_socket, with_members
+from tests.proxy.fake_member import LIMITS, FakeMember, StreamResult, poll_until, reusable_socket, with_members
 
 CHUNK = b"x" * 64 * 1024
 CHUNK_COUNT = 400
@@ -35,7 +35,7 @@ async def running_front(upstream: Upstream) -> AsyncIterator[ProxyFront]:
     server = Server(unary=unary, streams=relays.handlers_for((RANGE_STREAM, LOCK, OBSERVE)))
     sock = reusable_socket(0)
     listener = await asyncio.get_running_loop().create_server(server.protocol_factory, sock=sock)
-    channel = Channel(f"127.0.0.1:{sock.getsockname()[1]}")
+    channel = Channel(f"127.0.0.1:{sock.getsockname()[1]}", limits=LIMITS)
     try:
         yield ProxyFront(channel, relays)
     finally:

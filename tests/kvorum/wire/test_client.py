@@ -514,7 +514,8 @@ def test_slow_stream_reader_applies_backpressure_without_blocking_other_calls() 
     with Serving(unary={"/t.S/Echo": echo}, streams={"/t.S/Source": Source}) as serving:
 
         async def test() -> None:
-            channel = Channel(f"127.0.0.1:{serving.port}")
+            # Otherwise the window grows with the first round trip, which takes any time on a busy machine.
+            channel = Channel(f"127.0.0.1:{serving.port}", limits=ClientLimits(max_stream_window_bytes=0))
             call = channel.stream("/t.S/Source")
             await call.send(b"go")
             call.half_close()

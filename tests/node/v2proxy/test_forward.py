@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+from types import SimpleNamespace
 
 import orjson
 import pytest
@@ -36,7 +37,8 @@ class Rig:
         settings = config("--proxy=on", "--proxy-dial-timeout=0", *flags)
         log = Logger((lambda _, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
         self.endpoints, self.metrics = Endpoints(settings.v2_proxy.failure_wait_s, lambda _: None), Metrics()
-        pool, clients = Pool(TLS, settings.v2_proxy), ClientConnections(connections)
+        self.settings = SimpleNamespace(**settings.v2_proxy._asdict())
+        pool, clients = Pool(TLS, self.settings), ClientConnections(connections)
         self.forwarder = forward.Forwarder(self.endpoints, pool, self.metrics, 0, log)
         routes = Routes(self.endpoints, self.forwarder, self.metrics, read_only=settings.v2_proxy.mode == "readonly")
         serve = functools.partial(routes.serve_client, HttpAccess(cors=settings.cors, hosts=settings.host_whitelist))
@@ -206,10 +208,14 @@ async def test_truncated_upstream_response_is_not_completed_for_client(rig):
 
 @in_loop
 async def test_read_timeout_closes_watch_and_fails_unresponsive_member(rig):
-    await rig.start("--proxy-read-timeout=300")
+    await rig.start("--proxy-read-timeout=60000")
+    assert rig.settings.read_timeout_s == 60
     member = await rig.member()
     client, _ = await rig.send("GET /k?wait=true")
-    (await next_request(member))[1].write(STREAM)
+    _, writer = await next_request(member)
+    # The proxy already waits for the head, so only the reads that get no data have the short timeout.
+    rig.settings.read_timeout_s = 0.05
+    writer.write(STREAM)
     assert await status(client) == 200
     assert await client.read() == b""
     assert await status((await rig.send("GET /k"))[0]) == 502

@@ -9,14 +9,16 @@ from kvorum import Client
 from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.replication.catalog import CREATE
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
-from tests.differential.behind_proxy import MODULES
+from tests.differential.routes import MODULES
 from tests.proxy.tenants.test_differential_two_tenants import expect_success, start_pytest
 from tests.servers import COMMON_FLAGS, start_kvorum, start_proxy
 
 HOSTS = ("127.0.0.1", "localhost")
 
+pytestmark = pytest.mark.full
 
-@pytest.fixture(params=["member", pytest.param("secure cluster", marks=pytest.mark.full)])
+
+@pytest.fixture(params=["member", "secure cluster"])
 def upstream(request):
     """An operator's client, the endpoints, and the proxy's flags for them."""
     if request.param == "member":

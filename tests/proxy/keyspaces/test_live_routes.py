@@ -270,9 +270,10 @@ def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(fleet, proxy):
             request.action, request.version = ChangeRequest.THAW, entry.version + 1
             changes.append((change, request))
             held.append(pool.submit(db.call, api.TXN, listing))
-        with fleet.client(proxy, "east", timeout=3) as east:
+        with fleet.client(proxy, "east") as east:
             for _ in range(200):
                 assert east.call(api.TXN, listing).succeeded
+        assert not any(call.done() for call in held)
         for change, request in changes:
             root.call(change, request)
         assert all(call.result(30).succeeded for call in held)

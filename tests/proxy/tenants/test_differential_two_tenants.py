@@ -1,7 +1,7 @@
 """Two tenants of one proxy run the differential tests of keys, watches, leases and compaction concurrently, with the
 same key names.
 
-`tests/differential/behind_proxy.py` lists the tests that cannot run beside another tenant, and why.
+`tests/differential/routes.py` lists the tests that cannot run beside another tenant, and why.
 """
 
 import os
@@ -25,6 +25,8 @@ tenants:
 """
 DEADLINE_S = 300.0
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture
 def proxies(kvorum_server: Server, direct: Api, tmp_path: Path) -> Iterator[tuple[str, str]]:
@@ -42,9 +44,9 @@ def start_pytest(proxy: str, rows: tuple[str, ...], **environment: str) -> subpr
     """Runs these differential test files through the proxy."""
     files = [f"tests/differential/test_{name}.py" for name in rows]
     return subprocess.Popen(
-        [sys.executable, "-m", "pytest", "--tb=short", "-p", "no:cacheprovider", "-k", "proxied", *files],
+        [sys.executable, "-m", "pytest", "--tb=short", "-p", "no:cacheprovider", *files],
         cwd=ROOT,
-        env={**os.environ, **environment, "KVORUM_PROXY": proxy},
+        env={**os.environ, **environment, "KVORUM_PROXY": proxy, "KVORUM_FULL": "1", "KVORUM_FULL_ONLY": ""},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -73,7 +75,6 @@ def test_two_tenants_pass_differential_suite_concurrently(proxies: tuple[str, st
     expect_success(*(start_pytest(proxy, rows) for proxy in proxies))
 
 
-@pytest.mark.full
 def test_compaction_does_not_affect_tenant_reading_no_history(proxies: tuple[str, str], kvorum_server: Server) -> None:
     """An administrator compacts for the first tenant, while the second runs tests that read no history (unlike
     RangeStream and the `prev_kv` of events)."""

@@ -1,12 +1,27 @@
-"""Selects the rule tests that also run through a gateway and a proxy: all except HTTP tests and calls that a proxy
-serves itself."""
+"""The indirect routes of a rule test to kvorum: through a gateway and a proxy, in a keyspace, or as a prefix tenant.
 
+Each test runs directly and, in `make test`, on one of these. `make test-full` runs it on all that apply.
+"""
+
+import contextlib
 import inspect
+import itertools
+import json
 import os
 import re
+import tempfile
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 import pytest
+
+from kvorum import Client
+from kvorum.pb.operator_pb2 import CreateRequest
+from kvorum.replication.catalog import CREATE
+from loadtest.harness.launcher import Server
+from tests.servers import start_proxy
+
+PROXIED, KEYSPACE, TENANT = "proxied_server", "keyspace_server", "tenant_server"
 
 MODULES: Final = frozenset(
     f"tests.differential.test_{name}"
@@ -30,7 +45,7 @@ MODULES: Final = frozenset(
 
 
 class ExternalProxy(NamedTuple):
-    """An already running proxy that another test run uses concurrently."""
+    """A proxy that other clients may use concurrently."""
 
     address: str
     member: str
@@ -79,25 +94,53 @@ leases or need an empty store have a dedicated server and never run through a pr
 _SERVED_BY_PROXY: Final = re.compile(r"MemberListRequest|\bmembers\(|member_id\(|/version|/v3/")
 """Source text that marks a test of a call that a proxy serves itself (PX1) or does not serve."""
 
-
-def runs_through_proxy(metafunc: pytest.Metafunc) -> bool:
-    """Whether the test also runs through a proxy. At a shared proxy it must tolerate concurrent writes."""
-    if metafunc.module.__name__ not in MODULES:
-        return False
-    source = inspect.getsource(metafunc.function)
-    if _SERVED_BY_PROXY.search(source) is not None:
-        return False
-    if SECOND_KEYSPACE:
-        return _CLUSTER_LEVEL_CALL.search(source) is None
-    if {"realm_off", "auth_server"} & set(metafunc.fixturenames) and EXTERNAL_PROXY is not None:
-        return False  # enabling authentication would lock out the other tenants
-    return EXTERNAL_PROXY is None or _tolerates_other_tenants(metafunc, source, EXTERNAL_PROXY)
+_NOT_FOR_TENANTS: Final = ("_auth", "_grpc", "_maintenance", "_members", "_revisions", "_users")
 
 
-def _tolerates_other_tenants(metafunc: pytest.Metafunc, source: str, shared: ExternalProxy) -> bool:
+def indirect_routes(metafunc: pytest.Metafunc) -> list[str]:
+    """The routes that apply to a test, as names of fixtures. A run at an external proxy has only that proxy's."""
+    module, fixtures = metafunc.module.__name__, set(metafunc.fixturenames)
+    source = inspect.getsource(metafunc.function) if module in MODULES else ""
+    if not source or _SERVED_BY_PROXY.search(source):
+        return []
+    routes = [PROXIED]
+    if not _CLUSTER_LEVEL_CALL.search(source) and "auth_server" not in fixtures:
+        routes.append(KEYSPACE)
+    if not module.endswith(_NOT_FOR_TENANTS) and "realm_off" not in fixtures and _tolerates_tenants(metafunc, source):
+        routes.append(TENANT)
+    if EXTERNAL_PROXY is None:
+        return routes
+    return [route for route in routes if route == (KEYSPACE if SECOND_KEYSPACE else TENANT)]
+
+
+def _tolerates_tenants(metafunc: pytest.Metafunc, source: str) -> bool:
     name = metafunc.function.__name__
     if _COMPACT_CALL in source:
-        return shared.member != ""
+        return EXTERNAL_PROXY is None or EXTERNAL_PROXY.member != ""
     if metafunc.module.__name__.endswith(("_lease", "_compact_hash")):
         return name not in EXCLUSIVE_STORE_TESTS
     return name in _CHECK_ONLY_EVENTS or _NEEDS_EXCLUSIVE_STORE.search(source) is None
+
+
+_keyspace_numbers = itertools.count(1)
+
+
+@contextlib.contextmanager
+def start_keyspace_proxy(member: Server) -> Iterator[Server]:
+    """A proxy that leads to a new keyspace."""
+    number = next(_keyspace_numbers)
+    name = f"keyspace{number}"
+    with Client(member.address, timeout=30) as operator:
+        operator.call(CREATE, CreateRequest(name=name, nonce=number, lineage=number, settings={"quota_bytes": 2 << 30}))
+    with start_tenant_proxy(member, keyspace=name) as proxy:
+        yield proxy
+
+
+@contextlib.contextmanager
+def start_tenant_proxy(member: Server, **tenant: str) -> Iterator[Server]:
+    """A proxy at which every client is this tenant."""
+    with tempfile.NamedTemporaryFile("w") as file:
+        json.dump({"tenants": [{"name": "tenant", "authorities": ["127.0.0.1", "localhost"], **tenant}]}, file)
+        file.flush()
+        with start_proxy([member.address], {"namespaces-file": file.name}) as proxy:
+            yield proxy
