@@ -10,7 +10,7 @@ PARALLEL = --numprocesses=$(or $(JOBS),4) --dist=loadfile --no-loadscope-reorder
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster tenants moves test test-full test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts cutover sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts cutover sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -42,12 +42,15 @@ cluster: $(VENV)/installed  ## three members on 127.0.0.1:2379, 22379 and 32379,
 tenants: $(VENV)/installed  ## two clusters and a proxy with two keyspace tenants on port 23790, with temporary data
 	exec $(BIN)/python -m ops.local_tenants $(ARGS)
 
-test: lint  ## the whole test suite, with lint and types; JOBS=4 files at a time
+test: lint  ## lint, types and all tests except those marked `full`; JOBS=4 files at a time
 	$(MAKE) --no-print-directory --jobs=2 types compiled-tests
 	$(BIN)/python -m pytest $(PARALLEL) --durations=20 $(ARGS)
 
 test-full:  ## `make test` with three times the random cases, and the tests marked `full`
 	KVORUM_FULL=1 $(MAKE) --no-print-directory test
+
+test-extra: $(VENV)/installed-test  ## only what `make test-full` adds to `make test`
+	KVORUM_FULL=1 KVORUM_FULL_ONLY=1 $(BIN)/python -m pytest $(PARALLEL) --durations=20 $(ARGS)
 
 test-fast: lint types  ## lint, types and the tests without real processes or long simulations
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not live and not long' $(ARGS)
@@ -111,7 +114,7 @@ sim: $(VENV)/installed-test  ## simulated clusters, raft cores and cutovers: SEE
 	$(if $(SEED),,KVORUM_RAFT_SEEDS=$(or $(SEEDS),1000) $(BIN)/python -m pytest tests/node/raft/test_core_properties.py)
 	$(if $(SEED),,KVORUM_REPLICATION_ROUNDS=$(or $(ROUNDS),10) $(BIN)/python -m pytest tests/kvorum/replication/test_*simulation.py)
 
-upgrade:  ## constraints.txt with the newest versions that pyproject.toml allows, and the whole suite with them
+upgrade:  ## constraints.txt with the newest versions that pyproject.toml allows, and `make test` with them
 	rm -rf $(VENV)
 	$(MAKE) $(VENV)/installed-test $(VENV)/installed-docs CONSTRAINTS=
 	{ sed -n '/^#/p' constraints.txt; $(PIP) freeze --all --exclude-editable --exclude pip; } > $(VENV)/constraints.txt

@@ -12,9 +12,9 @@ from hypothesis import HealthCheck, settings
 
 from loadtest.harness.launcher import BUILD_CACHE_DIR
 from tests import fork_server, temporary_files
-from tests.live import is_live, is_long
+from tests.live import has_rounds, is_live, is_long
 from tests.scheduling import Controller, Worker
-from tests.seeds import FRESH, FULL, seed
+from tests.seeds import FRESH, FULL, FULL_ONLY, seed
 from tests.servers import attach_logs
 from tests.temporary_files import tmp_path
 
@@ -57,10 +57,15 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     temporary_files.select_for(item.path)
 
 
+def _is_selected(item: pytest.Item) -> bool:
+    if item.get_closest_marker("full"):
+        return FULL
+    return not FULL_ONLY or has_rounds(item.path)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not FULL:
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("full")])
-        items[:] = [item for item in items if not item.get_closest_marker("full")]
+    config.hook.pytest_deselected(items=[item for item in items if not _is_selected(item)])
+    items[:] = filter(_is_selected, items)
     for item in items:
         if is_live(item.path):
             item.add_marker(pytest.mark.live)

@@ -39,6 +39,12 @@ def is_long(path: Path) -> bool:
     return any(path.is_relative_to(ROOT / "tests" / name) for name in LONG)
 
 
+@cache
+def has_rounds(path: Path) -> bool:
+    """Whether a file has tests with more random cases in `make test-full`."""
+    return re.search(r"\brounds\(", path.read_text()) is not None
+
+
 _IMPORT = re.compile(r"^ *(?:from ([\w.]+) )?import (\([^)]*\)|.+)", re.MULTILINE)
 """Read as text: to parse all tests would take each worker seconds."""
 

@@ -8,6 +8,9 @@ FRESH = os.environ.get("KVORUM_FRESH_SEEDS") == "1"
 FULL = os.environ.get("KVORUM_FULL") == "1"
 """Set by `make test-full`."""
 
+FULL_ONLY = os.environ.get("KVORUM_FULL_ONLY") == "1"
+"""Set by `make test-extra`, which leaves out what `make test` has."""
+
 
 def rounds(full: int, variable: str = "") -> int:
     """The number of random cases: that of the environment variable, else `full`, or a third of it in `make test`."""

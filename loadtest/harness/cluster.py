@@ -24,7 +24,7 @@ class RejectedError(Exception):
 
 
 def call_json(address: str, path: str, request: Mapping[str, Any], timeout_s: float = REQUEST_TIMEOUT_S) -> Any:
-    """Makes a call through the JSON gateway. Raises RefusedError for an API error, or OSError without a response."""
+    """Makes a call through the JSON gateway. Raises RejectedError for an API error, or OSError without a response."""
     connection = http.client.HTTPConnection(address, timeout=timeout_s)
     try:
         connection.request("POST", path, json.dumps(request))

@@ -91,7 +91,7 @@ class KeyspaceTransport:
 
 
 class NonHoldingTransport:
-    """A view of a KeyspaceTransport that leaves rejections to the caller. See `Unheld`."""
+    """A view of a KeyspaceTransport that leaves rejections to the caller. See `NonHoldingUpstream`."""
 
     def __init__(self, transport: KeyspaceTransport) -> None:
         self._transport = transport

@@ -112,7 +112,8 @@ PROGRAMS = {
 
 SLOW_STOP_COMMAND = [
     *(sys.executable, "-c"),
-    "import sys; from kvorum.gateway import command, process; process.STOP_S = 3600.0; command.main(sys.argv[1:])",
+    "import sys; from kvorum.gateway import command, process; "
+    "process.STOP_TIMEOUT_S += 3600; command.main(sys.argv[1:])",
 ]
 
 

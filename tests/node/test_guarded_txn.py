@@ -60,7 +60,7 @@ def test_fast_parser_declines_negative_revision_or_lease():
 def test_guarded_put_requires_read_write_permission_and_lease_key_access():
     def check(permission, key=b"k", lease=0):
         permissions = Permissions(False, [Permission(permType=permission, key=b"k")])
-        authorizer = Authorizer(Mock(rights=lambda _user: permissions), Mock(has_keys_within=lambda *_: False))
+        authorizer = Authorizer(Mock(permissions_for=lambda _user: permissions), Mock(has_keys_within=lambda *_: False))
         authorizer.check(Op.TXN, b"user", guarded(key, 1, b"v", lease).SerializeToString())
 
     check("READWRITE")

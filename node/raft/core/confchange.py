@@ -94,7 +94,7 @@ class TrackedMembers:
 def apply_simple(
     membership: TrackedMembers, changes: Iterable[SingleChange], make_progress: MakeProgress
 ) -> TrackedMembers:
-    """Applies changes without joint consensus. Raises ChangeRefused, for example if several voters change."""
+    """Applies changes without joint consensus. Raises ChangeRejected, for example if several voters change."""
     if membership.configuration.is_joint:
         raise ChangeRejected("can't apply simple config change in joint config")
     updated = membership.copy()
@@ -108,7 +108,7 @@ def apply_simple(
 def enter_joint(
     membership: TrackedMembers, changes: Iterable[SingleChange], make_progress: MakeProgress, *, auto_leave: bool
 ) -> TrackedMembers:
-    """The changes as a joint configuration. Raises ChangeRefused."""
+    """The changes as a joint configuration. Raises ChangeRejected."""
     if membership.configuration.is_joint:
         raise ChangeRejected("config is already joint")
     if not membership.configuration.incoming:
@@ -122,7 +122,7 @@ def enter_joint(
 
 
 def leave_joint(membership: TrackedMembers) -> TrackedMembers:
-    """Only the incoming voters remain, and the learners. Raises ChangeRefused when the configuration is not joint."""
+    """Only the incoming voters remain, and the learners. Raises ChangeRejected when the configuration is not joint."""
     if not membership.configuration.is_joint:
         raise ChangeRejected("can't leave a non-joint config")
     updated = membership.copy()
@@ -141,7 +141,7 @@ def leave_joint(membership: TrackedMembers) -> TrackedMembers:
 
 
 def change(membership: TrackedMembers, conf_change: ConfChange, make_progress: MakeProgress) -> TrackedMembers:
-    """The configuration after a proposed change. Raises ChangeRefused; same arguments, same result on every member."""
+    """The configuration after a proposed change. Raises ChangeRejected; same arguments, same result on every member."""
     if conf_change.leaves_joint:
         return leave_joint(membership)
     if conf_change.enters_joint:

@@ -46,7 +46,7 @@ def _rejection_reason(raft: Raft, change: ConfChange) -> str | None:
 
 
 def apply_change(raft: Raft, change: ConfChange) -> ConfState:
-    """Applies a committed change and returns the new configuration. Raises ChangeRefused with nothing modified."""
+    """Applies a committed change and returns the new configuration. Raises ChangeRejected with nothing modified."""
     tracker = raft.tracker
     last_index = raft.raft_log.last_index()
     updated = confchange.change(

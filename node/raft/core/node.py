@@ -175,7 +175,7 @@ class RawNode:
         """Applies a committed change and returns the new configuration. Call it for every change, in order.
 
         With asynchronous writes, call it for the Ready that delivers the entry, before `step` can accept a later
-        snapshot. Raises ChangeRefused with nothing modified, identically on every member.
+        snapshot. Raises ChangeRejected with nothing modified, identically on every member.
         """
         return membership.apply_change(self._raft, change)
 

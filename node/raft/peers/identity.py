@@ -53,7 +53,7 @@ class PeerIdentity:
         }
 
     def validate_sender(self, metadata: Metadata, removed: Collection[int]) -> int:
-        """Validates an incoming stream's metadata and returns the sender's ID. Raises StreamRefused.
+        """Validates an incoming stream's metadata and returns the sender's ID. Raises StreamRejected.
 
         Checks go from general to specific, so only a member of this cluster that addresses this member can learn of its
         removal.
@@ -86,7 +86,7 @@ def format_urls(urls: Iterable[str]) -> str:
 
 
 def sender_urls(metadata: Metadata) -> tuple[str, ...]:
-    """The sender's peer URLs; empty if absent. Raises StreamRefused."""
+    """The sender's peer URLs; empty if absent. Raises StreamRejected."""
     if URLS not in metadata:
         return ()
     try:

@@ -311,7 +311,7 @@ class SnapshotReceiver:
     # internals
 
     def _check_header(self, sender: int, message: bytes) -> Header | None:
-        """Validates the header; returns None if the snapshot is not needed. Raises StreamRefused."""
+        """Validates the header; returns None if the snapshot is not needed. Raises StreamRejected."""
         try:
             header = decode_header(message)
         except Malformed as error:
@@ -341,7 +341,7 @@ class SnapshotReceiver:
             stream.pause()
 
     def _supersede(self, current: _IncomingSnapshot, header: Header) -> None:
-        """Drops the current snapshot for a new one. Raises StreamRefused if it must be retained."""
+        """Drops the current snapshot for a new one. Raises StreamRejected if it must be retained."""
         snap = header.message
         assert snap.snapshot is not None
         newer = (snap.term, snap.snapshot.index) > (current.header.message.term, current.index)

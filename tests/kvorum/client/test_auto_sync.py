@@ -47,7 +47,7 @@ def test_auto_sync_ignores_errors_learners_and_plaintext_urls():
         Member(name="voter", clientURLs=["https://c:1"]),
     ]
     responses = [MemberListResponse(members=members[:count]) for count in (2, 3)]
-    core = Mock(current="c:1", ask=AsyncMock(side_effect=[Unavailable("down"), *responses, EOFError]))
+    core = Mock(current_endpoint="c:1", call=AsyncMock(side_effect=[Unavailable("down"), *responses, EOFError]))
     settings = Mock(endpoints=())
     with pytest.raises(EOFError):
         asyncio.run(sync_endpoints_forever(core, settings, 0))

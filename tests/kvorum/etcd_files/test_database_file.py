@@ -108,7 +108,7 @@ def test_one_valid_meta_page_is_enough(large):
 @settings(max_examples=rounds(300), deadline=None)
 @given(data=st.data())
 def test_corrupted_file_is_read_or_rejected_without_looping(tmp_path_factory, data):
-    """No cycle and no crash: the read returns rows or raises `Damaged`."""
+    """No cycle and no crash: the read returns rows or raises `CorruptFile`."""
     rows = {b"%08d" % number: bytes(50) for number in range(300)}
     path = write_file(tmp_path_factory, {b"key": rows, b"meta": {}})
     content = bytearray(path.read_bytes())

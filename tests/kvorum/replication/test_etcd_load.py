@@ -23,7 +23,7 @@ async def test_idle_replicator_adds_at_most_one_etcd_raft_entry_per_10_s():
 
 @simulated
 async def test_frequent_compactions_trigger_one_hashkv_per_verify_interval(monkeypatch):
-    monkeypatch.setattr(session, "ETCD_VERIFY_S", 30, raising=False)
+    monkeypatch.setattr(session, "ETCD_VERIFY_S", 30)
     world = quiet_world(Etcd)
     process = Process(world)
     process.follow()
