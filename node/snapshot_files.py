@@ -12,7 +12,7 @@
 
 The snapshot's WAL record is the commit point: raft renames `.received` to `.db` only once it is durable, and apply
 considers only `.db`. So both can start concurrently, and no interleaving or crash installs an unrecorded snapshot or
-loses a recorded one (docs/architecture.md, "Snapshots").
+loses a recorded one (docs/internals/storage.md, "Snapshots").
 """
 
 from __future__ import annotations

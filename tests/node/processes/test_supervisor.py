@@ -1,5 +1,5 @@
-"""A member's processes start and stop together (docs/architecture.md, behaviour S49-S54): real processes, with stub
-children."""
+"""A member's processes start and stop together (docs/internals/processes.md, behaviour S49-S54): real processes,
+with stub children."""
 
 import os
 import signal

@@ -1,0 +1,86 @@
+"""The figures that the manual repeats agree with their origin."""
+
+import re
+
+from kvorum import keyspaces, limits
+from kvorum.client.transport import standby, upstream
+from kvorum.node.apply.machine import lessor, named
+from kvorum.node.apply.machine.auth import tokens
+from kvorum.node.apply.v2 import accounts, listing, window
+from kvorum.node.flags import build, checks
+from kvorum.node.flags.table import FLAGS
+from kvorum.node.front.auth import passwords
+from kvorum.node.front.dispatch import calls
+from kvorum.node.front.services import snapshots
+from kvorum.node.front.v2 import bodies, forms, watches
+from kvorum.node.links import v2
+from kvorum.proxy import namespaces_file
+from kvorum.proxy.keyspaces import held_calls
+from kvorum.proxy.tenants import service
+from kvorum.wire.limits import ServerLimits
+from tests.docs.citations import ROOT
+
+UNITS = {"": 1, "s": 1, "bytes": 1, "characters": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+
+LIMITS = {
+    "request: size of a write, `--max-request-bytes`": int(FLAGS["max-request-bytes"].default),
+    "request: entries in each list of a transaction, `--max-txn-ops`": int(FLAGS["max-txn-ops"].default),
+    "request: headers": ServerLimits.header_list_bytes,
+    "request: lease TTL": lessor.MAX_TTL_S,
+    "request: user name; role name in a named keyspace": limits.MAX_NAME_BYTES,
+    "request: new password": passwords.HASH_MAX_BYTES,
+    "member: storage quota, `--quota-backend-bytes`": build.DEFAULT_QUOTA_BYTES,
+    "member: writes in flight, per front": calls.MAX_PROPOSALS,
+    "member: size of the writes in flight, per front": calls.MAX_PROPOSAL_BYTES,
+    "member: reads in flight, per front": calls.MAX_READS,
+    "member: snapshots in flight, per front": snapshots.MAX_SNAPSHOTS,
+    "member: streams per connection; `--max-concurrent-streams` lowers it": ServerLimits.streams_hard_limit,
+    "member: simple tokens": tokens.MAX_TOKENS,
+    "member: front processes": build.FRONT_WORKERS_MAX,
+    "member: election timeout": checks.ELECTION_TIMEOUT_MAX_MS / 1000,
+    "cluster: learners, `--max-learners`": int(FLAGS["max-learners"].default),
+    "cluster: named keyspaces": named.MAX_KEYSPACES,
+    "keyspace: name": max(length for length in range(1000) if keyspaces.is_valid_name("a" * length)),
+    "keyspace: users and roles": named.MAX_USERS_BYTES,
+    "keyspace: snapshots in flight, per front": snapshots.MAX_PER_KEYSPACE,
+    "proxy: size of the namespaces file": service.MAX_FILE_BYTES,
+    "proxy: tenants": namespaces_file.MAX_TENANTS,
+    "proxy: clusters": namespaces_file.MAX_CLUSTERS,
+    "proxy: namespace of a tenant": namespaces_file.MAX_NAMESPACE_BYTES,
+    "proxy: retry timeout": upstream.RETRY_TIMEOUT_S,
+    "proxy: calls held for a standby cluster, per worker": standby.MAX_HELD_BYTES,
+    "proxy: calls held for one keyspace, per worker": held_calls.KEYSPACE_BYTES,
+    "proxy: calls held for all keyspaces, per worker": held_calls.WORKER_BYTES,
+    "v2: key": limits.MAX_PATH_BYTES,
+    "v2: depth of a key": v2.MAX_DEPTH,
+    "v2: fields of a form": forms.MAX_FIELDS,
+    "v2: indexes in the watch history": window.WINDOW_INDEXES,
+    "v2: size of the watch history": window.WINDOW_BYTES,
+    "v2: waiting watches, per front": watches.MAX_WATCHES,
+    "v2: JSON of a listing": listing.MAX_BYTES,
+    "v2: unfinished requests and unread responses, per front": bodies.MAX_HELD_BYTES,
+    "v2: users and roles": accounts.MAX_BYTES,
+}
+
+
+def first_table(page, heading):
+    """The rows of the first table after a heading, without the header."""
+    text = (ROOT / page).read_text().split(f"{heading}\n", 1)[1]
+    lines = re.search(r"(^\|.*\n)+", text, re.MULTILINE)[0].splitlines()
+    return [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in lines[2:]]
+
+
+def quantity(text):
+    number, _, unit = text.partition(" ")
+    return float(number.replace(",", "")) * UNITS[unit]
+
+
+def test_table_of_limits_matches_the_constants():
+    rows = first_table("docs/limits.md", "# Limits")
+    assert {f"{scope}: {subject}": quantity(limit) for scope, subject, limit, _ in rows} == LIMITS
+
+
+def test_readme_ratios_match_the_speed_page():
+    results = {row[0]: row[3] for row in first_table("docs/speed.md", "## Production load")}
+    headlines = dict(first_table("README.md", "## Speed"))
+    assert headlines == {name: results[name] for name in headlines}
