@@ -13,6 +13,7 @@ from kvorum.node.links.requests import REPLY, Batch, is_valid_replies, iter_batc
 from kvorum.node.raft import changes
 from kvorum.node.raft.changes import ChangeRequest
 from kvorum.node.raft.core import NO_MEMBER, RawNode
+from kvorum.node.raft.delivery import Delivery
 from kvorum.node.raft.transport import Transport
 from kvorum.telemetry.log import Logger
 
@@ -28,8 +29,7 @@ _INDEX: Final = struct.Struct("<Q")
 
 
 class Forwarder:
-    """The router of non-Raft peer traffic. `on_change` receives a change forwarded to this leader. `applied_index`
-    returns the local applied index, and `on_peer_applied` receives a peer's."""
+    """The router of non-Raft peer traffic."""
 
     def __init__(
         self,
@@ -38,10 +38,8 @@ class Forwarder:
         fronts: Sequence[int],
         links: Streams,
         transport: Transport,
+        delivery: Delivery,
         logger: Logger,
-        on_change: Callable[[RawNode, ChangeRequest], None],
-        applied_index: Callable[[], int],
-        on_peer_applied: Callable[[int, int], None],
     ) -> None:
         self._id = member_id
         self._incarnation = incarnation
@@ -49,12 +47,17 @@ class Forwarder:
         self._links = links
         self._transport = transport
         self._logger = logger
-        self._on_change = on_change
-        self._applied_index = applied_index
-        self._on_peer_applied = on_peer_applied
+        self._delivery = delivery
 
-    def on_forward(self, node: RawNode, sender: int, payload: bytes) -> None:
-        """Handles a payload from a peer's raft process."""
+    def on_forward(
+        self,
+        node: RawNode,
+        sender: int,
+        payload: bytes,
+        on_change: Callable[[RawNode, ChangeRequest], None],
+        on_applied: Callable[[int, int], None],
+    ) -> None:
+        """`on_change` receives a change forwarded to this leader, and `on_applied` a peer's applied index."""
         kind, body = payload[:1], payload[1:]
         if kind == READS:
             if node.is_leader:
@@ -63,11 +66,11 @@ class Forwarder:
             self._deliver_locally(body)
         elif kind == CHANGE and (request := changes.decode_forwarded_promotion(body)) is not None:
             if node.is_leader:
-                self._on_change(node, request)
+                on_change(node, request)
         elif kind == APPLIED_QUERY and not body:
-            self._transport.forward(sender, APPLIED_REPLY + _INDEX.pack(self._applied_index()))
+            self._transport.forward(sender, APPLIED_REPLY + _INDEX.pack(self._delivery.applied_index))
         elif kind == APPLIED_REPLY and len(body) == _INDEX.size:
-            self._on_peer_applied(sender, *_INDEX.unpack(body))
+            on_applied(sender, *_INDEX.unpack(body))
         else:
             self._logger.warn("dropped an invalid message from a peer", sender=f"{sender:x}", kind=kind.hex())
 

@@ -44,6 +44,7 @@ class Leadership:
         logger: Logger,
     ) -> None:
         self._context = context
+        self._heartbeat_interval_s = config.heartbeat_interval_s
         self._links = links
         self._receivers = (Process.APPLY, *fronts)
         self._now = now
@@ -57,7 +58,8 @@ class Leadership:
         self._grant_from = 0  # no grant before this entry is released to apply
         self.is_granted = False
         """Apply holds the grant."""
-        self.leaders_seen = 0
+        self._leaders_seen = 0
+        self._late_heartbeats = 0
         self.leader_since = 0.0
         self._near_until = 0.0
         self._outage_until: dict[int, float] = {}
@@ -73,6 +75,21 @@ class Leadership:
         if now >= self._outage_until.get(member, now):
             self._near_until = 0.0
         self._outage_until[member] = now + self._lease_s
+
+    def on_heartbeat_late(self, node: RawNode, late_s: float) -> None:
+        if node.is_leader and not node.is_singleton():
+            self._late_heartbeats += 1
+            self._logger.warn(
+                "leader failed to send out heartbeat on time; took too long, leader is overloaded",
+                heartbeat_interval=f"{self._heartbeat_interval_s:g}s",
+                exceeded_duration=f"{late_s:.3f}s",
+            )
+
+    def metrics(self) -> dict[str, int]:
+        return {
+            "etcd_server_leader_changes_seen_total": self._leaders_seen,
+            "etcd_server_heartbeat_send_failures_total": self._late_heartbeats,
+        }
 
     def needs_catch_up_index(self, node: RawNode) -> bool:
         """Whether there is a leader but the catch-up index is still unknown."""
@@ -145,7 +162,7 @@ class Leadership:
             assert previous is not None
             self._logger.info(f"raft.node: {node.id:x} lost leader {previous[1]:x} at term {node.term}")
         else:
-            self.leaders_seen += 1
+            self._leaders_seen += 1
             self.leader_since = self._now()
             self._logger.info(f"raft.node: {node.id:x} elected leader {lead:x} at term {node.term}")
         return True

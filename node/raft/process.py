@@ -21,6 +21,8 @@ from kvorum.node.raft.data_check import LogMismatch
 from kvorum.node.raft.disk_watchdog import DiskWatchdog
 from kvorum.node.raft.driver import Driver
 from kvorum.node.raft.hash_requests import HashRequests
+from kvorum.node.raft.host import HostRuntime, HostStorage
+from kvorum.node.raft.lifecycle import Lifecycle
 from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.peers.transport import PeerTransport
 from kvorum.node.raft.snapshots.receiver import LogPosition, SnapshotReceiver
@@ -166,32 +168,24 @@ class RaftProcess:
             extra_metrics=(self._receiver.metrics, self._senders.metrics),
             v2_stats=v2_stats,
         )
+        snapshots = SnapshotFiles(self._receiver, child.config.snap_path)
+        cpu = CpuPressure(time.monotonic)
         self.driver = Driver(
             member_id=child.member_id,
             incarnation=child.incarnation,
             config=child.config,
             remotes=dict(child.initial_peers),
             links=links,
-            log=log,
-            received_snapshots=SnapshotFiles(self._receiver, child.config.snap_path),
-            disk=self._threads,
-            transport=self._transport,
-            now=time.monotonic,
-            random=random.Random(),
-            logger=logger,
-            finish=child.lifeline.report_finished,
-            restart=child.lifeline.request_restart,
             indexes=child.indexes,
-            storage_error=watchdog.stall_error,
-            call_soon=loop.call_soon,
-            call_later=loop.call_later,
-            is_cpu_saturated=CpuPressure(time.monotonic).is_high,
+            transport=self._transport,
+            storage=HostStorage(log, self._threads, snapshots, watchdog.stall_error),
+            runtime=HostRuntime(time.monotonic, random.Random(), logger, loop.call_soon, loop.call_later, cpu.is_high),
+            lifecycle=Lifecycle(child.lifeline.report_finished, child.lifeline.request_restart),
             v2_report=v2_stats.report if v2_stats else None,
         )
         loop.create_task(self._transport.start(self.driver)).add_done_callback(self._on_started)
         self._next_tick_at = loop.time() + self._interval_s
         self._timer = loop.call_at(self._next_tick_at, self._on_tick)
-        self._stopping = False
 
     def _on_started(self, task: asyncio.Task[None]) -> None:
         error = task.exception()

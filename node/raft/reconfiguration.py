@@ -31,6 +31,7 @@ from kvorum.node.raft.core import (
     decode_change,
     encode_change,
 )
+from kvorum.node.raft.forwarding import Forwarder
 from kvorum.node.raft.leadership import Leadership
 from kvorum.node.raft.transport import Transport
 from kvorum.pb.internal_pb2 import MemberChange, MembershipState
@@ -43,15 +44,11 @@ REMOVAL_GRACE_S: Final = 1.0
 MAX_QUEUE: Final = 100
 """Limit on changes queued at the leader; further ones are dropped."""
 
-Reply = Callable[[ChangeRequest, bytes], None]
-"""Routes a packed reply to the origin of a change."""
-
 
 class Reconfiguration:
     """Raft's copy of the membership, as of the last entry released to apply, and the changes in flight.
 
-    `remotes` are the peers known before the log supplies the membership. `send_reply` routes a reply to the change's
-    origin; `forward` forwards a change to the leader.
+    `remotes` are the peers known before the log supplies the membership.
     """
 
     def __init__(
@@ -61,10 +58,9 @@ class Reconfiguration:
         remotes: Mapping[int, Sequence[str]],
         transport: Transport,
         leadership: Leadership,
+        forwarder: Forwarder,
         now: Callable[[], float],
         logger: Logger,
-        send_reply: Reply,
-        forward: Callable[[int, ChangeRequest], None],
     ) -> None:
         self._id = member_id
         self._strict = config.strict_reconfig_check
@@ -74,8 +70,7 @@ class Reconfiguration:
         self._leadership = leadership
         self._now = now
         self._logger = logger
-        self._send_reply = send_reply
-        self._forward = forward
+        self._forwarder = forwarder
         self.membership = Membership()
         self._states: deque[tuple[int, ConfState]] = deque()  # (first index, configuration)
         self._queue: deque[tuple[float, Message]] = deque()  # changes queued at the leader
@@ -126,14 +121,14 @@ class Reconfiguration:
                 state = node.apply_conf_change(ConfChange(((ChangeType.ADD_VOTER, voter),)))
         else:
             conf_change = decode_change(data)
-            for handle_request in changes.decode_requests(conf_change.context):
-                change = MemberChange.FromString(handle_request.body)
-                rejection = membership.check_change(handle_request.op, change)
-                if handle_request.op == Op.MEMBER_PROMOTE and node.is_leader:
+            for request in changes.decode_requests(conf_change.context):
+                change = MemberChange.FromString(request.body)
+                rejection = membership.check_change(request.op, change)
+                if request.op == Op.MEMBER_PROMOTE and node.is_leader:
                     self._count_promotion(rejection)
                 if rejection is not None:
                     return  # rejected on every member; apply returns the error
-                membership.apply_change(handle_request.op, change)
+                membership.apply_change(request.op, change)
             state = node.apply_conf_change(conf_change)
         self._states.append((index, state))
         self.unsynced_index = index
@@ -198,7 +193,7 @@ class Reconfiguration:
         if request.op == Op.MOVE_LEADER:
             self._move_leader(node, request)
         elif request.op == Op.MEMBER_PROMOTE and not node.is_leader and node.lead != NO_MEMBER:
-            self._forward(node.lead, request)
+            self._forwarder.forward_change(node.lead, request)
         else:
             rejection = changes.check_change(
                 request.op, MemberChange.FromString(request.body), self._cluster_view(node)
@@ -212,8 +207,8 @@ class Reconfiguration:
             else:
                 self._propose(node, request)
 
-    def _reject(self, handle_request: ChangeRequest, status: Status) -> None:
-        self._send_reply(handle_request, changes.error_reply(handle_request, status))
+    def _reject(self, request: ChangeRequest, status: Status) -> None:
+        self._forwarder.reply_to_change(request, changes.error_reply(request, status))
 
     def _count_promotion(self, rejection: Status | None) -> None:
         if rejection is None:
@@ -244,15 +239,13 @@ class Reconfiguration:
             strict=self._strict,
         )
 
-    def _propose(self, node: RawNode, handle_request: ChangeRequest) -> None:
-        change = changes.conf_change(
-            handle_request.op, MemberChange.FromString(handle_request.body), handle_request.batch
-        )
+    def _propose(self, node: RawNode, request: ChangeRequest) -> None:
+        change = changes.conf_change(request.op, MemberChange.FromString(request.body), request.batch)
         message = Message(
             MessageType.PROP, sender=self._id, entries=[(0, 0, EntryType.CONF_CHANGE, encode_change(change))]
         )
         if not self.propose(node, message):
-            self._reject(handle_request, errors.LEADER_CHANGED)
+            self._reject(request, errors.LEADER_CHANGED)
 
     def propose(self, node: RawNode, message: Message) -> bool:
         """Proposes a local or forwarded change. The leader queues it while another is in flight (the core would replace
@@ -291,25 +284,42 @@ class Reconfiguration:
     def _can_change(self, node: RawNode) -> bool:
         return not self._leadership.is_granted and node.can_change_membership and node.lead_transferee == NO_MEMBER
 
-    def _move_leader(self, node: RawNode, handle_request: ChangeRequest) -> None:
-        target = MoveLeaderRequest.FromString(handle_request.body).targetID
+    def _move_leader(self, node: RawNode, request: ChangeRequest) -> None:
+        target = MoveLeaderRequest.FromString(request.body).targetID
         rejection = changes.check_transfer(target, self._id, node.lead, self.membership)
         if rejection is not None:
-            self._reject(handle_request, rejection)
+            self._reject(request, rejection)
         elif target == self._id:
-            self._send_reply(handle_request, changes.transfer_success_reply(handle_request))
+            self._forwarder.reply_to_change(request, changes.transfer_success_reply(request))
         else:
-            self._logger.info("leadership transfer starting", current_leader=f"{self._id:x}", transferee=f"{target:x}")
-            node.transfer_leader(target)
-            self._transfers.add_waiter(target, handle_request, self._now() + self._request_timeout_s)
+            self._transfer(node, target)
+            self._transfers.add_waiter(target, request, self._now() + self._request_timeout_s)
 
-    def on_leader(self, node: RawNode) -> list[tuple[int, bytes]]:
-        """Returns the replies to the MoveLeader calls that a leader change completes."""
-        return self._transfers.on_leader(node.lead) if self._transfers else []
+    def transfer_for_shutdown(self, node: RawNode | None) -> bool:
+        """Returns whether a leadership transfer has begun."""
+        if node is None or not node.is_leader:
+            self._logger.info("skipped leadership transfer; local server is not leader")
+        elif (to := self.best_transferee(node)) is None:
+            reason = "for single voting member cluster" if node.is_singleton() else "since no other voter is connected"
+            self._logger.info(f"skipped leadership transfer {reason}")
+        else:
+            self._transfer(node, to)
+            return True
+        return False
 
-    def expire_transfers(self, node: RawNode) -> list[tuple[int, bytes]]:
-        """Returns the replies to timed-out MoveLeader calls; the core aborts after an election timeout."""
-        if not self._transfers:
-            return []
-        is_aborted = node.is_leader and node.lead_transferee == NO_MEMBER
-        return self._transfers.expire(float("inf") if is_aborted else self._now())
+    def _transfer(self, node: RawNode, to: int) -> None:
+        self._logger.info("leadership transfer starting", current_leader=f"{self._id:x}", transferee=f"{to:x}")
+        node.transfer_leader(to)
+
+    def on_leader(self, node: RawNode) -> None:
+        """Responds to the MoveLeader calls that a leader change completes."""
+        if self._transfers:
+            for process, reply in self._transfers.on_leader(node.lead):
+                self._forwarder.send_replies(process, reply)
+
+    def expire_transfers(self, node: RawNode) -> None:
+        """Fails timed-out MoveLeader calls; the core aborts after an election timeout."""
+        if self._transfers:
+            is_aborted = node.is_leader and node.lead_transferee == NO_MEMBER
+            for process, reply in self._transfers.expire(float("inf") if is_aborted else self._now()):
+                self._forwarder.send_replies(process, reply)

@@ -11,13 +11,13 @@ from kvorum.node.config import Config
 from kvorum.node.links.frames import CHECKPOINT_REQUEST, FLUSH_REQUEST, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.raft.core import ConfState, Message, Snapshot
+from kvorum.node.raft.host import HostStorage
 from kvorum.node.raft.reconfiguration import Reconfiguration
 from kvorum.node.raft.snapshots.outgoing import OutgoingCheckpoints
 from kvorum.node.raft.storage import LogStorage
 from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.wal.errors import LogFull
-from kvorum.node.raft.wal.log import WriteAheadLog
-from kvorum.node.raft.writer import RETRY_S, Disk, LogWriter
+from kvorum.node.raft.writer import RETRY_S, LogWriter
 from kvorum.telemetry.log import Logger
 
 RETAINED_BYTES: Final = 320_000_000
@@ -26,39 +26,36 @@ enough, since one entry can take megabytes."""
 
 
 class Retention:
-    """The manager of Raft snapshots, log compaction and outgoing checkpoints. `remove` deletes a checkpoint."""
+    """The manager of Raft snapshots, log compaction and outgoing checkpoints."""
 
     def __init__(
         self,
-        *,
         config: Config,
         links: Streams,
-        log: WriteAheadLog,
+        storage: HostStorage,
         writer: LogWriter,
-        disk: Disk,
         transport: Transport,
         reconfiguration: Reconfiguration,
         now: Callable[[], float],
         logger: Logger,
-        remove: Callable[[str], None],
     ) -> None:
         self._config = config
         self._links = links
-        self._log = log
+        self._log = storage.log
         self._writer = writer
-        self._disk = disk
+        self._disk = storage.disk
         self._transport = transport
         self._reconfiguration = reconfiguration
         self._now = now
         self._logger = logger
-        self._remove = remove
+        self._remove = storage.received_snapshots.remove
         self._checkpoints = OutgoingCheckpoints()
         self._flushed_index = 0
         self._flush_requested = 0
         self._next_compaction_at = 0.0
         self._replicated_index = inf
         """The last entry that every follower has, apart from those that need a snapshot anyway."""
-        self.storage = LogStorage(log, self._offer_snapshot)
+        self.storage = LogStorage(storage.log, self._offer_snapshot)
         """The log as the core reads it."""
 
     def on_flushed(self, flushed: int) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from kvorum.node.config import Config
 from kvorum.node.raft.core import NO_MEMBER, RawNode
 from kvorum.node.raft.delivery import Delivery
+from kvorum.node.raft.forwarding import Forwarder
 from kvorum.node.raft.reconfiguration import Reconfiguration
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.writer import LogWriter
@@ -21,9 +22,6 @@ from kvorum.telemetry.log import Logger
 
 
 class StallDetector:
-    """The leader's stall monitor. `query_applied` queries a peer's applied index; `on_peer_applied` receives the
-    response."""
-
     def __init__(
         self,
         config: Config,
@@ -31,9 +29,9 @@ class StallDetector:
         writer: LogWriter,
         log: WriteAheadLog,
         reconfiguration: Reconfiguration,
+        forwarder: Forwarder,
         now: Callable[[], float],
         logger: Logger,
-        query_applied: Callable[[int], None],
     ) -> None:
         self._timeout_s = config.election_timeout_s
         self._delivery = delivery
@@ -42,7 +40,7 @@ class StallDetector:
         self._reconfiguration = reconfiguration
         self._now = now
         self._logger = logger
-        self._query_applied = query_applied
+        self._forwarder = forwarder
         self._stalled_index = 0  # the applied index when the peers were queried
         self._ahead_since: dict[int, float] = {}  # since when each peer is known to be ahead
         self._wal_behind = (0, 0, 0.0)  # term, last synced index, and since when a quorum has synced more
@@ -86,6 +84,6 @@ class StallDetector:
             self._ahead_since.clear()
         for member, progress in node.progress.items():
             if member != node.id and not progress.is_learner:
-                self._query_applied(member)
+                self._forwarder.query_applied(member)
         cutoff = self._now() - self._timeout_s
         return {member for member, since in self._ahead_since.items() if since <= cutoff}

@@ -19,7 +19,7 @@ from kvorum.node.links.requests import INTERNAL_USER, OP_OFFSET, Op, iter_batche
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.raft import changes
-from kvorum.node.raft.core import RaftConfig
+from kvorum.node.raft.core import LogLevel, RaftConfig
 from kvorum.node.raft.core.change import decode_change, encode_change
 from kvorum.node.raft.core.messages import Entry, EntryType, HardState
 from kvorum.node.raft.data_check import METADATA as METADATA
@@ -32,7 +32,7 @@ from kvorum.node.raft.wal.log import WriteAheadLog, contains_wal
 from kvorum.node.raft.wal.replay import Replay
 from kvorum.pb.internal_pb2 import MemberChange, MembershipState
 from kvorum.runtime.lifeline import Lifeline
-from kvorum.telemetry.log import Logger
+from kvorum.telemetry.log import Level, Logger
 
 READ_BYTES: Final = 1 << 20
 
@@ -183,6 +183,11 @@ def core_config(config: Config, member_id: int, applied: int) -> RaftConfig:
         quorum_only_reads=True,
         applies_inline=True,
     )
+
+
+def log_core(logger: Logger, level: LogLevel, text: str) -> None:
+    if not text.endswith("missing from unstable log; ignoring"):  # normal for overlapping writes
+        logger.log(Level[level.name], text)
 
 
 def initial_hard_state(log: WriteAheadLog, applied: int) -> HardState:

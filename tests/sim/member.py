@@ -20,6 +20,8 @@ from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.membership import TABLE, Membership
 from kvorum.node.processes.child import ChildContext, InheritedFd, Role
 from kvorum.node.raft.driver import Driver
+from kvorum.node.raft.host import HostRuntime, HostStorage
+from kvorum.node.raft.lifecycle import Lifecycle
 from kvorum.node.raft.start import METADATA, write_bootstrap_entry
 from kvorum.node.raft.wal.log import WriteAheadLog, contains_wal
 from kvorum.node.watch.process import Watch
@@ -417,25 +419,25 @@ class Generation:
             return began + (time_s - now_s) * clock.rate
 
         endpoint = self.endpoint = Endpoint(self.world.network, member.id, worker, to_clock, member.remotes, snapshots)
+        disk = LogThreads(log, member.disk, worker, self.scheduler, partial(self.world.note, member.id))
         driver = self.driver = Driver(
             member_id=member.id,
             incarnation=self.incarnation,
             config=member.config,
             remotes=member.remotes,
             links=links,
-            log=log,
-            received_snapshots=snapshots,
-            disk=LogThreads(log, member.disk, worker, self.scheduler, partial(self.world.note, member.id)),
-            transport=endpoint,
-            now=worker.now,
-            random=self.scheduler.random,
-            logger=self.logger,
-            finish=self._finish,
-            restart=self._restart,
             indexes=self.indexes,
-            call_soon=worker.post,
-            call_later=worker.call_later,
-            is_cpu_saturated=lambda: self.incarnation % 2 == 0,
+            transport=endpoint,
+            storage=HostStorage(log, disk, snapshots),
+            runtime=HostRuntime(
+                worker.now,
+                self.scheduler.random,
+                self.logger,
+                worker.post,
+                worker.call_later,
+                is_cpu_saturated=lambda: self.incarnation % 2 == 0,
+            ),
+            lifecycle=Lifecycle(self._finish, self._restart),
         )
         endpoint.handlers = driver
         snapshots.driver = driver

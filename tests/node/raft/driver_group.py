@@ -28,6 +28,8 @@ from kvorum.node.membership import Membership
 from kvorum.node.processes.child import ChildContext, Role
 from kvorum.node.raft.core import EntryType, Message
 from kvorum.node.raft.driver import Driver
+from kvorum.node.raft.host import HostRuntime, HostStorage
+from kvorum.node.raft.lifecycle import Lifecycle
 from kvorum.node.raft.start import METADATA, write_bootstrap_entry
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog, contains_wal
@@ -193,16 +195,11 @@ class RaftUnderTest:
             config=config or child.config,
             remotes=remotes or {},
             links=cast(Links, self.links),
-            log=self.wal,
-            received_snapshots=self.received,
-            disk=self.disk_thread,
-            transport=self.wire,
-            now=self.clock,
-            random=Random(member),
-            logger=self.log.logger,
-            finish=self.exit_reasons.append,
-            restart=self.exit_reasons.append,
             indexes=SharedIndexes(),
+            transport=self.wire,
+            storage=HostStorage(self.wal, self.disk_thread, self.received),
+            runtime=HostRuntime(self.clock, Random(member), self.log.logger),
+            lifecycle=Lifecycle(self.exit_reasons.append, self.exit_reasons.append),
         )
         network.drivers[member] = self.driver
 

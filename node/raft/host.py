@@ -1,0 +1,46 @@
+"""The driver's storage and runtime, which the raft process and the simulator each provide."""
+
+from collections.abc import Callable
+from random import Random
+from typing import NamedTuple, Protocol
+
+from kvorum.node.raft.wal.log import WriteAheadLog
+from kvorum.node.raft.writer import Disk
+from kvorum.telemetry.log import Logger
+from kvorum.timers import CallLater, CallSoon
+
+
+class ReceivedSnapshots(Protocol):
+    """The driver's interface to snapshot files, by index."""
+
+    def mark_for_install(self, index: int) -> None:
+        """The snapshot's WAL record is durable, so the next generation installs it."""
+
+    def reject(self, index: int) -> None:
+        """The core rejected the snapshot."""
+
+    def is_install_pending(self) -> bool:
+        """Whether a snapshot is waiting for apply to install it."""
+
+    def remove(self, path: str) -> None:
+        """Deletes an outgoing checkpoint that is no longer needed."""
+
+
+class HostStorage(NamedTuple):
+    """`stall_error(now)` describes a stall of the WAL's disk, if any."""
+
+    log: WriteAheadLog
+    disk: Disk
+    received_snapshots: ReceivedSnapshots
+    stall_error: Callable[[float], str] = lambda _now: ""
+
+
+class HostRuntime(NamedTuple):
+    """`call_soon` defers a callback until after the other ready inputs, so that they share entries and syncs."""
+
+    now: Callable[[], float]
+    random: Random
+    logger: Logger
+    call_soon: CallSoon = lambda callback: callback()
+    call_later: CallLater | None = None
+    is_cpu_saturated: Callable[[], bool] = lambda: False
