@@ -16,7 +16,7 @@ from kvorum.errors import Status
 from kvorum.node.links.requests import BATCH, FORMAT_VERSION, RECORD, REPLY, Op, is_valid_batches, iter_batches
 from kvorum.node.membership import Membership
 from kvorum.node.raft.core.change import ChangeType, ConfChange, decode_change
-from kvorum.node.raft.core.messages import Entry, EntryType
+from kvorum.node.raft.core.messages import DATA, TYPE, Entry, EntryType
 from kvorum.pb.internal_pb2 import MemberChange
 from kvorum.pb.rpc_pb2 import Member, MoveLeaderResponse
 
@@ -76,15 +76,15 @@ def is_valid_proposal(entries: Sequence[Entry]) -> bool:
 
     Request bodies are not validated: peers are trusted, and TLS authenticates them.
     """
-    if len(entries) == 1 and entries[0][2] == EntryType.NORMAL:
-        return is_valid_batches(entries[0][3])
-    types = {entry[2] for entry in entries}
+    if len(entries) == 1 and entries[0][TYPE] == EntryType.NORMAL:
+        return is_valid_batches(entries[0][DATA])
+    types = {entry[TYPE] for entry in entries}
     if types == {EntryType.NORMAL}:
-        return all(is_valid_batches(entry[3]) for entry in entries)
+        return all(is_valid_batches(entry[DATA]) for entry in entries)
     if types != {EntryType.CONF_CHANGE} or len(entries) != 1:
         return False
     try:
-        change = decode_change(entries[0][3])
+        change = decode_change(entries[0][DATA])
     except ValueError:
         return False
     request = _decode_single(change.context)

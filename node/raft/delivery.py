@@ -9,6 +9,7 @@ from kvorum.node.links.frames import DEFERRED_REPLIES, ENTRY_HEADER, SYNCED, Kin
 from kvorum.node.links.link import Streams
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.raft.core import Entry
+from kvorum.node.raft.core.messages import DATA, INDEX
 from kvorum.node.raft.wal.log import WriteAheadLog
 
 SEND_BYTES: Final = 1 << 20
@@ -60,7 +61,7 @@ class Delivery:
         """Delivers the next entries, which are committed and durable locally."""
         if self.applied_index == self.released_index:
             self._waiting_since = self._now()
-        self.released_index = entries[-1][1]
+        self.released_index = entries[-1][INDEX]
         self.send_backlog(entries)
 
     def deliver_speculative(self, entries: list[Entry]) -> bool:
@@ -75,16 +76,16 @@ class Delivery:
             or not self._links.outlet(Process.APPLY, Kind.SPECULATIVE_ENTRIES).has_credit()
         ):
             return False
-        assert len(entries) == 1 and entries[0][1] == self._sent_index + 1
+        assert len(entries) == 1 and entries[0][INDEX] == self._sent_index + 1
         self._links.send(Process.APPLY, Kind.SPECULATIVE_ENTRIES, _pack_entries(entries))
         return True
 
     def confirm_synced(self, entries: list[Entry]) -> None:
         """The speculative entries are synced. Apply then responds, lends its responses to raft, or queries raft."""
-        self._indexes.synced = entries[-1][1]
+        self._indexes.synced = entries[-1][INDEX]
         if self.applied_index == self.released_index:
             self._waiting_since = self._now()
-        self.released_index = self._sent_index = self._unresponded_index = entries[-1][1]
+        self.released_index = self._sent_index = self._unresponded_index = entries[-1][INDEX]
 
     @property
     def awaits_replies(self) -> bool:
@@ -128,7 +129,7 @@ class Delivery:
             return
         links = self._links
         outlet = links.outlet(*_TO_APPLY)
-        if new_entries and (new_entries[0][1] != self._sent_index + 1 or not outlet.has_credit()):
+        if new_entries and (new_entries[0][INDEX] != self._sent_index + 1 or not outlet.has_credit()):
             self.backlog_bytes += _data_bytes(new_entries)
             new_entries = None
         while self._sent_index < self.released_index and outlet.has_credit():
@@ -137,7 +138,7 @@ class Delivery:
             else:
                 entries = self._log.read(self._sent_index + 1, self.released_index + 1, SEND_BYTES)
                 self.backlog_bytes -= _data_bytes(entries)
-            self._sent_index = entries[-1][1]
+            self._sent_index = entries[-1][INDEX]
             links.send(*_TO_APPLY, _pack_entries(entries))
 
 
@@ -151,4 +152,4 @@ def _pack_entries(entries: list[Entry]) -> bytes:
 
 
 def _data_bytes(entries: list[Entry]) -> int:
-    return sum([len(entry[3]) for entry in entries])
+    return sum([len(entry[DATA]) for entry in entries])

@@ -31,18 +31,8 @@ from kvorum.node.membership import Membership
 from kvorum.node.raft import changes, start
 from kvorum.node.raft.batching import Batching
 from kvorum.node.raft.capability_gate import CapabilityGate
-from kvorum.node.raft.core import (
-    APPEND_THREAD,
-    NO_MEMBER,
-    Entry,
-    EntryType,
-    Message,
-    MessageType,
-    PeerNotFound,
-    ProposalDropped,
-    RawNode,
-    Snapshot,
-)
+from kvorum.node.raft.core import APPEND_THREAD, NO_MEMBER, PeerNotFound, ProposalDropped, RawNode
+from kvorum.node.raft.core.messages import DATA, TYPE, Entry, EntryType, Message, MessageType, Snapshot
 from kvorum.node.raft.delivery import Delivery
 from kvorum.node.raft.forwarding import Forwarder
 from kvorum.node.raft.host import HostRuntime, HostStorage
@@ -131,7 +121,7 @@ class Driver:
         source = self._lifecycle.node or self._storage.log.hard_state
         return source.term, source.commit
 
-    # inputs
+    # inputs; `TransportHandlers` describes those from peers
 
     def on_control(self, frames: Sequence[Frame]) -> None:
         """Handles control frames from local processes. Also call it when they grant credit."""
@@ -215,7 +205,6 @@ class Driver:
         return self._delivery.awaits_replies
 
     def on_messages(self, sender: int, messages: Sequence[Message]) -> None:
-        """Handles Raft messages from a peer that the transport has verified."""
         if (node := self._lifecycle.active_node) is None:
             return
         for message in messages:
@@ -223,9 +212,9 @@ class Driver:
             if message.type is MessageType.PROP:
                 if not changes.is_valid_proposal(message.entries):  # it would crash every member on each replay
                     self._logger.warn("dropped a malformed proposal", sender=f"{sender:x}")
-                elif message.entries[0][2] == EntryType.NORMAL:
+                elif message.entries[0][TYPE] == EntryType.NORMAL:
                     deadline = self._now() + self._request_timeout_s
-                    self._new_proposals += [QueuedBatch(deadline, 0, entry[3]) for entry in message.entries]
+                    self._new_proposals += [QueuedBatch(deadline, 0, entry[DATA]) for entry in message.entries]
                 else:
                     self._reconfiguration.propose(node, message)
                 continue
@@ -238,20 +227,17 @@ class Driver:
         self._schedule_processing()
 
     def on_forward(self, sender: int, payload: bytes) -> None:
-        """Handles a non-Raft payload from a peer."""
         if (node := self._lifecycle.active_node) is not None:
             self._forwarder.on_forward(node, sender, payload, self._reconfiguration.handle_request, self._on_applied)
             self._process_ready()
 
     def on_unreachable(self, member: int) -> None:
-        """Recent messages to `member` may be lost."""
         if (node := self._lifecycle.active_node) is not None:
             self._leadership.on_unreachable(member)
             node.report_unreachable(member)
             self._schedule_processing()
 
     def on_snapshot_sent(self, member: int, ok: bool) -> None:
-        """Reports the result of a snapshot transfer."""
         self._retention.on_sent(member)
         if (node := self._lifecycle.active_node) is not None:
             node.report_snapshot(member, failed=not ok)
@@ -349,7 +335,6 @@ class Driver:
         self._process_ready()
 
     def _process_ready(self) -> None:
-        """Processes Ready batches until none is left."""
         lifecycle = self._lifecycle
         node = lifecycle.active_node
         if node is None or self._is_processing:
@@ -387,7 +372,7 @@ class Driver:
             self._proposer.on_commit(node.commit)
         # Members whose clients wait come first, be it this one or a follower.
         is_awaited = not origins or self._id in origins
-        if len(committed) == 1 and is_awaited and not ready.entries and committed[0][2] == EntryType.NORMAL:
+        if len(committed) == 1 and is_awaited and not ready.entries and committed[0][TYPE] == EntryType.NORMAL:
             self._delivery.deliver(committed)
             committed = []
         outgoing: list[Message] = []
@@ -438,7 +423,7 @@ class Driver:
 
     def _deliver_committed(self, node: RawNode, entries: list[Entry]) -> None:
         for entry in entries:
-            if entry[2] != EntryType.NORMAL:
+            if entry[TYPE] != EntryType.NORMAL:
                 self._reconfiguration.apply_entry(node, entry)
                 self._writer.is_single_voter = node.is_singleton()
         if self._reconfiguration.unsynced_index:

@@ -21,7 +21,7 @@ from kvorum.node.processes.child import ChildContext
 from kvorum.node.raft import changes
 from kvorum.node.raft.core import LogLevel, RaftConfig
 from kvorum.node.raft.core.change import decode_change, encode_change
-from kvorum.node.raft.core.messages import Entry, EntryType, HardState
+from kvorum.node.raft.core.messages import INDEX, TYPE, Entry, EntryType, HardState
 from kvorum.node.raft.data_check import METADATA as METADATA
 from kvorum.node.raft.data_check import LogMismatch as LogMismatch
 from kvorum.node.raft.data_check import check_position, confirm_wal
@@ -199,7 +199,7 @@ def initial_hard_state(log: WriteAheadLog, applied: int) -> HardState:
     """
     term, vote, commit = log.hard_state
     commit = max(commit, applied, log.snapshot.index)
-    change_indexes = [entry[1] for entry in _entries_from(log, commit + 1) if entry[2] != EntryType.NORMAL]
+    change_indexes = [entry[INDEX] for entry in _entries_from(log, commit + 1) if entry[TYPE] != EntryType.NORMAL]
     return HardState(term, vote, change_indexes[-2] if len(change_indexes) > 1 else commit)
 
 

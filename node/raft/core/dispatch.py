@@ -8,6 +8,7 @@ from typing import Final
 from kvorum.node.raft.core import election, follower, leader
 from kvorum.node.raft.core.errors import ProposalDropped
 from kvorum.node.raft.core.messages import (
+    INDEX,
     MESSAGE_NAMES,
     NO_MEMBER,
     Entry,
@@ -100,7 +101,7 @@ def _on_storage_applied(raft: Raft, message: Message) -> None:
 def on_applied(raft: Raft, entries: Sequence[Entry], size_bytes: int) -> None:
     """The application has applied entries that counted as `size_bytes` when they were handed out."""
     if entries:
-        _applied_to(raft, entries[-1][1], size_bytes)
+        _applied_to(raft, entries[-1][INDEX], size_bytes)
         leader.reduce_uncommitted(raft, entries)
 
 

@@ -7,7 +7,16 @@ from typing import Final
 
 from kvorum.node.raft.core import leader, replication
 from kvorum.node.raft.core.errors import ProposalDropped
-from kvorum.node.raft.core.messages import MESSAGE_NAMES, NO_MEMBER, ROLE_NAMES, EntryType, Message, MessageType, Role
+from kvorum.node.raft.core.messages import (
+    MESSAGE_NAMES,
+    NO_MEMBER,
+    ROLE_NAMES,
+    TYPE,
+    EntryType,
+    Message,
+    MessageType,
+    Role,
+)
 from kvorum.node.raft.core.quorum import VoteResult
 from kvorum.node.raft.core.state import Raft
 
@@ -55,7 +64,7 @@ def _has_unapplied_change(raft: Raft) -> bool:
     index = max(log.applied, log.first_index() - 1) + 1  # compacted entries count as applied
     while index <= log.committed:
         entries = log.read(index, log.committed + 1, _SCAN_BYTES)
-        if any(entry[2] != EntryType.NORMAL for entry in entries):
+        if any(entry[TYPE] != EntryType.NORMAL for entry in entries):
             return True
         index += len(entries)
     return False

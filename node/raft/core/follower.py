@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from kvorum.node.raft.core import election, membership
 from kvorum.node.raft.core.errors import ProposalDropped
-from kvorum.node.raft.core.messages import NO_MEMBER, QUIET, Message, MessageType, ReadState, Role, Snapshot
+from kvorum.node.raft.core.messages import (
+    DATA,
+    INDEX,
+    NO_MEMBER,
+    QUIET,
+    Message,
+    MessageType,
+    ReadState,
+    Role,
+    Snapshot,
+)
 from kvorum.node.raft.core.state import Raft
 
 
@@ -44,7 +54,7 @@ def step(raft: Raft, message: Message) -> None:
             if len(message.entries) != 1:
                 raft.error(f"{raft.id:x} invalid format of MsgReadIndexResp, entries count: {len(message.entries)}")
                 return
-            raft.read_states.append(ReadState(message.index, message.entries[0][3]))
+            raft.read_states.append(ReadState(message.index, message.entries[0][DATA]))
         case MessageType.TIMEOUT_NOW:
             raft.info(
                 f"{raft.id:x} [term {raft.term}] received MsgTimeoutNow from {message.sender:x} and starts an "
@@ -65,7 +75,7 @@ def _handle_append(raft: Raft, message: Message) -> None:
         raft.respond(MessageType.APP_RESP, message.sender, raft.term, index=log.committed)
         return
     entries = list(message.entries)
-    if entries and (entries[0][1] != message.index + 1 or entries[-1][1] != message.index + len(entries)):
+    if entries and (entries[0][INDEX] != message.index + 1 or entries[-1][INDEX] != message.index + len(entries)):
         raft.error(f"{raft.id:x} invalid format of MsgApp from {message.sender:x}, a gap after index {message.index}")
         return
     last = log.maybe_append(message.log_term, message.index, entries, message.commit)

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from kvorum.node.raft.core.messages import NO_LIMIT, Entry, LogLevel, Snapshot, encoded_size
+from kvorum.node.raft.core.messages import INDEX, NO_LIMIT, Entry, LogLevel, Snapshot, encoded_size
 from kvorum.node.raft.core.storage import Storage, limit_size
 from kvorum.node.raft.core.unstable import Log, Unstable
 
@@ -82,7 +82,7 @@ class RaftLog:
 
     def append(self, entries: list[Entry]) -> None:
         """Appends entries, replacing any suffix from the first one's index, which must not be committed."""
-        assert entries[0][1] > self.committed, f"entry {entries[0][1]} is behind commit index {self.committed}"
+        assert entries[0][INDEX] > self.committed, f"entry {entries[0][INDEX]} is behind commit index {self.committed}"
         self.unstable.append(entries)
 
     def maybe_append(self, term: int, index: int, entries: list[Entry], committed: int) -> int | None:

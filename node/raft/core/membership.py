@@ -6,7 +6,7 @@ from kvorum.node.raft.core import confchange, replication
 from kvorum.node.raft.core.change import ConfChange, decode_change
 from kvorum.node.raft.core.confchange import TrackedMembers
 from kvorum.node.raft.core.errors import ProposalDropped
-from kvorum.node.raft.core.messages import NO_MEMBER, ConfState, Entry, EntryType, Role
+from kvorum.node.raft.core.messages import DATA, NO_MEMBER, TYPE, ConfState, Entry, EntryType, Role
 from kvorum.node.raft.core.state import Raft
 
 
@@ -14,10 +14,10 @@ def admit(raft: Raft, entries: list[Entry]) -> list[Entry]:
     """Replaces proposed changes that are not allowed now with empty entries. Raises ProposalDropped."""
     result = entries
     for position, entry in enumerate(entries):
-        if entry[2] == EntryType.NORMAL:
+        if entry[TYPE] == EntryType.NORMAL:
             continue
         try:
-            change = decode_change(entry[3])
+            change = decode_change(entry[DATA])
         except ValueError as error:
             raft.warn(f"{raft.id:x} cannot read a proposed conf change; dropping proposal: {error}")
             raise ProposalDropped from error
@@ -25,7 +25,7 @@ def admit(raft: Raft, entries: list[Entry]) -> list[Entry]:
         if reason is None:
             raft.pending_conf_index = raft.raft_log.last_index() + position + 1
             continue
-        text = change.describe(single=entry[2] == EntryType.CONF_CHANGE)
+        text = change.describe(single=entry[TYPE] == EntryType.CONF_CHANGE)
         raft.info(f"{raft.id:x} ignoring conf change {text} at config {raft.tracker.configuration}: {reason}")
         if result is entries:
             result = list(entries)

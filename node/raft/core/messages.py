@@ -8,6 +8,12 @@ from typing import Final, NamedTuple, TypeAlias
 Entry: TypeAlias = tuple[int, int, int, bytes]
 """(term, index, type, data). A plain tuple: building a NamedTuple costs 0.3 us more, one per entry."""
 
+TERM: Final = 0
+INDEX: Final = 1
+TYPE: Final = 2
+DATA: Final = 3
+"""The fields of an `Entry`."""
+
 
 class HardState(NamedTuple):
     """Raft's persistent state (paper, figure 2) plus the commit index."""
@@ -168,8 +174,8 @@ class Message:
 def payload_bytes(entries: Sequence[Entry]) -> int:
     """The total payload size; empty entries count as 0."""
     if len(entries) == 1:
-        return len(entries[0][3])
-    return sum([len(entry[3]) for entry in entries])
+        return len(entries[0][DATA])
+    return sum([len(entry[DATA]) for entry in entries])
 
 
 def encoded_size(entry: Entry) -> int:

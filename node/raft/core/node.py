@@ -31,6 +31,7 @@ from kvorum.node.raft.core.errors import NotFromStorage, PeerNotFound
 from kvorum.node.raft.core.messages import (
     APPEND_THREAD,
     APPLY_THREAD,
+    INDEX,
     MESSAGE_NAMES,
     NO_MEMBER,
     ConfState,
@@ -155,7 +156,7 @@ class RawNode:
     def commit_single_member(self, entries: Sequence[Entry]) -> None:
         """Marks the durable entries from `prepare_single_member` as committed and applied."""
         raft = self._raft
-        index = entries[-1][1]
+        index = entries[-1][INDEX]
         raft.raft_log.advance_to_stable(index)
         progress = raft.tracker.progress[raft.id]
         progress.match = index
@@ -386,7 +387,7 @@ class RawNode:
                 self._on_advance.append(self._apply_response(committed))
         if committed:
             size = 0 if self._applies_inline and self._async else log.applying_size(committed)
-            log.accept_applying(committed[-1][1], size, allow_unstable=self._allow_unstable)
+            log.accept_applying(committed[-1][INDEX], size, allow_unstable=self._allow_unstable)
         return Ready(soft_state, hard_state, read_states, entries, snapshot, committed, messages, must_sync)
 
     def applied(self, committed: Sequence[Entry]) -> None:

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from kvorum.node.raft.core.messages import Message
+from kvorum.node.raft.core.messages import DATA, Message
 
 
 @dataclass(slots=True)
@@ -30,7 +30,7 @@ class ReadOnlyQueue:
 
     def add(self, index: int, request: Message) -> bytes:
         """Queues a read and returns its context. Duplicates are ignored."""
-        context = request.entries[0][3]
+        context = request.entries[0][DATA]
         if context not in self._reads:
             self._reads[context] = PendingRead(request, index)
         return context

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from kvorum.node.raft.core import replication
 from kvorum.node.raft.core.config import ReadOnly
-from kvorum.node.raft.core.messages import NO_MEMBER, Message, MessageType, ReadState
+from kvorum.node.raft.core.messages import DATA, NO_MEMBER, Message, MessageType, ReadState
 from kvorum.node.raft.core.quorum import VoteResult
 from kvorum.node.raft.core.state import Raft
 
@@ -82,7 +82,7 @@ def _confirm_read(raft: Raft, message: Message) -> None:
 
 def _respond(raft: Raft, request: Message, index: int) -> None:
     if request.sender == NO_MEMBER or request.sender == raft.id:
-        raft.read_states.append(ReadState(index, request.entries[0][3]))
+        raft.read_states.append(ReadState(index, request.entries[0][DATA]))
     else:
         raft.messages.append(
             Message(

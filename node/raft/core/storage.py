@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Protocol
 
-from kvorum.node.raft.core.messages import NO_LIMIT, ConfState, Entry, HardState, Snapshot, encoded_size
+from kvorum.node.raft.core.messages import INDEX, NO_LIMIT, TERM, ConfState, Entry, HardState, Snapshot, encoded_size
 
 
 class Storage(Protocol):
@@ -77,7 +77,7 @@ class MemoryStorage:
         if index == boundary:
             return term
         if boundary < index <= boundary + len(self._entries):
-            return self._entries[index - boundary - 1][0]
+            return self._entries[index - boundary - 1][TERM]
         return None
 
     def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
@@ -95,10 +95,10 @@ class MemoryStorage:
         if not entries:
             return
         boundary = self._boundary[0]
-        first = entries[0][1]
+        first = entries[0][INDEX]
         assert first <= self.last_index + 1, f"entry {first} behind {self.last_index}"
         if first <= boundary:
-            entries = [entry for entry in entries if entry[1] > boundary]
+            entries = [entry for entry in entries if entry[INDEX] > boundary]
             if not entries:
                 return
             first = boundary + 1
@@ -116,6 +116,6 @@ class MemoryStorage:
         """Drop the entries up to `index`, which lies within the log."""
         assert self.first_index <= index <= self.last_index
         boundary = self._boundary[0]
-        term = self._entries[index - boundary - 1][0]
+        term = self._entries[index - boundary - 1][TERM]
         del self._entries[: index - boundary]
         self._boundary = (index, term)

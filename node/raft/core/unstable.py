@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import TypeAlias
 
-from kvorum.node.raft.core.messages import Entry, LogLevel, Snapshot
+from kvorum.node.raft.core.messages import INDEX, TERM, Entry, LogLevel, Snapshot
 
 Log: TypeAlias = Callable[[LogLevel, str], None]
 """The logging callback."""
@@ -35,7 +35,7 @@ class Unstable:
         """The term of an entry here, or of the snapshot."""
         position = index - self.offset
         if position >= 0:
-            return self.entries[position][0] if position < len(self.entries) else None
+            return self.entries[position][TERM] if position < len(self.entries) else None
         snapshot = self.snapshot
         return snapshot.term if snapshot is not None and snapshot.index == index else None
 
@@ -90,7 +90,7 @@ class Unstable:
 
     def append(self, entries: list[Entry]) -> None:
         """Add entries, replacing what is here from the first one's index on."""
-        first = entries[0][1]
+        first = entries[0][INDEX]
         position = first - self.offset
         assert position <= len(self.entries), f"entry {first} behind {self.offset + len(self.entries)}"
         if position == len(self.entries):

@@ -26,6 +26,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.node.raft.core import ConfState, Entry, EntryType, Message, MessageType, Snapshot
+from kvorum.node.raft.core.messages import DATA, INDEX
 
 _MESSAGE: Final = struct.Struct("<BBHI8Q")
 _ENTRY: Final = struct.Struct("<QQIB3x")
@@ -82,7 +83,7 @@ def encode(messages: Sequence[Message]) -> list[bytes]:
             for term, index, entry_type, data in entries:
                 append(_ENTRY.pack(term, index, len(data), entry_type))
             for entry in entries:
-                append(entry[3])
+                append(entry[DATA])
     return parts
 
 
@@ -129,7 +130,7 @@ def decode(data: bytes) -> list[Message]:
         if entry_count:
             entries, offset = _decode_entries(data, offset, entry_count)
             if type_ == MessageType.APP and (
-                entries[0][1] != index + 1 or (entry_count > 1 and not _are_consecutive(entries))
+                entries[0][INDEX] != index + 1 or (entry_count > 1 and not _are_consecutive(entries))
             ):
                 raise ValueError(f"entries do not follow entry {index}")
         messages.append(

@@ -5,7 +5,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Final
 
-from kvorum.node.raft.core.messages import Entry
+from kvorum.node.raft.core.messages import DATA, INDEX, Entry
 
 _ENTRY_OVERHEAD_BYTES: Final = 240  # tuple, two ints, bytes header and dict slot, per sys.getsizeof
 
@@ -139,22 +139,22 @@ class EntryCache:
     def add(self, entries: Sequence[Entry]) -> None:
         """Adds contiguous entries, replacing all from the first one's index on."""
         cached = self._entries
-        first = entries[0][1]
+        first = entries[0][INDEX]
         if first != self.next_index:
             if self.first_index < first < self.next_index:
                 for index in range(first, self.next_index):
-                    self._size_bytes -= len(cached.pop(index)[3]) + _ENTRY_OVERHEAD_BYTES
+                    self._size_bytes -= len(cached.pop(index)[DATA]) + _ENTRY_OVERHEAD_BYTES
             else:
                 self.clear()
                 self.first_index = first
         size = self._size_bytes
         for entry in entries:
-            cached[entry[1]] = entry
-            size += len(entry[3]) + _ENTRY_OVERHEAD_BYTES
-        self.next_index = entries[-1][1] + 1
+            cached[entry[INDEX]] = entry
+            size += len(entry[DATA]) + _ENTRY_OVERHEAD_BYTES
+        self.next_index = entries[-1][INDEX] + 1
         oldest = self.first_index
         while size > self._limit_bytes:
-            size -= len(cached.pop(oldest)[3]) + _ENTRY_OVERHEAD_BYTES
+            size -= len(cached.pop(oldest)[DATA]) + _ENTRY_OVERHEAD_BYTES
             oldest += 1
         self.first_index = oldest
         self._size_bytes = size
@@ -167,7 +167,7 @@ class EntryCache:
     def discard_before(self, index: int) -> None:
         end = min(index, self.next_index)
         for oldest in range(self.first_index, end):
-            self._size_bytes -= len(self._entries.pop(oldest)[3]) + _ENTRY_OVERHEAD_BYTES
+            self._size_bytes -= len(self._entries.pop(oldest)[DATA]) + _ENTRY_OVERHEAD_BYTES
         self.first_index = max(self.first_index, end)
 
     def __getitem__(self, index: int) -> Entry:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Final, NamedTuple, NoReturn, Self
 
-from kvorum.node.raft.core.messages import Entry, HardState
+from kvorum.node.raft.core.messages import DATA, INDEX, TERM, Entry, HardState
 from kvorum.node.raft.wal.entries import EntryCache, EntryIndex
 from kvorum.node.raft.wal.errors import NO_SPACE, Compacted, LogDamaged, LogError, LogFailed, LogFull
 from kvorum.node.raft.wal.files import Directory, File
@@ -222,7 +222,7 @@ class WriteAheadLog:
         if self._failure is not None:
             raise self._failure
         if entries:
-            first = entries[0][1]
+            first = entries[0][INDEX]
             assert self.snapshot.index < first <= self._entries.last_index + 1, f"entry {first}: {self.snapshot}"
         segment, begin = self._tail
         parts, offsets, end, chain = encode_entries(entries, self._chain, begin, self._synced_offset(segment))
@@ -304,7 +304,7 @@ class WriteAheadLog:
         while low < high:
             if low >= cache.first_index:
                 entry = cache[low]
-                max_bytes -= record_size(ENTRY_FIXED_BYTES + len(entry[3]))
+                max_bytes -= record_size(ENTRY_FIXED_BYTES + len(entry[DATA]))
                 if max_bytes < 0 and result:
                     break
                 result.append(entry)
@@ -341,8 +341,8 @@ class WriteAheadLog:
             if payload is None or len(payload) < ENTRY_FIXED_BYTES:
                 raise LogDamaged(segment.name, offset, "record checksum mismatch")
             entry = decode_entry(payload)
-            if entry[1] != index or entry[0] != self._entries.term_of(index):
-                raise LogDamaged(segment.name, offset, f"found entry {entry[1]}, expected entry {index}")
+            if entry[INDEX] != index or entry[TERM] != self._entries.term_of(index):
+                raise LogDamaged(segment.name, offset, f"found entry {entry[INDEX]}, expected entry {index}")
             max_bytes -= record_size(len(payload))
             if max_bytes < 0 and (result or not first):
                 break
