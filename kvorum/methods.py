@@ -6,17 +6,23 @@ BY_NAME: Final[dict[str, str]] = {}
 """Method name -> gRPC path. `Watch` is the watch on keys, not that of the health service."""
 JSON_PATHS: Final[dict[str, str]] = {}
 """HTTP path in the JSON gateway -> gRPC path."""
+BY_SERVICE: Final[dict[str, list[str]]] = {}
+"""Service name, without its package -> gRPC paths."""
 UNARY: Final[list[str]] = []
 STREAMING: Final[list[str]] = []
+"""These two, and BY_NAME, have only the RPCs that proxies forward."""
 IDEMPOTENT: Final[set[str]] = set()
 """Unary RPCs that are safe to retry."""
 
 
-def _rpc(path: str, *json_paths: str, streaming: bool = False, idempotent: bool = False) -> str:
-    BY_NAME.setdefault(path.rpartition("/")[2], path)
+def _rpc(path: str, *json_paths: str, streaming: bool = False, idempotent: bool = False, forwarded: bool = True) -> str:
+    service, _, name = path.rpartition(".")[2].partition("/")
+    BY_SERVICE.setdefault(service, []).append(path)
     for json_path in json_paths:
         JSON_PATHS[f"/v3/{json_path}"] = path
-    (STREAMING if streaming else UNARY).append(path)
+    if forwarded:
+        BY_NAME.setdefault(name, path)
+        (STREAMING if streaming else UNARY).append(path)
     if idempotent:
         IDEMPOTENT.add(path)
     return path
@@ -84,19 +90,17 @@ RESIGN: Final = _rpc("/v3electionpb.Election/Resign", "election/resign")
 HEALTH_CHECK: Final = _rpc("/grpc.health.v1.Health/Check", idempotent=True)
 HEALTH_WATCH: Final = _rpc("/grpc.health.v1.Health/Watch", streaming=True)
 
+OPERATOR_DESCRIBE: Final = _rpc("/kvorum.Operator/Describe", forwarded=False)
+OPERATOR_CHANGE: Final = _rpc("/kvorum.Operator/Change", forwarded=False)
+OPERATOR_REPLICATE: Final = _rpc("/kvorum.Operator/Replicate", forwarded=False)
+OPERATOR_WATCH: Final = _rpc("/kvorum.Operator/Watch", streaming=True, forwarded=False)
+OPERATOR_HASH_KV: Final = _rpc("/kvorum.Operator/HashKV", forwarded=False)
+OPERATOR_SNAPSHOT: Final = _rpc("/kvorum.Operator/Snapshot", streaming=True, forwarded=False)
+OPERATOR_LIST: Final = _rpc("/kvorum.Operator/List", idempotent=True, forwarded=False)
+OPERATOR_CREATE: Final = _rpc("/kvorum.Operator/Create", forwarded=False)
+
 AT_MOST_ONCE: Final = frozenset(UNARY) - IDEMPOTENT - {LOCK, CAMPAIGN}
 """RPCs that a retry could apply twice. A repeated Lock or Campaign finds its key, and a failed one deletes it."""
 
-PERMISSION_CHANGES: Final = [path for path in UNARY if ".Auth/" in path and path not in IDEMPOTENT]
+PERMISSION_CHANGES: Final = [path for path in BY_SERVICE["Auth"] if path not in IDEMPOTENT]
 """RPCs that can change a user's access to keys."""
-
-# kvorum's operator service is not in the table: it has no JSON routes, and proxies do not forward it.
-OPERATOR_DESCRIBE: Final = "/kvorum.Operator/Describe"
-OPERATOR_CHANGE: Final = "/kvorum.Operator/Change"
-OPERATOR_REPLICATE: Final = "/kvorum.Operator/Replicate"
-OPERATOR_WATCH: Final = "/kvorum.Operator/Watch"
-OPERATOR_HASH_KV: Final = "/kvorum.Operator/HashKV"
-OPERATOR_SNAPSHOT: Final = "/kvorum.Operator/Snapshot"
-OPERATOR_LIST: Final = "/kvorum.Operator/List"
-OPERATOR_CREATE: Final = "/kvorum.Operator/Create"
-IDEMPOTENT.add(OPERATOR_LIST)

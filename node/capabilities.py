@@ -26,22 +26,24 @@ class Capability(NamedTuple):
     store_format: int | None = None
 
 
-AUTH: Final = Capability("auth", frozenset(range(Op.AUTH_ENABLE, Op.AUTHENTICATE + 1)), AUTHENTICATED, store_format=2)
-DOWNGRADE: Final = Capability("downgrade", frozenset({Op.DOWNGRADE}))
-LEASE_CHECKPOINT: Final = Capability("lease-checkpoint", frozenset({Op.LEASE_CHECKPOINT}))
+def _capability(name: str, record_flags: int = 0, store_format: int | None = None) -> Capability:
+    return Capability(name, frozenset(op for op in Op if op.spec.capability == name), record_flags, store_format)
 
-VALUE_POINTERS: Final = Capability("value-pointers", frozenset(), store_format=3)
+
+AUTH: Final = _capability("auth", AUTHENTICATED, store_format=2)
+DOWNGRADE: Final = _capability("downgrade")
+LEASE_CHECKPOINT: Final = _capability("lease-checkpoint")
+
+VALUE_POINTERS: Final = _capability("value-pointers", store_format=3)
 """No request needs it: the state machine raises the format when the last member has published it."""
 
-REPLICATION: Final = Capability(
-    "replication", frozenset({Op.CATALOG_CHANGE, Op.REPLICATE, Op.RETIRE_ALL}), store_format=4
-)
-KEYSPACES: Final = Capability("keyspaces", frozenset({Op.KEYSPACE_CREATE}), IN_KEYSPACE, store_format=5)
-V2: Final = Capability("v2", frozenset({Op.V2_WRITE}), store_format=6)
-V2_OVERWRITE: Final = Capability("v2-overwrite", frozenset({Op.V2_OVERWRITE}))
-KEYSPACE_RESTORE: Final = Capability("keyspace-restore", frozenset({Op.KEYSPACE_STAGE, Op.KEYSPACE_REPLACE}))
+REPLICATION: Final = _capability("replication", store_format=4)
+KEYSPACES: Final = _capability("keyspaces", IN_KEYSPACE, store_format=5)
+V2: Final = _capability("v2", store_format=6)
+V2_OVERWRITE: Final = _capability("v2-overwrite")
+KEYSPACE_RESTORE: Final = _capability("keyspace-restore")
 
-V2_STATES: Final = Capability("v2-states", frozenset())
+V2_STATES: Final = _capability("v2-states")
 """The member serves v2 keys only while the default keyspace is active. That changes responses, but no stored data."""
 
 CAPABILITIES: Final = (

@@ -11,16 +11,13 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.node.apply.machine.keyspace_machine import Handler
 from kvorum.node.apply.metrics import ApplyMetrics
-from kvorum.node.links.request_text import format_serialized_request, range_count
+from kvorum.node.links import ops
+from kvorum.node.links.ops import REQUEST_TYPES
+from kvorum.node.links.request_text import format_serialized_request, range_count, request_type
 from kvorum.node.links.requests import Op
-from kvorum.node.links.stats import REQUEST_TYPES, Histograms, MetricValues
+from kvorum.node.links.stats import Histograms, MetricValues
 from kvorum.node.slow_log import SlowLog, format_go_duration
 from kvorum.pb.rpc_pb2 import (
-    AlarmRequest,
-    CompactionRequest,
-    DeleteRangeRequest,
-    LeaseGrantRequest,
-    LeaseRevokeRequest,
     RangeRequest,
     TxnRequest,
 )
@@ -29,12 +26,7 @@ VERSION: Final = "v3"
 SUCCESS: Final = {True: "true", False: "false"}
 
 LOGGED_REQUESTS: Final[dict[int, tuple[str, Any]]] = {
-    Op.DELETE_RANGE: ("delete_range", DeleteRangeRequest),
-    Op.TXN: ("txn", TxnRequest),
-    Op.COMPACT: ("compaction", CompactionRequest),
-    Op.LEASE_GRANT: ("lease_grant", LeaseGrantRequest),
-    Op.LEASE_REVOKE: ("lease_revoke", LeaseRevokeRequest),
-    Op.ALARM: ("alarm", AlarmRequest),
+    op: (op.spec.etcd_field, request_type(op)) for op in ops.having(ops.LOGS_BODY)
 }
 """etcd's names for the logged requests."""
 

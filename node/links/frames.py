@@ -20,9 +20,6 @@ class Process(IntEnum):
     FRONT = 16
 
 
-MAX_FRONTS: Final = 64
-
-
 class Kind(IntEnum):
     """Frame types. Data frames flow in bulk; control frames are few, small and read first."""
 

@@ -9,6 +9,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.text_encoding import CEscape
 
+from kvorum.node.links.requests import Op
+from kvorum.pb import rpc_pb2
 from kvorum.pb.pool import is_repeated
 from kvorum.pb.varint import read_varint
 
@@ -83,3 +85,9 @@ def range_count(reply: bytes) -> int:
         offset -= 1
     is_header_only = not reply or len(reply) == 2 + reply[1]
     return 0 if is_header_only else read_varint(reply, offset)[0]
+
+
+def request_type(op: Op) -> type[Message]:
+    """The API message of an operation that has one named after its `etcd_name`."""
+    message_type: type[Message] = getattr(rpc_pb2, f"{op.spec.etcd_name}Request")
+    return message_type

@@ -14,76 +14,7 @@ from typing import Final, NamedTuple
 
 from kvorum import errors
 from kvorum.limits import MAX_NAME_BYTES as MAX_NAME_BYTES
-
-
-class Op(IntEnum):
-    """Request opcodes. Those below 64 are stored in the WAL and must never change meaning."""
-
-    PUT = 1
-    DELETE_RANGE = 2
-    TXN = 3
-    COMPACT = 4
-    LEASE_GRANT = 5
-    LEASE_REVOKE = 6
-    ALARM = 7
-    PUBLISH = 8  # a member's name and client URLs
-    CLUSTER_VERSION = 9
-    MEMBER_ADD = 10  # these four: in the context of a membership change, body: a MemberChange
-    MEMBER_REMOVE = 11
-    MEMBER_UPDATE = 12
-    MEMBER_PROMOTE = 13
-    AUTH_ENABLE = 14
-    AUTH_DISABLE = 15
-    USER_ADD = 16
-    USER_DELETE = 17
-    USER_CHANGE_PASSWORD = 18
-    USER_GRANT_ROLE = 19
-    USER_REVOKE_ROLE = 20
-    ROLE_ADD = 21
-    ROLE_DELETE = 22
-    ROLE_GRANT_PERMISSION = 23
-    ROLE_REVOKE_PERMISSION = 24
-    AUTHENTICATE = 25  # body: a Login
-    DOWNGRADE = 40  # body: a DowngradeRequest to enable or cancel, its version as MAJOR.MINOR.0
-    LEASE_CHECKPOINT = 41
-    CATALOG_CHANGE = 42  # body: a ChangeRequest
-    REPLICATE = 43
-    RETIRE_ALL = 44  # logged by --force-new-cluster
-    KEYSPACE_CREATE = 45
-    V2_WRITE = 46  # see `v2.py`
-    V2_OVERWRITE = 47  # a V2_WRITE that NOSPACE rejects only if it grows its node
-    KEYSPACE_STAGE = 48  # body: a CreateRequest with `replaces`
-    KEYSPACE_REPLACE = 49  # body: an ADDRESS, then a ChangeRequest with that action
-    # served by apply, never logged
-    RANGE = 64
-    RANGE_STREAM = 65
-    TXN_READ = 66
-    LEASE_KEEP_ALIVE = 67
-    LEASE_TIME_TO_LIVE = 68
-    LEASE_LEASES = 69
-    MEMBER_LIST = 70
-    HASH = 72
-    HASH_KV = 73
-    DEFRAGMENT = 74
-    AUTH_STATUS = 75
-    MOVE_LEADER = 76  # executed by raft, body: a MoveLeaderRequest
-    USER_GET = 77
-    USER_LIST = 78
-    ROLE_GET = 79
-    PASSWORD = 80  # body: a user name; reply: auth revision (8 bytes), then the hash (empty for an unknown user)
-    TOKEN = 81  # body: a token; reply: its packed user
-    ROLE_LIST = 82
-    MAY_READ = 83  # these three are permission checks; only the first has a body, a RangeRequest
-    IS_ROOT = 84
-    IS_USER = 85
-    STREAM_CREDIT = 89
-    DOWNGRADE_VALIDATE = 90
-    DESCRIBE = 91
-    LEADER_BARRIER = 92  # an empty linearizable read that only the leader serves
-    KEYSPACE_LIST = 93
-    ACCESS = 94  # reply: ACCESS, for a keyspace in any state
-    COMPACTION_HASHES = 95  # reply: a JSON list of [hash, previous compact revision, revision], the newest last
-    V2_READ = 96
+from kvorum.node.links.ops import Op as Op
 
 
 class AuthMethod(IntEnum):

@@ -11,8 +11,6 @@ from bisect import bisect_left
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from kvorum.node.links.requests import Op
-
 MetricValues = dict[str, Any]
 
 
@@ -300,35 +298,6 @@ _MEMBER: Final = (
     _gauge("process_open_fds", "Open file descriptors of the member process closest to its limit."),
     _gauge("process_max_fds", "File descriptor limit of the member process closest to its limit."),
 )
-
-REQUEST_TYPES: Final[dict[int, str]] = {
-    Op.PUT: "Put",
-    Op.DELETE_RANGE: "DeleteRange",
-    Op.TXN: "Txn",
-    Op.COMPACT: "Compaction",
-    Op.LEASE_GRANT: "LeaseGrant",
-    Op.LEASE_REVOKE: "LeaseRevoke",
-    Op.ALARM: "Alarm",
-    Op.PUBLISH: "ClusterMemberAttrSet",
-    Op.CLUSTER_VERSION: "ClusterVersionSet",
-    Op.AUTH_ENABLE: "AuthEnable",
-    Op.AUTH_DISABLE: "AuthDisable",
-    Op.AUTHENTICATE: "Authenticate",
-    Op.USER_ADD: "AuthUserAdd",
-    Op.USER_DELETE: "AuthUserDelete",
-    Op.USER_CHANGE_PASSWORD: "AuthUserChangePassword",
-    Op.USER_GRANT_ROLE: "AuthUserGrantRole",
-    Op.USER_REVOKE_ROLE: "AuthUserRevokeRole",
-    Op.ROLE_ADD: "AuthRoleAdd",
-    Op.ROLE_DELETE: "AuthRoleDelete",
-    Op.ROLE_GRANT_PERMISSION: "AuthRoleGrantPermission",
-    Op.ROLE_REVOKE_PERMISSION: "AuthRoleRevokePermission",
-    Op.DOWNGRADE: "DowngradeInfoSet",
-    Op.LEASE_CHECKPOINT: "LeaseCheckpoint",
-    Op.RANGE: "Range",
-    Op.TXN_READ: "ReadonlyTxn",
-}
-"""The values of the `op` and `type` labels."""
 
 SERIES: Final[dict[str, Series]] = {
     series.name: series

@@ -18,6 +18,8 @@ from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, USERS_FORMAT
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.check import has_put
 from kvorum.node.guarded_txn import parse_guarded_put
+from kvorum.node.links import ops
+from kvorum.node.links.request_text import request_type
 from kvorum.node.links.requests import (
     ACCESS,
     AuthMethod,
@@ -30,18 +32,7 @@ from kvorum.pb.operator_pb2 import Description
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
-    AuthDisableRequest,
-    AuthEnableRequest,
     AuthenticateResponse,
-    AuthRoleAddRequest,
-    AuthRoleDeleteRequest,
-    AuthRoleGrantPermissionRequest,
-    AuthRoleRevokePermissionRequest,
-    AuthUserAddRequest,
-    AuthUserChangePasswordRequest,
-    AuthUserDeleteRequest,
-    AuthUserGrantRoleRequest,
-    AuthUserRevokeRoleRequest,
     LeaseCheckpointRequest,
     LeaseGrantRequest,
     LeaseGrantResponse,
@@ -50,28 +41,10 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
 )
 
-REJECTED_ON_NOSPACE: Final = frozenset({Op.PUT, Op.LEASE_GRANT})
-"""Operations that NOSPACE rejects, besides transactions with a put (MA13)."""
-
-REJECTED_ON_CORRUPT: Final = frozenset({Op.PUT, Op.DELETE_RANGE, Op.TXN, Op.COMPACT, Op.LEASE_GRANT, Op.LEASE_REVOKE})
-"""Operations that CORRUPT rejects: all that modify keys or leases (MA16)."""
-
+REJECTED_ON_NOSPACE: Final = ops.having(ops.GROWS)
+REJECTED_ON_CORRUPT: Final = ops.having(ops.MODIFIES)
+USER_CHANGES: Final = {op: request_type(op) for op in sorted(ops.having(ops.CHANGES_USERS))}
 PUT: Final = int(Op.PUT)
-
-USER_CHANGES: Final[dict[int, type[Message]]] = {
-    Op.AUTH_ENABLE: AuthEnableRequest,
-    Op.AUTH_DISABLE: AuthDisableRequest,
-    Op.USER_ADD: AuthUserAddRequest,
-    Op.USER_DELETE: AuthUserDeleteRequest,
-    Op.USER_CHANGE_PASSWORD: AuthUserChangePasswordRequest,
-    Op.USER_GRANT_ROLE: AuthUserGrantRoleRequest,
-    Op.USER_REVOKE_ROLE: AuthUserRevokeRoleRequest,
-    Op.ROLE_ADD: AuthRoleAddRequest,
-    Op.ROLE_DELETE: AuthRoleDeleteRequest,
-    Op.ROLE_GRANT_PERMISSION: AuthRoleGrantPermissionRequest,
-    Op.ROLE_REVOKE_PERMISSION: AuthRoleRevokePermissionRequest,
-}
-"""Operations that modify users and roles; their responses contain only a header."""
 
 Handler = Callable[[bytes], bytes]
 """Takes a record's body, returns the reply; raises ApiError."""

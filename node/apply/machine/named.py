@@ -22,6 +22,7 @@ from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, Handlers, K
 from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Database
 from kvorum.node.apply.mvcc.store import CACHE_BYTES, EMPTY_BYTES, NamedStore
+from kvorum.node.links import ops
 from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, INTERNAL_USER, MAX_NAME_BYTES, Op
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ChangeRequest, CreateRequest, Description, ListRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, AuthRoleAddRequest
@@ -49,10 +50,7 @@ _ADDRESS_BYTES: Final = ADDRESS.size
 _KEEP_ALIVE: Final = int(Op.LEASE_KEEP_ALIVE)
 _KNOWN_OPS: Final = frozenset(Op)
 _ACTIVATING: Final = (ChangeRequest.PROMOTE, ChangeRequest.FORCE, ChangeRequest.FINISH_IMPORT)
-_GROWS_USERS: Final = frozenset(
-    USER_CHANGES[op]
-    for op in (Op.USER_ADD, Op.USER_CHANGE_PASSWORD, Op.USER_GRANT_ROLE, Op.ROLE_ADD, Op.ROLE_GRANT_PERMISSION)
-)
+_GROWS_USERS: Final = frozenset(USER_CHANGES[op] for op in ops.having(ops.GROWS_USERS))
 
 
 def keyspace_row(keyspace_id: int) -> bytes:

@@ -18,7 +18,8 @@ from kvorum.node.apply.mvcc.imports import add_row, parse_untrusted_row
 from kvorum.node.apply.mvcc.replay import plan_replay
 from kvorum.node.apply.mvcc.rows import MARK_BYTES
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.links.requests import REJECTIONS, Op
+from kvorum.node.links import ops
+from kvorum.node.links.requests import REJECTIONS
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.operator_pb2 import (
     CatalogEntry,
@@ -30,18 +31,7 @@ from kvorum.pb.operator_pb2 import (
     Users,
 )
 
-ALLOWED_IN_ANY_STATE: Final = frozenset(
-    {
-        *(Op.CATALOG_CHANGE, Op.REPLICATE, Op.RETIRE_ALL, Op.DESCRIBE, Op.LEADER_BARRIER),
-        *(Op.KEYSPACE_CREATE, Op.KEYSPACE_STAGE, Op.KEYSPACE_REPLACE, Op.KEYSPACE_LIST, Op.ACCESS),
-        *(Op.AUTHENTICATE, Op.AUTH_STATUS, Op.PASSWORD, Op.TOKEN, Op.IS_ROOT, Op.IS_USER, Op.MAY_READ),
-        *(Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE, Op.MEMBER_LIST),
-        *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.DOWNGRADE, Op.DOWNGRADE_VALIDATE),
-        *(Op.ALARM, Op.HASH, Op.HASH_KV, Op.COMPACTION_HASHES, Op.DEFRAGMENT, Op.STREAM_CREDIT),
-        *(Op.V2_WRITE, Op.V2_OVERWRITE),  # see `V2Machine.write`
-    }
-)
-"""All other operations require an active keyspace."""
+ALLOWED_IN_ANY_STATE: Final = ops.having(ops.ANY_STATE)
 
 
 class Replica:

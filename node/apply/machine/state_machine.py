@@ -23,6 +23,7 @@ from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, V2_FORMAT, Cursor
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.capabilities import V2_STATES, VALUE_POINTERS, Capability, release_of
 from kvorum.node.check import has_put
+from kvorum.node.links import ops
 from kvorum.node.links.frames import ENTRY_HEADER, HEADER_BYTES, Process
 from kvorum.node.links.requests import (
     ACCESS_SEQUENCE,
@@ -58,10 +59,8 @@ NORMAL: Final = int(EntryType.NORMAL)
 APPLY: Final = int(Process.APPLY)
 """Plain ints, because they are compared for every request or batch."""
 
-CHANGES_CHECKS: Final = frozenset({Op.ALARM, Op.AUTH_ENABLE, Op.AUTH_DISABLE, Op.CATALOG_CHANGE, Op.RETIRE_ALL})
-"""Operations that change which checks later requests need."""
-
-HAS_FOLLOW_UP: Final = CHANGES_CHECKS | {Op.V2_WRITE, Op.V2_OVERWRITE}
+CHANGES_CHECKS: Final = ops.having(ops.CHANGES_CHECKS)
+HAS_FOLLOW_UP: Final = ops.having(ops.CHANGES_CHECKS | ops.WRITES_V2)
 
 SLICE_BYTES: Final = 24 << 10
 REQUEST_BYTES: Final = 100

@@ -34,6 +34,7 @@ from kvorum.node.apply.reads.queries import QUERIES, Query
 from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.check import check_range
+from kvorum.node.links import ops
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Frame, Process
 from kvorum.node.links.requests import (
     ADDRESS,
@@ -65,17 +66,11 @@ REPLY_BUDGET_BYTES: Final = LARGE_REPLY_BYTES
 CLOCK_CHECK_MASK: Final = 15
 """Check the clock before every 16th range; checking each time would add 5 % to a get."""
 
-FORWARDABLE_OPS: Final = frozenset({Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE, Op.LEADER_BARRIER})
-"""Operations that other members may forward to the leader."""
-
-CLUSTER_ONLY_OPS: Final = frozenset({Op.HASH, Op.DEFRAGMENT, Op.DOWNGRADE_VALIDATE, Op.KEYSPACE_LIST, Op.V2_READ})
-"""Operations that a named keyspace does not have."""
-
+FORWARDABLE_OPS: Final = ops.having(ops.FORWARDABLE)
+CLUSTER_ONLY_OPS: Final = ops.having(ops.CLUSTER_ONLY)
+UNCOUNTED_OPS: Final = ops.having(ops.MONITORING)
 TXN_READ: Final = int(Op.TXN_READ)
 V2_READ: Final = int(Op.V2_READ)
-
-UNCOUNTED_OPS: Final = frozenset({Op.DESCRIBE, Op.HASH_KV, Op.COMPACTION_HASHES})
-"""With ANY_EPOCH these are monitoring and corruption checks, which do not count as a keyspace's reads."""
 
 MAX_FORWARDS: Final = 10_000
 """Limit on queued frames of forwarded requests."""

@@ -17,8 +17,9 @@ from kvorum.etcd_files.page import CorruptFile
 from kvorum.node.apply.machine.auth.etcd_authorizer import EtcdAuthorizer
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.offline import OfflineStore, execute_entries
+from kvorum.node.links import ops
 from kvorum.node.links.frames import ENTRY_HEADER, Process
-from kvorum.node.links.requests import AuthMethod, Op, pack_batch, pack_record, pack_user
+from kvorum.node.links.requests import AuthMethod, pack_batch, pack_record, pack_user
 from kvorum.node.membership import Row
 from kvorum.node.raft.core.messages import EntryType
 from kvorum.pb.etcd_log_pb2 import LogEntry, LoggedRequest, OldRequest
@@ -33,27 +34,7 @@ LEASE_TTL_MIN_S: Final = 2
 _NO_INCARNATION: Final = 0
 """The incarnation of the translated requests: no client waits for their responses."""
 
-_OPS: Final = {
-    "put": Op.PUT,
-    "delete_range": Op.DELETE_RANGE,
-    "txn": Op.TXN,
-    "compaction": Op.COMPACT,
-    "lease_grant": Op.LEASE_GRANT,
-    "lease_revoke": Op.LEASE_REVOKE,
-    "lease_checkpoint": Op.LEASE_CHECKPOINT,
-    "alarm": Op.ALARM,
-    "auth_enable": Op.AUTH_ENABLE,
-    "auth_disable": Op.AUTH_DISABLE,
-    "auth_user_add": Op.USER_ADD,
-    "auth_user_delete": Op.USER_DELETE,
-    "auth_user_change_password": Op.USER_CHANGE_PASSWORD,
-    "auth_user_grant_role": Op.USER_GRANT_ROLE,
-    "auth_user_revoke_role": Op.USER_REVOKE_ROLE,
-    "auth_role_add": Op.ROLE_ADD,
-    "auth_role_delete": Op.ROLE_DELETE,
-    "auth_role_grant_permission": Op.ROLE_GRANT_PERMISSION,
-    "auth_role_revoke_permission": Op.ROLE_REVOKE_PERMISSION,
-}
+_OPS: Final = {op.spec.etcd_field: op for op in ops.having(ops.IMPORTED)}
 
 _NO_OP_REQUESTS: Final = frozenset(
     {

@@ -17,8 +17,10 @@ from kvorum.errors import Status
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, MIN_PIPELINED_READS, Batcher
 from kvorum.node.front.dispatch.large_replies import Call, LargeReplies
 from kvorum.node.front.dispatch.lease_forwarding import LeaseForwarder
-from kvorum.node.front.dispatch.slow_log import METHODS, SlowCallLog, call_stats
+from kvorum.node.front.dispatch.slow_log import SlowCallLog, call_stats
+from kvorum.node.links import ops
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Kind, Process
+from kvorum.node.links.ops import REQUEST_TYPES, UNARY_RPCS
 from kvorum.node.links.requests import (
     ACCESS,
     ACCESS_SEQUENCE,
@@ -47,7 +49,7 @@ from kvorum.node.links.requests import (
     pack_read,
     pack_record,
 )
-from kvorum.node.links.stats import REQUEST_TYPES, Histograms
+from kvorum.node.links.stats import Histograms
 from kvorum.node.slow_log import MAX_LINES_PER_S, SlowLog
 from kvorum.timers import CallLater, CallSoon
 from kvorum.wire.reply_budget import LARGE_REPLY_BYTES, ReplyBudget
@@ -69,16 +71,7 @@ REJECTION_WAIT_S: Final = 1.0
 """Only raft knows that it has not proposed a request. Without a leader, a front waits this long beyond the request
 timeout for that rejection, and then reports an unknown outcome."""
 
-
-NO_TIMEOUT_OPS: Final = frozenset(
-    {
-        *(Op.RANGE, Op.RANGE_STREAM, Op.DEFRAGMENT, Op.HASH, Op.HASH_KV, Op.V2_READ),
-        *(Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE),
-        Op.MOVE_LEADER,
-    }
-)
-"""Exempt from the request timeout: long work bounded by the client's deadline, lease queries (which have their own
-timer), and leadership transfers, which raft times out (MA25)."""
+NO_TIMEOUT_OPS: Final = ops.having(ops.NO_TIMEOUT)
 
 
 class Sink(Protocol):
@@ -535,7 +528,7 @@ class PendingCalls:
     def _log_slow_call(self, sequence: int, call: Call, reply: bytes, now: float, size_bytes: int = 0) -> None:
         """Logs a slow call. `reply` is empty for an error, and only the tail for a large reply."""
         sink, _, _, record, started = call
-        method = METHODS.get(record[OP_OFFSET]) if record else None  # no record: a forwarded or internal request
+        method = UNARY_RPCS.get(record[OP_OFFSET]) if record else None  # no record: a forwarded or internal request
         if method is not None:
             head = READ if sequence >= FIRST_READ_SEQUENCE else RECORD
             body = record[head.size + head.unpack_from(record)[3] :]

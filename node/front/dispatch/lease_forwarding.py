@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.slow_log import METHODS
 from kvorum.node.links.frames import Kind, Process
+from kvorum.node.links.ops import UNARY_RPCS
 from kvorum.node.links.requests import FIRST_FORWARD_SEQUENCE, IN_KEYSPACE, NOT_LEADER, Op, pack_read
 
 if TYPE_CHECKING:
@@ -167,4 +167,4 @@ class LeaseForwarder:
         """Times a completed request. Keep-alives belong to a stream and are not timed."""
         if query.op == Op.LEASE_TIME_TO_LIVE:
             took_s = self._now() - query.deadline + self._timeout_s
-            self._calls.slow_calls.on_call_finished(query.sink, METHODS[query.op], took_s)
+            self._calls.slow_calls.on_call_finished(query.sink, UNARY_RPCS[query.op], took_s)

@@ -4,29 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from kvorum import methods
 from kvorum.node.links.request_text import format_request, format_serialized_request, range_count, second_field
 from kvorum.node.links.requests import Op
 from kvorum.node.slow_log import SlowLog, format_go_duration
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
-
-_UNARY: Final = {name.upper(): path for name, path in methods.BY_NAME.items() if path in methods.UNARY}
-
-METHODS: Final[dict[int, str]] = {
-    # Op.AUTHENTICATE is only one step of its RPC.
-    **{op: path for op in Op if op != Op.AUTHENTICATE and (path := _UNARY.get(op.name.replace("_", "")))},
-    Op.TXN_READ: methods.TXN,
-    Op.DOWNGRADE_VALIDATE: methods.DOWNGRADE,
-    Op.DESCRIBE: methods.OPERATOR_DESCRIBE,
-    Op.CATALOG_CHANGE: methods.OPERATOR_CHANGE,
-    Op.REPLICATE: methods.OPERATOR_REPLICATE,
-    Op.KEYSPACE_LIST: methods.OPERATOR_LIST,
-    Op.KEYSPACE_CREATE: methods.OPERATOR_CREATE,
-    Op.KEYSPACE_STAGE: methods.OPERATOR_CREATE,
-    Op.KEYSPACE_REPLACE: methods.OPERATOR_CHANGE,
-}
 
 
 class CallStats(NamedTuple):

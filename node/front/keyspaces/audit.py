@@ -18,8 +18,6 @@ from kvorum.pb.operator_pb2 import ChangeRequest, Description
 from kvorum.pb.rpc_pb2 import AuthUserChangePasswordRequest
 from kvorum.telemetry.log import Logger
 
-CHANGE_PASSWORD: Final = methods.BY_NAME["UserChangePassword"]
-
 _ACTIONS: Final = {ChangeRequest.DELETE: "delete", ChangeRequest.REPLACE: "restore", ChangeRequest.FORCE: "promote"}
 
 
@@ -57,13 +55,13 @@ class AuditLog:
 
         if method == methods.OPERATOR_SNAPSHOT:
             return stream
-        return unary if method in (methods.OPERATOR_CHANGE, CHANGE_PASSWORD) else handler
+        return unary if method in (methods.OPERATOR_CHANGE, methods.USER_CHANGE_PASSWORD) else handler
 
 
 def _audit_fields(method: str, message: bytes) -> dict[str, str]:
     """Empty for a request that is not logged."""
     try:
-        if method == CHANGE_PASSWORD:
+        if method == methods.USER_CHANGE_PASSWORD:
             user = AuthUserChangePasswordRequest.FromString(message).name
             return {"request": "change password", "user": user[:MAX_NAME_BYTES]}
         action = _ACTIONS.get(ChangeRequest.FromString(message).action)

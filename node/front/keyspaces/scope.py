@@ -13,7 +13,7 @@ from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.tokens import Tokens
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.interfaces import Calls
-from kvorum.node.front.keyspaces.audit import CHANGE_PASSWORD, AuditLog
+from kvorum.node.front.keyspaces.audit import AuditLog
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Member, with_admission
 from kvorum.node.front.services import auth, cluster, kv, lease, maintenance, operator
@@ -29,7 +29,7 @@ OPERATOR_UNARY: Final = (
     methods.OPERATOR_CHANGE,
     methods.OPERATOR_REPLICATE,
     methods.OPERATOR_HASH_KV,
-    CHANGE_PASSWORD,
+    methods.USER_CHANGE_PASSWORD,
 )
 OPERATOR_STREAMS: Final = (methods.OPERATOR_WATCH, methods.OPERATOR_SNAPSHOT)
 
@@ -92,43 +92,10 @@ class Scope:
 
     def handler(self, method: str) -> Callable[..., Any]:
         """The handler of an allowed method. It is built on demand: most keyspaces use few services."""
-        handler, audit = self._build_handler(method), self._shared.audit
+        handler, audit = _HANDLER_BUILDERS[method](self, method), self._shared.audit
         return (
             audit.wrap(self.member.calls, self.keyspace_id, method, handler) if audit and self.is_operator else handler
         )
-
-    def _build_handler(self, method: str) -> Callable[..., Any]:
-        member, shared = self.member, self._shared
-        match method.rpartition("/")[0].rpartition(".")[2], method:
-            case _, methods.SNAPSHOT | methods.OPERATOR_SNAPSHOT:
-                return partial(shared.snapshots.open, member=member, keyspace_id=self.keyspace_id)
-            case _, methods.WATCH:
-                return self.watches.open
-            case _, methods.OPERATOR_WATCH:
-                return self.watches.open_for_operator
-            case _, methods.RANGE_STREAM:
-                return kv.range_stream_opener(member)
-            case _, methods.KEEP_ALIVE:
-                return lease.keep_alive_opener(member)
-            case _, methods.OBSERVE:
-                return self._locks.observe
-            case _, methods.AUTHENTICATE:
-                return with_admission(
-                    member, auth.Authenticator(member.calls, self._tokens, self._passwords).authenticate
-                )
-            case _, methods.MEMBER_LIST:
-                return cluster.member_list_handler(member)
-            case "KV", _:
-                return kv.unary_handlers(member)[method]
-            case "Lease", _:
-                return lease.unary_handlers(member, shared.random_id)[method]
-            case "Auth", _:
-                return auth.unary_handlers(member, self._passwords)[method]
-            case "Maintenance", _:
-                return maintenance.unary_handlers(member, shared.states, in_keyspace=True)[method]
-            case "Operator", _:
-                return operator.unary_handlers(member, self._calls.propose_replace)[method]
-        return self._locks.unary_handlers()[method]
 
     @cached_property
     def _passwords(self) -> PasswordQueue:
@@ -142,3 +109,36 @@ class Scope:
         self.watches.close_all(status)
         for stream in list(self.member.streams):
             stream.kill(status)
+
+
+_HandlerBuilder = Callable[[Scope, str], Callable[..., Any]]
+"""Takes the scope and the method."""
+
+_SERVICES: Final[dict[str, _HandlerBuilder]] = {
+    "KV": lambda scope, path: kv.unary_handlers(scope.member)[path],
+    "Lease": lambda scope, path: lease.unary_handlers(scope.member, scope._shared.random_id)[path],
+    "Auth": lambda scope, path: auth.unary_handlers(scope.member, scope._passwords)[path],
+    "Maintenance": lambda scope, path: maintenance.unary_handlers(scope.member, scope._shared.states, in_keyspace=True)[
+        path
+    ],
+    "Operator": lambda scope, path: operator.unary_handlers(scope.member, scope._calls.propose_replace)[path],
+    **dict.fromkeys(("Lock", "Election"), lambda scope, path: scope._locks.unary_handlers()[path]),
+}
+
+_HANDLER_BUILDERS: Final[dict[str, _HandlerBuilder]] = {
+    **{path: build for service, build in _SERVICES.items() for path in methods.BY_SERVICE[service]},
+    **dict.fromkeys(
+        (methods.SNAPSHOT, methods.OPERATOR_SNAPSHOT),
+        lambda scope, _: partial(scope._shared.snapshots.open, member=scope.member, keyspace_id=scope.keyspace_id),
+    ),
+    methods.WATCH: lambda scope, _: scope.watches.open,
+    methods.OPERATOR_WATCH: lambda scope, _: scope.watches.open_for_operator,
+    methods.RANGE_STREAM: lambda scope, _: kv.range_stream_opener(scope.member),
+    methods.KEEP_ALIVE: lambda scope, _: lease.keep_alive_opener(scope.member),
+    methods.OBSERVE: lambda scope, _: scope._locks.observe,
+    methods.MEMBER_LIST: lambda scope, _: cluster.member_list_handler(scope.member),
+    methods.AUTHENTICATE: lambda scope, _: with_admission(
+        scope.member, auth.Authenticator(scope.member.calls, scope._tokens, scope._passwords).authenticate
+    ),
+}
+"""The router's allow-lists decide which of these a caller can reach."""

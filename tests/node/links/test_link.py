@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.node.links.frames import HEADER_BYTES, MAX_FRONTS, Kind, Process, pack_frame, unpack_frame
+from kvorum.node.flags.build import FRONT_WORKERS_MAX
+from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.link import Inlet, Outlet
 from kvorum.node.links.link_zmq import DATAGRAM_SUFFIX, Links, inbox_path
 from tests.node.links.waiting import wait_for
@@ -84,7 +85,9 @@ def test_frame_round_trips_through_pack_and_unpack(payload: bytes, start: int) -
 def test_socket_paths_fit_unix_socket_length_limit() -> None:
     run_dir = "/run/user/1000000000/kvorum-" + "x" * 8
     assert all(
-        len(inbox_path(run_dir, p, c) + DATAGRAM_SUFFIX) <= 107 for p in range(16 + MAX_FRONTS) for c in (True, False)
+        len(inbox_path(run_dir, p, c) + DATAGRAM_SUFFIX) <= 107
+        for p in range(16 + FRONT_WORKERS_MAX)
+        for c in (True, False)
     )
 
 

@@ -8,9 +8,9 @@ from kvorum.node.apply.machine import keyspace_machine, named, replica, state_ma
 from kvorum.node.apply.reads import dispatch
 from kvorum.node.apply.snapshots import etcd_wal_import
 from kvorum.node.capabilities import CAPABILITIES
-from kvorum.node.front.dispatch import calls, slow_log
+from kvorum.node.front.dispatch import calls
+from kvorum.node.links.ops import REQUEST_TYPES, UNARY_RPCS
 from kvorum.node.links.requests import Op
-from kvorum.node.links.stats import REQUEST_TYPES
 
 
 def pairs(text):
@@ -98,7 +98,7 @@ def test_metric_labels_are_pinned():
 
 
 def test_slow_log_methods_are_pinned():
-    found = {Op(op).name: path.rpartition(".")[2] for op, path in slow_log.METHODS.items()}
+    found = {Op(op).name: path.rpartition(".")[2] for op, path in UNARY_RPCS.items()}
     assert found == pairs("""
     PUT=KV/Put DELETE_RANGE=KV/DeleteRange TXN=KV/Txn COMPACT=KV/Compact LEASE_GRANT=Lease/LeaseGrant
     LEASE_REVOKE=Lease/LeaseRevoke ALARM=Maintenance/Alarm MEMBER_ADD=Cluster/MemberAdd
@@ -157,3 +157,9 @@ def test_operator_rpcs_are_not_forwarded_and_have_no_json_route():
     paths = {*methods.UNARY, *methods.STREAMING, *methods.BY_NAME.values(), *methods.JSON_PATHS.values()}
     assert not [path for path in paths | methods.AT_MOST_ONCE if ".Operator/" in path]
     assert [path for path in methods.IDEMPOTENT if ".Operator/" in path] == [methods.OPERATOR_LIST]
+
+
+def test_every_operation_has_a_row_with_a_unique_number_and_a_known_capability():
+    assert [op.name for op in Op] == list(Op.__members__), "a repeated number would be an alias"
+    assert all(op.spec.number == op and Op(int(op)) is op for op in Op)
+    assert {op.spec.capability for op in Op} <= {"", *(capability.name for capability in CAPABILITIES)}

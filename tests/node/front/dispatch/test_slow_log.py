@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 
-from kvorum.node.front.dispatch.slow_log import METHODS, CallStats, SlowCallLog, call_stats
+from kvorum.node.front.dispatch.slow_log import CallStats, SlowCallLog, call_stats
 from kvorum.node.links.frames import Kind, Process, pack_frame
+from kvorum.node.links.ops import UNARY_RPCS
 from kvorum.node.links.request_text import MAX_KEY_BYTES, MAX_TEXT_CHARS, format_request, range_count
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, MORE, REPLY, Op
 from kvorum.node.slow_log import MAX_LINES_PER_S, SlowLog
@@ -116,7 +117,7 @@ def test_every_unary_client_op_has_grpc_method_name() -> None:
     internal = {Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT, Op.RETIRE_ALL, Op.COMPACTION_HASHES}
     parts = {Op.AUTHENTICATE, Op.PASSWORD, Op.TOKEN, Op.MAY_READ, Op.IS_ROOT, Op.IS_USER, Op.ACCESS, Op.LEADER_BARRIER}
     not_grpc = {Op.V2_WRITE, Op.V2_OVERWRITE, Op.V2_READ}
-    assert set(Op) - set(METHODS) == streams | internal | parts | not_grpc
+    assert set(Op) - set(UNARY_RPCS) == streams | internal | parts | not_grpc
 
 
 def test_call_within_threshold_is_not_logged() -> None:

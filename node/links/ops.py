@@ -1,0 +1,140 @@
+"""The table of operations: one row each, from which the sets and labels of all processes are derived at import.
+
+The number, traits and capability of a logged operation decide how a stored log is replayed, so they never change.
+Permissions are not derived: `apply/machine/auth/authorizer.py` lists them.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import IntEnum
+from typing import Any, Final, NamedTuple
+
+from kvorum import methods
+
+GROWS: Final = 1 << 0  # NOSPACE rejects it, as it does a transaction with a put (MA13)
+MODIFIES: Final = 1 << 1  # changes keys or leases, so CORRUPT rejects it (MA16)
+ANY_STATE: Final = 1 << 2  # does not require an active keyspace
+CHANGES_CHECKS: Final = 1 << 3  # changes which checks later requests need
+CHANGES_USERS: Final = 1 << 4  # executed by `AuthStore`; the response is only a header
+GROWS_USERS: Final = 1 << 5  # subject to a named keyspace's limit on the size of users and roles
+WRITES_V2: Final = 1 << 6  # its cost is charged to the slice after execution
+IMPORTED: Final = 1 << 7  # replayed from etcd's WAL
+LOGS_BODY: Final = 1 << 8  # the slow apply warning includes the request
+FORWARDABLE: Final = 1 << 9  # a read that other members may forward to the leader
+CLUSTER_ONLY: Final = 1 << 10  # a read that named keyspaces do not have
+MONITORING: Final = 1 << 11  # an operator's read that is not counted as the keyspace's
+NO_TIMEOUT: Final = 1 << 12  # exempt from the request timeout: the client's deadline or its own timer bounds it (MA25)
+
+
+class OpSpec(NamedTuple):
+    """A row of the table."""
+
+    number: int
+    traits: int = 0
+    rpc: str = ""
+    """The unary RPC that it completes, for the slow request log."""
+    etcd_name: str = ""
+    """The value of the `op` and `type` labels of metrics. Without it, the operation is not measured."""
+    capability: str = ""
+    """What every member must have before the operation is logged: a name in `node/capabilities.py`."""
+
+    @property
+    def etcd_field(self) -> str:
+        """Its field in etcd's InternalRaftRequest."""
+        return re.sub("(?<=.)(?=[A-Z])", "_", self.etcd_name).lower()
+
+
+def _user_change(number: int, rpc: str, etcd_name: str, traits: int = 0) -> OpSpec:
+    return OpSpec(number, CHANGES_USERS | IMPORTED | traits, rpc, etcd_name, "auth")
+
+
+class Op(IntEnum):
+    """Request opcodes. Those below 64 are stored in the WAL."""
+
+    spec: OpSpec
+
+    def __new__(cls, number: int, *fields: Any) -> Op:
+        op = int.__new__(cls, number)
+        op._value_ = number
+        op.spec = OpSpec(number, *fields)
+        return op
+
+    PUT = OpSpec(1, GROWS | MODIFIES | IMPORTED, methods.PUT, "Put")
+    DELETE_RANGE = OpSpec(2, MODIFIES | IMPORTED | LOGS_BODY, methods.DELETE_RANGE, "DeleteRange")
+    TXN = OpSpec(3, MODIFIES | IMPORTED | LOGS_BODY, methods.TXN, "Txn")
+    COMPACT = OpSpec(4, MODIFIES | IMPORTED | LOGS_BODY, methods.COMPACT, "Compaction")
+    LEASE_GRANT = OpSpec(5, GROWS | MODIFIES | IMPORTED | LOGS_BODY, methods.LEASE_GRANT, "LeaseGrant")
+    LEASE_REVOKE = OpSpec(6, MODIFIES | IMPORTED | LOGS_BODY, methods.LEASE_REVOKE, "LeaseRevoke")
+    ALARM = OpSpec(7, ANY_STATE | CHANGES_CHECKS | IMPORTED | LOGS_BODY, methods.ALARM, "Alarm")
+    PUBLISH = OpSpec(8, ANY_STATE, etcd_name="ClusterMemberAttrSet")  # a member's name and client URLs
+    CLUSTER_VERSION = OpSpec(9, ANY_STATE, etcd_name="ClusterVersionSet")
+    MEMBER_ADD = OpSpec(10, ANY_STATE, methods.MEMBER_ADD)  # these four: a MemberChange in a Raft change's context
+    MEMBER_REMOVE = OpSpec(11, ANY_STATE, methods.MEMBER_REMOVE)
+    MEMBER_UPDATE = OpSpec(12, ANY_STATE, methods.MEMBER_UPDATE)
+    MEMBER_PROMOTE = OpSpec(13, ANY_STATE, methods.MEMBER_PROMOTE)
+    AUTH_ENABLE = _user_change(14, methods.AUTH_ENABLE, "AuthEnable", CHANGES_CHECKS)
+    AUTH_DISABLE = _user_change(15, methods.AUTH_DISABLE, "AuthDisable", CHANGES_CHECKS)
+    USER_ADD = _user_change(16, methods.USER_ADD, "AuthUserAdd", GROWS_USERS)
+    USER_DELETE = _user_change(17, methods.USER_DELETE, "AuthUserDelete")
+    USER_CHANGE_PASSWORD = _user_change(18, methods.USER_CHANGE_PASSWORD, "AuthUserChangePassword", GROWS_USERS)
+    USER_GRANT_ROLE = _user_change(19, methods.USER_GRANT_ROLE, "AuthUserGrantRole", GROWS_USERS)
+    USER_REVOKE_ROLE = _user_change(20, methods.USER_REVOKE_ROLE, "AuthUserRevokeRole")
+    ROLE_ADD = _user_change(21, methods.ROLE_ADD, "AuthRoleAdd", GROWS_USERS)
+    ROLE_DELETE = _user_change(22, methods.ROLE_DELETE, "AuthRoleDelete")
+    ROLE_GRANT_PERMISSION = _user_change(23, methods.ROLE_GRANT_PERMISSION, "AuthRoleGrantPermission", GROWS_USERS)
+    ROLE_REVOKE_PERMISSION = _user_change(24, methods.ROLE_REVOKE_PERMISSION, "AuthRoleRevokePermission")
+    AUTHENTICATE = OpSpec(25, ANY_STATE, etcd_name="Authenticate", capability="auth")  # body: a Login
+    # body: a DowngradeRequest to enable or cancel, its version as MAJOR.MINOR.0
+    DOWNGRADE = OpSpec(40, ANY_STATE, methods.DOWNGRADE, "DowngradeInfoSet", "downgrade")
+    LEASE_CHECKPOINT = OpSpec(41, IMPORTED, etcd_name="LeaseCheckpoint", capability="lease-checkpoint")
+    CATALOG_CHANGE = OpSpec(42, ANY_STATE | CHANGES_CHECKS, methods.OPERATOR_CHANGE, capability="replication")
+    REPLICATE = OpSpec(43, ANY_STATE, methods.OPERATOR_REPLICATE, capability="replication")
+    RETIRE_ALL = OpSpec(44, ANY_STATE | CHANGES_CHECKS, capability="replication")  # logged by --force-new-cluster
+    KEYSPACE_CREATE = OpSpec(45, ANY_STATE, methods.OPERATOR_CREATE, capability="keyspaces")
+    V2_WRITE = OpSpec(46, ANY_STATE | WRITES_V2, capability="v2")  # see `v2.py`; `V2Machine.write` checks the state
+    V2_OVERWRITE = OpSpec(47, ANY_STATE | WRITES_V2, capability="v2-overwrite")  # NOSPACE rejects it only if it grows
+    # bodies: a CreateRequest with `replaces`; an ADDRESS, then a ChangeRequest with that action
+    KEYSPACE_STAGE = OpSpec(48, ANY_STATE, methods.OPERATOR_CREATE, capability="keyspace-restore")
+    KEYSPACE_REPLACE = OpSpec(49, ANY_STATE, methods.OPERATOR_CHANGE, capability="keyspace-restore")
+
+    # served by apply, never logged
+    RANGE = OpSpec(64, NO_TIMEOUT, methods.RANGE, "Range")
+    RANGE_STREAM = OpSpec(65, NO_TIMEOUT)
+    TXN_READ = OpSpec(66, rpc=methods.TXN, etcd_name="ReadonlyTxn")
+    LEASE_KEEP_ALIVE = OpSpec(67, FORWARDABLE | NO_TIMEOUT)
+    LEASE_TIME_TO_LIVE = OpSpec(68, FORWARDABLE | NO_TIMEOUT, methods.TIME_TO_LIVE)
+    LEASE_LEASES = OpSpec(69, rpc=methods.LEASE_LEASES)
+    MEMBER_LIST = OpSpec(70, ANY_STATE, methods.MEMBER_LIST)
+    HASH = OpSpec(72, ANY_STATE | CLUSTER_ONLY | NO_TIMEOUT, methods.HASH)
+    HASH_KV = OpSpec(73, ANY_STATE | MONITORING | NO_TIMEOUT, methods.HASH_KV)
+    DEFRAGMENT = OpSpec(74, ANY_STATE | CLUSTER_ONLY | NO_TIMEOUT, methods.DEFRAGMENT)
+    AUTH_STATUS = OpSpec(75, ANY_STATE, methods.AUTH_STATUS)
+    MOVE_LEADER = OpSpec(76, NO_TIMEOUT, methods.MOVE_LEADER)  # executed by raft
+    USER_GET = OpSpec(77, rpc=methods.USER_GET)
+    USER_LIST = OpSpec(78, rpc=methods.USER_LIST)
+    ROLE_GET = OpSpec(79, rpc=methods.ROLE_GET)
+    PASSWORD = OpSpec(80, ANY_STATE)  # body: a user name; reply: auth revision (8 bytes), then the hash, if any
+    TOKEN = OpSpec(81, ANY_STATE)  # body: a token; reply: its packed user
+    ROLE_LIST = OpSpec(82, rpc=methods.ROLE_LIST)
+    MAY_READ = OpSpec(83, ANY_STATE)  # these three are permission checks; only the first has a body, a RangeRequest
+    IS_ROOT = OpSpec(84, ANY_STATE)
+    IS_USER = OpSpec(85, ANY_STATE)
+    STREAM_CREDIT = OpSpec(89, ANY_STATE)
+    DOWNGRADE_VALIDATE = OpSpec(90, ANY_STATE | CLUSTER_ONLY, methods.DOWNGRADE)
+    DESCRIBE = OpSpec(91, ANY_STATE | MONITORING, methods.OPERATOR_DESCRIBE)
+    LEADER_BARRIER = OpSpec(92, ANY_STATE | FORWARDABLE)  # an empty linearizable read that only the leader serves
+    KEYSPACE_LIST = OpSpec(93, ANY_STATE | CLUSTER_ONLY, methods.OPERATOR_LIST)
+    ACCESS = OpSpec(94, ANY_STATE)  # reply: ACCESS
+    # reply: a JSON list of [hash, previous compact revision, revision], the newest last
+    COMPACTION_HASHES = OpSpec(95, ANY_STATE | MONITORING)
+    V2_READ = OpSpec(96, CLUSTER_ONLY | NO_TIMEOUT)
+
+
+def having(traits: int) -> frozenset[Op]:
+    """The operations with any of these traits."""
+    return frozenset(op for op in Op if op.spec.traits & traits)
+
+
+REQUEST_TYPES: Final[dict[int, str]] = {op: op.spec.etcd_name for op in Op if op.spec.etcd_name}
+UNARY_RPCS: Final[dict[int, str]] = {op: op.spec.rpc for op in Op if op.spec.rpc}
