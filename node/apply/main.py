@@ -6,6 +6,7 @@ import gc
 import sys
 from functools import partial
 
+from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.host.host import ProcessHost, Stopped
 from kvorum.node.apply.loop import Apply
 from kvorum.node.apply.mvcc.errors import corruption_cause, describe_store_error
@@ -41,7 +42,7 @@ def _run(child: ChildContext) -> None:
         host = ProcessHost(
             config.db_path, config.snap_path, child.lifeline, logger, partial(confirm_store, child), child.run_dir
         )
-        apply = Apply(child, links, logger, host)
+        apply = Apply(ApplyComponents(child, links, logger, host))
     except Stopped:
         links.close()
         return

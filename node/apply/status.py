@@ -4,26 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.machine import alarms
-from kvorum.node.apply.machine.state_machine import StateMachine
-from kvorum.node.apply.maintenance.store_health import StoreHealth
-from kvorum.node.apply.metrics import ApplyMetrics
-from kvorum.node.apply.reads.dispatch import ReadDispatcher
-from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.links.stats import MetricValues
-from kvorum.node.processes.child import ChildContext
 from kvorum.pb.operator_pb2 import CatalogEntry, Progress
 
 
-def build_state_report(
-    child: ChildContext,
-    machine: StateMachine,
-    reads: ReadDispatcher,
-    metrics: ApplyMetrics,
-    timer: ApplyTimer,
-    health: StoreHealth,
-) -> dict[str, Any]:
+def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any]:
     """The response to a STATE_REQUEST."""
+    child, machine, reads, health = components.child, components.machine, components.reads, components.health
     store, membership = machine.store, machine.membership
     size, in_use = store.sizes()
     quota_bytes = child.config.quota_backend_bytes
@@ -49,12 +38,13 @@ def build_state_report(
         "keyspace": keyspace,
         "metrics": {
             **keyspace_metrics(keyspace),
-            **metrics.snapshot(store, machine, reads.read_index, quota_bytes),
-            **timer.snapshot(),
+            **components.metrics.snapshot(store, machine, reads.read_index, quota_bytes),
+            **components.timer.snapshot(),
             **(v2_metrics(machine.v2.counts if machine.v2 else {}) if child.config.enable_v2 else {}),
             "etcd_mvcc_db_open_read_transactions": reads.running_reads,
             "kvorum_store_failing": int(bool(health.corruption or health.error)),
             "etcd_debugging_server_alarms": alarms.alarms_metric(active),
+            **components.keyspace_metrics.snapshot(now),
         },
     }
 

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, NoReturn, Protocol, cast
 
 from kvorum.node import snapshot_files as snapshot_files
+from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.loop import Apply
 from kvorum.node.apply.mvcc.state import Event as StoreEvent
 from kvorum.node.apply.mvcc.store import Store
@@ -310,13 +311,14 @@ class Generation:
     def _start_apply(self, child: ChildContext) -> None:
         worker = self.apply
         links = self._links.links_of(Process.APPLY, [Process.RAFT, Process.WATCH, *FRONTS])
-        process = Apply(child, links, self.logger, SimulatedHost(self, worker))
-        self.store = process._store
+        components = ApplyComponents(child, links, self.logger, SimulatedHost(self, worker))
+        process = Apply(components)
+        self.store = components.store
         self._close_apply = process.close
-        process._backups._files = self.member.disk.databases
-        process._backups._start_export = partial(SimulatedBackup, self.member.disk.databases)
+        components.backups._files = self.member.disk.databases
+        components.backups._start_export = partial(SimulatedBackup, self.member.disk.databases)
         if self.world.settings.v2:
-            self._observe_v2(process._machine.load_v2().tree)
+            self._observe_v2(components.machine.load_v2().tree)
         process.start()
         member = self.member
 

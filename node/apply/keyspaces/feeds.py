@@ -7,6 +7,7 @@ from typing import Final
 
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.machine.named import NamedKeyspace
+from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.mvcc.state import Event
 from kvorum.node.links.frames import SECTION, Kind, Process, iter_sections
 from kvorum.node.links.link import Streams
@@ -16,7 +17,7 @@ SEND_BUDGET_S: Final = 0.004
 """Further keyspaces wait for the next loop iteration."""
 
 
-class KeyspaceFeeds:
+class KeyspaceFeeds(BackgroundJob):
     """A keyspace has a feed only while it is watched."""
 
     def __init__(self, keyspaces: Mapping[int, NamedKeyspace], links: Streams, now: Callable[[], float]) -> None:
@@ -51,11 +52,11 @@ class KeyspaceFeeds:
             feed.on_executed(events, keyspace.store.load_previous)
             self.pending[keyspace.id] = None
 
-    def on_deleted(self, keyspace_id: int) -> None:
+    def on_keyspace_deleted(self, keyspace: NamedKeyspace) -> None:
         """Releases the feed, and notifies the watch process."""
-        if (feed := self._feeds.pop(keyspace_id, None)) is not None:
+        if (feed := self._feeds.pop(keyspace.id, None)) is not None:
             feed.close()
-            self.pending[keyspace_id] = None
+            self.pending[keyspace.id] = None
 
     def send(self) -> None:
         """Sends one frame. Without credit, the events so far become gaps."""

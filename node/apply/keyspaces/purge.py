@@ -7,8 +7,9 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from kvorum.node.apply.machine.named import PURGING, keyspace_row, stored_ids
-from kvorum.node.apply.mvcc.database import ROWS_END, Database
+from kvorum.node.apply.machine.named import PURGING, NamedKeyspace, NamedKeyspaces, keyspace_row, stored_ids
+from kvorum.node.apply.maintenance.scheduler import BackgroundJob
+from kvorum.node.apply.mvcc.database import ROWS_END
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.apply.mvcc.prefixed import prefix_of
 from kvorum.telemetry.log import Logger
@@ -21,39 +22,41 @@ PAUSE_S: Final = 0.004
 RETRY_S: Final = 60.0
 
 
-class Purger:
+class Purger(BackgroundJob):
     """The queue of deleted keyspaces."""
 
-    def __init__(self, database: Database, now: Callable[[], float], logger: Logger) -> None:
-        self._database = database
+    def __init__(self, named: NamedKeyspaces, now: Callable[[], float], logger: Logger) -> None:
+        self._named = named
+        self._database = named.default.store.database
         self._now = now
         self._logger = logger
-        self.queue = deque(stored_ids(database, PURGING))
+        self._queue = deque(stored_ids(self._database, PURGING))
         self._position = b""
         self._next_at = 0.0
 
-    @property
-    def due_at(self) -> float:
-        """When `run` has work."""
-        return self._next_at if self.queue else inf
+    def on_keyspace_deleted(self, keyspace: NamedKeyspace) -> None:
+        self._queue.append(keyspace.id)
 
-    def run(self) -> bool:
-        """Deletes a slice if that is due. Returns whether it was a keyspace's last."""
-        if self._now() < self.due_at:
-            return False
+    def due_at(self, now: float) -> float:
+        return self._next_at if self._queue else inf
+
+    def run_slice(self) -> None:
+        now = self._now()
+        if now < self.due_at(now):
+            return
         try:
             # A crash before the deletion is committed would bring the keyspace back without its rows.
-            is_done = keyspace_row(self.queue[0]) not in self._database.pending and self._delete_slice(self.queue[0])
+            if keyspace_row(self._queue[0]) not in self._database.pending:
+                self._delete_slice(self._queue[0])
         except Exception as error:
             if not is_database_error(error):
                 raise
             self._logger.error("cannot reclaim disk space, trying again", error=str(error))
             self._next_at = self._now() + RETRY_S
-            return False
-        self._next_at = self._now() + PAUSE_S
-        return is_done
+        else:
+            self._next_at = self._now() + PAUSE_S
 
-    def _delete_slice(self, keyspace_id: int) -> bool:
+    def _delete_slice(self, keyspace_id: int) -> None:
         prefix = prefix_of(keyspace_id)
         rows = []
         size_bytes = 0
@@ -65,5 +68,5 @@ class Purger:
         self._database.write_unbatched((row, None) for row in rows or [keyspace_row(keyspace_id)])
         self._position = rows[-1] if rows else b""
         if not rows:
-            self.queue.popleft()
-        return not rows
+            self._queue.popleft()
+            self._named.reclaims += 1

@@ -85,8 +85,7 @@ class NamedKeyspace(KeyspaceMachine):
         self.quota_bytes = 0
         self.digest = 0
         self.writes = self.reads = 0
-        self.compaction_waiters: list[tuple[int, int, bytes]] = []
-        """The origin, sequence and reply of new physical compactions; the consumer clears it."""
+        self._compaction_waiters: list[tuple[int, int, bytes]] = []
         self._owner = owner
 
     @cached_property
@@ -118,7 +117,15 @@ class NamedKeyspace(KeyspaceMachine):
             raise ApiError(errors.NO_KEYSPACE)
         super().check_read(op, caller, body)
         if op == _KEEP_ALIVE:
-            self._owner.renewed[self] = None
+            self._owner._renewed[self] = None
+
+    def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
+        """See CompactionWaiters."""
+        self._compaction_waiters.append((origin, sequence, reply))
+
+    def take_compaction_waiters(self) -> list[tuple[int, int, bytes]]:
+        waiters, self._compaction_waiters = self._compaction_waiters, []
+        return waiters
 
     def retire(self) -> None:
         """See `Replica.retire`."""
@@ -188,12 +195,13 @@ class NamedKeyspaces:
         self.default = default
         self.caches = CachePool(CACHE_BYTES)
         self.by_id: dict[int, NamedKeyspace] = {}
-        self.touched: dict[NamedKeyspace, None] = {}
-        """Keyspaces that have executed a request; the consumer clears it."""
-        self.changed: dict[NamedKeyspace, None] = {}
-        """Keyspaces that were loaded, created or deleted, or whose entry has changed; the consumer clears it."""
-        self.renewed: dict[NamedKeyspace, None] = {}
-        """Keyspaces that have served a keep-alive; the consumer clears it."""
+        self.has_updates = False
+        """Whether `take_updates` has anything."""
+        self.reclaims = 0
+        """Finished compactions and purges, which leave garbage in the files."""
+        self._touched: dict[NamedKeyspace, None] = {}
+        self._changed: dict[NamedKeyspace, None] = {}
+        self._renewed: dict[NamedKeyspace, None] = {}
         self.uncommitted_requests = 0
         self._database = default.store.database
         self._ids = SortedList()
@@ -204,6 +212,21 @@ class NamedKeyspaces:
         if self._database.format >= KEYSPACES_FORMAT:
             for keyspace_id in stored_ids(self._database):
                 self._add(NamedKeyspace(self, keyspace_id))
+
+    def take_updates(self) -> tuple[dict[NamedKeyspace, None], dict[NamedKeyspace, None]]:
+        """Since the last call: the keyspaces that were loaded, created or deleted or whose entry has changed, and
+        those that have executed a request."""
+        updates = self._changed, self._touched
+        self._changed, self._touched, self.has_updates = {}, {}, False
+        return updates
+
+    def take_renewed(self) -> dict[NamedKeyspace, None]:
+        """The keyspaces that have served a keep-alive since the last call."""
+        renewed, self._renewed = self._renewed, {}
+        return renewed
+
+    def used_bytes(self) -> int:
+        return sum(keyspace.store.sizes()[1] for keyspace in self.by_id.values())
 
     # requests
 
@@ -224,7 +247,8 @@ class NamedKeyspaces:
     def execute(self, user: bytes, op: int, body: bytes) -> bytes:
         """Executes a record with the flag IN_KEYSPACE. Raises ApiError."""
         keyspace = self.find(user, op)
-        self.touched[keyspace] = self._dirty[keyspace] = None
+        self._touched[keyspace] = self._dirty[keyspace] = None
+        self.has_updates = True
         self.uncommitted_requests += 1
         return keyspace.execute(user[_ADDRESS_BYTES:], op, body)
 
@@ -321,7 +345,8 @@ class NamedKeyspaces:
     def remove(self, keyspace: NamedKeyspace) -> None:
         """Takes a keyspace out of the catalog. Its rows are purged in the background."""
         self._unindex(keyspace)
-        del self.by_id[keyspace.id], self._dirty[keyspace], self.touched[keyspace]
+        del self.by_id[keyspace.id], self._dirty[keyspace], self._touched[keyspace]
+        self._renewed.pop(keyspace, None)
         self._ids.remove(keyspace.id)
         self._by_name[keyspace.name].remove(keyspace)
         if not self._by_name[keyspace.name]:
@@ -338,7 +363,8 @@ class NamedKeyspaces:
     def _unindex(self, keyspace: NamedKeyspace) -> None:
         self._active.pop(keyspace.address, None)
         self._digest ^= keyspace.digest
-        self.changed[keyspace] = None
+        self._changed[keyspace] = None
+        self.has_updates = True
 
     # commits
 

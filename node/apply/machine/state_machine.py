@@ -262,10 +262,8 @@ class StateMachine(KeyspaceMachine):
                 raise BrokenInvariant(f"{location}: {error!r}") from error
             else:
                 if op == COMPACT and is_ours and CompactionRequest.FromString(body).physical:
-                    if flags & IN_KEYSPACE:
-                        self.named.find(caller, op).compaction_waiters.append((batch.origin, sequence, reply))
-                    else:
-                        self._compaction_waiters.add_waiter(batch.origin, sequence, reply)
+                    waiters = self.named.find(caller, op) if flags & IN_KEYSPACE else self._compaction_waiters
+                    waiters.add_waiter(batch.origin, sequence, reply)
                 elif is_ours:
                     replies.append(pack_reply(sequence, len(reply), 0) + reply)
                 if op in HAS_FOLLOW_UP:

@@ -1,14 +1,19 @@
-"""The leader's auto-compaction policies: periodic and by revision count (C12-C15).
-
-Pure: `tick` takes the time and the store's revision, and returns the revision to compact to, if any.
-"""
+"""Auto-compaction (C12-C15): the periodic and revision policies, which are pure, and the job that follows them."""
 
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
+from functools import partial
 from typing import Final, Protocol
 
 from kvorum.node import config
+from kvorum.node.apply.leadership import Leadership
+from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
+from kvorum.node.apply.machine.named import NamedKeyspace
+from kvorum.node.apply.maintenance.internal_proposals import InternalProposals
+from kvorum.node.apply.maintenance.scheduler import BackgroundJob
+from kvorum.telemetry.log import Logger
 
 HOUR_S: Final = 3600.0
 REVISION_INTERVAL_S: Final = 300.0
@@ -77,3 +82,71 @@ def compactor_from_settings(settings: config.AutoCompaction, now_s: float) -> Au
     if settings.mode is config.CompactionMode.PERIODIC:
         return PeriodicCompactor(settings.retention_s, now_s)
     return RevisionCompactor(settings.retention_revisions, now_s)
+
+
+@dataclass(slots=True)
+class _Schedule:
+    policy: AutoCompactor
+    retention: tuple[int, int] = (0, 0)
+    target: int | None = None
+
+
+class AutoCompaction(BackgroundJob):
+    """Every member keeps the schedules, and the leader proposes (C12). A replica only follows its source.
+
+    Only the default keyspace's compactions are logged, and confirmed by their responses, as in etcd. A named keyspace's
+    is confirmed by its compacted revision.
+    """
+
+    ticks_before_serving = False
+
+    def __init__(
+        self,
+        default: KeyspaceMachine,
+        policy: AutoCompactor | None,
+        leadership: Leadership,
+        proposals: InternalProposals,
+        logger: Logger,
+    ) -> None:
+        self._default = default
+        self._leadership = leadership
+        self._proposals = proposals
+        self._logger = logger
+        self._schedules = {} if policy is None else {default: _Schedule(policy)}
+
+    def on_keyspace_changed(self, keyspace: NamedKeyspace, now: float) -> None:
+        settings = keyspace.replica.entry.settings
+        seconds, revisions = retention = (settings.retention_seconds, settings.retention_revisions)
+        if not any(retention) or keyspace.replica.rejection is not None:
+            self._schedules.pop(keyspace, None)
+        elif keyspace not in self._schedules or self._schedules[keyspace].retention != retention:
+            policy = PeriodicCompactor(seconds, now) if seconds else RevisionCompactor(revisions, now)
+            self._schedules[keyspace] = _Schedule(policy, retention)
+
+    def on_keyspace_deleted(self, keyspace: NamedKeyspace) -> None:
+        self._schedules.pop(keyspace, None)
+
+    def tick(self, now: float) -> None:
+        self._proposals.drop_lost(now)
+        for keyspace, schedule in self._schedules.items():
+            store, policy = keyspace.store, schedule.policy
+            if schedule.target is not None and schedule.target <= store.compacted_revision:
+                policy.on_compacted(now, schedule.target)
+                schedule.target = None
+            if (target := policy.tick(now, store.revision)) is None:
+                continue
+            may_propose = self._leadership.is_primary and keyspace.replica.rejection is None
+            if keyspace is not self._default:
+                schedule.target = target
+                if may_propose and target > store.compacted_revision:
+                    self._proposals.compact(keyspace.address, target, now, None)
+            elif may_propose:
+                self._logger.info("starting auto compaction", revision=target)
+                self._proposals.compact(keyspace.address, target, now, partial(self._on_reply, policy, target))
+
+    def _on_reply(self, policy: AutoCompactor, revision: int, error: str | None, now: float) -> None:
+        if error is None:
+            policy.on_compacted(now, revision)
+            self._logger.info("completed auto compaction", revision=revision)
+        else:
+            self._logger.warn("failed auto compaction", revision=revision, error=error)

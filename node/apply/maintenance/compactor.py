@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
+from kvorum.node.apply.machine.named import NamedKeyspace, NamedKeyspaces
+from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption, is_database_error
@@ -23,7 +26,7 @@ RETRY_S: Final = 1.0
 
 
 class Compactor:
-    """The scheduler of the current compaction; also holds the replies that wait for it to finish.
+    """Paces one keyspace's compaction; also holds the replies that wait for it to finish.
 
     It pauses for a total of `sleep_interval_s` per `batch_limit` rows.
     """
@@ -113,3 +116,54 @@ class Compactor:
         while self._waiters:
             _, front, sequence, _ = self._waiters.popleft()
             self._outbox.fail(front, sequence, *error.status)
+
+
+class Compactions(BackgroundJob):
+    """The default keyspace compacts at its own pace. The named ones take turns and share another."""
+
+    def __init__(
+        self,
+        default: Compactor,
+        named: NamedKeyspaces,
+        new_compactor: Callable[[Compaction], Compactor],
+        now: Callable[[], float],
+    ) -> None:
+        self._default = default
+        self._named = named
+        self._new_compactor = new_compactor
+        self._now = now
+        self._queue: dict[NamedKeyspace, Compactor] = {}
+        self._next_at = 0.0
+
+    def start(self, keyspace: NamedKeyspace) -> bool:
+        """Returns whether the compaction, or a client that waits for it, is new."""
+        is_new = keyspace not in self._queue
+        if is_new:
+            self._queue[keyspace] = self._new_compactor(keyspace.store.compaction)
+        waiters = keyspace.take_compaction_waiters()
+        for waiter in waiters:
+            self._queue[keyspace].add_waiter(*waiter)
+        return is_new or bool(waiters)
+
+    def on_keyspace_deleted(self, keyspace: NamedKeyspace) -> None:
+        self.start(keyspace)
+        self._queue.pop(keyspace).abandon()
+
+    def due_at(self, now: float) -> float:
+        named_at = self._next_at if self._queue else inf
+        return named_at if (default_at := self._default.due_at) is None else min(default_at, named_at)
+
+    def run_slice(self) -> None:
+        self._default.run_slice()
+        if self._queue and self._now() >= self._next_at:
+            keyspace = next(iter(self._queue))
+            compactor = self._queue.pop(keyspace)
+            compactor.run_slice()
+            if (due_at := compactor.due_at) is not None:
+                self._queue[keyspace] = compactor
+                self._next_at = due_at
+            self._named.reclaims += keyspace.store.compaction.is_idle
+
+    def close(self) -> None:
+        for keyspace in self._queue:
+            keyspace.store.compaction.release()

@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import Final
 
-from kvorum.node.apply.machine.lessor import Lessor
-from kvorum.node.apply.maintenance.auto_compaction import AutoCompactor
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
 from kvorum.node.links.requests import INTERNAL_USER, REPLY, URGENT, Op, pack_batch, pack_record
 from kvorum.pb.rpc_pb2 import (
@@ -28,6 +26,9 @@ FIRST_SEQUENCE: Final = 1
 SWEEP_TIMEOUT_S: Final = 1.0
 """A repeated sweep is harmless, whereas a lost one delays expiry."""
 
+ReplyCallback = Callable[[str | None, float], None]
+"""Takes the error text, if any, and the time."""
+
 
 class InternalProposals:
     """The sender of apply's own proposals. One without a response after `timeout_s` is considered lost.
@@ -41,7 +42,6 @@ class InternalProposals:
         member_id: int,
         incarnation: int,
         send: Callable[[int, int, bytes], None],
-        auto_compaction: AutoCompactor | None,
         logger: Logger,
         timeout_s: float,
         prioritises_revokes: bool = False,
@@ -49,7 +49,6 @@ class InternalProposals:
         self._member_id = member_id
         self._incarnation = incarnation
         self._send = send
-        self._auto_compaction = auto_compaction
         self._logger = logger
         self._timeout_s = timeout_s
         self._revoke_flags = URGENT if prioritises_revokes else 0
@@ -57,16 +56,8 @@ class InternalProposals:
         self._pending_alarms: dict[
             tuple[bytes, int], tuple[int, float]
         ] = {}  # (address, member) -> (sequence, deadline)
-        self._pending_compactions: dict[int, tuple[int, float]] = {}  # sequence -> (revision, deadline)
+        self._awaited: dict[int, tuple[ReplyCallback, float]] = {}  # sequence -> (callback, deadline)
         self._pending_sweep = (0, -inf)  # sequence, deadline
-
-    def expire_leases(self, lessor: Lessor, now: float, address: bytes = b"") -> int:
-        """Proposes a keyspace's revocations and checkpoints that are due. Returns the number of revocations."""
-        if expired := lessor.take_expired(now):
-            self.revoke_leases(expired, address)
-        if checkpoints := lessor.checkpoints(now):
-            self.checkpoint_leases(checkpoints, address)
-        return len(expired)
 
     def revoke_leases(self, lease_ids: Iterable[int], address: bytes = b"") -> None:
         """Proposes the revokes of expired leases as one batch. The lessor retries if it is lost (L31)."""
@@ -98,22 +89,14 @@ class InternalProposals:
         if now >= self._pending_sweep[1]:
             self._pending_sweep = (self._propose(Op.V2_WRITE, body), now + min(self._timeout_s, SWEEP_TIMEOUT_S))
 
-    def compact_keyspace(self, address: bytes, revision: int) -> None:
-        """Proposes a named keyspace's auto-compaction."""
-        self._propose(Op.COMPACT, CompactionRequest(revision=revision).SerializeToString(), address=address)
+    def compact(self, address: bytes, revision: int, now: float, on_reply: ReplyCallback | None) -> None:
+        sequence = self._propose(Op.COMPACT, CompactionRequest(revision=revision).SerializeToString(), address=address)
+        if on_reply is not None:
+            self._awaited[sequence] = (on_reply, now + self._timeout_s)
 
-    def tick_auto_compaction(self, revision: int, now: float, *, is_leader: bool) -> None:
-        """Ticks auto-compaction, at any frequency. Every member keeps the schedule; the leader proposes (C12)."""
-        if self._auto_compaction is None:
-            return
-        self._pending_compactions = {
-            sequence: pending for sequence, pending in self._pending_compactions.items() if now < pending[1]
-        }
-        target = self._auto_compaction.tick(now, revision)
-        if target is not None and is_leader:
-            self._logger.info("starting auto compaction", revision=target)
-            body = CompactionRequest(revision=target).SerializeToString()
-            self._pending_compactions[self._propose(Op.COMPACT, body)] = (target, now + self._timeout_s)
+    def drop_lost(self, now: float) -> None:
+        """Drops the callbacks of proposals that have timed out."""
+        self._awaited = {sequence: awaited for sequence, awaited in self._awaited.items() if now < awaited[1]}
 
     def on_replies(self, packed: Iterable[bytes], now: float) -> None:
         """Handles responses from apply itself, or rejections from raft when the WAL's disk is full."""
@@ -123,16 +106,8 @@ class InternalProposals:
                 self._pending_sweep = (0, -inf)
             if self._pending_alarms:
                 self._pending_alarms = {key: sent for key, sent in self._pending_alarms.items() if sent[0] != sequence}
-            pending = self._pending_compactions.pop(sequence, None)
-            if pending is None or self._auto_compaction is None:
-                continue
-            revision = pending[0]
-            if code == 0:
-                self._auto_compaction.on_compacted(now, revision)
-                self._logger.info("completed auto compaction", revision=revision)
-            else:
-                text = reply[REPLY.size :].decode()
-                self._logger.warn("failed auto compaction", revision=revision, error=text)
+            if (awaited := self._awaited.pop(sequence, None)) is not None:
+                awaited[0](reply[REPLY.size :].decode() if code else None, now)
 
     def _propose(self, op: Op, *bodies: bytes, flags: int = 0, address: bytes = b"") -> int:
         sequence = self._next_sequence

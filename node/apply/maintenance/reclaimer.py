@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from math import inf
-from typing import Final, Protocol
+from typing import Final
 
 from kvorum.node.apply.host.host import Host, Job
+from kvorum.node.apply.machine.named import NamedKeyspaces
+from kvorum.node.apply.maintenance.scheduler import BackgroundJob
+from kvorum.node.apply.maintenance.scrubber import Scrubber
+from kvorum.node.apply.maintenance.store_health import StoreHealth
 from kvorum.node.apply.mvcc.database import BlobUsage, TableUsage
 from kvorum.node.apply.mvcc.engine import LARGE_VALUE_BYTES, MIB
 from kvorum.node.apply.mvcc.errors import is_database_error
@@ -53,24 +57,15 @@ def table_garbage(tables: TableUsage, used_bytes: int) -> int:
     return min(tables.size_bytes, max(by_count, by_size))
 
 
-class NamedKeyspaceUsage(Protocol):
-    """The named keyspaces, which share the files."""
-
-    reclaims: int
-    """Rises when they have deleted rows."""
-
-    def used_bytes(self) -> int:
-        """Their total size."""
-
-
-class Reclaimer:
-    """The background space reclaimer. `run_migration_slice` migrates rows in slices; `tick` manages the thread that
-    rewrites files."""
+class Reclaimer(BackgroundJob):
+    """`run_slice` migrates rows; `tick` manages the thread that rewrites the files, which all keyspaces share."""
 
     def __init__(
-        self, store: Store, host: Host, logger: Logger, named_keyspaces: NamedKeyspaceUsage | None = None
+        self, store: Store, named: NamedKeyspaces, health: StoreHealth, scrubber: Scrubber, host: Host, logger: Logger
     ) -> None:
-        self._named_keyspaces = named_keyspaces
+        self._named = named
+        self._health = health
+        self._scrubber = scrubber
         self._database = store.database
         self._store = store
         self._seen_compaction = -1
@@ -85,15 +80,13 @@ class Reclaimer:
         self._error: Exception | None = None
         self._has_logged = False
 
-    @property
-    def due_at(self) -> float:
-        """When `run_migration_slice` has work."""
+    def due_at(self, now: float) -> float:
         return self._not_before if self._migration.has_rows else inf
 
-    def run_migration_slice(self) -> None:
+    def run_slice(self) -> None:
         """A slice of the migration, which takes at most half of the process's time."""
         started = self._host.now()
-        if started < self.due_at:
+        if started < self.due_at(started):
             return
         if not self._has_logged:
             self._has_logged = True
@@ -106,8 +99,9 @@ class Reclaimer:
             finished_at = self._host.now()
             self._not_before = finished_at + max(MIN_PAUSE_S, finished_at - started)
 
-    def tick(self, now: float, *, is_verified: bool) -> None:
-        """Call it regularly, unless the store is damaged. `is_verified`: all SST files were read since the start."""
+    def tick(self, now: float) -> None:
+        if self._health.corruption:
+            return
         if self._job is not None:
             if not self._job.is_alive():
                 self._job = None
@@ -115,13 +109,13 @@ class Reclaimer:
         elif (
             now >= self._not_before
             and not self._migration.has_rows
-            and (is_verified if self._migration.in_progress else self._has_garbage())
+            and (self._scrubber.is_done if self._migration.in_progress else self._has_garbage())
         ):
             self._job = self._host.run_in_thread("reclaim", self._rewrite_files)
 
     def _has_garbage(self) -> bool:
         blobs, tables, compaction = self._database.blob_usage, self._database.table_usage, self._store.compaction
-        finished = compaction.finished_revision + (self._named_keyspaces.reclaims if self._named_keyspaces else 0)
+        finished = compaction.finished_revision + self._named.reclaims
         v2 = self._store.v2
         if v2 is not None:
             finished += 1 + v2.freed_bytes // V2_FREED_BYTES
@@ -129,7 +123,7 @@ class Reclaimer:
         if finished != self._seen_compaction:
             # RocksDB counts deleted values only when it compacts their rows, which a quiet store never does.
             self._seen_compaction = finished
-            used_bytes = self._store.sizes()[1] + (self._named_keyspaces.used_bytes() if self._named_keyspaces else 0)
+            used_bytes = self._store.sizes()[1] + self._named.used_bytes()
             used_bytes += v2.window_bytes if v2 is not None else 0
             blobs = blobs._replace(garbage_bytes=max(blobs.garbage_bytes, blobs.size_bytes - used_bytes))
         self._surviving_tombstones = min(self._surviving_tombstones, tables.tombstones)

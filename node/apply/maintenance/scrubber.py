@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption
@@ -14,7 +15,7 @@ ROW_BYTES: Final = 300
 """A slice ends when its values, plus `ROW_BYTES` for each row, reach `SLICE_BYTES`: about 3 ms."""
 
 
-class Scrubber:
+class Scrubber(BackgroundJob):
     """One pass over the history. Startup has read the other tables; the database reports errors to StoreHealth."""
 
     def __init__(self, database: Database) -> None:
@@ -27,7 +28,7 @@ class Scrubber:
         """Whether the pass has ended."""
         return not self._ranges
 
-    def step(self) -> None:
+    def tick(self, now: float) -> None:
         """Reads a slice. After an I/O error the next call retries it; damage ends the pass."""
         size_bytes = 0
         try:

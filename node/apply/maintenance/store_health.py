@@ -9,6 +9,7 @@ from typing import Final
 
 from kvorum.node.apply.host.host import Host, Job
 from kvorum.node.apply.host.quota import RESERVE_BYTES, is_disk_full
+from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.errors import describe_store_error, is_corruption, is_database_error
 from kvorum.telemetry.log import Logger
@@ -24,7 +25,7 @@ RESUME_S: Final = 30.0
 """After ENOSPC, RocksDB gets this long from the return of free space to resume, before it is reopened."""
 
 
-class StoreHealth:
+class StoreHealth(BackgroundJob):
     """The state of one database. `corruption` lasts until the process exits; `error` is what may still clear."""
 
     def __init__(self, database: Database, host: Host, logger: Logger) -> None:

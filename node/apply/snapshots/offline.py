@@ -58,9 +58,9 @@ def execute_entries(machine: StateMachine, entries: bytes) -> None:
     except BrokenInvariant as error:
         raise CorruptFile(f"cannot replay the WAL: {error}") from error
     machine.commit()
-    for keyspace in (machine, *machine.named.touched):
+    _, touched = machine.named.take_updates()
+    for keyspace in (machine, *touched):
         keyspace.store.take_events()
-    machine.named.touched.clear()
 
 
 class _NoClients:

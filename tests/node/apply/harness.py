@@ -4,6 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.host.host import ProcessHost
 from kvorum.node.apply.loop import Apply
 from kvorum.node.apply.status import build_state_report
@@ -26,13 +27,13 @@ class ApplyUnderTest:
         host = ProcessHost(config.db_path, config.snap_path, self.child.lifeline, self.log.logger)
         if now is not None:
             host.now = now
-        self.apply = Apply(self.child, self.links, self.log.logger, host)
+        self.components = ApplyComponents(self.child, self.links, self.log.logger, host)
+        self.apply = Apply(self.components)
         self.sent_entries = 0
 
     def state(self) -> dict[str, Any]:
         """The state that the process reports."""
-        apply = self.apply
-        return build_state_report(self.child, apply._machine, apply._reads, apply._metrics, apply._timer, apply._health)
+        return build_state_report(self.components, self.components.host.now())
 
     def run_once(self, *data: Frame, control: tuple[Frame, ...] = ()) -> None:
         self.apply.run_once(Arrivals(list(control), list(data)))

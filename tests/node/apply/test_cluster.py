@@ -7,8 +7,9 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code, Status
-from kvorum.node.apply.loop import PROGRESS_INTERVAL_S, TICK_S
+from kvorum.node.apply.loop import PROGRESS_INTERVAL_S
 from kvorum.node.apply.maintenance.auto_compaction import REVISION_INTERVAL_S
+from kvorum.node.apply.maintenance.scheduler import TICK_S
 from kvorum.node.apply.read_index import RETRY_S
 from kvorum.node.apply.reads import dispatch as reads_module
 from kvorum.node.apply.writes.pipeline import DEFER_S

@@ -10,6 +10,7 @@ from kvorum.node.apply import loop
 from kvorum.node.apply.host import host, quota
 from kvorum.node.apply.host.heartbeat import HeartbeatThread
 from kvorum.node.apply.host.host import Job
+from kvorum.node.apply.maintenance import scheduler
 from kvorum.node.apply.maintenance.compactor import MAX_ROWS, RETRY_S, Compactor
 from kvorum.node.apply.maintenance.internal_proposals import split_replies
 from kvorum.node.apply.metrics import ApplyMetrics
@@ -183,7 +184,7 @@ def no_space_reply(sequence: int) -> Frame:
 def test_nospace_alarm_rejected_by_full_wal_is_proposed_again(
     apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(loop, "TICK_S", 0.0)
+    monkeypatch.setattr(scheduler, "TICK_S", 0.0)
     apply.become_leader()
     assert apply.proposals() == []
     monkeypatch.setattr(quota, "RESERVE_BYTES", 1 << 62)
@@ -202,7 +203,7 @@ def test_nospace_alarm_rejected_by_full_wal_is_proposed_again(
 def test_MA15_quota_is_checked_after_each_mebibyte_written(tmp_path: Path) -> None:
     apply = ApplyUnderTest(tmp_path, "--quota-backend-bytes=1000000")
     apply.become_leader()
-    apply.apply._next_tick_at += 1000
+    apply.components.scheduler._next_tick_at += 1000
     for number in range(5):
         puts = [PutRequest(key=b"%d" % key, value=bytes(60_000)) for key in range(5)]
         apply.run_once(apply.entries(normal_entry(batch(*puts, first=1 + 5 * number))))
@@ -519,12 +520,12 @@ def test_C8_compaction_resumes_after_restart(apply: ApplyUnderTest, tmp_path: Pa
     apply.run_once(apply.entries(normal_entry(batch(CompactionRequest(revision=301, physical=True), first=301))))
     while apply.apply._writes.has_entries:  # on a slow machine the puts take more than a turn
         apply.run_once()
-    assert apply.apply._compactor.due_at is not None
+    assert apply.components.compactor.due_at is not None
     apply.take_replies()
     apply.close()
     restarted = ApplyUnderTest(tmp_path)
-    assert restarted.apply._compactor.due_at is not None
-    while restarted.apply._compactor.due_at is not None:
+    assert restarted.components.compactor.due_at is not None
+    while restarted.components.compactor.due_at is not None:
         restarted.run_once()
     assert restarted.log.has("finished scheduled compaction")
     assert restarted.apply._store.compaction.finished_revision == 301
@@ -546,7 +547,7 @@ def test_C7_physical_compaction_completes_through_apply_loop(apply: ApplyUnderTe
 
 @pytest.mark.usefixtures("immediate_commit")
 def test_flushed_index_is_reported_to_raft(apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loop, "TICK_S", 0.0)
+    monkeypatch.setattr(scheduler, "TICK_S", 0.0)
     monkeypatch.setattr("kvorum.node.apply.writes.flusher.FLUSH_REQUESTS", 2)
     apply.become_leader()
     apply.run_once(apply.entries(normal_entry(batch(PutRequest(key=b"a"), PutRequest(key=b"b")))))

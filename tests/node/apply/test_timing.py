@@ -168,11 +168,11 @@ def test_read_index_wait_counts_toward_slow_read_threshold(tmp_path: Path) -> No
 def test_apply_process_exports_duration_histograms(tmp_path: Path) -> None:
     apply = ApplyUnderTest(tmp_path)
     apply.become_leader()
-    before = observations(apply.apply._timer, APPLY).get(("v3", "Put", "true"), (0, 0.0))[0]
+    before = observations(apply.components.timer, APPLY).get(("v3", "Put", "true"), (0, 0.0))[0]
     requests = [PutRequest(key=b"a"), DeleteRangeRequest(key=b"a"), PutRequest(key=b"b", lease=7), PutRequest(key=b"c")]
     apply.run_once(apply.entries(normal_entry(batch(*requests))))
     apply.run_once(reads_frame(get(b"a")))
-    found = observations(apply.apply._timer, APPLY)
+    found = observations(apply.components.timer, APPLY)
     assert found["v3", "Put", "true"][0] == before + 2
     assert (found["v3", "DeleteRange", "true"][0], found["v3", "Put", "false"][0]) == (1, 1)
     metrics = apply.state()["metrics"]

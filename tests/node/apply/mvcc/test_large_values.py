@@ -54,11 +54,12 @@ def reclaim(store):
         return Mock(is_alive=lambda: False)
 
     host, logger = Mock(run_in_thread=run_in_thread), Mock()
-    running = reclaimer.Reclaimer(store.store, host, logger)
+    named, health, scrubber = Mock(reclaims=0, used_bytes=lambda: 0), Mock(corruption=""), Mock(is_done=True)
+    running = reclaimer.Reclaimer(store.store, named, health, scrubber, host, logger)
     for now in range(50):
         host.now = lambda now=now: now
-        running.tick(now, is_verified=True)
-        running.run_migration_slice()
+        running.tick(now)
+        running.run_slice()
     return " ".join(call.kwargs["error"] for call in logger.error.call_args_list)
 
 

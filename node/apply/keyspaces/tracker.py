@@ -1,0 +1,59 @@
+"""Notifies the background jobs of changes to named keyspaces, so that none of them has to visit the idle ones."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import inf
+
+from kvorum.node.apply.keyspaces.feeds import KeyspaceFeeds
+from kvorum.node.apply.leadership import Leadership
+from kvorum.node.apply.machine.named import NamedKeyspaces
+from kvorum.node.apply.maintenance.compactor import Compactions
+from kvorum.node.apply.maintenance.lease_expiry import LeaseExpiry
+from kvorum.node.apply.maintenance.scheduler import Scheduler
+from kvorum.node.apply.maintenance.space import SpaceMonitor
+from kvorum.node.apply.metrics import ApplyMetrics
+
+
+@dataclass(slots=True)
+class KeyspaceTracker:
+    named: NamedKeyspaces
+    leadership: Leadership
+    metrics: ApplyMetrics
+    scheduler: Scheduler
+    feeds: KeyspaceFeeds
+    lease_expiry: LeaseExpiry
+    compactions: Compactions
+    space: SpaceMonitor
+    _term_and_primary: tuple[int, bool] = (0, False)
+
+    def on_leadership(self, now: float) -> None:
+        """Passes a new term, promotion or demotion on to all keyspaces."""
+        term_and_primary = (self.leadership.term, self.leadership.is_primary)
+        if term_and_primary != self._term_and_primary:
+            self._term_and_primary = term_and_primary
+            for keyspace in self.named.by_id.values():
+                keyspace.store.follow_term(self.named.default.store)
+                self.lease_expiry.update_deadline(keyspace, now)
+
+    def after_execution(self, now: float) -> bool:
+        """Follows up on the executed requests. Returns whether a job has new work."""
+        changed, touched = self.named.take_updates()
+        has_work = False
+        for keyspace in changed:
+            has_work = True
+            self.scheduler.on_catalog_change(keyspace, now)
+            if not keyspace.is_deleted:
+                touched[keyspace] = None
+        for keyspace in touched:  # inline instead of a hook of each job: every write passes here
+            store = keyspace.store
+            events = store.take_events()
+            self.metrics.on_events(events)
+            self.feeds.on_events(keyspace, events)
+            if keyspace.lessor.due_s != inf:
+                self.lease_expiry.update_deadline(keyspace, now)
+            if not store.compaction.is_idle and self.compactions.start(keyspace):
+                has_work = True
+            if self.leadership.is_primary and 0 < keyspace.quota_bytes <= keyspace.used_bytes:
+                self.space.on_quota_reached(keyspace, now)
+        return has_work

@@ -1,0 +1,79 @@
+"""Proposes the revocations and checkpoints of all keyspaces' leases, and the sweeps of expired v2 keys."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+from kvorum.node.apply.host.host import Host
+from kvorum.node.apply.leadership import Leadership
+from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
+from kvorum.node.apply.machine.named import NamedKeyspace
+from kvorum.node.apply.machine.state_machine import StateMachine
+from kvorum.node.apply.maintenance.internal_proposals import InternalProposals
+from kvorum.node.apply.maintenance.scheduler import BackgroundJob
+from kvorum.node.apply.metrics import ApplyMetrics
+
+MAX_EXPIRING_KEYSPACES: Final = 64
+"""The maximum number of named keyspaces that propose revocations in one loop iteration."""
+
+
+class LeaseExpiry(BackgroundJob):
+    """The loop calls `expire` itself, because it knows whether keep-alives are waiting."""
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        leadership: Leadership,
+        proposals: InternalProposals,
+        metrics: ApplyMetrics,
+        host: Host,
+    ) -> None:
+        self._machine = machine
+        self._leadership = leadership
+        self._proposals = proposals
+        self._metrics = metrics
+        self._host = host
+        self._deadlines: dict[NamedKeyspace, float] = {}  # `Lessor.due_s`
+
+    def on_keyspace_changed(self, keyspace: NamedKeyspace, now: float) -> None:
+        self.update_deadline(keyspace, now)
+
+    def on_keyspace_deleted(self, keyspace: NamedKeyspace) -> None:
+        self._deadlines.pop(keyspace, None)
+
+    def update_deadline(self, keyspace: NamedKeyspace, now: float) -> None:
+        keyspace.lessor.advance_clock(now)
+        self._deadlines.pop(keyspace, None)
+        if (due_s := keyspace.lessor.due_s) != inf:
+            self._deadlines[keyspace] = due_s
+
+    def expire(self, now: float) -> None:
+        """Proposes what is due. The responses trigger the next call."""
+        machine = self._machine
+        self._propose(machine, now)
+        if machine.named.by_id:
+            self._expire_named(now)
+        v2 = machine.v2
+        if v2 is not None and self._leadership.is_primary and (body := v2.sweep_request(self._host.wall_ns())):
+            self._proposals.sweep_v2(body, now)
+
+    def _expire_named(self, now: float) -> None:
+        for keyspace in self._machine.named.take_renewed():
+            self.update_deadline(keyspace, now)
+        lease_time = self._machine.lessor.lease_time()
+        budget = MAX_EXPIRING_KEYSPACES
+        for keyspace in [keyspace for keyspace, due_s in self._deadlines.items() if due_s <= lease_time]:
+            budget -= self._propose(keyspace, now)
+            self.update_deadline(keyspace, now)
+            if not budget:
+                break
+
+    def _propose(self, keyspace: KeyspaceMachine, now: float) -> bool:
+        """Returns whether a lease has expired."""
+        if expired := keyspace.lessor.take_expired(now):
+            self._proposals.revoke_leases(expired, keyspace.address)
+            self._metrics.expired_leases += len(expired)
+        if checkpoints := keyspace.lessor.checkpoints(now):
+            self._proposals.checkpoint_leases(checkpoints, keyspace.address)
+        return bool(expired)
