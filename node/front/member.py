@@ -8,10 +8,10 @@ from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum import errors
-from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.dispatch.calls import ClientSink, Sink
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_rejected_user, pack_user
-from kvorum.wire.routes import CancelReason
+from kvorum.wire.routes import CancelReason, ReplyStream
 
 
 class CallHeaders(Protocol):
@@ -91,7 +91,10 @@ Handler = Callable[[Sink, int, Caller, bytes], None]
 RejectionCallback = Callable[[int, str], object]
 """Receives the gRPC code and text of a rejection."""
 
-UnaryHandler = Callable[[Sink, int, CallHeaders, bytes], None]
+ClientHandler = Callable[[ClientSink, int, Caller, bytes], None]
+"""A Handler that only clients call."""
+
+UnaryHandler = Callable[[ClientSink, int, CallHeaders, bytes], None]
 """The handler that gRPC and the JSON gateway call; its guard derives a Caller from the headers."""
 
 
@@ -199,11 +202,11 @@ MAX_CLIENT_VERSIONS: Final = 100
 
 
 def with_admission(
-    member: Member, handler: Handler, learner_serves: Callable[[bytes], bool] = lambda _message: False
+    member: Member, handler: ClientHandler, learner_serves: Callable[[bytes], bool] = lambda _message: False
 ) -> UnaryHandler:
     """Wraps a unary handler in the admission checks. `learner_serves` selects what a learner serves (M25)."""
 
-    def handle(sink: Sink, token: int, head: CallHeaders, message: bytes) -> None:
+    def handle(sink: ClientSink, token: int, head: CallHeaders, message: bytes) -> None:
         if member.is_learner and not learner_serves(message):
             sink.fail(token, *errors.NOT_SUPPORTED_FOR_LEARNER)
             return
@@ -256,7 +259,7 @@ def _cache_caller(member: Member, head: CallHeaders, sink: Sink, caller: Caller)
         member.metadata_cache[key] = CachedMetadata(head.metadata, member.tokens.epoch, caller, label)
 
 
-def admit_stream(member: Member, stream: Any, head: CallHeaders) -> Caller | None:
+def admit_stream(member: Member, stream: ReplyStream, head: CallHeaders) -> Caller | None:
     """The admission checks for a stream; learners serve none. Returns None after rejecting the stream."""
     caller = errors.NOT_SUPPORTED_FOR_LEARNER if member.is_learner else check_metadata(member, head, "stream")
     if isinstance(caller, Caller):
@@ -272,7 +275,7 @@ class StreamHandler(Stoppable, Protocol):
         """The stream is closed; nothing more may be sent."""
 
 
-def register_stream(member: Member, handler: StreamHandler, stream: Any, head: CallHeaders) -> Caller:
+def register_stream(member: Member, handler: StreamHandler, stream: ReplyStream, head: CallHeaders) -> Caller:
     """Admits a stream and returns its caller. Cancels the handler on rejection; registers a `hasleader` stream."""
     caller = admit_stream(member, stream, head)
     if caller is None:
@@ -328,7 +331,9 @@ class AuthRetrySink:
 
     __slots__ = ("_call", "_sink", "reply")
 
-    def __init__(self, member: Member, sink: Any, handle: UnaryHandler, head: CallHeaders, message: bytes) -> None:
+    def __init__(
+        self, member: Member, sink: ClientSink, handle: UnaryHandler, head: CallHeaders, message: bytes
+    ) -> None:
         self._sink = sink
         self._call = (member, handle, head, message)
         self.reply = sink.reply  # every mTLS call passes here while authentication is disabled
@@ -347,8 +352,10 @@ class AuthRetrySink:
 class TokenLookupCall:
     """A unary call that resumes once its token is resolved, unless the client has disconnected."""
 
-    def __init__(self, member: Member, handler: Handler, sink: Any, token: int, caller: Caller, message: bytes) -> None:
-        self._handler: Handler | None = handler
+    def __init__(
+        self, member: Member, handler: ClientHandler, sink: ClientSink, token: int, caller: Caller, message: bytes
+    ) -> None:
+        self._handler: ClientHandler | None = handler
         self._sink = sink
         self._token = token
         self._caller = caller

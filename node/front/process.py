@@ -38,7 +38,7 @@ from kvorum.node.front.keyspaces.operators import OperatorAuth
 from kvorum.node.front.keyspaces.scope import SharedServices
 from kvorum.node.front.keyspaces.scopes import Scopes
 from kvorum.node.front.leader_history import LeaderHistory
-from kvorum.node.front.member import Limits, Member, UnaryHandler, with_admission
+from kvorum.node.front.member import Limits, Member, with_admission
 from kvorum.node.front.publish import Publisher
 from kvorum.node.front.services import auth, cluster, health, kv, lease, maintenance, operator
 from kvorum.node.front.services.auth import Authenticator
@@ -169,7 +169,7 @@ class FrontProcess:
         )
         self._scopes = Scopes(shared, links.send, loop.call_soon, loop.call_later)
         named = router.KeyspaceRouter(member, self._scopes, operator_auth)
-        named_unary: dict[str, UnaryHandler] = dict.fromkeys(router.UNARY, named.handle_unary)
+        named_unary: dict[str, Callable[..., None]] = dict.fromkeys(router.UNARY, named.handle_unary)
         named_streams: dict[str, Callable[[Any, Any], Any]] = dict.fromkeys(router.STREAMS, named.open_stream)
         self._grpc_latency = None
         if config.metrics is MetricsDetail.EXTENSIVE:

@@ -112,7 +112,7 @@ class Call:
         self._scheduler.call_after(client_latency_s(self._scheduler), lambda: self._finish(Status(code, text)))
 
     def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
-        """See WaitingSink."""
+        """See ClientSink."""
         self._on_client_gone = on_cancel
 
     def lost(self) -> None:

@@ -84,11 +84,11 @@ class Sink(Protocol):
         """The call failed with a gRPC status."""
 
 
-class StreamSink(Sink, Protocol):
-    """A Sink for streamed responses; `reply` receives the last message."""
+class ClientSink(Sink, Protocol):
+    """The Sink of a client's unary call."""
 
-    def partial_reply(self, token: int, message: bytes, /) -> object:
-        """Receives a message other than the last."""
+    def on_abandon(self, token: int, callback: Callable[[], None], /) -> None:
+        """Calls `callback()` if the call is cancelled, times out or is disconnected before its response."""
 
 
 Send = Callable[[int, int, bytes], None]
@@ -192,11 +192,6 @@ class PendingCalls:
     @property
     def in_flight(self) -> int:
         return len(self._in_flight)
-
-    @property
-    def proposal_bytes(self) -> int:
-        """The size of the proposals in flight."""
-        return self._sent_bytes + self._records_bytes
 
     @property
     def pending_proposals(self) -> int:
@@ -407,7 +402,7 @@ class PendingCalls:
                 elif call is not None and not body:  # applied; the response may take long (C7)
                     in_flight[sequence] = (call[0], call[1], False, *call[3:])
                 elif call is not None:
-                    call[0].partial_reply(call[1], body)  # only PartSinks get streamed responses
+                    call[0].partial_reply(call[1], body)  # the sink of a streamed read has this method
                 continue
             elif code == NEVER_PROPOSED.code and sequence < FIRST_CHANGE_SEQUENCE:
                 self._fail([sequence], NEVER_PROPOSED)  # a timeout, also in metrics and the slow call log

@@ -14,9 +14,10 @@ from kvorum.errors import Status
 from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, READ
 from kvorum.wire.calls import CANCELLED_TEXT
 from kvorum.wire.reply_budget import ReplyBudget, connection_of, is_call_closed
+from kvorum.wire.server_connection import ServerConnection
 
 Call = tuple[Any, int, bool, bytes, float]
-"""Sink, token, whether the request timeout applies (see also `calls.UNTIMED`), packed record, arrival time."""
+"""Sink, token, whether the request timeout applies (see also `ops.NO_TIMEOUT`), packed record, arrival time."""
 
 
 class LargeReplies:
@@ -72,7 +73,9 @@ class LargeReplies:
         for sink, token, *_ in deferred.values():
             sink.fail(token, *status)
 
-    def on_piece(self, sink: Any, token: int, sequence: int, size_bytes: int, offset: int, piece: memoryview) -> None:
+    def on_piece(
+        self, sink: ServerConnection, token: int, sequence: int, size_bytes: int, offset: int, piece: memoryview
+    ) -> None:
         """The piece that begins at `offset` of a reply of this size; pieces come in order."""
         is_first, is_last = not offset, offset + len(piece) == size_bytes
         if is_first and not (connection_of(sink) is not None and sink.begin_reply(token, size_bytes)):

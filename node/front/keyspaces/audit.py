@@ -12,11 +12,14 @@ from kvorum import methods
 from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import read_with_retry
 from kvorum.node.front.dispatch.interfaces import Calls
-from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
+from kvorum.node.front.keyspaces.operators import GrpcPeer, OperatorAuth, credential_of
 from kvorum.node.links.requests import MAX_NAME_BYTES, Op
 from kvorum.pb.operator_pb2 import ChangeRequest, Description
 from kvorum.pb.rpc_pb2 import AuthUserChangePasswordRequest
 from kvorum.telemetry.log import Logger
+from kvorum.wire.head import Head
+from kvorum.wire.server_calls import ServerStream
+from kvorum.wire.server_connection import ServerConnection
 
 _ACTIONS: Final = {ChangeRequest.DELETE: "delete", ChangeRequest.REPLACE: "restore", ChangeRequest.FORCE: "promote"}
 
@@ -31,7 +34,7 @@ class AuditLog:
     def wrap(self, calls: Calls, keyspace_id: int, method: str, handler: Callable[..., Any]) -> Callable[..., Any]:
         """Takes and returns the handler of a method in an operator's scope."""
 
-        def log(sink: Any, head: Any, fields: dict[str, str], proceed: Callable[[], None] = lambda: None) -> None:
+        def log(sink: GrpcPeer, head: Head, fields: dict[str, str], proceed: Callable[[], None] = lambda: None) -> None:
             operator = self._operators.name_of(credential_of(sink, head, is_operator=True))
 
             def on_described(reply: bytes | Status) -> None:
@@ -43,11 +46,11 @@ class AuditLog:
 
             read_with_retry(calls, Op.DESCRIBE, b"", 0, on_described)
 
-        def stream(stream: Any, head: Any) -> Any:
+        def stream(stream: ServerStream, head: Head) -> Any:
             log(stream, head, {"request": "snapshot"})
             return handler(stream, head)
 
-        def unary(sink: Any, token: int, head: Any, message: bytes) -> None:
+        def unary(sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
             if fields := _audit_fields(method, message):
                 log(sink, head, fields, partial(handler, sink, token, head, message))
             else:

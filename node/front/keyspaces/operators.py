@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from kvorum import keyspaces
 from kvorum.errors import Status
 from kvorum.node.front.member import BEARER, Caller, Member, authorize, resolve_user
 from kvorum.node.links.requests import USER, Op
 from kvorum.timers import CallLater
+from kvorum.wire.head import Head
+from kvorum.wire.server_calls import ServerStream
+from kvorum.wire.server_connection import ServerConnection
 
 RECHECK_INTERVAL_S: Final = 1.0
 """A credential in use is checked again this often, so a revoked one works for at most twice as long."""
 
 Credential = tuple[tuple[str | bytes, ...] | None, str | None]
 """The values of the token's metadata field, and the certificate's common name."""
+
+GrpcPeer = ServerConnection | ServerStream
+"""The source of a unary or streaming call. Keyspaces have no JSON API."""
 
 CheckCallback = Callable[[Status | None], None]
 
@@ -81,7 +87,7 @@ class OperatorAuth:
             self._call_later(RECHECK_INTERVAL_S, self._rotate_cache)
 
 
-def credential_of(sink: Any, head: Any, is_operator: bool) -> Credential:
+def credential_of(sink: GrpcPeer, head: Head, is_operator: bool) -> Credential:
     """A tenant's call has the operator's token in a field of its own."""
     metadata = head.metadata
     token = (

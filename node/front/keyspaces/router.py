@@ -8,11 +8,14 @@ from typing import Any, Final
 
 from kvorum import errors, keyspaces, methods
 from kvorum.errors import Code, Status
-from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
+from kvorum.node.front.keyspaces.operators import GrpcPeer, OperatorAuth, credential_of
 from kvorum.node.front.keyspaces.scope import OPERATOR_STREAMS, OPERATOR_UNARY, Scope
 from kvorum.node.front.keyspaces.scopes import Scopes
 from kvorum.node.front.member import Member
+from kvorum.wire.head import Head
 from kvorum.wire.held_stream import HeldStream
+from kvorum.wire.server_calls import ServerStream
+from kvorum.wire.server_connection import ServerConnection
 
 UNARY: Final = tuple(dict.fromkeys((*methods.UNARY, *OPERATOR_UNARY)))
 STREAMS: Final = (*methods.STREAMING, *OPERATOR_STREAMS)
@@ -33,7 +36,7 @@ class KeyspaceRouter:
         self._operator_auth = operator_auth
         self._held_bytes = 0
 
-    def handle_unary(self, sink: Any, token: int, head: Any, message: bytes) -> None:
+    def handle_unary(self, sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
         """The handler of all UNARY methods."""
         handler = self._cached_handler(sink, head)
         if handler is not None:
@@ -50,7 +53,7 @@ class KeyspaceRouter:
         sink.on_abandon(token, partial(abandoned.append, True))
         self._resolve(sink, head, len(message), resume)
 
-    def open_stream(self, stream: Any, head: Any) -> Any:
+    def open_stream(self, stream: ServerStream, head: Head) -> Any:
         """Opens all STREAMS."""
         handler = self._cached_handler(stream, head)
         if handler is not None:
@@ -59,7 +62,7 @@ class KeyspaceRouter:
         self._resolve(stream, head, 0, held.release)
         return held
 
-    def _cached_handler(self, sink: Any, head: Any) -> Callable[..., Any] | None:
+    def _cached_handler(self, sink: GrpcPeer, head: Head) -> Callable[..., Any] | None:
         cached = self._scopes.handlers.get(head.path)
         if cached is None:
             return None
@@ -71,7 +74,7 @@ class KeyspaceRouter:
         scope.was_used = True
         return handler
 
-    def _resolve(self, sink: Any, head: Any, size_bytes: int, on_done: HandlerCallback) -> None:
+    def _resolve(self, sink: GrpcPeer, head: Head, size_bytes: int, on_done: HandlerCallback) -> None:
         keyspace_id, epoch, method = keyspaces.split_path(head.path) or (0, 0, "")
         is_operator = epoch == keyspaces.ANY_EPOCH
         size_bytes += CALL_OVERHEAD_BYTES

@@ -16,7 +16,7 @@ from kvorum import errors
 from kvorum.errors import Status, unmarshal_error
 from kvorum.node.front.auth.passwords import PasswordQueue, cost_of
 from kvorum.node.front.auth.tokens import Tokens, read_with_retry
-from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.dispatch.calls import ClientSink, Sink
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.front.member import (
     Caller,
@@ -176,7 +176,7 @@ class Authenticator:
         self.tokens = tokens
         self.passwords = passwords
 
-    def authenticate(self, sink: Any, token: int, _caller: Caller, message: bytes) -> None:
+    def authenticate(self, sink: ClientSink, token: int, _caller: Caller, message: bytes) -> None:
         """Handles Authenticate, which any caller may use."""
         try:
             request = AuthenticateRequest.FromString(message)
@@ -228,7 +228,7 @@ class LoginAttempt:
             self._authenticator.tokens.issue(self._request.name, self._hash, self._revision, self._on_done)
 
 
-def _respond(sink: Any, token: int, result: bytes | Status) -> None:
+def _respond(sink: Sink, token: int, result: bytes | Status) -> None:
     if isinstance(result, Status):
         sink.fail(token, *result)
     else:

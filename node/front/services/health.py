@@ -16,6 +16,7 @@ from kvorum.errors import Code, unmarshal_error
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import CallHeaders, Member, UnaryHandler, register_stream
 from kvorum.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from kvorum.wire.routes import ReplyStream
 
 SERVING = HealthCheckResponse(status=HealthCheckResponse.SERVING).SerializeToString()
 NOT_SERVING = HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING).SerializeToString()
@@ -60,7 +61,7 @@ def unary_handlers(health: Health) -> dict[str, UnaryHandler]:
 class HealthWatch:
     """One Health.Watch stream: sends the current status, then each change."""
 
-    def __init__(self, member: Member, health: Health, stream: Any) -> None:
+    def __init__(self, member: Member, health: Health, stream: ReplyStream) -> None:
         self._member = member
         self._health = health
         self._stream = stream
@@ -111,7 +112,7 @@ class HealthWatch:
 def watch_opener(member: Member, health: Health) -> Callable[[Any, CallHeaders], HealthWatch]:
     """Opens Watch calls. A learner serves `Check`, but no stream of this kind (M25, M26)."""
 
-    def open_(stream: Any, head: CallHeaders) -> HealthWatch:
+    def open_(stream: ReplyStream, head: CallHeaders) -> HealthWatch:
         handler = HealthWatch(member, health, stream)
         register_stream(member, handler, stream, head)
         return handler

@@ -27,6 +27,7 @@ from kvorum.node.front.member import (
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, Op
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvorum.wire.routes import ReplyStream
 
 # Looking up a member of an enumeration is slow in Python 3.11.
 RANGE: Final = Op.RANGE
@@ -36,7 +37,7 @@ TXN: Final = Op.TXN
 class RangeStreamCall:
     """One RangeStream call: a single request, then chunks from apply as fast as the client reads them."""
 
-    def __init__(self, member: Member, stream: Any) -> None:
+    def __init__(self, member: Member, stream: ReplyStream) -> None:
         self._member = member
         self._stream = stream
         self._has_request = False
@@ -176,7 +177,7 @@ def is_serializable(message: bytes) -> bool:
 def range_stream_opener(member: Member) -> Callable[[Any, CallHeaders], RangeStreamCall]:
     """Opens RangeStream calls."""
 
-    def open_(stream: Any, head: CallHeaders) -> RangeStreamCall:
+    def open_(stream: ReplyStream, head: CallHeaders) -> RangeStreamCall:
         call = RangeStreamCall(member, stream)
         call.caller = register_stream(member, call, stream, head)
         return call

@@ -32,7 +32,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
 )
-from kvorum.wire.routes import CancelReason
+from kvorum.wire.routes import CancelReason, ReplyStream
 
 MAX_TTL_S: Final = 9_000_000_000
 
@@ -118,7 +118,7 @@ class KeepAliveStream:
     Apply may delay a response while a revocation is in flight, so later ones are buffered here.
     """
 
-    def __init__(self, member: Member, stream: Any) -> None:
+    def __init__(self, member: Member, stream: ReplyStream) -> None:
         self._member = member
         self._stream = stream
         self._next_token = 0
@@ -180,8 +180,9 @@ class KeepAliveStream:
     def _send_ready_responses(self) -> None:
         responses = self._responses
         full = len(responses) >= MAX_PENDING_KEEP_ALIVES
-        while not self._closed and responses and responses[0] is not None and self._stream.writable:
-            self._stream.send(responses.popleft())
+        while not self._closed and responses and (response := responses[0]) is not None and self._stream.writable:
+            responses.popleft()
+            self._stream.send(response)
             self._first_token += 1
         if full and len(responses) < MAX_PENDING_KEEP_ALIVES and not self._closed:
             self._stream.resume_reading()
@@ -197,7 +198,7 @@ class KeepAliveStream:
 def keep_alive_opener(member: Member) -> Callable[[Any, CallHeaders], KeepAliveStream]:
     """Opens LeaseKeepAlive streams."""
 
-    def open_(stream: Any, head: CallHeaders) -> KeepAliveStream:
+    def open_(stream: ReplyStream, head: CallHeaders) -> KeepAliveStream:
         handler = KeepAliveStream(member, stream)
         handler.caller = register_stream(member, handler, stream, head)
         return handler

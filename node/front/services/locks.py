@@ -15,10 +15,11 @@ from kvorum import errors, methods
 from kvorum.client.recipes import protocol
 from kvorum.client.recipes.protocol import NextEvent, Notify, Recipe
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
-from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.dispatch.calls import ClientSink, Sink
 from kvorum.node.front.member import (
     Caller,
     CallHeaders,
+    ClientHandler,
     Handler,
     Member,
     UnaryHandler,
@@ -67,13 +68,6 @@ RECIPES: Final[dict[str, tuple[type[Message], Callable[[Any], Recipe]]]] = {
 
 def _leader_key(request: Any) -> Any:
     return request.leader if request.HasField("leader") else None
-
-
-class WaitingSink(Sink, Protocol):
-    """A Sink that reports when its call is abandoned."""
-
-    def on_abandon(self, token: int, callback: Callable[[], None], /) -> None:
-        """Calls `callback()` if the call is cancelled, times out or is disconnected before its response."""
 
 
 class RecipeListener(Protocol):
@@ -327,8 +321,8 @@ class LockService:
         """The unary methods by path."""
         return {path: with_admission(self.member, self._recipe_handler(*recipe)) for path, recipe in RECIPES.items()}
 
-    def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> Handler:
-        def handle(sink: Any, token: int, caller: Caller, message: bytes) -> None:
+    def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> ClientHandler:
+        def handle(sink: ClientSink, token: int, caller: Caller, message: bytes) -> None:
             try:
                 request = request_type.FromString(message)
             except DecodeError as error:
@@ -340,7 +334,7 @@ class LockService:
 
         return handle
 
-    def observe(self, stream: Any, head: CallHeaders) -> ObserveStream | None:
+    def observe(self, stream: ReplyStream, head: CallHeaders) -> ObserveStream | None:
         """Opens a /v3electionpb.Election/Observe stream."""
         caller = admit_stream(self.member, stream, head)
         return None if caller is None else ObserveStream(self, stream, caller)

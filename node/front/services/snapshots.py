@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from threading import Thread
-from typing import Any, Final
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -30,6 +30,7 @@ from kvorum.node.links.frames import BACKUP, BACKUP_REQUEST
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from kvorum.runtime.side_thread import RunInThread
+from kvorum.wire.routes import ReplyStream
 
 MAX_SNAPSHOTS: Final = 16
 """Limit on concurrent snapshots; each can pin a copy of the store on disk for as long as its client likes."""
@@ -68,7 +69,7 @@ class SnapshotService:
         self._waiting: dict[int, SnapshotCall] = {}
 
     def open(
-        self, stream: Any, head: CallHeaders, member: Member | None = None, keyspace_id: int = 0
+        self, stream: ReplyStream, head: CallHeaders, member: Member | None = None, keyspace_id: int = 0
     ) -> SnapshotCall | None:
         """Opens a call, by default for the whole cluster; a learner serves it, too (M25)."""
         member = member or self.member
@@ -103,7 +104,9 @@ class SnapshotService:
 class SnapshotCall:
     """One Snapshot stream: a single request, then the file in chunks, then its checksum in a separate message."""
 
-    def __init__(self, service: SnapshotService, stream: Any, caller: Caller, member: Member, keyspace_id: int) -> None:
+    def __init__(
+        self, service: SnapshotService, stream: ReplyStream, caller: Caller, member: Member, keyspace_id: int
+    ) -> None:
         self._member = member
         self.keyspace_id = keyspace_id
         self._service = service

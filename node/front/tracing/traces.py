@@ -28,14 +28,14 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from kvorum import methods
 from kvorum.errors import Code
 from kvorum.node.config import Tracing
-from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.dispatch.calls import ClientSink
 from kvorum.node.front.member import CallHeaders, UnaryHandler
 from kvorum.node.front.tracing.details import DETAILS, Attributes
 from kvorum.node.front.tracing.watches import WatchSpans
 from kvorum.telemetry.log import Logger
 from kvorum.urls import split_host_port
 from kvorum.wire.interceptors import ObservedHandler, ObservedSink, ObservedStream
-from kvorum.wire.routes import StreamHandler
+from kvorum.wire.routes import ReplyStream, StreamHandler
 
 PER_MILLION: Final = 1_000_000
 
@@ -124,7 +124,7 @@ class Traces:
     def _trace_unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
         detail = DETAILS.get(path)
 
-        def handle(sink: Sink, token: int, head: CallHeaders, message: bytes) -> None:
+        def handle(sink: ClientSink, token: int, head: CallHeaders, message: bytes) -> None:
             call = self._start_call_span(path, head, sink)
             if call is None:
                 handler(sink, token, head, message)
@@ -144,7 +144,7 @@ class Traces:
         return handle
 
     def _trace_stream(self, path: str, opener: StreamOpener) -> StreamOpener:
-        def open_(stream: Any, head: CallHeaders) -> StreamHandler | None:
+        def open_(stream: ReplyStream, head: CallHeaders) -> StreamHandler | None:
             call = self._start_call_span(path, head, getattr(stream, "connection", None))
             if call is None:
                 return opener(stream, head)  # type: ignore[no-any-return]

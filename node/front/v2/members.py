@@ -47,6 +47,9 @@ class _Sink:
     def fail(self, _token: int, code: int, text: str) -> None:
         self._on_error(errors.Status(errors.Code(code), text))
 
+    def on_abandon(self, _token: int, _callback: Callable[[], None]) -> None:
+        """The change proceeds even if the client disconnects."""
+
 
 class MemberRoutes:
     """`cluster` has the unary methods of the Cluster service by path. The front keeps `removed` up to date."""

@@ -6,7 +6,7 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.errors import Code
 from kvorum.node.front.member import Member
@@ -27,6 +27,9 @@ from kvorum.timers import Timer
 from kvorum.watch_replies import HeaderEncoder, Reply, split_events
 from kvorum.wire.routes import ReplyStream
 from kvorum.wire.server_calls import ServerStream
+
+if TYPE_CHECKING:
+    from kvorum.node.front.watch.service import WatchStream
 
 FRAGMENT_SLACK_BYTES: Final = 512 << 10
 """etcd's allowance for gRPC overhead on top of the request limit (WE14)."""
@@ -310,7 +313,7 @@ class Deliveries:
         """An interval for one stream: up to 10% longer at random, so that streams do not tick together (WP1)."""
         return self._progress_interval_s * (1 + self._random() / 10)
 
-    def schedule_tick(self, stream: Any) -> None:
+    def schedule_tick(self, stream: WatchStream) -> None:
         """Schedules `stream.on_tick()` at the next multiple of the interval since the stream opened."""
         interval_s = stream.interval_s
         intervals = (self.now() - stream.opened_s) // interval_s + 1

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import Enum, auto
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.node.links.watches import FRAGMENT
 from kvorum.watch_replies import Reply
 from kvorum.wire.fan_out import write_each
 from kvorum.wire.routes import ReplyStream
+
+if TYPE_CHECKING:
+    from kvorum.node.front.watch.service import WatchStream
 
 WatchSpec = tuple[bytes, bytes, int]
 """A registration's key, range_end and flags (`kvorum.node.links.watches`)."""
@@ -68,7 +71,7 @@ class Registration:
         "wire",
     )
 
-    def __init__(self, stream: Any, wire: ReplyStream, spec: WatchSpec, next_revision: int) -> None:
+    def __init__(self, stream: WatchStream, wire: ReplyStream, spec: WatchSpec, next_revision: int) -> None:
         self.stream = stream
         self.wire = wire
         self.spec = spec
@@ -167,7 +170,7 @@ class SharedWatch:
         self.number = number
         self.is_fragmented = spec[2] & FRAGMENT != 0
         self.watch_count = 0
-        self.by_stream: dict[Any, Registration] = {}
+        self.by_stream: dict[WatchStream, Registration] = {}
         self.single_watch: dict[bytes, dict[Registration, None]] = {}
         """Registrations of a single watch, by its id field."""
         self.multi_watch: dict[Registration, None] = {}

@@ -537,7 +537,7 @@ class WatchService:
     def __init__(self, deliveries: Deliveries) -> None:
         self.deliveries = deliveries
 
-    def open(self, stream: Any, head: CallHeaders) -> WatchStream:
+    def open(self, stream: ReplyStream, head: CallHeaders) -> WatchStream:
         """Opens an /etcdserverpb.Watch/Watch stream."""
         caller = admit_stream(self.deliveries.member, stream, head)
         if caller is not None:
@@ -546,7 +546,7 @@ class WatchService:
         handler.closed = True
         return handler
 
-    def open_for_operator(self, stream: Any, head: CallHeaders) -> WatchStream:
+    def open_for_operator(self, stream: ReplyStream, head: CallHeaders) -> WatchStream:
         """Opens a /kvorum.Operator/Watch stream."""
         handler = self.open(stream, head)
         handler.is_operator = True

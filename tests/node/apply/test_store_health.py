@@ -20,5 +20,5 @@ def test_unwritable_store_is_not_reopened_until_disk_fits_failed_compaction():
     for now in range(70):
         quota_left = (100 if now < 60 else 300) << 20
         health.tick(now)
-        assert "000009.sst" in health.error and (now >= 60 or not host.request_restart.calls)
-    assert host.request_restart.calls
+        assert "000009.sst" in health.error and (now >= 60 or not host.request_restart.called)
+    assert host.request_restart.called

@@ -289,8 +289,8 @@ def test_paginated_range_under_writes_is_consistent_and_reads_history_once(migra
     assert list(migrated.get(*ALL, revision=at, sort_order="DESCEND").kvs) == expected[::-1]
     retained = migrated.store.mvcc.deltas
     assert retained.get(start, None, at).rows_read == migrated.revision - at
-    retained.expire(0)
-    retained.expire(deltas.IDLE_S)
+    retained.evict_idle(0)
+    retained.evict_idle(deltas.IDLE_S)
     assert retained.get(start, None, at).rows_read == 0
 
 

@@ -8,7 +8,7 @@ from kvorum import errors
 from kvorum.errors import Code, Status
 from kvorum.node.front.dispatch import calls as module
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS
-from kvorum.node.front.dispatch.calls import BATCH_BYTES, MAX_CHANGES
+from kvorum.node.front.dispatch.calls import BATCH_BYTES, MAX_CHANGES, PendingCalls
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.requests import (
     FIRST_CHANGE_SEQUENCE,
@@ -69,6 +69,10 @@ class Harness:
     def reply(self, *replies: tuple[int, int, bytes]) -> None:
         body = b"".join(REPLY.pack(sequence, len(text), code) + text for sequence, code, text in replies)
         self.calls.on_replies(pack_frame(Process.APPLY, Kind.REPLIES, 0, body))
+
+
+def proposal_bytes(calls: PendingCalls) -> int:
+    return calls._sent_bytes + calls._records_bytes
 
 
 def test_proposals_of_one_iteration_form_one_batch_with_first_sequence() -> None:
@@ -207,7 +211,7 @@ def test_proposals_are_split_into_batches_below_size_limit() -> None:
     assert next(b.first_sequence for _, _, p in h.sent for b in iter_batches(p)) == 1
     h.reply(*[(n, 0, b"") for n in range(1, 8)])
     assert len(h.sink.responses) == 7
-    assert h.calls.proposal_bytes == 0
+    assert proposal_bytes(h.calls) == 0
 
 
 def test_oversized_proposal_gets_its_own_batch() -> None:
@@ -279,7 +283,7 @@ def test_p12_proposal_times_out_and_late_reply_is_dropped() -> None:
     h.time = 100.0
     h.calls.expire()
     assert h.sink.responses[2:] == []
-    assert h.calls.proposal_bytes == 0
+    assert proposal_bytes(h.calls) == 0
 
 
 def test_p12_lost_batch_times_out_although_later_batches_completed() -> None:
@@ -290,7 +294,7 @@ def test_p12_lost_batch_times_out_although_later_batches_completed() -> None:
             h.calls.propose(h.sink, iteration, Op.PUT, body)
         h.run_once()
     h.reply((3, 0, b""), (5, 0, b""))
-    assert (h.calls.proposal_bytes, h.calls.oldest_proposal_s) == (0, 0.0)
+    assert (proposal_bytes(h.calls), h.calls.oldest_proposal_s) == (0, 0.0)
     h.reply((4, 0, b"in the end"))
     h.sink.responses.clear()
     h.time = 7.0
@@ -399,7 +403,7 @@ def test_completed_membership_change_does_not_cancel_timeouts_of_older_calls() -
     h.run_once()
     h.calls.send_change(h.sink, 3, Op.MEMBER_ADD, b"m")
     h.reply((FIRST_CHANGE_SEQUENCE, 0, b"yes"))
-    assert h.calls.proposal_bytes == 1
+    assert proposal_bytes(h.calls) == 1
     h.time = 7.1
     h.calls.expire()
     assert h.sink.responses == [(3, b"yes"), (1, *errors.TIMEOUT), (2, *errors.TIMEOUT)]
