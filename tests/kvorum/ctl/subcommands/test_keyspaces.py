@@ -354,4 +354,4 @@ def test_externally_signed_jwt_with_the_documented_claims_is_valid_only_in_its_k
 
         put()
         with pytest.raises(AuthError):
-            put(mvcc=f"{entry.id:x}.2")
+            put(keyspace=f"{entry.id:x}.2")
