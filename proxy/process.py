@@ -27,7 +27,6 @@ from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.listeners import BACKLOG, BoundSocket
-from kvorum.proxy.metrics import MetricValues
 from kvorum.proxy.services import Services
 from kvorum.proxy.tls import HTTP1_ALPN, reloading_listen_context, reloading_upstream_context
 from kvorum.proxy.worker_context import WorkerContext
@@ -36,6 +35,7 @@ from kvorum.runtime import malloc
 from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
 from kvorum.telemetry.log_output import dropped_lines
+from kvorum.telemetry.series import MetricValues, sum_metrics
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.server import CLOSED_FOR_VIOLATION, Server
 from kvorum.wire.tls import Reloadable
@@ -135,7 +135,7 @@ class Proxy:
         parts = [self._connection_metrics(), self.services.metrics(), metrics.grpc_metrics(self.server.routes)]
         if self._gateway is not None:
             parts.append(metrics.grpc_metrics(self._gateway.routes))
-        return metrics.total(parts)
+        return sum_metrics(parts)
 
     # Internals.
 

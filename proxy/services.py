@@ -25,7 +25,7 @@ from kvorum.proxy.cache.shared import open_shared
 from kvorum.proxy.call_log import CallLog
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.keyspaces.service import KeyspaceService, Spawn
-from kvorum.proxy.metrics import Measure, MetricValues, total
+from kvorum.proxy.metrics import Measure
 from kvorum.proxy.registration import MemberList, Registration, Registry, encode_registration
 from kvorum.proxy.tenants.service import TenantService
 from kvorum.proxy.tenants.shared_usage import SharedUsage
@@ -34,6 +34,7 @@ from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.tenants.tracking import UsageTracker
 from kvorum.proxy.worker_context import WorkerContext, requires_client_cert
 from kvorum.telemetry.log import Logger
+from kvorum.telemetry.series import MetricValues, sum_metrics
 from kvorum.wire.reply_budget import ReplyBudget
 
 
@@ -167,7 +168,7 @@ class Services:
             self._shared_usage.close()
 
     def metrics(self) -> MetricValues:
-        return total([measure() for measure in self._metric_sources])
+        return sum_metrics([measure() for measure in self._metric_sources])
 
     def _member_list(self) -> MemberList:
         """Builds the MemberList handler. The first worker registers on behalf of all workers."""

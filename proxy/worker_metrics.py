@@ -11,7 +11,8 @@ from typing import Final
 
 import orjson
 
-from kvorum.proxy.metrics import Measure, MetricValues, total
+from kvorum.proxy.metrics import Measure
+from kvorum.telemetry.series import MetricValues, sum_metrics
 
 TIMEOUT_S: Final = 2.0
 MAX_RESPONSE_BYTES: Final = 16 * 1024 * 1024
@@ -43,7 +44,7 @@ class WorkerMetrics:
         others = [self._fetch(index) for index in range(self._count) if index != self._index]
         responses = await asyncio.gather(*others)
         parts = [self._measure(), *(part for part in responses if part is not None)]
-        return {**total(parts), "kvorum_grpc_proxy_workers": len(parts)}
+        return {**sum_metrics(parts), "kvorum_grpc_proxy_workers": len(parts)}
 
     def _path(self, index: int) -> str:
         return f"{self._run_dir}/figures-{index}"

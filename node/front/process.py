@@ -49,7 +49,6 @@ from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.frames import DEFRAGMENTING, HEADER_BYTES, LEADERSHIP, SERVING, Frame, Kind, Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.state import StateQueries, States, state_response
-from kvorum.node.links.stats import MetricValues, add_metric_values
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import ChildContext, Listener, ListenerKind
 from kvorum.node.slow_log import SlowLog
@@ -59,6 +58,7 @@ from kvorum.runtime import malloc
 from kvorum.runtime.cpu_pressure import CpuPressure
 from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
+from kvorum.telemetry.series import MetricValues, add_metric_values
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.routes import RequestContext, Route
 from kvorum.wire.server import CLOSED_FOR_VIOLATION, Server

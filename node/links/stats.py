@@ -1,17 +1,15 @@
 """The table of a member's Prometheus metrics (type, help, labels, buckets), and a fast histogram.
 
-Names, types and labels match etcd's, so that its dashboards and alerts work. A process reports a dict of name -> value:
-a number, a `Histogram.snapshot` or, for a labelled series, a list of `[[label values], number or snapshot]`. Values
-from several processes are summed.
+Names, types and labels match etcd's, so that its dashboards and alerts work.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from enum import StrEnum
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-MetricValues = dict[str, Any]
+from kvorum.telemetry.series import MetricValues as MetricValues
+from kvorum.telemetry.series import Series, SeriesType, counter, gauge
 
 
 class Histogram:
@@ -37,24 +35,6 @@ class Histogram:
         return {"buckets": list(self.counts), "sum": self.sum, "count": sum(self.counts)}
 
 
-class SeriesType(StrEnum):
-    """Prometheus metric types."""
-
-    COUNTER = "counter"
-    GAUGE = "gauge"
-    HISTOGRAM = "histogram"
-
-
-class Series(NamedTuple):
-    """The definition of one metric. Only histograms have `bounds`."""
-
-    name: str
-    type: SeriesType
-    help: str
-    labels: tuple[str, ...] = ()
-    bounds: tuple[float, ...] = ()
-
-
 def _doubling_bounds(start: float, count: int) -> tuple[float, ...]:
     return tuple([start * 2**i for i in range(count)])
 
@@ -72,14 +52,6 @@ COMPACTION_TOTAL_BOUNDS_MS: Final = _doubling_bounds(100, 14)
 INDEX_PAUSE_BOUNDS_MS: Final = _doubling_bounds(0.5, 14)
 TRANSFER_BOUNDS_S: Final = _doubling_bounds(0.1, 10)
 ROUND_TRIP_BOUNDS_S: Final = _doubling_bounds(0.0001, 16)
-
-
-def _counter(name: str, text: str, *labels: str) -> Series:
-    return Series(name, SeriesType.COUNTER, text, labels)
-
-
-def _gauge(name: str, text: str, *labels: str) -> Series:
-    return Series(name, SeriesType.GAUGE, text, labels)
 
 
 def _histogram(name: str, bounds: tuple[float, ...], text: str, *labels: str) -> Series:
@@ -102,36 +74,36 @@ _RAFT: Final = (
     _histogram("etcd_snap_db_fsync_duration_seconds", FSYNC_BOUNDS_S, "Time to fsync a snapshot from the leader."),
     _histogram("etcd_snap_db_save_total_duration_seconds", TRANSFER_BOUNDS_S, "Time to receive and save a snapshot."),
     _histogram("etcd_disk_wal_write_duration_seconds", FSYNC_BOUNDS_S, "Latency of write-ahead log (WAL) writes."),
-    _gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the write-ahead log (WAL)."),
-    _gauge("etcd_server_has_leader", "1 if this member has a leader; 0 during an election or after quorum loss."),
-    _gauge("etcd_server_is_leader", "1 if this member is the leader."),
-    _gauge("etcd_server_is_learner", "1 if this member is a learner (non-voting)."),
-    _counter("etcd_server_leader_changes_seen_total", "Leader changes observed by this member."),
-    _counter("etcd_server_heartbeat_send_failures_total", "Raft heartbeats that this member sent late as leader."),
-    _gauge("etcd_server_proposals_committed_total", "Raft commit index. One entry can hold many requests."),
-    _counter(
+    gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the write-ahead log (WAL)."),
+    gauge("etcd_server_has_leader", "1 if this member has a leader; 0 during an election or after quorum loss."),
+    gauge("etcd_server_is_leader", "1 if this member is the leader."),
+    gauge("etcd_server_is_learner", "1 if this member is a learner (non-voting)."),
+    counter("etcd_server_leader_changes_seen_total", "Leader changes observed by this member."),
+    counter("etcd_server_heartbeat_send_failures_total", "Raft heartbeats that this member sent late as leader."),
+    gauge("etcd_server_proposals_committed_total", "Raft commit index. One entry can hold many requests."),
+    counter(
         "etcd_server_read_indexes_failed_total",
         "ReadIndex requests (linearizable reads) interrupted by a leader change.",
     ),
-    _counter("etcd_server_slow_read_indexes_total", "ReadIndex requests (linearizable reads) that had to be retried."),
-    _counter("etcd_server_learner_promote_successes", "Learners promoted by this member as leader."),
-    _counter("etcd_server_learner_promote_failures", "Learner promotions this member rejected as leader.", "Reason"),
-    _gauge("etcd_network_known_peers", "1 for each cluster member, 0 for each removed member.", "Local", "Remote"),
-    _gauge("etcd_network_active_peers", "1 for each connected peer that accepts messages.", "Local", "Remote"),
-    _counter("etcd_network_disconnected_peers_total", "Peer connections lost.", "Local", "Remote"),
-    _counter("etcd_network_peer_sent_bytes_total", "Message bytes sent to each peer.", "To"),
-    _counter("etcd_network_peer_sent_failures_total", "Messages dropped instead of being sent to a peer.", "To"),
-    _counter("etcd_network_peer_received_bytes_total", "Message bytes received from each peer.", "From"),
-    _counter("etcd_network_peer_received_failures_total", "Malformed message batches received from each peer.", "From"),
-    _gauge("etcd_network_snapshot_send_inflights_total", "Snapshot transfers in flight to each peer.", "To"),
-    _counter("etcd_network_snapshot_send_success", "Completed snapshot transfers to each peer.", "To"),
-    _counter("etcd_network_snapshot_send_failures", "Failed snapshot transfers to each peer.", "To"),
+    counter("etcd_server_slow_read_indexes_total", "ReadIndex requests (linearizable reads) that had to be retried."),
+    counter("etcd_server_learner_promote_successes", "Learners promoted by this member as leader."),
+    counter("etcd_server_learner_promote_failures", "Learner promotions this member rejected as leader.", "Reason"),
+    gauge("etcd_network_known_peers", "1 for each cluster member, 0 for each removed member.", "Local", "Remote"),
+    gauge("etcd_network_active_peers", "1 for each connected peer that accepts messages.", "Local", "Remote"),
+    counter("etcd_network_disconnected_peers_total", "Peer connections lost.", "Local", "Remote"),
+    counter("etcd_network_peer_sent_bytes_total", "Message bytes sent to each peer.", "To"),
+    counter("etcd_network_peer_sent_failures_total", "Messages dropped instead of being sent to a peer.", "To"),
+    counter("etcd_network_peer_received_bytes_total", "Message bytes received from each peer.", "From"),
+    counter("etcd_network_peer_received_failures_total", "Malformed message batches received from each peer.", "From"),
+    gauge("etcd_network_snapshot_send_inflights_total", "Snapshot transfers in flight to each peer.", "To"),
+    counter("etcd_network_snapshot_send_success", "Completed snapshot transfers to each peer.", "To"),
+    counter("etcd_network_snapshot_send_failures", "Failed snapshot transfers to each peer.", "To"),
     _histogram(
         "etcd_network_snapshot_send_total_duration_seconds", TRANSFER_BOUNDS_S, "Time to send a peer a snapshot.", "To"
     ),
-    _gauge("etcd_network_snapshot_receive_inflights_total", "Snapshot transfers in flight from each peer.", "From"),
-    _counter("etcd_network_snapshot_receive_success", "Completed snapshot transfers from each peer.", "From"),
-    _counter("etcd_network_snapshot_receive_failures", "Failed snapshot transfers from each peer.", "From"),
+    gauge("etcd_network_snapshot_receive_inflights_total", "Snapshot transfers in flight from each peer.", "From"),
+    counter("etcd_network_snapshot_receive_success", "Completed snapshot transfers from each peer.", "From"),
+    counter("etcd_network_snapshot_receive_failures", "Failed snapshot transfers from each peer.", "From"),
     _histogram(
         "etcd_network_snapshot_receive_total_duration_seconds",
         TRANSFER_BOUNDS_S,
@@ -144,12 +116,12 @@ _RAFT: Final = (
 )
 
 _APPLY: Final = (
-    _gauge("etcd_server_proposals_applied_total", "Index of the last applied Raft entry."),
-    _counter("etcd_server_slow_apply_total", "Requests that took longer to apply than --warning-apply-duration."),
-    _gauge("etcd_server_quota_backend_bytes", "Storage quota in bytes (--quota-backend-bytes); -1 if unlimited."),
-    _gauge("etcd_server_snapshot_apply_in_progress_total", "1 while a snapshot from the leader is being installed."),
-    _gauge("etcd_mvcc_db_total_size_in_bytes", "Database size on disk."),
-    _gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Logical database size: each uncompacted key version, once."),
+    gauge("etcd_server_proposals_applied_total", "Index of the last applied Raft entry."),
+    counter("etcd_server_slow_apply_total", "Requests that took longer to apply than --warning-apply-duration."),
+    gauge("etcd_server_quota_backend_bytes", "Storage quota in bytes (--quota-backend-bytes); -1 if unlimited."),
+    gauge("etcd_server_snapshot_apply_in_progress_total", "1 while a snapshot from the leader is being installed."),
+    gauge("etcd_mvcc_db_total_size_in_bytes", "Database size on disk."),
+    gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Logical database size: each uncompacted key version, once."),
     _histogram(
         "etcd_server_apply_duration_seconds",
         APPLY_BOUNDS_S,
@@ -162,11 +134,11 @@ _APPLY: Final = (
         "Time to execute a range request. Short ranges report the mean of their batch.",
         "success",
     ),
-    _gauge("etcd_mvcc_db_open_read_transactions", "Long (sliced) database reads in progress."),
-    _counter("etcd_mvcc_put_total", "Put operations executed by this member."),
-    _counter("etcd_mvcc_delete_total", "Delete operations executed by this member."),
-    _counter("etcd_mvcc_range_total", "Range (get) operations executed by this member."),
-    _counter("etcd_mvcc_txn_total", "Transactions executed by this member."),
+    gauge("etcd_mvcc_db_open_read_transactions", "Long (sliced) database reads in progress."),
+    counter("etcd_mvcc_put_total", "Put operations executed by this member."),
+    counter("etcd_mvcc_delete_total", "Delete operations executed by this member."),
+    counter("etcd_mvcc_range_total", "Range (get) operations executed by this member."),
+    counter("etcd_mvcc_txn_total", "Transactions executed by this member."),
     _histogram("etcd_mvcc_hash_duration_seconds", HASH_BOUNDS_S, "Time to hash the whole store (Hash)."),
     _histogram("etcd_mvcc_hash_rev_duration_seconds", HASH_BOUNDS_S, "Time to hash the store at a revision (HashKV)."),
     _histogram(
@@ -174,14 +146,14 @@ _APPLY: Final = (
     ),
     _histogram("etcd_disk_backend_defrag_duration_seconds", DEFRAG_BOUNDS_S, "Time to defragment the database."),
     _histogram("etcd_disk_backend_snapshot_duration_seconds", SNAPSHOT_BOUNDS_S, "Time to create a database snapshot."),
-    _gauge("etcd_disk_defrag_inflight", "1 while defragmentation is in progress."),
-    _gauge("etcd_debugging_mvcc_keys_total", "Number of keys at the current revision."),
-    _counter("etcd_debugging_mvcc_range_total", "Range (get) operations executed by this member."),
-    _gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Key and value bytes in the puts this member executed."),
-    _gauge("etcd_debugging_mvcc_current_revision", "Latest revision of the key-value store."),
-    _gauge("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction."),
-    _counter("etcd_debugging_mvcc_db_compaction_keys_total", "Key versions removed by compaction."),
-    _gauge("etcd_debugging_mvcc_db_compaction_last", "Unix time of the last compaction; 0 before the first."),
+    gauge("etcd_disk_defrag_inflight", "1 while defragmentation is in progress."),
+    gauge("etcd_debugging_mvcc_keys_total", "Number of keys at the current revision."),
+    counter("etcd_debugging_mvcc_range_total", "Range (get) operations executed by this member."),
+    gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Key and value bytes in the puts this member executed."),
+    gauge("etcd_debugging_mvcc_current_revision", "Latest revision of the key-value store."),
+    gauge("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction."),
+    counter("etcd_debugging_mvcc_db_compaction_keys_total", "Key versions removed by compaction."),
+    gauge("etcd_debugging_mvcc_db_compaction_last", "Unix time of the last compaction; 0 before the first."),
     _histogram(
         "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
         COMPACTION_PAUSE_BOUNDS_MS,
@@ -197,50 +169,50 @@ _APPLY: Final = (
         INDEX_PAUSE_BOUNDS_MS,
         "Not reported, since kvorum's key index needs no compaction.",
     ),
-    _counter("etcd_debugging_lease_granted_total", "Leases granted."),
-    _counter("etcd_debugging_lease_revoked_total", "Leases revoked."),
-    _counter("etcd_debugging_lease_renewed_total", "Lease renewals (keep-alives) served by this member as leader."),
+    counter("etcd_debugging_lease_granted_total", "Leases granted."),
+    counter("etcd_debugging_lease_revoked_total", "Leases revoked."),
+    counter("etcd_debugging_lease_renewed_total", "Lease renewals (keep-alives) served by this member as leader."),
     _histogram("etcd_debugging_lease_ttl_total", LEASE_TTL_BOUNDS_S, "TTLs of granted leases, in seconds."),
-    _counter("etcd_debugging_server_lease_expired_total", "Leases that expired while this member was the leader."),
-    _gauge("etcd_debugging_auth_revision", "Revision of the auth store (RBAC users, roles and permissions)."),
-    _gauge("etcd_debugging_server_alarms", "1 for each active alarm (NOSPACE, CORRUPT).", "server_id", "alarm_type"),
-    _gauge("kvorum_store_failing", "1 while the store is corrupt or rejects writes."),
-    _gauge("kvorum_keyspace_state", "1 for the default keyspace's state (active, replica, frozen, retired).", "state"),
-    _gauge("kvorum_keyspace_epoch", "Epoch of the default keyspace, which rises with each promotion."),
-    _gauge("kvorum_replica_lag_revisions", "Revisions by which a replica trails the source's last reported revision."),
-    _gauge("kvorum_replica_caught_up_timestamp_seconds", "Unix time up to which a replica has all writes; 0 if none."),
-    _gauge("kvorum_replica_verified_timestamp_seconds", "Unix time of a replica's last matching HashKV; 0 if none."),
-    _gauge("kvorum_replica_failed", "1 if replication has stopped and the replica must be seeded again."),
-    _gauge("kvorum_keyspaces", "Named keyspaces in each state.", "state"),
-    _gauge("kvorum_keyspaces_caught_up_timestamp_seconds", "Unix time up to which all named replicas have all writes."),
-    _gauge("kvorum_keyspace_used_bytes", "Size of a named keyspace, to which its quota applies.", "keyspace", "state"),
-    _gauge("kvorum_keyspace_quota_bytes", "Quota of a named keyspace; 0 if it has none.", "keyspace", "state"),
-    _gauge("kvorum_keyspace_keys", "Live keys in a named keyspace.", "keyspace", "state"),
-    _gauge("kvorum_keyspace_no_space", "1 while a named keyspace has a NOSPACE alarm.", "keyspace", "state"),
-    _counter("kvorum_keyspace_writes_total", "Writes applied in a named keyspace.", "keyspace", "state"),
-    _counter("kvorum_keyspace_reads_total", "Reads of a named keyspace served by this member.", "keyspace", "state"),
+    counter("etcd_debugging_server_lease_expired_total", "Leases that expired while this member was the leader."),
+    gauge("etcd_debugging_auth_revision", "Revision of the auth store (RBAC users, roles and permissions)."),
+    gauge("etcd_debugging_server_alarms", "1 for each active alarm (NOSPACE, CORRUPT).", "server_id", "alarm_type"),
+    gauge("kvorum_store_failing", "1 while the store is corrupt or rejects writes."),
+    gauge("kvorum_keyspace_state", "1 for the default keyspace's state (active, replica, frozen, retired).", "state"),
+    gauge("kvorum_keyspace_epoch", "Epoch of the default keyspace, which rises with each promotion."),
+    gauge("kvorum_replica_lag_revisions", "Revisions by which a replica trails the source's last reported revision."),
+    gauge("kvorum_replica_caught_up_timestamp_seconds", "Unix time up to which a replica has all writes; 0 if none."),
+    gauge("kvorum_replica_verified_timestamp_seconds", "Unix time of a replica's last matching HashKV; 0 if none."),
+    gauge("kvorum_replica_failed", "1 if replication has stopped and the replica must be seeded again."),
+    gauge("kvorum_keyspaces", "Named keyspaces in each state.", "state"),
+    gauge("kvorum_keyspaces_caught_up_timestamp_seconds", "Unix time up to which all named replicas have all writes."),
+    gauge("kvorum_keyspace_used_bytes", "Size of a named keyspace, to which its quota applies.", "keyspace", "state"),
+    gauge("kvorum_keyspace_quota_bytes", "Quota of a named keyspace; 0 if it has none.", "keyspace", "state"),
+    gauge("kvorum_keyspace_keys", "Live keys in a named keyspace.", "keyspace", "state"),
+    gauge("kvorum_keyspace_no_space", "1 while a named keyspace has a NOSPACE alarm.", "keyspace", "state"),
+    counter("kvorum_keyspace_writes_total", "Writes applied in a named keyspace.", "keyspace", "state"),
+    counter("kvorum_keyspace_reads_total", "Reads of a named keyspace served by this member.", "keyspace", "state"),
 )
 
 _WATCH: Final = (
-    _counter("etcd_debugging_mvcc_events_total", "Events sent to watchers by this member."),
-    _gauge("etcd_debugging_mvcc_pending_events_total", "Watch events waiting to be sent."),
-    _gauge("etcd_debugging_mvcc_slow_watcher_total", "Slow (unsynced) watchers that are catching up."),
-    _gauge("etcd_debugging_mvcc_watch_stream_total", "Open watch streams."),
-    _gauge("etcd_debugging_mvcc_watcher_total", "Active watchers."),
+    counter("etcd_debugging_mvcc_events_total", "Events sent to watchers by this member."),
+    gauge("etcd_debugging_mvcc_pending_events_total", "Watch events waiting to be sent."),
+    gauge("etcd_debugging_mvcc_slow_watcher_total", "Slow (unsynced) watchers that are catching up."),
+    gauge("etcd_debugging_mvcc_watch_stream_total", "Open watch streams."),
+    gauge("etcd_debugging_mvcc_watcher_total", "Active watchers."),
 )
 
 _V2: Final = (
-    _counter(
+    counter(
         "etcd_debugging_store_reads_total", "v2 reads at this member, including failed ones (--enable-v2).", "action"
     ),
-    _counter("etcd_debugging_store_reads_failed_total", "Failed v2 reads at this member (--enable-v2).", "action"),
-    _counter(
+    counter("etcd_debugging_store_reads_failed_total", "Failed v2 reads at this member (--enable-v2).", "action"),
+    counter(
         "etcd_debugging_store_writes_total", "v2 writes in the cluster, including failed ones (--enable-v2).", "action"
     ),
-    _counter("etcd_debugging_store_writes_failed_total", "Failed v2 writes in the cluster (--enable-v2).", "action"),
-    _counter("etcd_debugging_store_expires_total", "Expired v2 keys and directories (--enable-v2)."),
-    _counter("etcd_debugging_store_watch_requests_total", "v2 watch requests at this member (--enable-v2)."),
-    _gauge("etcd_debugging_store_watchers", "Active v2 watches at this member (--enable-v2)."),
+    counter("etcd_debugging_store_writes_failed_total", "Failed v2 writes in the cluster (--enable-v2).", "action"),
+    counter("etcd_debugging_store_expires_total", "Expired v2 keys and directories (--enable-v2)."),
+    counter("etcd_debugging_store_watch_requests_total", "v2 watch requests at this member (--enable-v2)."),
+    gauge("etcd_debugging_store_watchers", "Active v2 watches at this member (--enable-v2)."),
 )
 
 _METHOD_LABELS: Final = ("grpc_method", "grpc_service", "grpc_type")
@@ -252,51 +224,49 @@ _FRONT: Final = (
         "Client request latency, from arrival to response.",
         *("type", "success"),
     ),
-    _gauge("etcd_server_proposals_pending", "Proposals (writes) in flight."),
-    _counter("etcd_server_proposals_failed_total", "Proposals (writes) that were rejected or timed out."),
-    _counter("etcd_server_client_requests_total", "Client requests by API version.", "client_api_version", "type"),
-    _counter("etcd_server_health_success", "Successful /health checks."),
-    _counter("etcd_server_health_failures", "Failed /health checks."),
-    _counter(
+    gauge("etcd_server_proposals_pending", "Proposals (writes) in flight."),
+    counter("etcd_server_proposals_failed_total", "Proposals (writes) that were rejected or timed out."),
+    counter("etcd_server_client_requests_total", "Client requests by API version.", "client_api_version", "type"),
+    counter("etcd_server_health_success", "Successful /health checks."),
+    counter("etcd_server_health_failures", "Failed /health checks."),
+    counter(
         "etcd_server_healthchecks_total",
         "Liveness (/livez) and readiness (/readyz) checks by result.",
         "name",
         "status",
         "type",
     ),
-    _counter("etcd_network_server_stream_failures_total", "Client gRPC streams that failed.", "API", "Type"),
-    _counter("etcd_network_client_grpc_received_bytes_total", "Bytes received from clients."),
-    _counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to clients."),
-    _counter("grpc_server_started_total", "gRPC calls started.", *_METHOD_LABELS),
-    _counter("grpc_server_handled_total", "gRPC calls completed, by status code.", "grpc_code", *_METHOD_LABELS),
-    _counter("grpc_server_msg_received_total", "gRPC messages received from clients.", *_METHOD_LABELS),
-    _counter("grpc_server_msg_sent_total", "gRPC messages sent to clients.", *_METHOD_LABELS),
+    counter("etcd_network_server_stream_failures_total", "Client gRPC streams that failed.", "API", "Type"),
+    counter("etcd_network_client_grpc_received_bytes_total", "Bytes received from clients."),
+    counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to clients."),
+    counter("grpc_server_started_total", "gRPC calls started.", *_METHOD_LABELS),
+    counter("grpc_server_handled_total", "gRPC calls completed, by status code.", "grpc_code", *_METHOD_LABELS),
+    counter("grpc_server_msg_received_total", "gRPC messages received from clients.", *_METHOD_LABELS),
+    counter("grpc_server_msg_sent_total", "gRPC messages sent to clients.", *_METHOD_LABELS),
     _histogram(
         "grpc_server_handling_seconds", CALL_BOUNDS_S, "Unary gRPC latency (--metrics=extensive).", *_METHOD_LABELS
     ),
 )
 
 _MEMBER: Final = (
-    _counter("kvorum_log_dropped_lines_total", "Log lines dropped because an output was full, closed or not read."),
-    _gauge("etcd_cluster_version", "Cluster version, as a label.", "cluster_version"),
-    _gauge("etcd_server_version", "etcd API version that this member implements, as a label.", "server_version"),
-    _gauge("etcd_server_id", "Member ID in hexadecimal, as a label.", "server_id"),
-    _gauge(
-        "etcd_server_healthcheck", "1 if the named /livez or /readyz check passed when it last ran.", "name", "type"
-    ),
-    _gauge("kvorum_version", "kvorum release of this member, as a label.", "version"),
-    _gauge("kvorum_process_up", "1 for each member process that responded to this scrape, otherwise 0.", "process"),
-    _gauge("os_fd_limit", "File descriptor limit of the member process closest to its limit."),
-    _gauge("os_fd_used", "Open file descriptors of the member process closest to its limit."),
-    _counter("process_cpu_seconds_total", "CPU time of all member processes."),
-    _gauge(
+    counter("kvorum_log_dropped_lines_total", "Log lines dropped because an output was full, closed or not read."),
+    gauge("etcd_cluster_version", "Cluster version, as a label.", "cluster_version"),
+    gauge("etcd_server_version", "etcd API version that this member implements, as a label.", "server_version"),
+    gauge("etcd_server_id", "Member ID in hexadecimal, as a label.", "server_id"),
+    gauge("etcd_server_healthcheck", "1 if the named /livez or /readyz check passed when it last ran.", "name", "type"),
+    gauge("kvorum_version", "kvorum release of this member, as a label.", "version"),
+    gauge("kvorum_process_up", "1 for each member process that responded to this scrape, otherwise 0.", "process"),
+    gauge("os_fd_limit", "File descriptor limit of the member process closest to its limit."),
+    gauge("os_fd_used", "Open file descriptors of the member process closest to its limit."),
+    counter("process_cpu_seconds_total", "CPU time of all member processes."),
+    gauge(
         "process_resident_memory_bytes",
         "Resident memory (RSS) of all member processes; shared pages count once per process.",
     ),
-    _gauge("process_virtual_memory_bytes", "Virtual memory of all member processes."),
-    _gauge("process_start_time_seconds", "Start time of the oldest member process, in Unix time."),
-    _gauge("process_open_fds", "Open file descriptors of the member process closest to its limit."),
-    _gauge("process_max_fds", "File descriptor limit of the member process closest to its limit."),
+    gauge("process_virtual_memory_bytes", "Virtual memory of all member processes."),
+    gauge("process_start_time_seconds", "Start time of the oldest member process, in Unix time."),
+    gauge("process_open_fds", "Open file descriptors of the member process closest to its limit."),
+    gauge("process_max_fds", "File descriptor limit of the member process closest to its limit."),
 )
 
 SERIES: Final[dict[str, Series]] = {
@@ -334,20 +304,3 @@ class Histograms:
             for values, series_histogram in self._by_values.items()
             if any(series_histogram.counts)
         ]
-
-
-def add_metric_values(total: Any, addend: Any) -> Any:
-    """The sum of two values of one series."""
-    if isinstance(addend, dict):
-        return {
-            "buckets": [a + b for a, b in zip(total["buckets"], addend["buckets"], strict=True)],
-            "sum": total["sum"] + addend["sum"],
-            "count": total["count"] + addend["count"],
-        }
-    if isinstance(addend, list):
-        sums = {tuple(labels): value for labels, value in total}
-        for labels, value in addend:
-            key = tuple(labels)
-            sums[key] = add_metric_values(sums[key], value) if key in sums else value
-        return [[list(key), value] for key, value in sums.items()]
-    return total + addend

@@ -22,8 +22,8 @@ from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.http.json_calls import STREAM_ID, JsonConnection
 from kvorum.proxy.http.routes import HttpRoutes
-from kvorum.proxy.metrics import MetricValues
 from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.telemetry.series import MetricValues
 from kvorum.wire.exchange import JSON, Exchange, Request
 from kvorum.wire.routes import UnaryHandler
 

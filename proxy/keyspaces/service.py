@@ -25,12 +25,12 @@ from kvorum.proxy.keyspaces.held_calls import HeldCalls, HeldTotal
 from kvorum.proxy.keyspaces.routing import Route, choose_route
 from kvorum.proxy.keyspaces.survey import EndpointSurvey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
-from kvorum.proxy.metrics import MetricValues, total
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
 from kvorum.proxy.namespaces_file import ClusterEntry, NamespacesFile
 from kvorum.proxy.registration import MemberList
 from kvorum.proxy.worker_context import WorkerContext
 from kvorum.telemetry.log import Logger
+from kvorum.telemetry.series import MetricValues, sum_metrics
 from kvorum.wire.head import Head
 from kvorum.wire.held_stream import HeldStream
 from kvorum.wire.routes import StreamHandler, StreamOpen, UnaryHandler
@@ -215,7 +215,7 @@ class KeyspaceService:
         }
         caches = [item.cache.metrics() for item in self._keyspaces.values() if item.cache is not None]
         watches = [item.backend.watches.metrics() for item in self._keyspaces.values() if item.backend is not None]
-        return total([base, dict(self._counts), *caches, *watches])
+        return sum_metrics([base, dict(self._counts), *caches, *watches])
 
     # Dispatch.
 

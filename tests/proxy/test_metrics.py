@@ -7,18 +7,18 @@ import pytest
 from prometheus_client import ProcessCollector
 
 from kvorum.errors import Code
-from kvorum.proxy import metrics
 from kvorum.proxy.http.exporter import render
-from kvorum.proxy.metrics import SERIES, add, grpc_metrics, total
+from kvorum.proxy.metrics import SERIES, grpc_metrics
+from kvorum.telemetry.series import MetricValues, add_metric_values, sum_metrics
 from kvorum.wire.routes import StreamRoute, UnaryRoute
 
 
 def test_worker_metrics_are_summed_by_label() -> None:
-    assert add(1, 2) == 3
+    assert add_metric_values(1, 2) == 3
     first = [[["a", "x"], 1], [["b", "x"], 2]]
     other = [[["b", "x"], 3], [["c", "x"], 4]]
-    assert add(first, other) == [[["a", "x"], 1], [["b", "x"], 5], [["c", "x"], 4]]
-    assert total([{"p": 1, "q": 2}, {"p": 3}]) == {"p": 4, "q": 2}
+    assert add_metric_values(first, other) == [[["a", "x"], 1], [["b", "x"], 5], [["c", "x"], 4]]
+    assert sum_metrics([{"p": 1, "q": 2}, {"p": 3}]) == {"p": 4, "q": 2}
 
 
 def test_grpc_route_counters_become_grpc_server_metrics() -> None:
@@ -40,7 +40,7 @@ def test_grpc_route_counters_become_grpc_server_metrics() -> None:
 
 
 def test_page_has_etcd_grpc_proxy_metric_names_and_types() -> None:
-    values: metrics.MetricValues = {name: 1 for name, series in SERIES.items() if not series.labels}
+    values: MetricValues = {name: 1 for name, series in SERIES.items() if not series.labels}
     lines = render(values).decode().splitlines()
     for name, kind in (
         ("etcd_grpc_proxy_cache_hits_total", "gauge"),
@@ -64,7 +64,7 @@ def test_process_collector_error_does_not_break_metrics_page(monkeypatch: pytest
 
 
 def test_rendering_metrics_creates_no_cyclic_garbage() -> None:
-    values: metrics.MetricValues = {"grpc_server_started_total": [[["unary", "s", "m"], 1]]}
+    values: MetricValues = {"grpc_server_started_total": [[["unary", "s", "m"], 1]]}
     render(values)
     gc.collect()
     gc.disable()

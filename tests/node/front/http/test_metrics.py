@@ -20,7 +20,8 @@ from kvorum.node.front.http.exporter import render
 from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, grpc_type, member_metrics
 from kvorum.node.front.http.process_metrics import process_metrics_of
 from kvorum.node.links.frames import Process
-from kvorum.node.links.stats import SERIES, MetricValues, SeriesType, histogram
+from kvorum.node.links.stats import SERIES, histogram
+from kvorum.telemetry.series import MetricValues, SeriesType
 from kvorum.wire.server_connection import Route
 from tests.node.front.metrics_table import ABSENT, ETCD_SERIES, KVORUM_SERIES, PUBLISHED, families, labels_of
 
