@@ -9,9 +9,7 @@ import asyncio
 import contextlib
 import gc
 import os
-import select
 import signal
-import socket
 import time
 import traceback
 from collections.abc import Callable
@@ -27,10 +25,11 @@ from kvorum.proxy.namespaces_file import NamespacesFile
 from kvorum.proxy.process import DRAIN_S, run
 from kvorum.proxy.tls import listen_context, upstream_context
 from kvorum.proxy.worker_context import WorkerContext, load_namespaces_file
+from kvorum.runtime.children import Children
 from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.fd_limits import FdMonitor, raise_fd_limit
-from kvorum.runtime.lifeline import TEXT_MAX_BYTES, ControlMessage, Lifeline, decode, encode, tie_to_parent
-from kvorum.runtime.liveness import BUSY_LIMIT_S, AwakeClock, ProcessActivity
+from kvorum.runtime.lifeline import ControlMessage, Lifeline, tie_to_parent
+from kvorum.runtime.liveness import AwakeClock, HangDetector
 from kvorum.runtime.socket_dir import SocketDir, make_socket_dir, safe_temp_dirs
 from kvorum.runtime.spawn import STOP_SIGNALS, ChildProcess
 from kvorum.runtime.systemd import notify_ready, notify_stopping
@@ -41,7 +40,6 @@ EXIT_FAILED: Final = 1
 READY: Final = "started gRPC proxy"
 HEARTBEAT_INTERVAL_S: Final = 1.0
 HEARTBEAT_TIMEOUT_S: Final = 10.0
-STARTUP_TIMEOUT_S: Final = 30.0
 STOP_LIMIT_S: Final = DRAIN_S + 5.0
 MAX_START_FAILURES: Final = 3
 """Consecutive start-up failures allowed per worker."""
@@ -219,13 +217,8 @@ def run_worker(worker: WorkerContext, lifeline: Lifeline, parent_pid: int) -> No
 
 
 @dataclass(slots=True)
-class _WorkerProcess:
-    index: int
-    process: ChildProcess
-    control_socket: socket.socket
-    activity: ProcessActivity
-    last_message_s: float
-    timeout_s: float = STARTUP_TIMEOUT_S
+class _Worker:
+    heartbeats: HangDetector
     ready: bool = False
     reload_missed: bool = False
     """SIGHUP arrived before the worker could handle it."""
@@ -247,7 +240,8 @@ class Supervisor:
         self._metrics = metrics
         self._namespaces = namespaces
         self._logger = logger
-        self._workers: dict[int, _WorkerProcess] = {}
+        self._children: Children[int] = Children()
+        self._workers: dict[int, _Worker] = {}
         self._start_failures: dict[int, int] = {}
         self._restart_at: dict[int, float] = {}
         """Restart times of dead workers."""
@@ -258,23 +252,12 @@ class Supervisor:
     def run(self) -> int:
         """Returns an exit code or a negated signal number. Raises StartFailed."""
         run_dir = self._make_run_dir()
-        wake_r, wake_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        numbers = (*STOP_SIGNALS, signal.SIGHUP)
-        handlers = {number: signal.signal(number, lambda _number, _frame: None) for number in numbers}
-        previous_wakeup_fd = signal.set_wakeup_fd(wake_w, warn_on_full_buffer=False)
-        try:
-            return self._run(run_dir, wake_r)
-        finally:
-            for worker in self._workers.values():
-                worker.process.kill()
-            for worker in list(self._workers.values()):
-                self._reap(worker)
-            run_dir.remove()
-            signal.set_wakeup_fd(previous_wakeup_fd)
-            for number, handler in handlers.items():
-                signal.signal(number, handler)
-            os.close(wake_r)
-            os.close(wake_w)
+        with self._children.supervising((*STOP_SIGNALS, signal.SIGHUP)):
+            try:
+                return self._run(run_dir)
+            finally:
+                self._children.kill_all()
+                run_dir.remove()
 
     def _make_run_dir(self) -> SocketDir:
         """The directory that workers share. The proxy is stateless, so its data directory is the last choice."""
@@ -283,7 +266,7 @@ class Supervisor:
         except OSError as error:
             raise StartFailed(str(error)) from None
 
-    def _run(self, run_dir: SocketDir, wake: int) -> int:
+    def _run(self, run_dir: SocketDir) -> int:
         for index in range(self._config.workers):
             self._start(index, run_dir)
         while self._signal is None:
@@ -291,58 +274,49 @@ class Supervisor:
             for index in [index for index, restart_at in self._restart_at.items() if restart_at <= now]:
                 del self._restart_at[index]
                 self._start(index, run_dir)
-            if not self._run_once(wake, RESTART_WAIT_S if self._restart_at else HEARTBEAT_INTERVAL_S):
+            if not self._run_once(RESTART_WAIT_S if self._restart_at else HEARTBEAT_INTERVAL_S):
                 return EXIT_FAILED
         self._logger.info("received signal; shutting down", signal=signal.Signals(self._signal).name)
         notify_stopping(os.environ, self._logger)
         deadline = time.monotonic() + STOP_LIMIT_S
         for bound in (*self._sockets, *([self._metrics] if self._metrics is not None else [])):
             bound.close()
-        for worker in self._workers.values():
-            _send_stop(worker.control_socket)
+        for child in self._children.running.values():
+            child.request_stop()
         while self._workers and (remaining_s := deadline - time.monotonic()) > 0:
-            self._run_once(wake, remaining_s)
+            self._run_once(remaining_s)
         return -self._signal
 
     def _start(self, index: int, run_dir: SocketDir) -> None:
-        parent_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        parent_socket.setblocking(False)
-        with child_socket:
+        def create(lifeline_fd: int) -> ChildProcess:
             worker = WorkerContext(
                 self._config, index, run_dir.address, self._sockets[index], self._metrics, self._namespaces
             )
-            arguments = (worker, Lifeline(child_socket.fileno(), HEARTBEAT_INTERVAL_S), os.getpid())
-            process = ChildProcess(run_worker, arguments, f"kvorum-proxy{index}", run_dir.inherited_fds)
-            process.start()
-        assert process.pid is not None
-        self._workers[index] = _WorkerProcess(
-            index, process, parent_socket, ProcessActivity(process.pid), self._awake_s()
-        )
+            arguments = (worker, Lifeline(lifeline_fd, HEARTBEAT_INTERVAL_S), os.getpid())
+            return ChildProcess(run_worker, arguments, f"kvorum-proxy{index}", run_dir.inherited_fds)
 
-    def _run_once(self, wake: int, timeout_s: float) -> bool:
+        self._children.start(index, create)
+        self._workers[index] = _Worker(HangDetector(self._awake_s(), HEARTBEAT_TIMEOUT_S))
+
+    def _run_once(self, timeout_s: float) -> bool:
         """One loop iteration. Returns False if the proxy must exit."""
-        poll = select.poll()
-        poll.register(wake, select.POLLIN)
-        for worker in self._workers.values():
-            poll.register(worker.process.sentinel, select.POLLIN)
-            poll.register(worker.control_socket, select.POLLIN)
-        ready = {fd for fd, _ in poll.poll(int(timeout_s * 1000) + 1)}
-        if wake in ready:
-            for number in os.read(wake, 4096):
-                self._on_signal(number)
+        events = self._children.poll(timeout_s)
+        for number in events.signals:
+            self._on_signal(number)
         now = self._awake_s()
-        for worker in list(self._workers.values()):
-            if worker.control_socket.fileno() in ready:
-                self._read_messages(worker, now)
-            if worker.process.sentinel in ready:
-                if not self._on_exited(worker, now):
-                    return False
-            elif HEARTBEAT_TIMEOUT_S / 2 < now - worker.last_message_s <= BUSY_LIMIT_S and worker.activity.is_busy():
-                worker.timeout_s = max(worker.timeout_s, now - worker.last_message_s + HEARTBEAT_TIMEOUT_S)
-            elif now - worker.last_message_s > worker.timeout_s:
-                self._logger.error("killing an unresponsive worker", worker=worker.index)
-                worker.last_message_s = now
-                worker.process.kill()
+        for index, message, _ in events.messages:
+            self._workers[index].heartbeats.on_message(now)
+            if message is ControlMessage.READY:
+                self._on_ready(index)
+        for index in events.exited:
+            if not self._on_exited(index, now):
+                return False
+        for index, child in self._children.running.items():
+            heartbeats = self._workers[index].heartbeats
+            if heartbeats.is_hung(now, child.activity.is_busy):
+                self._logger.error("killing an unresponsive worker", worker=index)
+                heartbeats.on_message(now)  # its exit may take a while
+                child.process.kill()
         return True
 
     def _on_signal(self, number: int) -> None:
@@ -354,61 +328,33 @@ class Supervisor:
     def _reload(self) -> None:
         with contextlib.suppress(StartFailed):  # the workers log the error and keep their configuration
             self._namespaces = load_namespaces_file(self._config)
-        for worker in self._workers.values():
+        for index, worker in self._workers.items():
             if worker.ready:
-                _send_reload(worker)
+                os.kill(self._children.running[index].pid, signal.SIGHUP)
             else:
                 worker.reload_missed = True
 
-    def _read_messages(self, worker: _WorkerProcess, now: float) -> None:
-        while True:
-            try:
-                packet = worker.control_socket.recv(TEXT_MAX_BYTES + 1)
-            except BlockingIOError:
-                return
-            except ConnectionError:
-                return
-            if not packet:
-                return
-            worker.last_message_s = now
-            worker.timeout_s = HEARTBEAT_TIMEOUT_S
-            if decode(packet)[0] is ControlMessage.READY:
-                worker.ready = True
-                if worker.reload_missed:
-                    _send_reload(worker)
-                self._start_failures.pop(worker.index, None)
-                if not self._reported_ready and all(other.ready for other in self._workers.values()):
-                    self._reported_ready = True
-                    self._logger.info(READY, address=self._config.listen_addr, workers=self._config.workers)
-                    notify_ready(os.environ, self._logger)
+    def _on_ready(self, index: int) -> None:
+        worker = self._workers[index]
+        worker.ready = True
+        if worker.reload_missed:
+            os.kill(self._children.running[index].pid, signal.SIGHUP)
+        self._start_failures.pop(index, None)
+        if not self._reported_ready and all(other.ready for other in self._workers.values()):
+            self._reported_ready = True
+            self._logger.info(READY, address=self._config.listen_addr, workers=self._config.workers)
+            notify_ready(os.environ, self._logger)
 
-    def _on_exited(self, worker: _WorkerProcess, now: float) -> bool:
-        self._reap(worker)
+    def _on_exited(self, index: int, now: float) -> bool:
+        self._children.reap(index)
+        worker = self._workers.pop(index)
         if self._signal is not None:
             return True
-        failed = 0 if worker.ready else self._start_failures.get(worker.index, 0) + 1
-        self._start_failures[worker.index] = failed
-        self._logger.error("a worker exited", worker=worker.index, was_ready=worker.ready)
+        failed = 0 if worker.ready else self._start_failures.get(index, 0) + 1
+        self._start_failures[index] = failed
+        self._logger.error("a worker exited", worker=index, was_ready=worker.ready)
         if failed == MAX_START_FAILURES:
-            self._logger.fatal("a worker cannot be started", worker=worker.index)
+            self._logger.fatal("a worker cannot be started", worker=index)
             return False
-        self._restart_at[worker.index] = now + RESTART_WAIT_S
+        self._restart_at[index] = now + RESTART_WAIT_S
         return True
-
-    def _reap(self, worker: _WorkerProcess) -> None:
-        worker.process.join()
-        worker.process.close()
-        worker.control_socket.close()
-        del self._workers[worker.index]
-
-
-def _send_reload(worker: _WorkerProcess) -> None:
-    assert worker.process.pid is not None
-    os.kill(worker.process.pid, signal.SIGHUP)
-
-
-def _send_stop(control_socket: socket.socket) -> None:
-    try:
-        control_socket.send(encode(ControlMessage.STOP))
-    except OSError:
-        return  # it has exited, or will be killed at the deadline

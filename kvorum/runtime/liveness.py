@@ -12,8 +12,41 @@ POLL_S: Final = 1.0
 BUSY_LIMIT_S: Final = 300.0
 """A busy process may miss heartbeats for this long; after that it counts as stuck in a loop."""
 
+FIRST_MESSAGE_TIMEOUT_S: Final = 30.0
+"""Timeout for a child's first message. Several members starting together on a busy two-core machine can take 10 s, and
+restarting them makes that worse."""
+
 _BUSY_TICKS: Final = 3
 """Clock ticks of CPU time between two samples. The idle threads of a deadlocked process use fewer."""
+
+
+class HangDetector:
+    """A child hangs if it has neither sent a message nor been busy for the timeout. Pure."""
+
+    def __init__(self, now_s: float, heartbeat_timeout_s: float) -> None:
+        self._heartbeat_timeout_s = heartbeat_timeout_s
+        self.on_message(now_s)
+        self._timeout_s = max(heartbeat_timeout_s, FIRST_MESSAGE_TIMEOUT_S)
+
+    def on_message(self, now_s: float) -> None:
+        self._last_message_s = now_s
+        self._busy_s = 0.0  # how long after the last message it was last seen busy
+        self._timeout_s = self._heartbeat_timeout_s
+
+    @property
+    def deadline_s(self) -> float:
+        return self._last_message_s + self._busy_s + self._timeout_s
+
+    @property
+    def allowed_s(self) -> float:
+        """From the last message to the deadline, rounded for the log."""
+        return self._timeout_s + int(self._busy_s)
+
+    def is_hung(self, now_s: float, is_busy: Callable[[], bool]) -> bool:
+        unresponsive_s = now_s - self._last_message_s
+        if self._timeout_s / 2 <= unresponsive_s <= BUSY_LIMIT_S and is_busy():
+            self._busy_s = unresponsive_s
+        return now_s >= self.deadline_s
 
 
 class AwakeClock:

@@ -6,10 +6,11 @@ A *generation* is one run of all the member's processes. One failed child ends i
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from typing import Final
 
 from kvorum.runtime.lifeline import ControlMessage
-from kvorum.runtime.liveness import BUSY_LIMIT_S
+from kvorum.runtime.liveness import HangDetector
 
 MAX_UNREADY_GENERATIONS: Final = 3
 """Limit on consecutive generations that fail before they are ready."""
@@ -21,10 +22,6 @@ READY_BACK_OFF_S: Final = 0.2
 """The maximum delay after a generation that was serving, since clients are waiting."""
 
 STABLE_AFTER_S: Final = 10.0
-
-FIRST_MESSAGE_TIMEOUT_S: Final = 30.0
-"""Timeout for a child's first message. Several members starting together on a busy two-core machine can take 10 s, and
-restarting them makes that worse."""
 
 
 class GenerationState(Enum):
@@ -39,24 +36,17 @@ class GenerationState(Enum):
 
 @dataclass(slots=True)
 class _Child:
-    last_message_s: float
-    timeout_s: float
-    busy_s: float = 0.0  # how long after `last_message_s` it was last seen busy
+    heartbeats: HangDetector
     ready: bool = False
     long_operation: str = ""
     last_error: str = ""
-
-    @property
-    def deadline_s(self) -> float:
-        return self.last_message_s + self.busy_s + self.timeout_s
 
 
 class Generation:
     """The liveness state of one generation's children, by name."""
 
     def __init__(self, names: Iterable[str], now_s: float, heartbeat_timeout_s: float) -> None:
-        self._children = {name: _Child(now_s, max(heartbeat_timeout_s, FIRST_MESSAGE_TIMEOUT_S)) for name in names}
-        self._heartbeat_timeout_s = heartbeat_timeout_s
+        self._children = {name: _Child(HangDetector(now_s, heartbeat_timeout_s)) for name in names}
         self.state = GenerationState.STARTING
         self.failed_child = ""
         self.is_fatal = False
@@ -66,9 +56,7 @@ class Generation:
     def on_message(self, name: str, message: ControlMessage, text: str, now_s: float) -> None:
         """Handles a control message from a running child."""
         child = self._children[name]
-        child.last_message_s = now_s
-        child.busy_s = 0.0
-        child.timeout_s = self._heartbeat_timeout_s
+        child.heartbeats.on_message(now_s)
         match message:
             case ControlMessage.HEARTBEAT:
                 pass
@@ -108,17 +96,12 @@ class Generation:
     def check_heartbeats(self, now_s: float, is_busy: Callable[[str], bool] = lambda _name: False) -> None:
         """Fail the generation if a child has neither sent a heartbeat nor been busy for too long."""
         for name, child in self._children.items():
-            unresponsive_s = now_s - child.last_message_s
-            if child.long_operation or unresponsive_s < child.timeout_s / 2:
-                continue
-            if unresponsive_s <= BUSY_LIMIT_S and is_busy(name):
-                child.busy_s = unresponsive_s
-            if now_s >= child.deadline_s:
-                self.fail(name, f"no heartbeat for {child.timeout_s + int(child.busy_s):g} s")
+            if not child.long_operation and child.heartbeats.is_hung(now_s, partial(is_busy, name)):
+                self.fail(name, f"no heartbeat for {child.heartbeats.allowed_s:g} s")
 
     def next_check_s(self) -> float | None:
         """The next heartbeat deadline; None while all children are in long operations."""
-        due = [child.deadline_s for child in self._children.values() if not child.long_operation]
+        due = [child.heartbeats.deadline_s for child in self._children.values() if not child.long_operation]
         return min(due) if due else None
 
     def fail(self, name: str, reason: str) -> None:

@@ -1,18 +1,17 @@
 """The supervisor: starts and monitors a member's processes, and stops or restarts them together.
 
-This module handles processes, sockets and signals; the policy is in `generation.py`.
+The policy is in `generation.py`, and the mechanics are in `kvorum/runtime/children.py`.
 """
 
 import gc
 import importlib
 import os
-import select
 import signal
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from kvorum.node.config import Config
@@ -24,11 +23,12 @@ from kvorum.node.processes.child import ChildContext, InheritedFd, Listener, Lis
 from kvorum.node.processes.generation import Generation, GenerationState, RestartPolicy
 from kvorum.node.processes.listeners import release
 from kvorum.node.processes.rundir import make_run_dir, remove_run_dir
+from kvorum.runtime.children import Children
 from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.fd_limits import raise_fd_limit
 from kvorum.runtime.fork import ForkedProcess
-from kvorum.runtime.lifeline import TEXT_MAX_BYTES, ControlMessage, Lifeline, decode, encode
-from kvorum.runtime.liveness import POLL_S, AwakeClock, ProcessActivity
+from kvorum.runtime.lifeline import ControlMessage, Lifeline
+from kvorum.runtime.liveness import POLL_S, AwakeClock
 from kvorum.runtime.socket_dir import SocketDir
 from kvorum.runtime.spawn import STOP_SIGNALS
 from kvorum.telemetry.log import Logger
@@ -55,18 +55,6 @@ class ExitStatus(NamedTuple):
     code: int = 0
     error: str = ""
     had_served: bool = False
-
-
-@dataclass(slots=True)
-class _RunningChild:
-    role: Role
-    name: str
-    process: ForkedProcess
-    control_socket: socket.socket
-    activity: ProcessActivity
-    alive: bool = True
-    is_control_open: bool = True
-    """The child's end of the control socket is open."""
 
 
 class Supervisor:
@@ -107,10 +95,8 @@ class Supervisor:
         self._stop_timeout_s = stop_timeout_s
         self._indexes = SharedIndexes()  # of this generation
         self._start_gate: dict[Role, socket.socket] = {}  # kept open, so that neither side sees the other exit
-        self._children: list[_RunningChild] = []
+        self._children: Children[str] = Children()
         self._signal: int | None = None
-        self._signal_fd = -1
-        self._poll = select.poll()
         self._has_served = False
         self._awake_s = AwakeClock(time.monotonic)
 
@@ -120,22 +106,10 @@ class Supervisor:
         Raises OSError if no run directory can be created, and StartFailed if the initial corruption check fails.
         """
         raise_fd_limit()  # the fronts need one descriptor per connection
-        wake_r, wake_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        handlers = {number: signal.signal(number, _ignore_signal) for number in STOP_SIGNALS}
-        wakeup_before = signal.set_wakeup_fd(wake_w, warn_on_full_buffer=False)
-        self._signal_fd = wake_r
-        self._poll.register(wake_r, select.POLLIN)
-        try:
+        with self._children.supervising(STOP_SIGNALS):
             if INITIAL_CORRUPT_CHECK in self._config.feature_gates:
                 self._run_initial_corruption_check()
             return self._run_generations() if self._signal is None else ExitStatus(self._signal)
-        finally:
-            self._kill_all()
-            signal.set_wakeup_fd(wakeup_before)
-            for number, handler in handlers.items():
-                signal.signal(number, handler)
-            os.close(wake_r)
-            os.close(wake_w)
 
     def _run_initial_corruption_check(self) -> None:
         """Runs the initial corruption check, unless there is no data or a new cluster is forced. Raises StartFailed."""
@@ -216,9 +190,8 @@ class Supervisor:
     def _start_child(self, role: Role, index: int, entry: str, run_dir: SocketDir | None, incarnation: int) -> None:
         """Starts and monitors a child. Without a run directory it has no links. Raises OSError."""
         _preload(entry)
-        parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        parent_end.setblocking(False)
-        with child_end:
+
+        def create(lifeline_fd: int) -> ForkedProcess:
             child = ChildContext(
                 role=role,
                 index=index,
@@ -229,25 +202,16 @@ class Supervisor:
                 member_id=self._identity.member_id,
                 cluster_id=self._identity.cluster_id,
                 listeners=self._listeners_of(role),
-                lifeline=Lifeline(child_end.fileno(), self._heartbeat_timeout_s / 10),
+                lifeline=Lifeline(lifeline_fd, self._heartbeat_timeout_s / 10),
                 lock=self._lock,
                 bootstrap_entry=self._bootstrap_entry,
                 initial_peers=self._initial_peers,
                 indexes=self._indexes,
                 start_gate=[self._start_gate[role].fileno()] if role in self._start_gate else [],
             )
-            process = ForkedProcess(run_child, (child, entry), child.title, child.fds(run_dir))
-            try:
-                process.start()
-            except OSError:
-                parent_end.close()
-                raise
-        assert process.pid is not None
-        self._children.append(
-            _RunningChild(role, _child_name(role, index), process, parent_end, ProcessActivity(process.pid))
-        )
-        self._poll.register(process.sentinel, select.POLLIN)
-        self._poll.register(parent_end, select.POLLIN)
+            return ForkedProcess(run_child, (child, entry), child.title, child.fds(run_dir))
+
+        self._children.start(_child_name(role, index), create)
 
     def _listeners_of(self, role: Role) -> tuple[Listener, ...]:
         match role:
@@ -261,11 +225,13 @@ class Supervisor:
     def _monitor(self, generation: Generation, number: int) -> bool:
         """Monitors the generation until it fails or must stop; returns whether it became ready."""
         was_ready = False
-        activities = {child.name: child.activity for child in self._children}
+        running = self._children.running
         while self._signal is None and generation.state in (GenerationState.STARTING, GenerationState.READY):
             due_s = generation.next_check_s()
             self._poll_once(generation, POLL_S if due_s is None else min(POLL_S, due_s - self._awake_s()))
-            generation.check_heartbeats(self._awake_s(), lambda name: activities[name].is_busy())
+            generation.check_heartbeats(
+                self._awake_s(), lambda name: name in running and running[name].activity.is_busy()
+            )
             if generation.state is GenerationState.READY and not was_ready:
                 was_ready = True
                 self._report_ready(number)
@@ -293,41 +259,19 @@ class Supervisor:
 
     def _poll_once(self, generation: Generation, timeout_s: float) -> None:
         """Polls once for signals, messages and child exits."""
-        timeout_ms = max(0, int(timeout_s * 1000) + 1)
-        ready = {fd for fd, _ in self._poll.poll(timeout_ms)}
-        if self._signal_fd in ready:
-            self._read_signals()
-        for child in self._children:
-            # Messages first: a child's last error precedes its exit, and any message counts as a heartbeat.
-            if child.is_control_open and child.control_socket.fileno() in ready:
-                self._read_control_messages(child, generation)
-        for child in self._children:
-            if child.alive and child.process.sentinel in ready:
-                self._read_control_messages(child, generation)
-                self._unregister(child)
-                child.process.join()
-                generation.on_exit(child.name, child.process.exitcode)
-
-    def _read_control_messages(self, child: _RunningChild, generation: Generation) -> None:
-        while child.is_control_open:
-            try:
-                packet = child.control_socket.recv(TEXT_MAX_BYTES + 1)
-            except BlockingIOError:
-                return
-            except ConnectionError:
-                packet = b""
-            if not packet:  # the child closed its socket; its sentinel reports the exit
-                self._unregister_control_socket(child)
-                return
-            message, text = decode(packet)
-            generation.on_message(child.name, message, text, self._awake_s())
+        events = self._children.poll(timeout_s)
+        self._on_signals(events.signals)
+        for name, message, text in events.messages:
+            generation.on_message(name, message, text, self._awake_s())
             if message is ControlMessage.LONG_BEGIN:
-                self._log.info("long operation started", process=child.name, operation=text)
+                self._log.info("long operation started", process=name, operation=text)
             elif message is ControlMessage.FAILED:
-                self._log.warn("a member process reported a failure", process=child.name, error=text)
+                self._log.warn("a member process reported a failure", process=name, error=text)
+        for name in events.exited:
+            generation.on_exit(name, self._children.reap(name))
 
-    def _read_signals(self) -> None:
-        for number in os.read(self._signal_fd, 4096):
+    def _on_signals(self, numbers: bytes) -> None:
+        for number in numbers:
             if number in STOP_SIGNALS and self._signal is None:
                 self._signal = number
                 self._log.info("received signal; shutting down", signal=signal.Signals(number).name)
@@ -336,8 +280,7 @@ class Supervisor:
         """Waits between generations; returns whether a stop was requested."""
         deadline_s = time.monotonic() + wait_s
         while self._signal is None and (remaining_s := deadline_s - time.monotonic()) > 0:
-            if self._poll.poll(int(remaining_s * 1000) + 1):
-                self._read_signals()
+            self._on_signals(self._children.poll(remaining_s).signals)
         return self._signal is not None
 
     def _stop(self, generation: Generation) -> None:
@@ -357,42 +300,22 @@ class Supervisor:
         self._log.info("closing etcd server", **fields)
         failed = generation.state is GenerationState.FAILED
         deadline_s = time.monotonic() + (0 if failed else self._stop_timeout_s)
+        running = self._children.running
         for role in STOP_ORDER:
-            stage = [child for child in self._children if child.role is role]
-            for child in stage:
-                if child.alive:
-                    _request_stop(child.control_socket)
-            while any(child.alive for child in stage) and (remaining_s := deadline_s - time.monotonic()) > 0:
+            stage = [name for name in running if name.startswith(role)]
+            for name in stage:
+                running[name].request_stop()
+            while running.keys() & stage and (remaining_s := deadline_s - time.monotonic()) > 0:
                 self._poll_once(generation, remaining_s)
-        survivors = [child.name for child in self._children if child.alive]
-        if survivors and not failed:
-            self._log.warn("processes did not stop in time; killing them", processes=survivors)
+        if running and not failed:
+            self._log.warn("processes did not stop in time; killing them", processes=list(running))
         self._kill_all()
         self._log.info("closed etcd server", **fields)
 
     def _kill_all(self) -> None:
-        for child in self._children:
-            if child.alive:
-                child.process.kill()
-        for child in self._children:
-            if child.alive:
-                self._unregister(child)
-                child.process.join()
-            child.process.close()
-            child.control_socket.close()
-        self._children.clear()
+        self._children.kill_all()
         while self._start_gate:
             self._start_gate.popitem()[1].close()
-
-    def _unregister(self, child: _RunningChild) -> None:
-        child.alive = False
-        self._poll.unregister(child.process.sentinel)
-        self._unregister_control_socket(child)
-
-    def _unregister_control_socket(self, child: _RunningChild) -> None:
-        if child.is_control_open:
-            child.is_control_open = False
-            self._poll.unregister(child.control_socket)
 
 
 def _preload(entry: str) -> None:
@@ -410,14 +333,3 @@ def _preload(entry: str) -> None:
 
 def _child_name(role: Role, index: int) -> str:
     return f"front{index}" if role is Role.FRONT else str(role)
-
-
-def _request_stop(control_socket: socket.socket) -> None:
-    try:
-        control_socket.send(encode(ControlMessage.STOP))
-    except OSError:
-        return  # the socket is closed or full; the stop timeout covers this
-
-
-def _ignore_signal(_number: int, _frame: object) -> None:
-    """The wakeup descriptor only receives signals that have a Python handler."""

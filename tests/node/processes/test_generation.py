@@ -3,7 +3,6 @@
 import pytest
 
 from kvorum.node.processes.generation import (
-    FIRST_MESSAGE_TIMEOUT_S,
     MAX_UNREADY_GENERATIONS,
     READY_BACK_OFF_S,
     Generation,
@@ -11,7 +10,7 @@ from kvorum.node.processes.generation import (
     RestartPolicy,
 )
 from kvorum.runtime.lifeline import ControlMessage
-from kvorum.runtime.liveness import BUSY_LIMIT_S
+from kvorum.runtime.liveness import BUSY_LIMIT_S, FIRST_MESSAGE_TIMEOUT_S
 
 NAMES = ("apply", "raft", "watch", "front0")
 
