@@ -10,16 +10,16 @@ import ssl
 import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Final
 
 from kvorum.errors import NOT_ACTIVE
 from kvorum.gateway.balance import Endpoint
 from kvorum.gateway.clusters import Clusters, Readiness
 from kvorum.gateway.config import GatewayConfig
+from kvorum.net.http import Connection
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Logger
-from kvorum.wire.tls import Reloadable, ReloadingContext, UnusableFile, client_context
+from kvorum.wire.tls import HTTP1_ALPN, Reloadable, ReloadingContext, UnusableFile, client_context
 
 PATH: Final = "/health?exclude=NOSPACE"
 """A full cluster still serves reads, and the deletes that free space."""
@@ -51,29 +51,22 @@ def probe(connection: http.client.HTTPConnection) -> tuple[Readiness, str]:
     return Readiness.FAILING, f"status {response.status}: {body}"
 
 
-def probe_connections(
-    config: GatewayConfig, endpoints: Sequence[Endpoint], log: Logger
-) -> list[http.client.HTTPConnection]:
+def probe_connections(config: GatewayConfig, endpoints: Sequence[Endpoint], log: Logger) -> list[Connection]:
     """An unopened connection for the probes of each endpoint. Raises StartFailed."""
     files = (config.cacert, config.cert, config.key)
-    ca, certificate, key = (Path(file) if file else None for file in files)
 
     def load() -> ssl.SSLContext:
-        return client_context(ca=ca, certificate=certificate, key=key, alpn=("http/1.1",))
+        return client_context(ca=config.cacert, certificate=config.cert, key=config.key, alpn=HTTP1_ALPN)
 
     try:
         load()
     except UnusableFile as error:
         raise StartFailed(str(error)) from None
-    connections: list[http.client.HTTPConnection] = []
+    connections: list[Connection] = []
     for text, endpoint in zip((*config.endpoints, *config.standby_endpoints), endpoints, strict=True):
-        if text.startswith("https://") or (any(files) and not text.startswith("http://")):
-            context = ReloadingContext(Reloadable(files, load, log))
-            connections.append(
-                http.client.HTTPSConnection(endpoint.host, endpoint.port, timeout=TIMEOUT_S, context=context)
-            )
-        else:
-            connections.append(http.client.HTTPConnection(endpoint.host, endpoint.port, timeout=TIMEOUT_S))
+        is_secure = text.startswith("https://") or (any(files) and not text.startswith("http://"))
+        context = ReloadingContext(Reloadable(files, load, log)) if is_secure else None
+        connections.append(Connection((endpoint.host, endpoint.port), TIMEOUT_S, context))
     return connections
 
 
@@ -83,7 +76,7 @@ class Prober:
     The event loop takes `results` when `wake_fd` is readable, and passes each to `report`.
     """
 
-    def __init__(self, clusters: Clusters, members: Sequence[http.client.HTTPConnection], log: Logger) -> None:
+    def __init__(self, clusters: Clusters, members: Sequence[Connection], log: Logger) -> None:
         self.clusters = clusters
         self.wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._log = log
@@ -120,7 +113,7 @@ class Prober:
                 self._wakeups[member].set()
         return switched
 
-    def _run(self, index: int, connection: http.client.HTTPConnection) -> None:
+    def _run(self, index: int, connection: Connection) -> None:
         wakeup = self._wakeups[index]
         while True:
             wakeup.clear()

@@ -30,9 +30,9 @@ def server_context(tls: ClientTls | PeerTls) -> ssl.SSLContext:
 def client_context(tls: PeerTls) -> ssl.SSLContext:
     """The context of outgoing peer connections. Raises UnusableFile."""
     return wire.client_context(
-        ca=Path(tls.trusted_ca_file) if tls.trusted_ca_file else None,
-        certificate=Path(tls.client_cert_file) if tls.client_cert_file else None,
-        key=Path(tls.client_key_file) if tls.client_key_file else None,
+        ca=tls.trusted_ca_file,
+        certificate=tls.client_cert_file,
+        key=tls.client_key_file,
         verify=not tls.auto,
         ciphers=":".join(tls.cipher_suites) or None,
         versions=(tls.min_version, tls.max_version),

@@ -28,7 +28,7 @@ from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.listeners import BACKLOG, BoundSocket
 from kvorum.proxy.services import Services
-from kvorum.proxy.tls import HTTP1_ALPN, reloading_listen_context, reloading_upstream_context
+from kvorum.proxy.tls import reloading_listen_context, reloading_upstream_context
 from kvorum.proxy.worker_context import WorkerContext
 from kvorum.proxy.worker_metrics import WorkerMetrics
 from kvorum.runtime import malloc
@@ -38,7 +38,7 @@ from kvorum.telemetry.log_output import dropped_lines
 from kvorum.telemetry.series import MetricValues, sum_metrics
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.server import CLOSED_FOR_VIOLATION, Server
-from kvorum.wire.tls import Reloadable
+from kvorum.wire.tls import HTTP1_ALPN, Reloadable
 from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
 DRAIN_S: Final = 5.0

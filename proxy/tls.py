@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ssl
 from pathlib import Path
-from typing import Final
 
 from kvorum.proxy.config import ListenTls, UpstreamTls
 from kvorum.runtime.lazy_imports import LOAD_ERRORS
@@ -14,9 +13,6 @@ from kvorum.wire.tls import Reloadable, ReloadingContext, UnusableFile
 from kvorum.wire.tls.files import read_revoked_serials
 from kvorum.wire.tls.guard import PeerPolicy
 
-HTTP1_ALPN: Final = ("http/1.1",)
-"""The ALPN protocols for HTTP requests to members."""
-
 
 def upstream_context(tls: UpstreamTls, alpn: tuple[str, ...] = ("h2",)) -> ssl.SSLContext:
     """The context for member connections. Raises UnusableFile, also for a certificate with a common name.
@@ -24,9 +20,9 @@ def upstream_context(tls: UpstreamTls, alpn: tuple[str, ...] = ("h2",)) -> ssl.S
     A member attributes calls without a token to the certificate's CN, so every client would act as that user.
     """
     context = wire.client_context(
-        ca=Path(tls.ca_file) if tls.ca_file else None,
-        certificate=Path(tls.cert_file) if tls.cert_file else None,
-        key=Path(tls.key_file) if tls.key_file else None,
+        ca=tls.ca_file,
+        certificate=tls.cert_file,
+        key=tls.key_file,
         verify=not tls.skip_verify,
         alpn=alpn,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -11,7 +12,6 @@ from kvorum.wire.limits import ClientLimits
 
 if TYPE_CHECKING:
     import logging
-    import os
     import ssl
 
 
@@ -35,16 +35,13 @@ class TLS(NamedTuple):
 
     def context(self) -> ssl.SSLContext:
         """The SSL context. Raises OSError for an unusable file, and ValueError for only one of certificate and key."""
-        from pathlib import Path
-
         from kvorum.wire.tls import Reloadable, ReloadingContext, client_context
 
         if (self.certificate is None) != (self.key is None):
             raise ValueError("certificate and key must be given together")
-        ca, certificate, key = (Path(file) if file else None for file in (self.ca, self.certificate, self.key))
         contexts = Reloadable(
-            [str(file) for file in (ca, certificate, key) if file],
-            lambda: client_context(ca=ca, certificate=certificate, key=key, verify=self.verify),
+            [os.fspath(file) for file in (self.ca, self.certificate, self.key) if file],
+            lambda: client_context(ca=self.ca, certificate=self.certificate, key=self.key, verify=self.verify),
             PythonLog(),
         )
         contexts.current()

@@ -49,12 +49,9 @@ def http_context(tls: TLS | None) -> SSLContext | None:
     """The context for `read_metrics`. A client's own context negotiates HTTP/2, which etcd then insists on."""
     if tls is None:
         return None
-    from pathlib import Path
+    from kvorum.wire.tls import HTTP1_ALPN, client_context
 
-    from kvorum.wire.tls import client_context
-
-    ca, certificate, key = (Path(file) if file else None for file in (tls.ca, tls.certificate, tls.key))
-    return client_context(ca=ca, certificate=certificate, key=key, verify=tls.verify, alpn=("http/1.1",))
+    return client_context(ca=tls.ca, certificate=tls.certificate, key=tls.key, verify=tls.verify, alpn=HTTP1_ALPN)
 
 
 def read_metrics(endpoint: str, context: SSLContext | None, timeout_s: float) -> list[Sample]:

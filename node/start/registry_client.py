@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from pathlib import Path
 from typing import Final, TypeVar
 
 from google.protobuf.message import Message
@@ -144,9 +143,9 @@ def _dial_options(discovery: Discovery) -> DialOptions:
         keepalive_timeout_s=discovery.keepalive_timeout_s,
     )
     tls = wire.client_context(
-        ca=Path(discovery.ca_file) if discovery.ca_file else None,
-        certificate=Path(discovery.cert_file) if discovery.cert_file else None,
-        key=Path(discovery.key_file) if discovery.key_file else None,
+        ca=discovery.ca_file,
+        certificate=discovery.cert_file,
+        key=discovery.key_file,
         verify=not discovery.insecure_skip_tls_verify,
     )
     wants_tls = bool(discovery.cert_file or discovery.ca_file) or not discovery.insecure_transport

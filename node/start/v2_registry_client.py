@@ -3,12 +3,11 @@
 import base64
 import http.client
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Final
 from urllib.parse import SplitResult, unquote_to_bytes, urlencode, urlsplit
 
 from kvorum.node.config import V2Discovery
-from kvorum.node.start.remote_http import Connection, with_deadline
+from kvorum.node.start.remote_http import connection_to
 from kvorum.node.start.v2_registry import Reply, Unreachable
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
@@ -27,11 +26,11 @@ class RegistryClient:
         self._proxy = urlsplit(discovery.proxy_url) if discovery.proxy_url else None
         self._timeout_s = discovery.request_timeout_s
         self._context = wire.client_context(
-            ca=Path(discovery.ca_file) if discovery.ca_file else None,
-            certificate=Path(discovery.cert_file) if discovery.cert_file else None,
-            key=Path(discovery.key_file) if discovery.key_file else None,
+            ca=discovery.ca_file,
+            certificate=discovery.cert_file,
+            key=discovery.key_file,
             verify=not discovery.insecure_skip_tls_verify,
-            alpn=("http/1.1",),
+            alpn=wire.HTTP1_ALPN,
         )
         proxy_field = {"proxy": str(_origin(self._proxy))} if self._proxy else {}
         log.info("using the v2 discovery service", service=str(_origin(self._url)), **proxy_field)
@@ -57,14 +56,15 @@ class RegistryClient:
         headers = {"Host": host, **_basic_auth_header("Authorization", url)}
         if form:
             headers["Content-Type"] = "application/x-www-form-urlencoded"
-        connection = Connection(_origin(proxy or url), self._context, timeout_s)
+        connection = connection_to(_origin(proxy or url), self._context, timeout_s)
         if proxy and url.scheme == "https":
-            connection.tunnel(_origin(url), _basic_auth_header("Proxy-Authorization", proxy))
+            connect_headers = {"Host": _origin(url).host, **_basic_auth_header("Proxy-Authorization", proxy)}
+            connection.tunnel(url.hostname or "", url.port or 443, self._context, connect_headers)
         elif proxy:
             target = f"http://{host}{target}"
             headers |= _basic_auth_header("Proxy-Authorization", proxy)
         try:
-            with with_deadline(connection, timeout_s):
+            with connection.deadline(timeout_s):
                 response, body = connection.send_request(target, form.encode(), headers, method)
         except (OSError, ValueError, http.client.HTTPException) as error:
             raise Unreachable(str(error)[:200] or type(error).__name__) from error

@@ -9,7 +9,6 @@ import ssl
 import time
 from base64 import b64encode
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlencode
 
@@ -21,10 +20,9 @@ from kvorum.client.transport.endpoints import parse_endpoint
 from kvorum.ctl.settings import TIMEOUT_TEXT, Tls, User
 from kvorum.ctl.v2.responses import Event, Response, V2Error
 from kvorum.limits import V2_ANY_STATE_HEADER
-from kvorum.net.tcp_keepalive import enable_keepalive
-from kvorum.runtime.platforms import unix_family
+from kvorum.net.http import Connection
 from kvorum.urls import split_host_port
-from kvorum.wire.tls import client_context
+from kvorum.wire.tls import HTTP1_ALPN, client_context
 
 RESPONSE_BYTES: Final = 2**31 - 1
 """The default limit of a response body, as for v3: a listing holds a whole subtree."""
@@ -75,9 +73,8 @@ def parse_url_endpoint(text: str, secure: bool = False) -> Endpoint:
 
 def tls_context(tls: Tls | None) -> ssl.SSLContext:
     """Raises OSError for an unusable file."""
-    files = (tls.ca, tls.certificate, tls.key) if tls else ("", "", "")
-    ca, certificate, key = (Path(file) if file else None for file in files)
-    return client_context(ca=ca, certificate=certificate, key=key, verify=tls is None or tls.verify, alpn=["http/1.1"])
+    ca, certificate, key, verify = tls or Tls("", "", "", verify=True)
+    return client_context(ca=ca, certificate=certificate, key=key, verify=verify, alpn=HTTP1_ALPN)
 
 
 def normalize_key(key: str) -> str:
@@ -153,7 +150,7 @@ class Client:
         self.settings = settings
         self.endpoints = list(settings.endpoints)
         self._reuse = reuse
-        self._connection: tuple[http.client.HTTPConnection, socket.socket] | None = None
+        self._connection: tuple[Connection, socket.socket] | None = None
         self._headers = {V2_ANY_STATE_HEADER: "true"} if settings.any_state else {}
         if settings.user is not None:
             credentials = ":".join(settings.user).encode("utf-8", "surrogateescape")
@@ -213,7 +210,7 @@ class Client:
             )
         except ssl.SSLError as error:
             raise _AttemptFailed(_tls_error(endpoint, error), was_sent=False, was_rejected=True) from None
-        except (OSError, UnicodeError) as error:
+        except (OSError, UnicodeError, http.client.InvalidURL) as error:
             text = format_os_error(error) if isinstance(error, OSError) else str(error)
             step = "connect: " * isinstance(error, ConnectionRefusedError)
             network = "dial " if endpoint.address.startswith("unix:") else "dial tcp "
@@ -265,31 +262,24 @@ class Client:
             raise ConnectionError("unexpected EOF")
         return bytes(content)
 
-    def _connect(self, endpoint: Endpoint, timeout_s: float | None) -> tuple[http.client.HTTPConnection, socket.socket]:
+    def _connect(self, endpoint: Endpoint, timeout_s: float | None) -> tuple[Connection, socket.socket]:
         """Nothing of a request has been sent if this fails."""
-        is_unix = endpoint.address.startswith("unix:")
-        host, port = (None if is_unix else split_host_port(endpoint.address)) or ("localhost", "80")
-        sock = socket.socket(unix_family()) if is_unix else socket.create_connection((host, int(port)), timeout_s)
+        address: tuple[str, int] | str = endpoint.address.removeprefix("unix:")
+        if address == endpoint.address:
+            host, port = split_host_port(endpoint.address) or ("localhost", "80")
+            address = (host, int(port))
+        context = self.settings.context() if endpoint.secure else None
+        # Without keepalive, a watch has no sign of life.
+        connection = Connection(address, timeout_s, context, server_name=self.settings.server_name, keepalive=True)
         try:
-            sock.settimeout(timeout_s)
-            if is_unix:
-                sock.connect(endpoint.address.removeprefix("unix:"))
-            else:
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                enable_keepalive(sock)  # a watch has no other sign of life
-            if endpoint.secure:
-                sock = self.settings.context().wrap_socket(sock, server_hostname=self.settings.server_name or host)
-            connection = http.client.HTTPConnection(host, int(port))
+            connection.connect()
         except BaseException:
-            sock.close()
+            connection.close()
             raise
-        connection.sock = sock
-        return connection, sock
+        return connection, connection.sock
 
 
-def _send(
-    connection: http.client.HTTPConnection, method: str, target: str, body: bytes | None, headers: dict[str, str]
-) -> bool:
+def _send(connection: Connection, method: str, target: str, body: bytes | None, headers: dict[str, str]) -> bool:
     """False if the member closed the connection first. It may have rejected a large body, so the response decides."""
     try:
         connection.request(method, target, body, headers)

@@ -6,11 +6,12 @@
 `TlsListener` is not imported here, because it needs asyncio.
 """
 
-from kvorum.wire.tls.contexts import client_context, server_context
+from kvorum.wire.tls.contexts import HTTP1_ALPN, client_context, server_context
 from kvorum.wire.tls.files import UnusableFile
 from kvorum.wire.tls.reload import Reloadable, ReloadingContext
 
 __all__ = [
+    "HTTP1_ALPN",
     "Reloadable",
     "ReloadingContext",
     "UnusableFile",

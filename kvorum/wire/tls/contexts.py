@@ -2,6 +2,7 @@
 
 import ssl
 from collections.abc import Sequence
+from os import PathLike
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -10,6 +11,11 @@ from kvorum.wire.tls.guard import ALLOW_ALL, Certificate, PeerPolicy
 
 VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 """Keyed by flag value."""
+
+HTTP1_ALPN: Final = ("http/1.1",)
+
+OptionalFile = str | PathLike[str] | None
+"""An empty path, as from an unset flag, also means no file."""
 
 
 class HandshakeFailed(ssl.SSLError):
@@ -119,9 +125,9 @@ def server_context(
 
 def client_context(
     *,
-    ca: Path | None = None,
-    certificate: Path | None = None,
-    key: Path | None = None,
+    ca: OptionalFile = None,
+    certificate: OptionalFile = None,
+    key: OptionalFile = None,
     verify: bool = True,
     ciphers: str | None = None,
     versions: tuple[str, str | None] = ("TLS1.2", None),
@@ -136,13 +142,13 @@ def client_context(
     if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-    elif ca is not None:
-        load_ca_bundle(context, ca)
+    elif ca:
+        load_ca_bundle(context, Path(ca))
     else:
         context.load_default_certs()
-    if certificate is not None:
-        assert key is not None, "a certificate without its key"
-        load_pair(context, certificate, key)
+    if certificate:
+        assert key, "a certificate without its key"
+        load_pair(context, Path(certificate), Path(key))
     _apply_ciphers_and_versions(context, ciphers, versions)
     context.set_alpn_protocols(list(alpn))
     return context
