@@ -18,24 +18,23 @@ from kvorum.client.api import Method, StreamingMethod
 from kvorum.client.credentials import LEADERLESS_METHODS
 from kvorum.client.exceptions import (
     NOT_ACTIVE,
-    NOT_APPLIED,
     TOKEN_REJECTED,
     Closed,
     EtcdError,
     Unavailable,
     error_from_status,
-    may_be_applied,
     needs_failover,
 )
 from kvorum.client.exceptions import Timeout as TimedOut
 from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, Deadline, Timeout
+from kvorum.client.retry import CALL_BACKOFF, MAX_LOGINS, Action, classify
 from kvorum.client.settings import PythonLog, Settings, log
 from kvorum.client.transport.endpoints import Endpoint, Endpoints, parse_endpoint
 from kvorum.client.transport.health import FailureDetector
 from kvorum.client.transport.replies import unmarshal_error_status
 from kvorum.client.transport.standby import DEADLINE_MARGIN_S
 from kvorum.client.transport.upstream import AwaitableCall, DialOptions, Upstream
-from kvorum.errors import AUTH_NOT_ENABLED, Code
+from kvorum.errors import Code
 from kvorum.methods import AUTHENTICATE, IDEMPOTENT, KEEP_ALIVE
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.wire.calls import CallHandler, ClientStream, Fields
@@ -44,13 +43,6 @@ from kvorum.wire.client_connection import DEADLINE_TEXT
 
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
-
-MAX_LOGINS: Final = 2
-"""How often a call re-authenticates before it fails: a wrong password must not cause a loop."""
-
-BACKOFF_FIRST_S: Final = 0.025
-BACKOFF_MAX_S: Final = 0.5
-"""The backoff before a retry: doubled each time, with jitter."""
 
 CLEANUP_TIMEOUT_S: Final = 1.0
 """How long `close` waits for cleanup tasks."""
@@ -167,7 +159,7 @@ class Core:
         now = upstream.now()
         deadline_at = None if timeout_s is None else now + timeout_s
         logins = 0
-        backoff_s = BACKOFF_FIRST_S
+        backoff_s = 0.0
         last_rejection: AwaitableCall | None = None
         while True:
             if credentials.must_log_in:
@@ -202,26 +194,26 @@ class Core:
                     address = outcome.channel.address
                     raise error_from_status(status.code, status.message, address, path not in IDEMPOTENT) from None
             text = outcome.text
-            if text in TOKEN_REJECTED and logins < MAX_LOGINS and credentials.invalidate_token(token):
+            action = classify(path, code, text, outcome.sent)
+            if action is Action.RELOGIN and self.should_relogin(text, token, logins):
                 logins += 1
                 now = upstream.now()
                 continue
-            maybe_applied = outcome.sent and path not in IDEMPOTENT and may_be_applied(code, text)
-            can_retry = text in NOT_APPLIED or (code == Code.UNAVAILABLE and not maybe_applied)
+            backoff_s = CALL_BACKOFF.after(backoff_s)
             needed_s = backoff_s + DEADLINE_MARGIN_S if text in NOT_ACTIVE else backoff_s
-            if can_retry and endpoint is None and (deadline_at is None or upstream.now() + needed_s < deadline_at):
+            has_time = deadline_at is None or upstream.now() + needed_s < deadline_at
+            if action is Action.RETRY and endpoint is None and has_time:
                 if outcome.head is not None:
                     last_rejection = outcome
                 if len(self._settings.endpoints) > 1 and outcome.sent:
                     self.avoid(outcome.channel.address)
                 await asyncio.sleep(backoff_s * random.uniform(0.8, 1.2))
-                backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
                 upstream = self.upstream  # it may have been closed meanwhile
                 now = upstream.now()
                 continue
             if last_rejection is not None and code == Code.DEADLINE_EXCEEDED and not outcome.sent:
                 outcome = last_rejection  # a member's error is more useful than the others being unreachable
-            raise self._error_for(outcome, maybe_applied)
+            raise self._error_for(outcome, action is Action.FAIL_MAYBE_APPLIED)
 
     def _error_for(self, outcome: AwaitableCall, maybe_applied: bool) -> EtcdError:
         if outcome.code == Code.DEADLINE_EXCEEDED and not outcome.sent:
@@ -274,12 +266,7 @@ class Core:
                     yield method.reply.FromString(message)
                 return
             except RpcError as error:
-                if (
-                    error.text in TOKEN_REJECTED
-                    and not has_yielded
-                    and logins < MAX_LOGINS
-                    and self._credentials.invalidate_token(token)
-                ):
+                if not has_yielded and self.should_relogin(error.text, token, logins):
                     logins += 1
                     continue
                 if self.should_fail_over(error.code, error.text) and not has_yielded and endpoint is None:
@@ -295,7 +282,7 @@ class Core:
         """Renew a lease once, on a new stream. The response's TTL is 0 if the lease does not exist."""
         deadline = Deadline(self.resolve_timeout(timeout))
         logins = 0
-        backoff_s = BACKOFF_FIRST_S
+        backoff_s = CALL_BACKOFF.first_s
         while True:
             call = await self.stream(KEEP_ALIVE, timeout_s=deadline.remaining_s)
             token = self._credentials.token
@@ -306,7 +293,7 @@ class Core:
                 if message is not None:
                     return rpc.LeaseKeepAliveResponse.FromString(message)
             except RpcError as error:
-                if error.text in TOKEN_REJECTED and logins < MAX_LOGINS and self._credentials.invalidate_token(token):
+                if self.should_relogin(error.text, token, logins):
                     logins += 1
                     continue
                 remaining_s = deadline.remaining_s
@@ -318,7 +305,7 @@ class Core:
             finally:
                 call.cancel()
             await asyncio.sleep(backoff_s * random.uniform(0.8, 1.2))
-            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
+            backoff_s = CALL_BACKOFF.after(backoff_s)
 
     def expect_response(self) -> AbstractContextManager[object]:
         """Within the block a prompt response is expected; see `FailureDetector`."""
@@ -351,6 +338,10 @@ class Core:
     def invalidate_token(self, token: str | None) -> bool:
         """Discard a rejected token. Returns whether the next call will have a new one."""
         return self._credentials.invalidate_token(token)
+
+    def should_relogin(self, text: str, token: str | None, logins: int) -> bool:
+        """Whether a call that failed with `text` after `logins` new tokens is retried. Discards `token`."""
+        return text in TOKEN_REJECTED and logins < MAX_LOGINS and self.invalidate_token(token)
 
     @property
     def current_endpoint(self) -> str:
@@ -424,23 +415,19 @@ class Core:
         request = credentials.login_request()
         now = self.upstream.now
         retry_until = max(now() + DEFAULT_TIMEOUT_S, deadline_at or 0.0)
-        backoff_s = BACKOFF_FIRST_S
+        backoff_s = CALL_BACKOFF.first_s
         while True:
             outcome = self.upstream.call_awaitable(AUTHENTICATE, request, (), now(), retry_until)
             with self.expect_response():
                 await outcome
-            if not self.should_fail_over(outcome.code, outcome.text) or now() + BACKOFF_MAX_S >= retry_until:
+            if not self.should_fail_over(outcome.code, outcome.text) or now() + CALL_BACKOFF.max_s >= retry_until:
                 break
             self._last_login_failure = outcome
             self.avoid(outcome.channel.address)
             await self.sleep_with_jitter(backoff_s)
-            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
-        if outcome.text == AUTH_NOT_ENABLED.message:
-            credentials.set_token("")
-        elif outcome.code:
+            backoff_s = CALL_BACKOFF.after(backoff_s)
+        if not credentials.accept_login(outcome.code, outcome.text, outcome.reply_bytes):
             raise self._error_for(outcome, False)
-        else:
-            credentials.set_token(rpc.AuthenticateResponse.FromString(outcome.reply_bytes).token)
 
 
 def create_core(settings: Settings) -> Core:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvorum.errors import AUTH_NOT_ENABLED
 from kvorum.methods import HASH, HASH_KV, MEMBER_LIST, RANGE, SNAPSHOT, STATUS
 from kvorum.wire import grpc
 
@@ -29,6 +30,15 @@ class Credentials:
         from kvorum.pb.plain import AuthenticateRequest
 
         return AuthenticateRequest(name=self.user or "", password=self.password or "").SerializeToString()
+
+    def accept_login(self, code: int, text: str, message: bytes) -> bool:
+        """Takes the token from a login's result. Returns False if the login failed; raises DecodeError."""
+        from kvorum.pb.plain import AuthenticateResponse
+
+        if code and text != AUTH_NOT_ENABLED.message:
+            return False
+        self.set_token("" if code else AuthenticateResponse.FromString(message).token)
+        return True
 
     def set_token(self, token: str | None) -> None:
         """Send this token from now on; it is empty if authentication is disabled.

@@ -21,14 +21,14 @@ from kvorum.client.core import Core
 from kvorum.client.exceptions import TOKEN_REJECTED, EtcdError, LeaseNotFound, Unavailable
 from kvorum.client.exceptions import Timeout as TimedOut
 from kvorum.client.interfaces import Timeout, lost_at, renew_at
+from kvorum.client.retry import Backoff
 from kvorum.client.settings import log
 from kvorum.methods import KEEP_ALIVE
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.wire import grpc
 from kvorum.wire.calls import ClientStream
 
-BACKOFF_FIRST_S: Final = 0.02
-BACKOFF_MAX_S: Final = 0.5
+BACKOFF: Final = Backoff(0.02, 0.5)
 """The backoff before the stream is reopened: none after a working stream, then doubled, with jitter."""
 
 
@@ -228,7 +228,7 @@ class LeaseRenewer:
             if self._stream is None:
                 if self._backoff_s:
                     await asyncio.sleep(self._backoff_s * random.uniform(0.5, 1.0))
-                self._backoff_s = min(max(2 * self._backoff_s, BACKOFF_FIRST_S), BACKOFF_MAX_S)
+                self._backoff_s = BACKOFF.after(self._backoff_s)
                 try:
                     self._stream, self._address = await self._core.open(KEEP_ALIVE, self)
                 except EtcdError:

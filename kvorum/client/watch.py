@@ -29,6 +29,7 @@ from kvorum.client.exceptions import (
     error_from_status,
 )
 from kvorum.client.requests import format_range
+from kvorum.client.retry import MAX_LOGINS, Backoff
 from kvorum.client.rollback import is_rolled_back
 from kvorum.client.settings import log
 from kvorum.client.transport.replies import unmarshal_error_status
@@ -43,15 +44,12 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-BACKOFF_FIRST_S: Final = 0.02
-BACKOFF_MAX_S: Final = 1.0
+BACKOFF: Final = Backoff(0.02, 1.0)
 """The backoff before a stream is reopened: none the first time, then doubled, with jitter."""
 
 MAX_BATCH_CHANGES: Final = 1000
 """The most changes decoded in one batch."""
 
-MAX_LOGINS: Final = 2
-"""Consecutive rejected tokens before the watch fails."""
 
 IDLE_PROBE_S: Final = 5.0
 """A watch that has received nothing for this long requests progress. The response keeps load balancers from closing the
@@ -289,7 +287,7 @@ class AsyncWatchReplies:
         while self._call is None and self._final_error is None:
             if self._backoff_s:
                 await self._core.sleep_with_jitter(self._backoff_s)
-            self._backoff_s = min(max(2 * self._backoff_s, BACKOFF_FIRST_S), BACKOFF_MAX_S)
+            self._backoff_s = BACKOFF.after(self._backoff_s)
             try:
                 await self._try_open()
             except (Unavailable, Timeout, Busy):

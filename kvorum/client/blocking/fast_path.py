@@ -14,18 +14,12 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from kvorum.client.blocking.connection import ConnectionPool
-from kvorum.client.exceptions import (
-    NOT_ACTIVE,
-    NOT_APPLIED,
-    TOKEN_REJECTED,
-    error_from_status,
-    may_be_applied,
-    needs_failover,
-)
+from kvorum.client.exceptions import NOT_ACTIVE, error_from_status, needs_failover
 from kvorum.client.interfaces import Deadline, Timeout, UnaryCore
+from kvorum.client.retry import Action, classify
 from kvorum.client.settings import Settings
 from kvorum.client.transport.endpoints import parse_endpoint
-from kvorum.errors import AUTH_NOT_ENABLED, Code
+from kvorum.errors import Code
 from kvorum.methods import AUTHENTICATE, IDEMPOTENT
 
 if TYPE_CHECKING:
@@ -122,17 +116,11 @@ class FastPathCore:
         if needs_failover(result.code, result.text, len(self._settings.endpoints)):
             self.pool.avoid(result.endpoint)
             return False
-        if result.text == AUTH_NOT_ENABLED.message:
-            credentials.set_token("")
-        elif result.code:
-            raise error_from_status(result.code, result.text, result.endpoint)
-        else:
-            from kvorum.pb.plain import AuthenticateResponse
-
-            try:
-                credentials.set_token(AuthenticateResponse.FromString(result.message).token)
-            except DecodeError:
-                return False
+        try:
+            if not credentials.accept_login(result.code, result.text, result.message):
+                raise error_from_status(result.code, result.text, result.endpoint)
+        except DecodeError:
+            return False
         return True
 
     def _try_fast_call(
@@ -160,14 +148,13 @@ class FastPathCore:
                 text = f"grpc: error unmarshalling response: {error}"
                 raise error_from_status(Code.INTERNAL, text, address, not idempotent) from None
             return reply
-        maybe_applied = not idempotent and may_be_applied(code, text)
-        if text in TOKEN_REJECTED:
-            return None
-        if not maybe_applied and (text in NOT_APPLIED or code == Code.UNAVAILABLE):
+        action = classify(path, code, text, sent=True)
+        if action is Action.RETRY:
             self._saw_inactive_cluster |= text in NOT_ACTIVE
             pool.avoid(address)
-            return None
-        raise error_from_status(code, text, address, maybe_applied)
+        elif action is not Action.RELOGIN:
+            raise error_from_status(code, text, address, action is Action.FAIL_MAYBE_APPLIED)
+        return None
 
 
 @coroutine

@@ -14,11 +14,12 @@ from google.protobuf.message import Message
 
 from kvorum.client import api
 from kvorum.client.api import Method
-from kvorum.client.core import BACKOFF_FIRST_S, Core
+from kvorum.client.core import Core
 from kvorum.client.exceptions import RolledBack, Unavailable
 from kvorum.client.exceptions import Timeout as TimedOut
 from kvorum.client.interfaces import Deadline, Timeout
 from kvorum.client.layers.base import CoreLayer
+from kvorum.client.retry import CALL_BACKOFF
 from kvorum.client.rollback import is_rolled_back
 from kvorum.errors import Code
 
@@ -53,7 +54,7 @@ class OrderedCore(CoreLayer):
                 break
             self.avoid(self.current_endpoint)
             if attempt >= len(self.endpoints) - 1:
-                await asyncio.sleep(BACKOFF_FIRST_S)
+                await asyncio.sleep(CALL_BACKOFF.first_s)
         seen = self._max_revision_seen
         read = partial(self._wrapped.call, api.RANGE, timeout=deadline.remaining_s)
         with suppress(Unavailable, TimedOut):  # without a quorum, a rollback cannot be told from lag

@@ -10,8 +10,8 @@ from google.protobuf.message import Message
 
 from kvorum.client import api
 from kvorum.client.api import Method
-from kvorum.client.core import MAX_LOGINS, Core
-from kvorum.client.exceptions import TOKEN_REJECTED, error_from_status, may_be_applied
+from kvorum.client.core import Core
+from kvorum.client.exceptions import error_from_status, may_be_applied
 from kvorum.client.interfaces import Deadline, Timeout
 from kvorum.client.layers.base import CoreLayer
 from kvorum.client.leasing.guards import LeasingKeys
@@ -61,7 +61,7 @@ class LeasingCore(CoreLayer):
             code, text, reply = await _call_via_transport(transport, path, message, deadline.remaining_s)
             if not code:
                 return method.reply.FromString(reply)
-            if text in TOKEN_REJECTED and logins < MAX_LOGINS and self.invalidate_token(token):
+            if self.should_relogin(text, token, logins):
                 logins += 1
                 continue
             if text == NOT_SUPPORTED_FOR_LEARNER.message and failovers_left:

@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.ownership import Ownership
+from kvorum.client.retry import Backoff
 from kvorum.client.transport.interfaces import Transport
 from kvorum.client.transport.replies import parsing_callback
 from kvorum.methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, WATCH
@@ -38,8 +39,7 @@ TTL_S: Final = 15
 TRUSTED_TTL_FRACTION: Final = 0.9
 """Ownership is trusted for this part of the TTL: the clocks of proxy and member may differ by 10% in rate."""
 
-BACKOFF_FIRST_S: Final = 0.1
-BACKOFF_MAX_S: Final = 10.0
+BACKOFF: Final = Backoff(0.1, 10.0)
 """The backoff between sessions that never became ready; doubled each time."""
 
 CALL_TIMEOUT_S: Final = 7.0
@@ -179,9 +179,9 @@ class LeasingSession:
         lease = self._end_session()
         if lease:
             self._revoke(lease, _ignore_result, CALL_TIMEOUT_S)
-        backoff_s, self._backoff_s = self._backoff_s, min(max(BACKOFF_FIRST_S, 2 * self._backoff_s), BACKOFF_MAX_S)
+        backoff_s, self._backoff_s = self._backoff_s, BACKOFF.after(self._backoff_s)
         if not self._stopped:
-            self._timer = self._call_later(max(backoff_s, BACKOFF_FIRST_S), self.start)
+            self._timer = self._call_later(max(backoff_s, BACKOFF.first_s), self.start)
 
     def _end_session(self) -> int:
         """Returns the session's lease, which the caller must revoke."""

@@ -10,9 +10,10 @@ from google.protobuf.message import Message
 
 from kvorum.client import api
 from kvorum.client.api import Method
-from kvorum.client.core import BACKOFF_MAX_S, Core
+from kvorum.client.core import Core
 from kvorum.client.exceptions import Busy, Compacted, EtcdError, LockTimeout, Timeout, Unavailable
 from kvorum.client.recipes.protocol import NextEvent, Notify, Stepper, Steps
+from kvorum.client.retry import CALL_BACKOFF
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb import rpc_pb2 as rpc
@@ -52,7 +53,7 @@ async def call_with_retries(
         except (Unavailable, Timeout, Busy):
             if deadline_at is not None and time.monotonic() >= deadline_at:
                 raise
-            await asyncio.sleep(BACKOFF_MAX_S)
+            await asyncio.sleep(CALL_BACKOFF.max_s)
 
 
 async def first_event(core: Core, step: NextEvent) -> rpc.WatchResponse:

@@ -9,9 +9,10 @@ from types import TracebackType
 from typing import Final, Self
 
 from kvorum.client import api, values
-from kvorum.client.core import BACKOFF_MAX_S, Core
+from kvorum.client.core import Core
 from kvorum.client.exceptions import Closed, Compacted, EtcdError, FutureRevision, Timeout, Unavailable
 from kvorum.client.requests import key_range_of
+from kvorum.client.retry import CALL_BACKOFF
 from kvorum.client.settings import log
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.client.watch import AsyncWatchReplies
@@ -155,7 +156,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
             try:
                 return await self._load()
             except (Unavailable, Timeout, Compacted, FutureRevision):
-                await asyncio.sleep(BACKOFF_MAX_S)
+                await asyncio.sleep(CALL_BACKOFF.max_s)
 
     async def _notify_waiters(self, revision: int) -> None:
         async with self._changed:

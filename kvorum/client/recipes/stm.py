@@ -16,6 +16,7 @@ from kvorum.client import api, values
 from kvorum.client.core import Core
 from kvorum.client.exceptions import Compacted
 from kvorum.client.operations import Condition, Delete, Key, Put
+from kvorum.client.retry import Backoff
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.pb import rpc_pb2 as rpc
 
@@ -27,8 +28,8 @@ Level = Literal["snapshot", "serializable", "repeatable", "committed"]
 since. `serializable` allows changes to keys that are only written. With `repeatable`, the keys read are unchanged at
 the commit, but an attempt may see several revisions. `committed` overwrites concurrent changes."""
 
-BACKOFF_MAX_S: Final = 0.1
-"""The longest backoff after repeated conflicts."""
+BACKOFF: Final = Backoff(0.001, 0.1)
+"""The backoff after repeated conflicts."""
 
 
 class AsyncAttempt:
@@ -140,7 +141,7 @@ class Attempts:
         self._prefetched, self._revision = conflict
         if self._backoff_s:
             await asyncio.sleep(self._backoff_s * random.random())
-        self._backoff_s = min(max(2 * self._backoff_s, 0.001), BACKOFF_MAX_S)
+        self._backoff_s = BACKOFF.after(self._backoff_s)
         return False
 
     def reset(self) -> None:
