@@ -9,10 +9,9 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple
 
-from kvorum.cli.flags import BOOL, BadFlag, Flag, HelpRequested, ParsedFlags, parse
-from kvorum.runtime.platforms import known_signals, use_utf8_output
+from kvorum.cli.flags import BOOL, Flag, ParsedFlags, parse
 
 EXIT_FAILED: Final = 1
 EXIT_BAD_FORMAT: Final = 4
@@ -73,10 +72,10 @@ def find_command(root: Command, arguments: Sequence[str]) -> tuple[tuple[Command
     path: tuple[Command, ...] = (root,)
     remaining = list(arguments)
     while path[-1].commands:
-        index = _first_positional_index(path, remaining)
+        index = first_positional_index(path, remaining)
         if index is None:
             break
-        command = _find_subcommand(path[-1], remaining[index])
+        command = find_subcommand(path[-1], remaining[index])
         if command is None:
             if len(path) == 1:
                 raise UnknownCommand(unknown_command_message(root, remaining[index]))
@@ -86,7 +85,7 @@ def find_command(root: Command, arguments: Sequence[str]) -> tuple[tuple[Command
     return path, remaining
 
 
-def _find_subcommand(group: Command, word: str) -> Command | None:
+def find_subcommand(group: Command, word: str) -> Command | None:
     """The subcommand with that name, or the only one with that prefix."""
     exact = [command for command in group.commands if command.name == word]
     similar = [command for command in group.commands if command.name.startswith(word) and not command.hidden]
@@ -94,7 +93,7 @@ def _find_subcommand(group: Command, word: str) -> Command | None:
     return matches[0] if len(matches) == 1 else None
 
 
-def _first_positional_index(path: Sequence[Command], arguments: Sequence[str]) -> int | None:
+def first_positional_index(path: Sequence[Command], arguments: Sequence[str]) -> int | None:
     """The index of the first argument that is neither a flag nor a flag's value."""
     flags_by_name = {f"--{flag.name}": flag for flag in flags_of(path)}
     flags_by_name |= {f"-{flag.short}": flag for flag in flags_by_name.values() if flag.short}
@@ -165,43 +164,6 @@ def load_handler(command: Command) -> Callable[[Invocation], int | None]:
     return function  # type: ignore[no-any-return]  # a test resolves the names of all commands
 
 
-def run(root: Command, arguments: Sequence[str]) -> int:
-    """Run a command line and return the exit code. Errors go to stderr."""
-    if arguments[:1] == [COMPLETE]:
-        from kvorum.cli.completion import complete
-
-        return complete(root, arguments[1:])
-    index = _first_positional_index((root,), arguments)
-    if index is not None and arguments[index] == "help":
-        arguments = [*arguments[:index], *arguments[index + 1 :], "--help"]
-    elif index is None and "--version" in arguments and _find_subcommand(root, "version"):
-        arguments = ["version"]
-    try:
-        invocation = parse_command_line(root, arguments)
-        if not invocation.command.run:
-            raise HelpRequested
-        return load_handler(invocation.command)(invocation) or 0
-    except HelpRequested:
-        from kvorum.cli.help import help_page
-
-        sys.stdout.write(help_page(find_command(root, arguments)[0]))
-        return 0
-    except UnknownCommand as error:
-        return print_error(f"{error}\nRun '{root.name} --help' for usage.", EXIT_FAILED)
-    except BadFlag as error:
-        from kvorum.cli.help import usage
-
-        return print_error(f"{error}\n{usage(find_command(root, arguments)[0])}".rstrip("\n"), EXIT_FAILED)
-    except UnicodeEncodeError as error:
-        if error.encoding != "utf-8":
-            raise
-        return print_error(
-            "names and passwords must be UTF-8; only keys and values may be any bytes", EXIT_BAD_ARGUMENTS
-        )
-    except CommandFailed as error:
-        return print_error(f"{error.text}\n{error.hint}".rstrip("\n"), error.code) if error.text else error.code
-
-
 def format_os_error(error: OSError) -> str:
     """The error's text, without Python's errno and quotes."""
     text = error.strerror.lower() if error.strerror else str(error)
@@ -217,39 +179,10 @@ def print_error(text: str, code: int) -> int:
         from kvorum.cli.terminal import RED, colourize, colours_enabled
 
         label = colourize(label, RED) if colours_enabled(sys.stderr) else label
-    return _write_stderr(f"{label} {text}\n", code)
+    return write_stderr(f"{label} {text}\n", code)
 
 
-def main(root: Command, run_command: Callable[[Command, Sequence[str]], int] = run) -> None:
-    """Run the process's command line and exit, skipping the interpreter's cleanup, which is slower than many
-    commands."""
-    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
-        if getattr(sys, name) is None:  # closed by the parent
-            setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123  # for as long as the process lives
-    use_utf8_output()
-    try:
-        code = run_command(root, sys.argv[1:])
-        sys.stdout.flush()
-    except BrokenPipeError:  # the reader of our output has exited
-        _exit_by_signal("SIGPIPE")
-    except OSError as error:  # of the output: a full disk
-        code = _write_stderr(f"Error: {format_os_error(error)}\n", EXIT_FAILED)
-    except KeyboardInterrupt:
-        _exit_by_signal("SIGINT")
-    os._exit(code)
-
-
-def _exit_by_signal(name: str) -> NoReturn:
-    """Exit by the signal's default action, as shells expect."""
-    import signal
-
-    for number in known_signals(name):
-        signal.signal(number, signal.SIG_DFL)
-        signal.raise_signal(number)
-    os._exit(EXIT_FAILED)  # the signal is blocked or unknown
-
-
-def _write_stderr(text: str, code: int) -> int:
+def write_stderr(text: str, code: int) -> int:
     """Returns `code`, even if the write fails."""
     try:
         sys.stderr.write(text)

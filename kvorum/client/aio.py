@@ -70,7 +70,7 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         `keyspace_password` log in inside it.
 
         Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
-        from kvorum.client.core import create_core
+        from kvorum.client.factory import create_core
 
         self._core: Core = create_core(
             Settings(

@@ -4,16 +4,16 @@ import asyncio
 from contextlib import suppress
 
 from kvorum.client import api
-from kvorum.client.core import Core
 from kvorum.client.exceptions import EtcdError
-from kvorum.client.interfaces import DEFAULT_TIMEOUT_S
+from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, UnaryCore
 from kvorum.client.settings import Settings, log
 from kvorum.client.transport.endpoint_sync import endpoints_of
 from kvorum.client.transport.endpoints import Endpoint
+from kvorum.client.transport.upstream import Upstream
 from kvorum.pb.rpc_pb2 import MemberListRequest
 
 
-async def sync_endpoints_forever(core: Core, settings: Settings, interval_s: float) -> None:
+async def sync_endpoints_forever(core: UnaryCore, upstream: Upstream, settings: Settings, interval_s: float) -> None:
     """Runs until it is cancelled. A failed request or a list without usable URLs leaves the endpoints unchanged."""
     uses_tls = settings.context is not None
     while True:
@@ -31,16 +31,16 @@ async def sync_endpoints_forever(core: Core, settings: Settings, interval_s: flo
             if await _reaches_cluster(core, endpoints, response.header.cluster_id):
                 if not set(settings.endpoints) <= set(endpoints):
                     merged: asyncio.Queue[tuple[Endpoint, ...]] = asyncio.Queue()
-                    core.upstream.search.merge_with_standby(endpoints, merged.put_nowait)
+                    upstream.search.merge_with_standby(endpoints, merged.put_nowait)
                     endpoints = await merged.get()
-                core.upstream.replace(endpoints)
+                upstream.replace(endpoints)
                 if settings.on_sync is not None:
                     settings.on_sync(endpoints)
                 settings.endpoints = endpoints
         await asyncio.sleep(interval_s)
 
 
-async def _reaches_cluster(core: Core, endpoints: tuple[Endpoint, ...], cluster_id: int) -> bool:
+async def _reaches_cluster(core: UnaryCore, endpoints: tuple[Endpoint, ...], cluster_id: int) -> bool:
     """Behind NAT or a port mapping, the advertised URLs are unreachable, or belong to another cluster."""
     addresses = [endpoint.address for endpoint in endpoints]
     if core.current_endpoint in addresses:

@@ -86,7 +86,7 @@ class Core:
 
                 self._settings.must_start_sync = False
                 self._sync_task = loop.create_task(
-                    sync_endpoints_forever(self, self._settings, self._settings.auto_sync_s)
+                    sync_endpoints_forever(self, self._upstream, self._settings, self._settings.auto_sync_s)
                 )
         elif self._loop is not loop:
             raise RuntimeError("this client belongs to another event loop: create one client per loop")
@@ -428,15 +428,6 @@ class Core:
             backoff_s = CALL_BACKOFF.after(backoff_s)
         if not credentials.accept_login(outcome.code, outcome.text, outcome.reply_bytes):
             raise self._error_for(outcome, False)
-
-
-def create_core(settings: Settings) -> Core:
-    """The core for the default or a named keyspace."""
-    if settings.keyspace is None:
-        return Core(settings)
-    from kvorum.client.keyspace import KeyspaceCore
-
-    return KeyspaceCore(settings)
 
 
 def _retrieve_exception(task: asyncio.Task[None]) -> None:

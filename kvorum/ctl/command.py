@@ -2,7 +2,7 @@
 
 import os
 
-from kvorum.cli.commands import main as run
+from kvorum.cli.main import main as run
 from kvorum.ctl.commands import ROOT
 from kvorum.runtime.lazy_imports import defer_unused_imports
 

@@ -17,8 +17,6 @@ from kvorum.client.exceptions import NOT_APPLIED, TOKEN_REJECTED, AuthError, Etc
 from kvorum.client.interfaces import Timeout
 from kvorum.client.settings import TLS, Settings
 from kvorum.client.transport.endpoints import parse_endpoint
-from kvorum.ctl.v2 import client as v2
-from kvorum.ctl.v2.responses import V2Error
 from kvorum.errors import Code, Status
 from kvorum.etcd_files import checksum
 from kvorum.keyspaces import ANY_EPOCH, path_prefix
@@ -28,6 +26,8 @@ from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse, WatchCreateRequ
 from kvorum.replication.interfaces import Q, R, ReplicationError, TransientError, WrongRole, gather_or_cancel
 from kvorum.replication.snapshot_file import SnapshotFile, snapshot_errors
 from kvorum.telemetry.scrape import http_context, read_metrics
+from kvorum.v2_client import client as v2
+from kvorum.v2_client.responses import V2Error
 from kvorum.wire.client import RpcError
 
 CONNECT_TIMEOUT_S: Final = 1.5

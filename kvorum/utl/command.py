@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.cli import commands, completion
+from kvorum.cli import completion
 from kvorum.cli.commands import Command
 from kvorum.cli.flags import DURATION, UINT, Flag, number, switch, text
+from kvorum.cli.main import main as run
 
 FORMATS: Final = ("simple", "json", "fields", "table")
 
@@ -107,7 +108,7 @@ ROOT: Final = Command(
 
 def main() -> None:
     """Run `kvorumutl` with the process's arguments."""
-    commands.main(ROOT)
+    run(ROOT)
 
 
 if __name__ == "__main__":

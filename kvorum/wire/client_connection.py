@@ -375,7 +375,7 @@ class ClientConnection(Connection):
             text = f'grpc: Decompressor is not installed for grpc-encoding "{head.unknown_encoding}"'
             self.abort_call(call, Code.UNIMPLEMENTED, text)
 
-    def _on_data(self, stream: Any, data: bytes, start: int, end: int, end_stream: bool) -> None:
+    def _on_data(self, stream: ClientCall, data: bytes, start: int, end: int, end_stream: bool) -> None:
         call: ClientCall = stream
         head = call.head
         if head is None:
@@ -400,10 +400,10 @@ class ClientConnection(Connection):
         if end_stream and not call.finished:
             self._on_trailers(call, _NO_TRAILERS)
 
-    def _is_premature_reset(self, stream: Any) -> bool:
+    def _is_premature_reset(self, stream: ClientCall) -> bool:
         return False  # a client trusts the server that it has chosen
 
-    def _on_reset(self, stream: Any, code: int) -> None:
+    def _on_reset(self, stream: ClientCall, code: int) -> None:
         name = ErrorCode(code).name if code <= ErrorCode.HTTP_1_1_REQUIRED else str(code)
         text = f"stream terminated by RST_STREAM with error code: {name}"
         if code == ErrorCode.REFUSED_STREAM:
@@ -412,14 +412,14 @@ class ClientConnection(Connection):
             stream.finish(code_of_reset(code), text, grpc.NO_METADATA)
         self.notify_if_ready()
 
-    def _on_lost(self, stream: Any, text: str) -> None:
+    def _on_lost(self, stream: ClientCall, text: str) -> None:
         stream.finish(Code.UNAVAILABLE, text, grpc.NO_METADATA)
 
-    def _on_writable(self, stream: Any) -> None:
+    def _on_writable(self, stream: ClientCall) -> None:
         if isinstance(stream, ClientStream) and stream.handler is not None:
             stream.handler.on_writable()
 
-    def _on_local_close(self, stream: Any) -> None:
+    def _on_local_close(self, stream: ClientCall) -> None:
         """Does nothing: a call finishes only when the server closes its side."""
 
     def _on_goaway(self, last_id: int, code: int, text: bytes) -> None:
@@ -431,7 +431,7 @@ class ClientConnection(Connection):
             self._remove_stream(call)
             self._retry_or_fail_unprocessed(call, self.goaway_text)
 
-    def _remove_stream(self, stream: Any) -> None:
+    def _remove_stream(self, stream: ClientCall) -> None:
         super()._remove_stream(stream)
         self._held_trailers.pop(stream.id, None)
         if stream.reader is not None:

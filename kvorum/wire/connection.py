@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from kvorum.wire import frames, hpack
 from kvorum.wire.flood_control import ProtocolViolation
+from kvorum.wire.flow import Stream
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.limits import ConnectionLimits
 from kvorum.wire.receive_windows import ReceiveWindows
@@ -246,7 +247,7 @@ class Connection(ReceiveWindows):
             self.goaway_sent = self.last_peer_id
         self.out.append(frames.goaway(self.goaway_sent, code, text))
 
-    def _reset(self, stream: Any, code: int) -> None:
+    def _reset(self, stream: Stream, code: int) -> None:
         """Sends RST_STREAM without calling a hook."""
         self._remove_stream(stream)
         self._remember_reset(stream.id)

@@ -167,7 +167,7 @@ class Sender:
             self._notify_writable()
         return True
 
-    def _add_stream_window(self, stream: Any, increment: int) -> bool:
+    def _add_stream_window(self, stream: Stream, increment: int) -> bool:
         """A WINDOW_UPDATE of a stream, or a change of INITIAL_WINDOW_SIZE; False when the window overflows."""
         stream.send_window += increment
         if stream.send_window > frames.MAX_WINDOW:
@@ -178,7 +178,7 @@ class Sender:
             self._notify_writable()
         return True
 
-    def _send(self, stream: Any, data: bytes | memoryview) -> None:
+    def _send(self, stream: Stream, data: bytes | memoryview) -> None:
         """Writes as much DATA as possible to the output, and queues the rest."""
         self.sent_writes += 1
         size = len(data)
@@ -211,7 +211,7 @@ class Sender:
                 self._throttle(stream)
         self._mark_dirty()
 
-    def _send_tail(self, stream: Any, tail: bytes) -> None:
+    def _send_tail(self, stream: Stream, tail: bytes) -> None:
         """Closes the local side with this frame, after the queued data."""
         if stream.queue is None:
             self.out.append(tail)
@@ -221,7 +221,7 @@ class Sender:
             stream.tail = tail
         self._mark_dirty()
 
-    def _throttle(self, stream: Any) -> None:
+    def _throttle(self, stream: Stream) -> None:
         stream.throttled = True
         self._throttled[stream.id] = stream
 

@@ -12,8 +12,8 @@ from kvorum.wire.routes import CancelReason, ReplyStream, StreamHandler
 class HeldStream:
     """A StreamHandler that forwards to the real one from `release` on."""
 
-    def __init__(self, stream: ReplyStream, head: Any) -> None:
-        self._waiting: tuple[ReplyStream, Any] | None = (stream, head)
+    def __init__(self, stream: ReplyStream, head: object) -> None:
+        self._waiting: tuple[ReplyStream, object] | None = (stream, head)
         self._handler: StreamHandler | None = None
         stream.pause_reading()
 

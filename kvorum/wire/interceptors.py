@@ -10,7 +10,7 @@ from typing import Any
 
 from kvorum.errors import Code
 from kvorum.wire.calls import CANCELLED_TEXT
-from kvorum.wire.routes import CancelReason, StreamHandler
+from kvorum.wire.routes import CancelReason, ReplyStream, StreamHandler
 
 OnEnd = Callable[[int, str], None]
 """(gRPC code, text); called once."""
@@ -62,7 +62,7 @@ class ObservedSink:
 class ObservedStream:
     """Wraps a response stream, and calls `on_sent` for single messages."""
 
-    def __init__(self, stream: Any, on_end: OnEnd, on_sent: Callable[[bytes], None] | None = None) -> None:
+    def __init__(self, stream: ReplyStream, on_end: OnEnd, on_sent: Callable[[bytes], None] | None = None) -> None:
         self._stream = stream
         self._on_end: OnEnd | None = on_end
         self._on_sent = on_sent

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from kvorum.wire import frames
 from kvorum.wire.flood_control import FloodControl
+from kvorum.wire.flow import Stream
 from kvorum.wire.limits import ConnectionLimits
 
 SMALL_MESSAGE_BYTES: Final = frames.DEFAULT_FRAME_SIZE
@@ -59,7 +60,7 @@ class ReceiveWindows(FloodControl):
             if not self._is_throttling:
                 self._advertise(size_bytes)
 
-    def on_delivered(self, stream: Any, size_bytes: int) -> None:
+    def on_delivered(self, stream: Stream, size_bytes: int) -> None:
         """A stream's buffered message was delivered or discarded."""
         self.unfinished_bytes -= size_bytes
         if self._is_throttling:
@@ -67,7 +68,7 @@ class ReceiveWindows(FloodControl):
             self._granted_bytes -= self._granted.pop(stream.id, 0)
             self._regulate()
 
-    def _exceeds_window(self, stream: Any, length: int) -> bool:
+    def _exceeds_window(self, stream: Stream, length: int) -> bool:
         """The peer may not have seen the smaller window yet, so it is held only to the full one."""
         return length > 0 and length > stream.recv_window + self._full_window - self.stream_window
 
@@ -92,7 +93,7 @@ class ReceiveWindows(FloodControl):
         else:
             self._grant(stream, missing_bytes)
 
-    def _grant(self, stream: Any, missing_bytes: int) -> None:
+    def _grant(self, stream: Stream, missing_bytes: int) -> None:
         """Restores the window, or opens it for the rest of a larger message."""
         window = max(self.stream_window, min(missing_bytes, _LARGEST_GRANT))
         if window > stream.recv_window:

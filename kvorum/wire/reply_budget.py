@@ -54,12 +54,12 @@ Start = Callable[[], bool]
 closed."""
 
 
-def connection_of(sink: Any) -> ServerConnection | None:
+def connection_of(sink: object) -> ServerConnection | None:
     """The gRPC connection behind a sink and its wrappers; None for a call of the JSON gateway."""
     return getattr(sink, "grpc_connection", None)
 
 
-def is_call_closed(sink: Any, stream_id: int) -> bool:
+def is_call_closed(sink: object, stream_id: int) -> bool:
     """Whether a call is known to be cancelled, expired or disconnected."""
     connection = connection_of(sink)
     return connection is not None and stream_id not in connection.streams
@@ -108,14 +108,14 @@ class ReplyBudget:
         self._total_load = self._recent_load = self._ceiling_load = _Load(Counter())
         self._is_polling = False
 
-    def has_capacity(self, client: Hashable, sink: Any, size_bytes: int) -> bool:
+    def has_capacity(self, client: Hashable, sink: object, size_bytes: int) -> bool:
         """Whether a reply that is already built may be sent."""
         self._admit()
         connection = connection_of(sink)
         is_exempt = size_bytes <= EXEMPT_REPLY_BYTES and (client, connection) not in self._unsent
         return is_exempt or self._fits(client, connection)
 
-    def acquire(self, client: Hashable, sink: Any) -> bool:
+    def acquire(self, client: Hashable, sink: object) -> bool:
         """Takes a slot if one is free now."""
         self._admit()
         if not self._fits(client, connection_of(sink)) or client in self._building or len(self._building) >= SLOTS:
@@ -123,7 +123,7 @@ class ReplyBudget:
         self._building.add(client)
         return True
 
-    def add_waiter(self, client: Hashable, sink: Any, start: Start) -> bool:
+    def add_waiter(self, client: Hashable, sink: object, start: Start) -> bool:
         """Calls `start` when a slot is free, possibly now. False: too many reads of this client wait."""
         waiting = self._waiting.setdefault(client, {})
         if sum(map(len, waiting.values())) >= MAX_WAITING:
@@ -132,7 +132,7 @@ class ReplyBudget:
         self._admit()
         return True
 
-    def track_reply(self, client: Hashable, sink: Any, stream_id: int, reserved_bytes: int = 0) -> None:
+    def track_reply(self, client: Hashable, sink: object, stream_id: int, reserved_bytes: int = 0) -> None:
         """A reply has been written to the sink: it counts until it has left. A stream counts from its start, with
         `reserved_bytes` on top, and reports each message."""
         connection = connection_of(sink)

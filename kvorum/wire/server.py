@@ -89,11 +89,6 @@ class Server:
     def connections_open(self) -> int:
         return len(self._protocols)
 
-    @property
-    def streams_open(self) -> int:
-        """Calls that are open now, on all connections."""
-        return sum([len(protocol.connection.streams) for protocol in self._grpc_protocols()])
-
     # Output.
 
     def protocol_factory(self) -> asyncio.Protocol:

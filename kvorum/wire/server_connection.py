@@ -238,7 +238,7 @@ class ServerConnection(KeepaliveConnection):
         self._congested_bytes = 0
         super().set_congested(congested)
 
-    def send_reply_headers(self, stream: Any) -> None:
+    def send_reply_headers(self, stream: UnaryCall | ServerStream) -> None:
         block = self._take_first_block() + (_REPLY_BLOCK_GZIP if stream.head.gzip else _REPLY_BLOCK)
         self.out.append(frames.frame(frames.HEADERS, frames.END_HEADERS, stream.id, block))
 
@@ -271,7 +271,7 @@ class ServerConnection(KeepaliveConnection):
         self._replenish(stream)
         self._regulate()
 
-    def end_stream(self, stream: Any, code: int, text: str, headers_sent: bool) -> None:
+    def end_stream(self, stream: UnaryCall | ServerStream, code: int, text: str, headers_sent: bool) -> None:
         """Sends trailers, or a Trailers-Only response."""
         route = stream.route
         if code:
@@ -511,14 +511,14 @@ class ServerConnection(KeepaliveConnection):
     def _on_lost(self, stream: Any, text: str) -> None:
         stream.on_aborted(self, CancelReason.LOST)
 
-    def _on_writable(self, stream: Any) -> None:
+    def _on_writable(self, stream: Stream) -> None:
         if isinstance(stream, ServerStream):
             if stream.handler is not None:
                 stream.handler.on_writable()
         elif isinstance(stream, Http2Exchange) and stream.on_writable is not None:
             stream.on_writable()
 
-    def _on_local_close(self, stream: Any) -> None:
+    def _on_local_close(self, stream: Stream) -> None:
         if (
             isinstance(stream, Http2Exchange)
             and not stream.remote_closed

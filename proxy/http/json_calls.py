@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 from kvorum.json_api.call import JsonHead
+from kvorum.json_api.gateway import JsonCall
 from kvorum.wire.exchange import Exchange
 from kvorum.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 
@@ -69,7 +70,7 @@ def streams_for_json(openers: Mapping[str, StreamOpen], now: Callable[[], float]
 
 
 def _unary(handler: UnaryHandler, now: Callable[[], float]) -> UnaryHandler:
-    def handle(sink: Any, _token: int, head: JsonHead, message: bytes) -> None:
+    def handle(sink: JsonCall, _token: int, head: JsonHead, message: bytes) -> None:
         connection = JsonConnection(sink.connection, now(), sink)
         handler(connection, STREAM_ID, head, message)  # type: ignore[arg-type]  # duck-typed stand-in
 

@@ -13,6 +13,7 @@ from kvorum.proxy.watch.session import SessionContext, WatchSession, WatchUpstre
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.timers import CallLater, CallSoon
 from kvorum.wire.calls import Fields
+from kvorum.wire.head import Head
 from kvorum.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 
 
@@ -54,7 +55,7 @@ class WatchService:
         """Handlers of streams by path."""
         return {WATCH: self.open}
 
-    def open(self, wire: Any, head: Any) -> StreamHandler | None:
+    def open(self, wire: Any, head: Head) -> StreamHandler | None:
         """Opens a client's Watch stream."""
         try:
             caller = self._resolve(wire.connection, head)

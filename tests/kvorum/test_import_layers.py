@@ -10,15 +10,11 @@ ROOT = Path(__file__).parents[2]
 LAYERS = (
     ("kvorum",),
     ("kvorum.client",),
-    (
-        "kvorum.etcd_files.page",
-        "kvorum.etcd_files.reader",
-        "kvorum.etcd_files.checksum",
-        "kvorum.etcd_files.contents",
-    ),
-    ("kvorum.ctl", "kvorum.replication"),
+    ("kvorum.etcd_files", "kvorum.v2_client"),
+    ("kvorum.replication",),
+    ("kvorum.ctl",),
     ("kvorum.etcd3", "kvorum.embed", "kvorum.pytest_plugin"),
-    ("kvorum.node", "kvorum.node.links", "kvorum.node.raft.core", "kvorum.etcd_files"),
+    ("kvorum.node", "kvorum.node.links", "kvorum.node.raft.core"),
     ("kvorum.node.flags", "kvorum.node.processes"),
     ("kvorum.node.apply",),
     ("kvorum.node.start",),
@@ -85,6 +81,12 @@ def test_top_level_imports_have_no_cycles():
     }
     assert "kvorum.wire.limits" in needs["kvorum.wire.server"]
     TopologicalSorter(needs).prepare()  # raises CycleError, which names them
+
+
+def test_front_does_not_import_raft():
+    for module, path in modules():
+        if module.startswith("kvorum.node.front"):
+            assert not [name for name in imports(path) if name.startswith("kvorum.node.raft")], module
 
 
 def test_member_proxy_and_gateway_do_not_import_each_other():

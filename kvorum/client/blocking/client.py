@@ -106,7 +106,7 @@ class Client(BlockingCalls):
     @cached_property
     def _inner(self) -> AsyncClient:
         from kvorum.client.aio import client_from_core
-        from kvorum.client.core import create_core
+        from kvorum.client.factory import create_core
 
         return client_from_core(create_core(self._settings))
 

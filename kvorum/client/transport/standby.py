@@ -8,17 +8,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from kvorum.client.exceptions import NOT_ACTIVE
-from kvorum.client.transport.endpoints import Endpoint
+from kvorum.client.transport.endpoints import Endpoint, Endpoints
 from kvorum.client.transport.health import FAST_PROBE_TIMEOUT_S, PROBE_REQUEST, is_healthy_status
 from kvorum.errors import Code
 from kvorum.methods import RANGE
 from kvorum.wire import grpc
-
-if TYPE_CHECKING:
-    from kvorum.client.transport.upstream import PendingCall, Upstream
+from kvorum.wire.calls import UnaryClientCall
+from kvorum.wire.client import Channel
 
 FIRST_INTERVAL_S: Final = 0.025
 MAX_INTERVAL_S: Final = 0.2
@@ -36,17 +35,37 @@ DRAIN_S: Final = 1.0
 their outcome unknown."""
 
 
+class HoldableCall(UnaryClientCall):
+    __slots__ = ("channel", "pinned")
+
+    channel: Channel
+    pinned: bool
+    """Whether the call is bound to one endpoint."""
+
+
+class SearchOwner(Protocol):
+    """The part of `Upstream` that the search uses."""
+
+    loop: asyncio.AbstractEventLoop
+    endpoints: Endpoints
+    serves_any_keyspace: bool
+
+    def channel(self, endpoint: Endpoint) -> Channel: ...
+
+    def on_probe(self, endpoint: Endpoint, ok: bool, /) -> None: ...
+
+
 class ActiveClusterSearch:
     """The part of an Upstream that handles replicas, and frozen and retired clusters."""
 
-    def __init__(self, upstream: Upstream) -> None:
+    def __init__(self, upstream: SearchOwner) -> None:
         self._upstream = upstream
         self._loop = upstream.loop
         self.inactive: set[Endpoint] = set()
         """Endpoints that have reported an inactive keyspace, and have not passed a probe since."""
         self._standby: set[Endpoint] = set()
         """Endpoints that have ever reported one."""
-        self._held: dict[PendingCall, asyncio.TimerHandle] = {}
+        self._held: dict[HoldableCall, asyncio.TimerHandle] = {}
         self._held_bytes = 0
         self._probing: set[Endpoint] = set()
         self._timer: asyncio.TimerHandle | None = None
@@ -59,7 +78,7 @@ class ActiveClusterSearch:
         if self._timer is None:
             self._timer = self._loop.call_later(0, self._probe_round, FIRST_INTERVAL_S)
 
-    def hold(self, call: PendingCall, text: str, until: float) -> bool:
+    def hold(self, call: HoldableCall, text: str, until: float) -> bool:
         """Retry the call once an endpoint serves, or fail it with `text` by `until`. False if a limit is reached."""
         now = self._loop.time()
         if call.deadline_at is not None:
@@ -149,15 +168,15 @@ class ActiveClusterSearch:
                 call.channel = upstream.channel(upstream.endpoints.current)
                 call.channel.launch(call, self._loop.time())
 
-    def _release(self, call: PendingCall) -> None:
+    def _release(self, call: HoldableCall) -> None:
         self._held.pop(call).cancel()
         self._held_bytes -= _held_size(call)
 
-    def _fail(self, call: PendingCall, code: int, text: str) -> None:
+    def _fail(self, call: HoldableCall, code: int, text: str) -> None:
         self._release(call)
         call.pinned = True  # prevents another retry
         call.finish(code, text, grpc.NO_METADATA)
 
 
-def _held_size(call: PendingCall) -> int:
+def _held_size(call: HoldableCall) -> int:
     return len(call.message or b"") + CALL_OVERHEAD_BYTES

@@ -18,11 +18,11 @@ from google.protobuf.message import DecodeError
 from kvorum.client.exceptions import NOT_ACTIVE
 from kvorum.client.transport.endpoints import Endpoint, Endpoints, Health, ServiceLevel
 from kvorum.client.transport.replies import unmarshal_error_status
-from kvorum.client.transport.standby import ActiveClusterSearch
+from kvorum.client.transport.standby import ActiveClusterSearch, HoldableCall
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
 from kvorum.methods import IDEMPOTENT as IDEMPOTENT
 from kvorum.wire import grpc
-from kvorum.wire.calls import NO_MESSAGE_TEXT, CallHandler, ClientStream, Fields, UnaryClientCall, UnaryDone
+from kvorum.wire.calls import NO_MESSAGE_TEXT, CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.wire.client import Channel, MetadataInput
 from kvorum.wire.limits import ClientLimits
 from kvorum.wire.log import Log
@@ -48,17 +48,14 @@ class DialOptions(NamedTuple):
     server_name: str | None = None
 
 
-class PendingCall(UnaryClientCall):
+class PendingCall(HoldableCall):
     """A unary call in flight."""
 
-    __slots__ = ("channel", "error_responses", "pinned", "retry_until", "upstream")
+    __slots__ = ("error_responses", "retry_until", "upstream")
 
-    channel: Channel
     upstream: Upstream
     retry_until: float
     error_responses: int
-    pinned: bool
-    """Whether the call is bound to one endpoint."""
 
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
         if code and text == NOT_SUPPORTED_FOR_LEARNER.message and self.upstream.retry_at_voter(self):
@@ -326,10 +323,6 @@ class Upstream:
     def last_error(self, endpoint: Endpoint) -> str:
         """The endpoint's last connection error, or an empty string."""
         return self._last_errors.get(endpoint, ("", 0.0))[0]
-
-    def endpoint_of(self, channel: Channel) -> Endpoint | None:
-        """Where a channel leads; None for one that has been closed."""
-        return self._endpoint_of.get(channel)
 
     def replace(self, endpoints: Sequence[Endpoint]) -> None:
         """Replace the endpoints. After a grace period, calls and streams at removed ones fail with UNAVAILABLE."""

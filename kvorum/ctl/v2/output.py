@@ -3,7 +3,7 @@
 from typing import Any
 
 from kvorum.cli.go_json import dumps
-from kvorum.ctl.v2.responses import Event, Node
+from kvorum.v2_client.responses import Event, Node
 
 
 def format_event(event: Event, format: str) -> str:

@@ -12,9 +12,17 @@ from kvorum.cli.commands import EXIT_FAILED, CommandFailed, Invocation, format_o
 from kvorum.cli.flags import ParsedFlags
 from kvorum.ctl.settings import PREFIXES, Tls, User
 from kvorum.ctl.text.stdin import prompt_password
-from kvorum.ctl.v2.client import Client, ClientSettings, Endpoint, Request, Unavailable, parse_url_endpoint, tls_context
 from kvorum.ctl.v2.commands import DEFAULT_ENDPOINTS, FORMATS
-from kvorum.ctl.v2.responses import V2Error, json_field, json_list, json_strings
+from kvorum.v2_client.client import (
+    Client,
+    ClientSettings,
+    Endpoint,
+    Request,
+    Unavailable,
+    parse_url_endpoint,
+    tls_context,
+)
+from kvorum.v2_client.responses import V2Error, json_field, json_list, json_strings
 
 EXIT_NO_CONNECTION: Final = 2
 EXIT_SERVER_ERROR: Final = 4

@@ -50,8 +50,6 @@ _FILE: Final = struct.Struct("<QIB")
 _CHUNK: Final = struct.Struct("<B3xIQI4x")
 _POSITION: Final = struct.Struct("<B3xIQ")
 
-CHUNK_HEAD_BYTES: Final = _CHUNK.size
-
 _NAME: Final = re.compile(
     r"CURRENT|IDENTITY|(MANIFEST|OPTIONS)-[0-9]{1,20}|[0-9]{1,20}\.(sst|blob|log)|rocksdict-config\.json"
 )

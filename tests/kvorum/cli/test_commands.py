@@ -4,10 +4,11 @@ import sys
 
 import pytest
 
-from kvorum.cli.commands import Command, CommandFailed, UnknownCommand, find_command, format_os_error, run
+from kvorum.cli.commands import Command, CommandFailed, UnknownCommand, find_command, format_os_error
 from kvorum.cli.completion import candidates, completion, completion_command
 from kvorum.cli.flags import switch, text
 from kvorum.cli.help import help_page
+from kvorum.cli.main import run
 
 HERE = __name__
 

@@ -50,7 +50,7 @@ def test_auto_sync_ignores_errors_learners_and_plaintext_urls():
     core = Mock(current_endpoint="c:1", call=AsyncMock(side_effect=[Unavailable("down"), *responses, EOFError]))
     settings = Mock(endpoints=())
     with pytest.raises(EOFError):
-        asyncio.run(sync_endpoints_forever(core, settings, 0))
+        asyncio.run(sync_endpoints_forever(core, core.upstream, settings, 0))
     core.upstream.replace.assert_called_once_with((("c:1", True),))
 
 

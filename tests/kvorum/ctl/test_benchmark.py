@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from kvorum import AsyncClient, Client, Unavailable
-from kvorum.cli.commands import run
+from kvorum.cli.main import run
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.subcommands import scratch

@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvorum.cli.commands import flags_of, load_handler, run
+from kvorum.cli.commands import flags_of, load_handler
+from kvorum.cli.main import run
 from kvorum.ctl.commands import ALL_FORMATS, ROOT
 
 

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from kvorum.cli import commands
+from kvorum.cli import main
 from kvorum.cli.commands import parse_command_line
 from kvorum.ctl import session
 from kvorum.ctl.commands import ALL_FORMATS, ROOT
@@ -92,7 +92,7 @@ def run_in_process(address, line, stdin, monkeypatch):
         return clients[-1]
 
     monkeypatch.setattr(session, "create_client", connect)
-    status = commands.run(ROOT, [f"--endpoints={address}", *shlex.split(line)])
+    status = main.run(ROOT, [f"--endpoints={address}", *shlex.split(line)])
     sys.stdout.flush()
     result = CommandResult(status, out.getvalue().decode("utf-8", "surrogateescape"), errors.getvalue().strip())
     monkeypatch.undo()

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.commands import Command, load_handler, run
+from kvorum.cli.commands import Command, load_handler
+from kvorum.cli.main import run
 from kvorum.etcd_files.writer import write_database
 from kvorum.node.apply.mvcc.database import Cursor, Database, Position
 from kvorum.node.apply.mvcc.message import encode_key_value

@@ -97,6 +97,10 @@ class Serving:
 
         return asyncio.run_coroutine_threadsafe(run(), self.loop).result(DEADLINE_S)
 
+    @property
+    def streams_open(self) -> int:
+        return sum(len(protocol.connection.streams) for protocol in self.server._grpc_protocols())
+
     def wait(self, condition: Callable[[], bool]) -> None:
         """Waits until the condition, evaluated on the server's loop, holds."""
 

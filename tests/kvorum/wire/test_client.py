@@ -209,7 +209,7 @@ def test_client_deadline_and_cancel_fail_the_call_and_reset_the_stream() -> None
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        await asyncio.to_thread(peer.serving.wait, lambda: peer.serving.server.streams_open == 0)
+        await asyncio.to_thread(peer.serving.wait, lambda: peer.serving.streams_open == 0)
         call = channel.stream("/t.S/Chat")
         await call.send(b"x")
         assert await call.read() == b"x"

@@ -121,7 +121,7 @@ def test_grpcio_500_concurrent_calls_succeed_and_are_counted(channel: grpc.Chann
     assert [future.result() for future in futures] == [b"%d" % number for number in range(500)]
     route = serving.server.routes["/t.S/Echo"]
     assert (route.started, route.received, route.ok, route.sent_messages, route.failed) == (500, 500, 500, 500, {})
-    assert serving.call(lambda: serving.server.streams_open) == 0
+    assert serving.call(lambda: serving.streams_open) == 0
 
 
 def test_grpcio_server_streaming_call_gets_all_messages(channel: grpc.Channel) -> None:
@@ -184,7 +184,7 @@ def test_grpcio_deadline_closes_the_call_and_late_response_is_dropped(
     with pytest.raises(grpc.RpcError) as caught:
         unary(channel, "Silent")(b"", timeout=0.2)
     assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-    serving.wait(lambda: serving.server.streams_open == 0)
+    serving.wait(lambda: serving.streams_open == 0)
     connection, stream_id = service.held_calls[0]
     assert serving.call(lambda: connection.reply(stream_id, b"late")) is False
     assert serving.call(lambda: connection.fail(stream_id, 13, "late")) is False
@@ -196,7 +196,7 @@ def test_grpcio_unary_cancel_closes_the_call_and_counts_as_cancelled(
     call = unary(channel, "Silent").future(b"")
     serving.wait(lambda: bool(service.held_calls))
     call.cancel()
-    serving.wait(lambda: serving.server.streams_open == 0)
+    serving.wait(lambda: serving.streams_open == 0)
     assert serving.server.routes["/t.S/Silent"].failed == {1: 1}
 
 
@@ -215,7 +215,7 @@ def test_grpcio_stream_cancel_notifies_the_handler_once(
     release.set()
     serving.wait(lambda: bool(service.recorders[0].cancelled))
     assert service.recorders[0].cancelled == [CancelReason.RESET]
-    serving.wait(lambda: serving.server.streams_open == 0)
+    serving.wait(lambda: serving.streams_open == 0)
 
 
 def test_lost_connection_cancels_streams(channel: grpc.Channel, service: Service, serving: Serving) -> None:

@@ -294,7 +294,7 @@ def test_etcdctl_works_against_the_wire_server(files: Files, tls: bool) -> None:
             assert watching.stdout is not None
             assert [watching.stdout.readline() for _ in range(3)] == [b"PUT\n", b"key\n", b"value\n"]
             watching.terminate()
-        serving.wait(lambda: serving.server.streams_open == 0)
+        serving.wait(lambda: serving.streams_open == 0)
 
 
 @pytest.fixture(scope="module")

@@ -17,14 +17,14 @@ from kvorum.ctl.session import Session, argument_bytes, to_command_error
 from kvorum.ctl.settings import Tls, User, parse_user
 from kvorum.ctl.signals import Stopped, raise_on_signal
 from kvorum.ctl.tls_hints import tls_hint
-from kvorum.ctl.v2.client import RESPONSE_BYTES, Client, ClientSettings, Unavailable, parse_url_endpoint, tls_context
 from kvorum.ctl.v2.migrate.accounts import differences, read_accounts
 from kvorum.ctl.v2.migrate.plan import Item, Outcome, Reason, plan
 from kvorum.ctl.v2.migrate.report import Report
 from kvorum.ctl.v2.migrate.source import Source
 from kvorum.ctl.v2.migrate.v2_target import V2Target
 from kvorum.ctl.v2.migrate.v3_target import V3Target
-from kvorum.ctl.v2.responses import V2Error
+from kvorum.v2_client.client import RESPONSE_BYTES, Client, ClientSettings, Unavailable, parse_url_endpoint, tls_context
+from kvorum.v2_client.responses import V2Error
 
 TIMEOUT_S: Final = 60.0
 """Replaces the default --command-timeout, since one response holds the whole tree."""

@@ -5,7 +5,8 @@ import sys
 
 import pytest
 
-from kvorum.cli.commands import CommandFailed, parse_command_line, run
+from kvorum.cli.commands import CommandFailed, parse_command_line
+from kvorum.cli.main import run
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.subcommands.auth import read_new_password
 from kvorum.ctl.subcommands.txn import parse_txn

@@ -9,11 +9,11 @@ import pytest
 
 from kvorum.cli.commands import Invocation, load_handler
 from kvorum.cli.go_flags import parse_command_line
-from kvorum.ctl.v2.client import MAYBE_APPLIED, Client, ClientSettings, parse_url_endpoint
 from kvorum.ctl.v2.commands import ALIASES, ROOT
-from kvorum.ctl.v2.responses import V2Error
 from kvorum.ctl.v2.session import Session, flag_or_env
 from kvorum.net.srv import SrvRecord
+from kvorum.v2_client.client import MAYBE_APPLIED, Client, ClientSettings, parse_url_endpoint
+from kvorum.v2_client.responses import V2Error
 from tests.clients.etcdctl import TIMEOUT_S
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, UNUSED_ADDRESS
 from tests.kvorum.ctl.test_commands import all_command_paths

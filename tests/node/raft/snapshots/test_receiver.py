@@ -10,8 +10,8 @@ from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.snapshots.receiver import RESUME_TIMEOUT_S, LogPosition
 from kvorum.node.raft.snapshots.transfer import (
+    _CHUNK,
     CHUNK_BYTES,
-    CHUNK_HEAD_BYTES,
     CheckpointFile,
     FilePosition,
     encode_chunk,
@@ -285,7 +285,7 @@ class TestResumed:
         first.send(header_of(snap(), checkpoint))
         first.stream_files(checkpoint, max_chunks=1)
         damaged = bytearray(encode_chunk(FilePosition(1, CHUNK_BYTES), bytes(1000)))
-        damaged[CHUNK_HEAD_BYTES] = 1
+        damaged[_CHUNK.size] = 1
         first.send(bytes(damaged))
         assert first.code == Code.DATA_LOSS
         assert receiver.log.has("received a corrupt snapshot chunk")

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.snapshots.sender import list_checkpoint_files
 from kvorum.node.raft.snapshots.transfer import (
-    CHUNK_HEAD_BYTES,
+    _CHUNK,
     CHUNK_MAX_BYTES,
     FILES_MAX,
     HEADER_MAX_BYTES,
@@ -140,7 +140,7 @@ def test_corrupted_header_is_rejected_or_still_well_formed(at: int, byte: int) -
 def test_chunk_round_trips_with_its_position() -> None:
     data = bytes(range(256))
     message = encode_chunk(FilePosition(2, 1000), data)
-    assert len(message) == CHUNK_HEAD_BYTES + len(data)
+    assert len(message) == _CHUNK.size + len(data)
     assert decode_chunk(message, FilePosition(2, 1000), HEADER) == Chunk(FilePosition(2, 1000), data)
 
 
@@ -163,7 +163,7 @@ def test_out_of_order_or_malformed_chunk_is_rejected(message: bytes, expected: F
         decode_chunk(message, expected, HEADER)
 
 
-@given(st.integers(CHUNK_HEAD_BYTES, CHUNK_HEAD_BYTES + 99), st.integers(1, 255))
+@given(st.integers(_CHUNK.size, _CHUNK.size + 99), st.integers(1, 255))
 def test_corrupted_chunk_data_is_detected(at: int, flip: int) -> None:
     message = bytearray(encode_chunk(FilePosition(2, 0), bytes(100)))
     message[at] ^= flip

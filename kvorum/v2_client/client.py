@@ -17,15 +17,16 @@ import orjson
 from kvorum.cli.commands import format_os_error
 from kvorum.cli.quoting import quoted
 from kvorum.client.transport.endpoints import parse_endpoint
-from kvorum.ctl.settings import TIMEOUT_TEXT, Tls, User
-from kvorum.ctl.v2.responses import Event, Response, V2Error
 from kvorum.limits import V2_ANY_STATE_HEADER
 from kvorum.net.http import Connection
 from kvorum.urls import split_host_port
+from kvorum.v2_client.responses import Event, Response, V2Error
 from kvorum.wire.tls import HTTP1_ALPN, client_context
 
 RESPONSE_BYTES: Final = 2**31 - 1
 """The default limit of a response body, as for v3: a listing holds a whole subtree."""
+
+TIMEOUT_TEXT: Final = "context deadline exceeded"
 
 MAYBE_APPLIED: Final = "The write may have been applied: check before you retry."
 
@@ -71,9 +72,9 @@ def parse_url_endpoint(text: str, secure: bool = False) -> Endpoint:
     return Endpoint(url, parsed.address, secure, quote((slash + base).rstrip("/"), safe="/%"))
 
 
-def tls_context(tls: Tls | None) -> ssl.SSLContext:
-    """Raises OSError for an unusable file."""
-    ca, certificate, key, verify = tls or Tls("", "", "", verify=True)
+def tls_context(tls: tuple[str, str, str, bool] | None) -> ssl.SSLContext:
+    """`tls` is (CA bundle, certificate, key, verify). Raises OSError for an unusable file."""
+    ca, certificate, key, verify = tls or ("", "", "", True)
     return client_context(ca=ca, certificate=certificate, key=key, verify=verify, alpn=HTTP1_ALPN)
 
 
@@ -117,7 +118,8 @@ class ClientSettings(NamedTuple):
 
     endpoints: tuple[Endpoint, ...]
     context: Callable[[], ssl.SSLContext]
-    user: User | None = None
+    user: tuple[str, str] | None = None
+    """Name and password."""
     connect_timeout_s: float | None = None
     header_timeout_s: float | None = None
     """Applies to one endpoint, and `total_timeout_s` to a request over all endpoints. A watch has no total timeout, and

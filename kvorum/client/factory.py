@@ -1,0 +1,13 @@
+"""Chooses a client's core."""
+
+from kvorum.client.core import Core
+from kvorum.client.settings import Settings
+
+
+def create_core(settings: Settings) -> Core:
+    """The core for the default or a named keyspace."""
+    if settings.keyspace is None:
+        return Core(settings)
+    from kvorum.client.keyspace import KeyspaceCore
+
+    return KeyspaceCore(settings)
