@@ -92,7 +92,7 @@ def test_expired_read_gets_deadline_exceeded():
 def test_upstream_deadline_exceeded_for_write_becomes_etcd_timeout_error():
     peer = pending_call(PUT, b"5S")
     assert advance(peer, 4.99) == []
-    peer.core.fail_waiting(1, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+    peer.core.fail(1, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
     assert advance(peer, 1) == [errors.TIMEOUT]
 
 
@@ -100,7 +100,7 @@ def test_upstream_deadline_exceeded_for_write_becomes_etcd_timeout_error():
 def test_write_that_was_never_proposed_keeps_its_status(timeout):
     peer = pending_call(PUT, timeout)
     advance(peer, 7)
-    peer.core.fail_waiting(1, *NEVER_PROPOSED)
+    peer.core.fail(1, *NEVER_PROPOSED)
     assert advance(peer, 0) == [NEVER_PROPOSED]
 
 
