@@ -434,9 +434,19 @@ class TestLock:
             assert "FLOCK" in Path(f"/proc/{pid}/fdinfo/{held[0].name}").read_text()
 
 
-def test_children_inherit_no_unexpected_file_descriptors(member: Member) -> None:
+@pytest.fixture
+def member_in_long_path(tmp_path: Path) -> Iterator[Member]:
+    directory = tmp_path / ("x" * 100)
+    directory.mkdir()
+    member = Member(directory, 10.0, 10.0)
+    yield member
+    member.close()
+
+
+def test_children_inherit_no_unexpected_file_descriptors(member_in_long_path: Member) -> None:
     """Besides the standard streams: the lock, the lifeline, the listeners, the exit pipe, and the run directory (whose
     path is too long here for sockets). Raft and apply also have the start gate."""
+    member = member_in_long_path
     member.start()
     for name, sockets in (("apply0", 2), ("front0", 2), ("raft0", 3)):
         pid, run_dir = member.report(name)["pid"], member.report(name)["run_dir"]
