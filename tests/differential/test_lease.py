@@ -117,10 +117,11 @@ def test_L18_lease_list_is_ordered_by_remaining_ttl(fresh: Side) -> None:
 
 def test_L20_revoke_deletes_the_keys_in_one_revision(api: Side) -> None:
     lease = api.grant()
-    at = api.put("a", lease=lease).header.revision
+    api.put("a", lease=lease)
+    at = api.put("b", lease=lease).header.revision
     assert api(LeaseRevokeRequest(ID=api.grant())).header.revision == at
     assert api(LeaseRevokeRequest(ID=lease)).header.revision == at + 1
-    assert api.get("a").count == 0
+    assert api.get_all().count == 0
 
 
 @pytest.mark.parametrize("lease", [UNKNOWN, 0])

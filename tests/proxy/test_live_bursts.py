@@ -24,7 +24,7 @@ class SocketCore:
     def receive(self, data, _now):
         self.sock.sendall(data)
 
-    def take_due(self):
+    def take_output(self):
         data = self.sock.recv(1 << 20)
         assert data, "the server closed the connection"
         return data

@@ -350,7 +350,7 @@ class SimulatedConnection:
     async def watch(self, _path, request, endpoint=None):
         cluster, start = self._cluster, request.start_revision
         if endpoint is not None:
-            if not await self.listens(endpoint):
+            if not await self.is_listening(endpoint):
                 raise TransientError("connection refused")
             yield rpc.WatchResponse(created=True).SerializeToString()
             while cluster.revision < start and cluster.running and cluster.serves_streams:
@@ -384,6 +384,6 @@ class SimulatedConnection:
             raise TransientError("cannot read /metrics")
         return self._cluster.quota_bytes
 
-    async def listens(self, endpoint):
+    async def is_listening(self, endpoint):
         await self._latency()
         return self._cluster.running and endpoint not in self._cluster.closed_ports

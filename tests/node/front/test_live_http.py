@@ -12,6 +12,7 @@ import subprocess
 import threading
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -175,10 +176,10 @@ def test_ht16_concurrent_scrapes_all_succeed(server: Server) -> None:
     assert statuses == [200] * 10
 
 
-def test_ht17_debug_vars_reports_cmdline_raft_status_and_memory(
-    client: http.client.HTTPConnection, server: Server
-) -> None:
-    page = get(client, "/debug/vars").json
+@pytest.mark.real_exec
+def test_ht17_debug_vars_reports_cmdline_raft_status_and_memory() -> None:
+    with start_kvorum() as server, closing(http.client.HTTPConnection(server.address, timeout=30)) as client:
+        page = get(client, "/debug/vars").json
     assert page["cmdline"] == server.command()
     assert page["raft.status"]["raftState"] == "StateLeader"
     assert page["raft.status"]["applied"] <= page["raft.status"]["commit"]

@@ -31,9 +31,11 @@ MakeMember = Callable[..., Member]
 @pytest.fixture
 def make_member(tmp_path: Path) -> Iterator[MakeMember]:
     members: list[Member] = []
+    directory = tmp_path / ("too-long-for-a-socket-path-" * 4)
+    directory.mkdir()
 
     def make(heartbeat_timeout_s: float = 10.0, stop_timeout_s: float = 10.0) -> Member:
-        members.append(Member(tmp_path, heartbeat_timeout_s, stop_timeout_s))
+        members.append(Member(directory, heartbeat_timeout_s, stop_timeout_s))
         return members[-1]
 
     yield make

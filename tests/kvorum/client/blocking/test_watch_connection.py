@@ -135,6 +135,6 @@ def test_watch_reconnects_after_losing_its_connection(db):
     with db.watch_replies(WatchCreateRequest(key=b"a")) as replies:
         written = []
         for _ in range(3):
-            db._connections.fail_over_from(replies._inner._call.address)
+            db._watch_connections.fail_over_from(replies._inner._call.address)
             written.append(db.put("a", "x").revision)
             assert replies.next().events[0].kv.mod_revision == written[-1]

@@ -49,7 +49,7 @@ def test_top_shows_unreachable_member_as_lost_with_its_error():
 class Learner:
     """A fake session that responds like a learner."""
 
-    access: ClassVar = {"tls": None}
+    client_kwargs: ClassVar = {"tls": None}
     timeout_s = 0.001
 
     def call(self, request, endpoint):
