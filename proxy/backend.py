@@ -96,8 +96,8 @@ class Backend:
         self.unary.update(service.unary())
         self.streams.update(service.streams())
 
-    def kill(self, status: Status) -> None:
+    def stop(self, status: Status) -> None:
         """Closes the long-lived streams."""
-        self._relays.kill(status)
-        self.keep_alives.kill(status)
-        self.watches.kill(status)
+        self._relays.stop(status)
+        self.keep_alives.stop(status)
+        self.watches.stop(status)

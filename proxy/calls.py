@@ -112,7 +112,7 @@ class Relays:
         """Stream handlers for these paths."""
         return {path: self._opener(path) for path in paths}
 
-    def kill(self, status: Status) -> None:
+    def stop(self, status: Status) -> None:
         """Close the calls that would otherwise run indefinitely."""
         for relay in list(self.open):
             if relay.path in UNBOUNDED_CALLS:

@@ -121,7 +121,7 @@ class Proxy:
         self._worker_metrics.close()
         await self.server.stop_accepting()
         released = asyncio.Event()
-        self.services.kill(released.set)
+        self.services.stop(released.set)
         await asyncio.gather(self.server.shutdown(DRAIN_S), self._metrics_server.shutdown(DRAIN_S), released.wait())
         for task in self._tasks:
             task.cancel()

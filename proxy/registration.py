@@ -211,7 +211,7 @@ class Registration:
             LEASE_GRANT, LeaseGrantRequest(TTL=self._ttl_s).SerializeToString(), done, (), RETRY_TIMEOUT_S
         )
 
-    def kill(self, done: Callable[[], None]) -> None:
+    def stop(self, done: Callable[[], None]) -> None:
         """Deregister. `done` is called on completion or after a short timeout."""
         self._stopped = True
         self.reconnect()

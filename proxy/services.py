@@ -83,7 +83,7 @@ class Services:
         )
         upstream.add_change_listener(backend.watches.reconnect)
         self.unary, self.streams = backend.unary, backend.streams
-        self._stop_callbacks: list[Callable[[], None]] = [partial(backend.kill, errors.STOPPED)]
+        self._stop_callbacks: list[Callable[[], None]] = [partial(backend.stop, errors.STOPPED)]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
         self._reload_callbacks: list[Callable[[], None]] = []
         """Called on SIGHUP."""
@@ -143,7 +143,7 @@ class Services:
         for reload in self._reload_callbacks:
             reload()
 
-    def kill(self, on_released: Callable[[], None]) -> None:
+    def stop(self, on_released: Callable[[], None]) -> None:
         """Close all streams. `on_released` is called once the registration and leased keys are released."""
         for stop in self._stop_callbacks:
             stop()
@@ -158,7 +158,7 @@ class Services:
                 on_released()
 
         for holder in holders:
-            holder.kill(partial(on_stopped, holder))
+            holder.stop(partial(on_stopped, holder))
         if not holders:
             on_released()
 

@@ -111,7 +111,7 @@ class Limits:
 class Stoppable(Protocol):
     """A stream that the server can close."""
 
-    def kill(self, status: errors.Status) -> None:
+    def stop(self, status: errors.Status) -> None:
         """Closes the stream with `status`."""
 
 

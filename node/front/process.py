@@ -352,7 +352,7 @@ class FrontProcess:
             self.watches.close_all(rejection)
             for stream in list(self.member.streams):
                 if isinstance(stream, lease.KeepAliveStream | ObserveStream):
-                    stream.kill(rejection)
+                    stream.stop(rejection)
 
     def on_data(self, queued: bool) -> bool:
         """Handles replies and watch deliveries, then flushes each connection once."""
@@ -426,7 +426,7 @@ class FrontProcess:
             for scope in self._scopes.by_number.values():
                 scope.watches.close_leaderless()
             for stream in list(self.member.leader_streams):
-                stream.kill(errors.NO_LEADER)
+                stream.stop(errors.NO_LEADER)
             self._flush()
         self._loop.call_later(self._child.config.election_timeout_s, self._check_leader)
 
@@ -502,7 +502,7 @@ class FrontProcess:
             for scope in self._scopes.by_number.values():
                 scope.close_streams(errors.STOPPED)
             for stream in list(self.member.streams):
-                stream.kill(errors.STOPPED)
+                stream.stop(errors.STOPPED)
             self._flush()
             await asyncio.sleep(CLOSE_STREAMS_S)
 

@@ -51,7 +51,7 @@ class JsonStream:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
 
-    def offer(self, framed: bytes, messages: int) -> bool:
+    def try_send_framed(self, framed: bytes, messages: int) -> bool:
         """Sends framed messages if the stream is writable; returns whether it did."""
         if not self._stream.writable:
             return False

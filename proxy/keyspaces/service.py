@@ -202,7 +202,7 @@ class KeyspaceService:
         for keyspace in self._keyspaces.values():
             keyspace.held.release(errors.STOPPED)
             if keyspace.backend is not None:
-                keyspace.backend.kill(errors.STOPPED)
+                keyspace.backend.stop(errors.STOPPED)
 
     def metrics(self) -> MetricValues:
         """Totals of all keyspaces, and the state of each cluster."""
@@ -356,8 +356,8 @@ class KeyspaceService:
     def _disconnect(self, keyspace: _Keyspace, error: Status) -> None:
         backend, keyspace.backend, keyspace.error = keyspace.backend, None, error
         if backend is not None and keyspace.transport is not None:
-            backend.watches.kill(ROUTE_CHANGED)
-            backend.keep_alives.kill(ROUTE_CHANGED)
+            backend.watches.stop(ROUTE_CHANGED)
+            backend.keep_alives.stop(ROUTE_CHANGED)
             keyspace.transport.disconnect()
             self._retain_counters(backend.watches.metrics())
             self._dropped_backends += 1

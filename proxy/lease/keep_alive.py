@@ -332,7 +332,7 @@ class KeepAliveService:
             if shared.renewals.has_queued:
                 shared.schedule_flush()
 
-    def kill(self, status: Status) -> None:
+    def stop(self, status: Status) -> None:
         """Closes all streams with this status."""
         for shared in list(self._upstreams.values()):
             for client in list(shared.clients.values()):

@@ -87,7 +87,7 @@ class WatchService:
             session.close()
             del self._sessions[session.metadata]
 
-    def kill(self, status: Status) -> None:
+    def stop(self, status: Status) -> None:
         """Closes all streams at shutdown."""
         for session in list(self._sessions.values()):
             for stream in list(session.streams):

@@ -168,7 +168,7 @@ class GatewayProcess:
         assert len(self.log_lines(msg)) >= count, self.log_path.read_text()
         return self.log_lines(msg)
 
-    def kill(self, signal_number: signal.Signals = signal.SIGTERM) -> int:
+    def stop(self, signal_number: signal.Signals = signal.SIGTERM) -> int:
         """Sends the signal and returns the exit status."""
         self.process.send_signal(signal_number)
         return self.process.wait(TIMEOUT_S)

@@ -381,7 +381,7 @@ class TestStop:
             with gateway.connect() as client:
                 client.sendall(b"x")
                 assert client.recv(1) == b"x"
-                assert gateway.kill(number) == -number
+                assert gateway.stop(number) == -number
                 assert client.recv(1) == b""
             (line,) = gateway.log_lines("stopping")
             assert (line["signal"], line["connections"]) == (number.name, 1)
@@ -401,7 +401,7 @@ class TestStop:
             before = count_fds(gateway)
             client = stack.enter_context(gateway.connect())
             wait_until(lambda: count_fds(gateway) == before + 2, "the gateway dials", TIMEOUT_S)
-            assert gateway.kill() == -signal.SIGTERM
+            assert gateway.stop() == -signal.SIGTERM
             assert client.recv(1) == b""
             assert gateway.log_lines("stopping")[0]["connections"] == 1
 
@@ -422,4 +422,4 @@ class TestStop:
             assert started.wait(TIMEOUT_S)
             gateway.process.send_signal(signal.SIGTERM)
             gateway.wait_for_log("stopping")
-            assert gateway.kill(signal.SIGINT) == -signal.SIGTERM
+            assert gateway.stop(signal.SIGINT) == -signal.SIGTERM

@@ -54,7 +54,7 @@ def test_tenant_compacts_and_moves_while_another_exceeds_its_quota(tmp_path):
                 fleet.run(0, "move", "moving", "--freeze-timeout=30s", to=1)
                 writer.wait_for(50)
             finally:
-                writer.kill.set()
+                writer.stop.set()
                 writing.result()
         for name, version in writer.versions.items():
             metadata = json.loads(watch.readline())["object"]["metadata"]

@@ -36,13 +36,13 @@ class Writer:
 
     def __init__(self, plane: ControlPlane) -> None:
         self.plane = plane
-        self.kill = threading.Event()
+        self.stop = threading.Event()
         self.versions: dict[str, str] = {}
         self.times: list[float] = []
         self.errors = 0
 
     def run(self) -> None:
-        while not self.kill.wait(0.01):
+        while not self.stop.wait(0.01):
             name = f"c{len(self.versions)}"
             try:
                 with self.plane.request(CONFIG_MAPS, {"metadata": {"name": name}}) as response:
@@ -87,7 +87,7 @@ def test_resource_versions_and_a_watch_survive_the_migration(tmp_path: Path) -> 
                 subprocess.run(command, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S, check=True)
                 writer.wait_for(50)
             finally:
-                writer.kill.set()
+                writer.stop.set()
                 writing.result()
 
         for member in etcd.members:

@@ -195,7 +195,7 @@ async def test_shutdown_ends_observe_but_lets_range_stream_finish(upstream: Upst
             call.send(b"q")
             call.half_close()
         await poll_until(lambda: len(member.streams) == 2)
-        front.relays.kill(errors.STOPPED)
+        front.relays.stop(errors.STOPPED)
         assert await endless.end == tuple(errors.STOPPED)
         next(stream for stream in member.streams if stream.head.path == RANGE_STREAM).end()
         assert await finite.end == (0, "")

@@ -133,7 +133,7 @@ def test_deleted_registration_key_is_rewritten(harness: RegistrationHarness) -> 
 def test_lease_is_revoked_on_shutdown(harness: RegistrationHarness) -> None:
     harness.register(7)
     done: list[bool] = []
-    harness.registration.kill(lambda: done.append(True))
+    harness.registration.stop(lambda: done.append(True))
     assert not done
     assert LeaseRevokeRequest.FromString(harness.upstream.reject(LEASE_REVOKE, 14, "away")).ID == 7
     assert done

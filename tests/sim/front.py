@@ -326,5 +326,5 @@ class SimulatedFront:
         if self._leaders.check_leaderless():
             self.watches.close_leaderless()
             for stream in list(self.member.leader_streams):
-                stream.kill(errors.NO_LEADER)
+                stream.stop(errors.NO_LEADER)
         self.worker.call_later(self._config.election_timeout_s, self._check_leader)

@@ -40,7 +40,7 @@ class LeasingCore(CoreLayer):
         transport, self._transport = self._transport, None
         if transport is not None:
             stopped = asyncio.Event()
-            transport.kill(stopped.set)
+            transport.stop(stopped.set)
             await stopped.wait()
 
     async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:

@@ -106,7 +106,7 @@ class LeasingSession:
         request = LeaseGrantRequest(TTL=TTL_S).SerializeToString()
         self._upstream.call(LEASE_GRANT, request, parsing_callback(LeaseGrantResponse, on_granted), (), CALL_TIMEOUT_S)
 
-    def kill(self, done: Callable[[], None]) -> None:
+    def stop(self, done: Callable[[], None]) -> None:
         """Release all keys, so that other writers need not wait. Calls `done` on confirmation, or after a timeout."""
         self._stopped = True
         lease = self._end_session()

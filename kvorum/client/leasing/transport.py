@@ -77,9 +77,9 @@ class LeasingTransport:
         """Starts the session. Without one, no key is owned, and calls go to the members."""
         self._session.start()
 
-    def kill(self, done: Callable[[], None]) -> None:
+    def stop(self, done: Callable[[], None]) -> None:
         """Release the owned keys. Calls `done` on confirmation, or after a timeout."""
-        self._session.kill(done)
+        self._session.stop(done)
 
     def read(self, request: bytes) -> bytes | None:
         """The cached response to a RangeRequest; None if it must go to a member."""

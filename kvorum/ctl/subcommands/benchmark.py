@@ -78,7 +78,7 @@ async def _run(session: Session, prefix: str) -> None:
         run = Benchmark(flags, connections, prefix, session.timeout_s)
 
         def interrupt() -> None:
-            run.kill(CommandFailed("interrupted", EXIT_INTERRUPTED))
+            run.stop(CommandFailed("interrupted", EXIT_INTERRUPTED))
             sys.stderr.write(f"\nStopping, then deleting {prefix}. Interrupt again to exit immediately.\n")
 
         with on_first_signal(interrupt):

@@ -73,7 +73,7 @@ class Benchmark:
         self.seconds = self.cpu_s = 0.0
         self.failure: CommandFailed | None = None
 
-    def kill(self, failure: CommandFailed) -> None:
+    def stop(self, failure: CommandFailed) -> None:
         """Sends no more requests. Those in flight finish, so that none writes a key after the cleanup."""
         self.failure = self.failure or failure
 
@@ -100,9 +100,9 @@ class Benchmark:
         try:
             await work
         except Conflict:
-            self.kill(CommandFailed("another client has changed a key of the benchmark"))
+            self.stop(CommandFailed("another client has changed a key of the benchmark"))
         except EtcdError as error:
-            self.kill(to_command_error(error))
+            self.stop(to_command_error(error))
 
     async def _send(self, label: str, total: int, request: Request, latencies: Latencies) -> None:
         numbers, rate, started_at = iter(range(total)), self._flags["rate"], time.perf_counter()
@@ -183,6 +183,6 @@ class Benchmark:
             if done or self.latencies["event"].count > events_before:
                 last_event_at = time.perf_counter()
             elif time.perf_counter() - last_event_at > self._timeout_s:
-                self.kill(CommandFailed(f"{len(receivers)} watchers timed out waiting for events"))
+                self.stop(CommandFailed(f"{len(receivers)} watchers timed out waiting for events"))
         for receiver in receivers:
             receiver.cancel()

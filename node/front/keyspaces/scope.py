@@ -108,7 +108,7 @@ class Scope:
     def close_streams(self, status: Status) -> None:
         self.watches.close_all(status)
         for stream in list(self.member.streams):
-            stream.kill(status)
+            stream.stop(status)
 
 
 _HandlerBuilder = Callable[[Scope, str], Callable[..., Any]]

@@ -97,7 +97,7 @@ class HealthWatch:
         self._member.streams.pop(self, None)
         self._member.leader_streams.pop(self, None)
 
-    def kill(self, status: errors.Status) -> None:
+    def stop(self, status: errors.Status) -> None:
         self._close(*status)
 
     def _close(self, code: int, text: str) -> None:

@@ -54,9 +54,9 @@ class RangeStreamCall:
             request = RangeRequest.FromString(message)
             check.check_range_stream(request)
         except DecodeError as error:
-            self.kill(unmarshal_error(error))
+            self.stop(unmarshal_error(error))
         except ApiError as error:
-            self.kill(error.status)
+            self.stop(error.status)
         else:
             flags = 0 if request.serializable else LINEARIZABLE
             resolve_user(self._member, self.caller, partial(self._read, message, flags | DEFERRABLE))
@@ -99,7 +99,7 @@ class RangeStreamCall:
             self.on_cancel(None)
             self._stream.end(code, text)
 
-    def kill(self, status: Status) -> None:
+    def stop(self, status: Status) -> None:
         self.fail(0, *status)
 
 

@@ -160,7 +160,7 @@ class KeepAliveStream:
         self._member.streams.pop(self, None)
         self._member.leader_streams.pop(self, None)
 
-    def kill(self, status: Status) -> None:
+    def stop(self, status: Status) -> None:
         self._close(*status)
 
     def on_writable(self) -> None:

@@ -287,7 +287,7 @@ class ObserveStream:
         if self._run is not None:
             self._run.resume()
 
-    def kill(self, status: Status) -> None:
+    def stop(self, status: Status) -> None:
         self.on_finished(status)
 
     def send_response(self, message: bytes) -> bool:

@@ -162,7 +162,7 @@ class SnapshotCall:
     def on_writable(self) -> None:
         self._read_next()
 
-    def kill(self, status: Status) -> None:
+    def stop(self, status: Status) -> None:
         self._close_stream(*status)
 
     def start_streaming(self, path: str) -> None:

@@ -167,7 +167,7 @@ class _Watch:
             self._http_request.exchange, json, self.resume if self._stream else self._finish
         )
 
-    def kill(self, _status: Status) -> None:
+    def stop(self, _status: Status) -> None:
         """Clients repeat a watch after an empty body."""
         if self._http_request.exchange.on_writable is not None:  # it may have only part of an event
             self._http_request.exchange.abort()

@@ -72,7 +72,7 @@ class SenderPool:
     def send(self, message: Message, path: str) -> None:
         """Starts a sender (3 ms), silently killing any earlier one for the same member."""
         to = message.to
-        self.kill(to)
+        self.stop(to)
         member = self._members.setdefault(to, _TransferState())
         member.started_at = time.monotonic()
         in_flight = sum(other.process is not None for other in self._members.values())
@@ -101,7 +101,7 @@ class SenderPool:
         self._watched.add(process)
         self._loop.add_reader(process.sentinel, self._on_exit, to, process)
 
-    def kill(self, to: int) -> None:
+    def stop(self, to: int) -> None:
         """Silently cancels the transfer to a member, after its removal or a loss of leadership."""
         member = self._members.get(to)
         if member is None:
@@ -115,7 +115,7 @@ class SenderPool:
 
     def stop_all(self) -> None:
         for to in self._members:
-            self.kill(to)
+            self.stop(to)
 
     def close(self) -> None:
         """Kills all senders and waits for them."""

@@ -227,7 +227,7 @@ class LeaderLost:
 
     def end_leaderless(self) -> None:
         for open_stream in list(self.front.member.leader_streams):
-            open_stream.kill(errors.NO_LEADER)
+            open_stream.stop(errors.NO_LEADER)
 
 
 def test_wp11_hasleader_streams_close_when_leader_is_lost() -> None:
@@ -378,7 +378,7 @@ def test_p16_shutdown_closes_each_stream_once() -> None:
     watching = Stream()
     health.HealthWatch(front.member, front.health, watching)
     for open_stream in list(front.member.streams):
-        open_stream.kill(errors.STOPPED)
+        open_stream.stop(errors.STOPPED)
     assert stream.end_status == watching.end_status == tuple(errors.STOPPED)
     handler.on_message(PING)
     handler.reply(0, b"late")

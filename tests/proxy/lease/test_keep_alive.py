@@ -461,6 +461,6 @@ def test_shutdown_closes_all_streams(proxy: Proxy) -> None:
     _, other = proxy.open_client_stream(token="t")
     send_keep_alive(handler, 1)
     proxy.run_once()
-    proxy.service.kill(errors.STOPPED)
+    proxy.service.stop(errors.STOPPED)
     assert stream.end_status == other.end_status == errors.STOPPED
     assert proxy.upstream.cancelled

@@ -168,7 +168,7 @@ def test_G8_unparsable_request_closes_stream_and_its_watches(world: ProxyWorld) 
 
 def test_P16_proxy_shutdown_closes_every_stream(world: ProxyWorld) -> None:
     clients = [open_watch(world), open_watch(world)]
-    world.service.kill(errors.STOPPED)
+    world.service.stop(errors.STOPPED)
     assert [client.status for client in clients] == [tuple(errors.STOPPED)] * 2
     assert not world.service._sessions
 

@@ -269,7 +269,7 @@ def test_stopping_proxy_releases_its_leasing_keys(world: World) -> None:
     one, other = world.proxies
     get(one, b"k")
     keys_at_stop: list[list[bytes]] = []
-    one.transport.kill(lambda: keys_at_stop.append(world.leasing_keys()))
+    one.transport.stop(lambda: keys_at_stop.append(world.leasing_keys()))
     world.clock.run(lambda: bool(keys_at_stop), 30)
     assert keys_at_stop == [[]]
     put(other, b"k", b"1")

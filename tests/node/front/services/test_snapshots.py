@@ -130,7 +130,7 @@ def test_shutdown_closes_snapshot_stream_and_cleans_up(front: FrontUnderTest) ->
     front.complete_file(bytes(1 << 20))
     front.run()
     for open_stream in list(front.member.streams):
-        open_stream.kill(errors.STOPPED)
+        open_stream.stop(errors.STOPPED)
     assert stream.end_status == errors.STOPPED
     front.run()
     assert front.is_cleaned_up()

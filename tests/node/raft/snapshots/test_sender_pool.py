@@ -467,7 +467,7 @@ def test_stopped_transfer_reports_no_result(tmp_path: Path, checkpoint: Path) ->
             processes.pool.stop_all()
             await until(lambda: not processes.pids())
             assert processes.results == []
-            processes.pool.kill(99)
+            processes.pool.stop(99)
             processes.pool.close()
 
     run(test)
