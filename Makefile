@@ -5,7 +5,7 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 
 # One worker runs the simulations at a low priority: see tests/scheduling.py.
-PARALLEL = --numprocesses=$(or $(JOBS),4) --dist=loadfile --no-loadscope-reorder
+PARALLEL = --numprocesses=$(or $(JOBS),5) --dist=loadfile --no-loadscope-reorder
 
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
@@ -42,7 +42,7 @@ cluster: $(VENV)/installed  ## three members on 127.0.0.1:2379, 22379 and 32379,
 tenants: $(VENV)/installed  ## two clusters and a proxy with two keyspace tenants on port 23790, with temporary data
 	exec $(BIN)/python -m ops.local_tenants $(ARGS)
 
-test: lint  ## lint, types and all tests except those marked `full`; JOBS=4 files at a time
+test: lint  ## lint, types and all tests except those marked `full`; JOBS=5 files at a time
 	$(MAKE) --no-print-directory --jobs=2 types compiled-tests
 	$(BIN)/python -m pytest $(PARALLEL) --durations=20 $(ARGS)
 

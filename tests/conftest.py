@@ -10,7 +10,7 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from loadtest.harness.launcher import BUILD_CACHE_DIR
+from loadtest.harness.launcher import BUILD_CACHE_DIR, Kind
 from tests import fork_server, temporary_files
 from tests.live import has_rounds, is_live, is_long
 from tests.scheduling import Controller, Worker
@@ -57,6 +57,21 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     temporary_files.select_for(item.path)
 
 
+def _mark_runs_against_etcd(items: list[pytest.Item]) -> None:
+    """A test that runs against each server runs against etcd only in `make test-full`."""
+
+    def kinds(item: pytest.Item) -> set[Kind]:
+        values = item.callspec.params.values() if hasattr(item, "callspec") else ()
+        return {value for value in values if isinstance(value, Kind)}
+
+    with_kvorum = {
+        item.function for item in items if kinds(item) == {Kind.KVORUM} and not item.get_closest_marker("full")
+    }
+    for item in items:
+        if kinds(item) == {Kind.ETCD} and item.function in with_kvorum:
+            item.add_marker(pytest.mark.full)
+
+
 def _is_selected(item: pytest.Item) -> bool:
     if item.get_closest_marker("full"):
         return FULL
@@ -64,6 +79,7 @@ def _is_selected(item: pytest.Item) -> bool:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    _mark_runs_against_etcd(items)
     config.hook.pytest_deselected(items=[item for item in items if not _is_selected(item)])
     items[:] = filter(_is_selected, items)
     for item in items:

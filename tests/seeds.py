@@ -12,9 +12,9 @@ FULL_ONLY = os.environ.get("KVORUM_FULL_ONLY") == "1"
 """Set by `make test-extra`, which leaves out what `make test` has."""
 
 
-def rounds(full: int, variable: str = "") -> int:
-    """The number of random cases: that of the environment variable, else `full`, or a third of it in `make test`."""
-    return int(os.environ.get(variable, full if FULL else (full + 2) // 3))
+def rounds(full: int, variable: str = "", *, in_make_test: int = 0) -> int:
+    """The number of random cases: that of the environment variable, else `full`; in `make test`, a third."""
+    return int(os.environ.get(variable, full if FULL else in_make_test or (full + 2) // 3))
 
 
 def seed(variable: str, fixed: int = 1) -> int:

@@ -78,6 +78,7 @@ def test_cluster_page_shows_members_and_leader(page, cluster):
     page.get_by_role("img", name="Keys, now").wait_for()
 
 
+@pytest.mark.full
 def test_replica_shows_its_lag_and_disables_data_pages(page, cluster):
     page.allowed.append("503")
     with running_replica(cluster) as replica, Api(replica.addresses[0]) as operator:
@@ -98,6 +99,7 @@ def test_replica_shows_its_lag_and_disables_data_pages(page, cluster):
         page.goto("about:blank")
 
 
+@pytest.mark.full
 def test_keyspaces_are_listed_sorted_and_filtered(page):
     with start_kvorum() as member:
         page.goto(f"http://{member.address}/console/#/catalog")
@@ -119,6 +121,7 @@ def test_keyspaces_are_listed_sorted_and_filtered(page):
         page.goto("about:blank")
 
 
+@pytest.mark.full
 def test_key_tree_skips_folder_contents_when_listing(page, api):
     put_many(api, [b"tree/many/%04d" % number for number in range(700)])
     api(PutRequest(key=b"tree/one", value=b'{"a": [1]}'))
@@ -159,6 +162,7 @@ def test_html_binary_and_long_keys_and_values_render_as_plain_text(page, api, ke
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
+@pytest.mark.full
 def test_value_formatting_preserves_numbers_order_and_duplicate_fields(page):
     page.goto("#/keys")
     written = r'{"id":9007199254740993, "b":1.0,"2":[ ],"1":{"s":"{\u003c, \\\""},"id":[-0,null]}'
@@ -217,6 +221,7 @@ def test_edit_does_not_overwrite_a_concurrent_change(page, api):
     page.locator(".versions li").nth(2).wait_for()
 
 
+@pytest.mark.full
 def test_value_can_be_edited_with_keyboard_only(page, api):
     put_many(api, [b"hands/%03d" % number for number in range(150)])
     page.goto("#/keys?in=hands/")
@@ -234,6 +239,7 @@ def test_value_can_be_edited_with_keyboard_only(page, api):
     assert api(RangeRequest(key=b"hands/140")).kvs[0].value == b"by hand"
 
 
+@pytest.mark.full
 def test_key_creation_and_prefix_delete_confirmed_by_key_count(page, api):
     page.goto("#/keys?in=new/")
     page.get_by_text("No keys with this prefix.").wait_for()
@@ -256,6 +262,7 @@ def test_key_creation_and_prefix_delete_confirmed_by_key_count(page, api):
     assert api(RangeRequest(key=b"new/", range_end=b"new0")).count == 0
 
 
+@pytest.mark.full
 def test_range_delete_aborts_if_range_changed_after_count(page, api):
     put_many(api, [b"range/a", b"range/b", b"range/c"])
     page.goto("#/keys")
@@ -280,6 +287,7 @@ def test_range_delete_aborts_if_range_changed_after_count(page, api):
     assert [kv.key for kv in api(RangeRequest(key=b"range/", range_end=b"range0")).kvs] == [b"range/c"]
 
 
+@pytest.mark.full
 def test_pausing_live_view_loses_no_events(page, api):
     with page.expect_response("**/v3/watch"):  # the response starts once the watch is created
         page.goto("#/live?in=live/")
@@ -298,6 +306,7 @@ def test_pausing_live_view_loses_no_events(page, api):
     assert page.locator(".events li").count() == 1
 
 
+@pytest.mark.full
 def test_leases_page_shows_lock_holder_and_waiters(page, api):
     for name in (b"holder", b"next"):
         lease = api(LeaseGrantRequest(TTL=600)).ID
@@ -309,6 +318,7 @@ def test_leases_page_shows_lock_holder_and_waiters(page, api):
     assert waiting.inner_text().splitlines() == ["1", f"{lease:x} next"]
 
 
+@pytest.mark.full
 def test_lock_hold_time_counts_from_previous_holders_release(page, api):
     leases = [api(LeaseGrantRequest(TTL=600)).ID for _ in range(2)]
     first, second = (b"turns/%x" % lease for lease in leases)
@@ -326,6 +336,7 @@ def test_lock_hold_time_counts_from_previous_holders_release(page, api):
     assert held.inner_text() == "7 min"
 
 
+@pytest.mark.full
 def test_unresponsive_member_is_flagged(page, cluster):
     page.goto("#/cluster")
     page.locator(".state.lead").wait_for()
@@ -371,6 +382,7 @@ def member(name, error="", **overrides):
     ],
     ids=["after the leader's death", "one is behind", "quorum is lost", "quorum is unresponsive", "no response yet"],
 )
+@pytest.mark.full
 def test_leader_and_quorum_warning_derive_from_responding_members(page, members, leader, text):
     page.route("**/console/api/cluster?*", lambda route: route.fulfill(json={"self": "c", "members": members}))
     page.goto("#/cluster")
@@ -381,6 +393,7 @@ def test_leader_and_quorum_warning_derive_from_responding_members(page, members,
     assert page.locator(".alarm").count() == bool(text)
 
 
+@pytest.mark.full
 def test_members_are_sorted_by_name_and_show_quota_usage(page):
     half = {"db_in_use": 1 << 30, "db_size": 3 << 30, "quota": 2 << 30}
     members = [member(name, **half) for name in ("m10", "", "m2", "m1")]
@@ -392,6 +405,7 @@ def test_members_are_sorted_by_name_and_show_quota_usage(page):
     assert page.get_by_label("50 % of the quota").count() == 4
 
 
+@pytest.mark.full
 def test_plots_have_axes_current_values_and_values_on_hover(page):
     samples = [{"at": 5000 + 10 * index, "keys": keys} for index, keys in enumerate((11, 35, 23))]
     members = [member("a", samples=samples), member("b", "timed out", samples=[{"at": 1000, "keys": 900}])]
@@ -408,6 +422,7 @@ def test_plots_have_axes_current_values_and_values_on_hover(page):
     plot.get_by_text("a 23").wait_for()
 
 
+@pytest.mark.full
 def test_root_path_redirects_only_browsers_to_console(page, cluster, tenants_port):
     for root in (f"http://{cluster.members[0].address}/", f"http://localhost:{tenants_port}/"):
         page.goto(root)
@@ -417,6 +432,7 @@ def test_root_path_redirects_only_browsers_to_console(page, cluster, tenants_por
         assert page.request.get(f"{root}other", headers={"Accept": "text/html"}).status == 404
 
 
+@pytest.mark.full
 def test_pages_fit_a_phone_screen(browser, cluster, api):
     api(PutRequest(key=b"phone/" + b"long" * 50, value=json.dumps({"a": "b" * 500}).encode()))
     context = browser.new_context(
@@ -454,6 +470,7 @@ def test_tenant_sees_its_usage_and_only_its_keys(page, api, tenants_port):
 
 
 @pytest.mark.parametrize("text", TOKEN_REJECTED)
+@pytest.mark.full
 def test_a_rejected_token_leads_to_the_login_form(page, text):
     page.allowed = ["400 (Bad Request)"]
     page.route("**/v3/kv/range", lambda route: route.fulfill(status=400, json={"code": 3, "message": text}))
@@ -461,6 +478,7 @@ def test_a_rejected_token_leads_to_the_login_form(page, text):
     page.get_by_label("Password").wait_for()
 
 
+@pytest.mark.full
 def test_a_watch_with_a_rejected_token_leads_to_the_login_form(page):
     reply = {"result": {"created": True, "canceled": True, "cancel_reason": TOKEN_REJECTED[1]}}
     page.route("**/v3/watch", lambda route: route.fulfill(body=json.dumps(reply) + "\n"))

@@ -7,7 +7,6 @@ within about two election timeouts, which are 2 s here. Every other round has de
 etcd, selected by KVORUM_SUBJECT, can fail: see `test_crash.py`.
 """
 
-import os
 import random
 import time
 from contextlib import closing
@@ -21,10 +20,10 @@ from tests.crash.faults import FaultContext, injected, shuffled_faults
 from tests.crash.sync_delay import SyncDelay
 from tests.crash.v2_clients import V2Clients
 from tests.crash.verify import verify
-from tests.seeds import seed
+from tests.seeds import rounds, seed
 from tests.servers import SUBJECT
 
-SECONDS = float(os.environ.get("KVORUM_CLUSTER_SECONDS", "15"))
+SECONDS = rounds(15, "KVORUM_CLUSTER_SECONDS")
 SEED = seed("KVORUM_CRASH_SEED")
 RECOVERY_TIMEOUT_S = 30.0
 MEAN_PAUSE_S = 0.02

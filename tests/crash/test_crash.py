@@ -22,10 +22,10 @@ from tests.crash.clients import PREFIX, Clients, MemberRuns
 from tests.crash.sync_delay import SyncDelay
 from tests.crash.v2_clients import V2Clients
 from tests.crash.verify import verify
-from tests.seeds import seed
+from tests.seeds import rounds, seed
 from tests.servers import SUBJECT, start
 
-ROUNDS = int(os.environ.get("KVORUM_CRASH_ROUNDS", "5"))
+ROUNDS = rounds(5, "KVORUM_CRASH_ROUNDS")
 SEED = seed("KVORUM_CRASH_SEED")
 RECOVERY_TIMEOUT_S = 30.0
 

@@ -126,7 +126,10 @@ def test_full_disk_raises_nospace_alarm_and_keeps_serving_reads(
         assert alarms(api) == []
 
 
-@pytest.mark.parametrize(("size_bytes", "disk_mib"), [(500_000, 512), (500_000, 256), (800, 300)])
+@pytest.mark.parametrize(
+    ("size_bytes", "disk_mib"),
+    [(500_000, 256), *(pytest.param(*row, marks=pytest.mark.full) for row in ((500_000, 512), (800, 300)))],
+)
 def test_documented_recovery_steps_reclaim_a_disk_filled_with_data(
     tmp_path: Path, size_bytes: int, disk_mib: int
 ) -> None:

@@ -39,6 +39,7 @@ def cluster_pairs() -> Iterator[PairProvider[Pair]]:
 
 @example_settings(EXAMPLES)
 @given(sequence=cluster_sequences())
+@pytest.mark.full
 def test_random_requests_across_cluster_members_match_etcd_cluster(
     cluster_pairs: PairProvider[Pair], sequence: list[Step]
 ) -> None:

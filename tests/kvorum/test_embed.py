@@ -25,6 +25,8 @@ assert {name for name in sys.modules if name.startswith("kvorum")} == {"kvorum",
 
 PARENT = """
 import os, sys, threading, kvorum
+
+pytestmark = pytest.mark.real_exec
 server = kvorum.embed.Server(sys.argv[1])
 thread = threading.Thread(target=server.start)
 thread.start()

@@ -65,6 +65,7 @@ def test_containerfile_uses_only_files_allowed_by_dockerignore(tmp_path):
     assert used and [name for name in used if not sources.joinpath(name).is_file()] == []
 
 
+@pytest.mark.full
 def test_wheel_is_complete_when_symlinks_were_extracted_as_text_files(wheel, tmp_path):
     copy = copy_sources(tmp_path / "sources")
     for link in filter(Path.is_symlink, copy.joinpath("kvorum").iterdir()):

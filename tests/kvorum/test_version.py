@@ -12,6 +12,8 @@ import pytest
 from kvorum import __version__
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.real_exec
+
 
 def test_pyproject_takes_the_version_from_kvorum_version():
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())

@@ -145,6 +145,7 @@ def test_unreachable_cluster_makes_locust_exit_1(tmp_path: Path) -> None:
     assert "the scenario cannot be prepared: UNAVAILABLE" in output
 
 
+@pytest.mark.full
 def test_scenario_starts_and_stops_from_locust_web_ui() -> None:
     """The page's form starts the run, with its own options, and its button stops it."""
     with contextlib.ExitStack() as stack:
@@ -200,10 +201,7 @@ class ScenarioRun(NamedTuple):
 @pytest.mark.parametrize(
     "scenario_run",
     [
-        pytest.param(
-            ScenarioRun("watch_fan_out", "gateway+proxy", ("--watches", "2"), {"Put", "Watch create", "Watch event"}),
-            marks=pytest.mark.full,
-        ),
+        ScenarioRun("watch_fan_out", "gateway+proxy", ("--watches", "2"), {"Put", "Watch create", "Watch event"}),
         ScenarioRun("tenant_move", "proxy", ("--move-every", "0.5"), {"Put", "Watch event", "Move"}),
         ScenarioRun(
             "noisy_neighbour",
@@ -214,6 +212,7 @@ class ScenarioRun(NamedTuple):
     ],
     ids=lambda scenario_run: f"{scenario_run.scenario}-{scenario_run.target}",
 )
+@pytest.mark.full
 def test_run_scenario_starts_servers_and_writes_reports(scenario_run: ScenarioRun, tmp_path: Path) -> None:
     """As `make loadtest` does it."""
     command = [sys.executable, "-m", "loadtest.run_scenario", scenario_run.scenario, "--target", scenario_run.target]

@@ -45,7 +45,7 @@ def last_error(member: Server) -> str:
     return str(line["error"])
 
 
-@pytest.mark.parametrize("kind", [Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)])
+@pytest.mark.parametrize("kind", list(Kind))
 def test_three_members_bootstrap_via_v3_discovery_and_fourth_is_rejected(kind: Kind, tmp_path: Path) -> None:
     with running(kind) as service:
         announce(service, "3")

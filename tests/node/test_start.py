@@ -17,6 +17,8 @@ from kvorum.node.processes.supervisor import ExitStatus
 from loadtest.harness.launcher import Port
 from tests.node.members import READY, ROOT, TIMEOUT_S, Member
 
+pytestmark = pytest.mark.real_exec
+
 PEERS = "--listen-peer-urls=unix://p.sock"
 
 

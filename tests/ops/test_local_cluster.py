@@ -89,7 +89,7 @@ def running_local_cluster(kind: Kind, folder: Path, *options: str) -> Iterator[L
                 stream.close()
 
 
-@pytest.fixture(params=[Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)], ids=lambda kind: kind.value)
+@pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)
 def kind(request: pytest.FixtureRequest) -> Kind:
     kind: Kind = request.param
     return SUBJECT if kind is Kind.KVORUM else kind
@@ -160,6 +160,7 @@ def test_member_startup_failure_exits_1_with_its_error(server_kind: Kind, tmp_pa
         assert out == ""
 
 
+@pytest.mark.full
 def test_tls_cluster_requires_client_certificate(kind: Kind, tmp_path: Path, ports: list[int]) -> None:
     """The printed command works; a client without a certificate is rejected."""
     with running_local_cluster(kind, tmp_path / "c.kvorum", ports_flag(ports), "--tls") as cluster:

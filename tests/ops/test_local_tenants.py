@@ -6,11 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from kvorum.embed.ports import Port
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.full
 def test_printed_example_commands_work():
     with Port() as port:
         command = [sys.executable, "-m", "ops.local_tenants", f"--port={port.number}"]

@@ -113,6 +113,7 @@ def test_a_range_stream_waits_for_a_slow_client(server: Server) -> None:
     assert asyncio.run(keys()) == KEYS
 
 
+@pytest.mark.full
 def test_progress_requests_get_responses_during_large_reads(server: Server) -> None:
     with Api(server.address) as api, api.watch() as watch, ThreadPoolExecutor(10) as threads:
         watch.send(WatchRequest(create_request={"key": b"watched"}))

@@ -212,7 +212,7 @@ PLANTED = [
     (reads_without_read_index, Theme.ANYTHING, 2),
     (does_not_persist_vote, Theme.ELECTIONS, 56),
     (votes_for_outdated_log, Theme.ANYTHING, 32),
-    (applies_uncommitted_entries, Theme.ANYTHING, 12),
+    (applies_uncommitted_entries, Theme.ANYTHING, 14),
     (persists_stale_cursor, Theme.ANYTHING, 1),
     (expires_leases_early_after_election, Theme.ANYTHING, 14),
     (starts_watch_one_revision_late, Theme.ANYTHING, 3),
@@ -228,7 +228,7 @@ PLANTED = [
     (v2_reads_ignore_quorum, Theme.ANYTHING, 4),
     (v2_keys_expire_early, Theme.ANYTHING, 2),
     (v2_loses_event_history_on_restart, Theme.ANYTHING, 4),
-    (v2_watch_misses_parent_deletion, Theme.ANYTHING, 6),
+    (v2_watch_misses_parent_deletion, Theme.ANYTHING, 11),
 ]
 IN_MAKE_TEST = (
     responds_before_wal_sync,

@@ -8,10 +8,11 @@ from tests.seeds import rounds
 from tests.sim.run import run
 from tests.sim.seeds import digest_with_hash_seed, run_seeds
 
-SEEDS = rounds(40, "KVORUM_SIM_SEEDS")
+SEEDS = rounds(40, "KVORUM_SIM_SEEDS", in_make_test=6)
 
 
-@pytest.mark.parametrize("seed", [3, pytest.param(7, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("seed", [3, 7])
 def test_same_seed_replays_identically(seed: int) -> None:
     """Also when it is traced."""
     first, second = run(seed), run(seed, traced=True)

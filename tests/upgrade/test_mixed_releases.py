@@ -21,6 +21,7 @@ from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export_source_tree, u
 from tests.v2 import FLAGS, V2
 
 
+@pytest.mark.full
 def test_users_are_rejected_until_every_member_supports_them(tmp_path):
     oldest, previous = export_source_tree(WITHOUT_AUTH, tmp_path), export_source_tree(PREVIOUS, tmp_path)
     with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:

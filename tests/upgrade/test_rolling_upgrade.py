@@ -75,6 +75,7 @@ def writing(connect, acknowledged):
         writer.result()
 
 
+@pytest.mark.full
 def test_rolling_upgrade_under_load_loses_no_write_event_lease_or_user(cluster, tls):
     assert {release_of(member) for member in cluster.members} == {"0.1.0"}
     with Client(cluster.addresses, tls=tls, timeout=TIMEOUT_S) as db:

@@ -5,11 +5,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.kvorum.client.test_docs import examples
 
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.mark.full
 def test_user_programs_and_manual_examples_pass_strict_mypy(tmp_path):
     programs = {
         "program.py": Path(__file__).with_name("program.py").read_text(),

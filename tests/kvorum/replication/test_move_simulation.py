@@ -227,12 +227,13 @@ def keeps_the_seeded_settings(*arguments, **_options):
         (Cutover, "_retire", thaws_instead_of_retiring, "two copies are active"),
         (NamedKeyspaces, "find", reads_in_any_state, "not linearizable"),
         (OperatorClient, "freeze", shortens_leases, "the lock is held twice"),
-        (Replica, "change", promotes_without_history, "an event was lost"),
+        (Replica, "change_entry", promotes_without_history, "an event was lost"),
         (NamedKeyspaces, "execute", revokes_in_all_keyspaces, "a neighbour has changed"),
         (CatalogClient, "delete", deletes_nothing, "an unfinished copy remains"),
-        (move, "Options", keeps_the_seeded_settings, "an update was lost"),
+        (move, "CutoverOptions", keeps_the_seeded_settings, "an update was lost"),
     ],
 )
+@pytest.mark.full
 def test_move_simulation_detects_each_planted_bug(monkeypatch, clusters, owner, name, bug, symptom):
     def failure(seed):
         try:

@@ -26,6 +26,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize("case", [case for case in CASES if case.startswith("cluster-")])
+@pytest.mark.full
 def test_every_cluster_case_reports_its_metrics(cluster: Cluster, case: str) -> None:
     bench = ClusterBench(SIZES, {Kind.ETCD: cluster})
     bench.prepare([case])

@@ -54,6 +54,7 @@ def test_nan_rounds_are_excluded_from_the_median() -> None:
     assert math.isnan(result.etcd)
 
 
+@pytest.mark.full
 def test_watcher_plot_tolerates_nan_and_needs_several_cases(tmp_path: Path) -> None:
     figures = [figure for figure in METRICS if figure.case in WATCHERS]
     results = [Result(figure, 1.0, math.nan if "proxy" in figure.name else 2.0) for figure in figures]

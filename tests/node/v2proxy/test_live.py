@@ -107,7 +107,7 @@ def secure(server, authority, files):
     return server
 
 
-@pytest.mark.parametrize("kind", [Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)])
+@pytest.mark.parametrize("kind", list(Kind))
 def test_v2_proxy_with_mtls_runs_anonymous_requests_as_its_certificate_user(kind, tmp_path):
     authority = Authority(tmp_path, "ca")
     own, named, unnamed = (authority.certificate(name) for name in ("client", "root", ""))

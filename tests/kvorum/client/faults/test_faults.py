@@ -30,7 +30,7 @@ PROGRAMS = 3
 FAULT_DURATIONS_S = (0.2, 1.0, 1.8)
 
 
-@pytest.fixture(params=[Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)], ids=lambda kind: kind.value)
+@pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)
 def cluster(request):
     start = start_kvorum_cluster if request.param is Kind.KVORUM else start_etcd_cluster
     with start(relayed=True) as cluster:

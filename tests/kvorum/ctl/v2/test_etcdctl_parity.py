@@ -12,7 +12,7 @@ from tests.kvorum.ctl.v2.tools import Running, run_etcdctl, run_kvorumctl, secur
 from tests.servers import STABLE_LEADER, start
 from tests.v2 import FLAGS, V2
 
-KINDS = [Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.full)]
+KINDS = list(Kind)
 
 KEYS = """
 set /a 1

@@ -143,11 +143,11 @@ def test_invalid_replicated_changes_write_nothing(replica, changes, text):
 
 def test_replicator_claim_fences_previous_replicator(replica):
     stale = ReplicateRequest(id=replica.entry.id, version=replica.entry.version)
-    replica.change_entry("CLAIM", lineage=2)
+    replica.change("CLAIM", lineage=2)
     with pytest.raises(ApiError, match="entry has changed"):
         replica.call(stale)
     with pytest.raises(ApiError, match="another lineage"):
-        replica.change_entry("CLAIM", lineage=3)
+        replica.change("CLAIM", lineage=3)
 
 
 def test_replicated_chunks_survive_restart_and_apply_atomically(replica):
@@ -192,9 +192,9 @@ def test_each_inactive_catalog_state_has_own_error():
 
 
 def test_aborted_cutover_discards_copied_leases(replica):
-    replica.change_entry("OPEN", attempt=Attempt(id=4))
+    replica.change("OPEN", attempt=Attempt(id=4))
     replica.replicate(leases=[rpc.LeaseGrantRequest(ID=lease, TTL=9) for lease in (1, 2)])
-    replica.change_entry("ABORT", attempt=Attempt(id=4))
+    replica.change("ABORT", attempt=Attempt(id=4))
     replica.promote({1: 30})
     assert replica.lessor.ttls() == {1: 30}
 
@@ -208,7 +208,7 @@ def test_promotion_detaches_key_whose_lease_is_missing_on_source(replica):
 
 def test_failover_drops_leases_and_bumps_the_revision(replica):
     replica.replicate(events=[put(b"kept", 3)])
-    replica.change_entry("FORCE", epoch=7, bump_revision=1000)
+    replica.change("FORCE", epoch=7, bump_revision=1000)
     replica.reopen()
     assert (replica.store.revision, replica.store.compacted_revision, replica.entry.epoch) == (1003, 1003, 7)
     assert (list(replica.store.mvcc.current.index), len(replica.lessor)) == ([b"kept"], 0)

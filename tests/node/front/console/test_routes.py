@@ -12,7 +12,7 @@ class Cluster:
     def __init__(self):
         self.since = None
 
-    def show(self, since, token, done):
+    def get_page(self, since, token, done):
         self.since = since
         done(b"{}")
 

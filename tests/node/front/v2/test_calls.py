@@ -15,7 +15,7 @@ class Front:
     def __init__(self):
         self.hash, self.checks, self.statuses = b"hash of right", [], []
         self.member = Member(1, 2, Limits(1 << 20, 128, 2, 5.0), SimpleNamespace(read=self._read, rejection=None))
-        self.calls = calls.V2Calls(self.member, SimpleNamespace(check=self._check))
+        self.calls = calls.V2Calls(self.member, SimpleNamespace(verify=self._check))
 
     def _read(self, sink, token, _op, body, _flags):
         request, caller = v2.unpack_request(body)
