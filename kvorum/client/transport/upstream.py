@@ -28,7 +28,7 @@ from kvorum.wire.limits import ClientLimits
 from kvorum.wire.log import Log
 
 RETRY_TIMEOUT_S: Final = 7.0
-"""How long a call is retried: a member's request timeout (P12)."""
+"""How long a call is retried: a member's request timeout (P10)."""
 
 LOG_REPEAT_INTERVAL_S: Final = 10.0
 """The minimum interval between identical warnings about an unreachable endpoint."""
