@@ -21,8 +21,6 @@ STANDBY_INTERVAL_S: Final = 10.0
 
 
 class Readiness(Enum):
-    """The result of a member's last probe."""
-
     UNKNOWN = "unknown"
     READY = "ready"
     INACTIVE = "inactive"
@@ -43,7 +41,6 @@ class Clusters:
         active, with old data."""
 
     def is_usable(self, index: int) -> bool:
-        """Whether the member gets new connections."""
         return index in self.current and self._readiness[index] is Readiness.READY
 
     @property

@@ -31,7 +31,6 @@ ROOT: Final = Command("gateway", "The TCP gateway: forwards connections unchange
 
 
 def start(call: Invocation) -> int:
-    """Run the gateway until a signal stops it."""
     from kvorum.gateway.process import run
 
     flags = call.flags
@@ -68,5 +67,4 @@ def run(arguments: Sequence[str], program: str) -> int:
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
-    """Run `kvorum gateway` and exit."""
     sys.exit(run(arguments, "kvorum gateway"))

@@ -34,8 +34,6 @@ class GatewayConfig:
 
 
 class ListenAddress(NamedTuple):
-    """The resolved listen address: the host's first IP address and the port."""
-
     address: str
     port: int
 

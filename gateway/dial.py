@@ -31,15 +31,12 @@ DialCallback = Callable[[socket.socket | None, str, bool], None]
 
 
 def configure_socket(sock: socket.socket) -> None:
-    """Enable TCP_NODELAY and TCP keepalive."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     enable_keepalive(sock)
 
 
 class _Dial:
-    """A pending connection and the socket of its current attempt."""
-
     __slots__ = ("address", "addresses", "error", "on_done", "port", "sock")
 
     def __init__(self, port: int, on_done: DialCallback) -> None:
@@ -100,7 +97,6 @@ class Dialer:
             threading.Thread(target=self._resolve, args=(host,), daemon=True).start()
 
     def on_event(self, fd: int) -> None:
-        """Handle a finished attempt."""
         dial = self.pending[fd]
         sock = self._detach_socket(dial)
         code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -111,7 +107,6 @@ class Dialer:
             self._results.append((dial, sock, "", False))
 
     def expire_attempts(self) -> None:
-        """Abort the attempts that have timed out."""
         now_s = self._now()
         while self.next_deadline_s <= now_s:
             dial = self._deadlines.popleft()[2]
@@ -119,7 +114,6 @@ class Dialer:
             self._on_attempt_failed(dial, errno.ETIMEDOUT)
 
     def on_lookups(self) -> None:
-        """Continue the dials whose names are resolved."""
         os.eventfd_read(self.wake_fd)
         while self._lookup_results:
             host, addresses, error = self._lookup_results.popleft()

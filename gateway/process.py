@@ -63,8 +63,6 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 class Capacity(NamedTuple):
-    """The numbers of connections and pipes that the file descriptor limit allows."""
-
     connections: int
     pipes: int
 
@@ -146,7 +144,6 @@ class Gateway:
         self._signals.append(signal_number)
 
     def _run_once(self, until_s: float) -> None:
-        """Wait for events until `until_s` at the latest, and handle them."""
         relay, dialer = self._relay, self._dialer
         due_s = until_s
         if dialer.pending or self._probes or self._held or not self._accepting:
@@ -229,7 +226,6 @@ class Gateway:
         return self._relay.connections + len(self._dialing)
 
     def _dial_backend(self, client: socket.socket) -> None:
-        """Pick and dial an endpoint for the client."""
         index = self._balancer.pick()
         if index is None:
             if self._prober is None:
@@ -295,7 +291,6 @@ class Gateway:
         client.close()
 
     def _probe_inactive(self) -> None:
-        """Probe inactive endpoints that are due. Each is activated or waits another interval."""
         now_s = self._now()
         while self._probes and self._probes[0][0] <= now_s:
             _, index = self._probes.popleft()

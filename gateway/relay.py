@@ -34,8 +34,6 @@ _splice = os.splice
 
 
 class Pipe(NamedTuple):
-    """The two non-blocking ends of a pipe."""
-
     read_fd: int
     write_fd: int
 
@@ -114,7 +112,6 @@ class Relay:
             raise
 
     def on_event(self, side: Side, events: int) -> None:
-        """Handle an epoll event: readable, writable or failed."""
         if events & OUT:
             self._transfer(side.peer)
         if events & ~OUT and self.sides.get(side.fd) is side:
@@ -124,7 +121,6 @@ class Relay:
                 self._abort(side)
 
     def close_finished(self) -> None:
-        """Close the sockets of finished connections."""
         for sock in self._to_close:
             sock.close()
         self._to_close.clear()
@@ -142,7 +138,6 @@ class Relay:
                 self._close(side)
 
     def close(self) -> None:
-        """Close everything now."""
         self.close_all()
         self.close_finished()
         for pipe in (self._shared_pipe, *self._free_pipes):
@@ -195,7 +190,6 @@ class Relay:
             self._set_mask(sink, sink.mask & ~OUT)
 
     def _send_buffered(self, source: Side, sink: Side) -> bool:
-        """Send buffered data. Returns whether the buffer is empty."""
         try:
             source.buffered = source.buffered[sink.sock.send(source.buffered) :]
         except BlockingIOError:
@@ -312,7 +306,6 @@ def _close_pipe(pipe: Pipe) -> None:
 
 
 def _drain(pipe: Pipe, size_bytes: int) -> bytes:
-    """Read the pipe's contents."""
     chunks: list[bytes] = []
     while size_bytes:
         chunks.append(os.read(pipe.read_fd, size_bytes))

@@ -56,7 +56,6 @@ from loadtest.suite.tool_bench import ToolBench, tool_bench
 
 
 def measure_idle(server: Server, seconds: float) -> Measured:
-    """Memory and CPU of a member without clients."""
     before, started = processes.cpu_s(server.pid), time.perf_counter()
     time.sleep(seconds)  # the idle period being measured
     cpu = (processes.cpu_s(server.pid) - before) / (time.perf_counter() - started)
@@ -78,7 +77,6 @@ def measure_empty_start(kind: Kind) -> Measured:
 
 @contextlib.contextmanager
 def busy_machine() -> Iterator[None]:
-    """Runs four busy-looping processes per core."""
     busy = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(4 * (os.cpu_count() or 1))]
     try:
         yield
@@ -124,14 +122,12 @@ class SingleMemberBench:
         self._pair = pair
 
     def prepare(self, cases: list[str]) -> None:
-        """Writes the keys that the cases read."""
         for server in self._pair.values():
             run_builtin_load([server], LOADS["put"]._replace(requests=200))
             if "list-10k" in cases:
                 fill(server, LIST_KEYS)
 
     def measure(self, case: str, kind: Kind) -> Measured:
-        """One round of one case at one server."""
         sizes, server = self._sizes, self._pair[kind]
         match case:
             case "fan-out-one-stream":

@@ -27,8 +27,6 @@ class ViolationKind(Enum):
 
 
 class Violation(NamedTuple):
-    """One violation; `detail` locates it in the log."""
-
     kind: ViolationKind
     detail: str
 
@@ -59,8 +57,6 @@ class AckedWrites:
 
 
 class _KeyState(NamedTuple):
-    """The last state that a watcher saw of an existing key."""
-
     create_revision: int
     version: int
     mod_revision: int
@@ -112,7 +108,6 @@ class WatchCheck:
         return violations
 
     def compare_with_acks(self) -> list[Violation]:
-        """Compares the received events with the writes acknowledged so far."""
         revisions = self._acked.revisions
         pending = self._pending + revisions[self._compared :]
         self._compared = len(revisions)
@@ -197,7 +192,6 @@ class LockCheck:
         self._last: dict[bytes, int] = {}
 
     def on_acquired(self, lock: bytes, key: bytes, create_revision: int) -> list[Violation]:
-        """Records that the owner of `key` has acquired the lock."""
         violations = []
         holder = self._holders.get(lock)
         if holder is not None:
@@ -229,7 +223,6 @@ class LeaseCheck:
         self._revoked: set[int] = set()
 
     def on_granted(self, lease_id: int, key: bytes | None = None) -> None:
-        """Records a lease and its watched key."""
         self._pending[lease_id] = deque()
         if key is not None:
             self._keys[key] = lease_id

@@ -31,7 +31,6 @@ WAIT_FOR_TABLE_JS: Final = """
 
 
 def cpu_percent(member: Server, seconds: float) -> float:
-    """The member's CPU use over `seconds`, in percent of one core."""
     cpu_s, started_s = processes.cpu_s(member.pid), time.monotonic()
     time.sleep(seconds)
     return 100 * (processes.cpu_s(member.pid) - cpu_s) / (time.monotonic() - started_s)

@@ -32,7 +32,6 @@ Call = Callable[[], Any]
 
 
 def main() -> None:
-    """Prints the latencies at kvorum, then at etcd."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--logins", type=int, default=300)
     parser.add_argument("--same-user", action="store_true", help="use the same user for all logins")
@@ -80,7 +79,6 @@ def measure(channel: grpc.Channel, names: list[str]) -> str:
 
 
 def measure_latencies(calls: dict[str, Call], should_continue: Callable[[], bool]) -> dict[str, list[float]]:
-    """Runs the calls sequentially and returns their latencies in ms."""
     latencies_ms: dict[str, list[float]] = {name: [] for name in calls}
     while should_continue():
         for name, call in calls.items():
@@ -91,7 +89,6 @@ def measure_latencies(calls: dict[str, Call], should_continue: Callable[[], bool
 
 
 def format_latencies(latencies_ms: dict[str, list[float]]) -> str:
-    """Formats the median, p99 and maximum."""
     parts = []
     for name, all_ms in latencies_ms.items():
         p99 = statistics.quantiles(all_ms, n=100, method="inclusive")[98]

@@ -24,5 +24,4 @@ def stamped_value(now_ns: int, size_bytes: int) -> bytes:
 
 
 def stamp_ns(value: bytes) -> int:
-    """When a stamped value was written."""
     return int(value[:_STAMP_BYTES])

@@ -33,8 +33,6 @@ def key_of(number: int) -> bytes:
 
 
 class WatchClient:
-    """A client: one connection with one stream and a watch on each key."""
-
     def __init__(self, address: str, creates: bytes, watches: int) -> None:
         self.created = 0
         self.events = 0

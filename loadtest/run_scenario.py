@@ -85,7 +85,6 @@ def tenants_by_name(options: argparse.Namespace) -> bool:
 
 
 def locust_command(host: str, options: argparse.Namespace, stem: Path) -> list[str]:
-    """The locust command line for these addresses; its output file names begin with `stem`."""
     command = [sys.executable, "-m", "locust", "-f", str(SCENARIOS / f"{options.scenario}.py"), "--host", host]
     command += ["--users", str(options.users), "--spawn-rate", str(min(options.users, 100))]
     if not options.web:

@@ -26,7 +26,6 @@ POLL_INTERVAL_S = 0.001
 
 
 def start_snapshot(server: Server, file: Path) -> subprocess.Popen[bytes]:
-    """Starts `etcdctl snapshot save`."""
     tool = [str(etcd_tool("etcdctl")), f"--endpoints={server.address}", "snapshot", "save", str(file)]
     return subprocess.Popen(tool, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
@@ -85,7 +84,6 @@ def send_at_rate(
 
 
 def format_latencies(latencies_s: list[float]) -> str:
-    """Formats the median, p99 and maximum."""
     summary = {
         "p50": median(latencies_s),
         "p99": quantiles(latencies_s, n=100, method="inclusive")[98],

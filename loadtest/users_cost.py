@@ -24,7 +24,6 @@ def grant_request(key: bytes, end: bytes) -> Message:
 
 
 def enable_auth(server: Server) -> str:
-    """Enables authentication and returns a user's token."""
     steps = [
         ("UserAdd", rpc.AuthUserAddRequest(name="root", password="root")),
         ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root")),

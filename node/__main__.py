@@ -49,7 +49,6 @@ TRACING_PACKAGES: Final = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.pro
 
 
 def main() -> NoReturn:
-    """Runs a member with this process's arguments and environment, then exits."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # no traceback on Ctrl-C before the supervisor handles signals
     exit_with(run(sys.argv, os.environ))
 

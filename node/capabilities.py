@@ -65,7 +65,6 @@ _SEPARATOR: Final = "+kvorum-"
 
 
 def published_version(api_version: str, release: Release = THIS_RELEASE) -> str:
-    """The version string that a member of `release` publishes."""
     return api_version + _SEPARATOR + ".".join([release.version, *sorted(release.capabilities)])
 
 

@@ -58,7 +58,6 @@ def check_put(request: PutRequest) -> None:
 
 
 def check_delete_range(request: DeleteRangeRequest) -> None:
-    """Raise EmptyKey."""
     if not request.key:
         raise ApiError(errors.EMPTY_KEY)
 

@@ -12,15 +12,11 @@ from kvorum.urls import Url
 
 
 class ClusterState(StrEnum):
-    """--initial-cluster-state: bootstrap a cluster or join one."""
-
     NEW = "new"
     EXISTING = "existing"
 
 
 class CompactionMode(StrEnum):
-    """--auto-compaction-mode: the unit of the retention."""
-
     PERIODIC = "periodic"
     REVISION = "revision"
 
@@ -41,8 +37,6 @@ class ProxyMode(StrEnum):
 
 
 class TlsVersion(StrEnum):
-    """A TLS protocol version as the flags name it."""
-
     TLS12 = "TLS1.2"
     TLS13 = "TLS1.3"
 
@@ -121,8 +115,6 @@ class PeerTls:
 
 
 class TokenKind(StrEnum):
-    """The type of authentication tokens."""
-
     NONE = ""
     SIMPLE = "simple"
     JWT = "jwt"
@@ -195,8 +187,6 @@ class V2Proxy(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Tracing:
-    """OpenTelemetry tracing settings."""
-
     address: str
     service_name: str
     instance_id: str
@@ -285,7 +275,6 @@ class Config:
     metrics: MetricsDetail
     tracing: Tracing | None
     feature_gates: frozenset[str]
-    """Names of the enabled feature gates."""
 
     log: LogSettings
 
@@ -304,5 +293,4 @@ class Config:
 
     @property
     def db_path(self) -> str:
-        """The RocksDB directory."""
         return f"{self.data_dir}/member/db"

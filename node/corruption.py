@@ -71,7 +71,6 @@ def compare_hashes(local: StoreHash, response: PeerHash | str) -> Finding:
 def comparison_log_fields(
     local_id: int, local: StoreHash, peer_id: int, urls: Sequence[str], response: PeerHash | str
 ) -> dict[str, Any]:
-    """Both sides of a comparison, as log fields."""
     fields = {
         "local_member_id": f"{local_id:x}",
         "local_member_revision": local.revision,
@@ -91,16 +90,12 @@ def comparison_log_fields(
 
 
 class LogRecord(NamedTuple):
-    """A message to log."""
-
     level: Level
     msg: str
     fields: dict[str, Any]
 
 
 class CheckResult(NamedTuple):
-    """The result of a corruption check across running members."""
-
     corrupt_members: tuple[int, ...]
     """The members to raise CORRUPT for; 0 means the whole cluster, if the corrupt member cannot be identified."""
     log_records: tuple[LogRecord, ...]
@@ -232,7 +227,6 @@ KEYSPACE_HASH_PATH: Final = "/members/keyspace-hashkv"
 
 
 def pack_hash_request(revision: int) -> bytes:
-    """The body of a request for the hash at a revision."""
     return orjson.dumps({"revision": revision})
 
 
@@ -246,7 +240,6 @@ def read_hash_request(body: bytes | bytearray) -> int:
 
 
 def pack_hash_response(response: PeerHash) -> bytes:
-    """Encodes the response body, omitting zero fields."""
     store_hash = response.store_hash
     numbers = {
         "hash": store_hash.hash,
@@ -258,7 +251,6 @@ def pack_hash_response(response: PeerHash) -> bytes:
 
 
 def pack_hash_error(status: Status) -> str:
-    """The response body for a HashKV error."""
     return status.message.removeprefix(PREFIX)
 
 

@@ -194,7 +194,6 @@ def _ensure_writable_directory(directory: str, log: Logger) -> None:
 
 
 def _make_directory(path: Path) -> None:
-    """Creates the directory and any missing parents."""
     missing = [parent for parent in (path, *path.parents) if not parent.exists()]
     for directory in reversed(missing):
         try:
@@ -216,5 +215,4 @@ def _warn_of_foreign_files(data_dir: str, log: Logger) -> None:
 
 
 def format_syscall_error(call: str, path: Path, error: OSError) -> str:
-    """Formats a failed system call as `call path: reason`."""
     return f"{call} {path}: {(error.strerror or str(error)).lower()}"

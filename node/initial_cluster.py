@@ -19,5 +19,4 @@ def parse_initial_cluster(text: str) -> dict[str, tuple[Url, ...]]:
 
 
 def format_initial_cluster(cluster: Mapping[str, Sequence[Url]]) -> str:
-    """The members as `--initial-cluster` writes them, sorted."""
     return ",".join(sorted(f"{name}={url}" for name, urls in cluster.items() for url in urls))

@@ -75,7 +75,6 @@ class Membership:
         )
 
     def conf_state(self) -> ConfState:
-        """The voters and learners, for starting the Raft core."""
         members = self.members()
         return ConfState(
             voters=tuple(member.ID for member in members if not member.isLearner),
@@ -94,7 +93,6 @@ class Membership:
         return member_id in self._removed
 
     def voters(self) -> Iterator[Member]:
-        """The members that are not learners."""
         return (member for member in self._members.values() if not member.isLearner)
 
     def bootstrap(self, data: bytes) -> list[Row]:
@@ -144,7 +142,6 @@ class Membership:
             self.changes += 1
 
     def set_cluster_version(self, body: bytes) -> list[Row]:
-        """Records the agreed cluster version."""
         self._load_cluster_version(body)
         self.changes += 1
         return [(TABLE, body)]
@@ -265,7 +262,6 @@ def _row_key(member_id: int) -> bytes:
 
 
 def _major_minor(version: str) -> tuple[int, int]:
-    """MAJOR and MINOR of a version."""
     major, minor = version.split(".")[:2]
     return int(major), int(minor)
 

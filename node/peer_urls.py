@@ -31,7 +31,6 @@ def describe_url_mismatch(local_urls: Sequence[Url], remote_urls: Sequence[Url],
 
 
 def format_quoted_list(values: Sequence[object]) -> str:
-    """A list as error messages show it."""
     return f"[{' '.join(quote(str(value)) for value in values)}]"
 
 

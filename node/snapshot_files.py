@@ -38,7 +38,6 @@ class Files:
     """The file system operations on snapshots. Every method may raise OSError."""
 
     def list_names(self, directory: str) -> list[str]:
-        """Lists a directory; empty if it does not exist."""
         try:
             return [path.name for path in Path(directory).iterdir()]
         except FileNotFoundError:
@@ -57,7 +56,6 @@ class Files:
             os.close(fd)
 
     def write(self, path: str, data: bytes) -> None:
-        """Writes a file without syncing it."""
         Path(path).write_bytes(data)
 
     def read_and_remove(self, path: str) -> bytes | None:
@@ -76,7 +74,6 @@ class Files:
         Path(path).unlink()
 
     def remove_tree(self, path: str) -> None:
-        """Removes a directory and what is in it, file by file, if it exists."""
         try:
             shutil.rmtree(path)
         except FileNotFoundError:
@@ -84,12 +81,10 @@ class Files:
 
 
 def snapshot_path(snap_path: str, index: int, suffix: str) -> str:
-    """The path of the snapshot at `index`."""
     return f"{snap_path}/{index:016x}{suffix}"
 
 
 def snapshot_indexes(names: list[str], suffix: str) -> list[int]:
-    """The sorted indexes of the snapshots with this suffix."""
     matches = [_INDEXED.fullmatch(name) for name in names]
     return sorted(int(match[1], 16) for match in matches if match is not None and match[2] == suffix)
 

@@ -75,7 +75,6 @@ class BlockingCalls:
 
 
 def render() -> str:
-    """The module's text."""
     parts = [HEAD]
     for name, class_name in SOURCES:
         tree = ast.parse(Path(f"kvorum/client/calls/{name}.py").read_text(encoding="utf-8"))

@@ -134,7 +134,6 @@ class CertificateAuthority:
 
 
 def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
-    """The certificate's host names and IP addresses."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -154,7 +153,6 @@ def _general_name(host: str) -> x509.GeneralName:
 
 
 def key_usage(is_ca: bool) -> x509.KeyUsage:
-    """The key usage of a CA or leaf certificate."""
     return x509.KeyUsage(
         digital_signature=True,
         key_cert_sign=is_ca,
@@ -169,7 +167,6 @@ def key_usage(is_ca: bool) -> x509.KeyUsage:
 
 
 def _load_or_create_key(path: Path) -> ec.EllipticCurvePrivateKey:
-    """Loads a private key, creating it if missing."""
     if not path.exists():
         key = ec.generate_private_key(ec.SECP256R1())
         pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8

@@ -31,7 +31,6 @@ _GENERIC: Final = re.compile(r"(?<=[\[ ])(_Mapping)(?=\])")
 
 
 def generate(output_dir: Path) -> None:
-    """Write all modules and stubs below a folder."""
     files = sorted(str(path.relative_to(SOURCES)) for path in SOURCES.rglob("*.proto"))
     with tempfile.TemporaryDirectory() as folder:
         descriptor_path = Path(folder) / "described"
@@ -55,7 +54,6 @@ def generate(output_dir: Path) -> None:
 
 
 def module_source(file: FileDescriptorProto) -> str:
-    """The source of the module for a proto file."""
     for message in file.message_type:
         _drop_json_names(message)
     dependencies = [Path(name).stem for name in file.dependency]

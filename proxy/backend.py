@@ -27,8 +27,6 @@ _BLOCKING: Final = (paths.LOCK, paths.CAMPAIGN)  # unary, but relayed as streams
 
 
 class Service(Protocol):
-    """A set of gRPC method handlers."""
-
     def unary(self) -> dict[str, UnaryHandler]:
         """Handlers by path."""
 
@@ -37,8 +35,6 @@ class Service(Protocol):
 
 
 class PassThrough:
-    """The methods that the proxy only forwards."""
-
     def __init__(self, upstream: Transport, callers: Callers, relays: Relays) -> None:
         self._upstream = upstream
         self._callers = callers

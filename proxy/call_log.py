@@ -23,11 +23,9 @@ class CallLog:
         self._now = now
 
     def unary(self, handlers: Mapping[str, UnaryHandler]) -> dict[str, UnaryHandler]:
-        """Wraps unary handlers with logging."""
         return {path: self._wrap_unary(path, handler) for path, handler in handlers.items()}
 
     def streams(self, openers: Mapping[str, StreamOpen]) -> dict[str, StreamOpen]:
-        """Wraps stream handlers with logging."""
         return {path: self._wrap_stream(path, opener) for path, opener in openers.items()}
 
     def _wrap_unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:

@@ -51,7 +51,6 @@ class Caller:
 
     @property
     def prefix(self) -> bytes:
-        """The namespace prefix; empty without a namespace."""
         return b"" if self.namespace is None else self.namespace.prefix
 
     def budget_client(self, connection: ServerConnection) -> Hashable:
@@ -81,8 +80,6 @@ class _CachedCaller:
 
 
 class Callers:
-    """The resolver from requests to callers."""
-
     def __init__(self, prefix: bytes = b"", tenants: Tenants | None = None, tokens: Tokens | None = None) -> None:
         """`prefix` is the namespace of all callers, if any. With `tenants`, each caller gets its tenant's namespace,
         and `tokens` maps tokens to users."""

@@ -41,7 +41,6 @@ RETRY_PAUSE_S: Final = 0.02
 
 
 def respond(connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes) -> None:
-    """Send the upstream response to the client."""
     if code:
         connection.fail(stream_id, code, text)
     else:
@@ -51,7 +50,6 @@ def respond(connection: ServerConnection, stream_id: int, code: int, text: str, 
 def respond_filtered(
     response_filter: ResponseFilter, connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes
 ) -> None:
-    """Like `respond`, through a response filter."""
     respond(connection, stream_id, *response_filter.filter_unary(code, text, message))
 
 
@@ -109,11 +107,9 @@ class Relays:
         self.open: set[Relay] = set()
 
     def handlers_for(self, paths: Iterable[str]) -> dict[str, StreamOpen]:
-        """Stream handlers for these paths."""
         return {path: self._opener(path) for path in paths}
 
     def stop(self, status: Status) -> None:
-        """Close the calls that would otherwise run indefinitely."""
         for relay in list(self.open):
             if relay.path in UNBOUNDED_CALLS:
                 relay.end(status)
@@ -206,7 +202,6 @@ class Relay:
             self._call.resume_reading()
 
     def on_reply(self, message: bytes) -> None:
-        """One reply from upstream."""
         self._replied = True
         if self._response_filter is not None:
             try:
@@ -220,7 +215,6 @@ class Relay:
             self._call.pause_reading()
 
     def on_reply_end(self, code: int, text: str) -> None:
-        """The upstream call has finished."""
         call, self._call = self._call, None
         if call is None:
             return
@@ -237,12 +231,10 @@ class Relay:
             self.end(Status(code, text))
 
     def end(self, status: Status) -> None:
-        """Close both sides."""
         self.cancel()
         self.stream.end(*status)
 
     def cancel(self) -> None:
-        """Cancel the upstream call."""
         self._cancelled = True
         self._relays.open.discard(self)
         if self._caller is not None and self._caller.tenant is not None:
@@ -292,8 +284,6 @@ class Relay:
 
 
 class _UpstreamHandler:
-    """The upstream side of a relayed call."""
-
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
 

@@ -181,7 +181,6 @@ def _listen_tls(flags: ParsedFlags) -> ListenTls | None:
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
-    """Run `grpc-proxy`, then exit with its code or signal."""
     status = run(ROOT, arguments, "kvorum grpc-proxy")
     if status < 0:
         exit_by_signal(-status)

@@ -11,8 +11,6 @@ from kvorum.urls import Url, parse_url, split_host_port
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpstreamTls:
-    """TLS settings for connections to members."""
-
     cert_file: str
     key_file: str
     ca_file: str
@@ -32,7 +30,6 @@ class ListenTls:
     key_file: str
     trusted_ca_file: str
     crl_file: str
-    """The certificate revocation list, or ""."""
     ciphers: tuple[str, ...]
     """OpenSSL's names, TLS 1.2."""
     min_version: str
@@ -41,8 +38,6 @@ class ListenTls:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Keepalive:
-    """Keepalive ping settings for member and client connections."""
-
     dial_time_s: float | None
     dial_timeout_s: float
     permit_without_stream: bool

@@ -187,7 +187,6 @@ class BudgetedCall:
         known.add(hash(self._request))
 
     def defer(self) -> None:
-        """Forwards the request in the client's turn."""
         if not self._reads.budget.add_waiter(self._client, self._connection, self._start):
             self._respond(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
 

@@ -30,14 +30,12 @@ class BoundSocket:
         return BoundSocket, (inherit_fd(self.fd),)
 
     def socket(self) -> socket.socket:
-        """The socket, to listen on."""
         os.set_inheritable(self.fd, False)
         sock = socket.socket(fileno=os.dup(self.fd))
         sock.setblocking(False)
         return sock
 
     def close(self) -> None:
-        """Close the descriptor. Idempotent."""
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1
@@ -62,7 +60,6 @@ def bind_url(url: Url) -> BoundSocket:
 
 
 def unlink_socket(address: str) -> None:
-    """Remove the file of a unix socket."""
     if address.startswith("unix:"):
         Path(address.removeprefix("unix:").removeprefix("//")).unlink(missing_ok=True)
 

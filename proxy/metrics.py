@@ -11,7 +11,6 @@ from kvorum.telemetry.series import MetricValues, counter, gauge
 from kvorum.wire.routes import Route
 
 Measure = Callable[[], MetricValues]
-"""Returns a service's current metrics."""
 
 
 _METHOD_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")

@@ -57,8 +57,6 @@ LIMIT_NAMES: Final = tuple(asdict(NO_LIMITS))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TenantEntry:
-    """One tenant's configuration."""
-
     name: str
     namespace: bytes = b""
     keyspace: str = ""
@@ -91,8 +89,6 @@ class ClusterEntry:
 
 @dataclass(frozen=True, slots=True)
 class NamespacesFile:
-    """The validated contents of the namespaces file."""
-
     tenants: tuple[TenantEntry, ...]
     reader: Account | None = None
     clusters: tuple[ClusterEntry, ...] = ()
@@ -119,7 +115,6 @@ def parse_namespaces_file(text: str | bytes, path: str) -> NamespacesFile:
 
 
 def _describe_node(node: yaml.Node) -> str:
-    """Describes a node for error messages."""
     if isinstance(node, yaml.ScalarNode):
         return f'"{node.value}"' if len(node.value) <= 40 else f'"{node.value[:40]}…"'
     return "a list" if isinstance(node, yaml.SequenceNode) else "a mapping"
@@ -134,8 +129,6 @@ def _unquoted(node: yaml.Node) -> yaml.Node:
 
 
 class _FileParser:
-    """A reader of YAML nodes that reports errors with their position."""
-
     def __init__(self, path: str) -> None:
         self._path = path
 

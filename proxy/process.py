@@ -94,7 +94,6 @@ class Proxy:
     # Lifecycle.
 
     async def listen(self) -> None:
-        """Serve the clients that connect."""
         worker = self._worker
         self.services.start()
         await self._worker_metrics.open()
@@ -105,7 +104,6 @@ class Proxy:
             await self._serve_socket(self._metrics_server, worker.metrics, self._listen_tls if url.is_secure else None)
 
     def reload(self) -> None:
-        """Reload the configuration on SIGHUP."""
         self.services.reload()
 
     async def stop(self) -> None:
@@ -140,7 +138,6 @@ class Proxy:
     # Internals.
 
     def _build_console(self, pages: HttpRoutes, limits: ServerLimits) -> ConsoleHttp:
-        """Adds the console and the JSON API in front of the other HTTP endpoints."""
         services, now = self.services, self._loop.time
         self._gateway = JsonGateway(
             unary=unary_for_json(services.unary, now),
@@ -203,7 +200,6 @@ def _render(values: MetricValues) -> bytes:
 
 
 def server_limits(config: ProxyConfig) -> ServerLimits:
-    """Transport limits for client connections."""
     return ServerLimits(
         turn_bytes=256 << 10,  # other tenants wait while this much of a large response is encrypted
         message_bytes=config.max_send_bytes + GRPC_OVERHEAD_BYTES,
@@ -216,8 +212,6 @@ def server_limits(config: ProxyConfig) -> ServerLimits:
 
 
 class Control(Protocol):
-    """The source of a worker's stop and reload commands."""
-
     def attach(self, stop: Callable[[], None], reload: Callable[[], None]) -> None:
         """Called once the loop runs, before the proxy serves."""
 

@@ -49,7 +49,6 @@ _ADD: Final = 0
 
 
 def encode_registration(address: str, name: str) -> bytes:
-    """The value of a proxy's registration key."""
     metadata = orjson.dumps({"name": name}).decode()
     return orjson.dumps({"Op": _ADD, "Addr": address, "Metadata": metadata})
 
@@ -107,15 +106,12 @@ class Registry:
         self._stream: Stream | None = None
         self._stopped = False
         self.on_deleted: Callable[[bytes], None] | None = None
-        """Called with each deleted key."""
 
     @property
     def members(self) -> list[Member]:
-        """The proxies, sorted by key."""
         return [self._members[key] for key in sorted(self._members)]
 
     def start(self) -> None:
-        """Start listing and watching."""
         if self._stopped:
             return
         request = RangeRequest(key=self._prefix, range_end=end_of_prefix(self._prefix), limit=MAX_PROXIES)
@@ -203,7 +199,6 @@ class Registration:
         self._stopped = False
 
     def start(self) -> None:
-        """Register, and stay registered."""
         self._attempt += 1
         self._lease = 0
         done = parsing_callback(LeaseGrantResponse, partial(self._on_granted, self._attempt))
@@ -294,8 +289,6 @@ class Registration:
 
 
 class _Handler:
-    """The response handler of one stream."""
-
     def __init__(self, on_message: Callable[[bytes], None], on_end: Callable[[str], None]) -> None:
         self.on_message = on_message
         self._on_end = on_end

@@ -86,7 +86,6 @@ class Services:
         self._stop_callbacks: list[Callable[[], None]] = [partial(backend.stop, errors.STOPPED)]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
         self._reload_callbacks: list[Callable[[], None]] = []
-        """Called on SIGHUP."""
         self._metric_sources: list[Measure] = [cache.metrics, backend.watches.metrics]
         """Metric sources besides the transport. Every name must be in `metrics.SERIES`."""
 
@@ -139,7 +138,6 @@ class Services:
             self.leasing.start()
 
     def reload(self) -> None:
-        """Reload the configuration on SIGHUP."""
         for reload in self._reload_callbacks:
             reload()
 

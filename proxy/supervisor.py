@@ -77,7 +77,6 @@ def serve(config: ProxyConfig, logger: Logger) -> int:
 
 
 def _check_tls_files(load: Callable[[], object]) -> None:
-    """Check that the TLS files are usable."""
     try:
         load()
     except OSError as error:
@@ -107,7 +106,6 @@ def _provide_certificate(config: ProxyConfig, logger: Logger) -> None:
 
 
 def _monitor_fds(logger: Logger) -> None:
-    """Start monitoring file descriptor usage on the running loop."""
     loop = asyncio.get_running_loop()
     monitor = FdMonitor(logger)
 
@@ -203,7 +201,6 @@ class _ParentControl:
 
 
 def run_worker(worker: WorkerContext, lifeline: Lifeline, parent_pid: int) -> None:
-    """The entry point of a worker process."""
     tie_to_parent(parent_pid, f"kvorum-proxy{worker.index}")
     os.set_inheritable(lifeline.fileno(), False)
     config = worker.config
@@ -244,7 +241,6 @@ class Supervisor:
         self._workers: dict[int, _Worker] = {}
         self._start_failures: dict[int, int] = {}
         self._restart_at: dict[int, float] = {}
-        """Restart times of dead workers."""
         self._reported_ready = False
         self._awake_s = AwakeClock(time.monotonic)
         self._signal: int | None = None

@@ -13,8 +13,6 @@ from kvorum.runtime.exit import StartFailed
 
 @dataclass(frozen=True, slots=True)
 class WorkerContext:
-    """The parameters of one of the `config.workers` processes."""
-
     config: ProxyConfig
     index: int
     run_dir: str | None
@@ -26,7 +24,6 @@ class WorkerContext:
 
 
 def requires_client_cert(config: ProxyConfig) -> bool:
-    """Whether every client must present a certificate from a trusted CA."""
     return config.listen_tls is not None and bool(config.listen_tls.trusted_ca_file)
 
 

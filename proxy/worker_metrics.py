@@ -29,7 +29,6 @@ class WorkerMetrics:
         self._server: asyncio.Server | None = None
 
     async def open(self) -> None:
-        """Start serving metrics to the other workers."""
         if self._run_dir is not None:
             path = Path(self._path(self._index))
             path.unlink(missing_ok=True)  # left by this worker's predecessor

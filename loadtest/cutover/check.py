@@ -29,7 +29,6 @@ class Row(NamedTuple):
 
 
 def check(journal: Sequence[Record]) -> list[Violation]:
-    """All violations in a complete journal."""
     (start,), (end,) = _select(journal, "start"), _select(journal, "end")
     watches: dict[int, list[Row]] = defaultdict(list)
     for record in _select(journal, "events"):

@@ -24,7 +24,6 @@ MAX_REPORTED = 20
 
 
 def check_clients(clients: Clients, before_cutover: int) -> list[str]:
-    """Stops the clients and checks their journal."""
     journal = clients.finish()
     counts = Counter(record["kind"] for record in journal)
     print(f"  {counts['acknowledged']} transactions, {counts['granted']} leases, {counts['locked']} lock acquisitions")

@@ -43,7 +43,6 @@ def events_of(db: Any) -> Iterator[object]:
 
 
 def measure(case: str, count: int, put: Callable[[], Any], get: Callable[[], Any], watch: Callable[[], Any]) -> None:
-    """Measures a blocking library."""
     put()
     if case == "events":
         events = watch()
@@ -116,7 +115,6 @@ async def measure_asyncio(
     get: Callable[[], Awaitable[Any]],
     watch: Callable[[], AsyncIterator[Any]],
 ) -> None:
-    """Measures an asyncio library."""
     await put()
     if case == "events":
         events = watch()

@@ -35,8 +35,6 @@ TIMEOUT_S = 60.0
 
 
 class WatchConnection:
-    """One connection with one Watch stream and some watchers on it."""
-
     def __init__(self, address: str, watchers: int) -> None:
         path = b"/etcdserverpb.Watch/Watch"
         self.connection = Connection(address, path)
@@ -53,7 +51,6 @@ class WatchConnection:
         self.create_more()
 
     def create_more(self) -> None:
-        """Sends more create requests, with at most 200 in flight."""
         batch, self._creates = self._creates[:200], self._creates[200:]
         if batch:
             self.connection.socket.sendall(frame(DATA, 0, 1, b"".join(batch)))

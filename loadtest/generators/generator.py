@@ -19,7 +19,6 @@ from loadtest.messages import put_request
 
 
 def repeat_message(message: bytes) -> Iterator[bytes]:
-    """Repeats one message indefinitely."""
     while True:
         yield message
 

@@ -30,8 +30,6 @@ class LoadFailed(Exception):
 
 
 class Timing(NamedTuple):
-    """The duration of a load, and the latency of its calls."""
-
     seconds: float
     p50_ms: float
     p99_ms: float

@@ -27,7 +27,6 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def grpc_message(body: bytes) -> bytes:
-    """A message in gRPC's framing, not compressed."""
     return b"\0" + len(body).to_bytes(4, "big") + body
 
 

@@ -123,7 +123,6 @@ class EventStream:
 
 
 async def serve() -> None:
-    """Serves until standard input closes."""
     loop = asyncio.get_running_loop()
     responses = StubResponses(loop.call_soon)
     server = Server(

@@ -16,8 +16,6 @@ REQUEST_TIMEOUT_S = 2.0
 
 
 class RejectedError(Exception):
-    """A member's error response, with its gRPC code and message."""
-
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
         self.code = code
@@ -97,7 +95,6 @@ class Cluster(ServerGroup[Server]):
         return next(member for member in self.members if member.name == name)
 
     def statuses(self, timeout_s: float = REQUEST_TIMEOUT_S) -> dict[str, MemberStatus]:
-        """The status of each running member that responds."""
         statuses = {}
         for member in self.running:
             if not member.suspended:
@@ -175,7 +172,6 @@ class Cluster(ServerGroup[Server]):
             member.launch()
 
     def close(self) -> None:
-        """Stops the running members and releases their ports."""
         with contextlib.ExitStack() as stack:
             stack.callback(super().close)
             if self.links is not None:

@@ -25,8 +25,6 @@ BUILD_CACHE_DIR = Path(__file__).parents[2] / "__pycache__"
 
 
 class Kind(Enum):
-    """The server implementation: kvorum or etcd."""
-
     KVORUM = "kvorum"
     ETCD = "reference"
 
@@ -143,12 +141,10 @@ class Server(embed.Server):
         return status
 
     def wipe(self) -> None:
-        """Removes the data directory of a stopped member."""
         assert not self.running
         shutil.rmtree(self.data_dir)
 
     def log_records(self, text: str = "") -> list[dict[str, Any]]:
-        """The complete log lines that contain `text`."""
         complete_lines = self.log_path.read_text().rpartition("\n")[0]
         return [json.loads(line) for line in complete_lines.splitlines() if text in line and line.startswith("{")]
 

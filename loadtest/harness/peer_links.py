@@ -30,7 +30,6 @@ def socket_inode(local_port: int, remote_port: int) -> int | None:
 
 
 def holds_socket(pids: Iterable[int], inode: int) -> bool:
-    """True when one of these processes has that socket open."""
     name = f"socket:[{inode}]"
     for pid in pids:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # it has just exited
@@ -83,7 +82,6 @@ class _RelayEnd(asyncio.Protocol):
             self.peer.update_reading()
 
     def update_reading(self) -> None:
-        """Reads only while the direction is unblocked and the other end is writable."""
         assert self.transport is not None and self.peer is not None
         if self.transport.is_closing():
             return
@@ -123,11 +121,9 @@ class PeerLinks:
         self._run(serve())
 
     def block(self, *links: Link) -> None:
-        """Blocks these directions until `heal`."""
         self._run(self._set_blocked(self._blocked | set(links)))
 
     def isolate(self, name: str) -> None:
-        """Blocks all directions from and to that member."""
         others = [other for other in self._servers if other != name]
         self.block(*((name, other) for other in others), *((other, name) for other in others))
 
@@ -148,7 +144,6 @@ class PeerLinks:
 
     @property
     def connections(self) -> dict[Link, int]:
-        """The number of open connections, by (source, target)."""
         return {link: len(ends) for link, ends in self._open.items() if ends}
 
     def close(self) -> None:
@@ -212,7 +207,6 @@ class PeerLinks:
         return None
 
     async def _relay(self, end: _RelayEnd, target: str, port: int, target_port: int) -> None:
-        """Relays one connection until it closes."""
         assert end.transport is not None
         source = None if self._closing or end.lost.is_set() else self._identify_dialer(end, port)
         if source is None:  # the dialer has disconnected, or is not a member

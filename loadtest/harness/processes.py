@@ -44,7 +44,6 @@ def tree(root: int) -> list[int]:
 
 
 def send_signal(pid: int, number: signal.Signals) -> None:
-    """Signals a process that may have just exited."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, number)
 
@@ -107,7 +106,6 @@ def _sum_field(pids: list[int], file: str, field: str) -> int:
 
 
 def command_line(pid: int) -> str:
-    """The command line of `pid`, for messages."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
     except (FileNotFoundError, ProcessLookupError):

@@ -28,7 +28,6 @@ class _Intermediary(Server):
         self.log_path = directory / f"{kind.value}-{self.name}.log"
 
     def command(self) -> list[str]:
-        """The command line that starts it."""
         flags = (
             {"endpoints": ",".join(self.endpoints), "listen-addr": self.address} | self.required_flags() | self.flags
         )
@@ -37,7 +36,6 @@ class _Intermediary(Server):
         return [*program, "start", *(f"--{name}={value}" for name, value in flags.items())]
 
     def required_flags(self) -> dict[str, str]:
-        """The required flags other than the endpoints and the listen address."""
         return {}
 
 
@@ -49,13 +47,10 @@ class Proxy(_Intermediary):
     ready_message = "started gRPC proxy"
 
     def required_flags(self) -> dict[str, str]:
-        """The advertised address, and the directory for generated certificates."""
         return {"advertise-client-url": self.address, "data-dir": str(self.data_dir)}
 
 
 class Gateway(_Intermediary):
-    """A TCP gateway."""
-
     module = "gateway"
     command_name = "gateway"
     ready_message = "ready to proxy client requests"
@@ -73,12 +68,10 @@ def _running(
 def running_proxy(
     kind: Kind, endpoints: Sequence[str], flags: Mapping[str, str] | None = None
 ) -> contextlib.AbstractContextManager[Server]:
-    """Yields a ready gRPC proxy and stops it on exit."""
     return _running(Proxy, kind, endpoints, flags)
 
 
 def running_gateway(
     kind: Kind, endpoints: Sequence[str], flags: Mapping[str, str] | None = None
 ) -> contextlib.AbstractContextManager[Server]:
-    """Yields a ready gateway and stops it on exit."""
     return _running(Gateway, kind, endpoints, flags)

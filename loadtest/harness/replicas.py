@@ -16,12 +16,10 @@ from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
 
 
 def tool_path(name: str) -> str:
-    """The path of `kvorumctl` or `kvorumutl`."""
     return str(Path(sys.executable).with_name(name))
 
 
 def root_client(cluster: Cluster) -> Client:
-    """A client with all permissions."""
     if isinstance(cluster, SecureCluster):
         return cluster.client(cluster.addresses)
     return Client(cluster.addresses, timeout=30)

@@ -54,11 +54,9 @@ class SecureCluster(Cluster):
             client.enable_auth()
 
     def client(self, addresses: Sequence[str], user: str = "root") -> Client:
-        """kvorum's client for a user."""
         return Client(addresses, tls=self.tls, user=user, password=PASSWORD, timeout=30)
 
     def etcdctl(self, addresses: Sequence[str], *arguments: str) -> list[str]:
-        """The command line of etcdctl as root."""
         endpoints = ",".join(f"https://{address}" for address in addresses)
         flags = self.client_flags | {"endpoints": endpoints, "user": f"root:{PASSWORD}", "dial-timeout": "20s"}
         return [str(etcd_tool("etcdctl")), *(f"--{name}={value}" for name, value in flags.items()), *arguments]

@@ -46,8 +46,6 @@ class Sizes(NamedTuple):
 
 
 class Load:
-    """A client that sends writes, compactions and status queries over one connection."""
-
     def __init__(self, server: Server, value_bytes: int) -> None:
         self._server = server
         self._value_bytes = value_bytes
@@ -90,7 +88,6 @@ class Load:
         return rejected
 
     def compact(self) -> None:
-        """Compacts to the current revision and waits for completion."""
         revision = self._status(StatusRequest(), timeout=TIMEOUT_S).header.revision
         if revision > self._compacted:  # false if every write was rejected
             self._compact(CompactionRequest(revision=revision, physical=True), timeout=TIMEOUT_S)

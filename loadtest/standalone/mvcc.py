@@ -19,8 +19,6 @@ _VALUE = os.urandom(256)
 
 
 class NoLeases:
-    """An empty lease table."""
-
     def exists(self, lease_id: int) -> bool:
         return False
 

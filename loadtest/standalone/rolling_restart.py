@@ -25,8 +25,6 @@ MAX_PAUSE_S = 1.0
 
 
 class Outcome(NamedTuple):
-    """The results of the clients on one route."""
-
     puts: int
     slowest_put_s: float
     slowest_event_s: float
@@ -110,7 +108,6 @@ def _spawn(stack: contextlib.ExitStack, command: list[str], stdout: int) -> subp
 
 
 def rolling_restart(cluster: SecureCluster, restarts: int) -> dict[str, Outcome]:
-    """The outcome of each route after so many restarts of one member."""
     with contextlib.ExitStack() as stack:
         proxy = stack.enter_context(cluster.proxy())
         routes = {"direct": cluster.addresses, "proxy": [proxy.address]}

@@ -28,8 +28,6 @@ DELETE_WINDOW_S = 5.0
 
 
 class Subject:
-    """A cluster under test."""
-
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self._flags: dict[str, str] = {}
@@ -53,7 +51,6 @@ class Subject:
             response.read()
 
     def put_latencies_ms(self, seconds: float) -> list[float]:
-        """Latencies of sequential v3 puts."""
         latencies, deadline = [], time.monotonic() + seconds
         with Client(self.cluster.addresses[:1], tls=self.tls, timeout=60) as client:
             client.put("k", "v")
@@ -65,7 +62,6 @@ class Subject:
 
 @contextlib.contextmanager
 def running_subjects(*, is_secure: bool) -> Iterator[list[Subject]]:
-    """kvorum and etcd."""
     with contextlib.ExitStack() as stack:
         clusters = (disposable_cluster(kind, FLAGS) if is_secure else running_cluster(kind, 1, FLAGS) for kind in Kind)
         yield [Subject(stack.enter_context(cluster)) for cluster in clusters]

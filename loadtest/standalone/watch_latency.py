@@ -135,7 +135,6 @@ class SlowClient:
 
 
 def keep_putting(server: Server, stop: threading.Event) -> None:
-    """Puts the watched key repeatedly, on a separate connection."""
     with grpc.insecure_channel(server.address) as channel:
         put = channel.unary_unary(PUT)
         while not stop.wait(PUT_INTERVAL_S):
@@ -143,7 +142,6 @@ def keep_putting(server: Server, stop: threading.Event) -> None:
 
 
 def measure(server: Server, arguments: argparse.Namespace) -> None:
-    """One round at one server."""
     client = SlowClient(server, arguments.rate, arguments.reads)
     stop = threading.Event()
     writer = threading.Thread(target=keep_putting, args=(server, stop))

@@ -38,8 +38,6 @@ CASES = {"put-64": 4000, "get-64": 8000, "put-1": 1000, "get-1": 2000, "events":
 
 
 class Comparison(NamedTuple):
-    """A case's workload for kvorum's client, and the libraries to compare it with."""
-
     case: str
     kvorum_library: str
     other_libraries: tuple[str, ...]
@@ -76,7 +74,6 @@ class ClientBench:
         """No setup: each workload writes its own keys."""
 
     def measure(self, case: str, kind: Kind) -> Measured:
-        """One round of kvorum's client, or of each other library."""
         comparison = COMPARISONS[case]
         count = max(64, int(CASES[comparison.case] * self._sizes.share))
         address, needs_writer = (
@@ -146,7 +143,6 @@ def run_workload(
 
 
 def write_until_exit(address: str, watcher: subprocess.Popen[str]) -> None:
-    """Put single keys until the watcher has seen enough."""
     import asyncio
 
     async def puts() -> None:

@@ -71,7 +71,6 @@ class Writers:
 
 
 def longest_gap(started_s: float, ends_s: Sequence[float]) -> float:
-    """The longest gap between consecutive times, starting at `started_s`."""
     times_s = [started_s, *(moment for moment in ends_s if moment > started_s)]
     return max(later - earlier for earlier, later in itertools.pairwise(times_s))
 
@@ -83,19 +82,15 @@ def kill_without_waiting(member: Server) -> None:
 
 
 class ClusterBench:
-    """The cluster cases, which share one pair of clusters."""
-
     def __init__(self, sizes: Sizes, pair: dict[Kind, Cluster]) -> None:
         self._sizes = sizes
         self._pair = pair
 
     def prepare(self, _: Sequence[str]) -> None:
-        """Writes the keys that the cases read."""
         for cluster in self._pair.values():
             run_builtin_load([cluster.wait_for_leader()], LOADS["put"]._replace(requests=200))
 
     def measure(self, case: str, kind: Kind) -> Measured:
-        """One round of one case at one cluster."""
         cluster = self._pair[kind]
         leader = cluster.wait_for_leader()
         followers = [member for member in cluster.members if member is not leader]

@@ -30,7 +30,6 @@ class GatewayBench:
         self._to_sink = to_sink
 
     def prepare(self, cases: Sequence[str]) -> None:
-        """Writes the keys that the cases read."""
         run_builtin_load([self._to_member[Kind.KVORUM]], LOADS["put"]._replace(requests=200))
 
     def measure(self, case: str, kind: Kind) -> Measured:
@@ -45,7 +44,6 @@ class GatewayBench:
 
 
 def measure_byte_stream(gateway: Server, size: int, connections: int) -> Measured:
-    """Measures one-way throughput through a gateway to a sink."""
     arguments = ["--bytes", str(size), "--connections", str(connections)]
     measured, cpu = run_client([gateway], "loadtest.generators.byte_stream", *arguments)
     gigabytes = measured["bytes"] / 1e9

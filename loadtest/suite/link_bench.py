@@ -31,7 +31,6 @@ class LinkBench:
         self._scratch = scratch
 
     def prepare(self, cases: Sequence[str]) -> None:
-        """Writes the keys to list."""
         for cluster in self._stores.values():
             GoLoad(cluster.members, cluster.tls, self._keys, VALUE_BYTES).measure("fill")
             with Client(cluster.addresses, tls=cluster.tls, timeout=60) as client:

@@ -21,8 +21,6 @@ Measured = dict[str, float]
 
 
 class Load(NamedTuple):
-    """A workload for the request generator."""
-
     path: str
     message: bytes
     requests: int
@@ -31,8 +29,6 @@ class Load(NamedTuple):
 
 
 class Sizes(NamedTuple):
-    """The amount of work in one round."""
-
     share: float  # fraction of a full round's requests
     puts_fan_out: int
     connections_fan_out: int
@@ -58,7 +54,6 @@ LOADS = {
 
 
 def cpu_s(members: Sequence[Server]) -> float:
-    """The members' total CPU time so far."""
     return sum(processes.cpu_s(member.pid) for member in members)
 
 
@@ -139,7 +134,6 @@ def h2load(targets: Sequence[Server], load: Load) -> Measured:
 
 
 def fill(server: Server, keys: int) -> None:
-    """Puts that many keys of 256 bytes each."""
     arguments = [PUT, "--fresh-puts", "256", "--requests", str(keys), "--connections", "1", "--streams", "250"]
     run_client([server], "loadtest.generators.generator", *arguments)
 

@@ -34,15 +34,12 @@ DELIVERIES: Final = 200_000
 
 
 class ProxyBench:
-    """The proxy cases, which share one pair of proxies and members."""
-
     def __init__(self, sizes: Sizes, members: Mapping[Kind, Server], proxies: Mapping[Kind, Server]) -> None:
         self._sizes = sizes
         self._members = members
         self._proxies = proxies
 
     def prepare(self, cases: Sequence[str]) -> None:
-        """Writes the keys that the cases read."""
         for proxy in self._proxies.values():
             run_builtin_load([proxy], LOADS["put"]._replace(requests=200))
 

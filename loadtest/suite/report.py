@@ -25,7 +25,6 @@ def format_bound(result: Result, value: float | None) -> str:
 
 
 def format_table(results: Sequence[Result]) -> str:
-    """One line per figure."""
     rows = [("case", "figure", "unit", "kvorum", "reference", "ratio", "target", "goal", "met")]
     for result in results:
         metric = result.metric
@@ -55,7 +54,6 @@ def format_table(results: Sequence[Result]) -> str:
 
 
 def write_json(results: Sequence[Result], metadata: dict[str, object], path: Path) -> None:
-    """All figures, and `metadata` about the run."""
     metrics = [
         {
             **result.metric._asdict(),

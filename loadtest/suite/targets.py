@@ -8,8 +8,6 @@ from typing import Final, NamedTuple
 
 
 class Against(Enum):
-    """The quantity that a target applies to."""
-
     RATIO = "ours / reference"
     ABSOLUTE = "ours alone"
 
@@ -27,8 +25,6 @@ class Metric(NamedTuple):
 
 
 class Result(NamedTuple):
-    """A measurement's medians over the rounds, and whether they meet its target and goal."""
-
     metric: Metric
     kvorum: float
     etcd: float
@@ -70,7 +66,6 @@ def _throughput_metrics(
 
 
 def _latency_metrics(case: str, latency: Bounds, cpu: Bounds) -> tuple[Metric, Metric]:
-    """Latency and CPU rows, for cases with few requests in flight."""
     return (
         Metric(case, "mean latency", "us", False, Against.RATIO, *latency),
         Metric(case, "server CPU", "us/req", False, Against.RATIO, *cpu),
@@ -215,7 +210,6 @@ Rounds = Mapping[tuple[str, str], Sequence[float]]
 
 
 def _median(values: Sequence[float]) -> float:
-    """The median of the rounds that have a value; NaN if none has."""
     return statistics.median([value for value in values if not math.isnan(value)] or [math.nan])
 
 

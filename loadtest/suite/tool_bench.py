@@ -21,13 +21,10 @@ CASES = {"tool-put": (["put", "key", VALUE], "OK\n"), "tool-get": (["get", "key"
 
 
 def ctl_path(kind: Kind) -> Path:
-    """The installed executable."""
     return Path(sys.executable).with_name("kvorumctl") if kind is Kind.KVORUM else etcd_tool("etcdctl")
 
 
 class ToolBench:
-    """The command-line tool cases, against one member."""
-
     def __init__(self, sizes: Sizes, server: Server) -> None:
         self._calls = max(2, int(CALLS * sizes.share))
         self._server = server
@@ -54,7 +51,6 @@ class ToolBench:
 
 
 def _children_cpu_s() -> float:
-    """The CPU time of exited children."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime
 

@@ -49,8 +49,6 @@ _NS_PER_S: Final = 1_000_000_000
 
 
 class FlagValues:
-    """Typed access to flag values, with defaults for those not set."""
-
     def __init__(self, explicit: Mapping[str, object]) -> None:
         self.explicit = explicit
 

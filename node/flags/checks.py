@@ -46,7 +46,6 @@ def check_bind_urls(urls: Sequence[Url]) -> None:
 
 
 def check_host_urls(flag: str, urls: Sequence[Url]) -> None:
-    """Advertised URLs need a host."""
     for url in urls:
         if not url.is_unix and not url.address[0]:
             text = quote(",".join(map(str, urls)))
@@ -71,7 +70,6 @@ def check_bootstrap(flags: Mapping[str, object]) -> None:
 
 
 def check_discovery(endpoints: Sequence[str], files: tuple[str, str], user: tuple[str, str]) -> None:
-    """Validates the discovery service settings."""
     for endpoint in endpoints:
         try:
             parse_endpoint(endpoint)
@@ -113,7 +111,6 @@ def check_advertised(flags: Mapping[str, object]) -> None:
 
 
 def check_sampling_rate(rate: int) -> None:
-    """Validates the trace sampling rate, which is per million."""
     if rate < 0:
         _fail("distributed tracing configuration is not valid: (tracing sampling rate must be positive)")
     if rate > SAMPLING_RATE_MAX:

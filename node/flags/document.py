@@ -14,8 +14,6 @@ class Scalar(NamedTuple):
 
 
 class Sequence(NamedTuple):
-    """A list."""
-
     items: "tuple[Value, ...]"
 
 

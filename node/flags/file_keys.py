@@ -89,7 +89,6 @@ _TYPO_SIMILARITY: Final = 0.85
 
 
 def is_sensitive_key(key: str) -> bool:
-    """Whether a key (`section.key`) concerns access control or cluster bootstrap."""
     return _SENSITIVE_WORDS.search(key.casefold().replace("_", "-")) is not None
 
 
@@ -114,7 +113,6 @@ def _normalize(key: str) -> str:
 
 
 def _key_paths(keys: Keys, prefix: str = "") -> Iterator[str]:
-    """The dotted paths of all keys and sections."""
     for key, entry in keys.items():
         yield prefix + key
         if isinstance(entry, Mapping):

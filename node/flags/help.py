@@ -42,7 +42,6 @@ _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm",
 
 
 def help_text() -> str:
-    """Usage, flag syntax, all flags by group, and the feature gates."""
     parts = [USAGE, _RULES]
     for group, flags in GROUPS.items():
         parts.append(f"{group}:\n" + "".join(_flag_text(flag) for flag in flags))

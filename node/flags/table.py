@@ -21,8 +21,6 @@ S, B, INT, U, U32, D, URLS, LIST = (
 
 
 class Support(Enum):
-    """Whether a flag has an effect in kvorum."""
-
     SUPPORTED = "supported"
     NO_EFFECT = "no meaning"
     """Configures an etcd internal that kvorum lacks; accepted with a warning."""

@@ -17,8 +17,6 @@ OUT_OF_RANGE: Final = "value out of range"
 
 
 class ValueKind(Enum):
-    """The type of a flag's value."""
-
     STRING = "string"
     BOOL = "bool"
     INT = "int"

@@ -19,8 +19,6 @@ THREAD_SWITCH_S: Final = 0.0002
 
 
 class Role(StrEnum):
-    """The role of a child process."""
-
     FRONT = "front"
     RAFT = "raft"
     APPLY = "apply"
@@ -28,8 +26,6 @@ class Role(StrEnum):
 
 
 class ListenerKind(StrEnum):
-    """The kind of traffic that a listener serves."""
-
     ALL = "grpc+http"
     GRPC = "grpc"
     HTTP = "http"
@@ -52,7 +48,6 @@ class Listener:
 
     @property
     def is_secure(self) -> bool:
-        """Whether the listener uses TLS (`Config.client_tls` or `Config.peer_tls`)."""
         return self.url.is_secure
 
 
@@ -96,7 +91,6 @@ class ChildContext:
     """In raft and apply, the socket of `start_gate.py`, until the process has passed the gate."""
 
     def fds(self, run_dir: SocketDir | None) -> list[int]:
-        """The descriptors that the child inherits from the supervisor."""
         fds = [self.lock.fd, self.lifeline.fileno(), *self.start_gate, *(listener.fd for listener in self.listeners)]
         return fds if run_dir is None else [*fds, *run_dir.inherited_fds]
 

@@ -19,8 +19,6 @@ TICK_S: Final = 0.5
 
 
 class Shell(Protocol):
-    """The interface that a process implements for the main loop."""
-
     @property
     def links(self) -> Links:
         """The links whose inboxes the loop reads."""

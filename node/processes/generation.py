@@ -25,8 +25,6 @@ STABLE_AFTER_S: Final = 10.0
 
 
 class GenerationState(Enum):
-    """The lifecycle state of a generation."""
-
     STARTING = "starting"
     READY = "ready"
     FAILED = "failed"
@@ -54,7 +52,6 @@ class Generation:
         """Why it failed, finished or is restarting, for the log."""
 
     def on_message(self, name: str, message: ControlMessage, text: str, now_s: float) -> None:
-        """Handles a control message from a running child."""
         child = self._children[name]
         child.heartbeats.on_message(now_s)
         match message:
@@ -94,7 +91,6 @@ class Generation:
         self.fail(name, f"{error} ({description})" if error else description)
 
     def check_heartbeats(self, now_s: float, is_busy: Callable[[str], bool] = lambda _name: False) -> None:
-        """Fail the generation if a child has neither sent a heartbeat nor been busy for too long."""
         for name, child in self._children.items():
             if not child.long_operation and child.heartbeats.is_hung(now_s, partial(is_busy, name)):
                 self.fail(name, f"no heartbeat for {child.heartbeats.allowed_s:g} s")
@@ -111,8 +107,6 @@ class Generation:
 
 
 class RestartPolicy:
-    """The restart backoff, which also decides when to give up."""
-
     def __init__(self) -> None:
         self._unready = 0
         self._short_lived = 0

@@ -84,7 +84,6 @@ def release(listeners: Sequence[Listener]) -> None:
 
 
 def close(listeners: Sequence[Listener]) -> None:
-    """Close the sockets, and remove the files of unix ones."""
     for fd in {listener.fd for listener in listeners}:
         os.close(fd)
     for listener in listeners:

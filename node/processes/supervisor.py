@@ -49,8 +49,6 @@ INCARNATION_BYTES: Final = 6
 
 
 class ExitStatus(NamedTuple):
-    """How the member stopped: a signal, or an exit code and any error."""
-
     signal: int | None
     code: int = 0
     error: str = ""
@@ -258,7 +256,6 @@ class Supervisor:
             self._on_ready()
 
     def _poll_once(self, generation: Generation, timeout_s: float) -> None:
-        """Polls once for signals, messages and child exits."""
         events = self._children.poll(timeout_s)
         self._on_signals(events.signals)
         for name, message, text in events.messages:

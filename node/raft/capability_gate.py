@@ -133,7 +133,6 @@ class CapabilityGate:
                 yield f"{name}, release 0.1.0, unreachable)", frozenset(), True
 
     def _probe_if_due(self, member: int, now: float) -> _Probe | None:
-        """Sends a probe if one is due. Returns the state of the latest connection, if there has been one."""
         probe = self._probes.get(member)
         since = self._connected_since(member)
         if since is not None:

@@ -227,7 +227,6 @@ class PendingTransfers:
         return [(request.origin, error_reply(request, errors.TIMEOUT_LEADER_TRANSFER)) for request in expired]
 
     def add_waiter(self, target: int, request: ChangeRequest, deadline: float) -> None:
-        """The transfer to `target` has begun."""
         self._waiting.append((target, deadline, request))
 
 
@@ -251,6 +250,5 @@ def transfer_success_reply(request: ChangeRequest) -> bytes:
 
 
 def error_reply(request: ChangeRequest, status: Status) -> bytes:
-    """The packed reply: the call fails with `status`."""
     text = status.message.encode()
     return REPLY.pack(request.sequence, len(text), status.code) + text

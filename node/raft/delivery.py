@@ -31,11 +31,9 @@ class Delivery:
         self._now = now
         self._indexes = indexes
         self.released_index = 0
-        """The last index released by the core."""
         self.backlog_bytes = 0
         """The size of released entries that are not yet sent."""
         self.applied_index = 0
-        """The last entry that apply executed."""
         self._waiting_since = 0.0  # when apply last progressed, or got work after being idle
         self._sent_index = 0
         self._stopped = False

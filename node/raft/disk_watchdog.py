@@ -34,7 +34,6 @@ class DiskWatchdog:
         return f"WAL {call} has been blocked for {now - started:.1f} s" if now - started >= STALL_S else ""
 
     def check(self, now: float) -> None:
-        """Logs a stall at intervals, and its end."""
         if stall_error := self.stall_error(now):
             self._beat(now)
             if self._logged_at is None or now - self._logged_at >= LOG_INTERVAL_S:
@@ -46,7 +45,6 @@ class DiskWatchdog:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Runs the checks in a thread."""
         stopped = threading.Event()
 
         def run() -> None:

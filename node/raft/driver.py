@@ -117,7 +117,6 @@ class Driver:
 
     @property
     def term_and_commit(self) -> tuple[int, int]:
-        """(term, commit index) as this member knows them."""
         source = self._lifecycle.node or self._storage.log.hard_state
         return source.term, source.commit
 
@@ -248,7 +247,6 @@ class Driver:
         self._retention.on_disk_pressure(True)
 
     def on_snapshot_received(self, message: Message) -> None:
-        """Offers a complete, durable snapshot to the core."""
         assert message.snapshot is not None
         if (node := self._lifecycle.active_node) is not None:
             node.step(message)
@@ -403,7 +401,6 @@ class Driver:
             node.applied(ready.committed)
 
     def _deliver_responses(self, responses: Sequence[Message]) -> None:
-        """Delivers the responses whose state is now durable."""
         node = self._lifecycle.node
         assert node is not None
         outgoing: list[Message] = []

@@ -29,8 +29,6 @@ _INDEX: Final = struct.Struct("<Q")
 
 
 class Forwarder:
-    """The router of non-Raft peer traffic."""
-
     def __init__(
         self,
         member_id: int,
@@ -100,7 +98,6 @@ class Forwarder:
             self._transport.forward(member, REPLIES + payload)
 
     def reply_to_change(self, request: ChangeRequest, reply: bytes) -> None:
-        """Routes the reply to a change to its origin."""
         batch = next(iter(iter_batches(request.batch)))
         self.route_replies(FORWARD.pack(batch.member, batch.incarnation, request.origin) + reply)
 

@@ -22,8 +22,6 @@ HashCallback = Callable[[PeerHash | Status], None]
 
 
 class HashRequests:
-    """The hash requests in flight, by sequence."""
-
     def __init__(self, links: Links) -> None:
         self._links = links
         self._pending: dict[int, HashCallback] = {}

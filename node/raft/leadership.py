@@ -57,7 +57,6 @@ class Leadership:
         self._last_read_id = 0
         self._grant_from = 0  # no grant before this entry is released to apply
         self.is_granted = False
-        """Apply holds the grant."""
         self._leaders_seen = 0
         self._late_heartbeats = 0
         self.leader_since = 0.0
@@ -65,7 +64,6 @@ class Leadership:
         self._outage_until: dict[int, float] = {}
 
     def is_quorum_near(self) -> bool:
-        """Whether the network round trip from this leader to a quorum is short."""
         return self._now() < self._near_until
 
     def on_unreachable(self, member: int) -> None:
@@ -92,7 +90,6 @@ class Leadership:
         }
 
     def needs_catch_up_index(self, node: RawNode) -> bool:
-        """Whether there is a leader but the catch-up index is still unknown."""
         return self._catch_up_to is None and node.lead != NO_MEMBER and not self._pending_reads
 
     def tick(self, node: RawNode) -> None:

@@ -107,8 +107,6 @@ class SnapshotFiles:
 
 
 class RaftProcess:
-    """The I/O shell that feeds frames and ticks to the driver."""
-
     def __init__(
         self,
         child: ChildContext,
@@ -243,7 +241,6 @@ TRANSFER_POLL_S: Final = 0.005
 
 
 def main(child: ChildContext) -> None:
-    """Runs the raft process until the supervisor stops it."""
     sys.setswitchinterval(THREAD_SWITCH_S)
     malloc.tune_malloc()  # a batch of 1 MiB to a member costs 0.4 ms instead of 1.8
     activity = DiskActivity()

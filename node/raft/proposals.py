@@ -26,8 +26,6 @@ class QueuedBatch(NamedTuple):
 
 
 class ProposalQueue:
-    """A FIFO queue of batches."""
-
     def __init__(self) -> None:
         self._queue: deque[QueuedBatch] = deque()
         self.queued_bytes = 0
@@ -47,12 +45,10 @@ class ProposalQueue:
         return True
 
     def drop_from(self, sender: int) -> None:
-        """Drops all queued batches of this process."""
         self._queue = deque([batch for batch in self._queue if batch.sender != sender])
         self.queued_bytes = sum([len(batch.data) for batch in self._queue])
 
     def take_expired(self, now: float) -> list[QueuedBatch]:
-        """Removes and returns the oldest batches whose requests have timed out."""
         expired = []
         while self._queue and self._queue[0].deadline <= now:
             expired.append(self._queue.popleft())

@@ -57,7 +57,6 @@ class Proposer:
         return bool(self._queue)
 
     def drop_from(self, sender: int) -> None:
-        """Drops all queued batches of this process."""
         self._queue.drop_from(sender)
 
     def reject_expired(self) -> None:
@@ -66,7 +65,6 @@ class Proposer:
         self._reject([batch for batch in expired if batch.sender != Process.APPLY], NEVER_PROPOSED)
 
     def can_propose_queued(self, node: RawNode) -> bool:
-        """Whether queued proposals can proceed now."""
         return (
             self._queue.queued_bytes > 0
             and node.lead != NO_MEMBER
@@ -84,7 +82,6 @@ class Proposer:
         return not (writer.is_single_voter or writer.is_blocked) and self._batching.must_wait(node.commit, self._queue)
 
     def on_commit(self, commit: int) -> None:
-        """The leader's commit index has advanced."""
         self._batching.on_commit(commit, self._queue)
 
     def propose(self, node: RawNode | None, proposals: list[QueuedBatch], *, may_speculate: bool = False) -> bool:

@@ -20,7 +20,6 @@ class ReadContext:
     incarnation: int
 
     def pack(self, read_id: int) -> bytes:
-        """The context of a request."""
         return _CONTEXT.pack(self.member, self.incarnation, read_id)
 
     def read_id_of(self, context: bytes) -> int | None:

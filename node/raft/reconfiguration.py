@@ -83,7 +83,6 @@ class Reconfiguration:
         self._failed_promotions: dict[str, int] = {}  # by error message
 
     def start(self, index: int, state: MembershipState) -> ConfState:
-        """Starts from apply's `index` and membership."""
         self.membership = Membership.restore(state)
         conf_state = self.membership.conf_state()
         self._states.append((index, conf_state))
@@ -99,7 +98,6 @@ class Reconfiguration:
 
     @property
     def last_change_index(self) -> int:
-        """The index of the last configuration change."""
         return self._states[-1][0]
 
     @property
@@ -189,7 +187,6 @@ class Reconfiguration:
     # requests
 
     def handle_request(self, node: RawNode, request: ChangeRequest) -> None:
-        """Handles a membership change or leadership transfer from a local front or a peer."""
         if request.op == Op.MOVE_LEADER:
             self._move_leader(node, request)
         elif request.op == Op.MEMBER_PROMOTE and not node.is_leader and node.lead != NO_MEMBER:
@@ -224,7 +221,6 @@ class Reconfiguration:
         }
 
     def connected_since(self) -> dict[int, float]:
-        """The members that this one is connected with now, and since when."""
         members = [member.ID for member in self.membership.members()]
         since = {member: self._transport.connected_since(member) for member in members if member != self._id}
         return {member: since_s for member, since_s in since.items() if since_s is not None}

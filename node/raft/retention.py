@@ -26,8 +26,6 @@ enough, since one entry can take megabytes."""
 
 
 class Retention:
-    """The manager of Raft snapshots, log compaction and outgoing checkpoints."""
-
     def __init__(
         self,
         config: Config,
@@ -134,19 +132,16 @@ class Retention:
         )
 
     def request_checkpoint(self) -> None:
-        """Requests a checkpoint from apply if the core needs one."""
         request_id = self._checkpoints.take_request()
         if request_id is not None:
             self._links.send_control(Process.APPLY, Kind.CHECKPOINT_REQUEST, CHECKPOINT_REQUEST.pack(request_id))
 
     def on_checkpoint(self, payload: bytes) -> None:
-        """Handles apply's checkpoint or error."""
         snapshot = self._checkpoints.on_checkpoint(payload, self._now())
         if snapshot is None:
             self._logger.warn("failed to create a snapshot for a lagging follower", error=self._checkpoints.failure)
 
     def send_snapshot(self, message: Message) -> None:
-        """Sends the core's SNAP message with its checkpoint."""
         assert message.snapshot is not None
         path = self._checkpoints.begin_transfer(message.snapshot, message.to)
         index = message.snapshot.index
@@ -154,7 +149,6 @@ class Retention:
         self._transport.send_snapshot(message, path)
 
     def on_sent(self, member: int) -> None:
-        """The transfer has succeeded or failed."""
         self._checkpoints.end_transfer(member, self._now())
 
     def tick(self, matches: Iterable[int]) -> None:

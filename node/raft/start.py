@@ -166,7 +166,6 @@ def election_ticks(config: Config) -> int:
 
 
 def core_config(config: Config, member_id: int, applied: int) -> RaftConfig:
-    """The Raft core's configuration for this applied index."""
     return RaftConfig(
         id=member_id,
         election_ticks=election_ticks(config),

@@ -37,8 +37,6 @@ RETRY_S: Final = 0.5
 
 
 class Disk(Protocol):
-    """The interface for disk work outside the event loop."""
-
     def sync(self, done: Callable[[BaseException | None, float], None]) -> None:
         """Runs `WriteAheadLog.sync` in a thread, then calls `done` in the loop with any exception and the duration."""
 
@@ -101,7 +99,6 @@ class LogWriter:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether writes are blocked by a full disk."""
         return bool(self._blocked)
 
     def has_space_for(self, size_bytes: int) -> bool:
@@ -116,7 +113,6 @@ class LogWriter:
         return True
 
     def write(self, message: Message) -> None:
-        """Handles one STORAGE_APPEND."""
         if self._blocked:
             last_with_term = next((queued for queued in reversed(self._blocked) if queued.term), None)
             vote = self._log.hard_state[:2] if last_with_term is None else (last_with_term.term, last_with_term.vote)
@@ -150,7 +146,6 @@ class LogWriter:
         self.is_sync_fast = elapsed_s < FAST_SYNC_S
 
     def _record_deferred_sync(self) -> None:
-        """The deferred bookkeeping of `sync_single_member`."""
         if self._unrecorded_sync_s is not None:
             self._record_sync(self._unrecorded_sync_s)
             self._unrecorded_sync_s = None

@@ -33,8 +33,6 @@ JOIN_OPTIONS: Final = RemoteOptions(10.0, Level.WARN)
 
 
 class RemoteLookups(NamedTuple):
-    """The network lookups that bootstrap needs."""
-
     fetch_cluster: Callable[[Sequence[str], RemoteOptions], RemoteCluster | None]
     """Queries these peer URLs in order (`remote_http.fetch_cluster`)."""
     resolve: Resolve

@@ -66,7 +66,6 @@ def _raise_url_mismatch(name: str, listed_urls: Sequence[Url], advertised: Seque
 
 
 def bootstrap_identity(name: str, cluster: Members, cluster_token: str) -> MemberIdentity:
-    """The identity of member `name` in a new cluster."""
     members = {
         member: InitialMember(ids.member_id(urls, cluster_token), member, tuple(sorted(str(url) for url in urls)))
         for member, urls in cluster.items()

@@ -24,7 +24,6 @@ SLICE_ROWS: Final = 10_000
 
 
 def read_hash_and_members(path: str) -> tuple[StoreHash, list[PeerMember]]:
-    """Reads a database's hash and member list."""
     database = Database(path, read_only=True)
     revision = database.position.revision
     run = HashRun(database, revision, Compaction(database).compacted_revision)

@@ -11,8 +11,6 @@ FetchHash = Callable[[str, int], PeerHash | str]
 
 
 class PeerMember(NamedTuple):
-    """Another member and its peer URLs."""
-
     id: int
     urls: tuple[str, ...]
 

@@ -17,7 +17,6 @@ from kvorum.urls import Url, quote
 ROOT: Final = "/_etcd/registry"
 
 POLL_S: Final = 0.5
-"""Polling interval for registrations."""
 
 
 class Registration(NamedTuple):

@@ -68,7 +68,6 @@ class Registry:
         return self._wait_for_members(size, own_key)
 
     def observe(self) -> Members:
-        """Returns the initial cluster without registering."""
         return self._wait_for_members(self._read_size(), None)
 
     def _read_size(self) -> int:

@@ -17,8 +17,6 @@ Serve = Callable[[Exchange], None]
 
 
 class ClientConnections:
-    """The open connections of all listeners."""
-
     def __init__(self, limit: int) -> None:
         """Connections beyond `limit` are closed immediately."""
         self._limit = limit

@@ -11,8 +11,6 @@ METHODS: Final = frozenset(("GET", "HEAD", "PUT", "POST", "DELETE", "PATCH"))
 
 
 class Metrics:
-    """Counts forwarded requests."""
-
     def __init__(self) -> None:
         registry = self._registry = CollectorRegistry()
         TolerantProcessCollector(registry=registry)

@@ -15,8 +15,6 @@ METRICS_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4; charset=utf
 
 
 class Routes:
-    """The handlers of the client and metrics listeners."""
-
     def __init__(self, endpoints: Endpoints, forwarder: Forwarder, metrics: Metrics, *, read_only: bool) -> None:
         self._endpoints = endpoints
         self._forwarder = forwarder

@@ -25,7 +25,6 @@ from kvorum import TLS, Client, EtcdError
 from kvorum.client.values import Member
 
 MEMBER_LIST_TIMEOUT_S: Final = 3.0
-"""The timeout for fetching the member list from the other pods."""
 
 SERVER_ERROR_PREFIX: Final = "etcdserver: "
 """The prefix of a member's errors. Even a rejection or "no leader" proves that a cluster exists."""
@@ -44,8 +43,6 @@ class Pods(NamedTuple):
 
 
 class InitialCluster(NamedTuple):
-    """The member's initial cluster configuration."""
-
     state: str
     cluster: str
 

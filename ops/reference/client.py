@@ -49,7 +49,6 @@ class Definition(NamedTuple):
 
 
 def blocks() -> Iterator[str]:
-    """The page's Markdown blocks."""
     yield "# Python API reference"
     yield "For examples, see the [Python client](../client.md) and [testing](../testing.md)."
     exported = {

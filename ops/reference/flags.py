@@ -19,7 +19,6 @@ _IGNORED: Final = " Ignored; accepted for compatibility with etcd."
 
 
 def blocks() -> Iterator[str]:
-    """The page's Markdown blocks."""
     yield "# Flag reference"
     yield from _member()
     yield from ("## gRPC proxy", "Flags of [`kvorum grpc-proxy start`](../proxy.md).", _flags(PROXY_FLAGS))

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 
 
 def code(text: str) -> str:
-    """A code span, or nothing for an empty text."""
     return f"`{text}`" if text else ""
 
 
@@ -26,6 +25,5 @@ def paragraphs(text: str) -> str:
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A table, or nothing without rows."""
     lines = [f"| {' | '.join(row)} |" for row in rows]
     return "\n".join((f"| {' | '.join(header)} |", "|---" * len(header) + "|", *lines)) if lines else ""

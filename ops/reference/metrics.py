@@ -12,7 +12,6 @@ _HEADER: Final = ("metric", "type", "description")
 
 
 def blocks() -> Iterator[str]:
-    """The page's Markdown blocks."""
     yield "# Metrics reference"
     yield "See [monitoring](../operations/monitoring.md) for the key metrics, alerts and the dashboard."
     yield "## Member"

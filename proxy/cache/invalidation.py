@@ -70,7 +70,6 @@ def to_serializable(message: bytes) -> bytes:
 
 
 def to_linearizable(request: bytes) -> bytes:
-    """The linearizable form of a RangeRequest."""
     parsed = RangeRequest.FromString(request)
     parsed.serializable = False
     return parsed.SerializeToString()
@@ -138,7 +137,6 @@ class Invalidator:
         cache.observe_revision(revision)
 
     def on_first_response(self, path: str, message: bytes) -> None:
-        """Handles the first response of a streaming call."""
         if path == paths.RANGE_STREAM:
             revision = RangeStreamResponse.FromString(message).range_response.header.revision
             self.cache.observe_range(b"\0", b"\0", revision)  # regardless of the requested range
@@ -172,7 +170,6 @@ class Invalidator:
                     cache.clear()  # the effect of the call is unknown
 
     def on_failure(self, path: str, request: bytes, code: int, text: str) -> None:
-        """Handles a failed call."""
         if code == errors.COMPACTED.code and text == errors.COMPACTED.message:
             if path == paths.RANGE:
                 self.cache.observe_compaction(RangeRequest.FromString(request).revision + 1)
@@ -189,7 +186,6 @@ class Invalidator:
                 return  # the member could not parse it either
 
     def _observe_range(self, parsed_request: RangeRequest, response: RangeResponse | None, revision: int) -> None:
-        """`response` is None if the response was not parsed."""
         if parsed_request.range_end:
             self.cache.observe_range(parsed_request.key, parsed_request.range_end, revision)
         else:

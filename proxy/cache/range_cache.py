@@ -35,7 +35,6 @@ MAX_SHARE: Final = 8
 """A response larger than 1/MAX_SHARE of the capacity is not cached."""
 
 MAX_AGE_S: Final = 5.0
-"""Lifetime of an entry."""
 
 MAX_NOTES: Final = 128
 """Range notes retained. Entries that were not checked against a discarded note are evicted."""
@@ -48,8 +47,6 @@ EntryKey = tuple[bytes, bytes]
 
 
 class CachedReply:
-    """A cache entry."""
-
     __slots__ = (
         "at_revision",
         "checked_note",
@@ -104,7 +101,6 @@ class CachePool:
             next(iter(self._caches)).evict()
 
     def remove(self, cache: RangeCache, size_bytes: int) -> None:
-        """Deducts entries that have been dropped."""
         self.size_bytes -= size_bytes
         if not cache:
             self._caches.pop(cache, None)
@@ -131,7 +127,6 @@ class RangeCache:
         self._notes: OrderedDict[tuple[bytes, bytes], tuple[int, int]] = OrderedDict()
         self._last_note = 0
         self._last_discarded_note = 0
-        """The number of the last discarded note."""
         self._compacted = 0
         self.max_revision = 0
         """The highest revision seen in any response."""
@@ -148,7 +143,6 @@ class RangeCache:
         return len(self._entries)
 
     def get(self, prefix: bytes, request: bytes, now: float) -> bytes | None:
-        """The cached response to an encoded serializable read."""
         key = (prefix, request)
         entry = self._entries.get(key)
         if entry is None:
@@ -218,7 +212,6 @@ class RangeCache:
     # Invalidation.
 
     def observe_revision(self, revision: int) -> None:
-        """Records the header revision of a response. Called for every response."""
         if revision > self.max_revision:
             self.max_revision = revision
 
@@ -269,7 +262,6 @@ class RangeCache:
             self._add_note(start, end, self.max_revision + 1)
 
     def observe_compaction(self, revision: int) -> None:
-        """Records a compaction at this revision."""
         if self._shared is not None:
             self._shared.note_compaction(revision)
         if revision > self._compacted:
@@ -277,7 +269,6 @@ class RangeCache:
             self._last_note += 1
 
     def clear(self) -> None:
-        """Evicts all entries, as after a permission change."""
         if self._shared is not None:
             self._shared.note_clear()
         self._evict_all()
@@ -315,7 +306,6 @@ class RangeCache:
         notes[key_range] = (revision, self._last_note)
 
     def _is_valid(self, entry: CachedReply) -> bool:
-        """Whether an entry is still valid, given the notes added since its last check."""
         if entry.at_revision:
             if entry.at_revision < self._compacted:
                 return False
@@ -331,7 +321,6 @@ class RangeCache:
         return True
 
     def _is_valid_across_workers(self, entry: CachedReply, shared: SharedInvalidations) -> bool:
-        """Whether an entry is still valid, given the other workers' invalidations."""
         if shared.clear_count != self._seen_clears:
             self._seen_clears = shared.clear_count
             self._evict_all()

@@ -67,8 +67,6 @@ class InvalidatingUpstream:
 
 
 class _StreamObserver:
-    """A stream handler that reports the first response to the cache."""
-
     def __init__(self, invalidator: Invalidator, path: str, handler: CallHandler) -> None:
         self._invalidator = invalidator
         self._path = path
@@ -87,8 +85,6 @@ class _StreamObserver:
 
 
 class _WatchObserver:
-    """A watch stream handler that reports events to the cache."""
-
     def __init__(self, invalidator: Invalidator, handler: CallHandler) -> None:
         self._invalidator = invalidator
         self._handler = handler
@@ -175,8 +171,6 @@ class CachedReads:
 
 
 class _RangeCall(BudgetedCall):
-    """A Range call that is forwarded to a member."""
-
     __slots__ = ("invalidator", "message", "min_revision", "pieces")
 
     path = RANGE

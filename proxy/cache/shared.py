@@ -47,31 +47,25 @@ class SharedInvalidations:
         self._raise_to(_ANY, revision)
 
     def note_range(self, revision: int) -> None:
-        """Publishes that a range was seen at this revision."""
         self._raise_to(_RANGES, revision)
         self._raise_to(_ANY, revision)
 
     def note_compaction(self, revision: int) -> None:
-        """Publishes a compaction."""
         self._raise_to(_COMPACTED, revision)
 
     def note_clear(self) -> None:
-        """Invalidates all entries."""
         self._own[_CLEARED] += 1
 
     def min_key_revision(self, min_key_revision: bytes) -> int:
-        """The minimum valid revision for an entry of this key."""
         slot = _KEYS + (crc32(min_key_revision) & self._mask)
         return max([max(other[slot], other[_RANGES]) for other in self._others])
 
     @property
     def min_range_revision(self) -> int:
-        """The minimum valid revision for a range entry."""
         return max([other[_ANY] for other in self._others])
 
     @property
     def compact_revision(self) -> int:
-        """The minimum valid revision for a historical entry."""
         return max([other[_COMPACTED] for other in self._others])
 
     @property
@@ -86,7 +80,6 @@ class SharedInvalidations:
 
 
 def region_bytes(slots: int = SLOTS) -> int:
-    """The size of one worker's region."""
     return 8 * (_KEYS + slots)
 
 

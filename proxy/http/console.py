@@ -28,7 +28,6 @@ from kvorum.wire.exchange import JSON, Exchange, Request
 from kvorum.wire.routes import UnaryHandler
 
 USAGE_PATH: Final = f"{ROOT}/api/use"
-"""The endpoint for the caller's usage and limits."""
 
 SUBTREES: Final = (PREFIX.rstrip("/"), ROOT)
 
@@ -116,8 +115,6 @@ class UsageEndpoint:
 
 
 class _KeyCountSink:
-    """The response sink for the count of the caller's keys."""
-
     def __init__(self, usage: UsageEndpoint, request: Request, head: Any) -> None:
         self._usage = usage
         self._request = request
@@ -159,7 +156,6 @@ def tenant_usage(tenant: Tenant, metrics: MetricValues) -> dict[str, Any]:
 
 
 def proxy_usage(metrics: MetricValues) -> dict[str, Any]:
-    """Usage totals of a proxy without tenants."""
     return {
         "tenant": None,
         "requests": sum(number for _, number in metrics["grpc_server_started_total"]),

@@ -27,7 +27,6 @@ _HEALTHY_ERRORS: Final = (errors.PERMISSION_DENIED.message, errors.USER_EMPTY.me
 
 
 def check_get(upstream: Upstream, done: HealthCallback) -> None:
-    """Check that the key `a` can be read."""
 
     def on_response(code: int, text: str, message: bytes) -> None:
         if code == Code.DEADLINE_EXCEEDED:
@@ -38,7 +37,6 @@ def check_get(upstream: Upstream, done: HealthCallback) -> None:
 
 
 def check_get_and_watch(upstream: Upstream, done: HealthCallback) -> None:
-    """Check that the key `a` can be read and watched."""
 
     def on_read(reason: str | None) -> None:
         if reason is None:

@@ -33,11 +33,9 @@ class JsonConnection:
         self.peer_common_name = exchange.peer_common_name
 
     def reply(self, stream_id: int, message: bytes) -> None:
-        """The call succeeded."""
         self._sink.reply(stream_id, message)
 
     def fail(self, stream_id: int, code: int, text: str) -> None:
-        """The call failed with a gRPC status."""
         self._sink.fail(stream_id, code, text)
 
 
@@ -52,7 +50,6 @@ class JsonStream:
         return getattr(self._stream, name)
 
     def try_send_framed(self, framed: bytes, messages: int) -> bool:
-        """Sends framed messages if the stream is writable; returns whether it did."""
         if not self._stream.writable:
             return False
         self._stream.send_framed(framed, messages)
@@ -65,7 +62,6 @@ def unary_for_json(handlers: Mapping[str, UnaryHandler], now: Callable[[], float
 
 
 def streams_for_json(openers: Mapping[str, StreamOpen], now: Callable[[], float]) -> dict[str, StreamOpen]:
-    """Adapts stream handlers to the JSON gateway."""
     return {path: _stream(opener, now) for path, opener in openers.items()}
 
 

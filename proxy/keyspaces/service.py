@@ -106,12 +106,10 @@ class KeyspaceService:
 
     @property
     def is_used(self) -> bool:
-        """Whether any tenant has a keyspace."""
         return bool(self._owners)
 
     @property
     def is_serving(self) -> bool:
-        """Whether any cluster responds."""
         return any(cluster.error == "" for cluster in self._clusters.values())
 
     def apply(self, file: NamespacesFile) -> None:
@@ -205,7 +203,6 @@ class KeyspaceService:
                 keyspace.backend.stop(errors.STOPPED)
 
     def metrics(self) -> MetricValues:
-        """Totals of all keyspaces, and the state of each cluster."""
         if not self.is_used:
             return dict(self._counts)
         base: MetricValues = {
@@ -251,7 +248,6 @@ class KeyspaceService:
         return handle
 
     def stream(self, path: str, default: StreamOpen) -> StreamOpen:
-        """Like `unary`."""
 
         def open_stream(stream: ServerStream, head: Head) -> StreamHandler | None:
             keyspace = self._find(stream.connection, head) if self._owners else None

@@ -46,13 +46,11 @@ class EndpointSurvey:
         self._on_change = on_change
         self._ids: dict[Endpoint, int] = {}
         self.groups: dict[int, tuple[Endpoint, ...]] = {}
-        """See `group_by_cluster`."""
         self.has_run = len(self._endpoints) < 2
         self.is_complete = self.has_run
         """Whether no endpoint can belong to an unknown cluster."""
 
     async def run(self) -> None:
-        """Runs until cancelled."""
         if self.is_complete:
             return
         muted = Logger((), Level.FATAL, LogFormat.JSON)  # the clusters' own connections log the same errors

@@ -56,7 +56,6 @@ class KeyspaceTransport:
         self.streams: dict[_StreamObserver, ClientStream] = {}
 
     def connect(self, cluster: Cluster, route: Route) -> None:
-        """Sends further calls to this copy."""
         self.cluster, self.paths = cluster, _Paths(keyspaces.path_prefix(route.id, route.epoch))
 
     def disconnect(self) -> None:

@@ -50,8 +50,6 @@ _TRANSPORT_CODES: Final = frozenset((Code.OK, Code.CANCELLED, Code.UNAVAILABLE, 
 
 
 class KeepAliveStream:
-    """One client's LeaseKeepAlive stream."""
-
     def __init__(self, shared: _SharedUpstream, stream: ServerStream, stream_number: int) -> None:
         self._shared = shared
         self._stream = stream
@@ -109,7 +107,6 @@ class KeepAliveStream:
         self._send_responses()
 
     def end(self, code: int, text: str) -> None:
-        """Closes the stream."""
         if not self._is_closed:
             self.on_cancel(None)
             self._stream.end(code, text)
@@ -149,13 +146,11 @@ class _SharedUpstream:
         return not self.clients and self.renewals.is_idle
 
     def add_client(self, client: KeepAliveStream, stream_number: int) -> None:
-        """A client's stream was opened."""
         self.clients[stream_number] = client
         if self._requires_leader:
             self.schedule_flush()
 
     def remove_client(self, stream_number: int, pending_leases: list[int]) -> None:
-        """A client's stream was closed."""
         self.clients.pop(stream_number, None)
         self.renewals.remove_stream(stream_number, pending_leases)
         if self.is_idle:
@@ -168,7 +163,6 @@ class _SharedUpstream:
             self.service.call_soon(self._flush)
 
     def close(self) -> None:
-        """Closes the upstream stream and cancels the timers."""
         self.service.remove_upstream(self)
         stream, self._stream = self._stream, None
         if stream is not None:
@@ -198,7 +192,6 @@ class _SharedUpstream:
         self._arm_timer()
 
     def _arm_timer(self) -> None:
-        """Schedules `_tick` for the next deadline."""
         due_at = self.renewals.due_at
         sent_at = self.renewals.oldest_sent_at
         if sent_at is not None and (due_at is None or sent_at + STALL_TIMEOUT_S < due_at):
@@ -274,8 +267,6 @@ class _SharedUpstream:
 
 
 class _ResponseHandler:
-    """The response handler of one upstream stream."""
-
     def __init__(self, shared: _SharedUpstream) -> None:
         self._shared = shared
         self.stream: ClientStream | None = None
@@ -312,35 +303,29 @@ class KeepAliveService:
         self.call_later = call_later
         self.terms = TermTracker()
         self.waiting = 0
-        """The number of pending keep-alives."""
         self._callers = callers
         self._upstreams: dict[Fields, _SharedUpstream] = {}
         self._last_stream_number = 0
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The LeaseRevoke handler."""
         return calls.pass_through(self._revoke, self._callers, (LEASE_REVOKE,))
 
     def streams(self) -> dict[str, StreamOpen]:
-        """The LeaseKeepAlive handler."""
         return {KEEP_ALIVE: self._open}
 
     def discard_lease(self, lease_id: int) -> None:
-        """The lease has been revoked."""
         for shared in self._upstreams.values():
             shared.renewals.discard(lease_id)
             if shared.renewals.has_queued:
                 shared.schedule_flush()
 
     def stop(self, status: Status) -> None:
-        """Closes all streams with this status."""
         for shared in list(self._upstreams.values()):
             for client in list(shared.clients.values()):
                 client.end(*status)
             shared.close()
 
     def remove_upstream(self, shared: _SharedUpstream) -> None:
-        """The source is closed."""
         if self._upstreams.get(shared.metadata) is shared:
             del self._upstreams[shared.metadata]
 

@@ -70,9 +70,7 @@ class _Lease:
         self.needs_renewal = False
         """Whether there was such a request since the last renewal."""
         self.sent_at: float | None = None
-        """When the renewal in flight was sent."""
         self.due_at = 0.0
-        """Time of the next check."""
         self.heap_at = -1.0
         """The time of the valid heap entry; -1 if there is none."""
 
@@ -97,26 +95,21 @@ class Renewals:
         self._window = MAX_IN_FLIGHT
         self._heap: list[tuple[float, int]] = []
         self.renewals = 0
-        """The number of renewals sent."""
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is in flight, tracked or owed."""
         return not self._leases and not self._in_flight
 
     @property
     def has_queued(self) -> bool:
-        """Whether `take_due` may return renewals."""
         return bool(self._queue) and len(self._in_flight) < self._window
 
     @property
     def needs_stream(self) -> bool:
-        """Whether the upstream stream is needed now."""
         return bool(self._queue or self._in_flight)
 
     @property
     def oldest_sent_at(self) -> float | None:
-        """When the oldest renewal in flight was sent."""
         return self._in_flight[0][1].sent_at if self._in_flight else None
 
     @property
@@ -275,7 +268,6 @@ class Renewals:
                 del self._leases[lease_id]
 
     def _drop_if_unneeded(self, lease_id: int, lease: _Lease) -> None:
-        """Drops a lease that has no waiting request and is owed no renewal."""
         if lease.waiting or lease.needs_renewal or lease.sent_at is not None:
             return
         self._queue.pop(lease_id, None)

@@ -36,7 +36,6 @@ def prefix_delete_range(namespace: Namespace, request: DeleteRangeRequest) -> No
 
 
 def prefix_txn(namespace: Namespace, request: TxnRequest) -> None:
-    """Prefixes the comparisons and both branches, recursively."""
     for compare in request.compare:
         compare.key, compare.range_end = namespace.interval(compare.key, compare.range_end)
     _prefix_branch(namespace, request.success)
@@ -73,7 +72,6 @@ def strip_range(namespace: Namespace, response: RangeResponse) -> None:
 
 
 def strip_range_stream(namespace: Namespace, response: RangeStreamResponse) -> None:
-    """One message of the stream."""
     if response.HasField("range_response"):
         strip_kvs(namespace, response.range_response.kvs)
 
@@ -105,7 +103,6 @@ def _strip_operation(namespace: Namespace, operation: ResponseOp) -> None:
 
 
 def may_return_keys(request: TxnRequest) -> bool:
-    """Whether the reply to a transaction may name a key."""
     for branch in (request.success, request.failure):
         for operation in branch:
             match operation.WhichOneof("request"):

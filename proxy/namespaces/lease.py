@@ -5,7 +5,6 @@ from kvorum.proxy.namespaces.namespace import Namespace
 
 
 def strip_time_to_live(namespace: Namespace, response: LeaseTimeToLiveResponse) -> None:
-    """Keeps only the attached keys that are in the namespace."""
     response.keys[:] = _keys_inside(namespace, response)
 
 

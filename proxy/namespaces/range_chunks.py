@@ -25,7 +25,6 @@ class RangeChunks:
         self._buffer = bytearray()
 
     def feed(self, data: bytes | memoryview) -> None:
-        """The next bytes of the reply."""
         self._buffer += data
         if len(self._buffer) >= PIECE_BYTES:
             self._emit_piece(
@@ -33,7 +32,6 @@ class RangeChunks:
             )
 
     def finish(self) -> list[bytes]:
-        """The reply for the caller."""
         self._emit_piece(len(self._buffer))
         return self._pieces
 

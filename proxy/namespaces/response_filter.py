@@ -57,7 +57,6 @@ class ResponseFilter:
         """The call finished with this gRPC code; CANCELLED if the client left."""
 
     def filter_unary(self, code: int, text: str, message: bytes) -> tuple[int, str, bytes]:
-        """Filters the outcome of a unary call."""
         if not code:
             try:
                 message = self.reply(message)

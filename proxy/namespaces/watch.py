@@ -6,7 +6,6 @@ from kvorum.proxy.namespaces.namespace import Namespace
 
 
 def strip_watch(namespace: Namespace, response: WatchResponse) -> None:
-    """Strips each event's key, including that of `prev_kv`."""
     events = response.events
     if events:
         strip_kvs(namespace, [event.kv for event in events])

@@ -33,8 +33,6 @@ EARLY_CHECKS: Final = 200
 
 @dataclass(slots=True)
 class Lease:
-    """One counted lease."""
-
     id: int
     check_at: float = math.inf
     is_confirmed: bool = False
@@ -118,7 +116,6 @@ class TenantLeases:
         self._publish()
 
     def due_for_check(self) -> list[Lease]:
-        """The leases to query in this round."""
         now, leases = self._now(), self._leases.values()
         due = [lease for lease in leases if lease.check_at <= now]
         if (rejections := self._rejections.total()) != self._rejections_seen:
@@ -150,7 +147,6 @@ class LeaseChecks:
         self._timer = call_later(POLL_INTERVAL_S, self._poll)
 
     def close(self) -> None:
-        """Stops polling."""
         self._timer.cancel()
         self._queue.clear()
 

@@ -31,7 +31,6 @@ class TokenBucket:
         self._refilled_at = now
 
     def set_rate(self, rate: float) -> None:
-        """Changes the rate, keeping existing tokens up to the new capacity."""
         self.rate = rate
         self.capacity = max(rate, 1.0)
         self._tokens = min(self._tokens, self.capacity)
@@ -105,7 +104,6 @@ class Pacer:
         return False
 
     def cancel(self, client: object) -> None:
-        """Drops the client's waiting request, if any."""
         self._waiting.pop(client, None)
 
     def _arm_timer(self, call_later: CallLater) -> None:

@@ -96,11 +96,9 @@ class TenantService:
         self._apply(file)
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """Handlers by path."""
         return {AUTHENTICATE: self._authenticate}
 
     def streams(self) -> dict[str, StreamOpen]:
-        """The service has no stream of its own."""
         return {}
 
     def reload(self) -> None:
@@ -116,7 +114,6 @@ class TenantService:
         self._logger.info("reloaded the namespaces file", path=self._path, tenants=len(file.tenants))
 
     def stop(self) -> None:
-        """Shut down the service."""
         for tenant in self._tenants.all:
             tenant.fail_waiting(errors.STOPPED)
         self._lease_checks.close()

@@ -21,8 +21,6 @@ _TAG_BYTES: Final = 8
 
 
 class Field(IntEnum):
-    """The counters of one worker in a row."""
-
     REQUESTS = 0
     WATCHES = 1
     LEASES = 2
@@ -125,7 +123,6 @@ class SharedUsage:
         os.close(self._fd)
 
     def row(self, name: str) -> SharedRow:
-        """Finds or claims the tenant's row."""
         tag = (
             int.from_bytes(
                 hashlib.sha256(name.encode("utf-8", "surrogatepass")).digest()[:_TAG_BYTES], "little", signed=True

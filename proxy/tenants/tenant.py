@@ -95,7 +95,6 @@ _GROWTH: Final[dict[str, Callable[[Usage, Any], Growth]]] = {
     paths.CAMPAIGN: _growth_of_campaign,
     paths.PROCLAIM: _growth_of_proclaim,
 }
-"""Computes the storage growth of a write, by gRPC path."""
 
 _METERED: Final[dict[str, tuple[Any, Callable[[Any], bool]]]] = {
     paths.RANGE: (RangeRequest, lambda request: not request.count_only),
@@ -180,7 +179,6 @@ class Tenant:
         self.update(entry)
 
     def update(self, entry: TenantEntry) -> None:
-        """Applies a new configuration."""
         assert entry.name == self.name
         self.limits = entry.limits
         self.write_rate.set_limit(entry.limits.write_bytes_per_second)
@@ -321,12 +319,10 @@ class Tenant:
         self._usage_row.add_watches(1)
 
     def close_watches(self, count: int) -> None:
-        """Deducts closed watches."""
         self.watches -= count
         self._usage_row.add_watches(-count)
 
     def end_streams(self, status: Status) -> None:
-        """Closes all of the tenant's streams."""
         for end in list(self.streams.values()):
             end(status)
 
@@ -370,14 +366,11 @@ class Tenant:
             self._refreshed = None
 
     def fail_waiting(self, status: Status) -> None:
-        """Fails waiting calls when the tenant is removed or the proxy stops."""
         for retry in self.take_waiting():
             retry(status)
 
 
 class ReadMeter(ResponseFilter):
-    """A response filter that only charges the read rate."""
-
     __slots__ = ("_rate",)
 
     def __init__(self, rate: ByteRate) -> None:
@@ -389,8 +382,6 @@ class ReadMeter(ResponseFilter):
 
 
 class LeaseFilter(ResponseFilter):
-    """A response filter that reports the status code of a lease grant or revoke."""
-
     __slots__ = ("_on_end",)
 
     def __init__(self, namespace: Namespace, on_end: Callable[[int], None]) -> None:
@@ -402,8 +393,6 @@ class LeaseFilter(ResponseFilter):
 
 
 class UsageFilter(ResponseFilter):
-    """The response filter for a write that counts against a storage limit."""
-
     __slots__ = ("_growth", "_now", "_revision", "_usage")
 
     def __init__(

@@ -11,8 +11,6 @@ from kvorum.proxy.tenants.tenant import Tenant
 
 
 class Tenants:
-    """One worker's registry of tenants and their usage."""
-
     def __init__(self, now: Callable[[], float], shared_usage: SharedUsage | None = None) -> None:
         """`shared_usage` holds the other workers' usage; None with a single worker."""
         self._now = now
@@ -56,12 +54,10 @@ class Tenants:
 
     @property
     def has_user_tenants(self) -> bool:
-        """Whether any tenant is identified by user."""
         return bool(self._by_user)
 
     @property
     def users(self) -> Iterable[str]:
-        """The users that the file names."""
         return self._by_user.keys()
 
     def for_user(self, user: str) -> Tenant | None:

@@ -35,7 +35,6 @@ UNLISTED_USER: Final = ""
 """Stands for any user that the file does not list."""
 
 MAX_CHECKS: Final = 256
-"""Maximum concurrent token checks."""
 
 MAX_WAITING_BYTES: Final = 16 << 20
 WAITING_OVERHEAD_BYTES: Final = 1024
@@ -78,7 +77,6 @@ class Tokens:
         self._waiting_bytes = 0
 
     def remember(self, token: str, user: str) -> None:
-        """Records a token that the cluster issued to the user."""
         self._users[token] = user
         self._users.move_to_end(token)
         if len(self._users) > MAX_TOKENS:
@@ -125,11 +123,9 @@ class Tokens:
         return True
 
     def call(self, path: str, request: Any, done: Callable[[int, str, bytes], None], metadata: Fields) -> None:
-        """Makes a call with the token being checked."""
         self._upstream.call(path, request.SerializeToString(), done, metadata, CHECK_TIMEOUT_S)
 
     def end_check(self, token: str, status: Status | None) -> None:
-        """Completes a check, with an error status if it failed."""
         waiting = self._checks.pop(token)
         self._waiting_bytes -= sum([size_bytes for _, size_bytes in waiting])
         for retry, _ in waiting:

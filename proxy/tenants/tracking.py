@@ -102,7 +102,6 @@ class UsageTracker:
             retry(None)
 
     def close(self) -> None:
-        """Stop tracking."""
         self._closed = True
         for usage_watch in self._by_tenant.values():
             for retry in usage_watch.stop():
@@ -122,7 +121,6 @@ class UsageTracker:
 
     @property
     def ready(self) -> bool:
-        """Whether the usage of every limited tenant is known."""
         return all(usage_watch.usage.revision is not None for usage_watch in self._by_tenant.values())
 
     # Used by `UsageWatch`.
@@ -148,7 +146,6 @@ class UsageTracker:
         self._upstream.call(path, message, on_done, token or (), CALL_TIMEOUT_S)
 
     def send(self, request: WatchRequest) -> None:
-        """Send on the shared stream, opening it if necessary."""
         if self._closed or self._reopening is not None:
             return
         if self._stream is None:
@@ -191,7 +188,6 @@ class UsageTracker:
             self.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=response.watch_id)))
 
     def on_stream_end(self) -> None:
-        """Schedule a replacement for the lost stream."""
         self._stream = self._resuming = None
         for usage_watch in self._by_watch_id.values():
             usage_watch.usage.is_watched = False
@@ -277,7 +273,6 @@ class UsageWatch:
         self._target: int | None = None
 
     def stop(self) -> list[Retry]:
-        """Stop tracking the tenant and return its waiting calls."""
         self._stopped = True
         if self.usage.is_watched:
             self._tracker.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=self.watch_id)))
@@ -288,7 +283,6 @@ class UsageWatch:
     # Reading.
 
     def start_listing(self) -> None:
-        """Read the namespace from its beginning, then watch it."""
         if not self._stopped:
             self.usage.begin_listing()
             self._request_page(self._range[0], 0, FIRST_PAGE_KEYS)
@@ -421,7 +415,6 @@ class UsageWatch:
             self._end_refresh(is_current=True)
 
     def _await_target(self) -> None:
-        """Request progress until the target revision is reached."""
         refreshing = self._refreshing
         self._check_refresh()
         if self._refreshing is not None and self._refreshing is refreshing:
@@ -443,8 +436,6 @@ class UsageWatch:
 
 
 class _StreamHandler:
-    """The response handler of the shared watch stream."""
-
     def __init__(self, tracker: UsageTracker) -> None:
         self._tracker: UsageTracker | None = tracker
 

@@ -59,12 +59,10 @@ class Usage:
         self.bytes = 0
         """Bytes known to be stored."""
         self.reserved_keys = 0
-        """Reserved for writes in flight."""
         self.reserved_bytes = 0
 
     @property
     def keys(self) -> int:
-        """The number of keys known to be stored."""
         return len(self._sizes)
 
     def size_of(self, key: bytes) -> int:
@@ -78,7 +76,6 @@ class Usage:
         self._listing = {}
 
     def on_page(self, kvs: Iterable[KeyValue]) -> None:
-        """Adds one page of the listing."""
         assert self._listing is not None
         prefix_bytes = self._prefix_bytes
         for kv in kvs:
@@ -86,7 +83,6 @@ class Usage:
             self._listing[key] = len(key) - prefix_bytes + len(kv.value)
 
     def end_listing(self, revision: int) -> None:
-        """Completes the listing at this revision."""
         assert self._listing is not None
         self._sizes, self._listing = self._listing, None
         self.bytes = sum(self._sizes.values())
@@ -98,7 +94,6 @@ class Usage:
         self._release_through(revision)
 
     def mark_unknown(self) -> None:
-        """Marks the usage as unknown until the next listing."""
         self.revision = None
         self.is_watched = False
         self._listing = None
@@ -144,7 +139,6 @@ class Usage:
         return self._acknowledged[0][0] if self._acknowledged else None
 
     def growth_of_put(self, request: PutRequest) -> Growth:
-        """The growth of a put with a full key."""
         growth = Growth()
         self._add_put(growth, request)
         return growth
@@ -203,7 +197,6 @@ class Usage:
         return None
 
     def reserve(self, growth: Growth) -> None:
-        """Reserves space for a write that is being sent."""
         for key, size in growth.sizes.items():
             known_size = self._sizes.get(key, 0)
             reservation = self._reserved.get(key)
@@ -242,7 +235,6 @@ class Usage:
             heapq.heappush(self._acknowledged, (revision, self._sequence, growth))
 
     def on_unknown(self, growth: Growth, now: float) -> None:
-        """Records that the write's outcome is unknown."""
         self._sequence += 1
         heapq.heappush(self._unknown, (now + UNKNOWN_OUTCOME_S, self._sequence, growth))
 

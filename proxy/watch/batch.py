@@ -20,8 +20,6 @@ _BATCH_BYTES: Final = 400  # object overhead of a batch, excluding events
 
 
 class ReplyKind(Enum):
-    """The kind of an upstream WatchResponse."""
-
     CREATED = auto()
     REJECTED = auto()
     """Both created and canceled: the create was rejected."""

@@ -21,16 +21,12 @@ if TYPE_CHECKING:
 
 
 class Wire(ReplyStream, Protocol):
-    """The transport stream interface that cohorts need."""
-
     def try_send_framed(self, framed: bytes, messages: int, /) -> bool:
         """Sends framed messages if the stream is writable; returns whether it did."""
         ...
 
 
 class CohortMember(Protocol):
-    """The client stream interface that cohorts need."""
-
     wire: Wire
     watches: dict[bytes, Cohort | None]
     """Cohorts by ID field. None if the create is pending or a compaction canceled the watch."""
@@ -108,8 +104,6 @@ def without(ids: Ids, skipped: Ids) -> Ids | None:
 
 
 class CohortPhase(Enum):
-    """A cohort's state relative to its group."""
-
     LIVE = auto()
     """In sync with the group: receives events as they arrive."""
     FUTURE = auto()
@@ -131,9 +125,7 @@ class Cohort:
         self.next = next_revision
         self.members: dict[CohortMember, Ids] = {}
         self.size = 0
-        """The number of watches."""
         self.upstream: UpstreamWatch | None = None
-        """The upstream watch used while catching up."""
 
     def add(self, stream: CohortMember, ids: Ids) -> None:
         """Adds a stream's watches that are at this cohort's revision."""
@@ -165,7 +157,6 @@ class Cohort:
         self.size -= 1
 
     def remove_stream(self, stream: CohortMember) -> int:
-        """Removes a closed stream and returns its number of watches."""
         ids = self.members.pop(stream, None)
         if ids is None:
             return 0
@@ -174,7 +165,6 @@ class Cohort:
         return count
 
     def remove_watches(self, stream: CohortMember, skipped: Ids) -> None:
-        """Removes watches that move to another cohort."""
         existing = self.members[stream]
         self.size -= count_of(skipped)
         if isinstance(existing, bytes) or len(existing.fields) == count_of(skipped):

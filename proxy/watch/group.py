@@ -29,8 +29,6 @@ _STALE_STARTS: Final = 64
 
 
 class GroupOwner(Protocol):
-    """The session interface that groups need."""
-
     def open_live(self, acquire_group: Group, *, exact: bool) -> UpstreamWatch:
         """Creates the group's upstream watch, from its position on."""
         ...
@@ -160,21 +158,18 @@ class Group:
         self._assign_cohort(stream, ids, self.position + 1)
 
     def discard(self, cohort: Cohort, stream: CohortMember, id_field: bytes) -> None:
-        """Removes a canceled watch."""
         cohort.discard(stream, id_field)
         self.remove_progress_watch(stream, id_field)
         self.drop_if_empty(cohort)
         self.release_users(1)
 
     def remove_stream(self, cohort: Cohort, stream: CohortMember) -> None:
-        """Removes a closed stream from a cohort."""
         count = cohort.remove_stream(stream)
         self.progress_watches.pop(stream, None)
         self.drop_if_empty(cohort)
         self.release_users(count)
 
     def drop_if_empty(self, cohort: Cohort) -> None:
-        """Drops a cohort if it is empty."""
         if cohort.size:
             return
         if cohort.phase is CohortPhase.FUTURE:
@@ -210,7 +205,6 @@ class Group:
     # Event buffer.
 
     def hold(self) -> None:
-        """Requests that new events be buffered."""
         self.holds += 1
 
     def release(self) -> None:
@@ -243,7 +237,6 @@ class Group:
     # Upstream responses.
 
     def on_events(self, message: WatchResponse) -> None:
-        """Events of the group's own upstream watch."""
         spec = self.spec
         whole = batch_of(message, spec.namespace, fragment=spec.flags & FRAGMENT != 0)
         previous_position = self.position
@@ -290,7 +283,6 @@ class Group:
             stream.park(self, skipped, max(cohort.next, batch.first))
 
     def _promote(self) -> None:
-        """Makes cohorts live if they start at the next revision."""
         if self.future:
             for _, cohort in self._take_future(self.position + 1):
                 self.live.merge(cohort)
@@ -314,7 +306,6 @@ class Group:
     # Cohorts that catch up.
 
     def on_behind_events(self, cohort: Cohort, message: WatchResponse) -> None:
-        """Events of a cohort's own upstream watch."""
         spec = self.spec
         batch = batch_of(message, spec.namespace, fragment=spec.flags & FRAGMENT != 0).since(cohort.next)
         if batch is not None:
@@ -367,7 +358,6 @@ class Group:
             self.upstream = self.owner.open_live(self, exact=True)
 
     def on_behind_canceled(self, cohort: Cohort, reply: WatchResponse) -> None:
-        """Like `on_canceled`, for a lagging cohort."""
         cohort.upstream = None
         if 0 < reply.compact_revision <= cohort.next:
             cohort.upstream = self.owner.open_behind(cohort)

@@ -18,8 +18,6 @@ from kvorum.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 
 
 class WatchCaller(Protocol):
-    """The caller interface that the Watch service needs."""
-
     @property
     def metadata(self) -> Fields: ...
 
@@ -48,15 +46,12 @@ class WatchService:
         self._namespaces: dict[bytes, Namespace] = {}
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The service has no unary method."""
         return {}
 
     def streams(self) -> dict[str, StreamOpen]:
-        """Handlers of streams by path."""
         return {WATCH: self.open}
 
     def open(self, wire: Any, head: Head) -> StreamHandler | None:
-        """Opens a client's Watch stream."""
         try:
             caller = self._resolve(wire.connection, head)
         except ApiError as error:
@@ -81,14 +76,12 @@ class WatchService:
         return namespace
 
     def on_stream_closed(self, stream: WatchStream, session: WatchSession) -> None:
-        """Removes a closed stream, and its session if it was the last."""
         session.remove(stream)
         if not session.streams:
             session.close()
             del self._sessions[session.metadata]
 
     def stop(self, status: Status) -> None:
-        """Closes all streams at shutdown."""
         for session in list(self._sessions.values()):
             for stream in list(session.streams):
                 stream.end(Code(status.code), status.message)
@@ -102,7 +95,6 @@ class WatchService:
 
     @property
     def upstream_watches(self) -> int:
-        """The number of upstream watches."""
         return sum(session.upstream_watches for session in self._sessions.values())
 
     def metrics(self) -> dict[str, int]:

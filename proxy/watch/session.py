@@ -84,8 +84,6 @@ Range = tuple[bytes, bytes]
 
 
 class WatchUpstream(UnaryTransport, Protocol):
-    """The upstream interface that watch sessions need."""
-
     def open(self, path: str, handler: CallHandler, metadata: Fields, /) -> UpstreamStream: ...
 
 
@@ -107,14 +105,11 @@ class SessionContext:
         self.buffered_bytes = 0
         self.max_buffered_bytes = MAX_TOTAL_BUFFER_BYTES
         self.watches = 0
-        """The number of client watches."""
         self.events_coalesced = 0
         """Events delivered to clients without another copy from the member."""
 
 
 class RequestKind(Enum):
-    """The kind of a queued watch request."""
-
     CREATE = auto()
     CANCEL = auto()
     REJECT = auto()
@@ -168,7 +163,6 @@ class WatchSession:
         self._waiting: dict[WatchStream, tuple[float, int]] = {}
         """Streams that await progress: (deadline, progress requests already sent on the live stream)."""
         self._progress_revision = 0
-        """The greatest revision of a progress reply."""
         self._min_revision = 0
         """A revision that the cluster had reached before the current checks were sent."""
         self._progress_backoff_s = PROGRESS_MIN_S
@@ -194,19 +188,16 @@ class WatchSession:
         self._reopen(self._live)
 
     def enqueue(self, request: QueuedRequest) -> None:
-        """Queues a request."""
         self._requests.append(request)
         if not self._is_scheduled and not self._batch:
             self._is_scheduled = True
             self._shared.call_soon(self._next_batch)
 
     def remove(self, stream: WatchStream) -> None:
-        """Removes a closed stream."""
         self.streams.pop(stream, None)
         self._waiting.pop(stream, None)
 
     def close(self) -> None:
-        """Closes the session after its last stream."""
         self._closed = True
         self._live.dispose()
         self._behind.dispose()
@@ -220,7 +211,6 @@ class WatchSession:
 
     @property
     def upstream_watches(self) -> int:
-        """The number of upstream watches."""
         return len(self._live.watches) + len(self._behind.watches)
 
     # Batched creates and cancels.
@@ -359,7 +349,6 @@ class WatchSession:
     # Progress.
 
     def _await_progress(self, stream: WatchStream) -> None:
-        """Handles a client's progress request."""
         if len(stream.watches) > len(stream.pending_creates):  # no response without an established watch (WP7)
             self._waiting[stream] = (self._shared.now() + PROGRESS_TIMEOUT_S, self._live.progress_requests)
             if not self._live.is_progress_pending or "progress" not in self._timers:
@@ -479,7 +468,6 @@ class WatchSession:
             stream.end(code, text)
 
     def _set_timer(self, name: str, delay_s: float, callback: Callable[[], None]) -> None:
-        """Sets or replaces a named timer."""
         self._cancel_timer(name)
 
         def fire() -> None:

@@ -39,8 +39,6 @@ MAX_PENDING_BYTES: Final = 1 << 20
 
 
 class WatchStream:
-    """The transport handler for one client's Watch call."""
-
     __slots__ = (
         "__weakref__",
         "_delayed",
@@ -134,7 +132,6 @@ class WatchStream:
         """The client sends no more requests, but its watches continue (W20)."""
 
     def on_cancel(self, reason: CancelReason | None) -> None:
-        """The client canceled the stream or disconnected."""
         self._close()
 
     def on_writable(self) -> None:
@@ -207,7 +204,6 @@ class WatchStream:
         return None
 
     def _deduct_watches(self, watches: int = 1) -> None:
-        """Deducts closed watches."""
         self._service.shared.watches -= watches
         if self._tenant is not None:
             self._tenant.close_watches(watches)
@@ -257,7 +253,6 @@ class WatchStream:
         return is_at_limit or bool(self._delayed) or not self.wire.writable
 
     def complete_request(self, size_bytes: int) -> None:
-        """Marks a pending request as completed."""
         self._pending -= 1
         self._pending_bytes -= size_bytes
         if not self._reading:
@@ -315,7 +310,6 @@ class WatchStream:
         )
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
-        """Cancels a watch because a member canceled its upstream watch."""
         header = header_field(reply.header) if reply.HasField("header") else b""
         self._deduct_watches()
         if reply.compact_revision:
@@ -339,7 +333,6 @@ class WatchStream:
     # Closing.
 
     def end(self, code: int, text: str) -> None:
-        """Closes the stream with a status."""
         if not self.is_closed:
             self._close()
             self.wire.end(code, text)
@@ -366,5 +359,4 @@ class WatchStream:
         self._service.on_stream_closed(self, self._session)
 
     def _count_compacted(self) -> int:
-        """The number of watches canceled by a compaction."""
         return sum(cohort is None for cohort in self.watches.values()) - len(self.pending_creates)

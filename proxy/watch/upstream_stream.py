@@ -64,8 +64,6 @@ class UpstreamWatch:
 
 
 class UpstreamStream(Protocol):
-    """The interface needed from the transport's client stream."""
-
     @property
     def writable(self) -> bool: ...
 
@@ -106,7 +104,6 @@ class UpstreamWatchStream:
         self.watches: dict[UpstreamWatch, None] = {}
         """All wanted watches, including those not created yet."""
         self.progress_requests = 0
-        """Progress requests sent on this stream."""
         self._first_open_request = 0
         """The oldest pending progress request; 0 if there is none."""
 
@@ -116,11 +113,9 @@ class UpstreamWatchStream:
 
     @property
     def is_progress_pending(self) -> bool:
-        """Whether a progress request is pending."""
         return self._first_open_request > 0
 
     def open(self) -> None:
-        """Opens the stream and creates all watches on it."""
         assert self._stream is None
         self._next_watch_id = 1
         self._queue.clear()
@@ -147,14 +142,12 @@ class UpstreamWatchStream:
         del self._owner, self._open_stream
 
     def create(self, watch: UpstreamWatch) -> None:
-        """Creates a watch at its current revision."""
         self.watches[watch] = None
         if self._stream is not None:
             self._queue.append(watch)
             self._flush_queue()
 
     def cancel(self, watch: UpstreamWatch) -> None:
-        """Cancels a watch."""
         if watch.closed:
             return
         self._remove(watch)
@@ -182,7 +175,6 @@ class UpstreamWatchStream:
         self._flush_queue()
 
     def _flush_queue(self) -> None:
-        """Sends queued requests while the stream is writable."""
         stream, queue = self._stream, self._queue
         while queue and stream is not None and stream.writable:
             parts: list[bytes] = []
@@ -289,7 +281,6 @@ class UpstreamWatchStream:
         self._owner.on_upstream_progress(self, covered, revision, header)
 
     def _on_canceled(self, watch: UpstreamWatch, reply: WatchResponse) -> None:
-        """Handles a watch that the member canceled or rejected."""
         if watch.closed:
             return
         if any(reply.cancel_reason.endswith(error.message) for error in LOGIN_ERRORS):

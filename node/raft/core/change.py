@@ -20,8 +20,6 @@ _STATE_HEAD: Final = struct.Struct("<BBHHHH")
 
 
 class ChangeType(IntEnum):
-    """The kind of change to one member."""
-
     ADD_VOTER = 0
     REMOVE = 1
     UPDATE = 2  # a no-op for Raft; the application interprets the context
@@ -57,17 +55,14 @@ class ConfChange:
 
     @property
     def leaves_joint(self) -> bool:
-        """Whether this ends a joint configuration instead of starting one."""
         return self.transition is Transition.AUTO and not self.changes
 
     @property
     def enters_joint(self) -> bool:
-        """Whether this needs a joint configuration."""
         return self.transition is not Transition.AUTO or len(self.changes) > 1
 
     @property
     def auto_leave(self) -> bool:
-        """Whether the joint configuration is left automatically."""
         return self.transition is not Transition.JOINT_EXPLICIT
 
     def describe(self, *, single: bool) -> str:
@@ -79,7 +74,6 @@ class ConfChange:
 
 
 def encode_change(change: ConfChange) -> bytes:
-    """The data of an entry that holds the change."""
     if change == ConfChange():
         return b""
     parts = [_CHANGE_HEAD.pack(FORMAT_VERSION, change.transition, len(change.changes))]
@@ -106,7 +100,6 @@ def decode_change(data: bytes) -> ConfChange:
 
 
 def encode_conf_state(state: ConfState) -> bytes:
-    """The bytes for a snapshot's record."""
     sets = (state.voters, state.voters_outgoing, state.learners, state.learners_next)
     ids = [member for members in sets for member in members]
     head = _STATE_HEAD.pack(FORMAT_VERSION, state.auto_leave, *map(len, sets))

@@ -47,7 +47,6 @@ class Configuration:
         )
 
     def conf_state(self) -> ConfState:
-        """The form stored in snapshots."""
         return ConfState(
             tuple(sorted(self.incoming)),
             tuple(sorted(self.outgoing)),
@@ -80,7 +79,6 @@ class TrackedMembers:
         return TrackedMembers(self.configuration.copy(), {member: pr.copy() for member, pr in self.progress.items()})
 
     def check(self) -> None:
-        """Asserts the configuration's invariants."""
         conf, progress = self.configuration, self.progress
         members = conf.incoming | conf.outgoing | conf.learners
         assert members == progress.keys(), f"progress of {sorted(progress)} for {conf}"
@@ -167,7 +165,6 @@ def restore(state: ConfState, make_progress: MakeProgress) -> TrackedMembers:
 
 
 def normal_form(state: ConfState) -> ConfState:
-    """The same configuration with its ids in order."""
     return ConfState(
         tuple(sorted(state.voters)),
         tuple(sorted(state.voters_outgoing)),

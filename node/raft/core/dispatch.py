@@ -24,7 +24,6 @@ _FROM_LEADER: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, Message
 
 
 def tick(raft: Raft) -> None:
-    """Advances the logical clock by one tick."""
     if raft.role is Role.LEADER:
         leader.tick(raft)
         return
@@ -87,7 +86,6 @@ def _step_term(raft: Raft, message: Message) -> bool:
 
 
 def _on_storage_appended(raft: Raft, message: Message) -> None:
-    """Marks the contents of a STORAGE_APPEND_RESP as stable."""
     if message.index:
         raft.raft_log.stable_to(message.index, message.log_term)
     if message.snapshot is not None:
@@ -125,7 +123,6 @@ def _applied_to(raft: Raft, index: int, size_bytes: int) -> None:
 
 
 def _step_candidate(raft: Raft, message: Message) -> None:
-    """A candidate becomes a follower on hearing from a leader of its term."""
     if message.type in _FROM_LEADER:
         raft.become_follower(message.term, message.sender)
         follower.step(raft, message)

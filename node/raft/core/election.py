@@ -27,8 +27,6 @@ _SCAN_BYTES: Final = 1 << 20
 
 
 class Campaign(IntEnum):
-    """The type of an election campaign."""
-
     PRE_ELECTION = 0
     ELECTION = 1
     TRANSFER = 2

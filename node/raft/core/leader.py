@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
 
 def assume_leadership(raft: Raft) -> None:
-    """Becomes leader after winning an election, and appends an empty entry."""
     raft.become_leader()
     accepted = append(raft, [(0, 0, EntryType.NORMAL, b"")])
     assert accepted, "an empty entry weighs nothing"

@@ -130,7 +130,6 @@ class RaftLog:
         return 0, 0
 
     def commit_to(self, index: int) -> None:
-        """Everything up to `index` is committed."""
         if index > self.committed:
             assert index <= self.last_index(), (
                 f"entry {index} is committed, but the log ends at {self.last_index()}: was it damaged, cut or lost?"
@@ -148,7 +147,6 @@ class RaftLog:
         return False
 
     def appliable_index(self, *, allow_unstable: bool) -> int:
-        """The highest index that may be applied."""
         return self.committed if allow_unstable else min(self.committed, self.unstable.offset - 1)
 
     def has_next_committed(self, *, allow_unstable: bool) -> bool:
@@ -158,7 +156,6 @@ class RaftLog:
         return self.applying < self.appliable_index(allow_unstable=allow_unstable)
 
     def next_committed(self, *, allow_unstable: bool) -> list[Entry]:
-        """The next entries to apply."""
         last = self.appliable_index(allow_unstable=allow_unstable)
         if last <= self.applying or self._paused or self.unstable.snapshot is not None:
             return []
@@ -202,7 +199,6 @@ class RaftLog:
         return self.unstable.snapshot or self._storage.snapshot()
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Replaces the whole log with the snapshot."""
         self._log(
             LogLevel.INFO,
             f"log [{self}] starts to restore snapshot [index: {snapshot.index}, term: {snapshot.term}]",
@@ -211,5 +207,4 @@ class RaftLog:
         self.unstable.restore(snapshot)
 
     def stable_to(self, index: int, term: int) -> None:
-        """See `Unstable.stable_to`."""
         self.unstable.stable_to(index, term)

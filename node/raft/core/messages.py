@@ -39,8 +39,6 @@ NO_LIMIT: Final = (1 << 64) - 1
 
 
 class LogLevel(IntEnum):
-    """The severity passed to the core's `log` callback."""
-
     DEBUG = 0
     INFO = 1
     WARN = 2
@@ -49,8 +47,6 @@ class LogLevel(IntEnum):
 
 
 class EntryType(IntEnum):
-    """The type of a log entry."""
-
     NORMAL = 0
     CONF_CHANGE = 1  # exactly one change
     CONF_CHANGE_V2 = 2  # any number of changes; without data it leaves the joint configuration
@@ -71,8 +67,6 @@ ROLE_NAMES: Final = ("StateFollower", "StateCandidate", "StateLeader", "StatePre
 
 
 class MessageType(IntEnum):
-    """The type of a Raft message."""
-
     PROP = 0
     APP = 1
     APP_RESP = 2
@@ -99,8 +93,6 @@ MESSAGE_NAMES: Final = tuple("Msg" + type_.name.title().replace("_", "") for typ
 
 
 class SoftState(NamedTuple):
-    """Volatile state: the current leader and this member's role."""
-
     lead: int
     role: Role
 

@@ -125,11 +125,9 @@ class RawNode:
         self._on_advance: list[Message] = []
 
     def tick(self) -> None:
-        """Advances the logical clock by one tick."""
         dispatch.tick(self._raft)
 
     def campaign(self) -> None:
-        """Start an election now."""
         election.start(self._raft)
 
     def propose(self, *data: bytes) -> None:
@@ -286,11 +284,9 @@ class RawNode:
 
     @property
     def committed_in_term(self) -> bool:
-        """Whether an entry of the present term is committed."""
         return self._raft.committed_in_term()
 
     def is_singleton(self) -> bool:
-        """Whether this member is the only voter."""
         return self._raft.tracker.is_singleton(self._raft.id)
 
     def is_single_member(self) -> bool:

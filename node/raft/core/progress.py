@@ -7,8 +7,6 @@ from kvorum.node.raft.core.messages import NO_LIMIT
 
 
 class ProgressState(IntEnum):
-    """The replication mode of a follower."""
-
     PROBE = 0  # the match point is unknown: send one append, then wait for an append or heartbeat response
     REPLICATE = 1  # the logs match: pipeline appends up to the in-flight limits
     SNAPSHOT = 2  # the needed entries are compacted: only a snapshot is in flight
@@ -35,17 +33,14 @@ class Inflights:
         return len(self._messages)
 
     def is_full(self) -> bool:
-        """Whether no further message may be sent."""
         return len(self._messages) >= self.max_messages or self.bytes >= self.max_bytes
 
     def add(self, index: int, size_bytes: int) -> None:
-        """An append whose last entry is `index` was sent."""
         assert not self.is_full(), "an append was sent beyond the limit"
         self._messages.append((index, size_bytes))
         self.bytes += size_bytes
 
     def free_through(self, index: int) -> None:
-        """Everything up to `index` was acknowledged."""
         messages = self._messages
         while messages and messages[0][0] <= index:
             self.bytes -= messages.popleft()[1]
@@ -112,12 +107,10 @@ class Progress:
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
     def become_replicate(self) -> None:
-        """Starts pipelining the entries after `match`."""
         self._enter(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
-        """A snapshot up to `index` is sent."""
         self._enter(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self.next = index + 1
@@ -165,7 +158,6 @@ class Progress:
         return True
 
     def is_paused(self) -> bool:
-        """Whether nothing may be sent now."""
         return self.paused or self.state is ProgressState.SNAPSHOT
 
     def __str__(self) -> str:

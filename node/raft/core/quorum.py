@@ -11,8 +11,6 @@ from kvorum.node.raft.core.messages import NO_LIMIT
 
 
 class VoteResult(IntEnum):
-    """The outcome of a vote so far."""
-
     PENDING = 1
     LOST = 2
     WON = 3
@@ -30,7 +28,6 @@ def majority_committed(voters: Collection[int], acked: Mapping[int, int]) -> int
 
 
 def joint_committed(incoming: Collection[int], outgoing: Collection[int], acked: Mapping[int, int]) -> int:
-    """The greatest index that both majorities acknowledged."""
     return min(majority_committed(incoming, acked), majority_committed(outgoing, acked))
 
 
@@ -52,7 +49,6 @@ def majority_vote(voters: Collection[int], votes: Mapping[int, bool]) -> VoteRes
 
 
 def joint_vote(incoming: Collection[int], outgoing: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
-    """The joint result: lost if either half loses, won if both win."""
     first, second = majority_vote(incoming, votes), majority_vote(outgoing, votes)
     if first == second:
         return first

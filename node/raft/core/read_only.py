@@ -54,5 +54,4 @@ class ReadOnlyQueue:
         return confirmed
 
     def last_context(self) -> bytes:
-        """The newest read's context; empty when none waits."""
         return next(reversed(self._reads), b"")

@@ -78,5 +78,4 @@ def broadcast_heartbeat(raft: Raft, context: bytes, only: Collection[int] = ()) 
 
 
 def maybe_commit(raft: Raft) -> bool:
-    """Advances the commit index to what a quorum holds; returns whether it moved."""
     return raft.raft_log.maybe_commit(raft.term, raft.tracker.committed())

@@ -137,7 +137,6 @@ class Raft:
         return self.raft_log.term_of(self.raft_log.committed) == self.term
 
     def reset(self, term: int) -> None:
-        """Resets the state for a new term or role."""
         if self.term != term:
             self.term = term
             self.vote = NO_MEMBER
@@ -154,14 +153,12 @@ class Raft:
         self.pending_reads = []
 
     def become_follower(self, term: int, lead: int) -> None:
-        """Follow `lead`, if known, in `term`."""
         self.reset(term)
         self.lead = lead
         self.role = Role.FOLLOWER
         self.info(f"{self.id:x} became follower at term {self.term}")
 
     def become_candidate(self) -> None:
-        """Becomes a candidate in the next term."""
         assert self.role is not Role.LEADER
         self.reset(self.term + 1)
         self.vote = self.id

@@ -106,14 +106,12 @@ class MemoryStorage:
         self._entries += entries
 
     def install(self, snapshot: Snapshot) -> None:
-        """Replaces all entries with the snapshot."""
         assert snapshot.index > self.installed.index, "a snapshot older than the one installed"
         self.installed = snapshot
         self._boundary = (snapshot.index, snapshot.term)
         self._entries = []
 
     def compact(self, index: int) -> None:
-        """Drop the entries up to `index`, which lies within the log."""
         assert self.first_index <= index <= self.last_index
         boundary = self._boundary[0]
         term = self._entries[index - boundary - 1][TERM]

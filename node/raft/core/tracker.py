@@ -20,7 +20,6 @@ class Tracker:
         self.votes: dict[int, bool] = {}
 
     def membership(self) -> TrackedMembers:
-        """The current configuration and progress, as input to a change."""
         return TrackedMembers(self.configuration, self.progress)
 
     def switch_to(self, membership: TrackedMembers) -> None:
@@ -33,7 +32,6 @@ class Tracker:
         return Progress(0, max(last_index, 1), inflights, is_learner=is_learner, recent_active=True)
 
     def membership_from(self, state: ConfState, last_index: int) -> TrackedMembers:
-        """The membership that a snapshot names."""
         return confchange.restore(state, lambda is_learner: self.new_progress(last_index, is_learner=is_learner))
 
     def reset(self, member: int, last_index: int) -> None:
@@ -65,7 +63,6 @@ class Tracker:
         return index
 
     def vote_result(self, votes: dict[int, bool]) -> VoteResult:
-        """The quorum's result for these votes."""
         configuration = self.configuration
         if not configuration.outgoing:
             return majority_vote(configuration.incoming, votes)
@@ -82,7 +79,6 @@ class Tracker:
         return granted, rejected, self.vote_result(self.votes)
 
     def is_quorum_active(self) -> bool:
-        """Whether a quorum has responded since the last check."""
         active = {member: pr.recent_active for member, pr in self.progress.items() if not pr.is_learner}
         return self.vote_result(active) is VoteResult.WON
 
@@ -92,6 +88,5 @@ class Tracker:
         return not configuration.outgoing and configuration.incoming == {member}
 
     def is_voter(self, member: int) -> bool:
-        """Whether `member` votes, in either half of a joint configuration."""
         configuration = self.configuration
         return member in configuration.incoming or member in configuration.outgoing

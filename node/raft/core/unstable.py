@@ -6,7 +6,6 @@ from typing import TypeAlias
 from kvorum.node.raft.core.messages import INDEX, TERM, Entry, LogLevel, Snapshot
 
 Log: TypeAlias = Callable[[LogLevel, str], None]
-"""The logging callback."""
 
 
 class Unstable:
@@ -26,7 +25,6 @@ class Unstable:
         self._log = log
 
     def last_index(self) -> int | None:
-        """The last index, if any entry or a snapshot is here."""
         if self.entries:
             return self.offset + len(self.entries) - 1
         return None if self.snapshot is None else self.snapshot.index
@@ -44,15 +42,12 @@ class Unstable:
         return self.entries[self.offset_in_progress - self.offset :]
 
     def has_next_entries(self) -> bool:
-        """Whether any entry is not yet being written."""
         return self.offset_in_progress - self.offset < len(self.entries)
 
     def next_snapshot(self) -> Snapshot | None:
-        """The snapshot, if it is still to be handed out."""
         return None if self.snapshot_in_progress else self.snapshot
 
     def accept_in_progress(self) -> None:
-        """Marks everything as being written."""
         self.offset_in_progress = self.offset + len(self.entries)
         self.snapshot_in_progress = self.snapshot is not None
 
@@ -76,13 +71,11 @@ class Unstable:
             self.offset_in_progress = max(self.offset_in_progress, self.offset)
 
     def stable_snapshot_to(self, index: int) -> None:
-        """The snapshot up to `index` is installed."""
         if self.snapshot is not None and self.snapshot.index == index:
             self.snapshot = None
             self.snapshot_in_progress = False
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Replaces the whole log with the snapshot."""
         self.entries = []
         self.offset = self.offset_in_progress = snapshot.index + 1
         self.snapshot = snapshot

@@ -172,7 +172,6 @@ def _decode_entries(data: bytes, offset: int, count: int) -> tuple[list[Entry], 
 
 
 def _are_consecutive(entries: Sequence[Entry]) -> bool:
-    """Whether indexes are consecutive and terms never decrease."""
     previous_term, expected_index, _, _ = entries[0]
     for term, index, _, _ in entries[1:]:
         expected_index += 1

@@ -116,7 +116,6 @@ class PeerRoutes:
 
 
 def version_body(cluster_version: str) -> bytes:
-    """The body of /version; `cluster_version` is "" if not yet known."""
     versions = {
         "etcdserver": API_VERSION,
         "etcdcluster": cluster_version or _NOT_DECIDED,

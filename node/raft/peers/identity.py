@@ -27,8 +27,6 @@ _HEXADECIMAL: Final = re.compile("[0-9a-f]{1,16}")
 
 
 class StreamRejected(Exception):
-    """A peer stream is rejected with this gRPC status."""
-
     def __init__(self, code: Code, text: str) -> None:
         super().__init__(text)
         self.code = code
@@ -37,14 +35,11 @@ class StreamRejected(Exception):
 
 @dataclass(frozen=True, slots=True)
 class PeerIdentity:
-    """The identity that a member presents to its peers."""
-
     cluster_id: int
     member_id: int
     version: str = API_VERSION
 
     def metadata(self, to: int) -> dict[str, str]:
-        """The metadata of a stream to member `to`."""
         return {
             CLUSTER: f"{self.cluster_id:x}",
             FROM: f"{self.member_id:x}",
@@ -113,5 +108,4 @@ def _required_id(metadata: Metadata, name: str) -> int:
 
 
 def _sanitize(text: str) -> str:
-    """Sanitizes a peer's text for an error message."""
     return ascii(text[:40])

@@ -48,12 +48,9 @@ PEER_SERVER_LIMITS: Final = ServerLimits(
     resets_per_s=20,
     connections=1024,
 )
-"""The gRPC server limits of peer listeners."""
 
 
 class IncomingContext(Protocol):
-    """The transport callbacks that the server side needs."""
-
     identity: PeerIdentity
     removed: Collection[int]
 
@@ -80,8 +77,6 @@ class IncomingContext(Protocol):
 
 
 class ReceiveCounters:
-    """Receive counters for one peer."""
-
     __slots__ = ("bytes", "failures")
 
     def __init__(self) -> None:
@@ -99,12 +94,10 @@ class IncomingStreams:
 
     @property
     def unary(self) -> dict[str, UnaryHandler]:
-        """The unary methods served."""
         return {PROBE: _handle_probe}
 
     @property
     def streams(self) -> dict[str, StreamOpen]:
-        """The streaming methods served."""
         return {
             MESSAGES: lambda stream, head: self._open(stream, head, MessagesReceiver),
             ENTRIES: lambda stream, head: self._open(stream, head, MessagesReceiver),
@@ -112,7 +105,6 @@ class IncomingStreams:
         }
 
     def close_all(self) -> None:
-        """Closes all streams at shutdown."""
         for receiver in list(self._streams.values()):
             receiver.end(Code.UNAVAILABLE, "the member is shutting down")
 
@@ -162,8 +154,6 @@ class IncomingStreams:
 
 
 class Receiver:
-    """The handler of one incoming peer stream."""
-
     __slots__ = ("_counts", "_incoming", "sender", "stream")
 
     def __init__(self, incoming: IncomingStreams, stream: ServerStream, sender: int, counts: ReceiveCounters) -> None:
@@ -185,7 +175,6 @@ class Receiver:
         """Nothing waits for this."""
 
     def end(self, code: int, text: str) -> None:
-        """Closes the stream."""
         self._incoming.unregister(self)
         self.stream.end(code, text)
 
@@ -201,8 +190,6 @@ class Receiver:
 
 
 class MessagesReceiver(Receiver):
-    """The handler of a stream of Raft message batches."""
-
     __slots__ = ()
 
     def on_message(self, message: bytes) -> None:
@@ -223,8 +210,6 @@ class MessagesReceiver(Receiver):
 
 
 class ForwardReceiver(Receiver):
-    """The handler of a stream of forwarded opaque payloads."""
-
     __slots__ = ()
 
     def on_message(self, message: bytes) -> None:

@@ -66,8 +66,6 @@ _BULK_TYPES: Final = frozenset((MessageType.APP, MessageType.PROP))
 
 
 class PeerContext(Protocol):
-    """The transport services that a Peer needs."""
-
     identity: PeerIdentity
     loop: asyncio.AbstractEventLoop
 
@@ -94,8 +92,6 @@ class PeerContext(Protocol):
 
 
 class PeerState(Enum):
-    """The connection state."""
-
     WAITING = "waits before the next attempt"
     CONNECTING = "attempts"
     CONNECTED = "takes messages"
@@ -103,8 +99,6 @@ class PeerState(Enum):
 
 
 class _StreamHandler:
-    """The handler of one outgoing stream."""
-
     __slots__ = ("peer", "stream")
 
     def __init__(self, peer: Peer) -> None:
@@ -112,7 +106,6 @@ class _StreamHandler:
         self.stream: ClientStream | None = None
 
     def on_message(self, message: bytes) -> None:
-        """The peer has accepted the stream."""
         if self.peer is not None:
             self.peer.on_stream_accepted(self, message)
 
@@ -125,8 +118,6 @@ class _StreamHandler:
 
 
 class Peer:
-    """The outgoing connection to one peer."""
-
     def __init__(self, member: int, urls: Sequence[str], context: PeerContext) -> None:
         self.member = member
         self.urls = tuple(urls)
@@ -136,7 +127,6 @@ class Peer:
         self.failures = 0
         """Messages dropped."""
         self.disconnects = 0
-        """Connections lost."""
         self.round_trips: Histogram = histogram("etcd_network_peer_round_trip_time_seconds")
         self._context = context
         self._url_index = 0
@@ -156,7 +146,6 @@ class Peer:
     # the connection
 
     def connect(self) -> None:
-        """Attempt the next URL."""
         assert self._channel is None
         self._timer = None
         if not self.urls:
@@ -255,7 +244,6 @@ class Peer:
             context.on_reported_removed(self.member)
 
     def _disconnect(self) -> None:
-        """Drops the connection in any state."""
         for call in self._calls:
             call.peer = None
         self._calls = []

@@ -41,7 +41,6 @@ async def address_mismatch(certificate: Certificate, address: str, resolve: Reso
 
 
 async def addresses_of(host: str) -> Sequence[str]:
-    """Forward DNS lookup."""
     try:
         infos = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):  # UnicodeError: an invalid host name
@@ -50,7 +49,6 @@ async def addresses_of(host: str) -> Sequence[str]:
 
 
 async def names_of(address: str) -> Sequence[str]:
-    """Reverse DNS lookup."""
     loop = asyncio.get_running_loop()
     try:
         name, aliases, _ = await loop.run_in_executor(None, socket.gethostbyaddr, address)

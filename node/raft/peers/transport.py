@@ -156,7 +156,6 @@ class PeerTransport:
         self._incoming.close_removed(self.removed)
 
     def urls_of(self, member: int) -> Sequence[str]:
-        """A member's peer URLs; empty for a non-member."""
         peer = self._peers.get(member)
         return peer.urls if peer is not None else ()
 

@@ -17,8 +17,6 @@ RATE_IDLE_S: Final = 1.0
 
 
 class _AppendStats:
-    """The appends of one direction."""
-
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._count = 0
@@ -82,16 +80,13 @@ class V2Stats:
         self._followers: defaultdict[int, _FollowerStats] = defaultdict(_FollowerStats)
 
     def on_sent(self, member: int, messages: Sequence[Message], *, dropped: bool) -> None:
-        """Counts a batch for one peer."""
         if count := self._sent.add(messages):
             self._followers[member].counts["fail" if dropped else "success"] += count
 
     def on_round_trip(self, member: int, round_trip_s: float) -> None:
-        """Counts a probe."""
         self._followers[member].observe(round_trip_s * 1000)
 
     def remove_peer(self, member: int) -> None:
-        """The member is no longer a peer."""
         self._followers.pop(member, None)
 
     def report(self, peers: Collection[int], leader_since: float) -> dict[str, Any]:

@@ -18,8 +18,6 @@ _SUCCESSES: Final = "etcd_network_snapshot_receive_success"
 
 
 class SenderCounts:
-    """The counters of one sender."""
-
     __slots__ = ("duration_s", "failures", "successes")
 
     def __init__(self) -> None:
@@ -59,7 +57,6 @@ class ReceivedCounts:
         return counts
 
     def totals(self) -> MetricValues:
-        """All counts, by series."""
         senders = [(f"{member:x}", counts) for member, counts in self._senders.items()]
         current: MetricValues = {
             _SUCCESSES: [[[name], counts.successes] for name, counts in senders],
@@ -77,7 +74,6 @@ class ReceivedCounts:
         )
 
     def save(self) -> None:
-        """Saves the counters for the next generation."""
         try:
             self._files.write(self._path, orjson.dumps(self.totals()))
         except OSError as error:

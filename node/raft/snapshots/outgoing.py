@@ -31,8 +31,6 @@ class _Checkpoint:
 
 
 class OutgoingCheckpoints:
-    """The checkpoints of one generation."""
-
     def __init__(self) -> None:
         self._checkpoints: list[_Checkpoint] = []  # the last is the newest
         self._last_request_id = 0  # number of the last request
@@ -95,7 +93,6 @@ class OutgoingCheckpoints:
         return checkpoint.path
 
     def end_transfer(self, member: int, now: float) -> None:
-        """The transfer to this member is over."""
         for checkpoint in self._checkpoints:
             if member in checkpoint.members:
                 checkpoint.members.discard(member)
@@ -111,7 +108,6 @@ class OutgoingCheckpoints:
 
     @property
     def is_pending(self) -> bool:
-        """Whether apply is creating a checkpoint."""
         return self._is_requested
 
     @property

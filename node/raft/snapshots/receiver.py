@@ -43,8 +43,6 @@ _NO_SPACE: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 
 class LogPosition(NamedTuple):
-    """This member's term and commit index."""
-
     term: int
     commit: int
 
@@ -72,8 +70,6 @@ RunInThread = Callable[[Callable[[], None], DoneCallback], None]
 
 
 class ReceiveState(Enum):
-    """The state of the incoming snapshot."""
-
     RECEIVING = "receiving chunks"
     CLOSING = "received, not yet synced"
     WAITING = "complete and passed to the Raft core"
@@ -81,8 +77,6 @@ class ReceiveState(Enum):
 
 
 class _IncomingSnapshot:
-    """The snapshot being received."""
-
     __slots__ = (
         "header",
         "is_ready",
@@ -152,11 +146,9 @@ class SnapshotReceiver:
 
     @property
     def routes(self) -> dict[str, StreamOpen]:
-        """The streaming routes for the peer server."""
         return {SNAPSHOT: self.open}
 
     def open(self, stream: SnapshotStream, head: Head) -> StreamHandler:
-        """Opens an incoming snapshot stream."""
         handler = _Stream(self, stream)
         try:
             handler.sender = self._identity.validate_sender(head.metadata, self._removed())
@@ -189,7 +181,6 @@ class SnapshotReceiver:
         self._counts.save()
 
     def reject(self, index: int) -> None:
-        """The core rejected the snapshot."""
         current = self._current
         assert current is not None and current.state is ReceiveState.WAITING and current.index == index
         self._current = None
@@ -199,7 +190,6 @@ class SnapshotReceiver:
         )
 
     def metrics(self) -> MetricValues:
-        """The metrics of received snapshots."""
         current = self._current
         is_receiving = current is not None and current.state in (ReceiveState.RECEIVING, ReceiveState.CLOSING)
         sender = f"{current.sender:x}" if current is not None and is_receiving else ""
@@ -218,7 +208,6 @@ class SnapshotReceiver:
         stream.end(rejection.code, rejection.text)
 
     def on_header(self, stream: _Stream, message: bytes) -> None:
-        """Starts a new snapshot or resumes the current one."""
         header = self._check_header(stream.sender, message)
         if header is None:
             stream.end(Code.OK, "")
@@ -288,7 +277,6 @@ class SnapshotReceiver:
             self._finalize(current)
 
     def on_half_close(self, stream: _Stream) -> None:
-        """The sender has finished sending."""
         current = stream.incoming
         if current is None:
             stream.end(Code.INVALID_ARGUMENT, "missing snapshot header")
@@ -356,7 +344,6 @@ class SnapshotReceiver:
             current.stream.send(encode_position(current.position))
 
     def _finalize(self, current: _IncomingSnapshot) -> None:
-        """Finalizes the snapshot after its last chunk."""
         current.state = ReceiveState.CLOSING
 
         def on_finished(error: BaseException | None) -> None:
@@ -429,8 +416,6 @@ def _stale_term_error(term: int, current: int) -> str:
 
 
 class _Stream:
-    """The handler of one snapshot stream."""
-
     __slots__ = ("_paused", "_receiver", "_stream", "incoming", "sender")
 
     def __init__(self, receiver: SnapshotReceiver, stream: SnapshotStream) -> None:

@@ -54,10 +54,8 @@ MAX_BACKOFF_S: Final = 1.0
 """Retry backoff, doubled after each attempt without progress."""
 
 MAX_CHECKSUM_FAILURES: Final = 5
-"""Limit on checksum failures reported by the receiver."""
 
 READ_BYTES: Final = 4 * MIB
-"""Read size for computing file checksums."""
 
 SNAPSHOT_CLIENT_LIMITS: Final = ClientLimits(
     message_bytes=64 * KIB,
@@ -197,7 +195,6 @@ async def _with_stall_timeout(step: Awaitable[T]) -> T:
 
 
 def main(job: SendJob) -> None:
-    """The subprocess's entry point."""
     tie_to_parent(job.parent_pid, "kvorum-snapshot")
     os.nice(NICENESS)
     logger = Logger.open(job.log)

@@ -31,8 +31,6 @@ def backoff_after(failures: int) -> float:
 
 
 class _TransferState:
-    """The transfer state of one member."""
-
     __slots__ = ("consecutive_failures", "duration_s", "failures", "process", "started_at", "successes", "timer")
 
     def __init__(self) -> None:
@@ -118,7 +116,6 @@ class SenderPool:
             self.stop(to)
 
     def close(self) -> None:
-        """Kills all senders and waits for them."""
         self.stop_all()
         for process in list(self._watched):
             self._reap(process)
@@ -147,7 +144,6 @@ class SenderPool:
         self._on_finished(to, status == 0)
 
     def _reap(self, process: ChildProcess) -> int | None:
-        """Reaps a process that has exited or was killed."""
         self._watched.discard(process)
         self._loop.remove_reader(process.sentinel)
         process.join()

@@ -94,7 +94,6 @@ class Spool:
         self._clear()
 
     def _clear(self) -> None:
-        """Removes the leftovers of any snapshot with this index."""
         if self._index in snapshot_indexes(self._files.list_names(self._snap_path), RECEIVED):
             discard_received(self._snap_path, self._index, self._files)
         self._files.remove_tree(self.directory)

@@ -60,8 +60,6 @@ class Malformed(Exception):
 
 
 class CheckpointFile(NamedTuple):
-    """One file of a checkpoint: its plain name, its size in bytes, its CRC-32C."""
-
     name: str
     size_bytes: int
     checksum: int
@@ -101,7 +99,6 @@ class Header:
 
     @property
     def end(self) -> FilePosition:
-        """The position after the last file."""
         return FilePosition(len(self.files), 0)
 
 

@@ -55,8 +55,6 @@ def sync_directory_tree(directory: Path) -> None:
 
 
 class DiskFile:
-    """A `files.File` on a file descriptor."""
-
     __slots__ = ("_call", "_fd")
 
     def __init__(self, fd: int, activity: DiskActivity | None = None) -> None:

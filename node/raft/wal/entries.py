@@ -22,7 +22,6 @@ class Span:
 
     @property
     def end(self) -> int:
-        """The index after the last entry."""
         return self.first + len(self.offsets)
 
 
@@ -113,7 +112,6 @@ class EntryIndex:
         return self._run_terms[bisect_right(self._run_starts, index) - 1]
 
     def span_of(self, index: int) -> Span:
-        """The span that contains an indexed entry."""
         assert self.boundary_index < index <= self.last_index
         spans = self._spans
         return spans[bisect_right(spans, index, key=lambda span: span.first) - 1]

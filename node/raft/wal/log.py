@@ -56,7 +56,6 @@ class _Segment:
 
 
 def contains_wal(directory: Directory) -> bool:
-    """Whether the directory contains a WAL."""
     names = directory.names()
     return bool(segments_among(names) or find_newest(names))
 
@@ -203,7 +202,6 @@ class WriteAheadLog:
 
     @property
     def last_term(self) -> int:
-        """The term of the entry at last_index."""
         return self._entries.last_term
 
     def term_of(self, index: int) -> int | None:

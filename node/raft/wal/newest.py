@@ -23,12 +23,10 @@ class NewestSegment(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The name of the file that records this."""
         return f"newest-{self.segment.removesuffix('.wal')}-{self.size_bytes}"
 
 
 def find_newest(names: Collection[str]) -> NewestSegment | None:
-    """The record among a directory's file names."""
     matches = filter(None, map(_NAME.fullmatch, names))
     return max((NewestSegment(f"{match[1]}.wal", int(match[2])) for match in matches), default=None)
 

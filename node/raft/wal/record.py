@@ -47,8 +47,6 @@ _PADS: Final = tuple(bytes([PAD]) * (8 - excess) for excess in range(8))
 
 
 class RecordType(IntEnum):
-    """The type of a WAL record."""
-
     SEGMENT_HEAD = 1
     METADATA = 2
     HARD_STATE = 3
@@ -77,15 +75,12 @@ class SegmentHead(NamedTuple):
 
 
 class Record(NamedTuple):
-    """A whole record as read: its type, its offset in the segment, its payload."""
-
     type: int
     offset: int
     payload: bytes
 
 
 def record_size(payload_bytes: int) -> int:
-    """The size of a whole record in bytes, given that of its payload."""
     return HEADER_BYTES + ((payload_bytes + 12) & ~7)
 
 
@@ -130,7 +125,6 @@ def encode_entries(
 
 
 def encode_hard_state(state: HardState) -> bytes:
-    """The payload of a HARD_STATE record."""
     return _HARD_STATE.pack(*state)
 
 
@@ -142,7 +136,6 @@ def decode_hard_state(payload: bytes) -> HardState:
 
 
 def encode_snapshot(snapshot: SnapshotRecord) -> bytes:
-    """The payload of a SNAPSHOT record."""
     return _SNAPSHOT.pack(snapshot.index, snapshot.term) + snapshot.conf_state
 
 
@@ -163,7 +156,6 @@ def decode_entry(payload: bytes) -> Entry:
 
 
 def encode_segment_head(head: SegmentHead) -> bytes:
-    """The payload of a SEGMENT_HEAD record."""
     return _SEGMENT_HEAD.pack(
         _MAGIC, head.version, 0, head.previous_crc, head.sequence, head.first_index, head.previous_term
     )

@@ -22,7 +22,6 @@ _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal", re.ASCII)
 
 
 def segment_name(sequence: int, first_index: int) -> str:
-    """A segment's file name: its sequence number and the expected index of its first entry."""
     return f"{sequence:016x}-{first_index:016x}.wal"
 
 

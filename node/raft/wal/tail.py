@@ -25,8 +25,6 @@ _BOUNDARY: Final = re.compile(rb"(?=%b[\x01-%b]\0\0\0)" % (re.escape(bytes([PAD]
 
 
 class TailEnd(Enum):
-    """The classification of the bytes after a segment's last valid record."""
-
     CLEAN = "zeros or nothing"
     TORN = "a write that power loss interrupted"
     DAMAGED = "damage"
