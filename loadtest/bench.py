@@ -31,7 +31,7 @@ from loadtest.harness.launcher import Kind, Server, etcd_tool, running, use_etcd
 from loadtest.harness.slow_sync import Unsupported
 from loadtest.suite import report
 from loadtest.suite.client_bench import ClientBench, client_bench
-from loadtest.suite.cluster_bench import ClusterBench, both_clusters
+from loadtest.suite.cluster_bench import ClusterBench, cluster_bench
 from loadtest.suite.gateway_bench import GatewayBench, gateway_bench
 from loadtest.suite.import_bench import ImportBench, import_bench
 from loadtest.suite.link_bench import LinkBench, link_bench
@@ -47,19 +47,13 @@ from loadtest.suite.loads import (
     fill,
     h2load,
     measure_fan_out,
+    measure_idle,
     run_builtin_load,
 )
 from loadtest.suite.production_bench import ProductionBench, Round
 from loadtest.suite.proxy_bench import WATCHERS, ProxyBench, proxy_bench
 from loadtest.suite.targets import CASES, median_results
 from loadtest.suite.tool_bench import ToolBench, tool_bench
-
-
-def measure_idle(server: Server, seconds: float) -> Measured:
-    before, started = processes.cpu_s(server.pid), time.perf_counter()
-    time.sleep(seconds)  # the idle period being measured
-    cpu = (processes.cpu_s(server.pid) - before) / (time.perf_counter() - started)
-    return {"memory (PSS)": processes.pss_bytes(server.pid) / MIB, "CPU": cpu * 100}
 
 
 def timed_start(server: Server) -> float:
@@ -135,7 +129,7 @@ class SingleMemberBench:
             case "fan-out-connections":
                 return measure_fan_out(server, sizes.connections_fan_out, 1, sizes.puts_fan_out)
             case "idle":
-                return measure_idle(server, sizes.idle_s)
+                return measure_idle([server], sizes.idle_s)
             case "start-empty":
                 return measure_empty_start(kind)
             case "return-busy":
@@ -153,12 +147,6 @@ def single_member_bench(
 ) -> Iterator[SingleMemberBench]:
     with running(Kind.KVORUM) as kvorum, running(Kind.ETCD) as etcd:
         yield SingleMemberBench(sizes, run_load, {Kind.KVORUM: kvorum, Kind.ETCD: etcd})
-
-
-@contextlib.contextmanager
-def cluster_bench(sizes: Sizes) -> Iterator[ClusterBench]:
-    with both_clusters() as pair:
-        yield ClusterBench(sizes, pair)
 
 
 AnyBench = (

@@ -38,10 +38,7 @@ def peak_memory_growth(server: Server, work: Callable[[], None]) -> int:
     def sample() -> None:
         nonlocal peak
         while not done.wait(0.05):
-            try:
-                peak = max(peak, processes.pss_bytes(server.pid))
-            except (FileNotFoundError, ProcessLookupError):
-                continue  # a process has just exited
+            peak = max(peak, processes.pss_bytes(server.pid))
 
     thread = threading.Thread(target=sample)
     thread.start()

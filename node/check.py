@@ -96,7 +96,7 @@ def _check_operations(request: TxnRequest, max_ops: int) -> None:
 
 
 class _Intervals:
-    """A union of half-open key ranges, stored sorted and disjoint; an unbounded end is None.
+    """A union of half-open key ranges, stored sorted and disjoint.
 
     Both operations use binary search, because the client controls the input: comparing every put with every delete
     would let one 1.5 MiB request cost minutes.

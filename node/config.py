@@ -55,8 +55,8 @@ class AutoCompaction:
 
 
 @dataclass(frozen=True, slots=True)
-class ClientTls:
-    """TLS on the client and metrics listeners. Files are PEM; `cipher_suites` are OpenSSL's names, () its default."""
+class ListenerTls:
+    """TLS settings of client, metrics or peer listeners. Files are PEM, "" for none."""
 
     cert_file: str
     key_file: str
@@ -71,6 +71,7 @@ class ClientTls:
     min_version: TlsVersion
     max_version: TlsVersion | None
     cipher_suites: tuple[str, ...]
+    """OpenSSL names; () means its default."""
 
     @property
     def requires_client_cert(self) -> bool:
@@ -79,39 +80,21 @@ class ClientTls:
 
 
 @dataclass(frozen=True, slots=True)
-class PeerTls:
+class PeerTls(ListenerTls):
     """Peer TLS settings, for the peer listeners and outgoing https connections.
 
-    Files are PEM, "" for none; https and unixs listeners need `cert_file`. `cipher_suites` are OpenSSL names, () for
-    its default. The `client_` files are presented on outgoing connections and default to `cert_file` and `key_file`.
+    https and unixs listeners need `cert_file`. The `client_` files are presented on outgoing connections and default
+    to `cert_file` and `key_file`.
     """
 
-    cert_file: str
-    key_file: str
     client_cert_file: str
     client_key_file: str
-    trusted_ca_file: str
-    crl_file: str
-    """Certificate revocation list; "" for none."""
-    client_cert_auth: bool
-    allowed_cns: tuple[str, ...]
-    """Allowed common names of connecting peers; () allows any."""
-    allowed_hostnames: tuple[str, ...]
-    """Allowed SANs (host names or IPs); () allows any. Mutually exclusive with `allowed_cns`."""
     skip_client_san_verification: bool
     """Do not require a peer's certificate to match its source address."""
     auto: bool
     """Certificates are self-signed (--peer-auto-tls) and not verified."""
-    min_version: TlsVersion
-    max_version: TlsVersion | None
-    cipher_suites: tuple[str, ...]
     local_host: str = ""
     """Source address of outgoing peer connections, which peers may check against the SANs; "": the OS chooses."""
-
-    @property
-    def requires_client_cert(self) -> bool:
-        """As in etcd, a trusted CA file implies mTLS."""
-        return self.client_cert_auth or bool(self.trusted_ca_file)
 
 
 class TokenKind(StrEnum):
@@ -246,7 +229,7 @@ class Config:
     grpc_keepalive_timeout_s: float
     socket_reuse_port: bool
 
-    client_tls: ClientTls | None
+    client_tls: ListenerTls | None
     """None when no client or metrics listener is https or unixs."""
     peer_tls: PeerTls
     auto_tls: bool

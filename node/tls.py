@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvorum.net.self_signed import CertificateFailed, ensure_certificate
-from kvorum.node.config import ClientTls, Config, PeerTls
+from kvorum.node.config import Config, ListenerTls, PeerTls
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 from kvorum.wire import tls as wire
@@ -14,7 +14,7 @@ from kvorum.wire.tls.files import check_readable, read_revoked_serials
 from kvorum.wire.tls.guard import PeerPolicy
 
 
-def server_context(tls: ClientTls | PeerTls) -> ssl.SSLContext:
+def server_context(tls: ListenerTls) -> ssl.SSLContext:
     """The context of a listener. Raises UnusableFile."""
     return wire.server_context(
         Path(tls.cert_file),
@@ -40,7 +40,7 @@ def client_context(tls: PeerTls) -> ssl.SSLContext:
     )
 
 
-def reloading_server_context(tls: ClientTls | PeerTls, log: Logger) -> Reloadable[ssl.SSLContext]:
+def reloading_server_context(tls: ListenerTls, log: Logger) -> Reloadable[ssl.SSLContext]:
     """As `server_context`, reloaded when the files change."""
     files = (tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
     return Reloadable(files, lambda: server_context(tls), log)
@@ -52,7 +52,7 @@ def reloading_client_context(tls: PeerTls, log: Logger) -> ssl.SSLContext:
     return ReloadingContext(Reloadable(files, lambda: client_context(tls), log))
 
 
-def requires_certificates(tls: ClientTls | PeerTls) -> bool:
+def requires_certificates(tls: ListenerTls) -> bool:
     """Whether client certificates are required; a CN or host name allow-list implies that.
 
     Self-signed peer certificates cannot be verified, so with auto TLS only an allow-list counts.
@@ -80,20 +80,20 @@ def prepare(config: Config, log: Logger) -> None:
         client_context(peers)
 
 
-def _ensure_certificate(tls: ClientTls | PeerTls, urls: Sequence[Url], years: int, log: Logger) -> None:
+def _ensure_certificate(tls: ListenerTls, urls: Sequence[Url], years: int, log: Logger) -> None:
     try:
         ensure_certificate(tls.cert_file, tls.key_file, urls, years, log)
     except CertificateFailed as error:
         raise UnusableFile(str(error)) from None
 
 
-def _check_listener(tls: ClientTls | PeerTls, log: Logger) -> None:
+def _check_listener(tls: ListenerTls, log: Logger) -> None:
     check_readable(tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
     server_context(tls)
     if tls.crl_file and not requires_certificates(tls):
         log.warn("the CRL has no effect: client certificates are not required", crl_file=tls.crl_file)
 
 
-def _guard(tls: ClientTls | PeerTls) -> PeerPolicy:
+def _guard(tls: ListenerTls) -> PeerPolicy:
     revoked = read_revoked_serials(Path(tls.crl_file)) if tls.crl_file else frozenset[int]()
     return PeerPolicy(tls.allowed_cns, tls.allowed_hostnames, revoked)

@@ -213,7 +213,7 @@ def ensure_certificates(
     ca = CertificateAuthority(folder, validity)
     results = [(CA_NAME, ca.outcome, ca.certificate.not_valid_after_utc)]
     requested = {spec.name: spec for spec in specs}
-    for spec in [*specs, *[issued_spec for issued_spec in ca.issued() if issued_spec.name not in requested]]:
+    for spec in [*specs, *[other for other in ca.issued() if other.name not in requested]]:
         outcome = ca.ensure_certificate(spec)
         results.append((spec.name, outcome, _read_certificate(folder / f"{spec.name}.pem").not_valid_after_utc))
     return results

@@ -68,10 +68,8 @@ class Backend:
         self._relays = Relays(transport, callers, budget)
         large_reads = LargeReads(transport.call, callers, budget)
         if non_holding is not None:
-            large_reads.non_holding, large_reads.call_with_slot = (
-                non_holding,
-                InvalidatingUpstream(non_holding, invalidator).call,
-            )
+            large_reads.non_holding = non_holding
+            large_reads.call_with_slot = InvalidatingUpstream(non_holding, invalidator).call
         self.keep_alives = KeepAliveService(
             transport, callers, now=time.monotonic, call_soon=loop.call_soon, call_later=loop.call_later
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -67,16 +68,14 @@ class Caller:
         return (message, None) if self.namespace is None else rewrite_request(self.namespace, path, message)
 
 
+@dataclass(slots=True)
 class _CachedCaller:
     """A connection's most recent caller, and the data that identified it."""
 
-    __slots__ = ("authority", "caller", "generation", "metadata")
-
-    def __init__(self, metadata: grpc.Metadata, authority: str, generation: int, caller: Caller) -> None:
-        self.metadata = metadata
-        self.authority = authority
-        self.generation = generation
-        self.caller = caller
+    metadata: grpc.Metadata
+    authority: str
+    generation: int
+    caller: Caller
 
 
 class Callers:

@@ -289,12 +289,12 @@ class _FileParser:
         for before, after in itertools.pairwise(order):
             # In sorted order, a prefix of any later namespace is also a prefix of the next one.
             if tenants[after].namespace.startswith(tenants[before].namespace):
-                pending, earlier = max(before, after), min(before, after)
+                later, earlier = max(before, after), min(before, after)
                 text = (
-                    f"{tenants[pending].namespace!r} overlaps the namespace {tenants[earlier].namespace!r} "
+                    f"{tenants[later].namespace!r} overlaps the namespace {tenants[earlier].namespace!r} "
                     f"of {self._describe_tenant(tenants[earlier], earlier)}: none may be a prefix of another"
                 )
-                raise self._error(nodes[pending], f"tenants[{pending}].namespace", text)
+                raise self._error(nodes[later], f"tenants[{later}].namespace", text)
 
     @staticmethod
     def _describe_tenant(tenant: TenantEntry, index: int) -> str:

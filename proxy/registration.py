@@ -163,7 +163,7 @@ class Registry:
                 self._members.pop(event.kv.key, None)
                 self._notify_deleted(event.kv.key)
 
-    def _on_end(self, _text: str) -> None:
+    def _on_end(self) -> None:
         self._stream = None
         if not self._stopped:
             self._call_later(RETRY_S, self.start)
@@ -281,7 +281,7 @@ class Registration:
             self._logger.warn("session expired; possible network partition or server restart")
             self.start()
 
-    def _on_end(self, _text: str) -> None:
+    def _on_end(self) -> None:
         self._stream = None
         if self._is_renewing and not self._stopped:
             self._is_renewing = False
@@ -289,12 +289,12 @@ class Registration:
 
 
 class _Handler:
-    def __init__(self, on_message: Callable[[bytes], None], on_end: Callable[[str], None]) -> None:
+    def __init__(self, on_message: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
         self.on_message = on_message
         self._on_end = on_end
 
-    def on_end(self, _code: int, text: str, _trailers: Any) -> None:
-        self._on_end(text)
+    def on_end(self, _code: int, _text: str, _trailers: Any) -> None:
+        self._on_end()
 
     def on_writable(self) -> None:
         """The requests are too small to need flow control."""

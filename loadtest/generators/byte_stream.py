@@ -1,6 +1,6 @@
 """Raw TCP throughput generator: python -m loadtest.generators.byte_stream ADDRESS|sink ... (see --help).
 
-With `run_sink`, it listens, prints its address, and acknowledges each connection after reading the announced size. With
+With `sink`, it listens, prints its address, and acknowledges each connection after reading the announced size. With
 an address, it connects, prints `ready`, waits for a line on standard input, sends, waits for the acknowledgements, and
 prints one JSON line: bytes, seconds.
 """

@@ -114,19 +114,17 @@ def main() -> None:
     args = parser.parse_args()
     malloc.tune_malloc()
     with selectors.DefaultSelector() as selector:
-        watch_connections = [WatchConnection(args.address, args.watchers) for _ in range(args.connections)]
-        for watch_connection in watch_connections:
-            selector.register(watch_connection.connection.socket, selectors.EVENT_READ, watch_connection)
+        clients = [WatchConnection(args.address, args.watchers) for _ in range(args.connections)]
+        for client in clients:
+            selector.register(client.connection.socket, selectors.EVENT_READ, client)
 
         def wait_for_count(counter: str, target: int) -> None:
             deadline = time.monotonic() + TIMEOUT_S
-            while (
-                count_so_far := sum(getattr(watch_connection, counter) for watch_connection in watch_connections)
-            ) < target:
+            while (reached := sum(getattr(client, counter) for client in clients)) < target:
                 for key, _ in selector.select(1):
                     key.data.receive()
                 if time.monotonic() > deadline:
-                    raise LoadError(f"{count_so_far} of {target} {counter} after {TIMEOUT_S} s")
+                    raise LoadError(f"{reached} of {target} {counter} after {TIMEOUT_S} s")
 
         count = args.connections * args.watchers
         wait_for_count("created", count)
@@ -142,8 +140,8 @@ def main() -> None:
             wait_for_count("events", count * (number + 1))
         seconds = time.perf_counter() - started
         print(json.dumps({"deliveries": count * args.puts, "seconds": seconds}), flush=True)
-        for watch_connection in watch_connections:
-            watch_connection.connection.close()
+        for client in clients:
+            client.connection.close()
         writer.close()
 
 

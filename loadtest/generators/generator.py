@@ -18,11 +18,6 @@ from loadtest.generators.h2_client import Connection, LoadError, grpc_message
 from loadtest.messages import put_request
 
 
-def repeat_message(message: bytes) -> Iterator[bytes]:
-    while True:
-        yield message
-
-
 def unique_puts(size_bytes: int) -> Iterator[bytes]:
     """Puts of unique keys with incompressible values."""
     number = 0
@@ -88,7 +83,7 @@ def main() -> None:
     args = parser.parse_args()
     malloc.tune_malloc()  # otherwise each buffer needs an mmap, which costs more than a request
     messages = (
-        unique_puts(args.fresh_puts) if args.fresh_puts else repeat_message(grpc_message(bytes.fromhex(args.message)))
+        unique_puts(args.fresh_puts) if args.fresh_puts else itertools.repeat(grpc_message(bytes.fromhex(args.message)))
     )
     addresses = itertools.cycle(args.address.split(","))
     connections = [

@@ -69,8 +69,7 @@ class GoLoad(NamedTuple):
         """Connects and logs in. Yields a function that runs the load up to its next report. Raises LoadFailed."""
         flags |= {
             "endpoints": ",".join(
-                f"https://{relay_or_server}"
-                for relay_or_server in self.relays or [relay_or_server.address for relay_or_server in self.servers]
+                f"https://{address}" for address in self.relays or [server.address for server in self.servers]
             ),
             "cacert": self.tls.ca,
             "cert": self.tls.certificate,

@@ -34,8 +34,7 @@ class Fleet:
     def write_file(self, tenants: Sequence[Mapping[str, Any]], **fields: Any) -> None:
         """Lists all clusters, unless `fields` says otherwise."""
         clusters = [
-            {"name": f"c{cluster_index}", "endpoints": cluster.addresses}
-            for cluster_index, cluster in enumerate(self.clusters)
+            {"name": f"c{index}", "endpoints": cluster.addresses} for index, cluster in enumerate(self.clusters)
         ]
         operator = {"user": "root", "password": PASSWORD}
         self.file.write_text(json.dumps({"clusters": clusters, "operator": operator, "tenants": tenants, **fields}))
@@ -54,20 +53,20 @@ class Fleet:
     def client(self, proxy: Server, name: str, **options: Any) -> Client:
         return Client([proxy.address], tls=self.tls(name), **{"timeout": 30, **options})
 
-    def command(self, cluster_index: int, *arguments: str, to: int | None = None) -> list[str]:
+    def command(self, index: int, *arguments: str, to: int | None = None) -> list[str]:
         """`kvorumctl keyspace ARGUMENTS` at a cluster."""
         command = [
             tool_path("kvorumctl"),
             "keyspace",
             *arguments,
-            *connection_flags(self.clusters[cluster_index], "endpoints", ""),
+            *connection_flags(self.clusters[index], "endpoints", ""),
         ]
         command += ["--dial-timeout=30s", "--command-timeout=30s"]
         return command if to is None else command + connection_flags(self.clusters[to], "to", "to-")
 
-    def run(self, cluster_index: int, *arguments: str, to: int | None = None) -> str:
+    def run(self, index: int, *arguments: str, to: int | None = None) -> str:
         """The output of that command. Raises RuntimeError."""
-        command = self.command(cluster_index, *arguments, to=to)
+        command = self.command(index, *arguments, to=to)
         result = subprocess.run(command, env=server_environment(), capture_output=True, text=True, check=False)
         if result.returncode:
             raise RuntimeError(f"keyspace {' '.join(arguments)}: {result.stderr}")

@@ -10,7 +10,6 @@ import contextlib
 import os
 from collections import deque
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import grpc
@@ -25,6 +24,7 @@ from kvorum.pb.rpc_pb2 import (
     StatusRequest,
     StatusResponse,
 )
+from loadtest.harness.footprint import disk_bytes
 from loadtest.harness.launcher import Kind, Server, running
 
 MB = 1_000_000
@@ -101,16 +101,6 @@ class Load:
         database = self._server.data_dir / "member" / ("db" if self._server.kind is Kind.KVORUM else "snap")
         no_space = any("NOSPACE" in error for error in status.errors)
         return Sizes(status.dbSize, status.dbSizeInUse, disk_bytes(database), no_space)
-
-
-def disk_bytes(directory: Path) -> int:
-    """The disk usage of a directory, ignoring files that are deleted during the scan."""
-    total = 0
-    for folder, _, names in os.walk(directory):
-        for name in names:
-            with contextlib.suppress(FileNotFoundError):
-                total += (Path(folder) / name).stat().st_blocks * 512
-    return total
 
 
 def rounds(load: Load, keys: int, changed: int, count: int) -> Iterator[tuple[str, int, Sizes]]:

@@ -136,7 +136,8 @@ def main() -> None:
         store.take_events()
         listing = RangeRequest(key=key_name(0), range_end=key_name(min(keys, 10_000))).SerializeToString()
         timed("list 10,000 keys", 10, lambda: [store.range(listing) for _ in range(10)])
-        print(f"{'list 10,000 keys, longest slice of 1,000':44} {longest_slice_s(store, listing) * 1e3:10.2f} ms")
+        longest = run_slices(store.begin_range(listing), 1000)
+        print(f"{'list 10,000 keys, longest slice of 1,000':44} {longest * 1e3:10.2f} ms")
         now = store.revision
         past = RangeRequest(
             key=key_name(0), range_end=key_name(min(keys, 10_000)), revision=now - 10
@@ -181,10 +182,6 @@ def main() -> None:
         os.waitpid(pid, 0)
     finally:
         shutil.rmtree(directory)
-
-
-def longest_slice_s(store: Store, request: bytes) -> float:
-    return run_slices(store.begin_range(request), 1000)
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ from loadtest.harness.launcher import Kind, running
 from loadtest.suite.loads import Measured, Sizes
 
 PROGRAM = Path(__file__).parents[1] / "generators" / "client_load.py"
-ROOT = PROGRAM.parents[1]
+ROOT = PROGRAM.parents[2]
 KVORUM_LIBRARIES = ("kvorum", "kvorum-asyncio")
 OTHER_LIBRARIES = ("pyetcd", "aetcd")
 PACKAGES = ("etcd-sdk-python", "aetcd")
@@ -153,13 +153,6 @@ def write_until_exit(address: str, watcher: subprocess.Popen[str]) -> None:
     asyncio.run(puts())
 
 
-@contextlib.contextmanager
-def running_address(kind: Kind) -> Iterator[str]:
-    """Runs a server and yields its address."""
-    with running(kind) as server:
-        yield server.address
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m loadtest.suite.client_bench")
     parser.add_argument("--others", metavar="PYTHON", help="interpreter with the other client libraries installed")
@@ -174,12 +167,15 @@ def main() -> None:
         libraries += [(others, name) for name in OTHER_LIBRARIES]
     results: dict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
     with contextlib.ExitStack() as stack:
-        uses_stub = args.alone
-        address = stack.enter_context(running_stub_server() if uses_stub else running_address(args.kind))
+        address = (
+            stack.enter_context(running_stub_server())
+            if args.alone
+            else stack.enter_context(running(args.kind)).address
+        )
         for _ in range(args.rounds):
             for case in args.case or CASES:
                 for python, library in libraries:
-                    needs_writer = case == "events" and not uses_stub
+                    needs_writer = case == "events" and not args.alone
                     results[case, library].append(
                         run_workload(python, library, case, address, CASES[case], needs_writer)
                     )

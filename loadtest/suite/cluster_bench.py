@@ -11,7 +11,7 @@ from typing import NamedTuple, Self
 from loadtest.harness import processes
 from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster
 from loadtest.harness.launcher import Kind, Server, wait_until
-from loadtest.suite.loads import LOADS, MIB, Load, Measured, Sizes, cpu_s, run_builtin_load
+from loadtest.suite.loads import LOADS, Load, Measured, Sizes, measure_idle, run_builtin_load
 
 WRITERS = 2  # per targeted member
 WRITE_TIMEOUT_S = 0.25
@@ -96,7 +96,7 @@ class ClusterBench:
         followers = [member for member in cluster.members if member is not leader]
         match case:
             case "cluster-idle":
-                return self._measure_idle(cluster)
+                return measure_idle(cluster.members, self._sizes.idle_s)
             case "cluster-put-leader":
                 return self._measure_load(cluster, "put", [leader])
             case "cluster-put-serial":
@@ -135,15 +135,8 @@ class ClusterBench:
         cluster.start()
         return {"pause of writes": pause_s}
 
-    def _measure_idle(self, cluster: Cluster) -> Measured:
-        before, started = cpu_s(cluster.members), time.perf_counter()
-        time.sleep(self._sizes.idle_s)  # the idle period being measured
-        cpu = (cpu_s(cluster.members) - before) / (time.perf_counter() - started)
-        memory = sum(processes.pss_bytes(member.pid) for member in cluster.members)
-        return {"memory (PSS)": memory / MIB, "CPU": cpu * 100}
-
 
 @contextlib.contextmanager
-def both_clusters() -> Iterator[dict[Kind, Cluster]]:
+def cluster_bench(sizes: Sizes) -> Iterator[ClusterBench]:
     with running_cluster(Kind.KVORUM) as kvorum, running_cluster(Kind.ETCD) as etcd:
-        yield {Kind.KVORUM: kvorum, Kind.ETCD: etcd}
+        yield ClusterBench(sizes, {Kind.KVORUM: kvorum, Kind.ETCD: etcd})

@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -55,6 +56,13 @@ LOADS = {
 
 def cpu_s(members: Sequence[Server]) -> float:
     return sum(processes.cpu_s(member.pid) for member in members)
+
+
+def measure_idle(members: Sequence[Server], seconds: float) -> Measured:
+    before, started = cpu_s(members), time.perf_counter()
+    time.sleep(seconds)  # the idle period being measured
+    cpu = (cpu_s(members) - before) / (time.perf_counter() - started)
+    return {"memory (PSS)": sum(processes.pss_bytes(member.pid) for member in members) / MIB, "CPU": cpu * 100}
 
 
 def pids(members: Sequence[Server]) -> set[int]:

@@ -14,7 +14,7 @@ from kvorum.node.flags.default_host import default_host
 from kvorum.node.flags.environment import ShadowedVariable, read_environment
 from kvorum.node.flags.help import USAGE, help_text, version_text
 from kvorum.node.flags.legacy import rename_legacy_flags
-from kvorum.node.flags.startup_log import DeferredLog
+from kvorum.node.flags.startup_log import DeferredLog, info, warning
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogSettings
 from kvorum.urls import quote
@@ -60,12 +60,10 @@ def parse(
             raise CheckFailed(f"{quote(command_line.rest[0])} is not a valid flag")
         if command_line.flags.get("version"):
             return Exit(0, stdout=version_text())
-        log_records += [
-            DeferredLog(Level.WARN, "obsolete flag is ignored", {"flag": "--" + name}) for name in command_line.ignored
-        ]
+        log_records += [warning("obsolete flag is ignored", flag="--" + name) for name in command_line.ignored]
         path = command_line.flags.get("config-file", environ.get("ETCD_CONFIG_FILE", ""))
         if path:
-            log_records.append(DeferredLog(Level.INFO, "loading server configuration from file", {"path": path}))
+            log_records.append(info("loading server configuration from file", path=path))
             from kvorum.node.flags.config_file import read_config_file  # lazy: the YAML parser is slow to import
 
             flags, new_records = read_config_file(str(path), read_file)
@@ -82,7 +80,7 @@ def parse(
     except ShadowedVariable as error:
         return Exit(1, log_records=(*log_records, error.log_record), log=log)
     except CheckFailed as error:
-        log_records.append(DeferredLog(Level.WARN, "failed to verify flags", {"error": str(error)}))
+        log_records.append(warning("failed to verify flags", error=str(error)))
         return Exit(1, log_records=tuple(log_records), log=log)
     except StartFailed as error:
         if error.bare:

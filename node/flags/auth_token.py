@@ -6,9 +6,8 @@ from typing import Final
 
 from kvorum.durations import parse_duration_ns
 from kvorum.node.config import AuthTokens, TokenKind
-from kvorum.node.flags.startup_log import DeferredLog
+from kvorum.node.flags.startup_log import DeferredLog, warning
 from kvorum.runtime.exit import StartFailed
-from kvorum.telemetry.log import Level
 
 SIGN_METHODS: Final = frozenset(
     {*(f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)), "EdDSA"}
@@ -43,7 +42,7 @@ def read_auth_token(text: str, simple_ttl_s: int, log_records: list[DeferredLog]
     if method not in SIGN_METHODS:
         raise StartFailed(_INVALID)
     if options:
-        log_records.append(DeferredLog(Level.WARN, "unknown JWT options", {"keys": sorted(options)}))
+        log_records.append(warning("unknown JWT options", keys=sorted(options)))
     return AuthTokens(TokenKind.JWT, ttl_s, method, public, private)
 
 
@@ -52,5 +51,5 @@ def read_bcrypt_cost(cost: int, log_records: list[DeferredLog]) -> int:
     if cost in COSTS:
         return cost
     fields = {"given_cost": cost, "default_cost": DEFAULT_COST, "min_cost": COSTS[0], "max_cost": COSTS[-1]}
-    log_records.append(DeferredLog(Level.WARN, "use default bcrypt cost instead of the invalid given cost", fields))
+    log_records.append(warning("use default bcrypt cost instead of the invalid given cost", **fields))
     return DEFAULT_COST

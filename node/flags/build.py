@@ -8,11 +8,11 @@ from kvorum.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, pars
 from kvorum.net.ciphers import openssl_ciphers
 from kvorum.node.config import (
     AutoCompaction,
-    ClientTls,
     ClusterState,
     CompactionMode,
     Config,
     Discovery,
+    ListenerTls,
     MetricsDetail,
     PeerTls,
     ProxyMode,
@@ -24,13 +24,13 @@ from kvorum.node.flags.auth_token import read_auth_token, read_bcrypt_cost
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.gates import GATES, SET_MEMBER_LOCAL_ADDRESS
 from kvorum.node.flags.log_rotation import read_rotation, unknown_settings
-from kvorum.node.flags.startup_log import DeferredLog
+from kvorum.node.flags.startup_log import DeferredLog, info, warning
 from kvorum.node.flags.table import SETTINGS, Support
 from kvorum.node.flags.v2 import check_v2, v2_discovery, v2_proxy, v2_warnings
 from kvorum.node.flags.values import READERS, parse_int
 from kvorum.node.initial_cluster import parse_initial_cluster
 from kvorum.runtime.exit import StartFailed
-from kvorum.telemetry.log import LEVELS, Level, LogFormat, LogSettings
+from kvorum.telemetry.log import LEVELS, LogFormat, LogSettings
 from kvorum.urls import Url, ip_text, parse_urls, quote
 from kvorum.wire.frames import UNLIMITED_STREAMS
 
@@ -123,10 +123,8 @@ def build_config(
     http_only, metrics = values.urls("listen-client-http-urls"), values.urls("listen-metrics-urls")
     for urls in (peers, clients, http_only, metrics):
         checks.check_bind_urls(urls)
-    advertise_peers, advertise_clients = (
-        values.urls("initial-advertise-peer-urls"),
-        values.urls("advertise-client-urls"),
-    )
+    advertise_peers = values.urls("initial-advertise-peer-urls")
+    advertise_clients = values.urls("advertise-client-urls")
     checks.check_host_urls("initial-advertise-peer-urls", advertise_peers)
     checks.check_host_urls("advertise-client-urls", advertise_clients)
     checks.check_bootstrap(flags)
@@ -170,7 +168,7 @@ def build_config(
     if secure:
         checks.check_client_files(values.text("client-cert-file"), values.text("client-key-file"))
         checks.check_allowed_names(cns, hostnames)
-    client_tls = ClientTls(
+    client_tls = ListenerTls(
         cert_file=cert_file,
         key_file=key_file,
         trusted_ca_file=values.text("trusted-ca-file"),
@@ -278,13 +276,9 @@ def _advertised_urls(
     try:
         host = detect_host()
     except OSError as error:
-        log_records.append(
-            DeferredLog(Level.WARN, "failed to detect default host", {"error": error.strerror or str(error)})
-        )
+        log_records.append(warning("failed to detect default host", error=error.strerror or str(error)))
         return advertised
-    log_records.append(
-        DeferredLog(Level.INFO, "detected default host for advertise", {"flag": "--" + flag, "host": host})
-    )
+    log_records.append(info("detected default host for advertise", flag="--" + flag, host=host))
     return (listen[0]._replace(host=f"{host}:{listen[0].address[1]}"),)
 
 
@@ -293,11 +287,11 @@ def _local_host(advertised: tuple[Url, ...], log_records: list[DeferredLog]) -> 
     for url in advertised:
         host = None if url.is_unix else ip_text(url.address[0])
         if host is not None and not host.startswith("127.") and host not in ("0.0.0.0", "::", "::1"):
-            log_records.append(DeferredLog(Level.INFO, "setting member local address", {"local_addr": host}))
+            log_records.append(info("setting member local address", local_addr=host))
             return host
     urls = list(map(str, advertised))
     msg = "unable to set a member local address due to lack of suitable local addresses"
-    log_records.append(DeferredLog(Level.WARN, msg, {"advertise_peer_urls": urls}))
+    log_records.append(warning(msg, advertise_peer_urls=urls))
     return ""
 
 
@@ -395,54 +389,43 @@ def _parse_auto_compaction(mode: CompactionMode, text: str) -> AutoCompaction:
 
 def _config_warnings(values: FlagValues, config: Config, tls_file: str) -> list[DeferredLog]:
     log_records = [
-        DeferredLog(Level.WARN, "flag has no effect in kvorum and is ignored", {"flag": "--" + name})
+        warning("flag has no effect in kvorum and is ignored", flag="--" + name)
         for name in values.explicit
         if SETTINGS[name].support is Support.NO_EFFECT
     ]
     log_records += [
-        DeferredLog(
-            Level.WARN,
-            "flag has no effect unless another flag is set",
-            {"flag": "--" + name, "other": "--" + required_flag},
-        )
+        warning("flag has no effect unless another flag is set", flag="--" + name, other="--" + required_flag)
         for name, required_flag in checks.ineffective_flags(values.explicit).items()
     ]
     log_records += v2_warnings(values)
     if config.log.rotation is not None:
         unknown = unknown_settings(values.text("log-rotation-config-json"))
-        log_records += [
-            DeferredLog(Level.WARN, "unknown log rotation setting is ignored", {"setting": name}) for name in unknown
-        ]
+        log_records += [warning("unknown log rotation setting is ignored", setting=name) for name in unknown]
     gates = values.gates()
     ignored_gates = [name for name, gate in GATES.items() if gate.is_ignored and gates[name] != gate.default]
-    log_records += [
-        DeferredLog(Level.WARN, "feature gate has no effect in kvorum and is ignored", {"gate": name})
-        for name in ignored_gates
-    ]
+    log_records += [warning("feature gate has no effect in kvorum and is ignored", gate=name) for name in ignored_gates]
     if config.name == "default" and config.v2_proxy.mode is ProxyMode.OFF:
         msg = (
             "it isn't recommended to use default name, please set a value for --name. "
             "Members of one cluster need different names"
         )
-        log_records.append(DeferredLog(Level.WARN, msg, {}))
+        log_records.append(warning(msg))
     if not values.text("data-dir"):
-        log_records.append(
-            DeferredLog(Level.WARN, "'data-dir' was empty; using default", {"data_dir": config.data_dir})
-        )
+        log_records.append(warning("'data-dir' was empty; using default", data_dir=config.data_dir))
     quota = config.quota_backend_bytes
     if quota is not None and quota > SUGGESTED_QUOTA_MAX_BYTES:
         fields = {"quota_size_bytes": quota, "suggested_max_bytes": SUGGESTED_QUOTA_MAX_BYTES}
-        log_records.append(DeferredLog(Level.WARN, "quota exceeds the recommended maximum", fields))
+        log_records.append(warning("quota exceeds the recommended maximum", **fields))
     detail = values.text("metrics")
     if detail not in ("", *MetricsDetail):
-        log_records.append(DeferredLog(Level.WARN, "unknown --metrics value; using basic", {"metrics": detail}))
+        log_records.append(warning("unknown --metrics value; using basic", metrics=detail))
     if values.switch("auto-tls") and not config.auto_tls:
-        log_records.append(DeferredLog(Level.WARN, "ignoring client auto TLS since certs given", {}))
+        log_records.append(warning("ignoring client auto TLS since certs given"))
     peer_tls = config.peer_tls
     if values.switch("peer-auto-tls") and not peer_tls.auto:
-        log_records.append(DeferredLog(Level.WARN, "ignoring peer auto TLS since certs given", {}))
+        log_records.append(warning("ignoring peer auto TLS since certs given"))
     elif peer_tls.auto and values.switch("peer-client-cert-auth"):
-        log_records.append(DeferredLog(Level.WARN, "peer certificates are not verified with --peer-auto-tls", {}))
+        log_records.append(warning("peer certificates are not verified with --peer-auto-tls"))
     clients = (*config.listen_client_urls, *config.listen_client_http_urls)
     for field, urls, file, prefix, switch in (
         ("client_url", clients, tls_file, "client", "client-cert-auth"),
@@ -454,11 +437,8 @@ def _config_warnings(values: FlagValues, config: Config, tls_file: str) -> list[
             or any(values.texts(f"{prefix}-cert-allowed-{names}") for names in ("cn", "hostname"))
         )
         for url in urls:
-            if not url.is_secure:
-                log_records += [DeferredLog(Level.WARN, WITHOUT_TLS_WARNING, {field: str(url)})] if file else []
-                log_records += (
-                    [DeferredLog(Level.WARN, WITHOUT_CERTIFICATES_WARNING, {field: str(url)})]
-                    if requires_certificate
-                    else []
-                )
+            if file and not url.is_secure:
+                log_records.append(warning(WITHOUT_TLS_WARNING, **{field: str(url)}))
+            if requires_certificate and not url.is_secure:
+                log_records.append(warning(WITHOUT_CERTIFICATES_WARNING, **{field: str(url)}))
     return log_records

@@ -165,17 +165,13 @@ def ineffective_flags(flags: Mapping[str, object]) -> dict[str, str]:
     """The non-default settings that have no effect, each with the setting that it lacks."""
     ineffective = {}
     for name, value in flags.items():
-        required_flag = next(
-            (required_flag for prefix, required_flag in _REQUIRED_FLAGS.items() if name.startswith(prefix)), name
-        )
+        needed = next((needed for prefix, needed in _REQUIRED_FLAGS.items() if name.startswith(prefix)), name)
         if name in _ALSO_FOR_V2_DISCOVERY and flags.get("discovery"):
             continue
-        if required_flag != name and not (
-            may_be_proxy(flags) if required_flag == "proxy" else flags.get(required_flag)
-        ):
+        if needed != name and not (may_be_proxy(flags) if needed == "proxy" else flags.get(needed)):
             flag = SETTINGS[name]
             if value != READERS[flag.kind](flag.default):
-                ineffective[name] = required_flag
+                ineffective[name] = needed
     return ineffective
 
 

@@ -13,11 +13,10 @@ from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.document import ConfigSyntaxError, Scalar, Section, Sequence, Value
 from kvorum.node.flags.file_keys import KEYS, Keys, is_sensitive_key, suggest_key
 from kvorum.node.flags.legacy import LEGACY_FLAGS
-from kvorum.node.flags.startup_log import DeferredLog
+from kvorum.node.flags.startup_log import DeferredLog, warning
 from kvorum.node.flags.table import IGNORED, SETTINGS
 from kvorum.node.flags.values import READERS, ValueKind
 from kvorum.runtime.exit import StartFailed
-from kvorum.telemetry.log import Level
 from kvorum.urls import quote
 
 _OFF_IF_FALSE: Final = ("proxy", "enable-v2")
@@ -55,20 +54,18 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
         if name is None:
             if _is_truthy(value):
                 _check_unknown_key(key)
-            log_records.append(DeferredLog(Level.WARN, "unknown key in the configuration file is ignored", fields))
+            log_records.append(warning("unknown key in the configuration file is ignored", **fields))
             continue
         if value is None or value == Scalar("", quoted=True) or (name in _OFF_IF_FALSE and not _is_truthy(value)):
             continue
         if name in flags:
             if is_sensitive_key(key):
                 raise CheckFailed(f"{key} is set more than once in the configuration file")
-            log_records.append(
-                DeferredLog(Level.WARN, "duplicate key in the configuration file; using the last value", fields)
-            )
+            log_records.append(warning("duplicate key in the configuration file; using the last value", **fields))
         flags[name] = _parse_setting(key, name, value)
     if not flags:
         text = "the configuration file has no settings; starting a default member without TLS"
-        log_records.append(DeferredLog(Level.WARN, text, {"path": path}))
+        log_records.append(warning(text, path=path))
     # Unlike the command line, the file may omit the advertised client URLs, and a validity of 0 means the default.
     flags.setdefault("advertise-client-urls", ())
     if flags.get("self-signed-cert-validity") == 0:

@@ -5,7 +5,7 @@ from typing import Final
 
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.legacy import LEGACY_FLAGS
-from kvorum.node.flags.startup_log import DeferredLog
+from kvorum.node.flags.startup_log import DeferredLog, info, warning
 from kvorum.node.flags.table import FLAGS, REDACTED, SECRETS
 from kvorum.node.flags.values import READERS
 from kvorum.telemetry.log import Level
@@ -33,17 +33,13 @@ def read_environment(
     """Returns values by flag name, and the messages to log.
 
     `command_line_flags` names the flags on the command line. An empty variable counts as unset, but still conflicts
-    with its flag. Raises Shadowed, and CheckFailed for an invalid value.
+    with its flag. Raises ShadowedVariable, and CheckFailed for an invalid value.
     """
     flags: dict[str, object] = {}
     log_records: list[DeferredLog] = []
     if "ETCD_VERSION" in environ:
         log_records.append(
-            DeferredLog(
-                Level.WARN,
-                "cannot set special environment variable",
-                {"key": "ETCD_VERSION", "value": environ["ETCD_VERSION"]},
-            )
+            warning("cannot set special environment variable", key="ETCD_VERSION", value=environ["ETCD_VERSION"])
         )
     known = set(_KNOWN)
     for flag in (*FLAGS.values(), *LEGACY_FLAGS.values()):
@@ -63,11 +59,9 @@ def read_environment(
         except ValueError as error:
             raise CheckFailed(f"invalid value {quote(text)} for {variable}: {error}") from None
         fields = {"variable_name": variable, "variable_value": REDACTED if flag.name in SECRETS else text}
-        log_records.append(DeferredLog(Level.INFO, "recognized and used environment variable", fields))
+        log_records.append(info("recognized and used environment variable", **fields))
     for variable in sorted(environ):
         if variable.startswith(_PREFIX) and variable not in known:
             pair = f"{variable}={environ[variable]}"
-            log_records.append(
-                DeferredLog(Level.WARN, "unrecognized environment variable", {"environment_variable": pair})
-            )
+            log_records.append(warning("unrecognized environment variable", environment_variable=pair))
     return flags, log_records

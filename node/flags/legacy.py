@@ -7,10 +7,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvorum.node.flags.gates import GATES, parse_gates
-from kvorum.node.flags.startup_log import DeferredLog
-from kvorum.node.flags.table import SETTINGS, YES, Flag
+from kvorum.node.flags.startup_log import DeferredLog, warning
+from kvorum.node.flags.table import SETTINGS, Flag
 from kvorum.node.flags.values import ValueKind
-from kvorum.telemetry.log import Level
 
 PREFIX: Final = "experimental-"
 
@@ -49,7 +48,7 @@ BECAME_GATES: Final = {
 
 LEGACY_FLAGS: Final = {
     **{PREFIX + name: SETTINGS[name]._replace(name=PREFIX + name) for name in RENAMED},
-    **{PREFIX + name: Flag(PREFIX + name, ValueKind.BOOL, "false", YES, "") for name in BECAME_GATES},
+    **{PREFIX + name: Flag(PREFIX + name, ValueKind.BOOL, "false", "") for name in BECAME_GATES},
 }
 
 
@@ -74,7 +73,7 @@ def rename_legacy_flags(flags: Mapping[str, object]) -> tuple[dict[str, object],
             "flag": f"--{legacy_name}",
             "instead": f"--{name}" if gate is None else f"--feature-gates={gate}=true",
         }
-        log_records.append(DeferredLog(Level.WARN, "flag has been renamed", fields))
+        log_records.append(warning("flag has been renamed", **fields))
     if gates:
         gate_states = current.get("feature-gates") or parse_gates("")
         assert isinstance(gate_states, dict)

@@ -12,3 +12,11 @@ class DeferredLog(NamedTuple):
     level: Level
     msg: str
     fields: Mapping[str, object]
+
+
+def info(msg: str, /, **fields: object) -> DeferredLog:
+    return DeferredLog(Level.INFO, msg, fields)
+
+
+def warning(msg: str, /, **fields: object) -> DeferredLog:
+    return DeferredLog(Level.WARN, msg, fields)

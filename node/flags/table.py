@@ -26,7 +26,7 @@ class Support(Enum):
     """Configures an etcd internal that kvorum lacks; accepted with a warning."""
 
 
-YES, NO_EFFECT = Support.SUPPORTED, Support.NO_EFFECT
+NO_EFFECT: Final = Support.NO_EFFECT
 
 
 class Flag(NamedTuple):
@@ -35,8 +35,8 @@ class Flag(NamedTuple):
     name: str
     kind: ValueKind
     default: str
-    support: Support
     help: str
+    support: Support = Support.SUPPORTED
     choices: tuple[str, ...] = ()
 
     @property
@@ -45,66 +45,56 @@ class Flag(NamedTuple):
 
 
 MEMBER: Final = (
-    Flag("name", S, "default", YES, "Human-readable member name, unique within the cluster."),
-    Flag("data-dir", S, "", YES, "Data directory. If empty, <name>.kvorum in the working directory."),
+    Flag("name", S, "default", "Human-readable member name, unique within the cluster."),
+    Flag("data-dir", S, "", "Data directory. If empty, <name>.kvorum in the working directory."),
     Flag(
         "wal-dir",
         S,
         "",
-        YES,
         "Separate directory for the write-ahead log (WAL). If empty, the WAL is in the data directory.",
     ),
-    Flag("listen-peer-urls", URLS, "http://localhost:2380", YES, "URLs that accept connections from peers."),
-    Flag("listen-client-urls", URLS, "http://localhost:2379", YES, "URLs that accept gRPC and HTTP clients."),
+    Flag("listen-peer-urls", URLS, "http://localhost:2380", "URLs that accept connections from peers."),
+    Flag("listen-client-urls", URLS, "http://localhost:2379", "URLs that accept gRPC and HTTP clients."),
     Flag(
-        "listen-client-http-urls",
-        URLS,
-        "",
-        YES,
-        "URLs for HTTP clients only; --listen-client-urls then serves only gRPC.",
+        "listen-client-http-urls", URLS, "", "URLs for HTTP clients only; --listen-client-urls then serves only gRPC."
     ),
-    Flag("listen-metrics-urls", URLS, "", YES, "Additional URLs that serve /metrics and the health endpoints."),
-    Flag("front-workers", U, "1", YES, "Number of front processes, which serve client connections (kvorum only)."),
-    Flag("max-wals", U, "5", YES, "WAL segment files retained after Raft log compaction; 0 retains all."),
-    Flag("max-snapshots", U, "5", NO_EFFECT, "Deprecated. Number of Raft snapshot files that etcd retains."),
-    Flag("snapshot-count", U, "10000", YES, "Applied entries between Raft snapshots, which compact the Raft log."),
-    Flag("heartbeat-interval", U, "100", YES, "Interval between the leader's Raft heartbeats, in milliseconds."),
-    Flag("election-timeout", U, "1000", YES, "Milliseconds without a heartbeat before a follower starts an election."),
-    Flag("initial-election-tick-advance", B, "true", YES, "Shorten the first election timeout after startup."),
+    Flag("listen-metrics-urls", URLS, "", "Additional URLs that serve /metrics and the health endpoints."),
+    Flag("front-workers", U, "1", "Number of front processes, which serve client connections (kvorum only)."),
+    Flag("max-wals", U, "5", "WAL segment files retained after Raft log compaction; 0 retains all."),
+    Flag("max-snapshots", U, "5", "Deprecated. Number of Raft snapshot files that etcd retains.", NO_EFFECT),
+    Flag("snapshot-count", U, "10000", "Applied entries between Raft snapshots, which compact the Raft log."),
+    Flag("heartbeat-interval", U, "100", "Interval between the leader's Raft heartbeats, in milliseconds."),
+    Flag("election-timeout", U, "1000", "Milliseconds without a heartbeat before a follower starts an election."),
+    Flag("initial-election-tick-advance", B, "true", "Shorten the first election timeout after startup."),
     Flag(
         "quota-backend-bytes",
         INT,
         "0",
-        YES,
         "Storage quota in bytes. When it is reached, the NOSPACE alarm rejects puts and lease grants; deletes still "
         "work. 0 means 2 GiB; a negative value disables the quota.",
     ),
-    Flag("backend-bbolt-freelist-type", S, "", NO_EFFECT, "Freelist type of etcd's bbolt backend."),
-    Flag("backend-batch-interval", D, "100ms", NO_EFFECT, "Commit interval of etcd's bbolt backend."),
-    Flag("backend-batch-limit", INT, "10000", NO_EFFECT, "Writes per commit of etcd's bbolt backend."),
-    Flag("max-txn-ops", U, "128", YES, "Limit on the number of operations in one transaction."),
-    Flag("max-request-bytes", U, "1572864", YES, "Size limit for one client request, in bytes."),
-    Flag(
-        "max-concurrent-streams", U32, "4294967295", YES, "Limit on open streams per client connection; 0 is unlimited."
-    ),
-    Flag("grpc-keepalive-min-time", D, "5s", YES, "Shortest allowed interval between a client's keepalive pings."),
-    Flag("grpc-keepalive-interval", D, "2h", YES, "Idle time before a client gets a keepalive ping; 0 disables pings."),
+    Flag("backend-bbolt-freelist-type", S, "", "Freelist type of etcd's bbolt backend.", NO_EFFECT),
+    Flag("backend-batch-interval", D, "100ms", "Commit interval of etcd's bbolt backend.", NO_EFFECT),
+    Flag("backend-batch-limit", INT, "10000", "Writes per commit of etcd's bbolt backend.", NO_EFFECT),
+    Flag("max-txn-ops", U, "128", "Limit on the number of operations in one transaction."),
+    Flag("max-request-bytes", U, "1572864", "Size limit for one client request, in bytes."),
+    Flag("max-concurrent-streams", U32, "4294967295", "Limit on open streams per client connection; 0 is unlimited."),
+    Flag("grpc-keepalive-min-time", D, "5s", "Shortest allowed interval between a client's keepalive pings."),
+    Flag("grpc-keepalive-interval", D, "2h", "Idle time before a client gets a keepalive ping; 0 disables pings."),
     Flag(
         "grpc-keepalive-timeout",
         D,
         "20s",
-        YES,
         "Close a client connection if a keepalive ping is not acknowledged within this time; 0 disables the timeout.",
     ),
-    Flag("socket-reuse-port", B, "false", YES, "Set SO_REUSEPORT on listeners, so that processes can share a port."),
-    Flag("socket-reuse-address", B, "false", YES, "Set SO_REUSEADDR on listeners (kvorum always does)."),
-    Flag("raft-read-timeout", D, "5s", NO_EFFECT, "Read timeout of etcd's peer connections; kvorum uses pings."),
-    Flag("raft-write-timeout", D, "5s", NO_EFFECT, "Write timeout of etcd's peer connections; kvorum uses pings."),
+    Flag("socket-reuse-port", B, "false", "Set SO_REUSEPORT on listeners, so that processes can share a port."),
+    Flag("socket-reuse-address", B, "false", "Set SO_REUSEADDR on listeners (kvorum always does)."),
+    Flag("raft-read-timeout", D, "5s", "Read timeout of etcd's peer connections; kvorum uses pings.", NO_EFFECT),
+    Flag("raft-write-timeout", D, "5s", "Write timeout of etcd's peer connections; kvorum uses pings.", NO_EFFECT),
     Flag(
         "v2-deprecation",
         S,
         "not-yet",
-        YES,
         "Stage of the v2 API's retirement. not-yet allows --enable-v2; write-only, write-only-skip-check, "
         "write-only-drop-data and gone forbid it. No stage deletes v2 data.",
         choices=("not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"),
@@ -116,28 +106,24 @@ CLUSTERING: Final = (
         "initial-advertise-peer-urls",
         URLS,
         "http://localhost:2380",
-        YES,
         "Peer URLs at which other members reach this member.",
     ),
     Flag(
         "advertise-client-urls",
         URLS,
         "http://localhost:2379",
-        YES,
         "URLs at which clients reach this member. Required with --listen-client-urls.",
     ),
     Flag(
         "initial-cluster",
         S,
         "",
-        YES,
         "Members at bootstrap, as NAME=PEER_URL,... If empty, only this member, with its advertised peer URLs.",
     ),
     Flag(
         "initial-cluster-state",
         S,
         "new",
-        YES,
         "Bootstrap a cluster (new) or join a running one (existing).",
         choices=("new", "existing"),
     ),
@@ -145,73 +131,58 @@ CLUSTERING: Final = (
         "initial-cluster-token",
         S,
         "etcd-cluster",
-        YES,
         "Bootstrap token, which gives clusters with the same peer URLs distinct cluster and member IDs.",
     ),
-    Flag("strict-reconfig-check", B, "true", YES, "Reject a membership change if the cluster would lose quorum."),
-    Flag("pre-vote", B, "true", YES, "Use Raft pre-vote, so that a rejoining member does not force an election."),
-    Flag("max-learners", INT, "1", YES, "Limit on the number of learners (non-voting members) in the cluster."),
+    Flag("strict-reconfig-check", B, "true", "Reject a membership change if the cluster would lose quorum."),
+    Flag("pre-vote", B, "true", "Use Raft pre-vote, so that a rejoining member does not force an election."),
+    Flag("max-learners", INT, "1", "Limit on the number of learners (non-voting members) in the cluster."),
     Flag(
         "snapshot-catchup-entries",
         U,
         "5000",
-        YES,
         "WAL entries retained after Raft log compaction, up to a size limit, so that slow followers need no snapshot.",
     ),
     Flag(
         "discovery-endpoints",
         LIST,
         "",
-        YES,
         "Endpoints of the discovery service: another cluster through which the members find each other at bootstrap.",
     ),
-    Flag(
-        "discovery-token",
-        S,
-        "",
-        YES,
-        "Name of this cluster in the discovery service. Replaces --initial-cluster-token.",
-    ),
-    Flag("discovery-dial-timeout", D, "2s", YES, "Timeout for connecting to the discovery service."),
-    Flag("discovery-request-timeout", D, "5s", YES, "Timeout for each request to the discovery service."),
+    Flag("discovery-token", S, "", "Name of this cluster in the discovery service. Replaces --initial-cluster-token."),
+    Flag("discovery-dial-timeout", D, "2s", "Timeout for connecting to the discovery service."),
+    Flag("discovery-request-timeout", D, "5s", "Timeout for each request to the discovery service."),
     Flag(
         "discovery-keepalive-time",
         D,
         "2s",
-        YES,
         "Interval between keepalive pings to the discovery service. Values below 10s count as 10s; 0 disables pings.",
     ),
-    Flag("discovery-keepalive-timeout", D, "6s", YES, "Timeout for a keepalive ping to the discovery service."),
+    Flag("discovery-keepalive-timeout", D, "6s", "Timeout for a keepalive ping to the discovery service."),
     Flag(
         "discovery-insecure-transport",
         B,
         "true",
-        YES,
         "Connect to the discovery service without TLS, unless the endpoint is https:// or TLS files are given.",
     ),
-    Flag(
-        "discovery-insecure-skip-tls-verify", B, "false", YES, "Accept any TLS certificate from the discovery service."
-    ),
-    Flag("discovery-cert", S, "", YES, "TLS client certificate file for the discovery service (mTLS)."),
-    Flag("discovery-key", S, "", YES, "Private key file for --discovery-cert."),
-    Flag("discovery-cacert", S, "", YES, "CA bundle that verifies the discovery service's TLS certificate."),
-    Flag("discovery-user", S, "", YES, "User name, or user:password, for authentication to the discovery service."),
-    Flag("discovery-password", S, "", YES, "Password for authentication to the discovery service."),
-    Flag("discovery-srv", S, "", YES, "DNS discovery: the domain whose SRV records list the initial members."),
-    Flag("discovery-srv-name", S, "", YES, "DNS discovery: suffix of the service name in the SRV records."),
+    Flag("discovery-insecure-skip-tls-verify", B, "false", "Accept any TLS certificate from the discovery service."),
+    Flag("discovery-cert", S, "", "TLS client certificate file for the discovery service (mTLS)."),
+    Flag("discovery-key", S, "", "Private key file for --discovery-cert."),
+    Flag("discovery-cacert", S, "", "CA bundle that verifies the discovery service's TLS certificate."),
+    Flag("discovery-user", S, "", "User name, or user:password, for authentication to the discovery service."),
+    Flag("discovery-password", S, "", "Password for authentication to the discovery service."),
+    Flag("discovery-srv", S, "", "DNS discovery: the domain whose SRV records list the initial members."),
+    Flag("discovery-srv-name", S, "", "DNS discovery: suffix of the service name in the SRV records."),
     Flag(
         "discovery",
         S,
         "",
-        YES,
         "v2 discovery: URL of the directory in a v2 server through which the members find each other at bootstrap.",
     ),
-    Flag("discovery-proxy", S, "", YES, "HTTP proxy for requests to the --discovery URL."),
+    Flag("discovery-proxy", S, "", "HTTP proxy for requests to the --discovery URL."),
     Flag(
         "discovery-fallback",
         S,
         "exit",
-        YES,
         "Action if the cluster at the --discovery URL is full: exit, or proxy to run as a v2 proxy.",
         choices=("exit", "proxy"),
     ),
@@ -222,75 +193,70 @@ PROXY: Final = (
         "proxy",
         S,
         "off",
-        YES,
         "Run a v2 proxy instead of a member: on forwards all HTTP requests to the cluster, readonly only GET.",
         choices=("off", "on", "readonly"),
     ),
-    Flag("proxy-failure-wait", U, "5000", YES, "Milliseconds for which the v2 proxy skips a member that failed."),
-    Flag("proxy-refresh-interval", U, "30000", YES, "Milliseconds between the v2 proxy's reads of the member list."),
-    Flag("proxy-dial-timeout", U, "1000", YES, "Milliseconds for the v2 proxy to connect to a member; 0 is unlimited."),
-    Flag("proxy-write-timeout", U, "5000", YES, "Milliseconds for the v2 proxy to send a request; 0 is unlimited."),
+    Flag("proxy-failure-wait", U, "5000", "Milliseconds for which the v2 proxy skips a member that failed."),
+    Flag("proxy-refresh-interval", U, "30000", "Milliseconds between the v2 proxy's reads of the member list."),
+    Flag("proxy-dial-timeout", U, "1000", "Milliseconds for the v2 proxy to connect to a member; 0 is unlimited."),
+    Flag("proxy-write-timeout", U, "5000", "Milliseconds for the v2 proxy to send a request; 0 is unlimited."),
     Flag(
         "proxy-read-timeout",
         U,
         "0",
-        YES,
         "Milliseconds that the v2 proxy waits for data from a member, also during a watch; 0 is unlimited.",
     ),
 )
 
 SECURITY: Final = (
-    Flag("cert-file", S, "", YES, "TLS server certificate file for client connections (PEM)."),
-    Flag("key-file", S, "", YES, "Private key file for --cert-file (PEM)."),
-    Flag("client-cert-auth", B, "false", YES, "Require a client certificate signed by a trusted CA (mTLS)."),
-    Flag("trusted-ca-file", S, "", YES, "CA bundle for client certificates (PEM). Setting it enforces mTLS."),
-    Flag("auto-tls", B, "false", YES, "Generate a self-signed TLS certificate for client connections."),
-    Flag("self-signed-cert-validity", U, "1", YES, "Lifetime of generated self-signed certificates, in years."),
-    Flag("client-cert-file", S, "", YES, "TLS certificate that a v2 proxy presents to members; default --cert-file."),
-    Flag("client-key-file", S, "", YES, "Private key file for --client-cert-file."),
-    Flag("client-crl-file", S, "", YES, "Certificate revocation list (CRL) file; rejects revoked client certificates."),
-    Flag("client-cert-allowed-hostname", LIST, "", YES, "Accept only client certificates for these host names (SANs)."),
-    Flag("cipher-suites", LIST, "", YES, "Allowed TLS 1.2 cipher suites, by IANA name. If empty, library defaults."),
-    Flag("tls-min-version", S, "TLS1.2", YES, "Lowest accepted TLS version: TLS1.2 or TLS1.3."),
-    Flag("tls-max-version", S, "", YES, "Highest accepted TLS version: TLS1.2 or TLS1.3. If empty, no limit."),
-    Flag("cors", LIST, "*", YES, "Origins allowed to send cross-origin browser requests (CORS); * allows all."),
+    Flag("cert-file", S, "", "TLS server certificate file for client connections (PEM)."),
+    Flag("key-file", S, "", "Private key file for --cert-file (PEM)."),
+    Flag("client-cert-auth", B, "false", "Require a client certificate signed by a trusted CA (mTLS)."),
+    Flag("trusted-ca-file", S, "", "CA bundle for client certificates (PEM). Setting it enforces mTLS."),
+    Flag("auto-tls", B, "false", "Generate a self-signed TLS certificate for client connections."),
+    Flag("self-signed-cert-validity", U, "1", "Lifetime of generated self-signed certificates, in years."),
+    Flag("client-cert-file", S, "", "TLS certificate that a v2 proxy presents to members; default --cert-file."),
+    Flag("client-key-file", S, "", "Private key file for --client-cert-file."),
+    Flag("client-crl-file", S, "", "Certificate revocation list (CRL) file; rejects revoked client certificates."),
+    Flag("client-cert-allowed-hostname", LIST, "", "Accept only client certificates for these host names (SANs)."),
+    Flag("cipher-suites", LIST, "", "Allowed TLS 1.2 cipher suites, by IANA name. If empty, library defaults."),
+    Flag("tls-min-version", S, "TLS1.2", "Lowest accepted TLS version: TLS1.2 or TLS1.3."),
+    Flag("tls-max-version", S, "", "Highest accepted TLS version: TLS1.2 or TLS1.3. If empty, no limit."),
+    Flag("cors", LIST, "*", "Origins allowed to send cross-origin browser requests (CORS); * allows all."),
     Flag(
         "host-whitelist",
         LIST,
         "*",
-        YES,
         "Host headers accepted on HTTP requests without TLS, to prevent DNS rebinding; * allows all.",
     ),
-    Flag("peer-cert-file", S, "", YES, "TLS certificate file for peer connections (PEM)."),
-    Flag("peer-key-file", S, "", YES, "Private key file for --peer-cert-file (PEM)."),
-    Flag("peer-client-cert-file", S, "", YES, "Separate TLS certificate file for outgoing peer connections (PEM)."),
-    Flag("peer-client-key-file", S, "", YES, "Private key file for --peer-client-cert-file (PEM)."),
-    Flag("peer-client-cert-auth", B, "false", YES, "Require a peer certificate signed by a trusted CA (peer mTLS)."),
-    Flag("peer-trusted-ca-file", S, "", YES, "CA bundle that verifies peer certificates (PEM)."),
-    Flag("peer-auto-tls", B, "false", YES, "Generate a self-signed TLS certificate for peer connections."),
-    Flag("peer-crl-file", S, "", YES, "Certificate revocation list (CRL) file; rejects revoked peer certificates."),
-    Flag("peer-cert-allowed-cn", LIST, "", YES, "Accept only peer certificates with one of these common names (CNs)."),
-    Flag("peer-cert-allowed-hostname", LIST, "", YES, "Accept only peer certificates for these host names (SANs)."),
+    Flag("peer-cert-file", S, "", "TLS certificate file for peer connections (PEM)."),
+    Flag("peer-key-file", S, "", "Private key file for --peer-cert-file (PEM)."),
+    Flag("peer-client-cert-file", S, "", "Separate TLS certificate file for outgoing peer connections (PEM)."),
+    Flag("peer-client-key-file", S, "", "Private key file for --peer-client-cert-file (PEM)."),
+    Flag("peer-client-cert-auth", B, "false", "Require a peer certificate signed by a trusted CA (peer mTLS)."),
+    Flag("peer-trusted-ca-file", S, "", "CA bundle that verifies peer certificates (PEM)."),
+    Flag("peer-auto-tls", B, "false", "Generate a self-signed TLS certificate for peer connections."),
+    Flag("peer-crl-file", S, "", "Certificate revocation list (CRL) file; rejects revoked peer certificates."),
+    Flag("peer-cert-allowed-cn", LIST, "", "Accept only peer certificates with one of these common names (CNs)."),
+    Flag("peer-cert-allowed-hostname", LIST, "", "Accept only peer certificates for these host names (SANs)."),
     Flag(
         "peer-skip-client-san-verification",
         B,
         "false",
-        YES,
         "Do not check a connecting peer's address against the SANs in its certificate.",
     ),
 )
 
 LOGGING: Final = (
-    Flag("logger", S, "zap", YES, "Logger type; only zap (structured logging) is valid."),
-    Flag("log-outputs", LIST, "default", YES, "Log targets: default, stderr, stdout, systemd/journal or file paths."),
-    Flag("log-level", S, "info", YES, "Log level: debug, info, warn (or warning), error, panic or fatal."),
-    Flag("log-format", S, "json", YES, "Log format: json or console."),
-    Flag("enable-log-rotation", B, "false", YES, "Rotate log files by size."),
+    Flag("logger", S, "zap", "Logger type; only zap (structured logging) is valid."),
+    Flag("log-outputs", LIST, "default", "Log targets: default, stderr, stdout, systemd/journal or file paths."),
+    Flag("log-level", S, "info", "Log level: debug, info, warn (or warning), error, panic or fatal."),
+    Flag("log-format", S, "json", "Log format: json or console."),
+    Flag("enable-log-rotation", B, "false", "Rotate log files by size."),
     Flag(
         "log-rotation-config-json",
         S,
         '{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}',
-        YES,
         "Log rotation settings as JSON: maxsize (MiB per file), maxage (days) and maxbackups (number of rotated files "
         "to retain; 0 means no limit for both), localtime (local time in file names) and compress (gzip rotated "
         "files).",
@@ -302,84 +268,76 @@ AUTH: Final = (
         "auth-token",
         S,
         "simple",
-        YES,
         "Authentication token type: `simple` or `jwt,sign-method=ALG,priv-key=FILE,pub-key=FILE,ttl=DURATION`.",
     ),
-    Flag("bcrypt-cost", U, "10", YES, "bcrypt cost factor for password hashes, 4 to 31."),
-    Flag("auth-token-ttl", U, "300", YES, "Seconds after its last use until a simple authentication token expires."),
+    Flag("bcrypt-cost", U, "10", "bcrypt cost factor for password hashes, 4 to 31."),
+    Flag("auth-token-ttl", U, "300", "Seconds after its last use until a simple authentication token expires."),
 )
 
 SERVICE: Final = (
-    Flag("enable-v2", B, "false", YES, "Serve the v2 HTTP API at /v2. It has its own keys, users and roles."),
-    Flag("enable-console", B, "true", YES, "Serve the web console at /console. Requires --enable-grpc-gateway."),
-    Flag("enable-grpc-gateway", B, "true", YES, "Also serve the API as JSON over HTTP (gRPC gateway)."),
-    Flag("auto-compaction-mode", S, "periodic", YES, "Auto-compaction by age (periodic) or by count (revision)."),
+    Flag("enable-v2", B, "false", "Serve the v2 HTTP API at /v2. It has its own keys, users and roles."),
+    Flag("enable-console", B, "true", "Serve the web console at /console. Requires --enable-grpc-gateway."),
+    Flag("enable-grpc-gateway", B, "true", "Also serve the API as JSON over HTTP (gRPC gateway)."),
+    Flag("auto-compaction-mode", S, "periodic", "Auto-compaction by age (periodic) or by count (revision)."),
     Flag(
         "auto-compaction-retention",
         S,
         "0",
-        YES,
         "History that auto-compaction retains: hours or a duration in periodic mode, a number of revisions in revision"
         " mode; 0 disables auto-compaction.",
     ),
-    Flag("compaction-batch-limit", INT, "1000", YES, "Revisions deleted per compaction batch."),
-    Flag("compaction-sleep-interval", D, "10ms", YES, "Pause between compaction batches."),
+    Flag("compaction-batch-limit", INT, "1000", "Revisions deleted per compaction batch."),
+    Flag("compaction-sleep-interval", D, "10ms", "Pause between compaction batches."),
     Flag(
         "watch-progress-notify-interval",
         D,
         "10m",
-        YES,
         "Interval between progress notifications to an idle watch; at least 100ms.",
     ),
-    Flag("warning-apply-duration", D, "100ms", YES, "Log a slow request warning if applying takes longer than this."),
-    Flag("warning-unary-request-duration", D, "300ms", YES, "Log a slow request warning if a unary RPC takes longer."),
-    Flag(
-        "corrupt-check-time", D, "0s", YES, "Interval between data corruption checks across members; 0 disables them."
-    ),
+    Flag("warning-apply-duration", D, "100ms", "Log a slow request warning if applying takes longer than this."),
+    Flag("warning-unary-request-duration", D, "300ms", "Log a slow request warning if a unary RPC takes longer."),
+    Flag("corrupt-check-time", D, "0s", "Interval between data corruption checks across members; 0 disables them."),
     Flag(
         "compact-hash-check-time",
         D,
         "1m",
-        YES,
         "Interval between corruption checks that compare compaction hashes (feature gate CompactHashCheck).",
     ),
-    Flag("downgrade-check-time", D, "5s", NO_EFFECT, "Interval at which etcd checks whether a downgrade has finished."),
-    Flag("bootstrap-defrag-threshold-megabytes", U, "0", NO_EFFECT, "Threshold for etcd's defragmentation at startup."),
-    Flag("memory-mlock", B, "false", NO_EFFECT, "Locks etcd's memory-mapped bbolt file in RAM."),
+    Flag("downgrade-check-time", D, "5s", "Interval at which etcd checks whether a downgrade has finished.", NO_EFFECT),
+    Flag("bootstrap-defrag-threshold-megabytes", U, "0", "Threshold for etcd's defragmentation at startup.", NO_EFFECT),
+    Flag("memory-mlock", B, "false", "Locks etcd's memory-mapped bbolt file in RAM.", NO_EFFECT),
     Flag(
         "feature-gates",
         ValueKind.GATES,
         "",
-        YES,
         "Feature gates, as Name=true,Other=false. AllAlpha and AllBeta set all gates of that stage.",
     ),
 )
 
 MONITORING: Final = (
-    Flag("metrics", S, "basic", YES, "Prometheus metrics: basic, or extensive to add gRPC latency histograms."),
-    Flag("enable-pprof", B, "false", NO_EFFECT, "Enables etcd's Go profiling endpoints (pprof)."),
-    Flag("enable-distributed-tracing", B, "false", YES, "Export request traces to an OpenTelemetry collector."),
-    Flag("distributed-tracing-address", S, "localhost:4317", YES, "OpenTelemetry collector address (OTLP over gRPC)."),
-    Flag("distributed-tracing-service-name", S, "etcd", YES, "Service name in OpenTelemetry traces."),
-    Flag("distributed-tracing-instance-id", S, "", YES, "Instance ID of this member in OpenTelemetry traces."),
+    Flag("metrics", S, "basic", "Prometheus metrics: basic, or extensive to add gRPC latency histograms."),
+    Flag("enable-pprof", B, "false", "Enables etcd's Go profiling endpoints (pprof).", NO_EFFECT),
+    Flag("enable-distributed-tracing", B, "false", "Export request traces to an OpenTelemetry collector."),
+    Flag("distributed-tracing-address", S, "localhost:4317", "OpenTelemetry collector address (OTLP over gRPC)."),
+    Flag("distributed-tracing-service-name", S, "etcd", "Service name in OpenTelemetry traces."),
+    Flag("distributed-tracing-instance-id", S, "", "Instance ID of this member in OpenTelemetry traces."),
     Flag(
         "distributed-tracing-sampling-rate",
         INT,
         "0",
-        YES,
         "Requests traced per million, among those without a parent trace. Requests that the client traces are always "
         "traced.",
     ),
 )
 
 UNSAFE: Final = (
-    Flag("unsafe-no-fsync", B, "false", YES, "Skip fsync. A power failure or OS crash can lose or corrupt data."),
-    Flag("force-new-cluster", B, "false", YES, "Recover from quorum loss: keep the data, remove all other members."),
+    Flag("unsafe-no-fsync", B, "false", "Skip fsync. A power failure or OS crash can lose or corrupt data."),
+    Flag("force-new-cluster", B, "false", "Recover from quorum loss: keep the data, remove all other members."),
 )
 
 START: Final = (
-    Flag("config-file", S, "", YES, "YAML configuration file. Other flags and environment variables are ignored."),
-    Flag("version", B, "false", YES, "Print version information and exit."),
+    Flag("config-file", S, "", "YAML configuration file. Other flags and environment variables are ignored."),
+    Flag("version", B, "false", "Print version information and exit."),
 )
 
 GROUPS: Final = {
@@ -398,8 +356,8 @@ GROUPS: Final = {
 FLAGS: Final = {flag.name: flag for group in GROUPS.values() for flag in group}
 
 FILE_ONLY: Final = (
-    Flag("client-cert-allowed-cn", LIST, "", YES, "Accept only client certificates with one of these common names."),
-    Flag("client-skip-client-san-verification", B, "false", YES, "Client addresses are never checked against SANs."),
+    Flag("client-cert-allowed-cn", LIST, "", "Accept only client certificates with one of these common names."),
+    Flag("client-skip-client-san-verification", B, "false", "Client addresses are never checked against SANs."),
 )
 """Settings available only in the configuration file."""
 
@@ -411,7 +369,7 @@ SECRETS: Final = frozenset(("discovery", "discovery-password", "discovery-proxy"
 REDACTED: Final = "***"
 
 IGNORED: Final = {
-    name: Flag(name, ValueKind.IGNORED, "", YES, "")
+    name: Flag(name, ValueKind.IGNORED, "", "")
     for name in (
         "cluster-active-size",
         "cluster-remove-delay",

@@ -5,12 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from kvorum.node.config import ClientTls, PeerTls, ProxyMode, V2Discovery, V2Proxy
+from kvorum.node.config import ListenerTls, PeerTls, ProxyMode, V2Discovery, V2Proxy
 from kvorum.node.flags import checks
 from kvorum.node.flags.checks import CheckFailed
-from kvorum.node.flags.startup_log import DeferredLog
+from kvorum.node.flags.startup_log import DeferredLog, warning
 from kvorum.node.flags.table import FLAGS
-from kvorum.telemetry.log import Level
 from kvorum.urls import quote
 
 if TYPE_CHECKING:
@@ -36,7 +35,7 @@ def v2_warnings(values: FlagValues) -> list[DeferredLog]:
     stage = values.text("v2-deprecation")
     if stage not in DELETING_STAGES:
         return []
-    return [DeferredLog(Level.WARN, "--v2-deprecation does not delete v2 data in kvorum", {"stage": stage})]
+    return [warning("--v2-deprecation does not delete v2 data in kvorum", stage=stage)]
 
 
 def v2_discovery(values: FlagValues) -> V2Discovery | None:
@@ -76,7 +75,7 @@ def _check_url(flag: str, text: str, schemes: tuple[str, ...]) -> None:
         raise CheckFailed(f"--{flag} must have the form {form}, with special characters percent-encoded")
 
 
-def v2_proxy(values: FlagValues, clients: ClientTls, peers: PeerTls, auto_tls: bool) -> V2Proxy:
+def v2_proxy(values: FlagValues, clients: ListenerTls, peers: PeerTls, auto_tls: bool) -> V2Proxy:
     """Raises StartFailed."""
 
     def timeout_s(name: str) -> float | None:
@@ -93,7 +92,7 @@ def v2_proxy(values: FlagValues, clients: ClientTls, peers: PeerTls, auto_tls: b
     )
 
 
-def _upstream_tls(values: FlagValues, clients: ClientTls, peers: PeerTls, auto_tls: bool) -> PeerTls | None:
+def _upstream_tls(values: FlagValues, clients: ListenerTls, peers: PeerTls, auto_tls: bool) -> PeerTls | None:
     cert_file, key_file = values.text("client-cert-file"), values.text("client-key-file")
     if checks.may_be_proxy(values.explicit):
         checks.check_client_files(cert_file, key_file)

@@ -27,7 +27,7 @@ _ENCODINGS: Final = (
 
 
 def read_yaml(data: bytes) -> Value:
-    """The file's only document; None if it is empty. Raises Unreadable."""
+    """The file's only document; None if it is empty. Raises ConfigSyntaxError."""
     text = _decode(data)
     try:
         loader = _Loader(text)

@@ -5,12 +5,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from kvorum.node import tls
-from kvorum.node.config import ClientTls, Config, PeerTls
+from kvorum.node.config import Config, ListenerTls, PeerTls
 from kvorum.telemetry.log import Logger
 from kvorum.wire.tls import Reloadable, ReloadingContext
 
 
-def listener_context(settings: ClientTls, log: Logger) -> Reloadable[ssl.SSLContext]:
+def listener_context(settings: ListenerTls, log: Logger) -> Reloadable[ssl.SSLContext]:
     files = (settings.cert_file, settings.key_file, settings.trusted_ca_file, settings.crl_file)
     return Reloadable(files, lambda: _with_http1_alpn(tls.server_context(settings)), log)
 

@@ -141,7 +141,7 @@ class Forwarder:
     async def _try_member(
         self, url: Url, request: Request, head: h11.Request, body: bytearray, *, fresh: bool = False
     ) -> bool:
-        """Returns False if the next member may be tried. Raises Dropped."""
+        """Returns False if the next member may be tried. Raises ProxyError."""
         started_s = self._loop.time()
         try:
             connection = await self._pool.acquire(url, fresh=fresh)

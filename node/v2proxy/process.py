@@ -103,10 +103,8 @@ async def _serve(
     refresher = Refresher(config, peers, endpoints, contexts.dial_context(config.peer_tls, log), log)
     clients = ClientConnections(min(CONNECTIONS_MAX, (raise_fd_limit() - RESERVED_FDS) // 2))
     servers = [
-        await _serve_socket(
-            [bound_listener for bound_listener in bound if bound_listener.fd == fd], clients, routes, config, log
-        )
-        for fd in dict.fromkeys(bound_listener.fd for bound_listener in bound)
+        await _serve_socket([listener for listener in bound if listener.fd == fd], clients, routes, config, log)
+        for fd in dict.fromkeys(listener.fd for listener in bound)
     ]
     log.info(
         "starting a v2 proxy",
@@ -114,7 +112,7 @@ async def _serve(
         read_only=read_only,
         data_dir=config.data_dir,
         peer_urls=[str(url) for url in peers],
-        listen_urls=[str(bound_listener.url) for bound_listener in bound],
+        listen_urls=[str(listener.url) for listener in bound],
     )
 
     def on_ready() -> None:
@@ -130,8 +128,8 @@ async def _serve(
         task.cancel()
     log.info("received signal; shutting down", signal=signal.Signals(stopped.result()).name)
     notify_stopping(environ, log)
-    for listener in servers:
-        listener.close()
+    for server in servers:
+        server.close()
     listeners.release(bound)
     clients.drain()
     await forwarder.stop(config.request_timeout_s)
@@ -165,10 +163,7 @@ async def _serve_socket(
     loop = asyncio.get_running_loop()
     sock = socket.socket(fileno=os.dup(socket_listeners[0].fd))
     sock.setblocking(False)
-    factories = {
-        bound_listener.is_secure: partial(clients.protocol, handler(bound_listener))
-        for bound_listener in socket_listeners
-    }
+    factories = {listener.is_secure: partial(clients.protocol, handler(listener)) for listener in socket_listeners}
     if True in factories:
         assert config.client_tls is not None, "a secure listener without TLS settings"
         rejection_log = RejectionLog(log, "rejected connection on client endpoint", loop.time)

@@ -41,9 +41,9 @@ class SharedInvalidations:
         self._mask = len(self._own) - _KEYS - 1
         self._others = regions[:index] + regions[index + 1 :]
 
-    def note_key(self, min_key_revision: bytes, revision: int) -> None:
+    def note_key(self, key: bytes, revision: int) -> None:
         """Publishes that the key is at least as new as this revision."""
-        self._raise_to(_KEYS + (crc32(min_key_revision) & self._mask), revision)
+        self._raise_to(_KEYS + (crc32(key) & self._mask), revision)
         self._raise_to(_ANY, revision)
 
     def note_range(self, revision: int) -> None:
@@ -56,8 +56,8 @@ class SharedInvalidations:
     def note_clear(self) -> None:
         self._own[_CLEARED] += 1
 
-    def min_key_revision(self, min_key_revision: bytes) -> int:
-        slot = _KEYS + (crc32(min_key_revision) & self._mask)
+    def min_key_revision(self, key: bytes) -> int:
+        slot = _KEYS + (crc32(key) & self._mask)
         return max([max(other[slot], other[_RANGES]) for other in self._others])
 
     @property

@@ -6,7 +6,7 @@ A browser is identified like any other client: a tenant sees only its own keys a
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 import orjson
@@ -82,7 +82,7 @@ class UsageEndpoint:
     ) -> None:
         self._callers = callers
         self._range = range_
-        self._figures = metrics
+        self._metrics = metrics
         self._spawn = spawn
         self._now = now
 
@@ -107,27 +107,27 @@ class UsageEndpoint:
             self._spawn(self._send_usage(request, caller.tenant, keys))
 
     async def _send_usage(self, request: Request, tenant: Tenant | None, keys: int | None) -> None:
-        metrics = await self._figures()
+        metrics = await self._metrics()
         usage = proxy_usage(metrics) if tenant is None else tenant_usage(tenant, metrics)
         if keys is not None:
             usage["keys"] = keys
         request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), orjson.dumps({"at": self._now(), **usage}))
 
 
+@dataclass
 class _KeyCountSink:
-    def __init__(self, usage: UsageEndpoint, request: Request, head: Any) -> None:
-        self._usage = usage
-        self._request = request
-        self._head = head
+    usage: UsageEndpoint
+    request: Request
+    head: Any
 
     def reply(self, _stream_id: int, message: bytes) -> None:
-        self._usage.on_counted(self._request, self._head, RangeResponse.FromString(message).count)
+        self.usage.on_counted(self.request, self.head, RangeResponse.FromString(message).count)
 
     def fail(self, _stream_id: int, code: int, text: str) -> None:
         if Status(Code(code), text) == errors.PERMISSION_DENIED:  # the cluster did authenticate the user
-            self._usage.on_counted(self._request, self._head, None)
+            self.usage.on_counted(self.request, self.head, None)
         else:
-            respond_with_error(self._request, code, text)
+            respond_with_error(self.request, code, text)
 
 
 def tenant_usage(tenant: Tenant, metrics: MetricValues) -> dict[str, Any]:

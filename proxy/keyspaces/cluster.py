@@ -150,10 +150,8 @@ class Cluster:
         self._token = ()
         reply = await self._call(methods.AUTHENTICATE, AuthenticateRequest(name=user, password=password))
         token = AuthenticateResponse.FromString(reply).token
-        self._token, self.operator_metadata = (
-            encode_metadata({"token": token}),
-            encode_metadata({keyspaces.OPERATOR_TOKEN: token}),
-        )
+        self._token = encode_metadata({"token": token})
+        self.operator_metadata = encode_metadata({keyspaces.OPERATOR_TOKEN: token})
 
     async def _read_catalog(self, names: set[str]) -> None:
         """Reads the entries with these names, or all."""

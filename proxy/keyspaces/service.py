@@ -115,10 +115,8 @@ class KeyspaceService:
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. A cluster with unchanged endpoints and TLS settings keeps its connection."""
         config = self._worker.config
-        previous_owners, self._owners = (
-            self._owners,
-            {item.keyspace: item.name for item in file.tenants if item.keyspace},
-        )
+        previous_owners = self._owners
+        self._owners = {item.keyspace: item.name for item in file.tenants if item.keyspace}
         for name in [name for name in self._keyspaces if self._owners.get(name) != previous_owners[name]]:
             keyspace = self._keyspaces.pop(name)
             self._disconnect(keyspace, ROUTE_CHANGED)
@@ -160,9 +158,8 @@ class KeyspaceService:
                 cluster.entry = new
             else:
                 del self._clusters[name]
-                self._loop.call_later(
-                    hold_timeout_s(None), self._pollers.pop(name).cancel
-                )  # calls in flight may finish
+                # Calls in flight may finish.
+                self._loop.call_later(hold_timeout_s(None), self._pollers.pop(name).cancel)
         if desired and not self._clusters:
             self._first_poll_until = self._loop.time() + FIRST_POLL_S
             self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
@@ -183,17 +180,17 @@ class KeyspaceService:
         polled = all(cluster.error == "" for cluster in self._clusters.values())
         return polled and all(survey.is_complete for survey, _ in self._surveys.values())
 
-    def _warn_missing_keyspaces(self, held_since: float) -> None:
-        """Logs the file's keyspaces that no cluster has, once all catalogs have been read after `held_since`."""
+    def _warn_missing_keyspaces(self, since: float) -> None:
+        """Logs the file's keyspaces that no cluster has, once all catalogs have been read after `since`."""
         clusters = self._clusters.values()
         missing = [name for name in self._owners if not any(name in cluster.copies for cluster in clusters)]
         if not missing:
             return
-        if self._knows_all_catalogs and not any(cluster.is_outdated(missing[0], held_since) for cluster in clusters):
+        if self._knows_all_catalogs and not any(cluster.is_outdated(missing[0], since) for cluster in clusters):
             for name in missing:
                 self._logger.warn("a tenant's keyspace does not exist", tenant=self._owners[name], keyspace=name)
         else:
-            self._missing_check = self._loop.call_later(POLL_S, self._warn_missing_keyspaces, held_since)
+            self._missing_check = self._loop.call_later(POLL_S, self._warn_missing_keyspaces, since)
 
     def stop(self) -> None:
         """Closes long-lived streams at shutdown."""

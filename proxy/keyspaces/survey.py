@@ -32,7 +32,7 @@ def group_by_cluster(endpoints: Sequence[Endpoint], ids: Mapping[Endpoint, int])
     if len(cluster_ids) < 2:
         return {}
     return {
-        id_: tuple(member_endpoint for member_endpoint in endpoints if ids.get(member_endpoint) == id_)
+        id_: tuple(member for member in endpoints if ids.get(member) == id_)
         for id_ in cluster_ids - {WITHOUT_KEYSPACES}
     }
 
@@ -58,9 +58,7 @@ class EndpointSurvey:
         try:
             while True:
                 previous = dict(self._ids)
-                await asyncio.gather(
-                    *(self._identify(upstream, member_endpoint) for member_endpoint in self._endpoints)
-                )
+                await asyncio.gather(*(self._identify(upstream, member) for member in self._endpoints))
                 if self._ids != previous or not self.has_run:
                     self.has_run = True
                     self.groups = group_by_cluster(self._endpoints, self._ids)

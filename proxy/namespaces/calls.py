@@ -95,9 +95,8 @@ def _rewriter(
         prefix(namespace, request)
         if inspect is not None:
             inspect(request)
-        return request.SerializeToString(), strip_reply if strip_reply is not None and may_return_keys(
-            request
-        ) else None
+        strip = strip_reply if strip_reply is not None and may_return_keys(request) else None
+        return request.SerializeToString(), strip
 
     return rewrite
 
@@ -129,19 +128,17 @@ UNARY: Final[dict[str, MethodRewrite]] = {
     paths.ROLE_GRANT_PERMISSION: _rewriter(AuthRoleGrantPermissionRequest, auth.prefix_grant),
     paths.ROLE_REVOKE_PERMISSION: _rewriter(AuthRoleRevokePermissionRequest, auth.prefix_revoke),
     paths.ROLE_GET: _rewriter(AuthRoleGetRequest, _prefix_nothing, _stripper(AuthRoleGetResponse, auth.strip_role)),
-    paths.LOCK: _rewriter(LockRequest, locks.prefix_lock, _stripper(LockResponse, locks.strip_lock)),
+    paths.LOCK: _rewriter(LockRequest, locks.prefix_name, _stripper(LockResponse, locks.strip_lock)),
     paths.UNLOCK: _rewriter(UnlockRequest, locks.prefix_unlock),
-    paths.CAMPAIGN: _rewriter(
-        CampaignRequest, locks.prefix_campaign, _stripper(CampaignResponse, locks.strip_campaign)
-    ),
-    paths.PROCLAIM: _rewriter(ProclaimRequest, locks.prefix_proclaim),
-    paths.LEADER: _rewriter(LeaderRequest, locks.prefix_leader, _strip_leader),
-    paths.RESIGN: _rewriter(ResignRequest, locks.prefix_resign),
+    paths.CAMPAIGN: _rewriter(CampaignRequest, locks.prefix_name, _stripper(CampaignResponse, locks.strip_campaign)),
+    paths.PROCLAIM: _rewriter(ProclaimRequest, locks.prefix_leader_key),
+    paths.LEADER: _rewriter(LeaderRequest, locks.prefix_name, _strip_leader),
+    paths.RESIGN: _rewriter(ResignRequest, locks.prefix_leader_key),
 }
 """The unary methods that carry keys, by path."""
 
 SERVER_STREAMS: Final[dict[str, MethodRewrite]] = {
     paths.RANGE_STREAM: _rewriter(RangeRequest, kv.prefix_range, strip_range_stream),
-    paths.OBSERVE: _rewriter(LeaderRequest, locks.prefix_leader, _strip_leader),
+    paths.OBSERVE: _rewriter(LeaderRequest, locks.prefix_name, _strip_leader),
 }
 """The server-streaming methods that carry keys. Each response is stripped."""

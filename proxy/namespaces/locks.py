@@ -6,7 +6,6 @@ Their keys are `name/lease`. An empty name is valid (LE1), and its keys are stil
 from kvorum.pb.election_pb2 import (
     CampaignRequest,
     CampaignResponse,
-    LeaderKey,
     LeaderRequest,
     LeaderResponse,
     ProclaimRequest,
@@ -17,7 +16,7 @@ from kvorum.proxy.namespaces.kv import strip_kvs
 from kvorum.proxy.namespaces.namespace import Namespace
 
 
-def prefix_lock(namespace: Namespace, request: LockRequest) -> None:
+def prefix_name(namespace: Namespace, request: LockRequest | CampaignRequest | LeaderRequest) -> None:
     request.name = namespace.prefix + request.name
 
 
@@ -29,10 +28,6 @@ def prefix_unlock(namespace: Namespace, request: UnlockRequest) -> None:
     request.key = namespace.key(request.key)
 
 
-def prefix_campaign(namespace: Namespace, request: CampaignRequest) -> None:
-    request.name = namespace.prefix + request.name
-
-
 def strip_campaign(namespace: Namespace, response: CampaignResponse) -> None:
     if response.HasField("leader"):
         leader = response.leader
@@ -40,26 +35,13 @@ def strip_campaign(namespace: Namespace, response: CampaignResponse) -> None:
         leader.key = namespace.strip(leader.key)
 
 
-def prefix_leader(namespace: Namespace, request: LeaderRequest) -> None:
-    """For Leader and Observe."""
-    request.name = namespace.prefix + request.name
-
-
 def strip_leader(namespace: Namespace, response: LeaderResponse) -> None:
     if response.HasField("kv"):
         strip_kvs(namespace, (response.kv,))
 
 
-def prefix_proclaim(namespace: Namespace, request: ProclaimRequest) -> None:
+def prefix_leader_key(namespace: Namespace, request: ProclaimRequest | ResignRequest) -> None:
     if request.HasField("leader"):  # the server rejects a missing one (LE19)
-        _prefix_leader_key(namespace, request.leader)
-
-
-def prefix_resign(namespace: Namespace, request: ResignRequest) -> None:
-    if request.HasField("leader"):
-        _prefix_leader_key(namespace, request.leader)
-
-
-def _prefix_leader_key(namespace: Namespace, leader: LeaderKey) -> None:
-    leader.name = namespace.prefix + leader.name
-    leader.key = namespace.key(leader.key)
+        leader = request.leader
+        leader.name = namespace.prefix + leader.name
+        leader.key = namespace.key(leader.key)

@@ -29,7 +29,7 @@ _STALE_STARTS: Final = 64
 
 
 class GroupOwner(Protocol):
-    def open_live(self, acquire_group: Group, *, exact: bool) -> UpstreamWatch:
+    def open_live(self, group: Group, *, exact: bool) -> UpstreamWatch:
         """Creates the group's upstream watch, from its position on."""
         ...
 
@@ -40,7 +40,7 @@ class GroupOwner(Protocol):
     def close_upstream(self, upstream: UpstreamWatch) -> None:
         """Cancels an upstream watch."""
 
-    def drop(self, acquire_group: Group) -> None:
+    def drop(self, group: Group) -> None:
         """Removes an unused group."""
 
     def count_events(self, events: int, watches: int) -> None:

@@ -175,12 +175,12 @@ class WatchSession:
 
     def acquire_group(self, spec: Spec) -> Group:
         """Finds or creates the group for a spec, and counts the caller as a user."""
-        acquire_group = self.groups.get(spec)
-        if acquire_group is None:
-            acquire_group = self.groups[spec] = Group(self, spec)
-        acquire_group.users += 1
-        acquire_group.hold()
-        return acquire_group
+        group = self.groups.get(spec)
+        if group is None:
+            group = self.groups[spec] = Group(self, spec)
+        group.users += 1
+        group.hold()
+        return group
 
     def require_leader(self) -> None:
         """Keeps the live stream open even without watches, because its end reports the loss of the leader (PX17)."""
@@ -204,8 +204,8 @@ class WatchSession:
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
-        for acquire_group in list(self.groups.values()):
-            self.drop(acquire_group)
+        for group in list(self.groups.values()):
+            self.drop(group)
         self._requests.clear()
         self._batch.clear()
 
@@ -223,18 +223,18 @@ class WatchSession:
         ranges: dict[Range, None] = {}
         fallback_range: Range | None = None
         while requests and len(batch) < MAX_BATCH_REQUESTS and len(ranges) < MAX_RANGES:
-            enqueue = requests.popleft()
-            batch.append(enqueue)
-            if enqueue.kind in (RequestKind.CREATE, RequestKind.REJECT):
-                assert enqueue.key_range is not None
-                ranges[enqueue.key_range] = None
-            elif enqueue.key_range is not None:
-                fallback_range = enqueue.key_range
+            request = requests.popleft()
+            batch.append(request)
+            if request.kind in (RequestKind.CREATE, RequestKind.REJECT):
+                assert request.key_range is not None
+                ranges[request.key_range] = None
+            elif request.key_range is not None:
+                fallback_range = request.key_range
         if not ranges and fallback_range is not None:
             ranges[fallback_range] = None
         self._checked.clear()
         self._min_revision = max(
-            [self._progress_revision, *(enqueue.group.position for enqueue in batch if enqueue.group is not None)]
+            [self._progress_revision, *(request.group.position for request in batch if request.group is not None)]
         )
         to_check = list(ranges)
         if not to_check:
@@ -306,45 +306,45 @@ class WatchSession:
             self._fetch_header()
             return
         self.header = self._shared.terms.with_latest_term(self.header)
-        for enqueue in self._batch:
-            stream = enqueue.stream
-            if enqueue.kind is RequestKind.CREATE:
-                self._respond_to_create(enqueue)
+        for request in self._batch:
+            stream = request.stream
+            if request.kind is RequestKind.CREATE:
+                self._respond_to_create(request)
             elif not stream.is_closed:
-                if enqueue.kind is RequestKind.CANCEL:
-                    stream.send_canceled(self.header, enqueue.id_field)
-                elif enqueue.kind is RequestKind.REJECT:
-                    assert enqueue.key_range is not None
-                    checked = self._checked[enqueue.key_range]  # a permission error takes precedence (W25)
-                    reason = rejection_text(*checked) if isinstance(checked, Status) else enqueue.reason
+                if request.kind is RequestKind.CANCEL:
+                    stream.send_canceled(self.header, request.id_field)
+                elif request.kind is RequestKind.REJECT:
+                    assert request.key_range is not None
+                    checked = self._checked[request.key_range]  # a permission error takes precedence (W25)
+                    reason = rejection_text(*checked) if isinstance(checked, Status) else request.reason
                     stream.send_rejected(self.header, reason)
                 else:
                     self._await_progress(stream)
-            stream.complete_request(enqueue.size_bytes)
+            stream.complete_request(request.size_bytes)
         self._batch.clear()
         if self._requests and not self._is_scheduled:
             self._is_scheduled = True
             self._shared.call_soon(self._next_batch)
 
-    def _respond_to_create(self, enqueue: QueuedRequest) -> None:
-        stream, acquire_group = enqueue.stream, enqueue.group
-        assert acquire_group is not None and enqueue.key_range is not None
-        checked = self._checked[enqueue.key_range]
+    def _respond_to_create(self, request: QueuedRequest) -> None:
+        stream, group = request.stream, request.group
+        assert group is not None and request.key_range is not None
+        checked = self._checked[request.key_range]
         if stream.is_closed:
-            acquire_group.release_users(1)
+            group.release_users(1)
         elif isinstance(checked, Status):
-            stream.send_denied(enqueue, self.header, checked)
-            acquire_group.release_users(1)
+            stream.send_denied(request, self.header, checked)
+            group.release_users(1)
         else:
             header, revision = checked
-            stream.send_created(enqueue, header)
-            if enqueue.is_canceled or stream.is_closed:
-                acquire_group.release_users(1)
+            stream.send_created(request, header)
+            if request.is_canceled or stream.is_closed:
+                group.release_users(1)
             else:
-                if not acquire_group.position:
-                    acquire_group.begin(revision)
-                acquire_group.join(stream, enqueue.id_field, enqueue.start or revision + 1)
-        acquire_group.release()
+                if not group.position:
+                    group.begin(revision)
+                group.join(stream, request.id_field, request.start or revision + 1)
+        group.release()
 
     # Progress.
 
@@ -483,8 +483,8 @@ class WatchSession:
 
     # The `GroupOwner` interface.
 
-    def open_live(self, acquire_group: Group, *, exact: bool) -> UpstreamWatch:
-        return self._open(self._live, UpstreamWatch(acquire_group, None, exact=exact))
+    def open_live(self, group: Group, *, exact: bool) -> UpstreamWatch:
+        return self._open(self._live, UpstreamWatch(group, None, exact=exact))
 
     def open_behind(self, cohort: Cohort) -> UpstreamWatch:
         watch = self._open(self._behind, UpstreamWatch(cohort.group, cohort, exact=True))
@@ -504,14 +504,14 @@ class WatchSession:
     def close_upstream(self, watch: UpstreamWatch) -> None:
         (self._live if watch.cohort is None else self._behind).cancel(watch)
 
-    def drop(self, acquire_group: Group) -> None:
-        if self.groups.get(acquire_group.spec) is not acquire_group:
+    def drop(self, group: Group) -> None:
+        if self.groups.get(group.spec) is not group:
             return
-        del self.groups[acquire_group.spec]
-        upstream, acquire_group.upstream = acquire_group.upstream, None
+        del self.groups[group.spec]
+        upstream, group.upstream = group.upstream, None
         if upstream is not None:
             self.close_upstream(upstream)
-        acquire_group.dispose()
+        group.dispose()
 
     def count_events(self, events: int, watches: int) -> None:
         if watches > 1:

@@ -254,7 +254,7 @@ class RawNode:
 
     @property
     def lead(self) -> int:
-        """The known leader, or NOBODY."""
+        """The known leader, or NO_MEMBER."""
         return self._raft.lead
 
     @property
@@ -272,7 +272,7 @@ class RawNode:
 
     @property
     def lead_transferee(self) -> int:
-        """The target of the leadership transfer in progress, or NOBODY."""
+        """The target of the leadership transfer in progress, or NO_MEMBER."""
         return self._raft.lead_transferee
 
     @property

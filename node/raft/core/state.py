@@ -174,7 +174,7 @@ class Raft:
         self.info(f"{self.id:x} became pre-candidate at term {self.term}")
 
     def become_leader(self) -> None:
-        """Becomes leader; `leader.begin` then takes the first actions."""
+        """Becomes leader; `leader.assume_leadership` then takes the first actions."""
         assert self.role is not Role.FOLLOWER
         self.reset(self.term)
         self.lead = self.id

@@ -43,7 +43,7 @@ def peer_channel(
 ) -> Channel:
     """A channel to a peer URL (http, https, unix, unixs), which connects on its first call.
 
-    `context` is a reusable SSL context for `tls` (`kvorum.node.tls.connecting`).
+    `context` is a reusable SSL context for `tls` (`kvorum.node.tls.client_context`).
 
     Raises ValueError if the URL is invalid or needs `tls`, and OSError for unusable TLS files. A rejected certificate
     fails calls with UNAVAILABLE, like a refused connection.

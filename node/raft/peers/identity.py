@@ -54,23 +54,19 @@ class PeerIdentity:
         removal.
         """
         version = _required_text(metadata, VERSION)
-        cluster, validate_sender, to = (
-            _required_id(metadata, CLUSTER),
-            _required_id(metadata, FROM),
-            _required_id(metadata, TO),
-        )
+        cluster, sender, to = (_required_id(metadata, name) for name in (CLUSTER, FROM, TO))
         if version.partition(".")[0] != self.version.partition(".")[0]:
             text = f"member {self.member_id:x} uses API version {self.version}, not {_sanitize(version)}"
         elif cluster != self.cluster_id:
             text = f"member {self.member_id:x} belongs to cluster {self.cluster_id:x}, not cluster {cluster:x}"
         elif to != self.member_id:
             text = f"this is member {self.member_id:x}, not member {to:x}"
-        elif validate_sender == self.member_id:
+        elif sender == self.member_id:
             text = f"member {self.member_id:x} connected to itself"
-        elif validate_sender in removed:
+        elif sender in removed:
             text = MEMBER_REMOVED
         else:
-            return validate_sender
+            return sender
         raise StreamRejected(Code.FAILED_PRECONDITION, text)
 
 

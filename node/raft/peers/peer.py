@@ -107,7 +107,7 @@ class _StreamHandler:
 
     def on_message(self, message: bytes) -> None:
         if self.peer is not None:
-            self.peer.on_stream_accepted(self, message)
+            self.peer.on_stream_accepted(message)
 
     def on_end(self, code: int, text: str, trailers: Metadata) -> None:
         if self.peer is not None:
@@ -195,7 +195,7 @@ class Peer:
             self._timer.cancel()
             self._timer = None
 
-    def on_stream_accepted(self, call: _StreamHandler, message: bytes) -> None:
+    def on_stream_accepted(self, message: bytes) -> None:
         """The peer has accepted a stream; this is the only message it sends."""
         self._unaccepted -= 1
         if message or self._unaccepted < 0:

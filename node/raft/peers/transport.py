@@ -146,13 +146,13 @@ class PeerTransport:
         for member in [member for member in self._peers if member not in urls and member not in self._unknown_peers]:
             self._close_peer(member)
         for member, member_urls in urls.items():
-            peer_or_none = self._peers.get(member)
-            if peer_or_none is None:
+            existing = self._peers.get(member)
+            if existing is None:
                 peer = self._peers[member] = Peer(member, member_urls, self)
                 if self._handlers is not None and not self._closed:
                     peer.connect()
             else:
-                peer_or_none.set_urls(member_urls)
+                existing.set_urls(member_urls)
         self._incoming.close_removed(self.removed)
 
     def urls_of(self, member: int) -> Sequence[str]:
@@ -222,11 +222,7 @@ class PeerTransport:
 
     def metadata(self, member: int) -> dict[str, str]:
         identity = self.identity
-        urls = [
-            format_urls(known_member.peerURLs)
-            for known_member in self._members()
-            if known_member.ID == identity.member_id
-        ]
+        urls = [format_urls(known.peerURLs) for known in self._members() if known.ID == identity.member_id]
         return {**identity.metadata(member), **({URLS: urls[0]} if urls and urls[0] else {})}
 
     def dial(self, url: str) -> Channel:
@@ -269,7 +265,7 @@ class PeerTransport:
         for key in [key for key in self._next_log_at if key[0] == member]:
             del self._next_log_at[key]
 
-    # Receivers
+    # IncomingContext
 
     def is_known(self, member: int) -> bool:
         return member in self._peers and member not in self._unknown_peers

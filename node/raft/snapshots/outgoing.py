@@ -71,14 +71,14 @@ class OutgoingCheckpoints:
             f"a checkpoint of number {request_id} was not asked for"
         )
         self._is_requested = False
-        end_transfer = CHECKPOINT.size + length
-        text = payload[CHECKPOINT.size : end_transfer].decode()
+        text_end = CHECKPOINT.size + length
+        text = payload[CHECKPOINT.size : text_end].decode()
         self._not_before = now + RETRY_S
         if not index:
             self.failure = text
             return None
         self.failure = ""
-        membership = payload[end_transfer:]
+        membership = payload[text_end:]
         conf_state = Membership.restore(MembershipState.FromString(membership)).conf_state()
         snapshot = Snapshot(index, term, conf_state, membership)
         self._checkpoints.append(_Checkpoint(snapshot, text, now + IDLE_RETENTION_S))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
@@ -76,35 +77,19 @@ class ReceiveState(Enum):
     DECIDED = "recorded in the WAL; the next generation installs it"
 
 
+@dataclass(slots=True, eq=False)
 class _IncomingSnapshot:
-    __slots__ = (
-        "header",
-        "is_ready",
-        "last_data_at",
-        "position",
-        "queued_bytes",
-        "raw_header",
-        "sender",
-        "spool",
-        "started_at",
-        "state",
-        "stream",
-    )
-
-    def __init__(
-        self, sender: int, raw_header: bytes, header: Header, spool: Spool, stream: _Stream, now: float
-    ) -> None:
-        self.sender = sender
-        self.raw_header = raw_header  # the raw header, which a resumed stream repeats
-        self.header = header
-        self.spool = spool
-        self.stream: _Stream | None = stream
-        self.state = ReceiveState.RECEIVING
-        self.position = header.skip_empty(FilePosition(0, 0))  # of the next chunk
-        self.is_ready = False  # the directory exists
-        self.queued_bytes = 0
-        self.started_at = now
-        self.last_data_at = now
+    sender: int
+    raw_header: bytes  # a resumed stream repeats it
+    header: Header
+    spool: Spool
+    stream: _Stream | None
+    position: FilePosition  # of the next chunk
+    started_at: float
+    last_data_at: float
+    state: ReceiveState = ReceiveState.RECEIVING
+    is_ready: bool = False  # the directory exists
+    queued_bytes: int = 0
 
     @property
     def index(self) -> int:
@@ -219,7 +204,8 @@ class SnapshotReceiver:
         if current is not None:
             self._supersede(current, header)
         spool = Spool(self._snap_path, header, self._files, self._counts.fsync_s)
-        incoming = self._current = _IncomingSnapshot(stream.sender, message, header, spool, stream, self._now())
+        position, now = header.skip_empty(FilePosition(0, 0)), self._now()
+        incoming = self._current = _IncomingSnapshot(stream.sender, message, header, spool, stream, position, now, now)
         stream.incoming = incoming
         self._counts.for_sender(stream.sender)
         self._logger.info(

@@ -59,9 +59,9 @@ class Spool:
         Path(self.directory).mkdir(0o700)
 
     def write(self, chunk: Chunk) -> None:
-        """Writes the next chunk. Raises Damaged if a completed file fails its checksum, and OSError.
+        """Writes the next chunk. Raises CorruptFile if a completed file fails its checksum, and OSError.
 
-        After an error, queued chunks are not written and raise Damaged.
+        After an error, queued chunks are not written and raise CorruptFile.
         """
         if self._failed:
             raise CorruptFile("an earlier chunk could not be written")
@@ -79,7 +79,7 @@ class Spool:
         self._failed = False
 
     def finish(self) -> None:
-        """Syncs the complete snapshot and renames it. Raises Damaged and OSError."""
+        """Syncs the complete snapshot and renames it. Raises CorruptFile and OSError."""
         if not self._failed:
             self._advance_to(len(self._header.files))
         if self._completed != len(self._header.files):

@@ -5,11 +5,12 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from itertools import repeat
 
 import pytest
 
 from kvorum.pb.rpc_pb2 import RangeRequest
-from loadtest.generators.generator import drive, repeat_message
+from loadtest.generators.generator import drive
 from loadtest.generators.h2_client import Connection, LoadError, grpc_message
 from loadtest.harness import processes
 from loadtest.harness.launcher import Kind, Server, running, wait_until
@@ -31,7 +32,7 @@ def test_each_request_is_sent_exactly_once(server: Server, connections: int, str
     with Api(server.address) as api:
         before = api(RangeRequest(key=b"any")).header.revision
         open_connections = [Connection(server.address, PUT) for _ in range(connections)]
-        messages = repeat_message(grpc_message(put_request(b"k", b"v")))
+        messages = repeat(grpc_message(put_request(b"k", b"v")))
         assert drive(open_connections, messages, 500, streams) > 0
         assert drive(open_connections, messages, 123, streams) > 0
         for connection in open_connections:
@@ -50,7 +51,7 @@ def test_requests_beyond_flow_control_window_wait_and_complete(server: Server) -
 def test_replies_spanning_several_http2_frames_are_read(server: Server) -> None:
     fill(server, 2000)
     connection = Connection(server.address, RANGE)
-    drive([connection], repeat_message(grpc_message(range_request(b"/fill/", b"/fill0"))), 20, 1)
+    drive([connection], repeat(grpc_message(range_request(b"/fill/", b"/fill0"))), 20, 1)
     connection.close()
 
 
@@ -61,17 +62,17 @@ def test_replies_spanning_several_http2_frames_are_read(server: Server) -> None:
 def test_grpc_error_fails_the_load(server: Server, path: bytes, message: bytes) -> None:
     connection = Connection(server.address, path)
     with pytest.raises(LoadError, match="without a whole message"):
-        drive([connection], repeat_message(grpc_message(message)), 5, 2)
+        drive([connection], repeat(grpc_message(message)), 5, 2)
     connection.close()
 
 
 def test_server_death_fails_the_load() -> None:
     with running(Kind.ETCD) as server:
         connection = Connection(server.address, PUT)
-        drive([connection], repeat_message(grpc_message(put_request(b"k", b"v"))), 5, 1)
+        drive([connection], repeat(grpc_message(put_request(b"k", b"v"))), 5, 1)
         server.kill()
         with pytest.raises((LoadError, OSError)):
-            drive([connection], repeat_message(grpc_message(put_request(b"k", b"v"))), 5, 1)
+            drive([connection], repeat(grpc_message(put_request(b"k", b"v"))), 5, 1)
         connection.close()
 
 
