@@ -37,7 +37,7 @@ from kvorum.node.raft.delivery import Delivery
 from kvorum.node.raft.forwarding import Forwarder
 from kvorum.node.raft.host import HostRuntime, HostStorage
 from kvorum.node.raft.leadership import Leadership
-from kvorum.node.raft.lifecycle import STOPPED, Lifecycle, State
+from kvorum.node.raft.lifecycle import STOPPED, Lifecycle
 from kvorum.node.raft.proposals import QueuedBatch
 from kvorum.node.raft.proposer import Proposer
 from kvorum.node.raft.read_context import ReadContext
@@ -108,6 +108,7 @@ class Driver:
         self._is_scheduled = False
         self._new_proposals: list[QueuedBatch] = []  # for the next `_process_ready`
         self._processed_at = 0.0
+        self._has_begun_transfer = False  # for shutdown, in any state
         self._should_advance_ticks = config.initial_election_tick_advance
 
     @property
@@ -451,7 +452,7 @@ class Driver:
     def transfer_leadership(self) -> None:
         """Transfers leadership before shutdown (S50, S52)."""
         if self._reconfiguration.transfer_for_shutdown(self._lifecycle.node):
-            self._lifecycle.begin_transfer()
+            self._has_begun_transfer = True
             self._process_ready()
 
     @property
@@ -462,7 +463,7 @@ class Driver:
     def is_transferring_leadership(self) -> bool:
         """Whether the transfer before shutdown is in progress, or proposals still wait for the new leader."""
         node = self._lifecycle.node
-        if node is None or self._lifecycle.state is not State.TRANSFERRING:
+        if node is None or not self._has_begun_transfer:
             return False
         if node.is_leader:
             return node.lead_transferee != NO_MEMBER
