@@ -37,7 +37,6 @@ class Balancer:
         self._round_robin = 0
 
     def pick(self) -> int | None:
-        """The endpoint for a new connection; None if none is active."""
         active = [index for index in range(len(self.endpoints)) if index not in self._inactive]
         if not active:
             return None

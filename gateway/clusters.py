@@ -33,7 +33,6 @@ class Clusters:
 
     def __init__(self, members: int, standby_members: int) -> None:
         self.current = range(members)
-        """The members of the cluster in use."""
         self._other = range(members, members + standby_members)
         self._readiness = [Readiness.UNKNOWN] * (members + standby_members)
         self._other_is_stale = False

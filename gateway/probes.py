@@ -89,7 +89,6 @@ class Prober:
             threading.Thread(target=self._run, args=(index, member), daemon=True).start()
 
     def results(self) -> Iterator[tuple[int, Readiness, str]]:
-        """(member, readiness, reason) of the probes that have finished."""
         os.eventfd_read(self.wake_fd)
         while self._results:
             yield self._results.popleft()

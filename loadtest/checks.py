@@ -13,8 +13,6 @@ from kvorum.pb.rpc_pb2 import WatchResponse
 
 
 class ViolationKind(Enum):
-    """A kind of violation; the value is its text in reports."""
-
     LOST = "an event was lost"
     OUT_OF_ORDER = "an event was duplicated or out of order"
     STALE = "a response was stale"
@@ -212,8 +210,6 @@ class LockCheck:
 
 
 class LeaseCheck:
-    """A check that every keep-alive gets a response with a positive TTL, and that no attached key expires."""
-
     __slots__ = ("_keys", "_pending", "_revoked", "name")
 
     def __init__(self, name: str) -> None:

@@ -129,7 +129,6 @@ class LocalCluster(ServerGroup[Member]):
         )
 
     def _monitor(self, out: IO[str]) -> None:
-        """Reports members that exit, until a stop is requested or none is left."""
         while self._signal is None:
             for member in self.running:
                 if reason := member.exit_reason():

@@ -16,8 +16,6 @@ from kvorum.wire.server_connection import ServerConnection
 
 
 class CallLog:
-    """A logger of completed calls. `now` returns seconds."""
-
     def __init__(self, logger: Logger, now: Callable[[], float]) -> None:
         self._logger = logger
         self._now = now

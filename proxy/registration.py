@@ -54,7 +54,6 @@ def encode_registration(address: str, name: str) -> bytes:
 
 
 def decode_registration(value: bytes) -> Member | None:
-    """Parses a registration; None if it is invalid."""
     try:
         update = orjson.loads(value)
         if not isinstance(update, dict) or update.get("Op", _ADD) != _ADD:
@@ -181,8 +180,6 @@ class Registry:
 
 
 class Registration:
-    """This proxy's registration key and its lease."""
-
     def __init__(
         self, upstream: BasicTransport, key: bytes, value: bytes, ttl_s: int, *, call_later: CallLater, logger: Logger
     ) -> None:

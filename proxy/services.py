@@ -39,8 +39,6 @@ from kvorum.wire.reply_budget import ReplyBudget
 
 
 class Services:
-    """All of the proxy's handlers: `unary` and `streams`, by gRPC path."""
-
     def __init__(self, worker: WorkerContext, upstream: Upstream, spawn: Spawn, logger: Logger) -> None:
         config = worker.config
         loop = asyncio.get_running_loop()

@@ -120,8 +120,6 @@ def _monitor_fds(logger: Logger) -> None:
 
 
 class _SignalControl:
-    """The `Control` of a single-process proxy, driven by signals."""
-
     def __init__(self, worker: WorkerContext, logger: Logger) -> None:
         self._worker = worker
         self._logger = logger
@@ -172,8 +170,6 @@ def _serve_single(worker: WorkerContext, logger: Logger) -> int:
 
 
 class _ParentControl:
-    """The `Control` of a supervised worker."""
-
     def __init__(self, lifeline: Lifeline, logger: Logger) -> None:
         self._lifeline = lifeline
         self._logger = logger

@@ -112,7 +112,6 @@ class Cluster(ServerGroup[Server]):
         return self.member(max(leaders)[1]) if leaders else None
 
     def wait_for_leader(self, accept: Callable[[Server], bool] = lambda _: True) -> Server:
-        """Waits for a leader that a quorum agrees on and that satisfies `accept`."""
         leaders: list[Server] = []
 
         def has_agreed_leader() -> bool:

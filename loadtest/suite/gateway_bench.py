@@ -52,7 +52,6 @@ def measure_byte_stream(gateway: Server, size: int, connections: int) -> Measure
 
 @contextlib.contextmanager
 def running_sink() -> Iterator[str]:
-    """Runs a process that discards its input, and yields its address."""
     command = [sys.executable, "-m", "loadtest.generators.byte_stream", "sink"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as sink:
         assert sink.stdin is not None and sink.stdout is not None

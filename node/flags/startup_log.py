@@ -7,8 +7,6 @@ from kvorum.telemetry.log import Level
 
 
 class DeferredLog(NamedTuple):
-    """A deferred log message. The keys of `fields` are Python names, as `Logger` expects."""
-
     level: Level
     msg: str
     fields: Mapping[str, object]

@@ -65,7 +65,6 @@ class StallDetector:
             node.transfer_leader(to)
 
     def on_peer_applied(self, member: int, index: int) -> None:
-        """A peer has applied at least `index`."""
         if index > self._stalled_index:
             self._ahead_since.setdefault(member, self._now())
 

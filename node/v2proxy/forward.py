@@ -178,7 +178,6 @@ class Forwarder:
         return is_stale and await self._try_member(url, request, head, body, fresh=True)
 
     async def _stream_response(self, connection: Connection, request: Request) -> None:
-        """Passes each part on as it arrives, and reads no more than the client accepts."""
         exchange = request.exchange
         writable = asyncio.Event()
         exchange.on_writable = writable.set

@@ -129,7 +129,6 @@ class RangeCache:
         self._last_discarded_note = 0
         self._compacted = 0
         self.max_revision = 0
-        """The highest revision seen in any response."""
         self.size_bytes = 0
         self.hits = 0
         self.misses = 0
@@ -206,7 +205,6 @@ class RangeCache:
         return True
 
     def evict(self) -> None:
-        """Drops the least recently used entry."""
         self._drop(next(iter(self._entries.values())))
 
     # Invalidation.

@@ -40,8 +40,6 @@ class JsonConnection:
 
 
 class JsonStream:
-    """A wrapper that adds a connection to the JSON gateway's stream."""
-
     def __init__(self, stream: Any, now: float) -> None:
         self._stream = stream
         self.connection = JsonConnection(stream.connection, now)

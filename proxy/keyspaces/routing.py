@@ -10,8 +10,6 @@ from kvorum.pb.operator_pb2 import CatalogEntry
 
 
 class Route(NamedTuple):
-    """One copy of a keyspace, at one epoch."""
-
     cluster: str
     cluster_id: int
     id: int

@@ -101,7 +101,6 @@ class KeepAliveStream:
         self._send_responses()
 
     def reply(self, token: int, message: bytes) -> None:
-        """Delivers the response to request `token`."""
         self._shared.service.waiting -= 1
         self._responses[token - self._first_token] = message
         self._send_responses()

@@ -114,7 +114,6 @@ class Renewals:
 
     @property
     def due_at(self) -> float | None:
-        """When `tick` has something to do."""
         return self._heap[0][0] if self._heap else None
 
     def on_keep_alive(self, stream: int, token: int, lease_id: int, now: float) -> bytes | None:
@@ -193,7 +192,6 @@ class Renewals:
         return requests
 
     def on_stream_lost(self) -> None:
-        """Handles a transport failure: renewals in flight return to the front of the queue."""
         requeued: dict[int, None] = {}
         while self._in_flight:
             lease_id, lease = self._in_flight.popleft()

@@ -135,7 +135,6 @@ UNARY: Final[dict[str, MethodRewrite]] = {
     paths.LEADER: _rewriter(LeaderRequest, locks.prefix_name, _strip_leader),
     paths.RESIGN: _rewriter(ResignRequest, locks.prefix_leader_key),
 }
-"""The unary methods that carry keys, by path."""
 
 SERVER_STREAMS: Final[dict[str, MethodRewrite]] = {
     paths.RANGE_STREAM: _rewriter(RangeRequest, kv.prefix_range, strip_range_stream),

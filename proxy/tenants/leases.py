@@ -98,7 +98,6 @@ class TenantLeases:
             lease.check_at = self._now() + UNKNOWN_OUTCOME_S
 
     def revoke(self, lease_id: int) -> Callable[[int], None]:
-        """The callback for a revoke's status code."""
         return partial(self._on_revoked, self._leases.get(lease_id))
 
     def _on_revoked(self, lease: Lease | None, code: int) -> None:

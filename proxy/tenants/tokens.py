@@ -68,8 +68,6 @@ def jwt_username(token: str) -> str | None:
 
 
 class Tokens:
-    """A token-to-user cache, with the checks in flight."""
-
     def __init__(self, upstream: UnaryTransport) -> None:
         self._upstream = upstream
         self._users: OrderedDict[str, str] = OrderedDict()

@@ -57,8 +57,6 @@ REFRESH_TIMEOUT_S: Final = 5.0
 
 
 class UsageTracker:
-    """One worker's tracker for the usage of all limited tenants."""
-
     def __init__(
         self, upstream: BasicTransport, *, call_later: CallLater, now: Callable[[], float], logger: Logger
     ) -> None:
@@ -323,7 +321,6 @@ class UsageWatch:
     # Watching.
 
     def watch(self) -> None:
-        """Watch from the revision after the last one counted."""
         if self._stopped or self.usage.revision is None:
             return
         create = WatchCreateRequest(

@@ -57,7 +57,6 @@ class Usage:
         self.is_watched = False
         """Whether the watch is live. Otherwise the counts may be stale."""
         self.bytes = 0
-        """Bytes known to be stored."""
         self.reserved_keys = 0
         self.reserved_bytes = 0
 

@@ -128,7 +128,6 @@ class Cohort:
         self.upstream: UpstreamWatch | None = None
 
     def add(self, stream: CohortMember, ids: Ids) -> None:
-        """Adds a stream's watches that are at this cohort's revision."""
         members = self.members
         existing = members.get(stream)
         if existing is None:
@@ -174,7 +173,6 @@ class Cohort:
             existing.discard(skipped.fields)
 
     def merge(self, other: Cohort) -> None:
-        """Merges another cohort that is at the same revision."""
         members, other.members = other.members, {}
         other.size = 0
         for stream, ids in members.items():

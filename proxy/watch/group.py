@@ -213,7 +213,6 @@ class Group:
             self.clear_buffer()
 
     def clear_buffer(self) -> None:
-        """Drops the buffer. Watches that needed it catch up from upstream."""
         if self.buffer:
             self.floor = self.buffer[-1].last
             self.owner.reserve_buffer(-self._buffer_bytes)
@@ -288,7 +287,6 @@ class Group:
                 self.live.merge(cohort)
 
     def on_progress(self, revision: int) -> None:
-        """Records that the upstream watch is complete up to a revision."""
         if revision > self.position:
             self.position = revision
             self._promote()

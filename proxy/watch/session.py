@@ -88,8 +88,6 @@ class WatchUpstream(UnaryTransport, Protocol):
 
 
 class SessionContext:
-    """State shared by all watch sessions of a worker."""
-
     def __init__(
         self,
         upstream: WatchUpstream,
@@ -117,8 +115,6 @@ class RequestKind(Enum):
 
 
 class QueuedRequest:
-    """A client's watch request, queued to be handled in order."""
-
     __slots__ = ("group", "id_field", "is_canceled", "key_range", "kind", "reason", "size_bytes", "start", "stream")
 
     def __init__(self, kind: RequestKind, stream: WatchStream, key_range: Range | None, size_bytes: int) -> None:

@@ -322,7 +322,6 @@ class WatchStream:
     # Flow control.
 
     def park(self, group: Group, ids: Ids, next_revision: int) -> None:
-        """Suspends watches until the stream is writable."""
         key = (group.spec, next_revision)
         cohort = self._parked.get(key)
         if cohort is None:

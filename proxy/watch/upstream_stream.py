@@ -73,8 +73,6 @@ class UpstreamStream(Protocol):
 
 
 class StreamOwner(Protocol):
-    """The receiver of notifications that concern the whole upstream stream."""
-
     def on_upstream_message(self, upstream_stream: UpstreamWatchStream) -> None:
         """A message arrived, so the stream is healthy."""
 

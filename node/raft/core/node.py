@@ -219,7 +219,6 @@ class RawNode:
             dispatch.step(raft, Message(MessageType.READ_INDEX, entries=request))
 
     def report_unreachable(self, member: int) -> None:
-        """The last message to `member` was not delivered."""
         if self._raft.role is Role.LEADER:
             leader.report_unreachable(self._raft, member)
 

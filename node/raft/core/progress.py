@@ -46,7 +46,6 @@ class Inflights:
             self.bytes -= messages.popleft()[1]
 
     def clear(self) -> None:
-        """Empties the window when replication restarts from another index."""
         self._messages.clear()
         self.bytes = 0
 

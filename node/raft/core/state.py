@@ -166,7 +166,6 @@ class Raft:
         self.info(f"{self.id:x} became candidate at term {self.term}")
 
     def become_pre_candidate(self) -> None:
-        """Starts a pre-vote, which changes neither term nor vote."""
         assert self.role is not Role.LEADER
         self.tracker.votes = {}
         self.lead = NO_MEMBER

@@ -71,7 +71,6 @@ class PeerIdentity:
 
 
 def format_urls(urls: Iterable[str]) -> str:
-    """Formats peer URLs for `URLS`, limited to those that the receiver accepts."""
     accepted = [url for url in urls if url.isascii() and "," not in url and len(url) <= URL_MAX_BYTES]
     return ",".join(accepted[:URLS_MAX])
 

@@ -179,7 +179,6 @@ class Receiver:
         self.stream.end(code, text)
 
     def _malformed_error(self, text: str) -> ProtocolViolation:
-        """The error that closes the connection after a malformed message."""
         self._counts.failures += 1
         context = self._incoming.context
         peer = self.stream.connection.peer

@@ -188,7 +188,6 @@ class Peer:
             self.connect()
 
     def close(self) -> None:
-        """Disconnects permanently."""
         self._disconnect()
         self.state = PeerState.CLOSED
         if self._timer is not None:

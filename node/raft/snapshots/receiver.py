@@ -368,7 +368,6 @@ class SnapshotReceiver:
             raise error
 
     def _fail(self, current: _IncomingSnapshot, code: Code, text: str) -> None:
-        """Aborts the snapshot and removes its files."""
         if current is not self._current:
             return
         self._current = None
