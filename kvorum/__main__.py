@@ -19,7 +19,6 @@ COMMANDS: Final = {
 
 
 def main() -> NoReturn:
-    """Runs the command that the process's arguments select, and exits with its status."""
     exit_unless_linux()
     defer_unused_imports()
     module = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None

@@ -53,8 +53,6 @@ CODE_NAMES: Final[Mapping[int, str]] = {
 
 
 class Status(NamedTuple):
-    """The gRPC code and message of a failed call."""
-
     code: int
     message: str
 

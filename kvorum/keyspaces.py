@@ -35,7 +35,6 @@ _PATH: Final = re.compile(r"/ks/([1-9a-f][0-9a-f]{0,15})\.(0|[1-9][0-9]{0,18})(/
 
 
 def is_valid_name(name: str) -> bool:
-    """See NAME_RULE."""
     return _NAME.fullmatch(name) is not None
 
 

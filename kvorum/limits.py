@@ -6,7 +6,6 @@ MAX_NAME_BYTES: Final = 4096
 """User name limit, because every request carries the name. In a named keyspace it also applies to roles."""
 
 MAX_PATH_BYTES: Final = 4096
-"""The limit of a v2 key."""
 
 V2_FORM_FACTOR: Final = 6
 """A form may be this many times --max-request-bytes: it holds a value and a previous one, and an escape has 3 bytes."""

@@ -7,7 +7,6 @@ FROM_KEY: Final = b"\0"
 
 
 def covers(start: bytes, end: bytes, key: bytes) -> bool:
-    """Whether the range holds the key."""
     if not end:
         return key == start
     return start <= key and (end == FROM_KEY or key < end)

@@ -64,7 +64,6 @@ def split_host_port(text: str) -> tuple[str, str] | None:
 
 
 def is_ip(host: str) -> bool:
-    """Whether the text is an IPv4 or IPv6 address (no name, no zone)."""
     return ip_text(host) is not None
 
 

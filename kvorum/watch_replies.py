@@ -57,7 +57,6 @@ class HeaderEncoder:
         self._prefix = self._suffix = b""
 
     def encode(self, revision: int, term: int) -> bytes:
-        """The header with a revision and the raft term."""
         # The headers of 128 consecutive revisions differ in one byte.
         if revision >> 7 == self._block and term == self._term:
             return self._prefix + (revision & 0x7F | 0x80).to_bytes() + self._suffix
@@ -107,7 +106,6 @@ class Reply:
 
     @property
     def size_bytes(self) -> int:
-        """Its size in memory."""
         return len(self.header) + sum(map(len, self.tails))
 
     def clear_framed(self) -> None:

@@ -35,7 +35,6 @@ class CommandFailed(Exception):
 class Command(NamedTuple):
     name: str
     help: str
-    """One line."""
     run: str = ""
     """`package.module:function`, which takes an `Invocation`; empty for a group."""
     arguments: str = ""
@@ -59,7 +58,6 @@ class Invocation(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The command as it is typed."""
         return " ".join(command.name for command in self.path)
 
 
@@ -114,12 +112,10 @@ def first_positional_index(path: Sequence[Command], arguments: Sequence[str]) ->
 
 
 def flags_of(path: Sequence[Command]) -> list[Flag]:
-    """The flags of a command and of its groups."""
     return [flag for command in path for flag in command.flags]
 
 
 def unknown_command_message(root: Command, word: str) -> str:
-    """The error text, with suggestions of similar commands."""
     similar = [
         command.name
         for command in root.commands
@@ -172,7 +168,6 @@ def format_os_error(error: OSError) -> str:
 
 
 def print_error(text: str, code: int) -> int:
-    """Returns `code`."""
     sys.stdout.flush()
     label = "Error:"
     if sys.stderr.isatty():

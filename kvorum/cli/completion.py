@@ -101,7 +101,6 @@ def completion(invocation: Invocation) -> None:
 
 
 def complete(root: Command, words: Sequence[str]) -> int:
-    """Print one candidate per line, followed by a tab and its help."""
     sys.stdout.write("".join(f"{word}\t{help}\n" for word, help in candidates(root, words)))
     return 0
 

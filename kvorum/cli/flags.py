@@ -37,7 +37,6 @@ class Flag(NamedTuple):
 
     @property
     def display_name(self) -> str:
-        """The flag's name in error messages."""
         return f"-{self.short}, --{self.name}" if self.short else f"--{self.name}"
 
 
@@ -58,7 +57,6 @@ def switch(name: str, help: str, default: bool = False, short: str = "") -> Flag
 
 
 def text(name: str, help: str, default: str = "", short: str = "", values: tuple[str, ...] = ()) -> Flag:
-    """A string flag. `values` are offered by completion."""
     return Flag(name, STRING, default, help, short, values)
 
 
@@ -72,15 +70,12 @@ def duration(name: str, help: str, default_s: int = 0) -> Flag:
 
 
 class ParsedFlags:
-    """A parsed command line: positional arguments and flag values."""
-
     def __init__(self, definitions: Iterable[Flag]) -> None:
         self.definitions: Mapping[str, Flag] = {flag.name: flag for flag in definitions}
         self.arguments: list[str] = []
         self.args_before_dashes: int | None = None
         """The number of arguments before `--`; None without one."""
         self.changed: set[str] = set()
-        """The flags that were given."""
         self._values: dict[str, Any] = {flag.name: flag.default for flag in self.definitions.values()}
 
     def __getitem__(self, name: str) -> Any:

@@ -56,7 +56,6 @@ def _encode_string(value: str) -> str:
 
 @cache
 def _encode_field_name(name: str) -> str:
-    """An encoded field name, cached because a list of keys repeats the same few."""
     return f"{_encode_string(name)}:"
 
 

@@ -7,7 +7,6 @@ from kvorum.cli.flags import BOOL, DURATION, STRING, STRINGS, Flag
 
 
 def help_page(path: Sequence[Command]) -> str:
-    """The full help of a command or group: description, subcommands and flags."""
     command = path[-1]
     parts = [f"{command.help}\n"]
     if command.long_help:
@@ -22,7 +21,6 @@ def help_page(path: Sequence[Command]) -> str:
 
 
 def usage(path: Sequence[Command]) -> str:
-    """A command's usage line, subcommands and flags."""
     command = path[-1]
     words = [" ".join(ancestor.name for ancestor in path)]
     own_flags = [flag for ancestor in path[1:] for flag in ancestor.flags]

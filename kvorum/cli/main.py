@@ -28,7 +28,6 @@ from kvorum.runtime.platforms import known_signals, use_utf8_output
 
 
 def run(root: Command, arguments: Sequence[str]) -> int:
-    """Run a command line and return the exit code. Errors go to stderr."""
     if arguments[:1] == [COMPLETE]:
         from kvorum.cli.completion import complete
 

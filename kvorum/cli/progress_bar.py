@@ -44,7 +44,6 @@ class ProgressBar:
             self._draw(now - self._started_at)
 
     def close(self) -> None:
-        """Erases the bar."""
         if self._drawn:
             self._file.write(_CLEAR)
             self._file.flush()

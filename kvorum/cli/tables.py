@@ -7,7 +7,6 @@ _UNITS: Final = ("B", "kB", "MB", "GB", "TB", "PB", "EB")
 
 
 def format_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """A boxed table with upper-case headings."""
     names = [heading.upper().replace("_", " ") for heading in headings]
     widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
     rules = ["─" * (width + 2) for width in widths]

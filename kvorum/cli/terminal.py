@@ -15,12 +15,10 @@ BOLD: Final = "1"
 
 
 def supports_escapes(stream: TextIO) -> bool:
-    """Whether it is a terminal that interprets ANSI escape sequences."""
     return stream.isatty() and terminal_has_escapes()
 
 
 def colours_enabled(stream: TextIO) -> bool:
-    """Whether it is a terminal and NO_COLOR is not set."""
     return supports_escapes(stream) and not os.environ.get("NO_COLOR")
 
 

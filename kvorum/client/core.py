@@ -49,8 +49,6 @@ CLEANUP_TIMEOUT_S: Final = 1.0
 
 
 class Core:
-    """Calls to the cluster, as coroutines."""
-
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._sync_task: asyncio.Task[None] | None = None
@@ -59,7 +57,6 @@ class Core:
         self._credentials = settings.credentials
         self._login_task: asyncio.Task[None] | None = None
         self._last_login_failure: AwaitableCall | None = None
-        """The result of the current login's last attempt."""
         self._upstream: Upstream | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed = False
@@ -139,13 +136,11 @@ class Core:
         task.add_done_callback(self._cleanup_tasks.discard)
 
     def resolve_timeout(self, timeout: Timeout) -> float | None:
-        """A call's timeout in seconds, with the default applied."""
         return self.timeout_s if isinstance(timeout, EllipsisType) else timeout
 
     # Unary calls.
 
     async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        """Send a unary request, to `endpoint` if one is given. Raises EtcdError."""
         path = method.path
         message = request.SerializeToString()
         upstream = self._upstream
@@ -232,7 +227,6 @@ class Core:
     # Streams.
 
     async def stream(self, path: str, *, endpoint: str | None = None, timeout_s: float | None = None) -> Call:
-        """A streaming call at the endpoint in use, or at another. The member ends it when it has lost its leader."""
         if self._credentials.must_log_in:
             deadline = Deadline(timeout_s)
             await self.log_in(DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
@@ -308,27 +302,22 @@ class Core:
             backoff_s = CALL_BACKOFF.after(backoff_s)
 
     def expect_response(self) -> AbstractContextManager[object]:
-        """Within the block a prompt response is expected; see `FailureDetector`."""
         assert self._failure_detector is not None
         return self._failure_detector
 
     def timeout_after(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
-        """A timeout for the block, which raises TimeoutError."""
         return asyncio.timeout(seconds)
 
     async def sleep_with_jitter(self, seconds: float) -> None:
-        """Sleep for 50 to 100 % of the time, so that the clients of a lost member do not reconnect together."""
         await asyncio.sleep(seconds * random.uniform(0.5, 1.0))
 
     def on_watch_closed(self) -> None:
         """A watch was closed."""
 
     def rewrite_watch_request(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
-        """Lets a layer rewrite a watch request."""
         return request
 
     def rewrite_watch_response(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
-        """Lets a layer rewrite a watch response."""
         return reply
 
     @property
@@ -336,7 +325,6 @@ class Core:
         return self._credentials.token
 
     def invalidate_token(self, token: str | None) -> bool:
-        """Discard a rejected token. Returns whether the next call will have a new one."""
         return self._credentials.invalidate_token(token)
 
     def should_relogin(self, text: str, token: str | None, logins: int) -> bool:
@@ -348,7 +336,6 @@ class Core:
         return self.upstream.endpoints.current.address
 
     def channel(self, endpoint: str | None = None) -> Channel:
-        """The channel to `endpoint`, or to the current one."""
         upstream = self.upstream
         return upstream.channel(upstream.endpoints.current if endpoint is None else self._resolve_endpoint(endpoint))
 
@@ -361,11 +348,9 @@ class Core:
         return parsed
 
     def should_fail_over(self, code: int, text: str) -> bool:
-        """Whether a login or stream that failed with this status is retried at the next endpoint."""
         return needs_failover(code, text, len(self.endpoints))
 
     def avoid(self, address: str) -> None:
-        """Send the next call to another endpoint than this one."""
         if self._upstream is not None:
             for endpoint in self._upstream.endpoints.all:
                 if endpoint.address == address:
@@ -379,7 +364,6 @@ class Core:
         return self._credentials.fields
 
     async def log_in(self, timeout_s: float | None) -> None:
-        """Get a token if one is needed."""
         if self._credentials.must_log_in:
             await self._wait_for_login(None if timeout_s is None else self.upstream.now() + timeout_s)
 

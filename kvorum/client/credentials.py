@@ -62,7 +62,6 @@ class Credentials:
         return True
 
     def fields_for(self, path: str, request: object) -> Fields:
-        """The headers of a unary call."""
         if (
             path in LEADERLESS_METHODS
             or (path == RANGE and getattr(request, "serializable", False))

@@ -5,7 +5,6 @@ from kvorum.client.settings import Settings
 
 
 def create_core(settings: Settings) -> Core:
-    """The core for the default or a named keyspace."""
     if settings.keyspace is None:
         return Core(settings)
     from kvorum.client.keyspace import KeyspaceCore

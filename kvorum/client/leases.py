@@ -119,15 +119,12 @@ class AsyncLease:
 
 
 class _Renewal:
-    """A lease that is being renewed."""
-
     __slots__ = ("due_at", "lease", "send_times", "timer")
 
     def __init__(self, lease: AsyncLease, due_at: float) -> None:
         self.lease = lease
         self.due_at = due_at
         self.send_times: deque[float] = deque()
-        """The send times of the renewals in flight."""
         self.timer: asyncio.TimerHandle | None = None
 
 
@@ -220,7 +217,6 @@ class LeaseRenewer:
             stream.cancel()
 
     async def _run(self) -> None:
-        """While there are leases, keeps a stream open and sends the renewals that are due."""
         loop = asyncio.get_running_loop()
         self._backoff_s = 0.0
         while self._renewals_by_id:

@@ -111,7 +111,6 @@ def watch_request(
 
 
 def format_range(request: Message) -> str:
-    """A request's range, for error messages."""
     key, end = getattr(request, "key", b""), getattr(request, "range_end", b"")
     name = key.decode("utf-8", "backslashreplace")
     return name if not end else f"{name} to {end.decode('utf-8', 'backslashreplace')}"

@@ -99,7 +99,6 @@ class AsyncWatchReplies:
         self._probes_without_response = 0
         """Such requests since the last message."""
         self._pending_progress_requests = 0
-        """The caller's own progress requests that have no response yet."""
         self._call: OpenCall | None = None
         self._backoff_s = 0.0
         self._token_rejections = 0
@@ -269,7 +268,6 @@ class AsyncWatchReplies:
         return call
 
     def _fail(self, error: EtcdError) -> EtcdError:
-        """Fail the watch permanently with this error."""
         self._final_error = self._final_error or error
         self._cancel_stream()
         return self._final_error

@@ -42,16 +42,12 @@ class ServerKind(Enum):
     MEMBER = b"member"
     PROXY = b"proxy"
     TENANT_PROXY = b"tenants"
-    """A multi-tenant proxy."""
 
 
 SERVER_KIND_ATTRIBUTE: Final = b'data-served="%s"'
-"""The attribute of index.html that holds the server kind."""
 
 
 class StaticFile(NamedTuple):
-    """A static file with its content type and ETag."""
-
     type: bytes
     etag: bytes
     content: bytes
@@ -84,7 +80,6 @@ def redirect_browser(request: Request) -> bool:
 
 
 def send_file(request: Request, server_kind: ServerKind) -> None:
-    """Serves a GET for a path under /console."""
     file = files(server_kind).get(request.path)
     if file is None:
         request.not_found()

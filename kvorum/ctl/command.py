@@ -8,7 +8,6 @@ from kvorum.runtime.lazy_imports import defer_unused_imports
 
 
 def main() -> None:
-    """Run the process's command line; does not return."""
     defer_unused_imports()
     if (os.environ.get("KVORUMCTL_API") or os.environ.get("ETCDCTL_API")) == "2":
         from kvorum.ctl.v2 import commands, main

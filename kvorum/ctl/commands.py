@@ -158,7 +158,6 @@ _RESTORE_FLAGS: Final = (
     text("initial-advertise-peer-urls", ""),
     switch("skip-hash-check", ""),
 )
-"""Flags of the snapshot commands that moved from etcdctl to etcdutl."""
 
 _INTERACTIVE: Final = switch(
     "interactive", "Prompt for the password; if false, read it from standard input.", default=True

@@ -12,8 +12,6 @@ if TYPE_CHECKING:
 
 
 class PlainMethod(NamedTuple):
-    """An RPC whose messages come from `kvorum.pb.plain`."""
-
     path: str
     reply: type[plain.Plain]
 

@@ -36,7 +36,6 @@ C = TypeVar("C")
 
 REQUEST_BYTES: Final = 2 * 1024 * 1024
 REPLY_BYTES: Final = 2**31 - 1
-"""Default message size limits."""
 
 PING_INTERVAL_MIN_S: Final = 10.0
 PING_TIMEOUT_S: Final = 20.0
@@ -68,7 +67,6 @@ class Session:
         self.style = Style(self.flags["hex"], values_only, self._on_terminal and colours_enabled(sys.stdout))
         unlimited = no_default_timeout and "command-timeout" not in self.flags.changed
         self.timeout_s: float | None = None if unlimited else _seconds(self.flags["command-timeout"])
-        """The timeout per request."""
 
     # The cluster.
 
@@ -81,7 +79,6 @@ class Session:
 
     @cached_property
     def unauthenticated_client(self) -> Client:
-        """The client, not yet authenticated."""
         self.check_format()
         from kvorum import Client
 
@@ -147,14 +144,12 @@ class Session:
 
     @cached_property
     def client_kwargs(self) -> dict[str, Any]:
-        """Keyword arguments for creating a client."""
         cluster = self.cluster_client_kwargs
         name, password = parse_user(self.flags["keyspace-user"], "", "Keyspace password: ") or (None, None)
         return {**cluster, "keyspace": self.keyspace, "keyspace_user": name, "keyspace_password": password}
 
     @property
     def cluster_client_kwargs(self) -> dict[str, Any]:
-        """Like `client_kwargs`, without the keyspace."""
         if self.flags["debug"]:
             self._enable_debug()
         kwargs = client_kwargs(self.endpoints, self.tls, self.user, self.timeout_s, self.limits)
@@ -171,7 +166,6 @@ class Session:
 
     @cached_property
     def endpoints(self) -> tuple[str, ...]:
-        """The endpoints from SRV discovery, or else from the flags."""
         flags = self.flags
         if flags["discovery-srv"] and not (flags.definitions.get("cluster") and flags["cluster"]):
             endpoints = discover_endpoints(
@@ -246,14 +240,12 @@ class Session:
 
 
 def _seconds(duration_ns: int) -> float:
-    """A duration flag in seconds, never negative."""
     return max(0, duration_ns) / 1e9
 
 
 def client_kwargs(
     endpoints: tuple[str, ...], tls: Tls | None, user: User | None, timeout_s: float | None, limits: ClientLimits
 ) -> dict[str, Any]:
-    """Keyword arguments for creating a client."""
     from kvorum import TLS
 
     if all(endpoint.startswith("http:") for endpoint in endpoints):

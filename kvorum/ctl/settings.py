@@ -54,8 +54,6 @@ def apply_environment(parsed: ParsedFlags, flags: Sequence[Flag], environment: M
 
 
 class User(NamedTuple):
-    """A user name and password."""
-
     name: str
     password: str
 
@@ -116,7 +114,6 @@ def print_settings(parsed: ParsedFlags, flags: tuple[Flag, ...]) -> None:
 
 
 def format_flag_value(flag: Flag, value: object) -> str:
-    """A flag's value in command-line syntax."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, tuple):

@@ -50,7 +50,6 @@ class KeyspaceBuckets:
         return tuple(_ETCD_BUCKETS)
 
     def rows(self, name: bytes) -> Iterable[tuple[bytes, bytes]]:
-        """See Buckets."""
         if name == b"key":
             return self._file.rows(self._history)
         return [(key[len(name) + 1 :], value) for key, value in self._rest if key.startswith(name + b"\0")]

@@ -53,7 +53,6 @@ class BackupDatabase:
 
     @property
     def buckets(self) -> tuple[bytes, ...]:
-        """The bucket names, sorted."""
         return tuple(self._buckets)
 
     def rewind(self, on_read: Callable[[int], object] | None = None) -> None:

@@ -33,15 +33,11 @@ _BUFFER_BYTES: Final = 1 << 20
 
 
 class TornWrite(NamedTuple):
-    """The location of a torn write at the end of the WAL."""
-
     file: Path
     offset: int
 
 
 class _RecordLocation(NamedTuple):
-    """The location of an entry's record."""
-
     segment: int
     offset: int
     size: int
@@ -67,7 +63,6 @@ class EtcdWal:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is no WAL."""
         return not self._segments
 
     @property
@@ -76,11 +71,9 @@ class EtcdWal:
         return max((index for index in self._snapshots if index <= self.commit), default=0)
 
     def has_gap_after(self, index: int) -> bool:
-        """Whether there is a gap between `index` and the WAL's first entry."""
         return self.last_index > index and self.first_index > index + 1
 
     def entries(self, after_index: int) -> Iterator[LogEntry]:
-        """The entries after `after_index`."""
         number = -1
         file: BinaryIO | None = None
         try:
@@ -122,7 +115,6 @@ class EtcdWal:
             offset += LENGTH_BYTES + size + padding
 
     def _matches_crc(self, record: LogRecord) -> bool:
-        """Whether the record matches the rolling checksum."""
         if record.type == CHECKSUM:
             matches = self._crc in (0, record.crc)  # segments before the first may have been removed
             self._crc = record.crc

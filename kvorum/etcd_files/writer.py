@@ -47,8 +47,6 @@ def write_database(file: BinaryIO, buckets: Iterable[tuple[bytes, Iterable[Row]]
 
 
 class _PageWriter:
-    """The page writer, which appends completed pages after the two meta pages."""
-
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
         self.next_page = 2

@@ -127,5 +127,4 @@ def respond_with_error(request: Request, code: int, text: str) -> None:
 
 
 def error_body(code: int, text: str) -> bytes:
-    """{"code":N,"message":"…"}."""
     return orjson.dumps({"code": int(code), "message": text})

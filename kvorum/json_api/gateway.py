@@ -173,7 +173,6 @@ class JsonCall:
         self.peer = request.exchange.peer
 
     def start(self) -> None:
-        """Starts the deadline timer and reads the body."""
         if self._head.timeout_s is not None:
             self._timer = self._settings.call_later(self._head.timeout_s, self._on_deadline)
         self._request.exchange.stream_body(self._on_body, self._on_body_end)
@@ -205,11 +204,9 @@ class JsonCall:
 
     @property
     def connection(self) -> Exchange:
-        """The call's HTTP exchange."""
         return self._request.exchange
 
     def reply(self, _token: int, message: bytes) -> None:
-        """The call succeeded."""
         if self._responded:
             return
         self._mark_responded()
@@ -222,7 +219,6 @@ class JsonCall:
             self._respond(json_messages.encode(self._route.reply.FromString(message)))
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        """The call failed with a gRPC status."""
         if not self._responded:
             self._mark_responded()
             if self._handler_called:

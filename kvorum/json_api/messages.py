@@ -54,7 +54,6 @@ def encode(message: Message) -> bytes:
 
 
 def to_dict(message: Message) -> dict[str, Any]:
-    """The message as the values that `orjson` writes."""
     kind = type(message)
     fields = _BY_NUMBER.get(kind)
     if fields is None:

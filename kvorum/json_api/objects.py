@@ -28,12 +28,10 @@ class JsonObjectSplitter:
         self._in_string = False
 
     def feed(self, chunk: bytes) -> None:
-        """Appends a chunk of the body."""
         self._buffer += chunk
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes fed but not yet consumed."""
         return len(self._buffer)
 
     @property

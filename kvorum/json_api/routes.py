@@ -12,8 +12,6 @@ from kvorum.pb import election_pb2, lock_pb2, rpc_pb2
 
 
 class JsonRoute(NamedTuple):
-    """An RPC's gRPC path, message types and streaming directions."""
-
     path: str
     request: type[Message]
     reply: type[Message]
@@ -41,4 +39,3 @@ METHODS: Final = _methods()
 """All RPCs by gRPC path. Also used for metric labels."""
 
 ROUTES: Final = {http_path: METHODS[path] for http_path, path in JSON_PATHS.items()}
-"""RPCs by HTTP path."""

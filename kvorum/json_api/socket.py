@@ -24,7 +24,6 @@ MAX_UNSENT_BYTES: Final = 32 << 20
 """Limit on responses buffered for a sender that ignores `writable`. Exceeding it aborts the connection."""
 
 CLOSE_WAIT_S: Final = 2.0
-"""Time to wait for the client's close frame before aborting the connection."""
 
 _BEARER: Final = "bearer"
 
@@ -207,7 +206,6 @@ class JsonSocket(asyncio.Protocol):
                 pass  # a pong needs no response
 
     def _on_message(self, event: TextMessage | BytesMessage) -> None:
-        """A message, or the next part of one."""
         if self._on_chunk is None:
             return  # the call has finished or takes no more input
         data = event.data.encode() if isinstance(event, TextMessage) else bytes(event.data)

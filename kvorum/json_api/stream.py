@@ -63,7 +63,6 @@ class BodyStream:
         self._final_status: tuple[int, str] | None = None  # the final status, held until the queue drains
 
     def start(self) -> None:
-        """Opens the call at its service, and begins to read the body."""
         if self.head.timeout_s is not None:
             self._timer = self._settings.call_later(self.head.timeout_s, self._on_deadline)
         if self._route.client_streaming:
@@ -120,12 +119,10 @@ class BodyStream:
 
     @property
     def connection(self) -> Exchange:
-        """The stream's HTTP exchange."""
         return self._exchange
 
     @property
     def writable(self) -> bool:
-        """False while the client is behind."""
         return not self._conversion_queue and self._exchange.writable
 
     @property
@@ -137,7 +134,6 @@ class BodyStream:
         self._write([message])
 
     def send_framed(self, framed: bytes, _messages: int = 1) -> None:
-        """Sends messages that each have the five-byte gRPC prefix."""
         messages = []
         offset = 0
         end = len(framed)
@@ -173,7 +169,6 @@ class BodyStream:
             self._exchange.pause_reading()
 
     def resume_reading(self) -> None:
-        """Resumes reading and delivers buffered messages."""
         if self._paused:
             self._paused = False
             self._exchange.resume_reading()

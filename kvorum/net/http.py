@@ -49,7 +49,6 @@ class Connection(http.client.HTTPConnection):
         self._server_name, self._context = host, context
 
     def connect(self) -> None:
-        """See HTTPConnection; the first request calls it."""
         if isinstance(self._address, str):
             self.sock = socket.socket(unix_family())
             self.sock.settimeout(self.timeout)

@@ -69,7 +69,6 @@ def strip_ipv4_mapping(host: str) -> str:
 
 
 def format_socket_address(name: object) -> str:
-    """Formats a socket address for logs: `host:port`, or a Unix socket's path, which is usually empty."""
     if isinstance(name, tuple):
         host, port = strip_ipv4_mapping(name[0]), name[1]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -8,7 +8,6 @@ from typing import Final
 from kvorum.wire.log import Log
 
 TIMEOUT_S: Final = 30.0
-"""The default timeout for all lookups together, measured from the first."""
 
 RETRY_S: Final = 1.0
 

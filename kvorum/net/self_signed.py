@@ -42,7 +42,6 @@ def ensure_certificate(cert_file: str, key_file: str, urls: Sequence[Url], years
 
 
 def write_certificate(cert_file: str, key_file: str, hosts: Sequence[str], validity_years: int) -> None:
-    """Writes an EC P-256 key and a self-signed PEM certificate for the hosts and addresses, valid from now."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec

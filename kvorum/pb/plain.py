@@ -40,8 +40,6 @@ KINDS: Final[dict[str, type]] = {
 
 
 class Field(NamedTuple):
-    """One field of a message."""
-
     number: int
     name: str
     kind: type

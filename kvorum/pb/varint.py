@@ -3,7 +3,6 @@
 from typing import Final
 
 TABLE_SIZE: Final = 1 << 11
-"""The size of the `VARINT` table."""
 
 _LAST: Final = [bytes((n,)) for n in range(128)]
 _NOT_LAST: Final = [bytes((n | 128,)) for n in range(128)]

@@ -80,8 +80,6 @@ class RawWatchResponse:
 
 
 class SourceCompacted(Diverged):
-    """The revisions that the replica needs are compacted."""
-
     def __init__(self, compact_revision: int) -> None:
         super().__init__(f"the source has compacted its history up to revision {compact_revision}, past the replica")
 

@@ -27,14 +27,11 @@ _PREFERRED: Final = (*SERVING, CatalogEntry.REPLICA, CatalogEntry.RETIRED, Catal
 
 
 class CatalogClient:
-    """One cluster's named keyspaces."""
-
     def __init__(self, connection: Connection, host: Host) -> None:
         self.connection = connection
         self._host = host
 
     def open(self, entry: CatalogEntry) -> OperatorClient:
-        """An operator client for one copy."""
         return OperatorClient(self.connection.in_keyspace(entry.id))
 
     async def catalog(self, *names: str) -> Catalog:
@@ -60,7 +57,6 @@ class CatalogClient:
         return merged
 
     async def copies(self, name: str, *states: int) -> list[CatalogEntry]:
-        """The copies of a name in these states."""
         return [keyspace.entry for keyspace in (await self.catalog(name)).keyspaces if keyspace.entry.state in states]
 
     async def find(self, name: str) -> Description:
@@ -95,5 +91,4 @@ class CatalogClient:
 
 
 def already_exists(name: str) -> ReplicationError:
-    """The error for a duplicate name."""
     return WrongRole(f'keyspace "{name}" already exists at the target')

@@ -32,8 +32,6 @@ _NOT_A_COPY_HINT: Final = "the replica was not seeded from this source, or the s
 
 
 class CheckedPair(NamedTuple):
-    """A source and a replica that passed the checks."""
-
     source: Description
     replica: Description
     verified: Progress | None
@@ -46,7 +44,6 @@ def auth_version(users: Users) -> tuple[int, bool]:
 
 
 def require_replica(entry: CatalogEntry) -> None:
-    """Raises unless the target can be written to."""
     if entry.state != CatalogEntry.REPLICA and entry.name:
         raise WrongRole(f'the target keyspace "{entry.name}" is {state_name(entry)}, not a replica')
     if entry.state != CatalogEntry.REPLICA:
@@ -59,13 +56,11 @@ def require_replica(entry: CatalogEntry) -> None:
 
 
 def require_source(entry: CatalogEntry) -> None:
-    """Raises unless the source has the latest writes."""
     if entry.state not in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN):
         raise WrongRole(f'the source is in the state "{state_name(entry)}": --source must be the active cluster')
 
 
 def require_capacity(source: Description, replica: Description) -> None:
-    """Raises unless the replica can hold the data and accept writes."""
     needed = max(source.used_bytes, replica.used_bytes)
     if 0 < replica.quota_bytes < needed:
         raise ReplicationError(

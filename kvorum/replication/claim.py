@@ -48,7 +48,6 @@ async def is_replicator_alive(target: OperatorClient, entry: CatalogEntry) -> bo
 
 
 def already_running(entry: CatalogEntry) -> ReplicationError:
-    """The error for a second replicator."""
     return ReplicationError(f"another replicator is running: {entry.replicator}")
 
 
@@ -168,7 +167,6 @@ class Claim:
         await self.send(Changes(progress=self.progress))
 
     async def send_heartbeats(self) -> NoReturn:
-        """Reports until fenced."""
         while True:
             try:
                 await self.report_progress()

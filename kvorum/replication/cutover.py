@@ -50,8 +50,6 @@ _WRITE_DURING_FREEZE: Final = "the source has accepted a write during the freeze
 
 
 class CutoverOptions(NamedTuple):
-    """How to cut over."""
-
     freeze_timeout_s: float
     """The longest freeze of a kvorum source, whose clients cannot renew leases meanwhile."""
     stop_source: Callable[[Sequence[str]], Coroutine[Any, Any, None]] | None

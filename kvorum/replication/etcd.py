@@ -34,7 +34,6 @@ SCAN_WATCHES: Final = 16
 """Limits on the watches that share one scan."""
 
 MAX_LEASE_CALLS: Final = 64
-"""Concurrent LeaseTimeToLive calls."""
 COMPACTED_TIMEOUT_S: Final = 10.0
 
 FREE_QUOTA_BYTES: Final = 16 << 20
@@ -93,7 +92,6 @@ class EtcdSource:
             raise TransientError("the source did not report its compact revision") from None
 
     async def describe(self) -> Description:
-        """The position, size, auth revision and alarms."""
         return await with_retries(self._describe)
 
     async def _describe(self) -> Description:
@@ -303,7 +301,6 @@ Source = OperatorClient | EtcdSource
 
 
 def corrupt_alarms(description: Description) -> list[int]:
-    """The member IDs of the CORRUPT alarms."""
     return [alarm.memberID for alarm in description.alarms if alarm.alarm == rpc.CORRUPT]
 
 

@@ -28,8 +28,6 @@ BACKOFF_MAX_S: Final = 2.0
 
 
 class Follower:
-    """One run of `replica follow`."""
-
     def __init__(self, source: Connection, target: OperatorClient, host: Host, spool: Spool | None = None) -> None:
         """`spool` has the events since the snapshot, if this process has just seeded the replica."""
         self._spool = spool

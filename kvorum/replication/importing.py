@@ -30,8 +30,6 @@ MIN_RATE_BYTES: Final = 1 << 20
 
 
 class ProgressMeter(Protocol):
-    """A progress display."""
-
     def advance(self, amount: int) -> None:
         """Adds completed bytes."""
 

@@ -97,7 +97,6 @@ class Host(NamedTuple):
 
 
 async def cancel_and_wait(tasks: Iterable[asyncio.Future[Any]]) -> None:
-    """Cancels tasks whose results are no longer needed, and waits for them."""
     tasks = list(tasks)
     for task in tasks:
         task.cancel()

@@ -26,7 +26,6 @@ class Leftover(NamedTuple):
 
 
 def format_names(entries: Iterable[CatalogEntry]) -> str:
-    """The first names of these keyspaces."""
     names = sorted({entry.name for entry in entries})
     more = f" and {len(names) - LISTED_NAMES} more" if len(names) > LISTED_NAMES else ""
     return ", ".join(names[:LISTED_NAMES]) + more
@@ -73,8 +72,6 @@ def stranded_keyspaces(source_entries: list[CatalogEntry], target_entries: list[
 
 
 class LeftoverChecker:
-    """Compares the clusters of one command."""
-
     def __init__(
         self, source: CatalogClient, target: CatalogClient, log: Callable[[str], None], *, consent: bool
     ) -> None:
@@ -83,10 +80,8 @@ class LeftoverChecker:
         self._log = log
         self._consent = consent
         self.reported: list[str] = []
-        """The texts logged so far."""
 
     async def find(self, source: Source, source_state: Description, replica: Description) -> list[Leftover]:
-        """Everything that stays behind."""
         if source_state.entry.name:
             if source_state.entry.settings == replica.entry.settings:
                 return []

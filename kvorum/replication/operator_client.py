@@ -27,7 +27,6 @@ HASH_KV: Final = Method(methods.OPERATOR_HASH_KV, HashKVRequest, HashKVResponse)
 
 
 def state_name(entry: CatalogEntry) -> str:
-    """The state in lower case."""
     return CatalogEntry.State.Name(entry.state).lower()
 
 
@@ -36,8 +35,6 @@ def is_frozen_by(entry: CatalogEntry, attempt: Attempt) -> bool:
 
 
 class OperatorClient:
-    """A client for the operator service of one copy."""
-
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
@@ -76,7 +73,6 @@ class OperatorClient:
         return await self._connection.call(HASH_KV, HashKVRequest(revision=revision), timeout=None)
 
     def watch(self, start: int) -> AsyncGenerator[RawWatchResponse]:
-        """All events from a revision on."""
         return watch_all(self._connection, methods.OPERATOR_WATCH, start)
 
     # As a source; `EtcdSource` has the same methods.
@@ -95,7 +91,6 @@ class OperatorClient:
         return await self.describe(leases=True)
 
     def is_frozen(self, description: Description, attempt: Attempt) -> bool:
-        """Whether this attempt, and no other, has stopped the source's writes."""
         return is_frozen_by(description.entry, attempt)
 
     async def thaw(self, attempt: Attempt) -> None:

@@ -46,5 +46,4 @@ class OrderedWrites:
             await self.finish_oldest()
 
     async def aclose(self) -> None:
-        """Cancels the remaining writes."""
         await cancel_and_wait(self._tasks)

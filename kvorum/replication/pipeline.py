@@ -43,7 +43,6 @@ class Pipeline:
             await self._changed.wait()
 
     async def read(self) -> NoReturn:
-        """Fills the buffer."""
         async with aclosing(self._source.watch(self.received_revision + 1)) as responses:
             while True:
                 events = await anext(responses)
@@ -59,7 +58,6 @@ class Pipeline:
                     await self.wait_until(lambda: self._buffered_bytes < BUFFER_BYTES)
 
     async def write(self, claim: Claim) -> NoReturn:
-        """Empties the buffer into the replica."""
         after = claim.revision
         async with aclosing(OrderedWrites(claim, self._changed.set)) as writes:
             while True:

@@ -16,12 +16,10 @@ def frozen_notice(abort_command: str) -> str:
 
 
 def in_phase(attempt: Attempt, phase: Attempt.Phase) -> Callable[[CatalogEntry], bool]:
-    """A test of whether an entry records this phase of the attempt."""
     return lambda entry: (entry.attempt.id, entry.attempt.phase) == (attempt.id, phase)
 
 
 def is_source_of(source: Description, attempt: Attempt) -> bool:
-    """Whether the attempt was made with this source."""
     return (source.header.cluster_id, source.entry.id) == (attempt.source_cluster_id, attempt.source_id)
 
 
@@ -118,5 +116,4 @@ async def force_promotion(
 
 
 async def retire(target: OperatorClient, entry: CatalogEntry) -> None:
-    """Makes a copy reject its clients."""
     await target.change(entry, ChangeRequest.RETIRE, lambda current: current.state == CatalogEntry.RETIRED)

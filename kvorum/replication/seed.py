@@ -43,7 +43,6 @@ async def seed_replica(
 
 
 async def wait_until_verified(follower: Follower) -> None:
-    """Waits until a running follower has caught up and compared hashes."""
     while follower.claim is None or not follower.claim.progress.verified_ms:
         await asyncio.sleep(RETRY_DELAY_S / 4)
 

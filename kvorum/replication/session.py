@@ -119,7 +119,6 @@ class ReplicationSession:
         return self._intact_revision >= max(1, source.compact_revision)
 
     async def wait_for_revision(self, revision: int) -> None:
-        """Waits until the replica has this revision."""
         await self._pipeline.wait_until(lambda: self._claim.revision >= revision)
         self._update_lag()
 
@@ -136,7 +135,6 @@ class ReplicationSession:
             await self._claim.send(Changes(compact_revision=revision))
 
     async def copy_users(self, source: Description) -> None:
-        """Copies the users and roles if they have changed."""
         if auth_version(source.users) > self._auth_version:
             users = await with_retries(self._source.users)
             await self._claim.send(Changes(users=users))
@@ -144,7 +142,6 @@ class ReplicationSession:
             self._host.log(f"Copied users and roles at auth revision {users.revision}")
 
     async def verify(self) -> None:
-        """Catches up and compares hashes."""
         for _ in range(VERIFY_TRIES):
             if await self._try_verify():
                 return

@@ -34,7 +34,6 @@ STOP_POLL_S: Final = 0.02
 
 
 async def listening_endpoints(connection: Connection, endpoints: Sequence[str]) -> list[str]:
-    """The endpoints that accept connections."""
     results = await gather_or_cancel(*map(connection.is_listening, endpoints))
     return [endpoint for endpoint, listens in zip(endpoints, results, strict=True) if listens]
 

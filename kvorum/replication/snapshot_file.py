@@ -23,7 +23,6 @@ LISTED_KEYSPACES: Final = 10
 
 @contextmanager
 def snapshot_errors(name: str) -> Iterator[None]:
-    """Turns the errors of a snapshot file into ReplicationError."""
     if not hasattr(os, "pread"):
         raise ReplicationError("reading a snapshot requires Linux or macOS")
     try:
@@ -71,7 +70,6 @@ class SnapshotFile:
 
     @property
     def listed_keyspaces(self) -> str:
-        """The names of the named keyspaces, for a message."""
         more = len(self.keyspaces) - LISTED_KEYSPACES
         return (", ".join(self.keyspaces[:LISTED_KEYSPACES]) or "none") + f" and {more} more" * (more > 0)
 

@@ -56,7 +56,6 @@ class Spool:
 
 @asynccontextmanager
 async def spooling(source: Source, start: int) -> AsyncIterator[Spool]:
-    """Records the source's events from a revision on."""
     with tempfile.TemporaryFile() as file:
         spool = Spool(source, start, file)
         try:

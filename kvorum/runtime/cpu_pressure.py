@@ -14,8 +14,6 @@ WAITING_SHARE: Final = 0.1
 
 
 class CpuPressure:
-    """A CPU contention gauge, sampled on demand at most once per `INTERVAL_S`."""
-
     def __init__(self, now: Callable[[], float], path: Path = SCHEDSTAT) -> None:
         self._now = now
         self._path = path

@@ -33,12 +33,10 @@ class ControlMessage(IntEnum):
 
 
 def encode(message: ControlMessage, text: str = "") -> bytes:
-    """Encodes a control message, truncating long text."""
     return bytes((message,)) + text.encode("utf-8", "backslashreplace")[:TEXT_MAX_BYTES]
 
 
 def decode(packet: bytes) -> tuple[ControlMessage, str]:
-    """Decodes a non-empty packet."""
     return ControlMessage(packet[0]), packet[1:].decode("utf-8", "replace")
 
 
@@ -72,7 +70,6 @@ class Lifeline:
             self._write(b".")
 
     def report_ready(self) -> None:
-        """Reports, once, that this process is ready to serve."""
         self._send(ControlMessage.READY)
 
     @contextmanager

@@ -105,13 +105,11 @@ def new_background_loop() -> asyncio.AbstractEventLoop:
 
 
 def after_fork(callback: Callable[[], None]) -> None:
-    """Calls `callback` in every forked child, on systems that fork."""
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=callback)
 
 
 def known_signals(*names: str) -> list[int]:
-    """The numbers of those signals that this system has."""
     import signal
 
     return [getattr(signal, name) for name in names if hasattr(signal, name)]

@@ -18,7 +18,6 @@ SOCKET_PATH_MAX_BYTES: Final = 107
 """sun_path of unix(7) without its final NUL."""
 
 SOCKET_NAME_MAX_BYTES: Final = 24
-"""The maximum length of a socket name in the directory."""
 
 PREFIX: Final = "kvorum-"
 
@@ -36,7 +35,6 @@ class SocketDir(NamedTuple):
         return () if self.address == str(self.path) else (self.fd,)
 
     def remove(self) -> None:
-        """Removes the directory and its contents, ignoring errors."""
         os.close(self.fd)
         shutil.rmtree(self.path, ignore_errors=True)
 

@@ -20,7 +20,6 @@ def notify_ready(environ: Mapping[str, str], log: Logger) -> None:
 
 
 def notify_stopping(environ: Mapping[str, str], log: Logger) -> None:
-    """Like `notify_ready`, with STOPPING=1."""
     if environ.get("NOTIFY_SOCKET"):
         try:
             _notify(environ["NOTIFY_SOCKET"], b"STOPPING=1")

@@ -21,8 +21,6 @@ from kvorum.telemetry.log_rotation import RotatingFile, Rotation
 
 
 class Level(IntEnum):
-    """Log levels by severity."""
-
     DEBUG = 0
     INFO = 1
     WARN = 2
@@ -123,7 +121,6 @@ class Logger:
         self._write(Level.FATAL, msg, fields, sys._getframe(1))
 
     def log(self, level: Level, msg: str, **fields: object) -> None:
-        """Logs at a level chosen at run time."""
         if self.level <= level:
             self._write(level, msg, fields, sys._getframe(1))
 
@@ -176,7 +173,6 @@ def _json_line(level: Level, ts: str, caller: str, msg: str, fields: dict[str, o
 
 
 def _log_key(key: str) -> str:
-    """Converts a Python field name to a hyphenated log key."""
     return key.replace("_", "-")
 
 
@@ -211,7 +207,6 @@ class _OutputSink:
         self._output.write(self._frame(level, line))
 
     def report_drops(self, encode_warning: Callable[[int], bytes]) -> None:
-        """`encode_warning` encodes the warning about a number of dropped lines."""
         frame = self._frame
         self._output.format_drop_warning = lambda count: frame(Level.WARN, encode_warning(count))
 

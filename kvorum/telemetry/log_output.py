@@ -24,7 +24,6 @@ _dropped = Counter[int]()
 
 
 def dropped_lines() -> int:
-    """The number of log lines that this process could not write."""
     return _dropped[os.getpid()]
 
 

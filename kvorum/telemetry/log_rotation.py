@@ -24,7 +24,6 @@ DAY_S: Final = 86_400
 
 LOCK_TRIES: Final = 100
 LOCK_PAUSE_S: Final = 0.0001
-"""The retry count and interval for a contended lock, which is held for less than one interval."""
 
 FOLLOW_TRIES: Final = 10
 """The number of consecutive rotations to follow before a line is written regardless."""
@@ -64,8 +63,6 @@ class Backup(NamedTuple):
 
 
 class CleanupPlan(NamedTuple):
-    """Names of the files to delete, and of those to compress."""
-
     delete: list[str]
     compress: list[str]
 
@@ -93,7 +90,6 @@ class RotatingFile:
         self._start_cleanup()
 
     def write(self, line: bytes) -> None:
-        """Appends a line, rotating first if the file would exceed its size limit."""
         with self._thread_lock:
             locked = False
             try:
@@ -130,7 +126,6 @@ class RotatingFile:
         return False
 
     def _is_current(self, file_stat: os.stat_result) -> bool:
-        """Whether the path still refers to the open file."""
         try:
             return os.path.samestat(file_stat, self._path.stat())
         except FileNotFoundError:

@@ -18,8 +18,6 @@ PAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
 class Sample(NamedTuple):
-    """One Prometheus sample."""
-
     name: str
     labels: dict[str, str]
     value: float

@@ -21,7 +21,6 @@ _NEW_MEMBER_FLAGS: Final = (
     text("initial-cluster-token", "Cluster token for bootstrapping the new cluster.", "etcd-cluster"),
     text("initial-advertise-peer-urls", "Comma-separated peer URLs of the new member.", _DEFAULT_PEER_URL),
 )
-"""Flags for the new member's identity and directories."""
 
 _SNAPSHOT: Final = Command(
     "snapshot",
@@ -107,7 +106,6 @@ ROOT: Final = Command(
 
 
 def main() -> None:
-    """Run `kvorumutl` with the process's arguments."""
     run(ROOT)
 
 

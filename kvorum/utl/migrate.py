@@ -133,7 +133,6 @@ def _open_received_snapshot(snap: Path, index: int) -> Iterator[int]:
 
 
 def _applied_index(file: BackupDatabase) -> int:
-    """The index of the last entry applied to the database."""
     return int.from_bytes(dict(file.rows(b"meta")).get(b"consistent_index", b""), "big")
 
 
@@ -143,7 +142,6 @@ def _cluster_version(file: BackupDatabase) -> str:
 
 
 def _count_members(file: BackupDatabase, entries: Iterable[LogEntry]) -> int:
-    """The number of members after these entries."""
     members = {int(name, 16) for name, _ in file.rows(b"members")}
     for entry in entries:
         if entry.type == _CONF_CHANGE_ENTRY:

@@ -33,7 +33,6 @@ from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 
 BOOTSTRAP_CURSOR: Final = Cursor(index=1, term=1)
-"""The Raft log starts after this entry."""
 
 TERM_MARGIN: Final = 1000
 """The source's cluster may have held elections that its data does not show."""

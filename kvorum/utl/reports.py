@@ -31,7 +31,6 @@ class _Report(NamedTuple):
 
 
 def status(invocation: Invocation) -> None:
-    """`snapshot status FILE`"""
     path = _file_argument(invocation)
     with file_errors("stat"), locked(path, lock_timeout_s(invocation)) as descriptor:
         size_bytes = os.fstat(descriptor).st_size
@@ -72,7 +71,6 @@ def _status_report(result: Summary) -> _Report:
 
 
 def hashkv(invocation: Invocation) -> None:
-    """`hashkv FILE`. Does not modify the file."""
     count = len(invocation.flags.arguments)
     if count != 1:  # worded differently from the `snapshot` commands, and prints the usage
         raise BadFlag(f"accepts 1 arg(s), received {count}")

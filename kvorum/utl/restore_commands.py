@@ -18,7 +18,6 @@ from kvorum.utl.restore_store import Source, restore_store
 
 
 def restore(invocation: Invocation) -> None:
-    """`snapshot restore FILE`"""
     flags = invocation.flags
     if len(flags.arguments) != 1:
         raise CommandFailed("snapshot restore requires exactly one argument", EXIT_BAD_ARGUMENTS)
@@ -44,7 +43,6 @@ def restore(invocation: Invocation) -> None:
 
 
 def migrate(invocation: Invocation) -> None:
-    """`migrate --from DIR`"""
     flags = invocation.flags
     if not flags["from"]:
         raise BadFlag('required flag(s) "from" not set')

@@ -21,7 +21,6 @@ from kvorum.utl.stopped_member import lock_stopped_member, read_store
 
 
 def verify(invocation: Invocation) -> None:
-    """`verify DATA_DIR`"""
     if len(invocation.flags.arguments) != 1:
         raise CommandFailed("verify requires exactly one argument", EXIT_BAD_ARGUMENTS)
     data_dir = invocation.flags.arguments[0]

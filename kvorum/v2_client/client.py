@@ -109,7 +109,6 @@ class Request(NamedTuple):
 
 
 def keys_request(method: str, key: str, query: Fields | None = None, form: Fields | None = None) -> Request:
-    """A request to /v2/keys."""
     return Request(method, "/v2/keys" + normalize_key(key), query, form)
 
 
@@ -119,7 +118,6 @@ class ClientSettings(NamedTuple):
     endpoints: tuple[Endpoint, ...]
     context: Callable[[], ssl.SSLContext]
     user: tuple[str, str] | None = None
-    """Name and password."""
     connect_timeout_s: float | None = None
     header_timeout_s: float | None = None
     """Applies to one endpoint, and `total_timeout_s` to a request over all endpoints. A watch has no total timeout, and

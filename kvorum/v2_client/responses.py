@@ -35,8 +35,6 @@ class InvalidResponse(V2Error):
 
 
 class KeysError(V2Error):
-    """An error of /v2/keys."""
-
     def __init__(self, data: Any) -> None:
         self.code, self.index = json_field(data, "errorCode", 0), json_field(data, "index", 0)
         self.cause = json_field(data, "cause", "")
@@ -111,8 +109,6 @@ class Event(NamedTuple):
 
 
 class Response(NamedTuple):
-    """An HTTP response, with its X-Etcd-Index and X-Etcd-Cluster-Id."""
-
     status: int
     body: bytes
     etcd_index: int = 0

@@ -36,10 +36,8 @@ class RpcError(Exception):
     def __init__(self, code: int, text: str, trailers: grpc.Metadata = grpc.NO_METADATA) -> None:
         super().__init__(code, text)
         self.code = code
-        """gRPC status code."""
         self.text = text
         self.trailers = trailers
-        """The server's trailing metadata."""
 
 
 UnaryDone = Callable[[int, str, bytes], None]
@@ -81,7 +79,6 @@ class ClientCall(Stream):
         raise NotImplementedError
 
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
-        """Completes the call with this status."""
         raise NotImplementedError
 
     @property
@@ -90,8 +87,6 @@ class ClientCall(Stream):
 
 
 class UnaryClientCall(ClientCall):
-    """A unary call."""
-
     __slots__ = ("done", "message", "reply")
 
     def __init__(self, path: str, fields: Fields, deadline_at: float | None, message: bytes, done: UnaryDone) -> None:
@@ -162,8 +157,6 @@ class UnaryClientCall(ClientCall):
 
 
 class ClientStream(ClientCall):
-    """A streaming call, to which its owner writes requests."""
-
     __slots__ = ("_half_closed", "_unsent", "handler", "initial_metadata")
 
     def __init__(self, path: str, fields: Fields, deadline_at: float | None, handler: CallHandler) -> None:
@@ -206,7 +199,6 @@ class ClientStream(ClientCall):
             self.connection.send_stream_data(self, framed)
 
     def half_close(self) -> None:
-        """No more messages will be sent."""
         if self._half_closed or self.handler is None:
             return
         self._half_closed = True
@@ -227,7 +219,6 @@ class ClientStream(ClientCall):
         self.reading = False
 
     def resume_reading(self) -> None:
-        """Resumes delivery, starting with buffered messages."""
         if not self.reading:
             self.reading = True
             if self.connection is not None:

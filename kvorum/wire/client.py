@@ -82,7 +82,6 @@ class Channel:
 
     @property
     def connected(self) -> bool:
-        """Whether calls can be sent immediately."""
         return self._protocol is not None
 
     @property
@@ -120,7 +119,6 @@ class Channel:
         metadata: MetadataInput | None = None,
         timeout_s: float | None = None,
     ) -> ClientStream:
-        """A streaming call whose replies go to the handler."""
         now = time.monotonic()
         call = ClientStream(
             path, self._encode_metadata(metadata), None if timeout_s is None else now + timeout_s, handler
@@ -151,7 +149,6 @@ class Channel:
             self._protocol.connection.dirty = True
 
     def flush(self) -> None:
-        """Writes pending output now instead of in the next event loop iteration."""
         if self._protocol is not None:
             self._protocol.write()
 
@@ -190,7 +187,6 @@ class Channel:
         return Call(self, self.open(path, inbox, metadata, timeout_s), inbox)
 
     async def close(self) -> None:
-        """Cancels all calls and closes the connection."""
         self._closed = True
         if self._connecting is not None:
             self._connecting.cancel()
@@ -236,7 +232,6 @@ class Channel:
             call.finish(code, text, grpc.NO_METADATA)
 
     def _start_waiting(self) -> None:
-        """Starts waiting calls when the connection accepts them."""
         protocol = self._protocol
         while self._waiting and protocol is not None and protocol.connection.can_start:
             call = self._waiting.popleft()
@@ -265,7 +260,6 @@ class Channel:
         return [*self._retiring, *[protocol for protocol in (self._protocol, self._dialing) if protocol is not None]]
 
     def _connect(self) -> None:
-        """Ensures that waiting calls get a usable connection."""
         protocol = self._protocol
         if protocol is not None and protocol.connection.is_retired:
             self._protocol = None
@@ -318,7 +312,6 @@ class Channel:
             raise
 
     async def _dial(self) -> ClientProtocol:
-        """Connects and writes the preface."""
         if self.address.startswith("unix:"):
             path = self.address.removeprefix("unix:")
             name = (self._server_name or "localhost") if self._tls is not None else None
@@ -371,7 +364,6 @@ class Channel:
     # For the protocol.
 
     def new_connection(self, protocol: ClientProtocol) -> ClientConnection:
-        """Creates the HTTP/2 state machine for a new connection."""
         self._dialing = protocol
         return ClientConnection(
             self.limits,
@@ -386,7 +378,6 @@ class Channel:
         )
 
     def on_connection_ready(self, protocol: ClientProtocol) -> None:
-        """Routes new calls to this connection, which is now ready."""
         self._dialing = None
         previous, self._protocol = self._protocol, protocol
         if previous is not None:
@@ -498,17 +489,14 @@ class Call:
 
     @property
     def address(self) -> str:
-        """The address of the server."""
         return self._channel.address
 
     @property
     def pending(self) -> deque[bytes]:
-        """Messages that were received but not read yet."""
         return self._inbox.messages
 
     @property
     def initial_metadata(self) -> grpc.Metadata:
-        """The server's headers, available after the first message or the final status."""
         return self._stream.initial_metadata
 
     async def send(self, message: bytes) -> None:
@@ -522,11 +510,9 @@ class Call:
         self._stream.send(message)
 
     def half_close(self) -> None:
-        """No more messages will be sent."""
         self._stream.half_close()
 
     def cancel(self) -> None:
-        """Cancels the call."""
         if self._timer is not None:
             self._timer.cancel()
         self._channel.cancel(self._stream)
@@ -560,7 +546,6 @@ class Call:
         self._inbox.changed.set()
 
     def pop(self) -> bytes:
-        """Pops the next message from `pending`."""
         inbox = self._inbox
         message = inbox.messages.popleft()
         inbox.held_bytes -= len(message) + 64
@@ -569,7 +554,6 @@ class Call:
         return message
 
     def clear_pending(self) -> None:
-        """Marks all of `pending` as consumed."""
         self._inbox.messages.clear()
         self._inbox.held_bytes = 0
         self._stream.resume_reading()

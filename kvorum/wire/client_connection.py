@@ -34,8 +34,6 @@ _SPARE_STREAM_IDS: Final = 2**28  # twice the ids left when a server sends GOAWA
 
 
 class ClientConnection(Connection):
-    """One connection to a server."""
-
     __slots__ = (
         "_authority",
         "_blocks",
@@ -122,12 +120,10 @@ class ClientConnection(Connection):
 
     @property
     def drained(self) -> bool:
-        """Whether the server has sent GOAWAY and no call is open."""
         return self.is_retired and not self.streams
 
     @property
     def can_start(self) -> bool:
-        """Whether a call can be started now."""
         return (
             len(self.streams) < self._max_calls
             and self.queued_bytes <= self.limits.queued_bytes
@@ -141,7 +137,6 @@ class ClientConnection(Connection):
 
     @property
     def is_out_of_stream_ids(self) -> bool:
-        """Whether no call can ever start here again."""
         return self.next_id > frames.MAX_STREAM_ID
 
     def start(self, call: ClientCall, now: float) -> bool:
@@ -211,7 +206,6 @@ class ClientConnection(Connection):
             self._mark_dirty()
 
     def retire(self) -> None:
-        """Stops accepting calls."""
         self.is_retired = True
         self._max_calls = 0
 
@@ -226,7 +220,6 @@ class ClientConnection(Connection):
     # For calls.
 
     def send_stream_data(self, call: ClientCall, data: bytes) -> None:
-        """Sends messages of a streaming call."""
         if call.queued_bytes and call.queued_bytes + len(data) > self.limits.stream_queue_bytes:
             self.abort_call(call, Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full")
         else:
@@ -239,7 +232,6 @@ class ClientConnection(Connection):
         self._throttle(call)
 
     def resume(self, call: ClientCall) -> None:
-        """Resumes delivery to a paused call."""
         self._deliver_buffered(call)
         if not call.finished and call.reading:
             self._replenish(call)
@@ -249,7 +241,6 @@ class ClientConnection(Connection):
                 self.notify_if_ready()
 
     def abort_call(self, call: ClientCall, code: int, text: str) -> None:
-        """Fails a call locally."""
         if call.id in self.streams:
             self._reset(call, ErrorCode.CANCEL)
         call.finish(code, text, grpc.NO_METADATA)
@@ -355,7 +346,6 @@ class ClientConnection(Connection):
             self._on_trailers(call, head)
 
     def _on_unexpected_headers(self, call: ClientCall, head: ReplyHead, end_stream: bool) -> None:
-        """Handles initial headers that end the stream or are unexpected."""
         http_status = head.http_status
         informational = http_status is not None and http_status < 200
         if head.malformed or http_status is None or (informational and end_stream):
@@ -483,7 +473,6 @@ class ClientConnection(Connection):
             self.on_ready()
 
     def _retry_or_fail_unprocessed(self, call: ClientCall, text: str) -> None:
-        """Handles a call that the server certainly did not process, and that is safe to retry."""
         if self._on_unprocessed is None or not self._on_unprocessed(call):
             call.connection = None  # tells its owner that a retry is safe
             call.finish(Code.UNAVAILABLE, text, grpc.NO_METADATA)

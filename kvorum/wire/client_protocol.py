@@ -16,8 +16,6 @@ _WRITE_LOW: Final = 64 * 1024
 
 
 class ClientProtocol(asyncio.Protocol):
-    """The asyncio protocol of one client connection."""
-
     connection: ClientConnection
 
     def __init__(self, channel: "Channel") -> None:
@@ -94,13 +92,11 @@ class ClientProtocol(asyncio.Protocol):
         self._channel.on_connection_lost(self)
 
     def wake(self, connection: Any) -> None:
-        """The connection has output."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush_soon)
 
     def write(self) -> None:
-        """Passes this loop iteration's output to the transport."""
         transport = self._transport
         connection = self.connection
         if transport is None or transport.is_closing():

@@ -50,7 +50,6 @@ class Connection(ReceiveWindows):
         self.last_received = now
         self.violation: ProtocolViolation | None = None
         self.goaway_sent: int | None = None
-        """Last stream id of the last GOAWAY we sent."""
         self.peer_max_streams = frames.UNLIMITED_STREAMS
         self.encoder = hpack.Encoder()
         self._decoder = hpack.Decoder(limits.header_list_bytes, varying=None if self.is_client else b"grpc-timeout")
@@ -105,7 +104,6 @@ class Connection(ReceiveWindows):
         raise NotImplementedError
 
     def _on_ping(self, payload: bytes) -> None:
-        """Acknowledges a PING."""
         self.out.append(frames.ping(payload, ack=True))
 
     def _on_pong(self, payload: bytes) -> None:
@@ -223,7 +221,6 @@ class Connection(ReceiveWindows):
             self._recv_window = self.limits.connection_window_bytes
 
     def on_connection_lost(self, text: str) -> None:
-        """Fails every open stream, because the transport is lost or closing."""
         self.closed = True
         for stream in list(self.streams.values()):
             self._remove_stream(stream)
@@ -233,7 +230,6 @@ class Connection(ReceiveWindows):
     # For the subclass.
 
     def _fail(self, violation: ProtocolViolation) -> None:
-        """Closes the connection with GOAWAY."""
         if self.closed:
             return
         self.violation = violation

@@ -50,7 +50,6 @@ class Deadlines:
         return slot
 
     def discard(self, call: Any, slot: int) -> None:
-        """Removes a finished call."""
         bucket = self._buckets.get(slot)
         if bucket is None:
             return
@@ -73,7 +72,6 @@ class Deadlines:
         return heap[0] / SLOTS_PER_S if heap else None
 
     def expire(self, now: float) -> list[tuple[Any, Any]]:
-        """The expired calls, with their owners."""
         due: list[tuple[Any, Any]] = []
         while self._slot_heap and self._slot_heap[0] <= now * SLOTS_PER_S:
             due.extend(self._buckets.pop(heapq.heappop(self._slot_heap), {}).items())

@@ -8,7 +8,6 @@ from typing import Final, Protocol
 from urllib.parse import parse_qs, unquote, urlsplit
 
 Fields = Sequence[tuple[bytes, bytes]]
-"""Header fields: (name, value)."""
 
 
 class Exchange(Protocol):
@@ -99,7 +98,6 @@ class Request:
 
     @property
     def query(self) -> dict[str, list[str]]:
-        """The values of each parameter."""
         if self._query is None:
             try:
                 self._query = parse_qs(self.raw_query, keep_blank_values=True, max_num_fields=1000)
@@ -108,7 +106,6 @@ class Request:
         return self._query
 
     def header(self, name: bytes) -> str | None:
-        """The first value of a header field, or None."""
         return field_value(self.exchange.headers, name)
 
     @property
@@ -122,7 +119,6 @@ class Request:
         return origin is not None and origin.partition("://")[2].lower() != (self.header(b"host") or "").lower()
 
     def respond(self, status: int, headers: Fields, body: bytes) -> None:
-        """Sends a complete response."""
         self.exchange.respond(status, (*self.common_headers, *headers), body)
 
     def text(self, status: int, text: str, *headers: tuple[bytes, bytes]) -> None:
@@ -150,5 +146,4 @@ def field_value(fields: Fields, name: bytes) -> str | None:
 
 
 def field_values(fields: Fields, name: bytes) -> list[str]:
-    """Every value of the field `name` (lower-case), in order."""
     return [value.decode("utf-8", "replace") for field_name, value in fields if field_name == name]

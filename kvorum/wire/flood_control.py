@@ -22,8 +22,6 @@ class ProtocolViolation(Exception):
 
 
 class FloodControl(Sender):
-    """The part of a connection that keeps these budgets."""
-
     __slots__ = (
         "_control_budget",
         "_control_credited",
@@ -48,7 +46,6 @@ class FloodControl(Sender):
         self._reset_time = now
 
     def _charge_control_frames(self, cost: int) -> None:
-        """Count frames that do no work."""
         self._control_budget -= cost
         if self._control_budget >= 0:
             return
@@ -66,7 +63,6 @@ class FloodControl(Sender):
             raise ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames")
 
     def _charge_reset(self) -> None:
-        """Count a prematurely reset stream."""
         earned = (self.now - self._reset_time) * self.limits.resets_per_s
         self._reset_time = self.now
         self._reset_budget = min(self._reset_budget + earned, self.limits.resets_burst) - 1

@@ -16,8 +16,6 @@ _ROUND_FRAMES = 4  # frames per stream in one round-robin round
 
 
 class Stream:
-    """The state of an open stream, for clients and servers."""
-
     __slots__ = (
         "id",
         "local_closed",
@@ -127,7 +125,6 @@ class Sender:
         self._notify_writable()
 
     def set_congested(self, congested: bool) -> None:
-        """Records the transport's `pause_writing` or `resume_writing`."""
         self.congested = congested
         self._renew_credit()
         if not congested:
@@ -135,7 +132,6 @@ class Sender:
 
     @property
     def sent_data_bytes(self) -> int:
-        """The total DATA bytes sent on this connection."""
         return self._send_granted - self._send_window + self._credit_issued - self.credit
 
     # For the subclass.

@@ -64,7 +64,6 @@ unpack_head: Final = Struct(">IBI").unpack_from
 """(length << 8 | type, flags, stream id with its reserved bit) of a frame at an offset."""
 
 pack_head: Final = Struct(">IBI").pack
-"""Packs the same three numbers into a frame header."""
 
 _pack_u32: Final = Struct(">I").pack
 _pack_reset: Final = Struct(">IBII").pack
@@ -72,12 +71,10 @@ _pack_setting: Final = Struct(">HI").pack
 
 
 def head(kind: int, flags: int, stream_id: int, size: int) -> bytes:
-    """The nine-byte frame header for a payload of `size` bytes."""
     return pack_head(size << 8 | kind, flags, stream_id)
 
 
 def frame(kind: int, flags: int, stream_id: int, payload: bytes) -> bytes:
-    """A whole frame."""
     return pack_head(len(payload) << 8 | kind, flags, stream_id) + payload
 
 

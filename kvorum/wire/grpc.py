@@ -26,7 +26,6 @@ NO_METADATA: Final[Metadata] = MappingProxyType({})
 MAX_TIMEOUT_S: Final = 99_999_999 * 3600.0
 
 DEADLINE_TEXT: Final = "context deadline exceeded"
-"""The error text for an exceeded deadline, on both client and server."""
 
 _TIMEOUT_UNITS: Final = {0x48: 3600.0, 0x4D: 60.0, 0x53: 1.0, 0x6D: 1e-3, 0x75: 1e-6, 0x6E: 1e-9}  # H M S m u n
 
@@ -41,7 +40,6 @@ class MessageError(Exception):
 
 
 def frame(message: bytes) -> bytes:
-    """The message with its prefix, not compressed."""
     return pack_prefix(0, len(message)) + message
 
 
@@ -86,7 +84,6 @@ class MessageReader:
 
     @property
     def held_bytes(self) -> int:
-        """Buffered bytes of undelivered messages."""
         return len(self._buffer)
 
     @property
@@ -109,7 +106,6 @@ class MessageReader:
         return int(max(size, min(int.from_bytes(buffer[end - 4 : end], "little"), self._limit)) if flag else size)
 
     def feed(self, data: bytes | memoryview) -> None:
-        """Appends received bytes."""
         self._buffer += data
 
     def next(self) -> bytes | None:

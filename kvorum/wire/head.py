@@ -53,8 +53,6 @@ class HttpRequest(NamedTuple):
 
 
 class Head:
-    """One decoded request header block."""
-
     __slots__ = (
         "authority",
         "content_length",
@@ -79,7 +77,6 @@ class Head:
     gzip: bool
     """Whether the request has grpc-encoding: gzip; the response then uses gzip too."""
     route: object
-    """The routing table's entry for the path."""
     malformed: bool
     """An invalid HTTP/2 request (RFC 9113, section 8.1.1), which gets the stream error PROTOCOL_ERROR."""
     trailers: bool
@@ -89,7 +86,6 @@ class Head:
     """The plain HTTP request, if `rejection` is for a non-gRPC content type."""
 
     def with_timeout(self, text: bytes) -> "Head":
-        """The same request with this grpc-timeout."""
         head = Head.__new__(Head)
         head.path = self.path
         head.metadata = self.metadata

@@ -126,7 +126,6 @@ class Decoder:
 
     @property
     def table_size(self) -> int:
-        """The current size of the dynamic table in octets (section 4.1)."""
         return self._size
 
     def decode(self, block: bytes) -> Key:
@@ -236,7 +235,6 @@ class Decoder:
             self._size += entry.size
 
     def _evict(self, size: int) -> None:
-        """Drop the oldest entries until the table takes at most `size` octets."""
         entries = self._entries
         while self._size > size and len(entries) > _FIRST_DYNAMIC:
             self._size -= entries.pop().size
@@ -257,7 +255,6 @@ def encode_integer(value: int, prefix_bits: int, flags: int) -> bytes:
 
 
 def encode_string(text: bytes) -> bytes:
-    """A string literal, Huffman-coded when that is shorter."""
     coded_size = huffman.encoded_size(text)
     if coded_size < len(text):
         return encode_integer(coded_size, 7, 0x80) + huffman.encode(text)

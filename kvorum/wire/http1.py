@@ -26,8 +26,6 @@ _CLOSE_LINGER_S = 2.0  # for the client to read the response to a partly read re
 
 
 class Http1Handler(Protocol):
-    """Handles HTTP requests."""
-
     def handle(self, exchange: Http1Exchange) -> None:
         """Called once per request, when its headers arrive. The handler may respond now or later."""
 
@@ -252,7 +250,6 @@ class Http1Connection(asyncio.Protocol):
         return self._h11.their_state is h11.SEND_BODY
 
     def _waits_for_body(self) -> bool:
-        """Whether the handler is waiting for more of the body."""
         exchange = self._exchange
         return exchange is not None and exchange.reads_body and not self._paused["body"] and self._is_body_incomplete()
 
@@ -394,7 +391,6 @@ class Http1Connection(asyncio.Protocol):
         self._flush()
 
     def _flush(self) -> None:
-        """Passes the coalesced output to the transport."""
         out, self._out = self._out, []
         size, self._out_bytes = self._out_bytes, 0
         if not out or self._transport.is_closing():

@@ -35,15 +35,12 @@ class Http1Exchange:
         self._connection: Http1Connection | None = connection
         self.method = method.decode("ascii")
         self.target = target.decode("latin-1")
-        """The path and query as received."""
         self.headers: list[tuple[bytes, bytes]] = list(headers)
-        """Names in lower case."""
         names = dict(self.headers)
         self.has_body = b"transfer-encoding" in names or names.get(b"content-length", b"0") != b"0"
         self.on_disconnect: Callable[[], None] | None = None
         self.on_writable: Callable[[], None] | None = None
         self.started = False
-        """Whether a status has been sent."""
         self.ended = False
         """Whether the response is finished or aborted; further output is dropped."""
         self._on_chunk: Callable[[bytes], None] | None = None
@@ -51,35 +48,29 @@ class Http1Exchange:
 
     @property
     def peer(self) -> str:
-        """The client's address."""
         return self._connection.peer if self._connection is not None else ""
 
     @property
     def peer_common_name(self) -> str | None:
-        """CN of the verified client certificate."""
         return self._connection.peer_common_name if self._connection is not None else None
 
     @property
     def writable(self) -> bool:
-        """False while the output that waits for the socket exceeds the high-water mark."""
         return self._connection is not None and not self._connection.congested
 
     def header(self, name: bytes) -> bytes | None:
-        """First value of a header, by its lower-case name."""
         for key, value in self.headers:
             if key == name:
                 return value
         return None
 
     def stream_body(self, on_chunk: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
-        """Call `on_chunk` with each part of the body as it comes, then `on_end`."""
         if self._connection is not None:  # otherwise nothing would release the callbacks
             self._on_chunk = on_chunk
             self._on_end = on_end
             self._connection.start_reading_body()
 
     def pause_reading(self) -> None:
-        """Pauses delivery of the body and reading from the socket."""
         if self._connection is not None:
             self._connection.pause(body=True)
 
@@ -88,7 +79,6 @@ class Http1Exchange:
             self._connection.resume(body=True)
 
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
-        """Sends a complete response."""
         if self.ended or self._connection is None:
             return
         assert not self.started
@@ -106,12 +96,10 @@ class Http1Exchange:
         self._connection.send_head(status, headers)
 
     def write(self, chunk: bytes) -> None:
-        """Sends part of the body immediately."""
         if not self.ended and self._connection is not None:
             self._connection.send_chunk(chunk)
 
     def finish(self) -> None:
-        """End a reply that `start` began."""
         if not self.ended:
             self._finish()
 
@@ -147,7 +135,6 @@ class Http1Exchange:
         return self._on_chunk is not None
 
     def feed(self, chunk: bytes) -> None:
-        """Delivers part of the body."""
         if self._on_chunk is not None:
             self._on_chunk(chunk)
 

@@ -62,8 +62,6 @@ def _parse_fields(block: bytes) -> tuple[Headers, int]:
 
 
 class ResponseHead(NamedTuple):
-    """An encoded status line with its header fields."""
-
     data: bytes
     is_chunked: bool
     closes: bool

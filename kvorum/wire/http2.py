@@ -26,8 +26,6 @@ _CONNECTION_FIELDS: Final = frozenset((b"connection", b"keep-alive", b"transfer-
 
 
 class Http2Handler(Protocol):
-    """Handles HTTP requests."""
-
     def handle(self, exchange: "Http2Exchange") -> None:
         """Called once per request, when its headers arrive. The handler may respond now or later."""
 
@@ -80,22 +78,18 @@ class Http2Exchange(Stream):
 
     @property
     def response_started(self) -> bool:
-        """Whether the response has started."""
         return self.started
 
     @property
     def ended(self) -> bool:
-        """Whether the response is finished or aborted; further output is dropped."""
         return self.local_closed or self.tail is not None
 
     @property
     def peer(self) -> str:
-        """The client's address."""
         return self._connection.peer
 
     @property
     def peer_common_name(self) -> str | None:
-        """CN of the verified client certificate."""
         return self._connection.peer_common_name
 
     @property
@@ -109,7 +103,6 @@ class Http2Exchange(Stream):
         return True
 
     def stream_body(self, on_chunk: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
-        """Call `on_chunk` with each part of the body as it comes, then `on_end`."""
         if not self.ended:  # otherwise nothing would release the callbacks
             self._on_chunk = on_chunk
             self._on_end = on_end
@@ -120,7 +113,6 @@ class Http2Exchange(Stream):
         self.reading = False
 
     def resume_reading(self) -> None:
-        """Resumes delivery, starting with buffered data."""
         if self._on_chunk is not None and not self.reading:
             self.reading = True
             self._deliver_buffered()
@@ -128,14 +120,12 @@ class Http2Exchange(Stream):
                 self._connection.replenish(self)
 
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
-        """Sends a complete response."""
         if not self.ended:
             self.start(status, [*headers, (b"content-length", b"%d" % len(body))])
             self.write(body)
             self.finish()
 
     def start(self, status: int, headers: Headers) -> None:
-        """Begin a reply of unknown length."""
         if self.ended:
             return
         assert not self.started
@@ -145,7 +135,6 @@ class Http2Exchange(Stream):
         self._connection.send_http_headers(self, hpack.encode_stateless(fields))
 
     def write(self, chunk: bytes) -> None:
-        """Sends part of the body immediately."""
         if self.ended or not chunk or self.method == "HEAD":
             return
         connection = self._connection
@@ -155,7 +144,6 @@ class Http2Exchange(Stream):
             connection.send_data(self, chunk)
 
     def finish(self) -> None:
-        """End a reply that `start` began."""
         if not self.ended:
             self._release()
             self._connection.send_tail(self, frames.head(frames.DATA, frames.END_STREAM, self.id, 0))
@@ -186,7 +174,6 @@ class Http2Exchange(Stream):
             self._deliver_buffered()
 
     def on_end_without_data(self, connection: "ServerConnection") -> None:
-        """END_STREAM came with headers or trailers."""
         self._deliver_buffered()
 
     def on_aborted(self, connection: "ServerConnection", reason: CancelReason) -> None:
@@ -196,7 +183,6 @@ class Http2Exchange(Stream):
             on_disconnect()
 
     def _deliver_buffered(self) -> None:
-        """Delivers the buffered data, then the end of the body."""
         held = self.reader
         while self.reading and held.parts and self._on_chunk is not None:
             part = held.parts.pop(0)

@@ -14,7 +14,6 @@ class HuffmanError(ValueError):
 
 
 def encoded_size(text: bytes) -> int:
-    """Octets that `encode(text)` would take."""
     lengths = _LENGTHS
     return (sum([lengths[octet] for octet in text]) + 7) >> 3
 

@@ -17,8 +17,6 @@ OnEnd = Callable[[int, str], None]
 
 
 class ObservedSink:
-    """Wraps the response sink of a unary call."""
-
     __slots__ = ("_on_end", "_sink")
 
     def __init__(self, sink: Any, on_end: OnEnd) -> None:
@@ -30,7 +28,6 @@ class ObservedSink:
 
     @property
     def context(self) -> Any:
-        """The handlers' per-connection state."""
         return self._sink.context
 
     @context.setter
@@ -38,7 +35,6 @@ class ObservedSink:
         self._sink.context = value
 
     def reply(self, token: int, message: bytes) -> object:
-        """Completes the call with OK, if its client is still connected."""
         return self._report_result(self._sink.reply(token, message), 0, "")
 
     def reply_piece(self, token: int, piece: memoryview, is_last: bool) -> None:
@@ -49,7 +45,6 @@ class ObservedSink:
             self._report_result(is_open, 0, "")
 
     def fail(self, token: int, code: int, text: str) -> object:
-        """Fails the call with a gRPC status."""
         return self._report_result(self._sink.fail(token, code, text), code, text)
 
     def _report_result(self, accepted: object, code: int, text: str) -> object:

@@ -28,8 +28,6 @@ BDP_SAMPLE_BYTES: Final = 128 << 10
 
 
 class KeepaliveConnection(Connection):
-    """The timers of a server connection."""
-
     __slots__ = (
         "_accepted_at",
         "_aged_id",

@@ -26,8 +26,6 @@ class Limits:
 
 
 class ConnectionLimits(Limits):
-    """The limits of one HTTP/2 connection, for clients and servers."""
-
     header_list_bytes: int = 64 * KIB
     """The maximum size of a decoded header block, counting 32 bytes of overhead per field. A larger one fails the call
     with RESOURCE_EXHAUSTED; a larger compressed block cannot be decoded and closes the connection with
@@ -120,8 +118,6 @@ class ConnectionLimits(Limits):
 
 
 class ServerLimits(ConnectionLimits):
-    """The limits of a server."""
-
     stream_window_bytes: int = 65_535
     """The HTTP/2 default, as in etcd (G14). With TLS, the window has its maximum size from the start."""
 

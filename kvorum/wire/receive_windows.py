@@ -22,8 +22,6 @@ _LARGEST_GRANT: Final = frames.MAX_WINDOW >> 1  # a message's window and a later
 
 
 class ReceiveWindows(FloodControl):
-    """The part of a connection that grants stream windows."""
-
     __slots__ = (
         "_full_window",
         "_granted",

@@ -44,7 +44,6 @@ STALL_BYTES: Final = 256 * KIB
 """A connection that reads less in this time loses its replies if others wait for the memory."""
 
 MAX_WAITING: Final = 10_000
-"""The maximum number of waiting reads per client."""
 
 POLL_S: Final = 0.005
 """Queues are polled while reads wait, so that the write path needs no callbacks."""

@@ -108,10 +108,8 @@ def parse_reply(fields: list[hpack.Field] | None) -> ReplyHead:
 
 
 def code_of_http(http_status: int) -> Code:
-    """The gRPC code for an HTTP status without a grpc-status."""
     return _CODE_OF_HTTP.get(http_status, Code.UNKNOWN)
 
 
 def code_of_reset(code: int) -> Code:
-    """The gRPC code for the server's RST_STREAM."""
     return _CODE_OF_RESET.get(ErrorCode(code), Code.INTERNAL) if 0 <= code <= 0xD else Code.INTERNAL

@@ -78,8 +78,6 @@ StreamOpen = Callable[["ServerStream", Head], StreamHandler | None]
 
 
 class Route:
-    """One method and its counts."""
-
     __slots__ = ("failed", "grace_s", "is_write", "method", "ok", "received", "sent", "service", "started")
 
     def __init__(self, path: str) -> None:
@@ -88,7 +86,6 @@ class Route:
         self.grace_s = WRITE_GRACE_S if self.is_write else 0.0
         self.started = 0
         self.received = 0
-        """Messages from clients."""
         self.sent = 0
         """Messages to clients, excluding successful unary responses: see `sent_messages`."""
         self.ok = 0
@@ -97,7 +94,6 @@ class Route:
 
     @property
     def sent_messages(self) -> int:
-        """Messages to clients."""
         return self.sent
 
     def count_failed(self, code: int) -> None:
@@ -105,8 +101,6 @@ class Route:
 
 
 class UnaryRoute(Route):
-    """A method with one message each way."""
-
     __slots__ = ("handler",)
 
     def __init__(self, path: str, handler: UnaryHandler) -> None:
@@ -115,13 +109,10 @@ class UnaryRoute(Route):
 
     @property
     def sent_messages(self) -> int:
-        """Messages to clients: one per successful call."""
         return self.ok
 
 
 class StreamRoute(Route):
-    """A method with a stream in at least one direction."""
-
     __slots__ = ("open",)
 
     def __init__(self, path: str, open_stream: StreamOpen) -> None:
@@ -130,8 +121,6 @@ class StreamRoute(Route):
 
 
 class RequestContext:
-    """The context of the request whose handler is running."""
-
     __slots__ = ("has_more",)
 
     def __init__(self) -> None:
@@ -140,8 +129,6 @@ class RequestContext:
 
 
 class ServerShared:
-    """The state that all connections of a server share."""
-
     __slots__ = (
         "admission",
         "call_soon",

@@ -78,7 +78,6 @@ class Server:
 
     @property
     def routes(self) -> Mapping[str, Route]:
-        """Each method's counters, by path."""
         return self._shared.routes
 
     @property
@@ -100,7 +99,6 @@ class Server:
         self._flush_scheduled = True
 
     def flush(self) -> None:
-        """Writes pending responses now instead of in the next event loop iteration."""
         self._flush_scheduled = False
         self._shared.flush_count += 1
         dirty = self._dirty
@@ -175,14 +173,12 @@ class Server:
             self._all_closed.set_result(None)
 
     def wake(self, protocol: "GrpcProtocol", connection: ServerConnection) -> None:
-        """The protocol's connection has output."""
         self._dirty.append(protocol)
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self.flush)
 
     def schedule_deadline_timer(self) -> None:
-        """Set the one timer to the earliest deadline."""
         at = self._shared.deadlines.next_at()
         if at is not None and at < self._deadline_at:
             if self._deadline_timer is not None:
@@ -276,8 +272,6 @@ class AcceptedProtocol(asyncio.Protocol):
 
 
 class GrpcProtocol(asyncio.Protocol):
-    """The asyncio protocol of one HTTP/2 connection."""
-
     __slots__ = (
         "_close_by",
         "_descriptor",
@@ -331,7 +325,6 @@ class GrpcProtocol(asyncio.Protocol):
         self._server.flush()
 
     def write(self) -> None:
-        """Writes pending output to the socket, and passes the remainder to the transport."""
         connection = self.connection
         descriptor = connection.descriptor
         if descriptor < 0 and (self._transport.is_closing() or self._close_by is not None):
@@ -389,7 +382,6 @@ class GrpcProtocol(asyncio.Protocol):
             self.write()
 
     def _check_backlog(self) -> None:
-        """Enforces the backlog limits after a write to a full socket."""
         limits = self._server.limits
         calls = min(self.connection.last_peer_id // 2, limits.streams_hard_limit)
         control_bytes = limits.control_backlog_bytes + calls * _RESPONSE_HEADER_BYTES
@@ -421,7 +413,6 @@ ServedProtocol = AcceptedProtocol | GrpcProtocol | Http1Connection
 
 
 def peer_name(transport: asyncio.BaseTransport) -> str:
-    """Address of the other end: `host:port`, or the path of a unix socket (often empty)."""
     return format_socket_address(transport.get_extra_info("peername"))
 
 

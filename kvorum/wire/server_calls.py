@@ -44,7 +44,6 @@ class UnaryCall(Stream):
 
     @property
     def response_started(self) -> bool:
-        """Whether the response has started."""
         return self.tail is not None
 
     def on_data(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
@@ -106,14 +105,11 @@ class UnaryCall(Stream):
         self.notify_cancelled()
 
     def notify_cancelled(self) -> None:
-        """Notifies the handler that the client no longer awaits the response."""
         if hasattr(self, "on_cancel"):
             self.on_cancel()
 
 
 class ServerStream(Stream):
-    """A streaming call, to which its handler writes responses."""
-
     __slots__ = (
         "_framing",
         "_half_close_due",
@@ -143,17 +139,14 @@ class ServerStream(Stream):
 
     @property
     def stream_id(self) -> int:
-        """HTTP/2 stream id."""
         return self.id
 
     @property
     def peer_common_name(self) -> str | None:
-        """The common name of the client's certificate, if it gave one."""
         return self.connection.peer_common_name
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes waiting for flow control or the socket."""
         return self.queued_bytes
 
     @property
@@ -233,7 +226,6 @@ class ServerStream(Stream):
         self.reading = False
 
     def resume_reading(self) -> None:
-        """Resumes delivery, starting with buffered messages."""
         if self.reading:
             return
         self.reading = True
@@ -259,7 +251,6 @@ class ServerStream(Stream):
             self._deliver_buffered(end_stream)
 
     def on_end_without_data(self, connection: "ServerConnection") -> None:
-        """END_STREAM came with headers or trailers."""
         self._deliver_buffered(True)
 
     def on_aborted(self, connection: "ServerConnection", reason: CancelReason) -> None:
@@ -269,7 +260,6 @@ class ServerStream(Stream):
             handler.on_cancel(reason)
 
     def _deliver_buffered(self, half_close: bool) -> None:
-        """Delivers the complete messages, then the half-close."""
         connection = self.connection
         reader = self.reader
         self._half_close_due = half_close
@@ -292,7 +282,6 @@ class ServerStream(Stream):
             self.handler.on_message(message)
 
     def cancel(self, code: int, text: str, reason: CancelReason) -> None:
-        """Cancels the stream on behalf of the transport."""
         handler, self.handler = self.handler, None
         if handler is None:
             return

@@ -51,8 +51,6 @@ _MAX_COPIED_BYTES: Final = 256 << 10
 
 
 class ServerConnection(KeepaliveConnection):
-    """One client's connection."""
-
     __slots__ = (
         "_admission",
         "_congested_bytes",
@@ -82,9 +80,7 @@ class ServerConnection(KeepaliveConnection):
     ) -> None:
         self.shared = shared
         self.peer = peer
-        """Address of the client, `host:port`, or the path of the unix socket."""
         self.peer_common_name = peer_common_name
-        """CN of the verified client certificate."""
         self.context: Any = None
         """The handlers' per-connection state."""
         self.descriptor = -1
@@ -100,7 +96,6 @@ class ServerConnection(KeepaliveConnection):
         self._max_single_frame_message = (
             min(frames.DEFAULT_FRAME_SIZE, shared.limits.stream_window_bytes, shared.limits.message_bytes + 5) - 5
         )
-        """Largest message that may come in one frame."""
         self._trailers: dict[tuple[int, str, bool], bytes] = {}
         self._largest_reply: Stream | None = None
         """The unary call that had the most bytes queued when one was last written to."""
@@ -116,7 +111,6 @@ class ServerConnection(KeepaliveConnection):
 
     @property
     def alive(self) -> bool:
-        """Whether replies can still reach the client."""
         return not self.closed
 
     @property
@@ -311,7 +305,6 @@ class ServerConnection(KeepaliveConnection):
         return False
 
     def expire(self, call: Any) -> None:
-        """The deadline of a call has passed."""
         call.slot = 0
         if isinstance(call, ServerStream):
             call.cancel(Code.DEADLINE_EXCEEDED, DEADLINE_TEXT, CancelReason.DEADLINE)
@@ -411,7 +404,6 @@ class ServerConnection(KeepaliveConnection):
         return end
 
     def _on_unrouted_request(self, stream_id: int, head: Head, end_stream: bool) -> None:
-        """A request that reaches no handler."""
         if self.goaway_sent is not None:
             # Sent before the peer saw the final GOAWAY; the peer retries it elsewhere.
             self._remember_reset(stream_id)

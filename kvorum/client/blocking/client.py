@@ -369,7 +369,6 @@ class Client(BlockingCalls):
         await self._inner.close()
 
     def _reset_after_fork(self) -> object:
-        """Reset in a forked child; see `AsyncClient.forget`."""
         self._pool.reset_after_fork()
         inner, watch_connections = self.__dict__.get("_inner"), self.__dict__.get("_watch_connections")
         return (

@@ -55,8 +55,6 @@ class ServerUnresponsive(ConnectionError):
 
 
 class _BlockingCall(UnaryClientCall):
-    """A call that a thread waits for."""
-
     __slots__ = ("code", "text")
 
     def finish(self, code: int, text: str, trailers: object) -> None:
@@ -119,7 +117,6 @@ class BlockingConnection:
 
     @property
     def has_unread_data(self) -> bool:
-        """Whether unread data has arrived."""
         return bool(self._is_readable()) or (self._tls is not None and self._socket.pending() > 0)  # type: ignore[attr-defined]
 
     @property
@@ -190,7 +187,6 @@ class BlockingConnection:
         self._socket.settimeout(timeout_ms / 1000 or None)
 
     def flush(self) -> None:
-        """Send the pending output."""
         connection = self.connection
         data = connection.take_output()
         while data:
@@ -218,7 +214,6 @@ class BlockingConnection:
         return data
 
     def dispatch(self, data: bytes) -> None:
-        """Dispatch received data to its calls."""
         self.connection.receive(data, time.monotonic())
         if self.connection.closed:
             raise ConnectionAbortedError("the server violated the HTTP/2 protocol")
@@ -263,12 +258,10 @@ class ConnectionPool:
 
     @property
     def is_busy(self) -> bool:
-        """Whether another thread has a call in flight."""
         return self._lock.locked()
 
     @property
     def current(self) -> Endpoint:
-        """The endpoint in use."""
         return self._endpoints[0]
 
     @property
@@ -314,7 +307,6 @@ class ConnectionPool:
             self._drop_connection()
 
     def reset_after_fork(self) -> None:
-        """Reset in a forked child."""
         for pool in self._pools_by_endpoint.values():
             pool.reset_after_fork()
         self._lock = threading.Lock()
@@ -372,7 +364,6 @@ class ConnectionPool:
         self._endpoints = [endpoint for endpoint in self._endpoints if endpoint in endpoints] + added
 
     def _fail_over(self) -> None:
-        """Switch to the next endpoint, after a pause."""
         self._drop_connection()
         self._endpoints.append(self._endpoints.pop(0))
         self._reconnect_at = time.monotonic() + RECONNECT_DELAY_S

@@ -9,7 +9,5 @@ from kvorum.client.interfaces import UnaryCore
 
 
 class FastPathCalls(KeyCalls, ClusterCalls, AuthCalls):
-    """The unary methods on a `FastPathCore`."""
-
     def __init__(self, core: UnaryCore) -> None:
         self._core = core

@@ -26,8 +26,6 @@ def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: 
 
 
 class _SharedLoop:
-    """Runs in a greenlet for as long as it has clients."""
-
     def __init__(self) -> None:
         if asyncio._get_running_loop() is not None:
             raise RuntimeError("under gevent, Client cannot run beside another asyncio event loop: use AsyncClient")

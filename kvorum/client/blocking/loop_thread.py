@@ -33,8 +33,6 @@ class CoroutineRunner(Protocol):
 
 
 class _Job(Generic[T]):
-    """A coroutine in the loop, and the thread that waits for it."""
-
     __slots__ = ("_coroutine", "_done", "_error", "_result", "_task")
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
@@ -89,7 +87,6 @@ class LoopRunner:
         self._loop: Final = loop
         self._context: Final = context
         self._jobs: deque[_Job[Any]] = deque()
-        """Jobs that have not started."""
         self._wake_scheduled = False
         """Whether a wake-up is already scheduled: many threads share one."""
         self._stopped = False
@@ -128,8 +125,6 @@ class LoopRunner:
 
 
 class LoopThread(LoopRunner):
-    """An event loop in a thread of its own."""
-
     def __init__(self) -> None:
         super().__init__(new_background_loop())
         self._thread = threading.Thread(target=self._run, name="kvorum-client", daemon=True)
@@ -137,7 +132,6 @@ class LoopThread(LoopRunner):
 
     @property
     def ident(self) -> int | None:
-        """The thread's `threading.get_ident` value."""
         return self._thread.ident
 
     def stop(self) -> None:

@@ -247,7 +247,6 @@ class Attempt:
 def atomic(
     runner: CoroutineRunner, core: Core, function: Callable[Concatenate[Attempt, P], T], level: Level
 ) -> Callable[P, T]:
-    """Wrap the function in a transaction that is retried after conflicts."""
 
     @wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:

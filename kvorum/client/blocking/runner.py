@@ -20,8 +20,6 @@ T = TypeVar("T")
 
 
 class Runner:
-    """Runs coroutines for any number of threads."""
-
     def __init__(self, close: Callable[[], Coroutine[Any, Any, None]], reset: Callable[[], object]) -> None:
         """`close` runs before the loop stops. `reset` is called in a forked child, and returns the objects that must
         not be garbage-collected there."""

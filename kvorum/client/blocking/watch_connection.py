@@ -53,8 +53,6 @@ class WaitExpired(BaseException):
 
 
 class WatchConnections:
-    """The dedicated watch connections of one client."""
-
     def __init__(self, settings: Settings, core: FastPathCore, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         """`run` executes a unary call's coroutine."""
         self.settings = settings
@@ -84,7 +82,6 @@ class WatchConnections:
             streams.close()
 
     def fail_over_from(self, address: str) -> None:
-        """Move the watches of an unresponsive member to another."""
         for streams in self._open_streams():
             streams.fail_over_from(address)
 
@@ -123,13 +120,11 @@ class BlockingStreams:
     # For the waiting thread.
 
     def attach(self, replies: AsyncWatchReplies, ready: deque[Change] | None = None) -> None:
-        """Attach the watch and its queue of changes."""
         self._replies = ref(replies)
         self._ready = ready
 
     @property
     def closed(self) -> bool:
-        """Whether the client is closed."""
         return self._connections.closed
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -160,7 +155,6 @@ class BlockingStreams:
             replies.close()
 
     def fail_over_from(self, address: str) -> None:
-        """Fail over if the watch is at this member."""
         call = self._call() if self._call is not None else None
         if call is not None and call.address == address:
             call.interrupt()

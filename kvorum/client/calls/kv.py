@@ -146,7 +146,6 @@ class KeyCalls:
     async def _compare_and_swap(
         self, key: Text, operation: Operation, revision: int | None, value: Text | None, timeout: Timeout
     ) -> Done:
-        """Execute the operation if the key matches; otherwise raise Conflict."""
         from kvorum.client.operations import Get, Key
 
         when: list[Condition] = []

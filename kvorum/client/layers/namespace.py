@@ -28,7 +28,6 @@ class Prefix:
         self._end = end_of_prefix(prefix)
 
     def add_to_request(self, request: Any) -> None:
-        """Add the prefix to a request's `key` and `range_end`."""
         if request.range_end == FROM_KEY:
             request.range_end = self._end
         elif request.range_end:
@@ -75,8 +74,6 @@ class Prefix:
 
 
 class PrefixedCore(CoreLayer):
-    """Confines another core's calls to a prefix."""
-
     def __init__(self, wrapped: Core, prefix: bytes) -> None:
         super().__init__(wrapped)
         self._prefix = Prefix(prefix)

@@ -28,8 +28,6 @@ LEASED_METHODS: Final = (api.RANGE.path, api.PUT.path, api.DELETE_RANGE.path, ap
 
 
 class LeasingCore(CoreLayer):
-    """Routes another core's KV calls through the leasing protocol."""
-
     def __init__(self, wrapped: Core, prefix: bytes) -> None:
         super().__init__(wrapped)
         self._keys = LeasingKeys(b"", prefix)

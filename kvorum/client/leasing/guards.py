@@ -48,7 +48,6 @@ class LeasingKeys:
 
     @property
     def start(self) -> bytes:
-        """The prefix of all leasing keys."""
         return self.namespace + self.prefix
 
     @property
@@ -120,7 +119,6 @@ def release_txn(leasing_keys: Iterable[tuple[bytes, int]]) -> TxnRequest:
 
 
 def written_ranges(operations: Iterable[RequestOp]) -> Iterator[Range]:
-    """The ranges that the operations, including nested ones, may write."""
     for operation in operations:
         match operation.WhichOneof("request"):
             case "request_put":
@@ -133,7 +131,6 @@ def written_ranges(operations: Iterable[RequestOp]) -> Iterator[Range]:
 
 
 def guard_targets(operation: RequestOp, leasing: LeasingKeys) -> tuple[list[bytes], list[Range]]:
-    """The keys and the ranges that the operation needs guards for."""
     keys: dict[bytes, None] = {}
     ranges: dict[Range, None] = {}
     for start, end in written_ranges([operation]):

@@ -41,7 +41,6 @@ class OwnedKey:
         self.reply = reply
         """The RangeResponse to a read of the key."""
         self.writes_in_flight = 0
-        """The owner's writes in flight."""
 
 
 class Ownership:
@@ -121,7 +120,6 @@ class Ownership:
         return 0 if owned is None else owned.revision
 
     def begin_write(self, keys: Iterable[bytes]) -> None:
-        """Writes to these owned keys are being sent."""
         for key in keys:
             self._owned[key].writes_in_flight += 1
 
@@ -180,7 +178,6 @@ class Ownership:
 
 
 def encode_range_response(header: ResponseHeader, kv: KeyValue | None) -> bytes:
-    """The RangeResponse to a read of one key."""
     if kv is None:
         return RangeResponse(header=header).SerializeToString()
     return RangeResponse(header=header, kvs=[kv], count=1).SerializeToString()

@@ -88,7 +88,6 @@ class LeasingSession:
         self._stopped = False
 
     def start(self) -> None:
-        """Begins the first session."""
         self._session_number += 1
         sent_at = self._now()
         session_number = self._session_number
@@ -174,7 +173,6 @@ class LeasingSession:
             self._on_session_lost(text or "the stream closed")
 
     def _on_session_lost(self, reason: str) -> None:
-        """Ends the session and schedules a new one."""
         self._logger.info("leasing session lost", reason=reason)
         lease = self._end_session()
         if lease:

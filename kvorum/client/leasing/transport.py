@@ -31,7 +31,6 @@ from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.wire.log import Log
 
 REVOKE_RETRY_S: Final = 1.0
-"""A waiting writer repeats its revoke at this interval."""
 
 DEFAULT_WRITE_TIMEOUT_S: Final = 90.0
 """How long a write without a deadline waits for an owner: longer than any session's TTL, which is a minute in etcd."""
@@ -40,7 +39,6 @@ MAX_WAITING: Final = 10_000
 """The most writes that wait for owners; further ones fail immediately."""
 
 RELEASE_RETRY_S: Final = 0.5
-"""The deletion of a leasing key that failed is repeated after this."""
 
 MAX_RELEASES_PER_TXN: Final = 100
 """A member allows 128 operations per transaction."""
@@ -78,7 +76,6 @@ class LeasingTransport:
         self._session.start()
 
     def stop(self, done: Callable[[], None]) -> None:
-        """Release the owned keys. Calls `done` on confirmation, or after a timeout."""
         self._session.stop(done)
 
     def read(self, request: bytes) -> bytes | None:

@@ -93,7 +93,6 @@ class AsyncDoubleBarrier:
                 self._core.spawn_cleanup(lease.close())
 
     async def _wait_ready(self, ready: bytes, entered_revision: int) -> None:
-        """Return when the last process has written the key `ready`."""
         watch_put = rpc.WatchCreateRequest(
             key=ready, start_revision=entered_revision, filters=[rpc.WatchCreateRequest.NODELETE]
         )

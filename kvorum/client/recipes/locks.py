@@ -192,14 +192,12 @@ class AsyncTerm(AsyncHold):
 
 
 def lock(core: Core, new_lease: Callable[[], AsyncLease], name: Text, wait: float | None) -> AsyncLock:
-    """A lock that is not yet acquired."""
     return AsyncLock(core, new_lease, name, partial(protocol.acquire, to_bytes(name)), wait)
 
 
 def shared_lock(
     core: Core, new_lease: Callable[[], AsyncLease], name: Text, wait: float | None, *, write: bool
 ) -> AsyncLock:
-    """One side of a read-write lock, not yet acquired."""
 
     def acquire_steps(lease: int) -> Steps[QueueEntry]:
         return protocol.acquire_shared(to_bytes(name), lease, time.time_ns(), write=write)
@@ -208,12 +206,10 @@ def shared_lock(
 
 
 def campaign(core: Core, new_lease: Callable[[], AsyncLease], name: Text, value: Text, wait: float | None) -> AsyncTerm:
-    """A candidacy that has not begun."""
     return AsyncTerm(core, new_lease, name, partial(protocol.acquire, to_bytes(name), value=to_bytes(value)), wait)
 
 
 async def leader(core: Core, name: Text, timeout: Timeout = ...) -> KeyValue | None:
-    """The current leader, or None."""
     prefix = to_bytes(name) + b"/"
     request = rpc.RangeRequest(
         key=prefix,
@@ -227,7 +223,6 @@ async def leader(core: Core, name: Text, timeout: Timeout = ...) -> KeyValue | N
 
 
 async def leaders(core: Core, name: Text) -> AsyncIterator[KeyValue]:
-    """Yield the current leader, then each new leader or value. Short-lived leaders may be skipped."""
     for step in (recipe := protocol.Stepper(protocol.observe(to_bytes(name)))):
         if isinstance(step, protocol.Notify):
             yield values.key_value_from_proto(step.reply.kv)  # type: ignore[attr-defined]

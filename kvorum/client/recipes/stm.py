@@ -29,7 +29,6 @@ since. `serializable` allows changes to keys that are only written. With `repeat
 the commit, but an attempt may see several revisions. `committed` overwrites concurrent changes."""
 
 BACKOFF: Final = Backoff(0.001, 0.1)
-"""The backoff after repeated conflicts."""
 
 
 class AsyncAttempt:
@@ -85,7 +84,6 @@ class AsyncAttempt:
         return values.key_value_from_proto(reply.kvs[0]) if reply.kvs else None
 
     def _conditions(self) -> list[Condition]:
-        """The comparisons that guard the commit."""
         if self._level == "committed":
             return []
         conditions = [
@@ -152,7 +150,6 @@ class Attempts:
 def atomic(
     core: Core, function: Callable[Concatenate[AsyncAttempt, P], Awaitable[T]], level: Level
 ) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Wrap the function in a transaction that is retried after conflicts."""
 
     @wraps(function)
     async def run(*args: P.args, **kwargs: P.kwargs) -> T:

@@ -13,8 +13,6 @@ from kvorum.urls import split_host_port
 
 
 class Health(Enum):
-    """An endpoint's last known health."""
-
     UNKNOWN = "unknown"
     UP = "up"
     UNHEALTHY = "sick"
@@ -105,7 +103,6 @@ class Endpoints:
 
     @property
     def serving(self) -> bool:
-        """Whether the current endpoint has no known problem."""
         return self._health[self.current] in (Health.UP, Health.UNKNOWN)
 
     def on_up(self, endpoint: Endpoint) -> bool:
@@ -151,7 +148,6 @@ class Endpoints:
         return endpoint == self.current and self._select_best()
 
     def use(self, endpoint: Endpoint) -> bool:
-        """Makes a known endpoint the current one."""
         if endpoint == self.current or endpoint not in self._health:
             return False
         self.current = endpoint

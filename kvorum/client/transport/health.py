@@ -106,10 +106,8 @@ UNRESPONSIVE_AFTER_S: Final = 1.0
 """Endpoints are probed after this long with calls in flight and no response."""
 
 CHECK_INTERVAL_S: Final = UNRESPONSIVE_AFTER_S / 4
-"""The interval of that check."""
 
 FAST_PROBE_TIMEOUT_S: Final = 1.0
-"""The timeout of those probes."""
 
 
 class FailureDetector:
@@ -123,7 +121,6 @@ class FailureDetector:
         """Whether a call has completed since the last check, or none was in flight then."""
         self._last_response_at = 0.0
         self.timer: asyncio.TimerHandle | None = None
-        """The timer of the next check."""
         self._probing: set[Endpoint] = set()
         self._probe_results: dict[Endpoint, ServiceLevel] = {}
         self._closed = False

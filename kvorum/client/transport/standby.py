@@ -21,7 +21,6 @@ from kvorum.wire.client import Channel
 
 FIRST_INTERVAL_S: Final = 0.025
 MAX_INTERVAL_S: Final = 0.2
-"""Bounds of the backoff between rounds of probes."""
 
 MAX_HELD_BYTES: Final = 32 << 20
 CALL_OVERHEAD_BYTES: Final = 1024
@@ -121,7 +120,6 @@ class ActiveClusterSearch:
             self._probe(endpoint, partial(on_probed, endpoint))
 
     def close(self) -> None:
-        """Stop probing, and cancel the held calls."""
         self._closed = True
         for call in list(self._held):
             self._fail(call, Code.CANCELLED, "grpc: the client connection is closing")

@@ -38,8 +38,6 @@ RETIRE_GRACE_S: Final = 5.0
 
 
 class DialOptions(NamedTuple):
-    """How connections to members are made."""
-
     limits: ClientLimits
     tls: ssl.SSLContext | None = None
     """For endpoints whose scheme is not http."""
@@ -49,8 +47,6 @@ class DialOptions(NamedTuple):
 
 
 class PendingCall(HoldableCall):
-    """A unary call in flight."""
-
     __slots__ = ("error_responses", "retry_until", "upstream")
 
     upstream: Upstream
@@ -86,7 +82,6 @@ class AwaitableCall(PendingCall):
 
     @property
     def reply_bytes(self) -> bytes:
-        """The message, if the code is OK."""
         return self.reply or b""
 
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
@@ -190,7 +185,6 @@ class Upstream:
 
     @property
     def connected(self) -> bool:
-        """Whether calls can be sent immediately."""
         return self._channel.connected
 
     @property
@@ -238,7 +232,6 @@ class Upstream:
         metadata: Fields | None = None,
         timeout_s: float | None = None,
     ) -> ClientStream:
-        """A stream to the endpoint in use. When that is lost the handler gets UNAVAILABLE, and opens it again."""
         now = self.now()
         stream = UpstreamStream(path, metadata or (), None if timeout_s is None else now + timeout_s, handler)
         stream.endpoint, stream.upstream = self.endpoints.current, self
@@ -250,11 +243,9 @@ class Upstream:
         self._channel.flush()
 
     def add_change_listener(self, listener: Callable[[], None]) -> None:
-        """`listener` is called whenever another endpoint has come into use."""
         self._listeners.append(listener)
 
     async def close(self) -> None:
-        """End all calls with CANCELLED, and all connections."""
         self._closed = True
         self.search.close()
         for timer in self._retiring.values():
@@ -269,7 +260,6 @@ class Upstream:
     # For health checks and endpoint sync.
 
     def channel(self, endpoint: Endpoint) -> Channel:
-        """The channel to an endpoint, created on first use."""
         channel = self._channels.get(endpoint)
         if channel is None:
             dial_options = self._dial_options
@@ -296,7 +286,6 @@ class Upstream:
         self.on_service(endpoint, ServiceLevel.FULL if ok else ServiceLevel.NONE)
 
     def on_service(self, endpoint: Endpoint, service: ServiceLevel) -> None:
-        """A probe has shown what an endpoint serves."""
         if self._closed:
             return
         previous, ok = self.endpoints.current, service is ServiceLevel.FULL
@@ -321,7 +310,6 @@ class Upstream:
             self._on_endpoint_changed()
 
     def last_error(self, endpoint: Endpoint) -> str:
-        """The endpoint's last connection error, or an empty string."""
         return self._last_errors.get(endpoint, ("", 0.0))[0]
 
     def replace(self, endpoints: Sequence[Endpoint]) -> None:
@@ -377,7 +365,6 @@ class Upstream:
         return True
 
     def on_rejection(self, endpoint: Endpoint) -> None:
-        """The endpoint has rejected a stream, because it is not active."""
         self.search.on_rejection(endpoint)
 
     def _is_idempotent(self, path: str) -> bool:

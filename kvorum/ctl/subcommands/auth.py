@@ -47,7 +47,6 @@ def _require_arguments(invocation: Invocation, count: int, usage_error: str) -> 
 
 
 def _send_and_print(invocation: Invocation, request: Any, success_text: str) -> None:
-    """Send a request whose response has only a header."""
     session = Session(invocation)
     reply = session.call(request)
     session.show(reply, lambda: success_text + "\n")

@@ -28,7 +28,6 @@ CPU_WARNING_FRACTION: Final = 0.9
 
 
 def benchmark(invocation: Invocation) -> None:
-    """Runs any of the four subcommands."""
     session = Session(invocation)
     _validate(invocation.command.name, session.flags)
     asyncio.run(_run(session, f"{session.flags['prefix']}{os.urandom(8).hex()}/"))

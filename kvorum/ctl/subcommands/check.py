@@ -29,7 +29,6 @@ VALUE: Final = b"\0" * 1024
 MAX_LATENCY_S: Final = 0.5
 MAX_STDDEV_S: Final = 0.1
 MIN_THROUGHPUT_FRACTION: Final = 0.9
-"""The check fails below this fraction of the workload's write rate."""
 
 WRITES_PER_PROCESS: Final = 2500
 TICK_S: Final = 0.005
@@ -40,8 +39,6 @@ MIB: Final = 1024 * 1024
 
 
 class Workload(NamedTuple):
-    """The size of a check's load."""
-
     writes_per_s: int
     clients: int
     keys: int
@@ -65,8 +62,6 @@ class StopEvent(Protocol):
 
 
 class WriteResults(NamedTuple):
-    """The latencies and errors of the writes."""
-
     latencies_s: Sequence[float]
     """One per successful write."""
     errors: Counter[str]
@@ -74,7 +69,6 @@ class WriteResults(NamedTuple):
 
 
 def load_of(name: str) -> Workload:
-    """Raises CommandFailed for an unknown name."""
     for names, load in _LOADS.items():
         if name in names:
             return load
@@ -176,7 +170,6 @@ def split_workload(client_kwargs: dict[str, Any], prefix: str, load: Workload, s
 
 
 def run_workers(worker_loads: Sequence[WorkerLoad], stop: StopEvent) -> WriteResults:
-    """Runs each load in its own process, and merges the results."""
     if len(worker_loads) == 1:
         return _run_worker(worker_loads[0], stop)
     from concurrent.futures import ProcessPoolExecutor
@@ -284,7 +277,6 @@ async def _require_empty_prefix(client: AsyncClient, prefix: str) -> None:
 
 
 def _resident_memory(session: Session, when: str) -> float:
-    """The resident memory of the first endpoint's member, in bytes."""
     context = http_context(session.client_kwargs["tls"])
     try:
         memory_bytes = sum_series(read_metrics(session.endpoints[0], context, METRICS_TIMEOUT_S), MEMORY_METRIC)
@@ -296,7 +288,6 @@ def _resident_memory(session: Session, when: str) -> float:
 
 
 async def _clean_up(session: Session, client: AsyncClient, prefix: str) -> None:
-    """Deletes the test keys, then compacts and defragments if the flags request it."""
     revision = await delete_in_batches(client, prefix, len(VALUE))
     if session.flags["auto-compact"]:
         session.write(f"Compacting with revision {revision}\n")

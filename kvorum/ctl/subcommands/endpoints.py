@@ -27,7 +27,6 @@ from kvorum.pb.plain import (
 )
 
 ALARM_NAMES = ("NONE", "NOSPACE", "CORRUPT")
-"""Indexed by enum value."""
 
 STATUS_COLUMNS = (
     *("endpoint", "ID", "version", "storage version", "db size", "in use", "percentage not in use", "quota"),
@@ -48,8 +47,6 @@ def target_endpoints(session: Session) -> tuple[str, ...]:
 
 
 class Health(NamedTuple):
-    """The result of an endpoint's health check, which is a linearizable read."""
-
     endpoint: str
     healthy: bool
     took: str
@@ -129,7 +126,6 @@ def _check_health(session: Session, endpoint: str) -> Health:
 
 
 def linearizable_read(session: Session, endpoint: str) -> None:
-    """Make a linearizable read at one member. Raises CommandFailed."""
     try:
         session.call(RangeRequest(key=b"health", limit=1, keys_only=True), endpoint=endpoint)
     except CommandFailed as error:

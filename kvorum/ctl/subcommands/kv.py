@@ -35,7 +35,6 @@ DELETE_PAUSE_S: Final = 2.0
 """Delay before a range delete that may be unintended."""
 
 ValueReader = Callable[[], bytes]
-"""Reads the value if it is not an argument."""
 
 
 def parse_key_range(flags: ParsedFlags, command: str) -> tuple[bytes, bytes]:
@@ -101,7 +100,6 @@ def range_request(flags: ParsedFlags) -> RangeRequest:
 
 
 def put_request(flags: ParsedFlags, read_value: ValueReader) -> PutRequest:
-    """Build the request for `put`. Calls `read_value` if the value is not an argument."""
     arguments = flags.arguments
     if not arguments:
         raise CommandFailed("put command needs 1 argument and input from stdin or 2 arguments", EXIT_BAD_ARGUMENTS)

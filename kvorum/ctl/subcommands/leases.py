@@ -27,11 +27,9 @@ if TYPE_CHECKING:
     from kvorum.pb.rpc_pb2 import LeaseKeepAliveResponse
 
 EXIT_LEASE: Final = 2
-"""The exit code of a failed lease lookup or renewal."""
 
 
 def parse_lease_id(text: str) -> int:
-    """Parse a hexadecimal lease ID. Raises CommandFailed."""
     try:
         return parse_int(text, -INT64_MAX - 1, INT64_MAX, "ParseInt", 16)
     except ValueError as error:

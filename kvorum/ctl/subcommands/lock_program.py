@@ -19,7 +19,6 @@ WATCH_AFTER_S: Final = 0.1
 """A program that exits sooner does not pay for a watch of the lock's key."""
 
 KILL_AFTER_S: Final = 5.0
-"""Between SIGTERM and SIGKILL."""
 
 
 def run(program: list[str], lock: LockSession, terminate_on_loss: bool) -> int:

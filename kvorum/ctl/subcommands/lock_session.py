@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 RETRY_DELAY_S: Final = 0.5
-"""The delay before retrying a request that got no response."""
 
 KEY_CHECK_INTERVAL_S: Final = 1.0
 """The interval at which a waiter checks that its own key still exists."""
@@ -61,7 +60,6 @@ class LockSession:
 
     @property
     def header(self) -> ResponseHeader:
-        """The header of the response that created the key."""
         return self._held_entry.header
 
     @property
@@ -117,7 +115,6 @@ class LockSession:
         self._renew_at = renew_at(sent_at, ttl)
 
     def _renew_loop(self) -> None:
-        """Renew the lease until it is released or lost."""
         lease = self._lease
         while not self._released.wait(self._renew_at - time.monotonic()):
             now = time.monotonic()

@@ -58,7 +58,6 @@ def _hold(session: Session, lock_session: LockSession, program: list[str], lost_
 
 
 def _print_key(session: Session, key: bytes, revision: int = 0) -> None:
-    """Prints a key in the format of `get`."""
     reply: RangeResponse = session.call(RangeRequest(key=key, revision=revision))
     session.show(reply, lambda: simple_range(reply, session.style), fields=lambda: fields_range(reply, session.style))
     session.flush()

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 
 def parse_member_id(invocation: Invocation) -> int:
-    """Parse the only argument as a hexadecimal member ID. Raises CommandFailed."""
     if len(invocation.flags.arguments) != 1:
         raise CommandFailed("member ID is not provided", EXIT_BAD_ARGUMENTS)
     try:

@@ -39,10 +39,8 @@ REPORT_INTERVAL_S: Final = 30.0
 """The interval at which the number of changes is printed, as in etcdctl."""
 
 REDRAW_S: Final = 1.0
-"""The progress bar's redraw interval while nothing changes."""
 
 MAX_LISTED_KEYS: Final = 20
-"""A failed comparison lists at most this many keys."""
 
 CHECKPOINT_PREFIX: Final = b"kvorumctl/mirror/"
 """The prefix under which a mirror stores its progress in the destination. These keys are never copied."""
@@ -122,14 +120,11 @@ class Batch:
         self._bytes += len(name)
 
     def take(self) -> list[RequestOp]:
-        """Returns the operations and empties the batch."""
         ops, self._ops, self._keys, self._bytes = self._ops, [], set(), 0
         return ops
 
 
 class MirrorOptions(NamedTuple):
-    """The options of `make-mirror`."""
-
     mapping: KeyMapping
     revision: int
     """The revision to start following from; 0 copies all keys first."""
@@ -142,8 +137,6 @@ class MirrorOptions(NamedTuple):
 
 
 class Mirror:
-    """One run of `make-mirror`."""
-
     def __init__(
         self,
         source: AsyncClient,
@@ -158,14 +151,11 @@ class Mirror:
         self._source_cluster_id = ""
         self._leases = MirrorLeases(source, mirror, self._wake, self._warn) if options.leases else None
         self._queue: asyncio.Queue[Change] = asyncio.Queue(QUEUED_CHANGES)
-        """The changes to write next."""
         # Reserve one operation for the checkpoint, so that the transaction stays within the limit.
         self._batch = Batch(max(1, options.max_ops - options.resume))
         self._new_bar = new_bar
         self.progress = new_bar("starting", 0)
-        """The progress bar of the current phase."""
         self.written = 0
-        """The number of changes written."""
         self.revision = max(0, options.revision - 1)
         """The source revision up to which the mirror is complete."""
         self._copy_revisions: set[int] = set()
@@ -175,7 +165,6 @@ class Mirror:
         """The first keys that `check` found to differ, each with the reason."""
 
     async def run(self) -> None:
-        """Copy, then follow until it is cancelled."""
         options = self._options
         has_start_revision = bool(self.revision) or (options.resume and await self._load_checkpoint())
         if options.prune or not has_start_revision:

@@ -16,20 +16,15 @@ K = TypeVar("K")
 T = TypeVar("T")
 
 MAX_IN_FLIGHT: Final = 64
-"""Maximum calls in flight."""
 
 CHECKS_PER_TTL: Final = 4
-"""Checks per lease TTL."""
 
 INTERVAL_MAX_S: Final = 10.0
 
 RETRY_DELAY_S: Final = 0.5
-"""Delay before retrying a call to an unreachable cluster."""
 
 
 class MirrorLeases:
-    """The destination's copies of the source's leases."""
-
     def __init__(
         self,
         source: AsyncClient,
@@ -43,7 +38,6 @@ class MirrorLeases:
         self._on_expired = on_expired
         self._warn = warn
         self._ttls: dict[int, int] = {}
-        """Granted TTLs by lease ID."""
         self.expired: set[int] = set()
         """Leases that expired only in the destination, as in a long outage. They are granted again, and the mirror's
         writer takes them from this set and rewrites their keys."""
@@ -123,7 +117,6 @@ class MirrorLeases:
         await self._renew(lease)
 
     async def _renew(self, lease: int) -> None:
-        """Renew it in the mirror, or grant it again there."""
         try:
             await self._mirror.renew_lease(lease)
         except LeaseNotFound:
@@ -137,7 +130,6 @@ class MirrorLeases:
 
 
 async def with_retries(request: Callable[[], Awaitable[T]]) -> T:
-    """Retry a call until the cluster is reachable."""
     while True:
         try:
             return await request()

@@ -60,8 +60,6 @@ def log(text: str) -> None:
 
 
 class OperatorContext:
-    """The clusters and settings of one command."""
-
     def __init__(self, session: Session, group: str) -> None:
         self.group = group
         self.session = session
@@ -77,13 +75,11 @@ class OperatorContext:
         self.keyspaces = CatalogClient(self._connect(role, session.cluster_client_kwargs), self.host)
 
     async def target(self) -> OperatorClient:
-        """The default keyspace at --endpoints, or that of --keyspace."""
         if not (name := self.session.keyspace):
             return OperatorClient(self.keyspaces.connection)
         return self.keyspaces.open((await self.keyspaces.find(name)).entry)
 
     async def source(self) -> Connection:
-        """The default keyspace at --source, or that of --source-keyspace."""
         cluster = self.other_cluster("source", "source")
         if "source-keyspace" not in self.flags.changed:
             return cluster
@@ -102,7 +98,6 @@ class OperatorContext:
         return self._connect(role, client_kwargs(endpoints, tls, user, session.timeout_s, session.limits))
 
     def importer(self, target: CatalogClient, name: str) -> Importer:
-        """An importer at the pace of --import-rate."""
         rate_bytes = self._size_flag("import-rate")
         if rate_bytes < MIN_RATE_BYTES:
             raise CommandFailed("--import-rate must be at least 1MiB", EXIT_BAD_ARGUMENTS)
@@ -163,7 +158,6 @@ class OperatorContext:
 
 
 def validate_name(name: str) -> str:
-    """Raises CommandFailed for a malformed keyspace name."""
     if not is_valid_name(name):
         raise CommandFailed(f"invalid name {name!r}: {NAME_RULE}", EXIT_BAD_ARGUMENTS)
     return name

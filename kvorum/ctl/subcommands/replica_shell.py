@@ -52,7 +52,6 @@ def stop_command_problem(command: str) -> str:
 
 
 async def run_stop_command(command: str, endpoints: Sequence[str]) -> None:
-    """Raises ReplicationError if the command fails."""
     log(f"Stopping etcd at {', '.join(endpoints)}")
     process = await asyncio.create_subprocess_shell(command, stdout=sys.stderr)
     try:

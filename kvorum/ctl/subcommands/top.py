@@ -34,8 +34,6 @@ _CLEAR_LINE: Final = "\x1b[K"
 
 
 class MemberSample(NamedTuple):
-    """A member's status and metrics at one point in time."""
-
     at_s: float
     status: StatusResponse | None
     """None if the member did not respond; `problem` has the reason."""
@@ -46,7 +44,6 @@ class MemberSample(NamedTuple):
 
 
 def member_row(name: str, endpoint: str, before: MemberSample, latest: MemberSample) -> tuple[str, ...]:
-    """A table row, with rates between two samples."""
     status = latest.status
     address = endpoint.partition("://")[2] or endpoint
     if status is None:
@@ -87,8 +84,6 @@ def _rate(count: float, elapsed_s: float) -> str:
 
 
 class _MemberSampler:
-    """A sampler that queries all members concurrently."""
-
     def __init__(self, session: Session, names: Sequence[tuple[str, str]]) -> None:
         self._session = session
         self._names = names

@@ -63,7 +63,6 @@ def tree_lines(
     max_children: int,
     indent: str = "",
 ) -> Iterator[str]:
-    """The output lines of a folder, `depth` levels deep, with up to `max_children` children per folder."""
     listed, remaining = list_children(call_range, folder, separator, revision, max_children)
     for number, child in enumerate(listed, 1):
         branch, child_indent = _BRANCHES[number == len(listed) and not remaining]
@@ -78,7 +77,6 @@ def tree_lines(
 
 
 def display_name(name: bytes) -> str:
-    """A name, quoted if it is not printable."""
     text = name.decode("utf-8", "surrogateescape")
     return text if text.isprintable() and text else quoted(name)
 

@@ -41,8 +41,6 @@ _TARGETS: Final = {
 
 
 class BadInput(CommandFailed):
-    """A malformed input line."""
-
     def __init__(self, text: str, hint: str = "") -> None:
         super().__init__(text, EXIT_BAD_INPUT, hint)
 

@@ -23,21 +23,17 @@ from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchResponse
 from kvorum.ranges import FROM_KEY, end_of_prefix
 
 EXIT_CANCELED: Final = 5
-"""The exit code when the server cancels the watch."""
 
 BAD_COUNT: Final = "bad number of arguments"
 
 
 class WatchSpec(NamedTuple):
-    """A watch request, with its optional per-event program and output template."""
-
     request: WatchCreateRequest
     program: Sequence[str]
     template: list[Part] | None = None
 
 
 def parse_watch_spec(flags: ParsedFlags, environment: Mapping[str, str]) -> WatchSpec:
-    """Build the spec from arguments, flags and the environment. Raises CommandFailed."""
     dashes = flags.args_before_dashes
     keys = flags.arguments if dashes is None else flags.arguments[:dashes]
     program = [] if dashes is None else flags.arguments[dashes:]

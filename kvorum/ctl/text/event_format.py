@@ -50,7 +50,6 @@ def parse_template(text: str) -> list[Part]:
 
 
 def render_event(parts: list[Part], event: Event, style: Style) -> bytes:
-    """Render an event, with a trailing newline."""
     rendered = []
     for part in parts:
         if isinstance(part, bytes):

@@ -21,34 +21,27 @@ if TYPE_CHECKING:
     )
 
 EVENT_TYPE_NAMES: Final = ("PUT", "DELETE")
-"""Indexed by enum value."""
 
 
 class Style(NamedTuple):
-    """Output options for bytes and IDs."""
-
     hex: bool = False
     value_only: bool = False
     colours: bool = False
 
     def format_bytes(self, text: bytes) -> bytes:
-        """A key or a value in the format `simple`."""
         return "".join([f"\\x{byte:02x}" for byte in text]).encode() if self.hex else text
 
     def colourize(self, line: bytes, colour: str) -> bytes:
         return b"\x1b[%sm%s\x1b[m" % (colour.encode(), line)
 
     def format_id(self, number: int) -> str:
-        """A cluster's or a member's id in the format `fields`."""
         return f"{number:x}" if self.hex else str(number)
 
     def format_lease(self, number: int) -> str:
-        """A lease's id in the format `fields`."""
         return f"{number:016x}" if self.hex else str(number)
 
 
 def simple_pair(pair: KeyValue, style: Style) -> bytes:
-    """A key and its value, a line each."""
     value = style.format_bytes(pair.value) + b"\n"
     if style.value_only:
         return value
@@ -102,7 +95,6 @@ def simple_events(events: Iterable[Event], style: Style) -> bytes:
 
 
 def fields_header(header: ResponseHeader, style: Style) -> str:
-    """The revision is omitted if it is 0."""
     revision = f'"Revision" : {header.revision}\n' if header.revision else ""
     return (
         f'"ClusterID" : {style.format_id(header.cluster_id)}\n"MemberID" : {style.format_id(header.member_id)}\n'

@@ -39,7 +39,6 @@ def status_of(description: Description, now_ms: int) -> dict[str, Any]:
 
 
 def format_status(status: dict[str, Any]) -> str:
-    """One aligned line per known field."""
     known = {f"{name.replace('_', ' ')}:": value for name, value in status.items() if value is not None}
     width = max(map(len, known))
     return "".join(f"{name:<{width}} {value}\n" for name, value in known.items())

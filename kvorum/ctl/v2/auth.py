@@ -61,7 +61,6 @@ def user_remove(session: Session) -> None:
 
 @admin_command
 def user_change(session: Session) -> None:
-    """Runs `user grant` and `user revoke`."""
     if not session.flags["roles"]:
         raise CommandFailed("No roles specified; please use `--roles`")
     name = _name_argument(session, "username")
@@ -103,7 +102,6 @@ def role_remove(session: Session) -> None:
 
 @admin_command
 def role_change(session: Session) -> None:
-    """Runs `role grant` and `role revoke`."""
     flags, path = session.flags, session.flags["path"]
     if not path:
         raise CommandFailed("No path specified; please use `--path`")
@@ -119,7 +117,6 @@ def role_change(session: Session) -> None:
 
 @admin_command
 def switch(session: Session) -> None:
-    """Runs `auth enable` and `auth disable`."""
     session.require_arguments(0)
     _call(session, "PUT" if session.name == "enable" else "DELETE", "enable")
     write(f"Authentication {session.name.title()}d\n")

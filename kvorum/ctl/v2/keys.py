@@ -21,7 +21,6 @@ def key_argument(session: Session, max_arguments: int = 1) -> str:
 
 
 def _fields_from_flags(session: Session, **flags: str) -> Fields:
-    """The request fields whose flags are set."""
     values = {name: session.flags[flag] for name, flag in flags.items()}
     return {name: "true" if value is True else value for name, value in values.items() if value}
 

@@ -7,7 +7,6 @@ from kvorum.v2_client.responses import Event, Node
 
 
 def format_event(event: Event, format: str) -> str:
-    """An event in the format simple, extended or json."""
     action, node, previous, index = event
     if format == "json":
         return dumps({"action": action, "node": _node_json(node), "prevNode": previous and _node_json(previous)}) + "\n"

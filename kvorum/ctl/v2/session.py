@@ -42,8 +42,6 @@ def flag_or_env(parsed: ParsedFlags, environment: Mapping[str, str], *names: str
 
 
 class Member(NamedTuple):
-    """An entry of /v2/members."""
-
     id: str
     name: str
     peer_urls: list[str]
@@ -139,7 +137,6 @@ class Session:
             print(text, file=sys.stderr)
 
     def require_arguments(self, count: int, usage_error: str = "No arguments accepted") -> list[str]:
-        """The arguments. Raises CommandFailed unless there are that many."""
         if len(self.arguments) != count:
             raise CommandFailed(usage_error)
         return self.arguments

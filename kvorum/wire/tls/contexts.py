@@ -43,8 +43,6 @@ class GuardedSession(ssl.SSLObject):
 
 
 class GuardedSocket(ssl.SSLSocket):
-    """A blocking TLS socket, with the peer check."""
-
     def do_handshake(self, block: bool = False) -> None:
         super().do_handshake(block)
         _check_peer(self)

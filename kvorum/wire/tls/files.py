@@ -56,7 +56,6 @@ def load_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
 
 
 def load_ca_bundle(context: ssl.SSLContext, path: Path) -> None:
-    """Loads the trusted CAs. Raises UnusableFile."""
     _load_verify_locations(context, path)
     if not context.cert_store_stats()["x509"]:
         raise UnusableFile(f"cannot use {path}: {_NO_CERTIFICATE}")

@@ -50,7 +50,6 @@ def common_name(certificate: Certificate) -> str | None:
 
 
 def alternative_names(certificate: Certificate, kind: str) -> list[str]:
-    """The subject alternative names of the kind `DNS` or `IP Address`."""
     return [value for key, value in certificate.get("subjectAltName", ()) if key == kind]
 
 

@@ -35,7 +35,6 @@ LOG_INTERVAL_S: Final = 10.0
 """The minimum interval between log entries with the same reason and host."""
 
 MAX_LOG_ENTRIES: Final = 100
-"""The maximum number of log entries per interval."""
 
 _HANDSHAKE_RECORD: Final = b"\x16"
 """The first byte of TLS (RFC 8446, section 5.1); no request in plain text begins with it."""
@@ -114,7 +113,6 @@ class TlsListener:
             handshake.cancel()
 
     async def wait_closed(self) -> None:
-        """Waits until the listener's tasks have finished."""
         if self._handshakes:
             await asyncio.wait(self._handshakes)
 
@@ -144,7 +142,6 @@ class TlsListener:
         self._resume_timer = self._loop.call_later(max(wait_s, 0.0), on_timer)
 
     def _abort_slow_handshakes(self) -> None:
-        """Aborts slow handshakes to admit waiting connections."""
         until = self._loop.time() - BUSY_HANDSHAKE_TIMEOUT_S
         for handshake, started_at in self._handshakes.items():
             if started_at <= until:

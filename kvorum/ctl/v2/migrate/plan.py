@@ -39,8 +39,6 @@ class Reason(Enum):
 
 
 class Problem(NamedTuple):
-    """Something that was seen and not copied."""
-
     reason: Reason
     name: str
     detail: str = ""

@@ -13,8 +13,6 @@ MAX_EXAMPLES: Final = 20
 
 
 class Report:
-    """The outcomes so far."""
-
     def __init__(self, index: int, *, dry_run: bool) -> None:
         self.index = index
         self.final_index: int | None = None

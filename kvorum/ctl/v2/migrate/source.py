@@ -53,7 +53,6 @@ class Source:
         return node
 
     def now(self) -> float:
-        """The time by the source's clock."""
         return self._source_time + time.monotonic() - self._listed_at
 
     def current_index(self) -> int:
