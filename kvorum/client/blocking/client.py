@@ -7,7 +7,7 @@ Features are imported on first use.
 from __future__ import annotations
 
 import weakref
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
@@ -156,7 +156,7 @@ class Client(BlockingCalls):
         page_iterator = iter_pages(
             self._inner._core, key_range, revision=revision, keys_only=keys_only, timeout=timeout
         )
-        for page in self._iterate(page_iterator):
+        for page in self._runner.iterate(page_iterator):
             yield from page.items
 
     def watch(
@@ -224,7 +224,7 @@ class Client(BlockingCalls):
 
     def leaders(self, name: Text) -> Iterator[KeyValue]:
         """Yield the current leader, then each new leader or value. Short-lived leaders may be skipped."""
-        return self._iterate(self._inner.leaders(name))
+        return self._runner.iterate(self._inner.leaders(name))
 
     # Other recipes.
 
@@ -315,7 +315,7 @@ class Client(BlockingCalls):
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> Iterator[R]:
         """Yield the responses of a server-streaming call, such as `api.SNAPSHOT`."""
-        return self._iterate(self._inner.replies(method, request, endpoint=endpoint, timeout=timeout))
+        return self._runner.iterate(self._inner.replies(method, request, endpoint=endpoint, timeout=timeout))
 
     def watch_replies(self, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0) -> WatchReplies:
         """A watch that yields raw responses, and resumes as `watch` does. `progress` includes progress notifications.
@@ -370,11 +370,9 @@ class Client(BlockingCalls):
 
     def _reset_after_fork(self) -> object:
         self._pool.reset_after_fork()
-        inner, watch_connections = self.__dict__.get("_inner"), self.__dict__.get("_watch_connections")
+        inner: AsyncClient | None = self.__dict__.get("_inner")
+        watch_connections: WatchConnections | None = self.__dict__.get("_watch_connections")
         return (
-            inner.reset_after_fork() if inner is not None else None,
+            inner.forget() if inner is not None else None,
             watch_connections.reset_after_fork() if watch_connections is not None else None,
         )
-
-    def _iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
-        return self._runner.iterate(items)

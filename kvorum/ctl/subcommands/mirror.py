@@ -59,6 +59,12 @@ class KeyMapping(NamedTuple):
         return self.dest_prefix + key.removeprefix(self.prefix)
 
     @property
+    def checkpoint_key(self) -> bytes:
+        """The hashed text is a stored format: with another, --resume would not find an earlier run's checkpoint."""
+        text = f"KeyMapping(prefix={self.prefix!r}, mirrored={self.dest_prefix!r})"
+        return CHECKPOINT_PREFIX + sha256(text.encode()).hexdigest()[:16].encode()
+
+    @property
     def can_prune(self) -> bool:
         """False if a prefix is copied to the destination's root, where its keys cannot be told from others."""
         return bool(self.dest_prefix) or not self.prefix
@@ -147,7 +153,7 @@ class Mirror:
         self._source = source
         self._mirror = mirror
         self._options = options
-        self._checkpoint_key = CHECKPOINT_PREFIX + sha256(repr(options.mapping).encode()).hexdigest()[:16].encode()
+        self._checkpoint_key = options.mapping.checkpoint_key
         self._source_cluster_id = ""
         self._leases = MirrorLeases(source, mirror, self._wake, self._warn) if options.leases else None
         self._queue: asyncio.Queue[Change] = asyncio.Queue(QUEUED_CHANGES)

@@ -307,3 +307,7 @@ def test_rolled_back_source_overwrites_the_mirror_only_with_prune(servers, clien
         assert keys(mirror) == {"a": "1"}
         assert mirror_once((server, servers[1]), "--resume --prune").status == 0
         assert keys(mirror) == {}
+
+
+def test_checkpoint_key_is_that_of_earlier_releases():
+    assert KeyMapping(b"a/", b"b/").checkpoint_key == b"kvorumctl/mirror/73fa6a019aaa54c7"
