@@ -31,23 +31,9 @@ class Code(IntEnum):
 
 
 CODE_NAMES: Final[Mapping[int, str]] = {
+    **{code: code.name.title().replace("_", "") for code in Code},
     Code.OK: "OK",
     Code.CANCELLED: "Canceled",
-    Code.UNKNOWN: "Unknown",
-    Code.INVALID_ARGUMENT: "InvalidArgument",
-    Code.DEADLINE_EXCEEDED: "DeadlineExceeded",
-    Code.NOT_FOUND: "NotFound",
-    Code.ALREADY_EXISTS: "AlreadyExists",
-    Code.PERMISSION_DENIED: "PermissionDenied",
-    Code.RESOURCE_EXHAUSTED: "ResourceExhausted",
-    Code.FAILED_PRECONDITION: "FailedPrecondition",
-    Code.ABORTED: "Aborted",
-    Code.OUT_OF_RANGE: "OutOfRange",
-    Code.UNIMPLEMENTED: "Unimplemented",
-    Code.INTERNAL: "Internal",
-    Code.UNAVAILABLE: "Unavailable",
-    Code.DATA_LOSS: "DataLoss",
-    Code.UNAUTHENTICATED: "Unauthenticated",
 }
 """The names used in error texts and in the label grpc_code."""
 

@@ -7,8 +7,7 @@ from typing import Protocol
 class Timer(Protocol):
     """The handle that `call_later` returns."""
 
-    def cancel(self) -> object:
-        """Prevents the callback from running."""
+    def cancel(self) -> object: ...
 
 
 CallSoon = Callable[[Callable[[], None]], object]

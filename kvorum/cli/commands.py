@@ -60,6 +60,11 @@ class Invocation(NamedTuple):
     def name(self) -> str:
         return " ".join(command.name for command in self.path)
 
+    def require_arguments(self, count: int, usage_error: str) -> list[str]:
+        if len(self.flags.arguments) != count:
+            raise CommandFailed(usage_error, EXIT_BAD_ARGUMENTS)
+        return self.flags.arguments
+
 
 class UnknownCommand(Exception):
     """There is no such command."""

@@ -169,7 +169,7 @@ def parse_value(kind: str, value: str) -> Any:
     if kind == REPEATED:
         return (value,)
     if kind == INT:
-        return parse_int(value, -INT64_MAX - 1, INT64_MAX, "ParseInt")
+        return parse_int64(value)
     if kind in (UINT, UINT32):
         return parse_int(value, 0, UINT64_MAX if kind == UINT else 2**32 - 1, "ParseUint")
     if kind == DURATION:
@@ -193,6 +193,10 @@ def _split_csv(value: str) -> tuple[str, ...]:
         return tuple(next(csv.reader([value], strict=True), ()))
     except csv.Error as error:
         raise ValueError(str(error)) from None
+
+
+def parse_int64(value: str, base: int = 0) -> int:
+    return parse_int(value, -INT64_MAX - 1, INT64_MAX, "ParseInt", base)
 
 
 def parse_int(value: str, minimum: int, maximum: int, parser: str, base: int = 0) -> int:

@@ -33,7 +33,7 @@ def usage(path: Sequence[Command]) -> str:
     text = f"Usage: {' '.join(words)}\n"
     if command.commands:
         text += "\nCommands:\n" + _align_columns(
-            (ancestor.name, ancestor.help) for ancestor in command.commands if not ancestor.hidden
+            (child.name, child.help) for child in command.commands if not child.hidden
         )
     if own_flags:
         text += "\nFlags:\n" + format_flags(own_flags)

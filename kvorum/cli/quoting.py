@@ -2,17 +2,7 @@
 
 from typing import Final
 
-_NAMED_ESCAPES: Final = {
-    7: "\\a",
-    8: "\\b",
-    12: "\\f",
-    10: "\\n",
-    13: "\\r",
-    9: "\\t",
-    11: "\\v",
-    92: "\\\\",
-    34: '\\"',
-}
+_ESCAPE_LETTERS: Final = dict(zip('\a\b\f\n\r\t\v\\"', 'abfnrtv\\"', strict=True))
 
 
 def quoted(text: str | bytes) -> str:
@@ -26,8 +16,8 @@ def quoted(text: str | bytes) -> str:
 
 def _escaped(character: str) -> str:
     code = ord(character)
-    if code in _NAMED_ESCAPES:
-        return _NAMED_ESCAPES[code]
+    if character in _ESCAPE_LETTERS:
+        return "\\" + _ESCAPE_LETTERS[character]
     if 0xDC80 <= code <= 0xDCFF:  # surrogate escape of a non-UTF-8 byte
         return f"\\x{code - 0xDC00:02x}"
     if character.isprintable():

@@ -65,12 +65,10 @@ class UnaryCore(Protocol):
     """The part of `Core` that unary calls use."""
 
     @property
-    def endpoints(self) -> tuple[str, ...]:
-        """The endpoints that the client may connect to."""
+    def endpoints(self) -> tuple[str, ...]: ...
 
     @property
-    def current_endpoint(self) -> str:
-        """The endpoint in use."""
+    def current_endpoint(self) -> str: ...
 
     def resolve_timeout(self, timeout: Timeout) -> float | None:
         """A call's timeout in seconds, with the default applied."""
@@ -94,8 +92,7 @@ class OpenCall(Protocol):
     """A streaming call in flight; see `kvorum.wire.client.Call`."""
 
     @property
-    def address(self) -> str:
-        """The member's address."""
+    def address(self) -> str: ...
 
     @property
     def pending(self) -> deque[bytes]:
@@ -108,8 +105,7 @@ class OpenCall(Protocol):
         """The next message; None after the server has closed the call with OK. Raises RpcError for any other status,
         and TimeoutError if nothing has arrived by `until` (monotonic clock), up to a second late."""
 
-    def pop(self) -> bytes:
-        """Remove and return the first of `pending`."""
+    def pop(self) -> bytes: ...
 
     def clear_pending(self) -> None:
         """Mark all of `pending` as read."""
@@ -122,12 +118,10 @@ class StreamingCore(Protocol):
     """The part of `Core` that watches use."""
 
     @property
-    def timeout_s(self) -> float | None:
-        """The default timeout of a call."""
+    def timeout_s(self) -> float | None: ...
 
     @property
-    def token(self) -> str | None:
-        """The current authentication token."""
+    def token(self) -> str | None: ...
 
     async def call(self, method: Method[Q, R], request: Q) -> R:
         """Sends a unary request. Raises EtcdError."""
@@ -159,5 +153,4 @@ class StreamingCore(Protocol):
     async def sleep_with_jitter(self, seconds: float) -> None:
         """Sleep for 50 to 100 % of the time, so that the clients of a lost member do not reconnect together."""
 
-    def on_watch_closed(self) -> None:
-        """The watch was closed."""
+    def on_watch_closed(self) -> None: ...

@@ -67,7 +67,7 @@ class _RoutedUpstream(Upstream):
 
 
 class KeyspaceCore(Core):
-    """`settings.identity` is the user inside the keyspace. A second core acts as the operator."""
+    """`settings.credentials` are those of the user inside the keyspace. A second core acts as the operator."""
 
     def __init__(self, settings: Settings) -> None:
         super().__init__(settings)

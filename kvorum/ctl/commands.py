@@ -4,25 +4,19 @@ from typing import Final
 
 from kvorum.cli import completion
 from kvorum.cli.commands import Command
-from kvorum.cli.flags import DURATION, INT, STRINGS, Flag, number, switch, text
+from kvorum.cli.flags import INT, STRINGS, Flag, duration, number, switch, text
 from kvorum.ctl.operator_commands import KEYSPACE, MIGRATE, REPLICA
 
-_NS_PER_S: Final = 1_000_000_000
+ALL_FORMATS: Final = ("simple", "json", "fields", "table", "protobuf")
 
 GLOBAL_FLAGS: Final = (
     Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated gRPC endpoints of the cluster."),
-    text(
-        "write-out",
-        "Output format: simple, json, fields, table or protobuf.",
-        "simple",
-        short="w",
-        values=("simple", "json", "fields", "table", "protobuf"),
-    ),
+    text("write-out", "Output format: simple, json, fields, table or protobuf.", "simple", "w", ALL_FORMATS),
     switch("hex", "Print byte strings in hexadecimal."),
-    Flag("command-timeout", DURATION, 5 * _NS_PER_S, "Timeout for each request, including the time to connect."),
-    Flag("dial-timeout", DURATION, 2 * _NS_PER_S, "Timeout for authentication."),
-    Flag("keepalive-time", DURATION, 2 * _NS_PER_S, "Idle time before a keepalive ping is sent."),
-    Flag("keepalive-timeout", DURATION, 6 * _NS_PER_S, "Timeout for the response to a keepalive ping."),
+    duration("command-timeout", "Timeout for each request, including the time to connect.", 5),
+    duration("dial-timeout", "Timeout for authentication.", 2),
+    duration("keepalive-time", "Idle time before a keepalive ping is sent.", 2),
+    duration("keepalive-timeout", "Timeout for the response to a keepalive ping.", 6),
     Flag("max-request-bytes", INT, 0, "Maximum request size in bytes; 0 means 2 MiB."),
     Flag("max-recv-bytes", INT, 0, "Maximum response size in bytes; 0 means 2 GiB."),
     text("user", "User for authentication, as NAME or NAME:PASSWORD; prompts for a missing password."),
@@ -42,11 +36,13 @@ GLOBAL_FLAGS: Final = (
 )
 """Global flags. Each has environment variables, such as KVORUMCTL_ENDPOINTS and ETCDCTL_ENDPOINTS."""
 
-ALL_FORMATS: Final = ("simple", "json", "fields", "table", "protobuf")
 _TABLE_FORMATS: Final = ("simple", "json", "fields", "table")
 _KV_FORMATS: Final = ("simple", "json", "fields", "protobuf")
 _BASIC_FORMATS: Final = ("simple", "json", "protobuf")
 
+_CONSISTENCY: Final = text(
+    "consistency", "Read consistency: l (linearizable) or s (serializable).", "l", values=("l", "s")
+)
 _PREFIX: Final = switch("prefix", "Select all keys with the prefix KEY.")
 _FROM_KEY: Final = switch("from-key", "Select all keys greater than or equal to KEY.")
 
@@ -66,7 +62,7 @@ GET: Final = Command(
             "Sort target: CREATE, KEY, MODIFY, VALUE or VERSION.",
             values=("CREATE", "KEY", "MODIFY", "VALUE", "VERSION"),
         ),
-        text("consistency", "Read consistency: l (linearizable) or s (serializable).", "l", values=("l", "s")),
+        _CONSISTENCY,
         switch("keys-only", "Return only keys, without values."),
         switch("count-only", "Return only the number of keys (requires -w fields)."),
         switch("print-value-only", "Print only values (requires -w simple)."),
@@ -112,7 +108,7 @@ WATCH: Final = Command(
     "[KEY [END]] [-- PROGRAM ARGUMENT…]",
     (
         switch("interactive", "Read watch commands from standard input.", short="i"),
-        switch("prefix", "Select all keys with the prefix KEY."),
+        _PREFIX,
         number("rev", "Revision to start watching from; 0 means new events only."),
         switch("prev-kv", "Also print the previous key-value pair."),
         switch("progress-notify", "Print periodic progress notifications while there are no events."),
@@ -142,9 +138,6 @@ def _benchmark(name: str, help: str, *flags: Flag) -> Command:
     return Command(name, help, run, flags=(*_BENCHMARK_FLAGS, *flags), formats=("simple", "json", "table"))
 
 
-_CONSISTENCY: Final = text(
-    "consistency", "Read consistency: l (linearizable) or s (serializable).", "l", values=("l", "s")
-)
 _PEER_URLS: Final = text("peer-urls", "Comma-separated peer URLs of the member.")
 _MEMBER: Final = "kvorum.ctl.subcommands.members"
 _MAINTENANCE: Final = "kvorum.ctl.subcommands.maintenance"
@@ -274,7 +267,7 @@ ROOT: Final = Command(
             "alarm",
             "Manage NOSPACE and CORRUPT alarms.",
             Command("list", "List the active alarms.", f"{_MAINTENANCE}:alarms", formats=_KV_FORMATS),
-            Command("disarm", "Disarm all alarms.", f"{_MAINTENANCE}:disarm", formats=_KV_FORMATS),
+            Command("disarm", "Disarm all alarms.", f"{_MAINTENANCE}:alarms", formats=_KV_FORMATS),
         ),
         Command(
             "defrag",
@@ -392,7 +385,7 @@ ROOT: Final = Command(
             "downgrade",
             "Manage a cluster downgrade to the previous minor version.",
             *(
-                Command(name, help, f"{_MAINTENANCE}:downgrade_{name}", arguments, formats=_BASIC_FORMATS)
+                Command(name, help, f"{_MAINTENANCE}:downgrade", arguments, formats=_BASIC_FORMATS)
                 for name, help, arguments in (
                     ("validate", "Check whether the cluster can be downgraded to VERSION.", "VERSION"),
                     ("enable", "Start a downgrade: allow members of VERSION to join.", "VERSION"),
@@ -457,7 +450,7 @@ ROOT: Final = Command(
                 "range",
                 "Measure reads of random keys.",
                 number("limit", "Keys per read.", 1),
-                text("consistency", "Read consistency: l (linearizable) or s (serializable).", "l", values=("l", "s")),
+                _CONSISTENCY,
             ),
             _benchmark("txn", "Measure updates guarded by the key's revision, as Kubernetes sends them."),
             _benchmark(
@@ -473,7 +466,7 @@ ROOT: Final = Command(
             "kvorum.ctl.subcommands.top:top",
             "",
             (
-                Flag("interval", DURATION, 2 * _NS_PER_S, "Refresh interval."),
+                duration("interval", "Refresh interval.", 2),
                 number("count", "Number of refreshes; 0 means until Ctrl-C on a terminal, otherwise one."),
             ),
             long_help="`read ms` is the latency of a linearizable read, `fsync ms` that of a WAL sync.",

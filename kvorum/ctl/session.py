@@ -298,9 +298,8 @@ def to_command_error(error: EtcdError, exit_code: int = EXIT_FAILED) -> CommandF
         hint = f"{error.message}. Is the cluster running, and are --endpoints right? {tls_hint(error.message)}"
         return CommandFailed(TIMEOUT_TEXT, exit_code, hint.rstrip())
     text = error.message
-    if not text.startswith(("etcdserver: ", "kvorum: keyspace")) and not isinstance(
-        error, Unavailable
-    ):  # which names the cause
+    # The text of Unavailable names the cause.
+    if not text.startswith(("etcdserver: ", "kvorum: keyspace")) and not isinstance(error, Unavailable):
         text = _grpc_error(CODE_NAMES.get(error.code, str(error.code)), text)
     hint = "The write may have been applied: check before you retry." if error.maybe_applied else tls_hint(text)
     return CommandFailed(text, exit_code, hint)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
-from kvorum.cli.flags import STRING, Flag, ParsedFlags
+from kvorum.cli.flags import DURATION, Flag, ParsedFlags
 from kvorum.ctl.operator_commands import OTHER_CLUSTER
 
 PREFIXES: Final = ("KVORUMCTL_", "ETCDCTL_")
@@ -118,7 +118,7 @@ def format_flag_value(flag: Flag, value: object) -> str:
         return "true" if value else "false"
     if isinstance(value, tuple):
         return ",".join(value)
-    if flag.kind != STRING and flag.kind == "duration" and isinstance(value, int):
+    if flag.kind == DURATION and isinstance(value, int):
         from kvorum.durations import format_duration
 
         return format_duration(value)

@@ -54,7 +54,7 @@ class EtcdWal:
         self.commit = 0
         self.torn: TornWrite | None = None
         self._snapshots: list[int] = []
-        self._locations: list[_RecordLocation] = []  # of the entries from `_first_index` on
+        self._locations: list[_RecordLocation] = []  # of the entries from `first_index` on
         self._segments = _segments(directory)
         self._crc = 0
         for number, path in enumerate(self._segments):

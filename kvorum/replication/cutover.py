@@ -81,7 +81,7 @@ class Cutover:
         self._peers: list[str] = []
         self._is_promoted = False
         self._may_be_frozen = False
-        self.delay_s: float | None = None
+        self.pause_s: float | None = None
         """From the freeze to the promotion, if this run did both."""
 
     async def dry_run(self) -> CheckedPair:
@@ -295,14 +295,16 @@ class Cutover:
     async def _check_sealed(self, replica: Description) -> None:
         """The source may have been thawed by force since the seal. Only etcd may be unavailable: it must stop."""
         attempt = replica.entry.attempt
-        if attempt.source_id or await self._listening_endpoints(attempt):
+        if attempt.source_id or await listening_endpoints(self._connection, attempt.source_endpoints):
             try:
                 source = await source_of(self._connection, attempt)
                 if isinstance(source, EtcdSource):
                     self._peers = await source.peer_endpoints(attempt.source_endpoints)
                 current = await source.describe()
             except TransientError:
-                if len(await self._listening_endpoints(attempt)) == len(attempt.source_endpoints):
+                if len(await listening_endpoints(self._connection, attempt.source_endpoints)) == len(
+                    attempt.source_endpoints
+                ):
                     raise
             else:
                 if change := _describe_source_change(source, current, replica):
@@ -339,7 +341,7 @@ class Cutover:
         if self._source_change:
             await self._reject_seal(EtcdSource(self._connection), attempt, self._source_change)
         if self._frozen_at is not None:
-            self.delay_s = self._now() - self._frozen_at
+            self.pause_s = self._now() - self._frozen_at
         return promoted
 
     async def _stop_etcd(self, replica: Description) -> None:
@@ -372,9 +374,6 @@ class Cutover:
                 continue  # it is being stopped
             if is_source_of(current, attempt):
                 self._source_change = _describe_source_change(source, current, replica)
-
-    async def _listening_endpoints(self, attempt: Attempt) -> list[str]:
-        return await listening_endpoints(self._connection, attempt.source_endpoints)
 
     async def _retire(self, attempt: Attempt) -> None:
         source = OperatorClient(self._connection)

@@ -132,9 +132,8 @@ class EtcdSource:
         """HashKV, which scans the store and stalls that member's writes, so a follower computes it if possible."""
         call, member = self._connection.call, await self._follower_endpoint()
         reply = await call(api.HASH_KV, rpc.HashKVRequest(revision=revision), endpoint=member, timeout=None)
-        self._known_compact_revision = max(
-            self._known_compact_revision, reply.compact_revision
-        )  # a Range cannot detect 0 or 1
+        # A Range cannot detect 0 or 1.
+        self._known_compact_revision = max(self._known_compact_revision, reply.compact_revision)
         return reply
 
     async def _follower_endpoint(self) -> str | None:

@@ -57,8 +57,7 @@ class Connection(Protocol):
     """Calls to one cluster. All methods raise ReplicationError."""
 
     @property
-    def endpoints(self) -> tuple[str, ...]:
-        """The configured endpoints."""
+    def endpoints(self) -> tuple[str, ...]: ...
 
     async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
         """A unary call, which may be delivered more than once."""
@@ -75,14 +74,12 @@ class Connection(Protocol):
     async def snapshot_users(self) -> Users:
         """The users and roles in a new snapshot."""
 
-    async def metric(self, name: str, endpoint: str | None = None) -> float:
-        """The value of a member's metric."""
+    async def metric(self, name: str, endpoint: str | None = None) -> float: ...
 
     async def count_v2_nodes(self) -> int | None:
         """The visible keys and directories in the root of the v2 tree; None if the v2 API is disabled."""
 
-    async def is_listening(self, endpoint: str) -> bool:
-        """Whether the endpoint accepts connections."""
+    async def is_listening(self, endpoint: str) -> bool: ...
 
 
 class Host(NamedTuple):

@@ -88,9 +88,8 @@ class LeftoverChecker:
             return [Leftover("The quota or auto-compaction, which differ at the target: see `keyspace status`")]
         leftovers = await self._v2_leftovers(source)
         source_entries = await named_entries(self._source) if isinstance(source, OperatorClient) else []
-        if source_entries and all(
-            entry.id != replica.entry.id for entry in source_entries
-        ):  # otherwise both sides are one cluster
+        # If the source has the replica, both sides are one cluster.
+        if source_entries and all(entry.id != replica.entry.id for entry in source_entries):
             leftovers += stranded_keyspaces(source_entries, await named_entries(self._target))
         return leftovers
 

@@ -31,7 +31,7 @@ class Move:
         self._options = CutoverOptions(freeze_timeout_s, None, copies_settings=True, abort_command=abort_command)
         self._found_frozen = False
         """An earlier run has frozen the source, and no cutover of this run has taken that over."""
-        self.delay_s: float | None = None
+        self.pause_s: float | None = None
 
     async def run(self, *, keep_source: bool) -> Description:
         """Returns the active copy at the target."""
@@ -162,7 +162,7 @@ class Move:
         cutover = Cutover(source, target, self._host, self._options)
         self._found_frozen = False
         moved = await cutover.run()
-        self.delay_s = cutover.delay_s
+        self.pause_s = cutover.pause_s
         return moved
 
     async def _discard(self, origin: CatalogEntry, entry: CatalogEntry) -> None:

@@ -154,14 +154,9 @@ def _format_second(second: int) -> tuple[str, str]:
     return time.strftime("%Y-%m-%dT%H:%M:%S", local), zone
 
 
-def _json_default(value: object) -> object:
-    """Converts values that orjson cannot serialize to text: exceptions, URLs, ints beyond 64 bits."""
-    return str(value)
-
-
 def _fields_json(value: dict[str, object]) -> bytes:
     try:
-        return orjson.dumps(value, default=_json_default, option=orjson.OPT_NON_STR_KEYS)
+        return orjson.dumps(value, default=str, option=orjson.OPT_NON_STR_KEYS)
     except orjson.JSONEncodeError:  # a nested value is invalid UTF-8 or too large an int
         texts = {key: repr(item).encode("utf-8", "backslashreplace").decode() for key, item in value.items()}
         return orjson.dumps(texts)
@@ -185,15 +180,15 @@ def _console_line(level: Level, ts: str, caller: str, msg: str, fields: dict[str
 
 def _open_sink(output: str, rotation: Rotation | None) -> Sink:
     if output in (DEFAULT, STDERR):
-        return _file_sink(2)
+        return _OutputSink(2)
     if output == STDOUT:
-        return _file_sink(1)
+        return _OutputSink(1)
     if output == JOURNAL:
         return _journal_sink(_JOURNAL_SOCKET)
     if rotation is not None:
         file = RotatingFile(output, rotation)
         return lambda _level, line: file.write(line)
-    return _file_sink(os.open(output, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644))
+    return _OutputSink(os.open(output, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644))
 
 
 class _OutputSink:
@@ -209,10 +204,6 @@ class _OutputSink:
     def report_drops(self, encode_warning: Callable[[int], bytes]) -> None:
         frame = self._frame
         self._output.format_drop_warning = lambda count: frame(Level.WARN, encode_warning(count))
-
-
-def _file_sink(fd: int) -> Sink:
-    return _OutputSink(fd)
 
 
 def _drop_warning(encode: Callable[[Level, str, str, str, dict[str, object]], bytes], count: int) -> bytes:

@@ -49,7 +49,7 @@ class Source(NamedTuple):
 
 
 def migrate(source: Source, member: NewMember, resolve: Resolve, log: Logger) -> None:
-    """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, Damaged and OSError."""
+    """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, CorruptFile and OSError."""
     snap = _snap_directory(Path(source.data_dir))
     identity = member.bootstrap_identity(resolve)
     with ExitStack() as opened:

@@ -80,11 +80,8 @@ def hashkv(invocation: Invocation) -> None:
         locked(path, lock_timeout_s(invocation)) as descriptor,
         ProgressBar("reading", 2 * os.fstat(descriptor).st_size) as progress,
     ):
-        file, name, revision = (
-            BackupDatabase(descriptor, progress.advance),
-            invocation.flags["keyspace"],
-            invocation.flags["rev"],
-        )
+        file = BackupDatabase(descriptor, progress.advance)
+        name, revision = invocation.flags["keyspace"], invocation.flags["rev"]
         entries, keyspace_id = named_keyspaces(file), 0
         if "keyspace" in invocation.flags.changed:
             if not (keyspace_id := next((entry.id for entry in entries if entry.name == name), 0)):

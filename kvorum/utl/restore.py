@@ -24,7 +24,7 @@ class RestoreOptions(NamedTuple):
 
 
 def restore(path: str, member: NewMember, options: RestoreOptions, resolve: Resolve, log: Logger) -> None:
-    """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, Damaged and OSError."""
+    """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, CorruptFile and OSError."""
     identity = member.bootstrap_identity(resolve)
     replica_cluster = identity.cluster_id if options.replica else 0
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)

@@ -40,7 +40,7 @@ class Source(NamedTuple):
 
 
 def restore_store(source: Source, member: NewMember, bump_revision: int, resolve: Resolve, log: Logger) -> None:
-    """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, Damaged and OSError."""
+    """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, CorruptFile and OSError."""
     identity = member.bootstrap_identity(resolve)
     datadir.reject_etcd(str(source.path))
     is_data_dir = (source.path / "member").is_dir()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.cli.commands import CommandFailed, Invocation
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import ROWS_END, Cursor
@@ -21,9 +21,7 @@ from kvorum.utl.stopped_member import lock_stopped_member, read_store
 
 
 def verify(invocation: Invocation) -> None:
-    if len(invocation.flags.arguments) != 1:
-        raise CommandFailed("verify requires exactly one argument", EXIT_BAD_ARGUMENTS)
-    data_dir = invocation.flags.arguments[0]
+    (data_dir,) = invocation.require_arguments(1, "verify requires exactly one argument")
     with file_errors("open"), lock_stopped_member(Path(data_dir, "member"), lock_timeout_s(invocation)):
         datadir.reject_etcd(data_dir)
         if not Path(data_dir, "member").is_dir():

@@ -48,6 +48,10 @@ PIECEWISE_BYTES: Final = 2 << 20
 the consumer for a `grpc.ChunkReader`."""
 
 
+def ignore(*_: object) -> None:
+    """A callback whose event needs no action."""
+
+
 class ClientCall(Stream):
     """A call, before and after it has a connection and a stream id."""
 

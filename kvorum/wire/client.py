@@ -20,11 +20,12 @@ import ssl
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from functools import partial
 
 from kvorum import __version__
 from kvorum.errors import Code
 from kvorum.wire import grpc
-from kvorum.wire.calls import CANCELLED_TEXT, CallHandler, ClientCall, ClientStream, UnaryClientCall, UnaryDone
+from kvorum.wire.calls import CANCELLED_TEXT, CallHandler, ClientCall, ClientStream, Fields, UnaryClientCall, UnaryDone
 from kvorum.wire.calls import RpcError as RpcError
 from kvorum.wire.client_connection import DEADLINE_TEXT, ClientConnection
 from kvorum.wire.client_protocol import ClientProtocol
@@ -37,6 +38,11 @@ _CLOSE_TIMEOUT_S = 1.0  # for the server to read the final frames
 _READ_AHEAD_BYTES = 256 * 1024
 
 MetadataInput = Mapping[str, str | bytes | Iterable[str | bytes]]
+
+
+def encode_metadata(metadata: MetadataInput | None) -> Fields:
+    """Encodes metadata once for many calls. Raises ValueError for metadata that HTTP/2 cannot carry."""
+    return tuple(grpc.encode_metadata(metadata)) if metadata else ()
 
 
 class Channel:
@@ -103,7 +109,7 @@ class Channel:
         metadata."""
         now = time.monotonic()
         call = UnaryClientCall(
-            path, self._encode_metadata(metadata), None if timeout_s is None else now + timeout_s, message, done
+            path, encode_metadata(metadata), None if timeout_s is None else now + timeout_s, message, done
         )
         self.launch(call, now)
         return call
@@ -120,9 +126,7 @@ class Channel:
         timeout_s: float | None = None,
     ) -> ClientStream:
         now = time.monotonic()
-        call = ClientStream(
-            path, self._encode_metadata(metadata), None if timeout_s is None else now + timeout_s, handler
-        )
+        call = ClientStream(path, encode_metadata(metadata), None if timeout_s is None else now + timeout_s, handler)
         self.launch(call, now)
         return call
 
@@ -205,10 +209,6 @@ class Channel:
                 timer.cancel()
 
     # Internals.
-
-    @staticmethod
-    def _encode_metadata(metadata: MetadataInput | None) -> tuple[tuple[bytes, bytes], ...]:
-        return tuple(grpc.encode_metadata(metadata)) if metadata else ()
 
     def _fail_call(self, call: ClientCall, code: int, text: str) -> None:
         """Fails a call locally, in any state."""
@@ -316,7 +316,7 @@ class Channel:
             path = self.address.removeprefix("unix:")
             name = (self._server_name or "localhost") if self._tls is not None else None
             _, protocol = await self._loop.create_unix_connection(
-                self._new_protocol, path, ssl=self._tls, server_hostname=name
+                partial(ClientProtocol, self), path, ssl=self._tls, server_hostname=name
             )
             return protocol
         host, _, port = self.address.rpartition(":")
@@ -328,7 +328,7 @@ class Channel:
         for ip, port_number in await self._resolve(host, int(port or 0)):
             try:
                 _, protocol = await self._loop.create_connection(
-                    self._new_protocol,
+                    partial(ClientProtocol, self),
                     ip,
                     port_number,
                     ssl=self._tls,
@@ -357,9 +357,6 @@ class Channel:
         delay_s = min(limits.backoff_first_s * 2**self._failures, limits.backoff_max_s)
         self._failures = min(self._failures + 1, 30)
         self._reconnect_at = self._loop.time() + delay_s * random.uniform(0.8, 1.2)
-
-    def _new_protocol(self) -> ClientProtocol:
-        return ClientProtocol(self)
 
     # For the protocol.
 

@@ -365,8 +365,7 @@ class ClientConnection(Connection):
             text = f'grpc: Decompressor is not installed for grpc-encoding "{head.unknown_encoding}"'
             self.abort_call(call, Code.UNIMPLEMENTED, text)
 
-    def _on_data(self, stream: ClientCall, data: bytes, start: int, end: int, end_stream: bool) -> None:
-        call: ClientCall = stream
+    def _on_data(self, call: ClientCall, data: bytes, start: int, end: int, end_stream: bool) -> None:
         head = call.head
         if head is None:
             self._reset_for_stream_error(call.id, ErrorCode.PROTOCOL_ERROR)

@@ -46,11 +46,9 @@ class Exchange(Protocol):
     def stream_body(self, on_chunk: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
         """Calls `on_chunk` for each part of the body, then `on_end`, even if the body is empty."""
 
-    def pause_reading(self) -> None:
-        """Pauses delivery of the body until `resume_reading`."""
+    def pause_reading(self) -> None: ...
 
-    def resume_reading(self) -> None:
-        """Resumes delivery of the body."""
+    def resume_reading(self) -> None: ...
 
     def respond(self, status: int, headers: Fields, body: bytes) -> None:
         """Sends a complete response with its length; a HEAD request gets no body."""

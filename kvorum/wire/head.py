@@ -31,16 +31,13 @@ NOT_GRPC: Final = 415
 _UPPER: Final = frozenset(range(0x41, 0x5B))
 
 
-class Rejection:
+class Rejection(NamedTuple):
     """The trailers-only response to a request that never reaches a handler."""
 
-    __slots__ = ("code", "fields", "http_status", "text")
-
-    def __init__(self, code: int, text: str, http_status: int = 200, fields: tuple[hpack.Field, ...] = ()) -> None:
-        self.code = code
-        self.text = text
-        self.http_status = http_status
-        self.fields = fields
+    code: int
+    text: str
+    http_status: int = 200
+    fields: tuple[hpack.Field, ...] = ()
 
 
 class HttpRequest(NamedTuple):

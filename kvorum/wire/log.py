@@ -6,8 +6,6 @@ from typing import Protocol
 class Log(Protocol):
     """A server's `Logger`, or an adapter to a program's logging."""
 
-    def info(self, msg: str, **fields: object) -> None:
-        """Logs a state change."""
+    def info(self, msg: str, **fields: object) -> None: ...
 
-    def warn(self, msg: str, **fields: object) -> None:
-        """Logs a problem."""
+    def warn(self, msg: str, **fields: object) -> None: ...

@@ -166,11 +166,8 @@ class ReplyBudget:
                     recent[key[0]] += size_bytes
             else:
                 del self._unsent[key]
-        self._total_load, self._recent_load, self._ceiling_load = (
-            _Load(sizes),
-            _Load(recent),
-            _Load(weighted, CEILING_FACTOR),
-        )
+        self._total_load, self._recent_load = _Load(sizes), _Load(recent)
+        self._ceiling_load = _Load(weighted, CEILING_FACTOR)
 
     def _take_next(self) -> tuple[Hashable, Start] | None:
         self._measure()

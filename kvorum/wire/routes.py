@@ -33,8 +33,7 @@ class CancelReason(Enum):
 class StreamHandler(Protocol):
     """The synchronous callbacks of a streaming method."""
 
-    def on_message(self, message: bytes) -> None:
-        """Receives the client's next message."""
+    def on_message(self, message: bytes) -> None: ...
 
     def on_half_close(self) -> None:
         """The client has sent its last message."""
@@ -52,22 +51,17 @@ class ReplyStream(Protocol):
     @property
     def writable(self) -> bool:
         """False when enough is buffered; then `on_writable` is called later."""
-        ...
 
-    def send(self, message: bytes, /) -> None:
-        """Sends one message."""
+    def send(self, message: bytes, /) -> None: ...
 
     def send_framed(self, framed: bytes, messages: int, /) -> None:
         """Sends concatenated length-prefixed messages."""
 
-    def end(self, code: int, text: str, /) -> None:
-        """Ends the stream."""
+    def end(self, code: int, text: str, /) -> None: ...
 
-    def pause_reading(self) -> None:
-        """Pauses `on_message`."""
+    def pause_reading(self) -> None: ...
 
-    def resume_reading(self) -> None:
-        """Resumes `on_message`."""
+    def resume_reading(self) -> None: ...
 
 
 UnaryHandler = Callable[["ServerConnection", int, Head, bytes], None]

@@ -401,11 +401,9 @@ class GrpcProtocol(asyncio.Protocol):
                 self._server.on_violation(self.connection.peer, violation.text)
             self.connection.descriptor = -1
             self.connection.on_connection_lost("connection closed")
-            if (
-                self._transport.can_write_eof() and not self.connection.is_idle_since_goaway
-            ):  # else there is nothing to lose
+            if self._transport.can_write_eof() and not self.connection.is_idle_since_goaway:
                 self._transport.write_eof()
-            else:
+            else:  # there is nothing to lose
                 self._transport.close()
 
 

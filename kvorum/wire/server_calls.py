@@ -138,10 +138,6 @@ class ServerStream(Stream):
     # For the handler.
 
     @property
-    def stream_id(self) -> int:
-        return self.id
-
-    @property
     def peer_common_name(self) -> str | None:
         return self.connection.peer_common_name
 

@@ -86,7 +86,7 @@ class ServerConnection(KeepaliveConnection):
         self.descriptor = -1
         """The socket's descriptor, for direct writes; -1 with TLS or while the transport has buffered data."""
         self.direct_write_flush_count = 0
-        """The `turn` of the last direct write."""
+        """The server's `flush_count` at the last direct write."""
         self.max_streams = min(shared.limits.max_concurrent_streams, shared.limits.streams_hard_limit)
         # The server's blocks never use the dynamic table. The first one sets its size to 0, which is valid under any
         # limit that the peer sets later (RFC 7541, section 4.2), so the constant blocks stay correct.

@@ -18,7 +18,7 @@ from kvorum.client.transport.endpoints import Endpoint
 from kvorum.errors import Code
 from kvorum.net.tcp_keepalive import enable_keepalive
 from kvorum.runtime.platforms import SOCKETS_ARE_FILES, WAIT_SLICE_S, readable_check, unix_family, wait_readable
-from kvorum.wire.calls import NO_MESSAGE_TEXT, UnaryClientCall
+from kvorum.wire.calls import NO_MESSAGE_TEXT, UnaryClientCall, ignore
 from kvorum.wire.client_connection import ClientConnection
 from kvorum.wire.limits import ClientLimits
 
@@ -97,12 +97,12 @@ class BlockingConnection:
                     raise ConnectionError("the server does not offer HTTP/2")
             self.connection = ClientConnection(
                 limits,
-                _ignore_wake,
+                ignore,  # output is flushed before every wait
                 self.used_at,
                 authority="localhost" if _is_unix(endpoint) else endpoint.address,
                 scheme="http" if tls is None else "https",
                 user_agent=f"kvorum/{__version__}",
-                on_ready=_ignore_ready,
+                on_ready=ignore,
                 on_unprocessed=self._on_unprocessed,
             )
             self._socket.settimeout(None)
@@ -242,7 +242,7 @@ class ConnectionPool:
         self._reconnect_at = 0.0
         self._new_endpoints: Sequence[Endpoint] = ()
         self._pools_by_endpoint: dict[Endpoint, ConnectionPool] = {}
-        self.on_unresponsive: Callable[[str], object] = _ignore_unresponsive
+        self.on_unresponsive: Callable[[str], object] = ignore
         """Called with the address of an unresponsive member."""
 
     def pool_for(self, endpoint: Endpoint) -> ConnectionPool | None:
@@ -339,7 +339,7 @@ class ConnectionPool:
                 self._fail_over()
                 return None
         address = connection.endpoint.address
-        call = _BlockingCall(path, fields, None if timeout_s is None else now + timeout_s, message, _ignore_result)
+        call = _BlockingCall(path, fields, None if timeout_s is None else now + timeout_s, message, ignore)
         try:
             connection.run_call(call, UNRESPONSIVE_AFTER_S if can_fail_over else None, idempotent=idempotent)
         except OSError as error:
@@ -403,19 +403,3 @@ def _closed_on_error(sock: socket.socket) -> Iterator[None]:
     except BaseException:
         sock.close()
         raise
-
-
-def _ignore_wake(_connection: object) -> None:
-    """Not needed: output is flushed before every wait."""
-
-
-def _ignore_unresponsive(_address: str) -> None:
-    """The default: no listener."""
-
-
-def _ignore_result(_code: int, _text: str, _message: bytes) -> None:
-    """The waiter reads the result from the call."""
-
-
-def _ignore_ready() -> None:
-    """The constructor polls for readiness instead."""

@@ -36,8 +36,7 @@ class Loop(Protocol):
     """The client's event loop."""
 
     @property
-    def in_loop_thread(self) -> bool:
-        """Whether the caller runs in the loop's thread."""
+    def in_loop_thread(self) -> bool: ...
 
 
 class FastPathCore:

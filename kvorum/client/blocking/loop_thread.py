@@ -28,8 +28,7 @@ class CoroutineRunner(Protocol):
     def run(self, coroutine: Coroutine[Any, Any, T], /) -> T:
         """Run the coroutine and return its result."""
 
-    def iterate(self, items: AsyncIterator[T], /) -> Iterator[T]:
-        """Iterate over an asynchronous iterator."""
+    def iterate(self, items: AsyncIterator[T], /) -> Iterator[T]: ...
 
 
 class _Job(Generic[T]):

@@ -22,8 +22,7 @@ class WatchRunner(Protocol):
     def closed(self) -> bool:
         """Whether the client is closed."""
 
-    def run(self, coroutine: Coroutine[Any, Any, T], /) -> T:
-        """Run the coroutine and return its result."""
+    def run(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
 
 
 class Watch:

@@ -54,9 +54,9 @@ class LeasingKeys:
     def end(self) -> bytes:
         return end_of_prefix(self.start)
 
-    def leasing_key_of(self, key_of: bytes) -> bytes:
+    def leasing_key_of(self, key: bytes) -> bytes:
         """The leasing key of a key. Both include the namespace."""
-        return self.start + key_of[len(self.namespace) :]
+        return self.start + key[len(self.namespace) :]
 
     def key_of(self, leasing_key: bytes) -> bytes:
         return self.namespace + leasing_key[len(self.start) :]
@@ -66,9 +66,9 @@ class LeasingKeys:
             return self.leasing_key_of(start), self.end
         return self.leasing_key_of(start), self.leasing_key_of(end)
 
-    def is_leasing_key(self, key_of: bytes) -> bool:
+    def is_leasing_key(self, key: bytes) -> bool:
         """Whether a key is itself a leasing key, which cannot be leased."""
-        return key_of.startswith(self.start)
+        return key.startswith(self.start)
 
 
 def parse_single_key_range(request: bytes) -> bytes | None:

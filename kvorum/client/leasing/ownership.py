@@ -51,7 +51,7 @@ class Ownership:
         self._acquiring: set[bytes] = set()
         # key -> (revision, until when it is not acquired), the earliest first
         self._releases: OrderedDict[bytes, tuple[int, float]] = OrderedDict()
-        self._evicted_release_revision = 0
+        self._evicted_revision = 0
         self._range_writes = 0
         self.lease = 0
         """The session's lease; 0: none, and nothing may be owned."""
@@ -95,14 +95,14 @@ class Ownership:
         was evicted for it, if any, with its leasing key's revision."""
         self._acquiring.discard(key)
         release = self._releases.get(key)
-        create_revision_of = header.revision
+        revision = header.revision
         if (
             lease != self.lease
-            or create_revision_of <= self._evicted_release_revision
-            or (release is not None and create_revision_of <= release[0])
+            or revision <= self._evicted_revision
+            or (release is not None and revision <= release[0])
         ):
             return None  # released before the response arrived
-        self._owned[key] = OwnedKey(create_revision_of, create_revision_of, encode_range_response(header, kv))
+        self._owned[key] = OwnedKey(revision, revision, encode_range_response(header, kv))
         if len(self._owned) <= MAX_OWNED:
             return None
         oldest, owned = self._owned.popitem(last=False)
@@ -125,23 +125,23 @@ class Ownership:
 
     def end_write(self, keys: Iterable[tuple[bytes, int]]) -> None:
         """Those writes have completed. Each key has the revision that its leasing key had at the start."""
-        for key, create_revision_of in keys:
+        for key, revision in keys:
             owned = self._owned.get(key)
-            if owned is not None and owned.revision == create_revision_of:
+            if owned is not None and owned.revision == revision:
                 owned.writes_in_flight -= 1
 
-    def cache_write(self, key: bytes, create_revision_of: int, header: ResponseHeader, kv: KeyValue | None) -> None:
+    def cache_write(self, key: bytes, revision: int, header: ResponseHeader, kv: KeyValue | None) -> None:
         """Cache the result of a write. The leasing key must not have changed since the write started."""
         owned = self._owned.get(key)
-        if owned is not None and owned.revision == create_revision_of and header.revision > owned.value_revision:
+        if owned is not None and owned.revision == revision and header.revision > owned.value_revision:
             owned.value_revision = header.revision
             owned.reply = encode_range_response(header, kv)
 
-    def begin_range_write(self, start: bytes, release: bytes) -> list[tuple[bytes, int]]:
+    def begin_range_write(self, start: bytes, end: bytes) -> list[tuple[bytes, int]]:
         """A range write is being sent, and blocks acquisitions. Returns the keys that it releases, with the revisions
         of their leasing keys, which the caller must delete."""
         self._range_writes += 1
-        released = [(key, owned.revision) for key, owned in self._owned.items() if covers(start, release, key)]
+        released = [(key, owned.revision) for key, owned in self._owned.items() if covers(start, end, key)]
         for key, _ in released:
             del self._owned[key]
         return released
@@ -151,25 +151,23 @@ class Ownership:
 
     # Releases.
 
-    def release(self, key: bytes, create_revision_of: int, blocked_until: float = 0.0) -> bool:
+    def release(self, key: bytes, revision: int, blocked_until: float = 0.0) -> bool:
         """Releases the key if it was acquired before `revision`, and blocks acquiring it until `blocked_until`. Returns
         whether it was owned."""
         owned = self._owned.get(key)
-        was_owned = owned is not None and owned.revision < create_revision_of
+        was_owned = owned is not None and owned.revision < revision
         if was_owned:
             del self._owned[key]
         previous = self._releases.pop(key, (0, 0.0))
-        self._releases[key] = (max(previous[0], create_revision_of), max(previous[1], blocked_until))
+        self._releases[key] = (max(previous[0], revision), max(previous[1], blocked_until))
         if len(self._releases) > MAX_RELEASE_RECORDS:
-            self._evicted_release_revision = max(
-                self._evicted_release_revision, self._releases.popitem(last=False)[1][0]
-            )
+            self._evicted_revision = max(self._evicted_revision, self._releases.popitem(last=False)[1][0])
         return was_owned
 
-    def released_after(self, key: bytes, create_revision_of: int) -> bool:
+    def released_after(self, key: bytes, revision: int) -> bool:
         """Whether the leasing key is known to have been released after this revision."""
         release = self._releases.get(key)
-        return release is not None and release[0] > create_revision_of
+        return release is not None and release[0] > revision
 
     def release_all(self) -> None:
         self._owned.clear()

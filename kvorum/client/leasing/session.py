@@ -30,7 +30,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.timers import CallLater, Timer
 from kvorum.wire import grpc
-from kvorum.wire.calls import ClientStream, UnaryDone
+from kvorum.wire.calls import ClientStream, UnaryDone, ignore
 from kvorum.wire.log import Log
 
 TTL_S: Final = 15
@@ -176,7 +176,7 @@ class LeasingSession:
         self._logger.info("leasing session lost", reason=reason)
         lease = self._end_session()
         if lease:
-            self._revoke(lease, _ignore_result, CALL_TIMEOUT_S)
+            self._revoke(lease, ignore, CALL_TIMEOUT_S)
         backoff_s, self._backoff_s = self._backoff_s, BACKOFF.after(self._backoff_s)
         if not self._stopped:
             self._timer = self._call_later(max(backoff_s, BACKOFF.first_s), self.start)
@@ -200,10 +200,6 @@ class LeasingSession:
         """If the revoke fails, the lease expires."""
         self._upstream.call(LEASE_REVOKE, LeaseRevokeRequest(ID=lease).SerializeToString(), done, (), timeout_s)
         self._upstream.flush()
-
-
-def _ignore_result(_code: int, _text: str, _reply: bytes) -> None:
-    """The outcome changes nothing."""
 
 
 class _StreamHandler:

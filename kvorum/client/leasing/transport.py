@@ -27,7 +27,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvorum.timers import CallLater, Timer
-from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
+from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone, ignore
 from kvorum.wire.log import Log
 
 REVOKE_RETRY_S: Final = 1.0
@@ -213,7 +213,7 @@ class _GuardedWrite:
         timeout_s: float | None,
     ) -> None:
         self._transport = transport
-        self._parse_write = operation
+        self._operation = operation
         self._keys = keys
         self._ranges = ranges
         self._done = done
@@ -234,7 +234,7 @@ class _GuardedWrite:
         owned = [(key, revision) for key, revision in guarded if revision]
         ownership.begin_write([key for key, _ in owned])
         request = guards.guarded_txn(
-            self._parse_write, guarded, self._ranges, transport.leasing, [key for key, _ in owned]
+            self._operation, guarded, self._ranges, transport.leasing, [key for key, _ in owned]
         )
         timeout_s = max(0.0, self._deadline_at - transport.now())
         done = parsing_callback(TxnResponse, partial(self._on_response, owned))
@@ -303,7 +303,7 @@ class _GuardedWrite:
                 own_keys.append((key, kv.create_revision))
             else:
                 request = guards.revoke_txn(kv.key, kv.create_revision).SerializeToString()
-                transport.upstream.call(TXN, request, _ignore_result, self._fields)
+                transport.upstream.call(TXN, request, ignore, self._fields)  # the timer retries
         if own_keys:
             transport.release(own_keys)
         delay_s = min(REVOKE_RETRY_S, max(0.0, self._deadline_at - transport.now())) if self._pending else 0.0
@@ -331,10 +331,6 @@ class _GuardedWrite:
             self._done(*errors.TIMEOUT, b"")
         else:
             self.attempt()
-
-
-def _ignore_result(_code: int, _text: str, _reply: bytes) -> None:
-    """The writer retries on a timer."""
 
 
 def _parse_write(path: str, message: bytes) -> RequestOp | None:

@@ -13,10 +13,10 @@ from kvorum.client.leases import AsyncLease
 from kvorum.client.operations import Delete, Get, Put, Txn, missing
 from kvorum.client.recipes.driver import first_event
 from kvorum.client.recipes.protocol import NextEvent
+from kvorum.client.requests import key_range_of, range_request
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
-from kvorum.ranges import end_of_prefix
 
 
 class AsyncBarrier:
@@ -135,12 +135,7 @@ class AsyncDoubleBarrier:
 
 
 def _range_oldest_first(prefix: bytes) -> rpc.RangeRequest:
-    return rpc.RangeRequest(
-        key=prefix,
-        range_end=end_of_prefix(prefix),
-        sort_target=rpc.RangeRequest.CREATE,
-        sort_order=rpc.RangeRequest.ASCEND,
-    )
+    return range_request(key_range_of(prefix=prefix), sort="created")
 
 
 async def _wait_for_delete(core: Core, key: bytes, revision: int) -> None:

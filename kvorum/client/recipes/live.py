@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from contextlib import suppress
 from types import TracebackType
-from typing import Final, Self
+from typing import Self
 
-from kvorum.client import api, values
+from kvorum.client import values
+from kvorum.client.calls.kv import iter_pages
 from kvorum.client.core import Core
 from kvorum.client.exceptions import Closed, Compacted, EtcdError, FutureRevision, Timeout, Unavailable
 from kvorum.client.requests import key_range_of
@@ -19,8 +20,6 @@ from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import Code
 from kvorum.pb import mvcc_pb2 as mvcc
 from kvorum.pb import rpc_pb2 as rpc
-
-PAGE_KEYS: Final = 1000
 
 
 class AsyncLive(Mapping[Text, KeyValue]):
@@ -109,18 +108,9 @@ class AsyncLive(Mapping[Text, KeyValue]):
     async def _load(self) -> AsyncWatchReplies:
         """List all keys at one revision, and return the watch that follows it."""
         items: dict[bytes, KeyValue] = {}
-        range_start, range_end = self._range
-        revision = 0
-        while True:
-            reply = await self._core.call(
-                api.RANGE, rpc.RangeRequest(key=range_start, range_end=range_end, limit=PAGE_KEYS, revision=revision)
-            )
-            revision = revision or reply.header.revision
-            for message in reply.kvs:
-                items[message.key] = values.key_value_from_proto(message)
-            if not reply.more:
-                break
-            range_start = reply.kvs[-1].key + b"\0"
+        async for page in iter_pages(self._core, self._range):
+            items.update((item.key, item) for item in page.items)
+        revision = page.revision
         self._items = items
         if revision <= self.revision:
             self._reloads += 1

@@ -28,7 +28,6 @@ from kvorum.client.recipes.protocol import NextEvent, QueueEntry, Steps
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.errors import ApiError
 from kvorum.pb import rpc_pb2 as rpc
-from kvorum.ranges import end_of_prefix
 
 
 class AsyncHold:
@@ -210,14 +209,7 @@ def campaign(core: Core, new_lease: Callable[[], AsyncLease], name: Text, value:
 
 
 async def leader(core: Core, name: Text, timeout: Timeout = ...) -> KeyValue | None:
-    prefix = to_bytes(name) + b"/"
-    request = rpc.RangeRequest(
-        key=prefix,
-        range_end=end_of_prefix(prefix),
-        sort_target=rpc.RangeRequest.CREATE,
-        sort_order=rpc.RangeRequest.ASCEND,
-        limit=1,
-    )
+    request = protocol.range_oldest(to_bytes(name) + b"/")
     reply = await core.call(api.RANGE, request, timeout=timeout)
     return values.key_value_from_proto(reply.kvs[0]) if reply.kvs else None
 

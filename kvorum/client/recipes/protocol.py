@@ -206,7 +206,7 @@ def resign(leader: LeaderKey | None) -> Recipe:
 
 def leader_of(name: bytes) -> Recipe:
     """Delivers a LeaderResponse (LE16)."""
-    reply = yield _range_oldest(name + b"/")
+    reply = yield range_oldest(name + b"/")
     if not reply.kvs:
         raise ApiError(NO_LEADER)
     yield Notify(LeaderResponse(header=reply.header, kv=reply.kvs[0]))
@@ -216,7 +216,7 @@ def observe(name: bytes) -> Recipe:
     """Delivers the current leader, then each new leader or value. Short-lived leaders may be skipped (LE20)."""
     prefix = name + b"/"
     while True:
-        reply = yield _range_oldest(prefix)
+        reply = yield range_oldest(prefix)
         header = reply.header
         if reply.kvs:
             leader = reply.kvs[0]
@@ -251,7 +251,7 @@ def _enqueue(name: bytes, lease: int, value: bytes) -> Steps[QueueEntry]:
     lease = yield from _ensure_lease(lease)
     prefix = name + b"/"
     key = prefix + b"%x" % lease
-    oldest = RequestOp(request_range=_range_oldest(prefix))
+    oldest = RequestOp(request_range=range_oldest(prefix))
     reply = yield TxnRequest(
         compare=[Compare(key=key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=0)],
         success=[RequestOp(request_put=PutRequest(key=key, value=value, lease=lease)), oldest],
@@ -311,7 +311,7 @@ def _dequeue(entry: QueueEntry) -> Recipe:
         yield _if_created_at(entry.key, entry.revision, _delete_op(entry.key))
 
 
-def _range_oldest(prefix: bytes) -> RangeRequest:
+def range_oldest(prefix: bytes) -> RangeRequest:
     return RangeRequest(
         key=prefix,
         range_end=end_of_prefix(prefix),

@@ -10,6 +10,7 @@ from kvorum.client.interfaces import Deadline, Timeout
 from kvorum.client.operations import Delete, Key, Put, Txn, missing
 from kvorum.client.recipes.driver import first_event
 from kvorum.client.recipes.protocol import NextEvent
+from kvorum.client.requests import Sort, key_range_of, range_request
 from kvorum.client.values import Text, to_bytes
 from kvorum.pb import mvcc_pb2 as mvcc
 from kvorum.pb import rpc_pb2 as rpc
@@ -21,7 +22,7 @@ HIGHEST_PRIORITY = 65535
 class AsyncQueue:
     """A FIFO queue. Each item goes to one consumer, and is deleted when it is taken."""
 
-    _sort_target = rpc.RangeRequest.MOD
+    _sort: Sort = "modified"
 
     def __init__(self, core: Core, name: Text) -> None:
         self._core = core
@@ -65,13 +66,7 @@ class AsyncQueue:
 
     async def _try_take(self, deadline: Deadline) -> tuple[bytes | None, int]:
         """The item, or the revision at which the queue was empty; neither if another consumer was faster."""
-        first = rpc.RangeRequest(
-            key=self._prefix,
-            range_end=end_of_prefix(self._prefix),
-            sort_target=self._sort_target,
-            sort_order=rpc.RangeRequest.ASCEND,
-            limit=1,
-        )
+        first = range_request(key_range_of(prefix=self._prefix), sort=self._sort, limit=1)
         reply = await self._core.call(api.RANGE, first, timeout=deadline.remaining_s)
         if not reply.kvs:
             return None, reply.header.revision
@@ -84,7 +79,7 @@ class AsyncQueue:
 class AsyncPriorityQueue(AsyncQueue):
     """A queue that yields the lowest priority number first, and is FIFO within one priority."""
 
-    _sort_target = rpc.RangeRequest.KEY
+    _sort = "key"
 
     async def put(self, item: Text, priority: int = 0, *, timeout: Timeout = ...) -> None:
         """Add an item."""
@@ -92,14 +87,7 @@ class AsyncPriorityQueue(AsyncQueue):
             raise ValueError(f"priorities are from 0 to {HIGHEST_PRIORITY}")
         group = self._prefix + b"%05d" % priority
         counter = b"__" + group
-        last = rpc.RangeRequest(
-            key=group + b"/",
-            range_end=end_of_prefix(group + b"/"),
-            sort_target=rpc.RangeRequest.KEY,
-            sort_order=rpc.RangeRequest.DESCEND,
-            limit=1,
-            keys_only=True,
-        )
+        last = range_request(key_range_of(prefix=group + b"/"), descending=True, limit=1, keys_only=True)
         deadline = Deadline(self._core.resolve_timeout(timeout))
         while True:
             reply = await self._core.call(api.RANGE, last, timeout=deadline.remaining_s)

@@ -15,7 +15,7 @@ from kvorum.urls import split_host_port
 class Health(Enum):
     UNKNOWN = "unknown"
     UP = "up"
-    UNHEALTHY = "sick"
+    UNHEALTHY = "unhealthy"
     """It can be reached, but does not serve: it has no leader, or is too slow."""
     DOWN = "down"
 

@@ -29,8 +29,7 @@ class UnaryTransport(Protocol):
 class Stream(Protocol):
     """The minimal interface of a client stream."""
 
-    def send(self, message: bytes, /) -> None:
-        """Sends one message."""
+    def send(self, message: bytes, /) -> None: ...
 
     def cancel(self) -> None:
         """Cancels the stream; its handler gets CANCELLED."""

@@ -22,8 +22,9 @@ from kvorum.client.transport.standby import ActiveClusterSearch, HoldableCall
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
 from kvorum.methods import IDEMPOTENT as IDEMPOTENT
 from kvorum.wire import grpc
-from kvorum.wire.calls import NO_MESSAGE_TEXT, CallHandler, ClientStream, Fields, UnaryDone
-from kvorum.wire.client import Channel, MetadataInput
+from kvorum.wire.calls import NO_MESSAGE_TEXT, CallHandler, ClientStream, Fields, UnaryDone, ignore
+from kvorum.wire.client import Channel
+from kvorum.wire.client import encode_metadata as encode_metadata
 from kvorum.wire.limits import ClientLimits
 from kvorum.wire.log import Log
 
@@ -221,7 +222,7 @@ class Upstream:
         endpoint: Endpoint | None = None,
     ) -> AwaitableCall:
         """The same for a coroutine, which must await it at once. Times are from `now`."""
-        pending_call = AwaitableCall(path, metadata, deadline_at, message, _ignore_result)
+        pending_call = AwaitableCall(path, metadata, deadline_at, message, ignore)
         self._launch(pending_call, endpoint, now)
         return pending_call
 
@@ -365,6 +366,7 @@ class Upstream:
         return True
 
     def on_rejection(self, endpoint: Endpoint) -> None:
+        """The endpoint has rejected a stream, because it is not active."""
         self.search.on_rejection(endpoint)
 
     def _is_idempotent(self, path: str) -> bool:
@@ -421,12 +423,3 @@ class Upstream:
         task = self.loop.create_task(channel.close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
-
-
-def encode_metadata(metadata: MetadataInput | None) -> Fields:
-    """Encodes metadata once for many calls. Raises ValueError for metadata that HTTP/2 cannot carry."""
-    return tuple(grpc.encode_metadata(metadata)) if metadata else ()
-
-
-def _ignore_result(_code: int, _text: str, _message: bytes) -> None:
-    """The waiter reads the result from the call."""

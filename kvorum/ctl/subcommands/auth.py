@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
@@ -10,7 +9,7 @@ from kvorum.cli.quoting import quoted
 from kvorum.ctl.session import Session, argument_bytes
 from kvorum.ctl.text.printers import fields_header, format_bool
 from kvorum.ctl.text.stdin import prompt_password, read_line
-from kvorum.errors import USER_EMPTY
+from kvorum.errors import ROOT_ROLE_NOT_EXIST, USER_EMPTY
 from kvorum.pb.auth_pb2 import Permission, UserAddOptions
 from kvorum.pb.rpc_pb2 import (
     AuthDisableRequest,
@@ -40,12 +39,6 @@ from kvorum.ranges import FROM_KEY, end_of_prefix
 _KINDS: Final = {"read": Permission.READ, "write": Permission.WRITE, "readwrite": Permission.READWRITE}
 
 
-def _require_arguments(invocation: Invocation, count: int, usage_error: str) -> list[str]:
-    if len(invocation.flags.arguments) != count:
-        raise CommandFailed(usage_error, EXIT_BAD_ARGUMENTS)
-    return invocation.flags.arguments
-
-
 def _send_and_print(invocation: Invocation, request: Any, success_text: str) -> None:
     session = Session(invocation)
     reply = session.call(request)
@@ -68,7 +61,7 @@ def read_new_password(invocation: Invocation, name: str) -> str:
 
 
 def user_add(invocation: Invocation) -> None:
-    (name,) = _require_arguments(invocation, 1, "user add command requires user name as its argument")
+    (name,) = invocation.require_arguments(1, "user add command requires user name as its argument")
     password = ""
     options = UserAddOptions(no_password=invocation.flags["no-password"])
     if invocation.flags["new-user-password"]:
@@ -85,16 +78,14 @@ def user_add(invocation: Invocation) -> None:
 
 
 def user_delete(invocation: Invocation) -> None:
-    (name,) = _require_arguments(invocation, 1, "user delete command requires user name as its argument")
+    (name,) = invocation.require_arguments(1, "user delete command requires user name as its argument")
     _send_and_print(invocation, AuthUserDeleteRequest(name=name), f"User {name} deleted")
 
 
 def user_password(invocation: Invocation) -> None:
-    (name,) = _require_arguments(invocation, 1, "user passwd command requires user name as its argument")
-    request, session = (
-        AuthUserChangePasswordRequest(name=name, password=read_new_password(invocation, name)),
-        Session(invocation),
-    )
+    (name,) = invocation.require_arguments(1, "user passwd command requires user name as its argument")
+    request = AuthUserChangePasswordRequest(name=name, password=read_new_password(invocation, name))
+    session = Session(invocation)
     try:
         reply = session.call(request)
     except CommandFailed as error:
@@ -107,23 +98,21 @@ def user_password(invocation: Invocation) -> None:
 
 
 def user_grant(invocation: Invocation) -> None:
-    name, role = _require_arguments(
-        invocation, 2, "user grant command requires user name and role name as its argument"
-    )
+    name, role = invocation.require_arguments(2, "user grant command requires user name and role name as its argument")
     _send_and_print(
         invocation, AuthUserGrantRoleRequest(user=name, role=role), f"Role {role} is granted to user {name}"
     )
 
 
 def user_revoke(invocation: Invocation) -> None:
-    name, role = _require_arguments(invocation, 2, "user revoke-role requires user name and role name as its argument")
+    name, role = invocation.require_arguments(2, "user revoke-role requires user name and role name as its argument")
     _send_and_print(
         invocation, AuthUserRevokeRoleRequest(name=name, role=role), f"Role {role} is revoked from user {name}"
     )
 
 
 def user_get(invocation: Invocation) -> None:
-    (name,) = _require_arguments(invocation, 1, "user get command requires user name as its argument")
+    (name,) = invocation.require_arguments(1, "user get command requires user name as its argument")
     session = Session(invocation)
     reply: AuthUserGetResponse = session.call(AuthUserGetRequest(name=name))
     if not invocation.flags["detail"]:
@@ -136,7 +125,7 @@ def user_get(invocation: Invocation) -> None:
 
 
 def user_list(invocation: Invocation) -> None:
-    _require_arguments(invocation, 0, "user list command requires no arguments")
+    invocation.require_arguments(0, "user list command requires no arguments")
     session = Session(invocation)
     reply: AuthUserListResponse = session.call(AuthUserListRequest())
     session.show(reply, lambda: "".join(f"{name}\n" for name in reply.users))
@@ -146,31 +135,26 @@ def user_list(invocation: Invocation) -> None:
 
 
 def role_add(invocation: Invocation) -> None:
-    (role,) = _require_arguments(invocation, 1, "role add command requires role name as its argument")
+    (role,) = invocation.require_arguments(1, "role add command requires role name as its argument")
     _send_and_print(invocation, AuthRoleAddRequest(name=role), f"Role {role} created")
 
 
 def role_delete(invocation: Invocation) -> None:
-    (role,) = _require_arguments(invocation, 1, "role delete command requires role name as its argument")
+    (role,) = invocation.require_arguments(1, "role delete command requires role name as its argument")
     _send_and_print(invocation, AuthRoleDeleteRequest(role=role), f"Role {role} deleted")
 
 
 def role_get(invocation: Invocation) -> None:
-    (role,) = _require_arguments(invocation, 1, "role get command requires role name as its argument")
+    (role,) = invocation.require_arguments(1, "role get command requires role name as its argument")
     session = Session(invocation)
     _show_role(session, role, session.call(AuthRoleGetRequest(role=role)))
 
 
 def _show_role(session: Session, role: str, reply: AuthRoleGetResponse) -> None:
     def simple() -> bytes:
-        lines = [b"Role " + argument_bytes(role), b"KV Read:"]
-        lines += [
-            _format_permission_range(permission) for permission in reply.perm if permission.permType != Permission.WRITE
-        ]
-        lines.append(b"KV Write:")
-        lines += [
-            _format_permission_range(permission) for permission in reply.perm if permission.permType != Permission.READ
-        ]
+        lines = [b"Role " + argument_bytes(role)]
+        for heading, excluded in ((b"KV Read:", Permission.WRITE), (b"KV Write:", Permission.READ)):
+            lines += [heading, *(_format_permission_range(item) for item in reply.perm if item.permType != excluded)]
         return b"\n".join(lines) + b"\n"
 
     def fields() -> str:
@@ -192,7 +176,7 @@ def _format_permission_range(permission: Permission) -> bytes:
 
 
 def role_list(invocation: Invocation) -> None:
-    _require_arguments(invocation, 0, "role list command requires no arguments")
+    invocation.require_arguments(0, "role list command requires no arguments")
     session = Session(invocation)
     reply: AuthRoleListResponse = session.call(AuthRoleListRequest())
     quoted_roles = "".join(f" {quoted(role)}" for role in reply.roles)
@@ -252,7 +236,7 @@ def role_revoke(invocation: Invocation) -> None:
 
 
 def auth_status(invocation: Invocation) -> None:
-    _require_arguments(invocation, 0, "auth status command does not accept any arguments")
+    invocation.require_arguments(0, "auth status command does not accept any arguments")
     session = Session(invocation)
     reply: AuthStatusResponse = session.call(AuthStatusRequest())
     session.show(
@@ -262,21 +246,16 @@ def auth_status(invocation: Invocation) -> None:
 
 
 def auth_enable(invocation: Invocation) -> None:
-    """Runs `auth enable`. Creates the root role and grants it to the root user if necessary."""
-    _require_arguments(invocation, 0, "auth enable command does not accept any arguments")
+    """Creates the root role and grants it to the root user if necessary."""
+    invocation.require_arguments(0, "auth enable command does not accept any arguments")
     session = Session(invocation)
-    repairs: dict[str, Callable[[], Any]] = {
-        "etcdserver: root user does not have root role": lambda: _ensure_root_role(session),
-    }
-    while True:
-        try:
-            session.call(AuthEnableRequest())
-            break
-        except CommandFailed as error:
-            repair = repairs.pop(error.text, None)
-            if repair is None:
-                raise
-            repair()
+    try:
+        session.call(AuthEnableRequest())
+    except CommandFailed as error:
+        if error.text != ROOT_ROLE_NOT_EXIST.message:
+            raise
+        _ensure_root_role(session)
+        session.call(AuthEnableRequest())
     session.write("Authentication Enabled\n")
 
 
@@ -289,7 +268,7 @@ def _ensure_root_role(session: Session) -> None:
 
 
 def auth_disable(invocation: Invocation) -> None:
-    _require_arguments(invocation, 0, "auth disable command does not accept any arguments")
+    invocation.require_arguments(0, "auth disable command does not accept any arguments")
     session = Session(invocation)
     session.call(AuthDisableRequest())
     session.write("Authentication Disabled\n")

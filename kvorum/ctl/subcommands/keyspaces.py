@@ -147,11 +147,8 @@ def _open_snapshot(context: OperatorContext) -> Iterator[SnapshotFile]:
 
 @operator_command
 async def import_(context: OperatorContext) -> None:
-    importer, settings, bump = (
-        context.importer(context.keyspaces, _name_argument(context)),
-        context.settings(),
-        context.flags["bump-revision"],
-    )
+    importer = context.importer(context.keyspaces, _name_argument(context))
+    settings, bump = context.settings(), context.flags["bump-revision"]
     if (bump > 0) != context.flags["mark-compacted"]:
         raise CommandFailed("--mark-compacted and --bump-revision must be set together", EXIT_BAD_ARGUMENTS)
     if bump >= MAX_BUMP:
@@ -208,6 +205,6 @@ async def move(context: OperatorContext) -> None:
         context.show(f"Keyspace {name} stays at its source\n", _fields(context, await context.keyspaces.find(name)))
         return
     moved = await mover.run(keep_source=context.flags["keep-source"])
-    pause = "" if mover.delay_s is None else f"; writes paused for {mover.delay_s:.3f} s"
+    pause = "" if mover.pause_s is None else f"; writes paused for {mover.pause_s:.3f} s"
     text = f"Keyspace {name} moved at revision {moved.header.revision}, epoch {moved.entry.epoch}{pause}\n"
-    context.show(text, {"name": name, **status_of(moved, context.host.now_ms()), "pause_seconds": mover.delay_s})
+    context.show(text, {"name": name, **status_of(moved, context.host.now_ms()), "pause_seconds": mover.pause_s})

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, CommandFailed, Invocation
-from kvorum.cli.flags import INT64_MAX, ParsedFlags, parse_int
+from kvorum.cli.flags import ParsedFlags, parse_int64
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.session import Session, argument_bytes, to_command_error
 from kvorum.ctl.text.printers import (
@@ -114,7 +114,7 @@ def put_request(flags: ParsedFlags, read_value: ValueReader) -> PutRequest:
         if not content:
             raise CommandFailed("put command needs 1 argument and input from stdin or 2 arguments", EXIT_BAD_ARGUMENTS)
     try:
-        lease = parse_int(flags["lease"], -INT64_MAX - 1, INT64_MAX, "ParseInt", 16)
+        lease = parse_int64(flags["lease"], 16)
     except ValueError as error:
         raise CommandFailed(f"bad lease ID ({error}), expecting ID in Hex", EXIT_BAD_ARGUMENTS) from None
     return PutRequest(
@@ -208,11 +208,9 @@ def warn_about_range_delete(flags: ParsedFlags) -> None:
 def compaction(invocation: Invocation) -> None:
     from kvorum.pb.rpc_pb2 import CompactionRequest
 
-    arguments = invocation.flags.arguments
-    if len(arguments) != 1:
-        raise CommandFailed("compaction command needs 1 argument", EXIT_BAD_ARGUMENTS)
+    (text,) = invocation.require_arguments(1, "compaction command needs 1 argument")
     try:
-        revision = parse_int(arguments[0], -INT64_MAX - 1, INT64_MAX, "ParseInt", 10)
+        revision = parse_int64(text, 10)
     except ValueError as error:
         raise CommandFailed(str(error)) from None
     session = Session(invocation)

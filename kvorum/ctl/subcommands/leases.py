@@ -6,7 +6,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
-from kvorum.cli.flags import INT64_MAX, parse_int
+from kvorum.cli.flags import parse_int64
 from kvorum.cli.go_json import message_to_dict
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.session import Session, to_command_error
@@ -31,15 +31,9 @@ EXIT_LEASE: Final = 2
 
 def parse_lease_id(text: str) -> int:
     try:
-        return parse_int(text, -INT64_MAX - 1, INT64_MAX, "ParseInt", 16)
+        return parse_int64(text, 16)
     except ValueError as error:
         raise CommandFailed(f"bad lease ID arg ({error}), expecting ID in Hex", EXIT_BAD_ARGUMENTS) from None
-
-
-def _single_argument(invocation: Invocation, usage_error: str) -> str:
-    if len(invocation.flags.arguments) != 1:
-        raise CommandFailed(usage_error, EXIT_BAD_ARGUMENTS)
-    return invocation.flags.arguments[0]
 
 
 def _with_header(header: ResponseHeader, fields: dict[str, Any]) -> dict[str, Any]:
@@ -48,9 +42,9 @@ def _with_header(header: ResponseHeader, fields: dict[str, Any]) -> dict[str, An
 
 
 def grant(invocation: Invocation) -> None:
-    text = _single_argument(invocation, "lease grant command needs TTL argument")
+    text = invocation.require_arguments(1, "lease grant command needs TTL argument")[0]
     try:
-        ttl_s = parse_int(text, -INT64_MAX - 1, INT64_MAX, "ParseInt", 10)
+        ttl_s = parse_int64(text, 10)
     except ValueError as error:
         raise CommandFailed(f"bad TTL ({error})", EXIT_BAD_ARGUMENTS) from None
     session = Session(invocation)
@@ -77,30 +71,26 @@ def _fields(session: Session, reply: Any) -> str:
 
 
 def revoke(invocation: Invocation) -> None:
-    lease_id = parse_lease_id(_single_argument(invocation, "lease revoke command needs 1 argument"))
+    lease_id = parse_lease_id(invocation.require_arguments(1, "lease revoke command needs 1 argument")[0])
     session = Session(invocation)
     session.check_format()
     try:
         reply = session.call(LeaseRevokeRequest(ID=lease_id))
     except CommandFailed as error:
         raise _wrap_error("failed to revoke lease", error) from None
-    session.show(reply, lambda: f"lease {_format_id(lease_id)} revoked\n")
-
-
-def _format_id(lease_id: int) -> str:
-    return f"{lease_id:016x}"
+    session.show(reply, lambda: f"lease {lease_id:016x} revoked\n")
 
 
 def time_to_live(invocation: Invocation) -> None:
-    lease_id = parse_lease_id(_single_argument(invocation, "lease timetolive command needs lease ID as argument"))
+    lease_id = parse_lease_id(invocation.require_arguments(1, "lease timetolive command needs lease ID as argument")[0])
     keys: bool = invocation.flags["keys"]
     session = Session(invocation)
     reply: LeaseTimeToLiveResponse = session.call(LeaseTimeToLiveRequest(ID=lease_id, keys=keys), EXIT_LEASE)
 
     def simple() -> bytes:
         if reply.TTL == -1 and not reply.grantedTTL:
-            return f"lease {_format_id(reply.ID)} already expired\n".encode()
-        text = f"lease {_format_id(reply.ID)} granted with TTL({reply.grantedTTL}s), remaining({reply.TTL}s)".encode()
+            return f"lease {reply.ID:016x} already expired\n".encode()
+        text = f"lease {reply.ID:016x} granted with TTL({reply.grantedTTL}s), remaining({reply.TTL}s)".encode()
         return text + (b", attached keys([%s])" % b" ".join(reply.keys) if keys else b"") + b"\n"
 
     def fields() -> str:
@@ -134,7 +124,7 @@ def leases(invocation: Invocation) -> None:
 def show_renewal(session: Session, reply: LeaseKeepAliveResponse) -> None:
     session.show(
         reply.header,
-        lambda: f"lease {_format_id(reply.ID)} keepalived with TTL({reply.TTL})\n",
+        lambda: f"lease {reply.ID:016x} keepalived with TTL({reply.TTL})\n",
         fields=lambda: _fields(session, reply),
         json=_with_header(reply.header, {"ID": reply.ID, "TTL": reply.TTL}),
     )
@@ -144,7 +134,7 @@ def show_renewal(session: Session, reply: LeaseKeepAliveResponse) -> None:
 def keep_alive(invocation: Invocation) -> None:
     from kvorum import EtcdError
 
-    lease_id = parse_lease_id(_single_argument(invocation, "lease keep-alive command needs lease ID as argument"))
+    lease_id = parse_lease_id(invocation.require_arguments(1, "lease keep-alive command needs lease ID as argument")[0])
     once: bool = invocation.flags["once"]
     session = Session(invocation, no_default_timeout=not once)
     while True:

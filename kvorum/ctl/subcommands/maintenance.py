@@ -9,23 +9,15 @@ from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed, 
 
 
 def alarms(invocation: Invocation) -> None:
-    _alarms(invocation, "list", disarm=False)
-
-
-def disarm(invocation: Invocation) -> None:
-    _alarms(invocation, "disarm", disarm=True)
-
-
-def _alarms(invocation: Invocation, name: str, disarm: bool) -> None:
     from kvorum.ctl.session import Session
     from kvorum.ctl.text.printers import fields_header
     from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmResponse, AlarmType
 
-    if invocation.flags.arguments:
-        raise CommandFailed(f"alarm {name} command accepts no arguments", EXIT_BAD_ARGUMENTS)
+    name = invocation.command.name
+    invocation.require_arguments(0, f"alarm {name} command accepts no arguments")
     session = Session(invocation)
     reply: AlarmResponse = session.call(AlarmRequest(action=AlarmRequest.GET))
-    if disarm:
+    if name == "disarm":
         disarmed = AlarmResponse()
         for alarm in reply.alarms:
             request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
@@ -85,10 +77,9 @@ def move_leader(invocation: Invocation) -> None:
     from kvorum.ctl.session import LoginRejected, Session
     from kvorum.pb.rpc_pb2 import MoveLeaderRequest, StatusRequest
 
-    if len(invocation.flags.arguments) != 1:
-        raise CommandFailed("move-leader command needs 1 argument", EXIT_BAD_ARGUMENTS)
+    (text,) = invocation.require_arguments(1, "move-leader command needs 1 argument")
     try:
-        target = parse_int(invocation.flags.arguments[0], 0, UINT64_MAX, "ParseUint", 16)
+        target = parse_int(text, 0, UINT64_MAX, "ParseUint", 16)
     except ValueError as error:
         raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS) from None
     session = Session(invocation)
@@ -111,23 +102,11 @@ def move_leader(invocation: Invocation) -> None:
     session.show(reply, lambda: f"Leadership transferred from {status.leader:x} to {target:x}\n")
 
 
-def downgrade_validate(invocation: Invocation) -> None:
-    _downgrade(invocation, "validate")
-
-
-def downgrade_enable(invocation: Invocation) -> None:
-    _downgrade(invocation, "enable")
-
-
-def downgrade_cancel(invocation: Invocation) -> None:
-    _downgrade(invocation, "cancel")
-
-
-def _downgrade(invocation: Invocation, name: str) -> None:
+def downgrade(invocation: Invocation) -> None:
     from kvorum.ctl.session import Session
     from kvorum.pb.rpc_pb2 import DowngradeRequest, DowngradeResponse
 
-    arguments = invocation.flags.arguments
+    name, arguments = invocation.command.name, invocation.flags.arguments
     version = ""
     if name != "cancel":
         if not arguments or not arguments[0]:

@@ -18,10 +18,9 @@ if TYPE_CHECKING:
 
 
 def parse_member_id(invocation: Invocation) -> int:
-    if len(invocation.flags.arguments) != 1:
-        raise CommandFailed("member ID is not provided", EXIT_BAD_ARGUMENTS)
+    (text,) = invocation.require_arguments(1, "member ID is not provided")
     try:
-        return parse_int(invocation.flags.arguments[0], 0, UINT64_MAX, "ParseUint", 16)
+        return parse_int(text, 0, UINT64_MAX, "ParseUint", 16)
     except ValueError as error:
         raise CommandFailed(f"bad member ID arg ({error}), expecting ID in Hex", EXIT_BAD_ARGUMENTS) from None
 

@@ -117,12 +117,12 @@ async def cutover(context: OperatorContext) -> None:
         )
         return
     promoted = await cutover_run.run()
-    pause = "" if cutover_run.delay_s is None else f"; writes paused for {cutover_run.delay_s:.3f} s"
+    pause = "" if cutover_run.pause_s is None else f"; writes paused for {cutover_run.pause_s:.3f} s"
     context.show(
         f"The replica is active at revision {promoted.header.revision}, epoch {promoted.entry.epoch}{pause}\n",
         {
             **status_of(promoted, context.host.now_ms()),
-            "pause_seconds": cutover_run.delay_s,
+            "pause_seconds": cutover_run.pause_s,
             "left_behind": leftovers.reported,
         },
     )

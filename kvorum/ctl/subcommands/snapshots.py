@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from kvorum import AsyncClient, EtcdError
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, format_os_error
+from kvorum.cli.commands import CommandFailed, Invocation, format_os_error
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.client import api
 from kvorum.client.calls.snapshot import save as write
@@ -22,9 +22,7 @@ EXIT_NOT_SAVED = 5
 
 
 def save(invocation: Invocation) -> None:
-    if len(invocation.flags.arguments) != 1:
-        raise CommandFailed("snapshot save expects one argument", EXIT_BAD_ARGUMENTS)
-    (path,) = invocation.flags.arguments
+    (path,) = invocation.require_arguments(1, "snapshot save expects one argument")
     session = Session(invocation, no_default_timeout=True)
     session.check_format()
     if len(session.endpoints) != 1:

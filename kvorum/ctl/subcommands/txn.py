@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, UnknownCommand, find_command, flags_of
-from kvorum.cli.flags import INT64_MAX, BadFlag, HelpRequested, parse, parse_int
+from kvorum.cli.flags import BadFlag, HelpRequested, parse, parse_int64
 from kvorum.ctl.commands import DEL, GET, PUT
 from kvorum.ctl.session import Session, argument_bytes
 from kvorum.ctl.subcommands.kv import delete_request, put_request, range_request, warn_about_range_delete
@@ -64,7 +64,7 @@ def parse_comparison(line: str) -> Compare:
     field = _NUMERIC_FIELDS[target]
     try:
         base = 16 if field == "lease" else 10
-        number = parse_int(value.decode("utf-8", "replace"), -INT64_MAX - 1, INT64_MAX, "ParseInt", base)
+        number = parse_int64(value.decode("utf-8", "replace"), base)
     except ValueError as error:
         raise BadInput(f"invalid txn compare request: {line} ({error})") from None
     compare = Compare(result=_RESULTS[result], target=_TARGETS[field], key=key)

@@ -99,7 +99,7 @@ async def test_unreachable_etcd_peer_port_is_logged_and_does_not_delay_the_cutov
     await mover.dry_run()
     assert any("peer port" in line for line in process.log) == bool(closed_ports)
     await mover.run()
-    assert mover.delay_s < 0.5
+    assert mover.pause_s < 0.5
 
 
 @simulated
@@ -129,7 +129,7 @@ async def test_cutover_does_not_wait_for_a_killed_etcd_member(is_learner):
         process.source.watch = lambda *args, endpoint=None: rejected() if endpoint else watch(*args)
     mover = process.make_cutover()
     await mover.run()
-    assert mover.delay_s < 0.5
+    assert mover.pause_s < 0.5
 
 
 @simulated

@@ -158,7 +158,7 @@ def test_logging_to_a_closed_pipe_does_not_raise() -> None:
     read_fd, write_fd = os.pipe()
     os.close(read_fd)
     try:
-        log = Logger((log_module._file_sink(write_fd),), Level.INFO, LogFormat.JSON)
+        log = Logger((log_module._OutputSink(write_fd),), Level.INFO, LogFormat.JSON)
         log.info("nobody reads this")
     finally:
         os.close(write_fd)

@@ -25,7 +25,7 @@ def test_blocked_log_output_drops_lines_and_reports_their_count(kind, size_bytes
     read_fd, write_fd = {"socket": socket_pair, "terminal": pty.openpty}.get(kind, os.pipe)()
     if kind == "pipe of another user":
         monkeypatch.setattr("kvorum.telemetry.log_output.PROC_SELF_FD", "/nonexistent")
-    logger = Logger((log._file_sink(write_fd),), Level.ERROR, LogFormat.JSON)
+    logger = Logger((log._OutputSink(write_fd),), Level.ERROR, LogFormat.JSON)
     writer = threading.Thread(
         target=lambda: [logger.error(f"line {number}", text="x" * size_bytes) for number in range(LINES)], daemon=True
     )

@@ -35,17 +35,17 @@ class Log:
 
         class Logged(Echo):
             def on_message(self, text: bytes) -> None:
-                lines.append((stream.stream_id, text))
+                lines.append((stream.id, text))
                 super().on_message(text)
 
             def on_half_close(self) -> None:
-                lines.append((stream.stream_id, "half-close"))
+                lines.append((stream.id, "half-close"))
                 super().on_half_close()
 
             def on_cancel(self, reason: CancelReason) -> None:
-                lines.append((stream.stream_id, reason))
+                lines.append((stream.id, reason))
 
-        lines.append((stream.stream_id, "open", dict(head.metadata)))
+        lines.append((stream.id, "open", dict(head.metadata)))
         return Logged(stream, head)
 
 
