@@ -52,7 +52,6 @@ class EventFeed:
     """The sender of the EVENTS stream. `wants_events` and `wants_prev` select what the store reports."""
 
     def __init__(self, history: ReadHistory, auth_enabled: Callable[[], bool] = lambda: False) -> None:
-        """`auth_enabled` returns whether authentication is enabled."""
         self._history = history
         self._auth_enabled = auth_enabled
         self.wants_events = False
@@ -108,7 +107,6 @@ class EventFeed:
 
     @property
     def sends_prev(self) -> bool:
-        """Whether `on_revisions` would send previous values."""
         return self.wants_prev and self.wants_events and self._has_credit
 
     @property
@@ -161,7 +159,6 @@ class EventFeed:
         self._history_read = None
 
     def _read_history_slice(self, request: HistoryRequest, compacted: int) -> Iterator[bytes | None]:
-        """Yields None between steps, then the HISTORY item."""
         ranges = None if request.ranges is None else KeyRanges(key_interval(*key_range) for key_range in request.ranges)
         try:
             revisions, last_revision = yield from self._history(

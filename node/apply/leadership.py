@@ -21,7 +21,6 @@ class Leadership:
         self.term = 0
         self.leader = 0
         self.is_leader = False
-        """Raft reported that this member is the leader."""
         self.is_primary = False
         """The leader has also applied an entry of its term, so its lessor tracks lease expiry."""
         self.has_read_grant = False

@@ -43,13 +43,11 @@ LONG_READS_BUDGET_S: Final = 0.001
 """Time per loop iteration for sliced reads. A write that arrives meanwhile has to wait."""
 
 EXPIRY_INTERVAL_S: Final = 0.05
-"""Minimum interval between lease expiry checks."""
 
 MAX_KEEP_ALIVE_WAIT_S: Final = 1.0
 """Lease expiry waits for pending keep-alives to be served, but no longer than this."""
 
 PROGRESS_INTERVAL_S: Final = 0.1
-"""Interval for reporting the applied index to raft."""
 
 # Plain ints for the hot path: an enum member lookup costs as much as a call.
 _READS: Final = int(Kind.READS)
@@ -59,8 +57,6 @@ _READ_INDEX: Final = int(Kind.READ_INDEX)
 
 
 class Apply:
-    """The event loop body that drives the state machine, reads and event feed."""
-
     def __init__(self, components: ApplyComponents) -> None:
         self._components = components
         # Attributes of their own for what a request uses: each lookup counts.
@@ -115,7 +111,6 @@ class Apply:
         return remaining_s if remaining_s > 0 else 0
 
     def run_once(self, arrivals: Arrivals) -> None:
-        """Runs one loop iteration: handles received frames and due work."""
         now = self._now()
         self._host.heartbeat(now)
         writes = self._writes
@@ -212,7 +207,6 @@ class Apply:
         self._background_at = now if self._more_tasks else deadline
 
     def _has_commit_waiters(self) -> bool:
-        """See WritePipeline."""
         return not (
             self._feed.is_idle
             and self._leadership.is_caught_up
@@ -271,7 +265,6 @@ class Apply:
             self._links.send_control(Process.RAFT, Kind.GRANT_RETURNED, GRANT_RETURNED.pack(term))
 
     def _update_leadership(self, now: float) -> None:
-        """Updates the leadership state after applying entries."""
         leadership, machine = self._leadership, self._machine
         was_serving = leadership.is_serving
         leadership.on_applied(machine.applied_index, machine.applied_term, now)
@@ -352,7 +345,6 @@ class Apply:
             self._feed.on_executed(events, self._store.load_previous)
 
     def _send_events(self) -> None:
-        """Sends pending events to watch, with at most one history slice so that other work is not starved."""
         self._feed_events()
         outlet = self._links.outlet(Process.WATCH, Kind.EVENTS)
         payload = self._feed.take_payload(outlet.has_credit(), self._store.revision, self._store.compacted_revision)

@@ -21,7 +21,6 @@ from kvorum.telemetry.log import Logger
 
 
 def main(child: ChildContext) -> None:
-    """Runs the apply process until the supervisor stops it."""
     try:
         _run(child)
     except Exception as error:

@@ -48,12 +48,10 @@ class ApplyMetrics:
         self.put_bytes += size
 
     def on_compacted(self, took_s: float) -> None:
-        """Records a finished compaction."""
         self.compacted_at = time.time()
         self.compaction_ms.observe(took_s * 1000)
 
     def snapshot(self, store: Store, machine: StateMachine, read_index: ReadIndex, quota: int | None) -> MetricValues:
-        """All series of the apply process."""
         size, in_use = store.sizes()
         return {
             "etcd_server_proposals_applied_total": machine.applied_index,

@@ -34,7 +34,6 @@ class Outbox:
         return isinstance(requester, bytes) or self._outlet(requester, Kind.REPLIES).has_credit()
 
     def add(self, requester: Requester, replies: list[bytes]) -> None:
-        """Queues packed replies (`REPLY`) in order."""
         if not replies:
             return
         self._has_unsent = True
@@ -44,28 +43,22 @@ class Outbox:
             self._queued.setdefault(requester, []).extend(replies)
 
     def reply(self, requester: Requester, sequence: int, body: bytes) -> None:
-        """Queues the final reply to a successful request."""
         self.add(requester, [REPLY.pack(sequence, len(body), 0) + body])
 
     def partial_reply(self, requester: Requester, sequence: int, body: bytes) -> None:
-        """Queues a partial reply; more follow."""
         self.add(requester, [REPLY.pack(sequence, len(body), MORE) + body])
 
     def has_piece_credit(self, front: int) -> bool:
-        """Whether a piece of a large reply may be sent now."""
         return self._outlet(front, Kind.PIECES).has_credit()
 
     def send_piece(self, front: int, sequence: int, size_bytes: int, offset: int, send_piece: bytes) -> None:
-        """Sends a piece of a reply of this size, in order."""
         self._send(front, Kind.PIECES, PIECE.pack(sequence, size_bytes, offset) + send_piece)
 
     def fail(self, requester: Requester, sequence: int, code: int, text: str) -> None:
-        """Queues a failure: a gRPC status or NOT_LEADER."""
         body = text.encode()
         self.add(requester, [REPLY.pack(sequence, len(body), code) + body])
 
     def flush(self) -> None:
-        """Sends the queues that have credit."""
         if not self._has_unsent:
             return
         self._has_unsent = False

@@ -28,8 +28,6 @@ MAX_WAITING_BYTES: Final = 64 << 20
 
 
 class PendingReads(NamedTuple):
-    """One reader's waiting reads: the records in `data[at:]`, with the deadline `deadline`."""
-
     requester: Requester
     data: bytes
     offset: int
@@ -70,7 +68,6 @@ class ReadIndex:
         return True
 
     def next_request(self, now: float) -> int | None:
-        """Returns the unique number of a ReadIndex request to send now, if one is due."""
         if self._in_flight:
             if now - self._requested_at < RETRY_S:
                 return None
@@ -94,7 +91,6 @@ class ReadIndex:
             self._in_flight = deque()
 
     def take_ready(self, applied_index: int) -> deque[PendingReads]:
-        """Returns the reads that can be served at `applied_index`."""
         reads: deque[PendingReads] = deque()
         known = self._indexed
         while known and known[0][0] <= applied_index:
@@ -112,7 +108,6 @@ class ReadIndex:
         return self._untrack(self._abandon_request())
 
     def take_expired(self, now: float) -> deque[PendingReads]:
-        """The reads that have waited too long for an index."""
         reads: deque[PendingReads] = deque()
         if self._in_flight and self._in_flight[-1].deadline <= now:
             reads = self._abandon_request()
@@ -134,7 +129,6 @@ class ReadIndex:
 
     @property
     def due_at(self) -> float | None:
-        """The next deadline of `next_request` or `take_expired`."""
         if self._in_flight:
             return min(self._requested_at + RETRY_S, self._in_flight[0].deadline)
         return self._unrequested[0].deadline if self._unrequested else None

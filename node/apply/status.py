@@ -11,7 +11,6 @@ from kvorum.pb.operator_pb2 import CatalogEntry, Progress
 
 
 def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any]:
-    """The response to a STATE_REQUEST."""
     child, machine, reads, health = components.child, components.machine, components.reads, components.health
     store, membership = machine.store, machine.membership
     size, in_use = store.sizes()
@@ -50,7 +49,6 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
 
 
 def v2_metrics(counts: dict[str, int]) -> MetricValues:
-    """The metrics for the counters of /v2/stats/store. A missing counter is 0."""
     writes = {"set": "sets"} | {
         action: action for action in ("create", "update", "delete", "compareAndSwap", "compareAndDelete")
     }
@@ -81,7 +79,6 @@ def keyspace_report(entry: CatalogEntry, revision: int) -> dict[str, Any]:
 
 
 def keyspace_metrics(report: dict[str, Any]) -> MetricValues:
-    """The metrics of a `keyspace_report`."""
     states = ("active", "replica", "frozen", "retired")
     return {
         "kvorum_keyspace_state": [[[state], int(state == report["state"])] for state in states],

@@ -28,7 +28,6 @@ SUCCESS: Final = {True: "true", False: "false"}
 LOGGED_REQUESTS: Final[dict[int, tuple[str, Any]]] = {
     op: (op.spec.etcd_field, request_type(op)) for op in ops.having(ops.LOGS_BODY)
 }
-"""etcd's names for the logged requests."""
 
 
 class CompletedRead(NamedTuple):
@@ -72,7 +71,6 @@ class ApplyTimer:
     # writes
 
     def timed(self, op: int, handler: Handler) -> Handler:
-        """Wraps `handler` to time each request individually."""
         now = self._now
         histogram = self._apply_s.labels(VERSION, REQUEST_TYPES[op], SUCCESS[True]) if op in REQUEST_TYPES else None
 
@@ -144,7 +142,6 @@ class ApplyTimer:
         return True
 
     def observe_sliced_read(self, arrived_at: float, started: float, read: CompletedRead) -> None:
-        """Records a completed sliced read."""
         now = self._now()
         self._observe_read(read.op, not read.error, now - arrived_at, now - started, 1)
         if now - arrived_at > self._limit_s:

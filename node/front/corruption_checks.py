@@ -40,15 +40,12 @@ class StoreHashes(Protocol):
     def local_hash(self, on_done: Callable[[PeerHash | Status], None], *, linearizable: bool) -> None:
         """Fetches this member's current hash. With `linearizable`, the read is linearizable."""
 
-    def compaction_hashes(self, on_done: Callable[[Sequence[StoreHash]], None]) -> None:
-        """Fetches this member's compaction hashes."""
+    def compaction_hashes(self, on_done: Callable[[Sequence[StoreHash]], None]) -> None: ...
 
-    def peer_hashes(self, revision: int, on_done: Callable[[PeerResponses], None]) -> None:
-        """Fetches all peers' hashes at a revision."""
+    def peer_hashes(self, revision: int, on_done: Callable[[PeerResponses], None]) -> None: ...
 
 
 def repeat_on_leader(member: Member, call_later: CallLater, interval_s: float, check: Callable[[], None]) -> None:
-    """Runs a check periodically while this member is the leader."""
 
     def on_timer() -> None:
         call_later(interval_s, on_timer)
@@ -182,7 +179,6 @@ class MemberHashes:
         self._peers: list[PeerMember] = []
 
     def on_members(self, state: MembershipState) -> None:
-        """Updates the membership."""
         peer_hashes = (member for member in state.members if member.ID != self._member.member_id)
         self._peers = [PeerMember(member.ID, tuple(member.peerURLs)) for member in peer_hashes]
 

@@ -13,14 +13,11 @@ from kvorum.wire.interceptors import ObservedSink
 
 
 class GrpcLatency:
-    """Latency histograms by method; `now` is monotonic seconds."""
-
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._histograms = Histograms("grpc_server_handling_seconds")
 
     def timed(self, handlers: Mapping[str, UnaryHandler]) -> dict[str, UnaryHandler]:
-        """Wraps the handlers to time each call."""
         return {path: self._timed(tuple(method_labels(path)), handler) for path, handler in handlers.items()}
 
     def metrics(self) -> MetricValues:
@@ -32,7 +29,6 @@ class GrpcLatency:
 
 
 def timed(handler: UnaryHandler, now: Callable[[], float], on_finished: Callable[[Sink, float], None]) -> UnaryHandler:
-    """Wraps a handler so that `on_finished` receives each completed call's sink and duration in seconds."""
 
     def handle(sink: Sink, token: int, head: CallHeaders, message: bytes) -> None:
         started = now()

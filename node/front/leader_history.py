@@ -32,7 +32,6 @@ class LeaderHistory:
         self._leaderless_checks = 0
 
     def on_leadership(self, leader: int, now: float) -> None:
-        """Records the leader that raft reports."""
         if leader and leader != self.leader:
             self._elected_at = now
         elif not leader and self.leader:

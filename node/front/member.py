@@ -18,8 +18,7 @@ class CallHeaders(Protocol):
     """A call's decoded headers, from gRPC or the JSON gateway."""
 
     @property
-    def metadata(self) -> Mapping[str, tuple[str | bytes, ...]]:
-        """Lower-case names and their values."""
+    def metadata(self) -> Mapping[str, tuple[str | bytes, ...]]: ...
 
 
 class Caller(NamedTuple):
@@ -66,16 +65,13 @@ class TokenResolver(Protocol):
 
     epoch: int
 
-    def cached_user(self, token: str) -> bytes | None:
-        """The token's packed user, if cached."""
+    def cached_user(self, token: str) -> bytes | None: ...
 
     def resolve(self, token: str, on_done: Callable[[bytes | errors.Status], None]) -> None:
         """Resolves a token; may call `on_done` synchronously."""
 
 
 class RejectAllTokens:
-    """A TokenResolver that rejects every token."""
-
     epoch = 0
 
     def cached_user(self, _token: str) -> bytes | None:
@@ -92,7 +88,6 @@ RejectionCallback = Callable[[int, str], object]
 """Receives the gRPC code and text of a rejection."""
 
 ClientHandler = Callable[[ClientSink, int, Caller, bytes], None]
-"""A Handler that only clients call."""
 
 UnaryHandler = Callable[[ClientSink, int, CallHeaders, bytes], None]
 """The handler that gRPC and the JSON gateway call; its guard derives a Caller from the headers."""
@@ -100,8 +95,6 @@ UnaryHandler = Callable[[ClientSink, int, CallHeaders, bytes], None]
 
 @dataclass(slots=True)
 class Limits:
-    """Request limits from the member's flags."""
-
     max_request_bytes: int
     max_txn_ops: int
     min_lease_ttl_s: int
@@ -109,10 +102,7 @@ class Limits:
 
 
 class Stoppable(Protocol):
-    """A stream that the server can close."""
-
-    def stop(self, status: errors.Status) -> None:
-        """Closes the stream with `status`."""
+    def stop(self, status: errors.Status) -> None: ...
 
 
 WATCH: Final = "watch"
@@ -247,7 +237,6 @@ def with_admission(
 
 
 def _cache_caller(member: Member, head: CallHeaders, sink: Sink, caller: Caller) -> None:
-    """Caches the caller, so that later calls with the same metadata skip the checks."""
     version = head.metadata.get("client-api-version", ("unknown",))[0]
     if isinstance(version, str):
         label = (version, "unary")
@@ -269,10 +258,7 @@ def admit_stream(member: Member, stream: ReplyStream, head: CallHeaders) -> Call
 
 
 class StreamHandler(Stoppable, Protocol):
-    """The handler of a stream that is already registered with the member."""
-
-    def on_cancel(self, reason: CancelReason | None) -> None:
-        """The stream is closed; nothing more may be sent."""
+    def on_cancel(self, reason: CancelReason | None) -> None: ...
 
 
 def register_stream(member: Member, handler: StreamHandler, stream: ReplyStream, head: CallHeaders) -> Caller:
@@ -372,8 +358,6 @@ class TokenLookupCall:
 
 
 class _PermissionSink:
-    """The Sink of a permission query to apply."""
-
     def __init__(self, on_allowed: Callable[[], None], on_rejected: RejectionCallback) -> None:
         self._on_allowed = on_allowed
         self._on_rejected = on_rejected
@@ -401,5 +385,4 @@ def authorize(
 def authorize_unary(
     member: Member, caller: Caller, op: Op, sink: Sink, token: int, on_allowed: Callable[[], None]
 ) -> None:
-    """As `authorize` for a unary call, which fails if permission is denied."""
     authorize(member, caller.user, op, b"", on_allowed, partial(sink.fail, token))

@@ -67,14 +67,11 @@ from kvorum.wire.tls.listener import RejectionLog, TlsListener
 BACKLOG: Final = 4096
 
 DRAIN_S: Final = 5.0
-"""How long shutdown waits for calls in flight."""
 
 CLOSE_STREAMS_S: Final = 0.1
 
 
 class FrontProcess:
-    """The front's I/O shell, which connects the services to sockets, links and timers."""
-
     def __init__(
         self, child: ChildContext, links: Links, logger: Logger, fail: Callable[[BaseException], None]
     ) -> None:
@@ -269,7 +266,6 @@ class FrontProcess:
         loop.call_later(config.election_timeout_s, self._check_leader)
 
     def _start_corruption_checks(self) -> MemberHashes:
-        """Starts the periodic corruption checks, which run while this member is the leader."""
         from kvorum.node.start import remote_http  # lazy: slow to import and rarely needed
 
         child, config = self._child, self._child.config
@@ -303,7 +299,6 @@ class FrontProcess:
     # inputs
 
     def on_control(self, queued: bool) -> bool:
-        """Handles control frames from the other processes."""
         for frame in self.links.receive_control(queued=queued):
             kind = frame.kind
             if kind == Kind.STATE:
@@ -394,7 +389,6 @@ class FrontProcess:
         self._flush()
 
     def _on_raft_state(self, states: States) -> None:
-        """Records peer connectivity, which may explain slow proposals."""
         connected = states.get(Process.RAFT, {}).get("connected_since")
         self._leader_history.connected_since = None if connected is None else dict(connected)
 
@@ -546,7 +540,6 @@ class FrontProcess:
 
 
 def server_limits(child: ChildContext, limits_pings: bool) -> ServerLimits:
-    """The gRPC server limits from the flags."""
     config = child.config
     return ServerLimits(
         message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
@@ -561,7 +554,6 @@ def server_limits(child: ChildContext, limits_pings: bool) -> ServerLimits:
 
 
 def main(child: ChildContext) -> None:
-    """Runs a front process until the supervisor stops it."""
     malloc.tune_malloc()
     logger = Logger.open(child.config.log)
 

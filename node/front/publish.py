@@ -16,10 +16,7 @@ from kvorum.pb.internal_pb2 import MembershipState, Publish
 
 
 class ProposalSender(Protocol):
-    """The part of `PendingCalls` that sends proposals."""
-
-    def propose(self, sink: Sink, token: int, op: int, body: bytes) -> None:
-        """Proposes a request; the sink gets the response."""
+    def propose(self, sink: Sink, token: int, op: int, body: bytes) -> None: ...
 
 
 class Publisher:
@@ -49,12 +46,10 @@ class Publisher:
         self._publishing = False
 
     def on_caught_up(self) -> None:
-        """The store has applied the log as of startup."""
         self._caught_up = True
         self.advance()
 
     def on_members(self, state: MembershipState) -> None:
-        """Updates the membership."""
         member = self._member
         member.cluster_version = state.cluster_version
         member.members = frozenset([peer.ID for peer in state.members])

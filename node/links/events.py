@@ -24,8 +24,6 @@ RevisionChanges = tuple[int, list[Change]]
 
 
 class Item(IntEnum):
-    """The item types of the EVENTS stream."""
-
     REVISION = 1
     MARKER = 2
     HISTORY = 3
@@ -88,7 +86,6 @@ _FAILED: Final = 8
 
 
 def encode_revision(revision: int, changes: list[Change], with_prev: bool) -> bytes:
-    """A REVISION item; without `with_prev` previous values are left out."""
     if len(changes) == 1:
         # nearly every revision is one put: one struct call and one join, 0.6 us
         is_delete, key, kv, prev = changes[0]
@@ -110,13 +107,11 @@ def encode_revision(revision: int, changes: list[Change], with_prev: bool) -> by
 
 
 def encode_marker(request_id: int, revision: int, compacted: int, auth_enabled: bool = False) -> bytes:
-    """A MARKER item."""
     flags = _AUTH_ENABLED if auth_enabled else 0
     return _ITEM.pack(Item.MARKER, flags, _MARKER.size, revision) + _MARKER.pack(request_id, compacted)
 
 
 def encode_gap(start: int, end: int) -> bytes:
-    """A GAP item for (start, end]."""
     return _ITEM.pack(Item.GAP, 0, _GAP.size, end) + _GAP.pack(start)
 
 
@@ -133,7 +128,6 @@ def encode_history(
 
 
 def encode_history_error(request_id: int, start: int, compacted: int, error: str) -> bytes:
-    """A HISTORY item for revisions that the store cannot read."""
     body = _HISTORY.pack(request_id, start, compacted) + error.encode()
     return _ITEM.pack(Item.HISTORY, _FAILED, len(body), 0) + body
 
@@ -167,7 +161,6 @@ def _decode_changes(data: bytes, offset: int, end: int) -> list[Change]:
 
 
 def decode_items(data: bytes, offset: int = 0) -> Iterator[Revision | Marker | History | Gap]:
-    """The items of a frame, from offset `offset` to its end."""
     total = len(data)
     unpack = _ITEM.unpack_from
     while offset < total:
@@ -223,7 +216,6 @@ _ALL_KEYS: Final = 0xFFFF
 
 
 def encode_request(request: MarkerRequest | HistoryRequest) -> bytes:
-    """The payload of a WATCH_REQUEST frame."""
     if isinstance(request, MarkerRequest):
         return _MARKER_REQUEST.pack(Item.MARKER, *request)
     *fields, ranges = request
@@ -234,7 +226,6 @@ def encode_request(request: MarkerRequest | HistoryRequest) -> bytes:
 
 
 def decode_request(data: bytes, offset: int = 0) -> MarkerRequest | HistoryRequest:
-    """Reads the payload of a WATCH_REQUEST frame, which begins at offset `offset`."""
     if data[offset] == Item.MARKER:
         _, request_id, want_events, want_prev = _MARKER_REQUEST.unpack_from(data, offset)
         return MarkerRequest(request_id, want_events, want_prev)

@@ -84,7 +84,6 @@ class Frame(NamedTuple):
 
 
 def pack_frame(sender: int, kind: int, start: int, payload: bytes, number: int = 0) -> bytes:
-    """The bytes of a frame whose payload begins at position `start` of its stream."""
     return HEADER.pack(sender, kind, number, start, start + len(payload)) + payload
 
 
@@ -124,7 +123,6 @@ SECTION: Final = struct.Struct("<QI")  # a keyspace's ID or a front's scope, and
 
 
 def iter_sections(data: bytes, offset: int = HEADER_BYTES) -> Iterator[tuple[int, bytes]]:
-    """The number and payload of each SECTION of a frame."""
     while offset < len(data):
         keyspace_id, length = SECTION.unpack_from(data, offset)
         offset += SECTION.size + length

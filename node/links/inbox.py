@@ -46,8 +46,7 @@ class QueueOut(Protocol):
 class DatagramsIn(Protocol):
     """A non-blocking datagram socket."""
 
-    def has_more(self) -> bool:
-        """Whether a datagram is available."""
+    def has_more(self) -> bool: ...
 
     def recv(self, size_bytes: int, /) -> bytes:
         """Raises BlockingIOError if none is available."""
@@ -56,8 +55,6 @@ class DatagramsIn(Protocol):
 
 
 class DatagramsOut(Protocol):
-    """The sending side of a datagram socket."""
-
     def send(self, data: bytes, /) -> object:
         """Raises OSError if the receiver's buffer is full or it is not bound yet."""
 
@@ -125,14 +122,11 @@ class Inbox:
         self._next_numbers[sender] = expected
 
     def close(self) -> None:
-        """Discards unread frames."""
         self._queue.close(0)
         self._datagrams.close()
 
 
 class Sender:
-    """The sending side from process `sender` to one inbox."""
-
     def __init__(self, sender: int, queue: QueueOut, datagrams: DatagramsOut) -> None:
         self._sender = sender
         self._queue = queue
@@ -153,14 +147,11 @@ class Sender:
         self._queue.send(frame, zmq.NOBLOCK)
 
     def close(self) -> None:
-        """Discards unsent frames."""
         self._queue.close(0)
         self._datagrams.close()
 
 
 class DatagramReceiver:
-    """`DatagramsIn`, bound at `path`."""
-
     def __init__(self, path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.bind(path)

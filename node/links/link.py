@@ -22,8 +22,6 @@ PIECES_WINDOW_BYTES: Final = 1 * MIB
 
 
 class Outlet:
-    """The sending end of a stream: `position` bytes were sent, and `granted` are allowed in total."""
-
     __slots__ = ("granted", "position")
 
     def __init__(self, granted: int = 0) -> None:
@@ -31,11 +29,9 @@ class Outlet:
         self.granted = granted
 
     def has_credit(self) -> bool:
-        """Whether a frame may be sent now."""
         return self.position < self.granted
 
     def advance(self, size_bytes: int) -> int:
-        """Records a sent frame; returns its start position."""
         start = self.position
         assert start < self.granted, "a frame was sent without credit"
         self.position = start + size_bytes
@@ -58,16 +54,13 @@ class Inlet:
         self.consumed = 0
         self.granted = 0
         self.next_grant_at = 0
-        """The consumed total at which the next grant is due."""
 
     def accept(self, start: int, end: int) -> None:
-        """A frame arrived that spans (start, end]."""
         assert start == self.position, f"a stream between processes jumped from {self.position} to {start}"
         assert end >= start
         self.position = end
 
     def consume(self, size_bytes: int) -> None:
-        """Marks accepted bytes as processed and freed."""
         self.consumed += size_bytes
         assert self.consumed <= self.position, "more was consumed than arrived"
 
@@ -84,14 +77,12 @@ class Inlet:
 class Streams(Protocol):
     """The interface to all links of one process, implemented by `link_zmq.Links`."""
 
-    def outlet(self, to: int, kind: int) -> Outlet:
-        """The sending end of the stream of `kind` to `to`."""
+    def outlet(self, to: int, kind: int) -> Outlet: ...
 
     def send(self, to: int, kind: int, payload: bytes) -> None:
         """Sends one data frame. The caller must have checked that the outlet is open."""
 
-    def send_control(self, to: int, kind: int, payload: bytes) -> None:
-        """Sends one control frame."""
+    def send_control(self, to: int, kind: int, payload: bytes) -> None: ...
 
     def open_inlet(self, sender: int, kind: int) -> None:
         """Grants the first window of a stream that this process receives."""

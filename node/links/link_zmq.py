@@ -42,7 +42,6 @@ MAX_EVENTS: Final = 5
 """The descriptors of a `BlockingReader`. By default each poll would allocate room for 1,023."""
 
 DATAGRAM_SUFFIX: Final = "g"
-"""The name suffix of an inbox's datagram socket."""
 
 
 def inbox_path(run_dir: str, process: int, control: bool) -> str:
@@ -51,8 +50,6 @@ def inbox_path(run_dir: str, process: int, control: bool) -> str:
 
 
 class Descriptors(NamedTuple):
-    """The file descriptors that signal input in an inbox."""
-
     datagrams: int
     queue: int
 
@@ -102,21 +99,18 @@ class Links:
         return Sender(self.process, queue, DatagramSender(path + DATAGRAM_SUFFIX))
 
     def outlet(self, to: int, kind: int) -> Outlet:
-        """The sending end of the stream of `kind` to `to`."""
         outlet = self._outlets.get((to, kind))
         if outlet is None:
             outlet = self._outlets[to, kind] = Outlet(0 if kind in FLOW_CONTROLLED else UNBOUNDED)
         return outlet
 
     def inlet(self, sender: int, kind: int) -> Inlet:
-        """The receiving end of the stream of `kind` from `sender`."""
         inlet = self._inlets.get((sender, kind))
         if inlet is None:
             inlet = self._inlets[sender, kind] = Inlet(PIECES_WINDOW_BYTES if kind == Kind.PIECES else WINDOW_BYTES)
         return inlet
 
     def send(self, to: int, kind: int, payload: bytes) -> None:
-        """Sends one data frame. The caller must have checked that the outlet is open."""
         outlet = self._outlets.get((to, kind)) or self.outlet(to, kind)
         self._out[to].send(kind, outlet.advance(len(payload)), payload)
 
@@ -125,11 +119,9 @@ class Links:
         self._out_control[to].send(kind, 0, payload)
 
     def open_inlet(self, sender: int, kind: int) -> None:
-        """Grants the first window of a stream this process receives."""
         self._grant(sender, kind, self.inlet(sender, kind))
 
     def consume(self, sender: int, kind: int, size_bytes: int) -> None:
-        """Marks payload bytes of a stream as processed, and grants more credit when due."""
         inlet = self._inlets[sender, kind]
         inlet.consume(size_bytes)
         if inlet.consumed >= inlet.next_grant_at:
@@ -142,7 +134,6 @@ class Links:
 
     @property
     def has_more_data(self) -> bool:
-        """Whether to call `receive` again without waiting."""
         return self._data.has_more_queued
 
     def receive(self, *, queued: bool = True) -> list[Frame]:
@@ -167,7 +158,6 @@ class Links:
                 return frames
 
     def close(self) -> None:
-        """Closes all sockets and discards unsent frames."""
         for inbox in (self._data, self._control):
             inbox.close()
         for sender in (*self._out.values(), *self._out_control.values()):
@@ -207,8 +197,6 @@ class LoopReader:
 
 
 class Arrivals(NamedTuple):
-    """The frames received by one wait."""
-
     control: list[Frame]
     data: list[Frame]
 

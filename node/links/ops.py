@@ -28,8 +28,6 @@ NO_TIMEOUT: Final = 1 << 12  # exempt from the request timeout: the client's dea
 
 
 class OpSpec(NamedTuple):
-    """A row of the table."""
-
     number: int
     traits: int = 0
     rpc: str = ""

@@ -46,7 +46,6 @@ READ: Final = struct.Struct("<IBBHQ")
 """As RECORD, with the request's own sequence."""
 
 OP_OFFSET: Final = 4
-"""The offset of the op in RECORD and READ."""
 
 LINEARIZABLE: Final = 1
 """READ flag: the response must reflect every write acknowledged before the request arrived."""
@@ -129,7 +128,6 @@ class Batch(NamedTuple):
 def pack_batch(
     origin: int, member: int, incarnation: int, first_sequence: int, records: list[bytes], flags: int = 0
 ) -> bytes:
-    """A batch of packed records (`pack_record`), ready to be logged."""
     body = b"".join(records)
     header = BATCH.pack(
         BATCH.size + len(body), FORMAT_VERSION, origin, flags, len(records), member, incarnation, first_sequence
@@ -138,17 +136,14 @@ def pack_batch(
 
 
 def is_urgent(batch: bytes) -> bool:
-    """Whether a packed batch has that flag."""
     return bool(BATCH.unpack_from(batch)[3] & URGENT)
 
 
 def pack_user(name: str, revision: int, method: AuthMethod) -> bytes:
-    """Encodes the user that precedes a request's body."""
     return USER.pack(method, revision) + name.encode()
 
 
 def pack_rejected_user(code: int, text: str) -> bytes:
-    """As `pack_user`, for a caller with an invalid token."""
     return pack_user(text, code, AuthMethod.REJECTED)
 
 
@@ -167,32 +162,27 @@ def is_valid_user(data: bytes) -> bool:
 
 
 INTERNAL_USER: Final = pack_user("", 0, AuthMethod.MEMBER)
-"""The packed user of the member's internal requests."""
 
 
 def pack_record(op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> bytes:
-    """Encodes one request of a batch; the body is the unmodified API message."""
     flags = (AUTHENTICATED if user else 0) | (IN_KEYSPACE if address else 0)
     user = address + user
     return RECORD.pack(len(user) + len(body), op, flags, len(user)) + user + body
 
 
 def pack_read(op: int, sequence: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b"") -> bytes:
-    """Encodes a request that bypasses the Raft log."""
     if address:
         flags, user = flags | IN_KEYSPACE, address + user
     return READ.pack(len(user) + len(body), op, flags, len(user), sequence) + user + body
 
 
 def is_valid_replies(data: bytes, offset: int) -> bool:
-    """Whether `data[at:]` is a well-framed sequence of replies."""
     while offset + REPLY.size <= len(data):
         offset += REPLY.size + REPLY.unpack_from(data, offset)[1]
     return offset == len(data)
 
 
 def is_valid_batches(data: bytes) -> bool:
-    """Whether `data` is a well-framed sequence of batches."""
     offset = 0
     end = len(data)
     while offset + BATCH.size <= end:
@@ -218,7 +208,6 @@ def iter_batches(data: bytes, offset: int = 0, end: int | None = None) -> Iterat
 
 
 def iter_records(data: bytes, batch: Batch) -> Iterator[bytes]:
-    """The packed records of a batch."""
     offset = batch.records_at
     while offset + RECORD.size <= batch.end:
         end = offset + RECORD.size + RECORD.unpack_from(data, offset)[0]

@@ -39,7 +39,6 @@ class StateQueries:
             self._send_control(process, Kind.STATE_REQUEST, STATE_REQUEST.pack(request_id))
 
     def on_state(self, frame: Frame) -> None:
-        """Handles a STATE frame."""
         (request_id,) = STATE_REQUEST.unpack_from(frame.data, HEADER_BYTES)
         query = self._pending.get(request_id)
         if query is None:

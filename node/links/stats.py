@@ -26,7 +26,6 @@ class Histogram:
         self.sum = 0.0
 
     def observe(self, value: float, count: int = 1) -> None:
-        """One observation, in the unit of the series, or `count` equal ones."""
         self.counts[bisect_left(self.bounds, value)] += count
         self.sum += value * count
 
@@ -273,19 +272,15 @@ SERIES: Final[dict[str, Series]] = {
     series.name: series
     for series in sorted((*_RAFT, *_APPLY, *_WATCH, *_V2, *_FRONT, *_MEMBER), key=lambda series: series.name)
 }
-"""Every series by name, in the order they are published."""
 
 
 def histogram(name: str) -> Histogram:
-    """An empty histogram for the series `name`."""
     bounds = SERIES[name].bounds
     assert bounds, f"{name} is not a histogram"
     return Histogram(bounds)
 
 
 class Histograms:
-    """A labelled histogram: one Histogram per combination of label values."""
-
     def __init__(self, name: str) -> None:
         self._name = name
         self._by_values: dict[tuple[str, ...], Histogram] = {}

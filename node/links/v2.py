@@ -86,14 +86,12 @@ _REQUEST: Final = struct.Struct("<BBQQQHHI")
 
 
 def pack_request(request: Request, caller: bytes) -> bytes:
-    """The body of a record."""
     action, path, flags, now_ns, deadline_ns, number, previous, value = request
     head = _REQUEST.pack(action, flags, now_ns, deadline_ns, number, len(caller), len(path), len(previous))
     return b"".join((head, caller, path, previous, value))
 
 
 def unpack_request(body: bytes) -> tuple[Request, bytes]:
-    """The inverse of `pack_request`."""
     action, flags, now_ns, deadline_ns, number, caller_bytes, path_bytes, previous_bytes = _REQUEST.unpack_from(body)
     path_at = _REQUEST.size + caller_bytes
     previous_at = path_at + path_bytes
@@ -119,7 +117,6 @@ EVENT: Final = struct.Struct("<QBH")
 
 REMOVAL: Final = 1
 OF_DIRECTORY: Final = 2
-"""Flags of an event."""
 
 
 def watch_matches(watched: bytes, path: bytes, *, recursive: bool) -> bool:
@@ -195,7 +192,6 @@ class KeysError(Exception):
         self.cause = cause if isinstance(cause, str) else as_text(cause)
 
     def body(self, index: int) -> bytes:
-        """The JSON response."""
         cause = {"cause": self.cause} if self.cause else {}
         return json_line({"errorCode": self.code, "message": _ERRORS[self.code][1], **cause, "index": index})
 
@@ -209,5 +205,4 @@ class HttpError(Exception):
 
 
 def json_line(value: object) -> bytes:
-    """A JSON response."""
     return orjson.dumps(value, option=orjson.OPT_APPEND_NEWLINE)

@@ -33,16 +33,12 @@ FRAGMENT: Final = 8
 
 
 class WatchCommand(IntEnum):
-    """Items of WATCHES."""
-
     CREATE = 1
     CANCEL = 2
     MARKER_REQUEST = 3
 
 
 class WatchDelivery(IntEnum):
-    """Items of DELIVERIES."""
-
     COMPLETED = 1
     LIVE = 2
     EVENTS = 3
@@ -68,13 +64,11 @@ MARKER_REQUEST: Final = struct.pack("<Bxxx", WatchCommand.MARKER_REQUEST)
 
 
 def encode_create(create: Create) -> bytes:
-    """A CREATE item."""
     handle, key, range_end, start, flags = create
     return _CREATE.pack(WatchCommand.CREATE, flags, handle, start, len(key), len(range_end)) + key + range_end
 
 
 def encode_cancel(handle: int) -> bytes:
-    """A CANCEL item for this handle. It has no response."""
     return _CANCEL.pack(WatchCommand.CANCEL, handle)
 
 
@@ -145,16 +139,13 @@ def encode_caught_up(served: int, current: int, handles: list[int], event_count:
 
 
 def encode_behind() -> bytes:
-    """A BEHIND item."""
     return ITEM.pack(WatchDelivery.BEHIND, 0, 0, 0, 0)
 
 
 def encode_compacted(handle: int, compacted: int) -> bytes:
-    """A COMPACTED item; `compacted` is the store's compacted revision."""
     return ITEM.pack(WatchDelivery.COMPACTED, 0, 0, 8, compacted) + handle.to_bytes(8, "little")
 
 
 def encode_failed(handle: int, error: str) -> bytes:
-    """A FAILED item."""
     body = handle.to_bytes(8, "little") + error.encode()
     return ITEM.pack(WatchDelivery.FAILED, 0, 0, len(body), 0) + body

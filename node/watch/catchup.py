@@ -32,8 +32,6 @@ _FILTERS: Final = NOPUT | NODELETE | PREV
 
 
 class _Bucket:
-    """Watchers at one position."""
-
     __slots__ = ("members", "position")
 
     def __init__(self, position: int) -> None:
@@ -56,7 +54,6 @@ class Lane:
         return self.size
 
     def add(self, watcher: Watcher) -> None:
-        """Adds a watcher at its position."""
         watcher.phase = self._phase
         self._add_to_bucket(watcher, watcher.position)
         in_range = self._index.get(watcher.key_range)
@@ -91,7 +88,6 @@ class Lane:
         watcher.container = bucket
 
     def ranges(self, max_ranges: int) -> tuple[Range, ...] | None:
-        """The watched ranges, or None if there are more than `max_ranges`."""
         return self._index.ranges() if len(self._index) <= max_ranges else None
 
     def next_position(self) -> int:
@@ -102,12 +98,10 @@ class Lane:
         return position
 
     def lowest_position(self) -> int:
-        """The position of the slowest watcher. The lane must not be empty."""
         position: int = self._buckets.keys()[0]
         return position
 
     def take_below(self, position: int) -> list[Watcher]:
-        """Removes and returns all watchers below a position."""
         taken: list[Watcher] = []
         buckets = self._buckets
         while buckets and buckets.keys()[0] < position:
@@ -160,7 +154,6 @@ class Lane:
         return end, blocked
 
     def deliver_large(self, large: LargeRevision, current: int, compacted: int) -> Steps:
-        """Serves the watchers whose next revision is this one."""
         revision = large.revision
 
         def encode(watchers: list[Watcher], count: int, events: bytes) -> bytes:
@@ -190,7 +183,6 @@ class Lane:
         buckets[end + 1] = largest
 
     def take_at(self, position: int) -> list[Watcher]:
-        """Removes and returns the watchers at a position."""
         bucket = self._buckets.get(position)
         if bucket is None:
             return []

@@ -13,8 +13,6 @@ PREV_BIT: Final = 1 << 16  # above any front's number
 
 
 class Groups:
-    """All groups of all fronts, by range."""
-
     def __init__(self) -> None:
         self._index: RangeIndex[dict[int, Group]] = RangeIndex()
         self._next = 1
@@ -40,7 +38,6 @@ class Groups:
         return group
 
     def leave(self, watcher: Watcher) -> None:
-        """Removes a cancelled live watcher."""
         group: Group = watcher.container
         watcher.container = None
         del group.members[watcher]

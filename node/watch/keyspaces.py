@@ -67,7 +67,6 @@ class KeyspaceRegistries:
         self._sweep_at = 0.0
 
     def on_events(self, frame: Frame) -> None:
-        """Takes a KEYSPACE_EVENTS frame."""
         self._unconsumed_bytes += frame.end - frame.start
         for keyspace_id, payload in iter_sections(frame.data):
             if payload:
@@ -77,7 +76,6 @@ class KeyspaceRegistries:
                 self._drop(keyspace_id)
 
     def on_watches(self, frame: Frame) -> None:
-        """Handles a front's KEYSPACE_WATCHES frame."""
         link = self._fronts[frame.sender]
         for scope, payload in iter_sections(frame.data):
             number = scope << 8 | frame.sender
@@ -97,7 +95,6 @@ class KeyspaceRegistries:
                 del link.scopes[scope]
 
     def run_once(self, now_s: float) -> bool:
-        """See `Registry.run_once`."""
         due, self._due = self._due, {}
         for link in self._fronts.values():
             if link.blocked and link.outlet.has_credit():

@@ -26,7 +26,6 @@ R = TypeVar("R", Group, Watcher)
 
 
 def is_large(changes: list[Change]) -> bool:
-    """Whether a revision with these events needs slices."""
     return len(changes) > SLICE_EVENTS
 
 

@@ -24,7 +24,6 @@ class Outbox:
         self.size_bytes = 0
 
     def push(self, item: bytes) -> None:
-        """Adds an item."""
         self._items.append(item)
         self.size_bytes += len(item)
 
@@ -38,7 +37,6 @@ class Outbox:
         return True
 
     def flush(self) -> None:
-        """Sends the queued items, subject to credit."""
         if self._items and self._has_credit():
             payload = b"".join(self._items)
             self._items.clear()

@@ -53,7 +53,6 @@ class Watch:
         return 0 if self._busy else MAX_POLL_TIMEOUT_S
 
     def run_once(self, arrivals: Arrivals) -> None:
-        """Runs one loop iteration: handles received frames and one catch-up slice."""
         links = self._links
         for frame in arrivals.control:
             assert frame.kind == Kind.STATE_REQUEST, f"watch got a control frame of kind {frame.kind}"
@@ -98,7 +97,6 @@ class Watch:
 
 
 def main(child: ChildContext) -> None:
-    """Runs the watch process until the supervisor stops it."""
     malloc.tune_malloc()
     fronts = [Process.FRONT + i for i in range(child.config.front_workers)]
     links = Links(child.run_dir, Process.WATCH, [Process.APPLY, *fronts])

@@ -17,7 +17,6 @@ Range = tuple[bytes, bytes]
 """(key, range_end) as in the API: an empty end means one key, a single zero byte means unbounded."""
 
 CACHED_KEYS: Final = 4096
-"""Size of the match cache, which is cleared when full."""
 
 CACHED_KEY_BYTES: Final = 512
 
@@ -48,15 +47,12 @@ class RangeIndex(Generic[T]):
         return len(self._values)
 
     def get(self, key_range: Range) -> T | None:
-        """The value of exactly this range."""
         return self._values.get(key_range)
 
     def ranges(self) -> tuple[Range, ...]:
-        """Every range, in the order in which they were added."""
         return tuple(self._values)
 
     def add(self, key_range: Range, value: T) -> None:
-        """Adds a new, non-empty range."""
         assert key_range not in self._values
         self._cache.clear()
         self._values[key_range] = value
@@ -67,7 +63,6 @@ class RangeIndex(Generic[T]):
             self._keys[key] = value
 
     def remove(self, key_range: Range) -> None:
-        """Removes an existing range."""
         self._cache.clear()
         del self._values[key_range]
         key, end = key_range
@@ -77,7 +72,6 @@ class RangeIndex(Generic[T]):
             del self._keys[key]
 
     def clear(self) -> None:
-        """Removes every range."""
         self._values.clear()
         self._keys.clear()
         self._root = None
@@ -117,7 +111,6 @@ def _collect_containing(root: _Node[T], key: bytes, found: list[T]) -> None:
 
 
 def _sorts_before(start: bytes, end: bytes | None, node: _Node[T]) -> bool:
-    """Whether (start, end) sorts before the node; an unbounded end sorts last."""
     if start != node.start:
         return start < node.start
     return end is not None and (node.end is None or end < node.end)
@@ -164,7 +157,6 @@ def _height(node: _Node[T] | None) -> int:
 
 
 def _update_augmentation(node: _Node[T]) -> None:
-    """Recomputes height and greatest end from the children."""
     left, right = node.left, node.right
     node.height = 1 + max(_height(left), _height(right))
     end = node.end

@@ -78,7 +78,6 @@ class Registry:
         self._last_wanted_events_s = self._last_wanted_prev_s = 0.0
         self._next_request_id = 1
         self._marker_request = 0
-        """The marker request in flight, or 0."""
         self._history_request = 0
         self._awaiting_request: list[tuple[FrontWatches, Watcher | None]] = []
         self._awaiting_marker: list[tuple[FrontWatches, Watcher | None]] = []
@@ -90,19 +89,16 @@ class Registry:
         """Events of the large revision that is being delivered."""
         self.watchers = 0
         self.events = 0
-        """Events received from apply."""
 
     def add_front(self, number: int, has_credit: Callable[[], bool], send: Callable[[bytes], None]) -> None:
         """Registers a front by process number. `has_credit` and `send` use its DELIVERIES stream."""
         self._fronts[number] = FrontWatches(number, Outbox(has_credit, send))
 
     def remove_front(self, number: int) -> None:
-        """Cancels all registrations of a front."""
         for watcher in list(self._fronts.pop(number).watchers.values()):
             self._remove_watcher(watcher)
 
     def resize(self, ring_bytes: int) -> None:
-        """Changes the limit of the ring buffer."""
         self._ring.limit_bytes = ring_bytes
         self._ring.evict()
 
@@ -119,24 +115,20 @@ class Registry:
 
     @property
     def unsynced_count(self) -> int:
-        """The number of unsynced registrations."""
         stalled = sum(len(front.stalled) for front in self._fronts.values())
         return len(self._ring_lane) + len(self._history_lane) + len(self._queued) + stalled
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes waiting for credit from the fronts."""
         return sum(front.outbox.size_bytes for front in self._fronts.values())
 
     @property
     def has_backlog(self) -> bool:
-        """Whether frames given to `on_events` still wait behind a large revision."""
         return bool(self._items)
 
     # requests from the fronts
 
     def on_watches(self, number: int, data: bytes, offset: int) -> None:
-        """A WATCHES frame of a front; its payload begins at offset `offset`."""
         front = self._fronts[number]
         for item in decode_watches(data, offset):
             if item is None:
@@ -158,7 +150,6 @@ class Registry:
         self._awaiting_request.append((front, watcher))
 
     def _remove_watcher(self, watcher: Watcher) -> None:
-        """Removes a registration in any phase."""
         match watcher.phase:
             case Phase.LIVE:
                 self._groups.leave(watcher)
@@ -187,7 +178,6 @@ class Registry:
     # events from apply
 
     def on_events(self, data: bytes, offset: int) -> None:
-        """An EVENTS frame; its payload begins at offset `offset`."""
         self._items.append(decode_items(data, offset))
         self._process_items()
 
@@ -234,7 +224,6 @@ class Registry:
         self.events += len(large)
 
     def _activate_future(self, revision: int) -> None:
-        """Activates the future watchers up to this revision, before it is delivered."""
         future = self._future
         while future and future.keys()[0] <= revision:
             for watcher in future.popitem(0)[1]:
@@ -334,7 +323,6 @@ class Registry:
         self._assign_queued()
 
     def _reassign_caught_up(self, lane: Lane, served: int) -> None:
-        """Reassigns the watchers that have reached the end of their lane."""
         if served >= (self.revision if lane is self._ring_lane else self._ring.first - 1):
             for watcher in lane.take_at(served + 1):
                 self._assign_phase(watcher)
@@ -345,7 +333,6 @@ class Registry:
             watcher.front.stalled[watcher] = None
 
     def _assign_phase(self, watcher: Watcher) -> None:
-        """Assigns a detached registration to a phase and container by its position."""
         position = watcher.position
         distance = position - self.revision
         if distance > 1:

@@ -41,7 +41,6 @@ class Ring:
         self._evicted = 0
 
     def append(self, entry: RevisionChanges, size_bytes: int, has_prev: bool) -> None:
-        """Appends the next revision."""
         entries = self._entries
         evicted = self._evicted
         assert entry[0] == self.first + len(entries) - evicted, "a revision is missing in the ring"
@@ -55,7 +54,6 @@ class Ring:
             self.evict()
 
     def evict(self) -> None:
-        """Drops the oldest revisions above `limit_bytes`."""
         entries, evicted = self._entries, self._evicted
         sizes = self._sizes
         size = self.size_bytes
@@ -72,7 +70,6 @@ class Ring:
         self.first_with_prev = max(self.first_with_prev, self.first)
 
     def first_for(self, wants_prev: bool) -> int:
-        """The oldest revision that the ring can serve to such a watcher."""
         return self.first_with_prev if wants_prev else self.first
 
     def slice(self, start: int, max_revisions: int, max_bytes: int) -> list[RevisionChanges]:

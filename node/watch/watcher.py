@@ -18,8 +18,6 @@ PREV_TAG: Final = b"\x1a"  # Event.prev_kv
 
 
 class Phase(Enum):
-    """The state of a registration."""
-
     PENDING = auto()
     """Waiting for the marker that confirms it."""
     FUTURE = auto()
@@ -38,8 +36,6 @@ class Phase(Enum):
 
 
 class FrontWatches:
-    """One front's registrations by handle, its groups and its outbox."""
-
     __slots__ = ("groups", "number", "outbox", "stalled", "watchers")
 
     def __init__(self, number: int, outbox: Outbox) -> None:
@@ -63,7 +59,6 @@ class Watcher:
         self.flags = flags
         self.phase = Phase.PENDING
         self.container: Any = None
-        """Its container: a group, or a lane's bucket."""
 
     @property
     def wants_prev(self) -> bool:

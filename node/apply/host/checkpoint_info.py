@@ -19,8 +19,6 @@ _POSITION: Final = struct.Struct("<QQ")  # raft index and term; a MembershipStat
 
 @dataclass(frozen=True, slots=True)
 class CheckpointInfo:
-    """Raft index and term of the last fully applied entry, and the serialized MembershipState at that index."""
-
     index: int
     term: int
     membership: bytes

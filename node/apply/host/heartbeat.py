@@ -17,8 +17,6 @@ INTERVAL_S: Final = 1.0
 
 
 class HeartbeatThread:
-    """A context manager that sends heartbeats during long work."""
-
     def __init__(self, lifeline: Lifeline) -> None:
         self._lifeline = lifeline
         self._lock = threading.Lock()

@@ -46,13 +46,9 @@ class CannotOpen(Exception):
 
 
 class Job(Protocol):
-    """A background job, such as a `threading.Thread`."""
+    def is_alive(self) -> bool: ...
 
-    def is_alive(self) -> bool:
-        """Whether the job is still running."""
-
-    def join(self) -> None:
-        """Waits for the job to finish."""
+    def join(self) -> None: ...
 
 
 class Host(Protocol):
@@ -63,8 +59,7 @@ class Host(Protocol):
     wall_ns: Callable[[], int]
     background_heartbeats: AbstractContextManager[None]
 
-    def heartbeat(self, now: float) -> None:
-        """Heartbeat at the start of an event loop iteration."""
+    def heartbeat(self, now: float) -> None: ...
 
     def long_operation(self, name: str) -> AbstractContextManager[None]:
         """Wraps work that may legitimately block the event loop for many seconds."""
@@ -72,14 +67,12 @@ class Host(Protocol):
     def open_store(self, lessor: Lessor, header_fields: HeaderFields) -> Store:
         """Opens the database, first installing any pending snapshot. Raises Stopped and CannotOpen."""
 
-    def free_bytes(self) -> int:
-        """Free space on the database's disk."""
+    def free_bytes(self) -> int: ...
 
     def probe_disk(self, size_bytes: int) -> None:
         """Writes, syncs and removes a file of this size next to the store's. For a thread. Raises OSError."""
 
-    def request_restart(self, reason: str) -> None:
-        """Requests a new generation."""
+    def request_restart(self, reason: str) -> None: ...
 
     def run_in_thread(self, name: str, work: Callable[[], None]) -> Job:
         """Starts work that must not block the event loop. `work` handles its own exceptions."""
@@ -92,8 +85,6 @@ class Host(Protocol):
 
 
 class ProcessHost:
-    """The Host of a real process."""
-
     def __init__(
         self,
         db_path: str,
@@ -118,7 +109,6 @@ class ProcessHost:
         self._logger = logger
 
     def open_store(self, lessor: Lessor, header_fields: HeaderFields) -> Store:
-        """See Host. Waits while the disk is full."""
         with self._lifeline.long_operation("opening the database"):
             installed = self._install_snapshot()
             store = self._open_with_retries(lessor, header_fields)

@@ -30,11 +30,9 @@ class KeyspaceFeeds(BackgroundJob):
 
     @property
     def can_send(self) -> bool:
-        """Whether the stream has credit."""
         return self._links.outlet(Process.WATCH, Kind.KEYSPACE_EVENTS).has_credit()
 
     def on_requests(self, data: bytes) -> None:
-        """Handles the watch process's requests for named keyspaces."""
         for keyspace_id, payload in iter_sections(data):
             self.pending[keyspace_id] = None
             if keyspace_id in self._keyspaces:
@@ -53,7 +51,6 @@ class KeyspaceFeeds(BackgroundJob):
             self.pending[keyspace.id] = None
 
     def on_keyspace_deleted(self, keyspace: NamedKeyspace) -> None:
-        """Releases the feed, and notifies the watch process."""
         if (feed := self._feeds.pop(keyspace.id, None)) is not None:
             feed.close()
             self.pending[keyspace.id] = None
@@ -90,6 +87,5 @@ class KeyspaceFeeds(BackgroundJob):
         return payload
 
     def close(self) -> None:
-        """Releases all views of the database."""
         for feed in self._feeds.values():
             feed.close()

@@ -34,8 +34,6 @@ _SERIES: Final[dict[str, Callable[[NamedKeyspace], float]]] = {
 
 
 class KeyspaceMetrics:
-    """`keyspaces` is the live table by ID."""
-
     def __init__(self, keyspaces: Mapping[int, NamedKeyspace]) -> None:
         self._keyspaces = keyspaces
         self._selected: list[int] = []
@@ -45,7 +43,6 @@ class KeyspaceMetrics:
         self._oldest_replica_ms = 0
 
     def snapshot(self, now: float) -> MetricValues:
-        """All series."""
         if len(self._keyspaces) <= MAX_SELECTED or now >= self._selected_at + SELECT_INTERVAL_S:
             self._selected_at = now
             self._select()

@@ -23,8 +23,6 @@ RETRY_S: Final = 60.0
 
 
 class Purger(BackgroundJob):
-    """The queue of deleted keyspaces."""
-
     def __init__(self, named: NamedKeyspaces, now: Callable[[], float], logger: Logger) -> None:
         self._named = named
         self._database = named.default.store.database

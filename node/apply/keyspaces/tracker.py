@@ -28,7 +28,6 @@ class KeyspaceTracker:
     _term_and_primary: tuple[int, bool] = (0, False)
 
     def on_leadership(self, now: float) -> None:
-        """Passes a new term, promotion or demotion on to all keyspaces."""
         term_and_primary = (self.leadership.term, self.leadership.is_primary)
         if term_and_primary != self._term_and_primary:
             self._term_and_primary = term_and_primary

@@ -34,7 +34,6 @@ class Alarms:
         return bool(self._active or self._cluster_alarms)
 
     def active(self, type_: int = AlarmType.NONE) -> list[AlarmMember]:
-        """All alarms, or those of one type, in a fixed order."""
         return [alarm for key, alarm in sorted(self._active.items()) if type_ in (AlarmType.NONE, key[0])]
 
     def inherited(self) -> list[AlarmMember]:
@@ -73,7 +72,6 @@ class Alarms:
 
 
 def alarms_metric(active: Iterable[AlarmMember]) -> list[list[Any]]:
-    """etcd_debugging_server_alarms."""
     return [[[f"{alarm.memberID:x}", _type_name(alarm)], 1] for alarm in active]
 
 

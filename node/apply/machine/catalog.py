@@ -50,13 +50,11 @@ _ALLOWED_STATES: Final = {
 
 
 def require(condition: object, reason: str) -> None:
-    """Raises FAILED_PRECONDITION with this reason."""
     if not condition:
         raise ApiError(Status(Code.FAILED_PRECONDITION, f"kvorum: {reason}"))
 
 
 def check_version(entry: CatalogEntry, copy_id: int, version: int) -> None:
-    """Raises ENTRY_CHANGED."""
     if (copy_id, version) != (entry.id, entry.version):
         raise ApiError(errors.ENTRY_CHANGED)
 
@@ -138,7 +136,6 @@ def transition(before: CatalogEntry, request: ChangeRequest, revision: int, leas
 
 
 def check_settings(settings: Settings) -> None:
-    """Raises ApiError."""
     retentions = (settings.retention_seconds, settings.retention_revisions)
     require(min(settings.quota_bytes, *retentions) >= 0, "a quota or retention cannot be negative")
     require(not all(retentions), "the retention is either a time or a number of revisions")

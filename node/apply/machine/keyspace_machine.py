@@ -50,7 +50,6 @@ Handler = Callable[[bytes], bytes]
 """Takes a record's body, returns the reply; raises ApiError."""
 
 Handlers = dict[int, Handler]
-"""By op."""
 
 CheckedHandler = Callable[[bytes, int, bytes, Handler], bytes]
 """Takes the caller (`pack_user`), the op, the body, and the handler to run if the request is allowed."""
@@ -78,7 +77,6 @@ class KeyspaceMachine:
     """One keyspace. Its tables of handlers are built at first use, so that an unused keyspace stays small."""
 
     address = b""
-    """A named keyspace's ADDRESS."""
     is_deleted = False
 
     def __init__(self, shared: SharedState, store: Store, lessor: Lessor, alarms: Alarms, users: AuthStore) -> None:
@@ -116,7 +114,6 @@ class KeyspaceMachine:
 
     @property
     def access(self) -> tuple[bool, int]:
-        """The fields of ACCESS."""
         return self.users.enabled, self.replica.entry.state
 
     def usage(self, quota_bytes: int, /) -> Description:
@@ -137,7 +134,6 @@ class KeyspaceMachine:
             self.authorizer.check(op, caller, body)
 
     def _checking_wrapper(self) -> CheckedHandler | None:
-        """The wrapper that checks each request before execution, or None if no check is needed."""
         if self.alarms.any_active or self.replica.rejection:
             return self._execute_restricted
         return self._execute_authorized if self.users.enabled else None
@@ -150,7 +146,6 @@ class KeyspaceMachine:
         return self._execute_authorized(caller, op, body, handler) if self.users.enabled else handler(body)
 
     def _execute_authorized(self, caller: bytes, op: int, body: bytes, handler: Handler) -> bytes:
-        """Executes the request if the caller has permission."""
         if op != PUT:
             self.authorizer.check(op, caller, body)
             return handler(body)

@@ -40,7 +40,6 @@ MAX_EXPIRIES_PER_S: Final = 1000
 CHECKPOINT_INTERVAL_S: Final = 300.0
 """Leases with a longer remaining TTL are checkpointed, at this interval (L27)."""
 MAX_CHECKPOINTS: Final = 1000
-"""Maximum checkpoints per request."""
 
 WAIT: Final = -1
 """A revocation or checkpoint is in flight: respond to the keep-alive once it is applied."""
@@ -48,7 +47,6 @@ NOT_PRIMARY: Final = Status(Code.UNKNOWN, "not a primary lessor")
 """This member is not the leader, or cannot confirm its leadership (L33)."""
 
 Change = tuple[bytes, bytes | None]
-"""A row and its value; None deletes the row."""
 
 _ROW: Final = Struct(">cq")
 _TTL: Final = Struct(">q")
@@ -56,21 +54,16 @@ _SLOTS_PER_S: Final = 4  # leases expire in 250 ms slots, half of etcd's polling
 
 
 class TimeToLive(NamedTuple):
-    """The fields of a LeaseTimeToLiveResponse: remaining seconds (-1: not found), granted TTL, optional keys."""
-
     ttl_s: int
     granted_ttl_s: int
     keys: Collection[bytes]
 
 
 class Ranges(Protocol):
-    """An immutable set of key ranges."""
-
     def covers(self, start: bytes, end: bytes) -> bool:
         """Whether the whole range is covered; an empty end means one key."""
 
-    def covers_all(self, keys: Collection[bytes]) -> bool:
-        """Whether all these keys are covered."""
+    def covers_all(self, keys: Collection[bytes]) -> bool: ...
 
 
 class _Lease:
@@ -101,7 +94,6 @@ class Lessor:
         self._rows: dict[bytes, bytes | None] = {}
         self._revoked: tuple[int, set[bytes]] = (0, set())
         self.attached_keys = 0
-        """The number of keys with a lease."""
         self.paused = False
         """No lease expires, because the keyspace is not active."""
         # Leader-only state.
@@ -211,13 +203,11 @@ class Lessor:
         self.attached_keys -= 1
 
     def set_ttl(self, lease_id: int, ttl_s: int) -> None:
-        """Creates or updates a replica's lease."""
         assert self.paused, f"lease {lease_id:x} is missing in an active keyspace"
         self._leases.setdefault(lease_id, _Lease(lease_id, ttl_s)).ttl_s = ttl_s
         self._rows[_ROW.pack(LEASE_TABLE, lease_id)] = _TTL.pack(ttl_s)
 
     def ttls(self) -> dict[int, int]:
-        """The granted TTL of each lease, in no order."""
         return {lease_id: lease.ttl_s for lease_id, lease in self._leases.items()}
 
     def resume(self) -> None:
@@ -469,7 +459,6 @@ class Lessor:
         return result
 
     def _schedule_checkpoint(self, lease: _Lease) -> None:
-        """Schedules a checkpoint if the lease will outlive the checkpoint interval."""
         if (
             self._checkpoints_enabled
             and lease not in self._checkpoint_queue
@@ -480,7 +469,6 @@ class Lessor:
     # The expiry queue.
 
     def lease_time(self) -> float:
-        """The clock of expiry."""
         return min(self._now, self._valid_until) - self._stopped_s
 
     def _remaining_s(self, lease: _Lease) -> float:
@@ -526,7 +514,6 @@ class Lessor:
             lease.slot = -1
 
     def _queue_expired_slots(self, lease_now: float) -> None:
-        """Queues the leases of past slots in order of expiry."""
         heap = self._slot_heap
         while heap and heap[0] + 1 <= lease_now * _SLOTS_PER_S:
             for lease in self._slots.pop(heappop(heap), ()):

@@ -54,12 +54,10 @@ _GROWS_USERS: Final = frozenset(USER_CHANGES[op] for op in ops.having(ops.GROWS_
 
 
 def keyspace_row(keyspace_id: int) -> bytes:
-    """A keyspace's row in TABLE."""
     return TABLE + keyspace_id.to_bytes(8)
 
 
 def stored_ids(database: Database, state: bytes = LIVE) -> list[int]:
-    """The committed keyspaces in this state."""
     return [int.from_bytes(row[1:]) for row, value in database.scan_table(TABLE) if value == state]
 
 
@@ -103,7 +101,6 @@ class NamedKeyspace(KeyspaceMachine):
         )
 
     def execute(self, user: bytes, op: int, body: bytes) -> bytes:
-        """Executes a logged request. Raises ApiError."""
         handler = self._handlers.get(op)
         if handler is None:
             assert op in _KNOWN_OPS, "this release does not know the operation"  # skipping it would diverge
@@ -120,7 +117,6 @@ class NamedKeyspace(KeyspaceMachine):
             self._owner._renewed[self] = None
 
     def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
-        """See CompactionWaiters."""
         self._compaction_waiters.append((origin, sequence, reply))
 
     def take_compaction_waiters(self) -> list[tuple[int, int, bytes]]:
@@ -128,7 +124,6 @@ class NamedKeyspace(KeyspaceMachine):
         return waiters
 
     def retire(self) -> None:
-        """See `Replica.retire`."""
         self._execute_replication(self.replica.retire, b"")
         self._owner.reindex(self)
 
@@ -196,7 +191,6 @@ class NamedKeyspaces:
         self.caches = CachePool(CACHE_BYTES)
         self.by_id: dict[int, NamedKeyspace] = {}
         self.has_updates = False
-        """Whether `take_updates` has anything."""
         self.reclaims = 0
         """Finished compactions and purges, which leave garbage in the files."""
         self._touched: dict[NamedKeyspace, None] = {}
@@ -221,7 +215,6 @@ class NamedKeyspaces:
         return updates
 
     def take_renewed(self) -> dict[NamedKeyspace, None]:
-        """The keyspaces that have served a keep-alive since the last call."""
         renewed, self._renewed = self._renewed, {}
         return renewed
 
@@ -293,13 +286,11 @@ class NamedKeyspaces:
         return keyspace.replica.describe(b"", keyspace.usage())
 
     def retire_all(self) -> None:
-        """After --force-new-cluster."""
         for keyspace in self.by_id.values():
             self._dirty[keyspace] = None
             keyspace.retire()
 
     def list_page(self, body: bytes, free_bytes: int) -> bytes:
-        """Takes a ListRequest and returns one page of the Catalog."""
         request = ListRequest.FromString(body)
         response = Catalog(digest=self._digest, free_bytes=free_bytes)
         if not request.HasField("known_digest") or request.known_digest != self._digest:
@@ -331,7 +322,6 @@ class NamedKeyspaces:
         return self.by_id[keyspace_id]
 
     def reindex(self, keyspace: NamedKeyspace) -> None:
-        """Updates everything that is derived from a keyspace's entry."""
         self._unindex(keyspace)
         entry = keyspace.replica.entry
         keyspace.address = ADDRESS.pack(entry.id, entry.epoch)
@@ -375,7 +365,6 @@ class NamedKeyspaces:
             keyspace.store.before_commit()
 
     def after_commit(self) -> None:
-        """That batch is written."""
         for keyspace in self._dirty:
             keyspace.store.after_commit()
         self._dirty.clear()

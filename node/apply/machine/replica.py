@@ -51,7 +51,6 @@ class Replica:
         lessor.paused = self.rejection is not None
 
     def require_active(self, op: int) -> None:
-        """Raises the rejection if the operation requires an active keyspace."""
         if self.rejection is not None and op not in ALLOWED_IN_ANY_STATE:
             raise ApiError(self.rejection)
 
@@ -113,7 +112,6 @@ class Replica:
         return self._encode_description(Description())
 
     def describe(self, body: bytes, response: Description) -> bytes:
-        """Completes `response` for a DescribeRequest."""
         request = DescribeRequest.FromString(body)
         lessor, store = self._lessor, self._store
         response.keys = len(store.mvcc.current.index)

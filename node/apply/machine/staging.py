@@ -44,7 +44,6 @@ def assemble(database: Database, request: ReplicateRequest) -> bytes | None:
 
 
 def discard(database: Database) -> None:
-    """Deletes the stored chunks."""
     if count := _read_state(database)[3]:
         database.pending.update(dict.fromkeys([TABLE, *(TABLE + number.to_bytes(4) for number in range(count))]))
 

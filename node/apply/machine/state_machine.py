@@ -118,7 +118,6 @@ class StateMachine(KeyspaceMachine):
         self.applied_term = store.cursor.term
         self.replies: Replies = {}
         self.executed_requests = 0
-        """Requests executed since the process started."""
         self.failures_by_op: dict[int, int] = {}
         """Failed requests by op; the consumer clears it."""
         self.leases_granted = 0
@@ -163,11 +162,9 @@ class StateMachine(KeyspaceMachine):
 
     @property
     def has_frame(self) -> bool:
-        """Whether the loaded frame still has unapplied requests."""
         return self._frame is not None
 
     def load_frame(self, frame: bytes) -> None:
-        """Loads the next frame of entries for `step`."""
         assert self._frame is None, "the frame before is not executed"
         self._frame = self._execute_frame(frame)
 
@@ -184,7 +181,6 @@ class StateMachine(KeyspaceMachine):
         return done
 
     def _execute_frame(self, frame: bytes) -> Iterator[None]:
-        """Applies the entries of a frame, yielding between slices."""
         slice_cost = 0
         offset = HEADER_BYTES
         while offset < len(frame):
@@ -294,7 +290,6 @@ class StateMachine(KeyspaceMachine):
             self.replies.setdefault(front, []).append(REPLY.pack(ACCESS_SEQUENCE, len(notice), MORE) + notice)
 
     def load_v2(self) -> V2Machine:
-        """Sets and returns `v2`."""
         if self.v2 is None:
             from kvorum.node.apply.v2.machine import V2Machine  # most members never need it
 

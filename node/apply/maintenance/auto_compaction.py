@@ -21,8 +21,6 @@ SAMPLES_PER_INTERVAL: Final = 10
 
 
 class AutoCompactor(Protocol):
-    """The interface of both auto-compaction modes."""
-
     def tick(self, now_s: float, revision: int) -> int | None:
         """The revision to compact to now, or None. May be called at any frequency."""
 

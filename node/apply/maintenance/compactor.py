@@ -22,7 +22,6 @@ SLOW_SLICE_S: Final = 0.004
 """A slower slice (1 MiB values, a slow disk) halves the size of the next."""
 
 RETRY_S: Final = 1.0
-"""Retry delay after a failed slice (a full or failing disk)."""
 
 
 class Compactor:
@@ -57,7 +56,6 @@ class Compactor:
 
     @property
     def due_at(self) -> float | None:
-        """When `run_slice` has something to do; None without a compaction."""
         return None if self._compaction.is_idle or self._damage else self._next_at
 
     def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:

@@ -85,7 +85,6 @@ class InternalProposals:
         )
 
     def sweep_v2(self, body: bytes, now: float) -> None:
-        """Proposes a sweep of the v2 tree, unless one is in flight."""
         if now >= self._pending_sweep[1]:
             self._pending_sweep = (self._propose(Op.V2_WRITE, body), now + min(self._timeout_s, SWEEP_TIMEOUT_S))
 
@@ -95,7 +94,6 @@ class InternalProposals:
             self._awaited[sequence] = (on_reply, now + self._timeout_s)
 
     def drop_lost(self, now: float) -> None:
-        """Drops the callbacks of proposals that have timed out."""
         self._awaited = {sequence: awaited for sequence, awaited in self._awaited.items() if now < awaited[1]}
 
     def on_replies(self, packed: Iterable[bytes], now: float) -> None:
@@ -119,7 +117,6 @@ class InternalProposals:
 
 
 def split_replies(data: bytes) -> Iterator[bytes]:
-    """The packed replies of a frame, one by one."""
     offset = HEADER_BYTES
     while offset < len(data):
         end = offset + REPLY.size + REPLY.unpack_from(data, offset)[1]

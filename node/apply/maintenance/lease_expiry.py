@@ -15,7 +15,6 @@ from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.metrics import ApplyMetrics
 
 MAX_EXPIRING_KEYSPACES: Final = 64
-"""The maximum number of named keyspaces that propose revocations in one loop iteration."""
 
 
 class LeaseExpiry(BackgroundJob):

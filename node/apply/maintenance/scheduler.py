@@ -43,8 +43,6 @@ class BackgroundJob:
 
 
 class Periodic(BackgroundJob):
-    """A job that is one function, called with the time at each tick."""
-
     def __init__(self, action: Callable[[float], None], *, before_serving: bool = True) -> None:
         self._action = action
         self.ticks_before_serving = before_serving

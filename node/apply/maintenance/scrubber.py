@@ -25,7 +25,6 @@ class Scrubber(BackgroundJob):
 
     @property
     def is_done(self) -> bool:
-        """Whether the pass has ended."""
         return not self._ranges
 
     def tick(self, now: float) -> None:

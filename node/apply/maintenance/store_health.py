@@ -15,7 +15,6 @@ from kvorum.node.apply.mvcc.errors import describe_store_error, is_corruption, i
 from kvorum.telemetry.log import Logger
 
 READ_ERROR_S: Final = 10.0
-"""An I/O error of a read fails the health checks for this long."""
 
 PROBE_S: Final = 3.0
 PROBE_BYTES_PER_S: Final = 32 << 20
@@ -44,7 +43,6 @@ class StoreHealth(BackgroundJob):
 
     @property
     def error(self) -> str:
-        """Why the store cannot be written or read at the moment; empty if it can."""
         return self._write_error or self._read_error
 
     def on_read_error(self, error: Exception) -> None:

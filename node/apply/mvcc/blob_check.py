@@ -22,7 +22,6 @@ class BlobCheck:
     def __init__(self, files: Iterable[Path]) -> None:
         self.corrupt: Path | None = None
         self.error: str | None = None
-        """Why a file could not be read."""
         self._lock = threading.Lock()  # a defragmentation reports errors from its own thread
         self._steps = self._check(files)
 

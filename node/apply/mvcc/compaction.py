@@ -88,7 +88,6 @@ class Compaction:
 
     @property
     def is_idle(self) -> bool:
-        """Whether all scheduled compactions have finished."""
         return not self._queue
 
     @property
@@ -179,7 +178,6 @@ class Compaction:
         return budget > 0
 
     def _delete_versions(self, versions: dict[bytes, bytes]) -> None:
-        """Deletes these rows of the versions table, and their history rows."""
         if not versions:
             return
         freed_bytes = self.freed_bytes

@@ -31,7 +31,6 @@ Entry = tuple[bytes, int, int, int, int]
 
 
 def parse_entry(stored: bytes) -> Entry:
-    """The entry of a row of the current table."""
     parsed = KeyValue.FromString(stored)
     return stored, parsed.create_revision, parsed.mod_revision, parsed.version, parsed.lease
 
@@ -57,7 +56,6 @@ class CachePool:
         return False
 
     def remove(self, cache: "CurrentKeys") -> None:
-        """Releases a deleted keyspace's cache."""
         self._young.discard(cache)
         self._old.discard(cache)
 
@@ -93,11 +91,9 @@ class CurrentKeys:
         self._half_bytes = cache_bytes // 2 if isinstance(cache_bytes, int) else 0
 
     def get(self, key: bytes) -> Entry | None:
-        """The live key, or None."""
         return self._young.get(key) or self._on_cache_miss(key)
 
     def load(self, stored: bytes) -> bytes:
-        """The KeyValue of an entry's stored row."""
         if stored[0] != POINTER:
             return stored
         kv = self._values.get(stored)
@@ -173,7 +169,6 @@ class CurrentKeys:
             self._half_bytes = self._young_bytes + _RESERVATION_BYTES
 
     def rotate(self) -> None:
-        """Drops the old generation."""
         if self._pool is not None:
             self._values.clear()
             self._half_bytes = self._values_bytes = 0

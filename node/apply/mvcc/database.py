@@ -102,11 +102,9 @@ class HistoryView:
         self._before_deletes = database.before_deletes
 
     def get(self, row: bytes) -> bytes:
-        """Raises ReadFailed."""
         return self._database.get(row) or self._get_deleted(row)
 
     def get_many(self, rows: list[bytes]) -> list[bytes]:
-        """Raises ReadFailed."""
         values = self._database.get_many(rows)
         if all(values):
             return cast(list[bytes], values)
@@ -149,7 +147,6 @@ class Database:
     """Called with every read error before it is raised."""
 
     format: int
-    """The lowest format that covers the store's contents."""
 
     def __init__(self, path: str, *, read_only: bool = False, links: str = "") -> None:
         assert read_only or not links
@@ -172,7 +169,6 @@ class Database:
         self._rewrite_lock = threading.Lock()
         self.pending: dict[bytes, bytes | None] = {}
         self.before_deletes: list[Seeker] = []
-        """See HistoryView."""
         try:
             self.position = self._load_position()
         except (NewerFormat, ReadFailed):
@@ -258,7 +254,6 @@ class Database:
         return self._items(self._db.iter(options), start, options)
 
     def scan_table(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The committed rows of the table with this one-byte prefix."""
         return self.scan_committed(prefix, bytes((prefix[0] + 1,)))
 
     def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
@@ -309,7 +304,6 @@ class Database:
             raise self._report_read_error(error) from None
 
     def missing_row_error(self, row: bytes) -> Exception:
-        """The error for an absent row that another row refers to."""
         return self._report_read_error(Exception(f"Corruption: row {row.hex()} is missing in {self._path}"))
 
     def add_corrupt_file_name(self, message: str) -> str:
@@ -340,7 +334,6 @@ class Database:
         self.position = position
 
     def stage_position(self, position: Position) -> None:
-        """Adds the cursor row to the pending batch."""
         cursor = position.cursor
         row = _CURSOR.pack(cursor.index, cursor.requests_done, cursor.term, position.revision, position.row_bytes)
         self.pending[CURSOR] = row + bytes((self.format,)) if self.format > 1 else row
@@ -479,7 +472,6 @@ class Database:
 
     @property
     def table_bytes(self) -> int:
-        """The size of the SST files."""
         return self._property("rocksdb.live-sst-files-size")
 
     @property

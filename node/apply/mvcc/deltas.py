@@ -16,7 +16,6 @@ from kvorum.pb.mvcc_pb2 import KeyValue
 
 MAX_DELTAS: Final = 64
 MAX_BYTES: Final = 64 << 20
-"""Total size limit of retained deltas; the least recently used are evicted."""
 
 IDLE_S: Final = 30.0
 
@@ -73,12 +72,10 @@ class Delta:
         return self.count_created(start, None) - deleted
 
     def count_created(self, start: bytes, end: bytes | None) -> int:
-        """How many keys of [start, end) were created since."""
         created = self._created
         return int((len(created) if end is None else created.bisect_left(end)) - created.bisect_left(start))
 
     def is_empty(self, start: bytes) -> bool:
-        """Whether no key from `start` on has changed."""
         return not self._changed or self._changed[-1] < start
 
     def changed_keys(self, start: bytes, *, reverse: bool) -> Iterator[bytes]:
@@ -100,7 +97,6 @@ class DeltaCache:
         self._retained: dict[tuple[Database, int, bytes | None], Delta] = shared._retained if shared else {}
 
     def get(self, start: bytes, end: bytes | None, revision: int) -> Delta:
-        """A delta that covers the range: a retained one if possible."""
         retained = self._retained
         delta = retained.pop((self._database, revision, end), None)
         if delta is None or start < delta.start:
@@ -112,7 +108,6 @@ class DeltaCache:
         return delta
 
     def evict_idle(self, now: float) -> None:
-        """Drops the deltas that no read has used for `IDLE_S`. Call it regularly."""
         for name, delta in list(self._retained.items()):
             if delta.idle_since is None:
                 delta.idle_since = now

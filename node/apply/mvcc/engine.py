@@ -68,7 +68,6 @@ def database_exists(path: str) -> bool:
 
 
 def link_files(path: str, links: str) -> None:
-    """Fills the directory `links` with symbolic links to RocksDB's files at `path`. Raises OSError."""
     for file in Path(path).iterdir():
         if file.suffix != ".json":
             Path(links, file.name).symlink_to(file.absolute())

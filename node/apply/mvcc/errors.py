@@ -37,14 +37,12 @@ def is_corruption(error: BaseException) -> bool:
 
 
 def corruption_cause(error: BaseException | None) -> BaseException | None:
-    """The corruption error that caused `error`, directly or through other exceptions."""
     while error is not None and not is_corruption(error):
         error = error.__cause__
     return error
 
 
 def describe_store_error(error: BaseException) -> str:
-    """The error for operators: RocksDB's message and, for damage, the remedy."""
     if is_corruption(error):
         return f"the store is corrupt: {error}; {REMEDY}"
     return f"cannot {'read' if isinstance(error, ReadFailed) else 'write to'} the store: {error}"

@@ -96,7 +96,6 @@ class HashRun:
         return at_end
 
     def response_body(self) -> bytes:
-        """The HashKVResponse without its header."""
         return self.result.response_body()
 
     def _add(self, row: bytes, kv: bytes, hashed: list[bytes], hashed_if_no_live_key: list[bytes]) -> None:
@@ -147,5 +146,4 @@ class StorageHash:
         return len(chunk) < rows
 
     def response_body(self) -> bytes:
-        """The HashResponse without its header."""
         return b"\x10" + varint(self.sum)

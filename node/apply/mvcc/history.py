@@ -23,8 +23,6 @@ STEP_ROWS: Final = 2048
 
 
 class KeyRanges:
-    """A union of key ranges with a fast membership test."""
-
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, ranges: Iterable[Interval]) -> None:

@@ -18,7 +18,6 @@ class Seeker:
         self.key, self.value = rows.key, rows.value
 
     def valid(self) -> bool:
-        """Whether the iterator is at a row."""
         if self._rows.valid():
             return True
         self._check(self._rows)

@@ -67,7 +67,6 @@ def strip_value(kv: bytes, *, keep_lease: bool) -> bytes:
 
 
 def encode_repeated(tag: bytes, messages: Iterable[bytes]) -> bytes:
-    """Messages as a repeated field, `tag` being that of the field."""
     parts: list[bytes] = []
     for message in messages:
         parts += (tag, varint(len(message)), message)
@@ -75,8 +74,6 @@ def encode_repeated(tag: bytes, messages: Iterable[bytes]) -> bytes:
 
 
 class HeaderFields(NamedTuple):
-    """The ResponseHeader fields other than the revision."""
-
     cluster_id: int
     member_id: int
     raft_term: int

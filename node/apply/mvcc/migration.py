@@ -31,20 +31,16 @@ def stored_form(history_row: bytes, kv: bytes) -> bytes:
 
 
 class Migration:
-    """The state of one database's migration."""
-
     def __init__(self, database: Database) -> None:
         self._database = database
         self._position = database.get(MIGRATION)
 
     @property
     def in_progress(self) -> bool:
-        """From `begin` to `finish`."""
         return self._position is not None
 
     @property
     def has_rows(self) -> bool:
-        """Whether `step` has work left."""
         return self._position not in (None, CURRENT_END)
 
     def begin(self, *, has_keys: bool) -> None:

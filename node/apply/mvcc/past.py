@@ -116,7 +116,6 @@ class PastVersions:
         return HISTORY + version[-MARK_BYTES:] if version.startswith(prefix) and seeker.value() != TOMBSTONE else None
 
     def get(self, key: bytes) -> bytes | None:
-        """The KeyValue of that version."""
         row = self.row(key)
         return None if row is None else self.view.get(row)
 
@@ -160,7 +159,6 @@ class PastRange:
 
     @property
     def uses_scan(self) -> bool:
-        """Whether all versions of the range are read."""
         return self._scan is not None
 
     def advance(self, rows: int) -> bool:
@@ -184,7 +182,6 @@ class PastRange:
         return self._delta.count_created(self._start, current.index[reach] if reach < last else self._end) > MAX_SKIPPED
 
     def count(self) -> int:
-        """How many keys were live."""
         if self._scan is not None:
             return len(self._scan.rows)
         first, last = self._mvcc.current.index_bounds(self._start, self._end)

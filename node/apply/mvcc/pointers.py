@@ -19,23 +19,19 @@ _HEAD: Final = Struct(f">BB{1 + MARK_BYTES}sI")
 _HEAD_BYTES: Final = _HEAD.size
 
 HISTORY_ROW: Final = slice(2, 3 + MARK_BYTES)
-"""The bytes of a pointer that hold the history row."""
 
 _BATCH_BYTES: Final = 768 << 10
 
 
 def encode_pointer(history_row: bytes, kv_bytes: int, without_value: bytes) -> bytes:
-    """A pointer to the KeyValue of this size in that row."""
     return _HEAD.pack(POINTER, _HEAD_BYTES - 2, history_row, kv_bytes) + without_value
 
 
 def has_pointer(rows: list[bytes]) -> bool:
-    """Whether any of these stored rows is a pointer."""
     return bool(rows) and max(rows)[0] == POINTER
 
 
 def kv_size(stored: bytes) -> int:
-    """The size of the KeyValue."""
     return _HEAD.unpack_from(stored)[3] if stored[0] == POINTER else len(stored)
 
 

@@ -17,7 +17,6 @@ _UNPREFIXED: Final = itemgetter(slice(_PREFIX_BYTES, None))
 
 
 def prefix_of(keyspace_id: int) -> bytes:
-    """The prefix of a keyspace's rows."""
     return TABLE + keyspace_id.to_bytes(8)
 
 
@@ -74,8 +73,6 @@ class PrefixedDatabase(Database):
 
 
 class _PrefixedSeeker:
-    """A Seeker that is invalid outside the prefix."""
-
     __slots__ = ("_prefix", "_rows", "next", "prev", "value")
 
     def __init__(self, rows: Seeker, prefix: bytes) -> None:

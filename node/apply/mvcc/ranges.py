@@ -198,12 +198,10 @@ class RangeRead(SlicedRead):
         return self._read_bytes * self.rows // (self._read_rows or 1)
 
     def step(self, rows: int) -> bytes | None:
-        """Processes about `rows` rows or 2 MiB; returns the RangeResponse after the last slice."""
         pieces = self.step_in_pieces(rows)
         return None if pieces is None else b"".join(pieces)
 
     def step_in_pieces(self, rows: int) -> list[bytes] | None:
-        """As `step`, the RangeResponse in pieces."""
         if self._past is not None:
             if not self._past.advance(rows):
                 return None
@@ -326,7 +324,6 @@ class RangeRead(SlicedRead):
 
 
 def _rows_per_chunk(size_bytes: int) -> int:
-    """The number of rows of this size per chunk."""
     return min(_CHUNK_ROWS, 1 + _PIECE_BYTES // (size_bytes + 1))
 
 

@@ -47,17 +47,14 @@ _KEY_END: Final = b"\0\x01"
 
 
 def encode_revision_mark(main: int, sub: int) -> bytes:
-    """The 17-byte revision mark."""
     return _MARK.pack(main, b"_", sub)
 
 
 def main_revision_of(row: bytes) -> int:
-    """The main revision of a history row's key."""
     return int.from_bytes(row[1:9], "big")
 
 
 def history_lower_bound(main: int) -> bytes:
-    """The lower bound of a main revision's history rows."""
     return HISTORY + main.to_bytes(8, "big")
 
 
@@ -71,12 +68,10 @@ def versions_prefix(key: bytes) -> bytes:
 
 
 def versions_lower_bound(key: bytes) -> bytes:
-    """The lower bound of the version rows of keys >= `key`."""
     return VERSIONS + key.replace(b"\0", b"\0\xff")
 
 
 def key_of_version(row: bytes) -> bytes:
-    """The user key of a version row."""
     return row[1 : -MARK_BYTES - len(_KEY_END)].replace(b"\0\xff", b"\0")
 
 

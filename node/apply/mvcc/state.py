@@ -31,14 +31,11 @@ _HISTORY_KEY_BYTES: Final = 1 + MARK_BYTES
 class Leases(Protocol):
     """The store's interface to the lessor. `attach` and `detach` are called during execution, in log order."""
 
-    def exists(self, lease_id: int) -> bool:
-        """Whether the lease exists."""
+    def exists(self, lease_id: int) -> bool: ...
 
-    def attach(self, key: bytes, lease_id: int) -> None:
-        """Attaches a key to a lease."""
+    def attach(self, key: bytes, lease_id: int) -> None: ...
 
-    def detach(self, key: bytes, lease_id: int) -> None:
-        """Detaches a key from its lease."""
+    def detach(self, key: bytes, lease_id: int) -> None: ...
 
 
 class MvccState:

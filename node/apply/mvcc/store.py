@@ -67,8 +67,6 @@ SMALL_ROWS: Final = 1000
 
 
 class _HashRead(SlicedRead):
-    """A SlicedRead that computes a hash."""
-
     __slots__ = ("_header", "_run")
 
     def __init__(self, header: bytes, run: HashRun | StorageHash) -> None:
@@ -80,8 +78,6 @@ class _HashRead(SlicedRead):
 
 
 class _CompletedRead(SlicedRead):
-    """A SlicedRead whose reply is already complete."""
-
     __slots__ = ("_reply",)
 
     def __init__(self, reply: bytes) -> None:
@@ -101,7 +97,6 @@ class V2Usage:
     """By how much their sum has shrunk since the start."""
 
     def update(self, size_bytes: int, window_bytes: int) -> None:
-        """Takes the sizes after a write."""
         self.freed_bytes += max(0, self.size_bytes + self.window_bytes - size_bytes - window_bytes)
         self.size_bytes, self.window_bytes = size_bytes, window_bytes
 
@@ -139,7 +134,6 @@ class Store:
 
     @classmethod
     def open(cls, path: str, leases: Leases, header_fields: HeaderFields) -> "Store":
-        """Open the database at `path`, creating it when there is none."""
         return cls(Database(path), leases, header_fields)
 
     @property
@@ -153,11 +147,9 @@ class Store:
         return self.mvcc.compacted_revision
 
     def set_term(self, raft_term: int) -> None:
-        """Sets the Raft term for response headers."""
         self._headers = HeaderEncoder(self._headers.header_fields._replace(raft_term=raft_term))
 
     def header(self, revision: int | None = None) -> bytes:
-        """Field 1 of a reply, with the current revision by default."""
         return self._headers.full(self.mvcc.revision if revision is None else revision)
 
     # --- writes ------------------------------------------------------------------------------------------------------
@@ -191,7 +183,6 @@ class Store:
         return self._headers.full(revision)
 
     def delete_range(self, request: bytes) -> bytes:
-        """DeleteRangeRequest to DeleteRangeResponse."""
         txn = WriteTxn(self.mvcc)
         body = execute_delete_range(txn, DeleteRangeRequest.FromString(request))
         self._record_events(txn)
@@ -242,7 +233,6 @@ class Store:
         return self.header()
 
     def compact_to(self, revision: int, *, may_hash: bool = True) -> None:
-        """See `compact`."""
         if revision <= self.mvcc.compacted_revision:
             raise ApiError(errors.COMPACTED)
         if revision > self.mvcc.revision:
@@ -253,7 +243,6 @@ class Store:
         self.mvcc.compacted_revision = revision
 
     def replay(self, revisions: list[Revision]) -> None:
-        """Writes a source's revisions, which `plan_replay` has checked."""
         for txn in replay(self.mvcc, revisions):
             self._record_events(txn)
 
@@ -277,7 +266,6 @@ class Store:
         return Position(cursor, mvcc.revision, row_bytes)
 
     def take_events(self) -> list[Event]:
-        """The events of every revision since the last call, in order."""
         events = self._events
         self._events = []
         return events
@@ -297,7 +285,6 @@ class Store:
         return execute_range(self.mvcc, RangeRequest.FromString(request), self.header())
 
     def get(self, key: bytes) -> bytes:
-        """The RangeResponse for one key."""
         mvcc = self.mvcc
         entry = mvcc.current.get(key)
         if entry is None:
@@ -349,11 +336,9 @@ class Store:
         return _HashRead(self.header(), HashRun(self.database, hash_revision, self.mvcc.compacted_revision))
 
     def begin_hash(self) -> SlicedRead:
-        """HashResponse: over the whole storage."""
         return _HashRead(self.header(), StorageHash(self.database))
 
     def history(self, from_revision: int, **options: Any) -> tuple[list[Event], int]:
-        """Runs `history_steps` to completion."""
         steps = self.history_steps(from_revision, **options)
         while True:
             try:
@@ -418,17 +403,14 @@ class NamedStore(Store):
         self.follow_term(root)
 
     def follow_term(self, root: Store) -> None:
-        """Takes over the Raft term for response headers."""
         self._headers = root._headers
 
     def before_commit(self) -> None:
-        """Adds the writes to the root's batch."""
         self._staged = self._stage_position(self.cursor)
         self.database.stage_position(self._staged)
         self.database.copy_pending()
 
     def after_commit(self) -> None:
-        """The root's commit has succeeded."""
         self.database.pending = {}
         self.database.position = self._staged
         self.mvcc.committed_revision = self.mvcc.revision

@@ -126,7 +126,6 @@ class RangeStream:
         return True
 
     def release(self) -> None:
-        """Releases the database view."""
         self._source = None
         self._past = None
         if self._chunk:

@@ -41,8 +41,6 @@ class TxnPath(NamedTuple):
 
 
 class WriteTxn:
-    """One write transaction: its revision, its next sub revision, and the changes it makes."""
-
     __slots__ = ("_before", "_mvcc", "changes", "main", "sub")
 
     def __init__(self, mvcc: MvccState) -> None:
@@ -54,7 +52,6 @@ class WriteTxn:
         self._before: dict[bytes, bytes | None] = {}
 
     def put(self, key: bytes, value: bytes, lease: int) -> Entry | None:
-        """Writes a key; returns its previous entry."""
         previous = self._mvcc.current.get(key)
         kv = self._mvcc.put(key, value, lease, self.main, self.sub, previous)
         self._record_change(False, key, kv, previous)
@@ -76,7 +73,6 @@ class WriteTxn:
         return len(keys), list(current.load_all(entry[0] for entry in entries)) if prev_kv else []
 
     def delete_entries(self, keys: list[bytes], entries: list[Entry]) -> None:
-        """Delete live keys, given with their entries."""
         for key, entry in zip(keys, entries, strict=True):
             self._record_change(True, key, self._mvcc.delete(key, entry, self.main, self.sub), entry)
 
@@ -244,6 +240,5 @@ def prev_kv_field(mvcc: MvccState, request: PutRequest, previous: Entry | None) 
 
 
 def execute_delete_range(txn: WriteTxn, request: DeleteRangeRequest) -> bytes:
-    """Delete, and return the DeleteRangeResponse without its header."""
     deleted, prev_kvs = txn.delete(request.key, request.range_end, prev_kv=request.prev_kv)
     return (b"\x10" + varint(deleted) if deleted else b"") + encode_repeated(b"\x1a", prev_kvs)

@@ -61,7 +61,6 @@ TIME_BUDGET_S: Final = 0.004
 """Time budget per front and loop iteration; remaining reads wait for the next."""
 
 REPLY_BUDGET_BYTES: Final = LARGE_REPLY_BYTES
-"""The corresponding budget in reply bytes."""
 
 CLOCK_CHECK_MASK: Final = 15
 """Check the clock before every 16th range; checking each time would add 5 % to a get."""
@@ -73,10 +72,8 @@ TXN_READ: Final = int(Op.TXN_READ)
 V2_READ: Final = int(Op.V2_READ)
 
 MAX_FORWARDS: Final = 10_000
-"""Limit on queued frames of forwarded requests."""
 
 INDEX_DIGITS: Final = 20
-"""Decimal digits in the largest index."""
 
 QueuedFrame = tuple[bytes, int, bool, float]
 """A frame, the offset served so far, whether the store has all writes acknowledged before it, and its arrival time."""
@@ -105,7 +102,6 @@ class ReadDispatcher(SlicedReads):
         free_bytes: Callable[[], int] = lambda: 0,
         on_defragment: Callable[[bool], None] = lambda _is_in_progress: None,
     ) -> None:
-        """`on_defragment` is called when a defragmentation starts and when it finishes."""
         super().__init__(machine, outbox, metrics, now, run_in_thread, timer, max_request_bytes, on_defragment)
         self._leadership = leadership
         self._tokens = tokens
@@ -169,7 +165,6 @@ class ReadDispatcher(SlicedReads):
         queued.append((data, offset, is_current, arrived_at))
 
     def enqueue_ready(self, ready: Iterable[PendingReads]) -> None:
-        """Queues reads for `serve` that no longer wait for a read index."""
         for requester, data, offset, deadline in ready:
             self._enqueue(requester, data, offset, True, deadline - self._request_timeout_s)
 
@@ -193,7 +188,6 @@ class ReadDispatcher(SlicedReads):
 
     @property
     def is_idle(self) -> bool:
-        """Whether no read is waiting for a read index, a lease or its next slice."""
         return not (self.read_index.waiting or self.leases.has_waiting or self.long_reads)
 
     def serve(self) -> bool:
@@ -438,13 +432,11 @@ class ReadDispatcher(SlicedReads):
 
 
 def _is_issued_after(token: str, index: int) -> bool:
-    """Whether a simple token was issued by an entry after `index`."""
     number = token.rpartition(".")[2]
     return number.isdecimal() and len(number) <= INDEX_DIGITS and int(number) > index
 
 
 def _records(data: bytes, offset: int) -> Iterator[tuple[int, int, bytes, bytes]]:
-    """(sequence, op, body, whole record) of each READ record."""
     while offset < len(data):
         length, op, _, user_bytes, sequence = READ.unpack_from(data, offset)
         body_at = offset + READ.size
@@ -454,7 +446,6 @@ def _records(data: bytes, offset: int) -> Iterator[tuple[int, int, bytes, bytes]
 
 
 def _completed_reads(data: bytes, offset: int, replies: Iterable[bytes]) -> Iterator[CompletedRead]:
-    """Matches the ranges and transactions from offset `offset` with their packed replies."""
     replies_by_sequence = {}
     for packed in replies:
         sequence, _, code = REPLY.unpack_from(packed)
@@ -482,7 +473,6 @@ def _is_valid_forward(data: bytes, offset: int) -> bool:
 
 
 def _range_error(body: bytes) -> Status | None:
-    """The stateless validation error of a RangeRequest, if any."""
     try:
         check_range(RangeRequest.FromString(body))
     except ApiError as error:

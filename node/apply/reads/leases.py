@@ -28,7 +28,6 @@ from kvorum.pb.rpc_pb2 import (
 )
 
 MAX_WAITING: Final = 100_000
-"""Limit on waiting requests; further ones are rejected."""
 
 
 class _LeaseRequest(NamedTuple):
@@ -69,7 +68,6 @@ class LeaseReads:
         self._try_keep_alive(self._with_deadline(request), is_current)
 
     def time_to_live(self, request: ReadRequest) -> None:
-        """Responds with a lease's remaining TTL. Raises DecodeError."""
         self._try_time_to_live(self._with_deadline(request))
 
     def _with_deadline(self, request: ReadRequest) -> _LeaseRequest:
@@ -81,7 +79,6 @@ class LeaseReads:
         return bool(self._waiting)
 
     def retry_waiting(self) -> None:
-        """Retries all waiting requests, which may now succeed or time out."""
         waiting = self._waiting
         if not waiting:
             return

@@ -43,8 +43,6 @@ Further reads are queued."""
 
 
 class ReadRequest(NamedTuple):
-    """A read request and its arrival time."""
-
     requester: Requester
     sequence: int
     op: int
@@ -68,8 +66,6 @@ class _StreamState:
 
 
 class SlicedReads:
-    """The scheduler of running and queued long reads. Replies go to the outbox."""
-
     def __init__(
         self,
         machine: StateMachine,
@@ -101,7 +97,6 @@ class SlicedReads:
 
     @property
     def long_reads(self) -> int:
-        """The number of running and queued long reads."""
         return len(self._tasks) + len(self._queued)
 
     def run_slices(self, deadline: float) -> bool:
@@ -209,7 +204,6 @@ class SlicedReads:
             yield from self._send_in_pieces(front, sequence, pieces, size_bytes)
 
     def _send_in_pieces(self, front: int, sequence: int, pieces: list[bytes], size_bytes: int) -> Task:
-        """Sends a large reply in chunks, freeing each one once sent."""
         remaining = deque(filter(None, pieces))
         pieces.clear()
         offset = 0
@@ -232,7 +226,6 @@ class SlicedReads:
             request.keyspace.check_read(request.op, request.caller, request.body)
 
     def _stream_task(self, state: _StreamState) -> Task:
-        """A RangeStream continues as its client reads."""
         front, sequence, _, body, _, _, flags, keyspace = state.request
         try:
             if state.stream is None:

@@ -43,7 +43,6 @@ class TxnRead(SlicedRead):
         return self._done_bytes + (self._reads[0].scanned_bytes if self._reads else 0)
 
     def step(self, rows: int) -> bytes | None:
-        """As `SlicedRead.step`: processes part of one range."""
         pieces = self.step_in_pieces(rows)
         return None if pieces is None else b"".join(pieces)
 

@@ -29,11 +29,8 @@ BackupRequest = tuple[int, int]
 
 
 class SizedDatabase(CheckpointSource, Protocol):
-    """The part of Database that backups need."""
-
     @property
-    def pending(self) -> Mapping[bytes, bytes | None]:
-        """Executed but uncommitted changes."""
+    def pending(self) -> Mapping[bytes, bytes | None]: ...
 
     @property
     def size_bytes(self) -> int:
@@ -41,13 +38,10 @@ class SizedDatabase(CheckpointSource, Protocol):
 
 
 class ExportJob(Protocol):
-    """An export in progress, such as a `CheckpointWorker`."""
-
     def result(self) -> bytes:
         """Waits for completion. Raises CheckpointError."""
 
-    def kill(self) -> None:
-        """Aborts the export."""
+    def kill(self) -> None: ...
 
 
 def export_in_subprocess(checkpoint: str, path: str, *keyspace_id: str) -> ExportJob:
@@ -94,7 +88,6 @@ class Backups:
 
     @property
     def is_busy(self) -> bool:
-        """Whether `poll` has work or results pending."""
         return self._job is not None or bool(self._waiting)
 
     def request(self, front: int, request_id: int, keyspace_id: int = 0) -> None:
@@ -123,7 +116,6 @@ class Backups:
         return responses
 
     def close(self) -> None:
-        """Aborts the export in progress."""
         self._closed = True
         if self._export_job is not None:
             self._export_job.kill()

@@ -32,17 +32,12 @@ _TEXT_MAX_BYTES: Final = 2000
 
 
 class CheckpointSource(Protocol):
-    """The part of Database that checkpoints need."""
-
     @property
-    def unflushed_bytes(self) -> int:
-        """The size of the memtables."""
+    def unflushed_bytes(self) -> int: ...
 
-    def flush(self) -> Cursor:
-        """Make everything committed durable."""
+    def flush(self) -> Cursor: ...
 
-    def checkpoint(self, path: str) -> None:
-        """Hard-links the files into `path`."""
+    def checkpoint(self, path: str) -> None: ...
 
 
 def make_checkpoint(database: CheckpointSource, path: str, free_bytes: int) -> None:
@@ -73,7 +68,6 @@ class Checkpoints:
         free_bytes: Callable[[], int],
         on_duration: Callable[[float], None],
     ) -> None:
-        """`on_duration` receives the duration of each checkpoint in seconds."""
         self._database = database
         self._snap_path = snap_path
         self._logger = logger
@@ -90,11 +84,9 @@ class Checkpoints:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a result is pending."""
         return self._job is not None
 
     def request(self, request_id: int) -> None:
-        """Requests a checkpoint, which starts immediately unless one is in progress."""
         if self._job is None:
             self._request_id = request_id
             self._job = self._run_in_thread("checkpoint", self._create_checkpoint)
@@ -119,7 +111,6 @@ class Checkpoints:
         return response
 
     def close(self) -> None:
-        """Waits for the checkpoint in progress."""
         if self._job is not None:
             self._job.join()
             self._job = None

@@ -70,7 +70,6 @@ def write_backup(checkpoint: str, path: str, keyspace_id: str = "") -> bytes:
 
 
 def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> None:
-    """As `write_backup`, into an empty seekable file."""
     if not keyspace_id:
         write_database(file, cluster_buckets(database, database.position.cursor.term))
     elif database.get(keyspace_row(keyspace_id)) == LIVE:
@@ -85,7 +84,6 @@ def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> Non
 
 
 def cluster_buckets(database: Database, term: int = 0) -> Iterator[tuple[bytes, Iterable[Row]]]:
-    """All buckets of a cluster's file, sorted by name."""
     return iter(merge(_etcd_buckets(database, term), _kvorum_buckets(database), key=itemgetter(0)))
 
 
@@ -123,7 +121,6 @@ def _etcd_buckets(database: Database, term: int = 0) -> Iterator[tuple[bytes, It
 
 
 def _lease_rows(database: Database) -> Iterator[Row]:
-    """Each lease's ID, granted TTL and, if checkpointed, remaining TTL."""
     remaining_ttls = {
         row[1:]: remaining for row, remaining in database.scan_committed(CHECKPOINT_TABLE, CHECKPOINT_TABLE_END)
     }

@@ -153,7 +153,6 @@ class EtcdImport:
         database.commit(Position(cursor, self._revision, self._row_bytes))
 
     def _rows_for_version(self, row: bytes, kv: bytes, leases: Container[int]) -> list[Row]:
-        """The history, versions and current rows for one key version."""
         revision_mark, tombstone = row[:MARK_BYTES], row[MARK_BYTES:]
         revision, parsed = parse_row(row, kv)
         self._revision = max(self._revision, revision)

@@ -26,7 +26,6 @@ from kvorum.pb.etcd_log_pb2 import LogEntry, LoggedRequest, OldRequest
 from kvorum.pb.internal_pb2 import ClusterVersion
 
 FRAME_BYTES: Final = 1 << 20
-"""Bytes of entries per commit."""
 
 LEASE_TTL_MIN_S: Final = 2
 """Shorter TTLs are raised to this, as on a member with default timeouts."""
@@ -64,8 +63,6 @@ _V2_METHODS: Final = frozenset({"POST", "PUT", "DELETE", "QGET", "SYNC"})
 
 
 class EtcdWalImport:
-    """A replay of etcd's WAL onto `database`, starting at its cursor."""
-
     def __init__(self, database: Database, version: str) -> None:
         """Takes exclusive use of the database until `finish`.
 
@@ -138,7 +135,6 @@ def _decode_cluster_version(data: bytes) -> str:
 
 
 def _translate(logged: LoggedRequest) -> bytes:
-    """The data of the equivalent kvorum entry."""
     name = logged.WhichOneof("request")
     if name is None or name in _NO_OP_REQUESTS:
         return b""

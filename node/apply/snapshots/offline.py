@@ -20,8 +20,6 @@ from kvorum.pb.rpc_pb2 import TxnRequest
 
 
 class OfflineStore:
-    """The replicated state that a database holds."""
-
     def __init__(self, database: Database) -> None:
         self.lessor = lessor.Lessor()
         self.store = Store(database, self.lessor, HeaderFields(0, 0, 0))
@@ -64,7 +62,5 @@ def execute_entries(machine: StateMachine, entries: bytes) -> None:
 
 
 class _NoClients:
-    """See CompactionWaiters."""
-
     def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
         raise AssertionError("no client waits for a request that is executed offline")

@@ -52,7 +52,6 @@ class Accounts:
 
     @property
     def count(self) -> int:
-        """The number of users and roles."""
         return len(self._users) + len(self._roles)
 
     # authorization

@@ -66,7 +66,6 @@ class ChildrenCache:
         return {prefix: head.rows[0] if head.rows else head.end_row for prefix, head in self._heads.items()}
 
     def add(self, row: bytes) -> None:
-        """Notes a new row."""
         head = self._heads.get(row[:NAME_AT])
         if head is not None and row < head.end_row:
             head.rows.insert(bisect_left(head.rows, row), row)
@@ -76,7 +75,6 @@ class ChildrenCache:
             self._charge(len(row) + ENTRY_BYTES)
 
     def remove(self, row: bytes) -> None:
-        """Notes the deletion of a row."""
         head = self._heads.get(row[:NAME_AT])
         if head is not None and row < head.end_row:
             del head.rows[bisect_left(head.rows, row)]

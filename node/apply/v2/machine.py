@@ -56,7 +56,6 @@ class V2Machine:
         return self._gets | self._state.counts
 
     def summary(self) -> V2Summary:
-        """The number of nodes and accounts."""
         summary = V2Summary(accounts=self.accounts.count, auth_enabled=self.accounts.enabled)
         size_bytes = 0
         for node in self.tree.nodes():
@@ -166,7 +165,6 @@ class V2Machine:
         return REPLY.pack(error.status, index, raft_index) + error.body(index)
 
     def sweep_request(self, now_ns: int) -> bytes | None:
-        """The body of a SWEEP for the leader to propose, if one is needed."""
         is_due = self.tree.needs_sweep(now_ns)
         return v2.pack_request(Request(Action.SWEEP, now_ns=now_ns), v2.MEMBER) if is_due else None
 
@@ -203,7 +201,6 @@ class V2Machine:
 
     @property
     def has_unsent_events(self) -> bool:
-        """Whether `send_events` has work."""
         return bool(self._sent_indexes) and min(self._sent_indexes.values()) < self._state.index
 
     def send_events(self, outbox: Outbox) -> None:

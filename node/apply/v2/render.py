@@ -26,12 +26,10 @@ def node_suffix(node: Node) -> bytes:
 
 
 def node_json(path: bytes, node: Node, now_ns: int) -> bytes:
-    """A node without children."""
     return node_prefix(path, node, now_ns) + node_suffix(node)
 
 
 def removed_node_json(path: bytes, node: Node, index: int) -> bytes:
-    """The `node` of a removal."""
     kind = b',"dir":true' if node.directory else b""
     return b'{"key":%b%b%b' % (orjson.dumps(as_text(path)), kind, node_suffix(node._replace(modified=index)))
 

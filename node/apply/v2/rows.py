@@ -62,33 +62,27 @@ ROOT: Final = Node(0, 0, 0, ROOT_ID, 0, b"")
 
 
 def pack_node(node: Node) -> bytes:
-    """A node row's value."""
     return _NODE.pack(*node[:5]) + node.value
 
 
 def unpack_node(data: bytes) -> Node:
-    """The inverse of `pack_node`."""
     return tuple.__new__(Node, (*_NODE.unpack_from(data), data[_NODE.size :]))  # skips the constructor's 0.3 us
 
 
 def children_prefix(directory: int) -> bytes:
-    """The prefix of a directory's children."""
     return NODES + directory.to_bytes(8)
 
 
 def deadline_row(row: bytes, node: Node) -> bytes:
-    """The deadline row of the node in `row`."""
     return DEADLINES + node.deadline_ns.to_bytes(8) + row[len(NODES) :]
 
 
 def quota_bytes_of(row: bytes, node: Node) -> int:
-    """The bytes that a node counts toward the quota."""
     size_bytes = len(row) + _NODE.size + len(node.value)
     return size_bytes + len(row) + 8 + node.path_bytes if node.deadline_ns else size_bytes
 
 
 def table_end(table: bytes) -> bytes:
-    """The exclusive upper bound of a table."""
     return table[:-1] + bytes((table[-1] + 1,))
 
 
@@ -105,7 +99,6 @@ class TreeState:
     counts: dict[str, int] = field(default_factory=lambda: dict.fromkeys(COUNTS, 0))
 
     def pack(self) -> bytes:
-        """The value of the row STATE."""
         numbers = (self.index, self.window_floor, self.last_directory, self.garbage_head, self.garbage_tail)
         return _STATE.pack(*numbers, self.size_bytes, *self.counts.values())
 

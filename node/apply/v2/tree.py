@@ -72,7 +72,6 @@ class Tree:
         return row, node
 
     def row_of(self, path: bytes) -> bytes | None:
-        """The row of a node that exists."""
         try:
             return self.find(path)[0]
         except KeysError:
@@ -248,7 +247,6 @@ class Tree:
     # sweeps
 
     def needs_sweep(self, now_ns: int) -> bool:
-        """Whether a node is due, or a removed directory has rows left."""
         if self.state.garbage_head < self.state.garbage_tail:
             return True
         if now_ns >= self._no_deadline_before_ns:
@@ -283,7 +281,6 @@ class Tree:
         return budget
 
     def _collect_garbage(self, budget: int) -> int:
-        """Deletes children of the first removed directory."""
         queue_row = GARBAGE + self.state.garbage_head.to_bytes(8)
         start = self._database.get(queue_row)
         if start is None:

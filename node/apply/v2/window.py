@@ -35,11 +35,9 @@ class EventWindow:
 
     @property
     def oldest_index(self) -> int:
-        """The lowest index that a watch can start from."""
         return max(self._state.window_floor, self._state.index - WINDOW_INDEXES + 1)
 
     def add(self, flags: int, path: bytes, json: bytes) -> None:
-        """Records the event of the current index."""
         index = self._state.index
         event = EVENT.pack(index, flags, len(path)) + path + json
         self.size_bytes += len(event)
@@ -63,7 +61,6 @@ class EventWindow:
         return None
 
     def events_from(self, start: int) -> Iterator[bytes]:
-        """All events from this index on."""
         return map(self._load, self._entries_from(start))
 
     def _entries_from(self, start: int) -> Iterator[_Entry]:

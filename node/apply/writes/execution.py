@@ -11,8 +11,6 @@ from kvorum.node.links.frames import Frame
 
 
 class EntryExecutor:
-    """A FIFO queue of entry frames being applied."""
-
     def __init__(self, machine: StateMachine, timer: ApplyTimer, now: Callable[[], float]) -> None:
         self._machine = machine
         self._timer = timer
@@ -21,10 +19,8 @@ class EntryExecutor:
         self._loaded: Frame | None = None
         self._executed: dict[int, int] = {}
         self.executed_bytes = 0
-        """The size of the frames executed since `take_executed`."""
 
     def add(self, frame: Frame) -> None:
-        """Queues a frame of entries."""
         self._queue.append(frame)
 
     @property
@@ -57,7 +53,6 @@ class EntryExecutor:
                 return result
 
     def take_executed(self) -> dict[int, int]:
-        """The bytes of the frames executed since the last call, by kind."""
         executed, self._executed = self._executed, {}
         self.executed_bytes = 0
         return executed

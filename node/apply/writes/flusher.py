@@ -15,12 +15,9 @@ FLUSH_BYTES: Final = 16 << 20
 """A flush starts after this many requests or logged bytes, which bounds WAL replay after a crash."""
 
 RETRY_S: Final = 5.0
-"""Retry delay after a failed flush."""
 
 
 class Flushable(Protocol):
-    """The part of Database that the flusher needs."""
-
     def flush(self) -> Cursor:
         """Make everything committed durable; returns the cursor that is durable then."""
 
@@ -51,12 +48,10 @@ class Flusher:
         self._not_before = 0.0
 
     def on_commit(self, requests: int, size_bytes: int) -> None:
-        """Counts committed requests and their logged bytes."""
         self._requests += requests
         self._bytes += size_bytes
 
     def request_flush(self) -> None:
-        """Makes a flush due, however little was written."""
         self._bytes += FLUSH_BYTES
 
     def tick(self, now: float, *, has_disk_space: bool) -> int | None:

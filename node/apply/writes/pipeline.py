@@ -36,14 +36,11 @@ DEFER_ROWS: Final = 400
 """The commit is due after this time, or this many logged bytes or rows: it should take about a millisecond."""
 
 RETRY_S: Final = 1.0
-"""A failed commit is retried after this."""
 
 _ENTRIES: Final = int(Kind.ENTRIES)
 
 
 class PipelineState(Enum):
-    """The durability state of the executed entries."""
-
     IDLE = auto()
     """All are in the store."""
     COMMIT_DEFERRED = auto()
@@ -80,9 +77,7 @@ class WritePipeline:
         receives the logged bytes and the duration of a commit; `on_error` the database's error, which it may raise."""
         self.state = IDLE
         self.commit_at = inf
-        """When `commit` is due."""
         self.has_entries = False
-        """Whether entries wait for `execute`."""
         self._machine = machine
         self._database = machine.store.database
         self._links = links
@@ -98,7 +93,6 @@ class WritePipeline:
 
     @property
     def due_at(self) -> float:
-        """When the pipeline has work even if nothing arrives."""
         if self.state is AWAITING_WAL_SYNC:
             return inf if self._speculation.has_queried else self.commit_at
         return 0.0 if self.has_entries and self.state is not DISK_FULL else self.commit_at
@@ -124,7 +118,6 @@ class WritePipeline:
             assert kind in (Kind.SYNCED, Kind.SYNCED_AND_REPLIED), f"apply got a frame of kind {kind}"
 
     def execute(self, now: float) -> None:
-        """Executes queued entries for up to `TIME_BUDGET_S`, and responds."""
         if self.state is not DISK_FULL:
             self._execute_slices(now, self._send_replies)
 

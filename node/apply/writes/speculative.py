@@ -41,7 +41,6 @@ class Speculation:
         return True
 
     def has_replied(self, index: int) -> bool:
-        """Whether the responses to this entry were sent."""
         return self._indexes.replied >= index
 
     def begin(self, index: int, *, forwarded: bool) -> None:
@@ -74,16 +73,13 @@ class Speculation:
 
     @property
     def is_synced(self) -> bool:
-        """Whether the WAL is known to hold the entry."""
         return self._indexes.synced >= self._index
 
 
 def entry_index_of(frame: Frame) -> int:
-    """The index of the one entry in a SPECULATIVE_ENTRIES frame."""
     index: int = ENTRY_HEADER.unpack_from(frame.data, HEADER_BYTES)[0]
     return index
 
 
 def is_report_for(frame: Frame, index: int) -> bool:
-    """Whether a frame of `SYNC_REPORTS` is about this entry, rather than an earlier one."""
     return bool(SYNCED.unpack_from(frame.data, HEADER_BYTES)[0] == index)

@@ -46,7 +46,6 @@ _KEY_TYPES: Final[dict[str, tuple[type[Any], type[Any]]]] = {
     "ES": (EllipticCurvePrivateKey, EllipticCurvePublicKey),
     "Ed": (Ed25519PrivateKey, Ed25519PublicKey),
 }
-"""Key types by signing method prefix."""
 
 _CURVE_BITS: Final = {"ES256": 256, "ES384": 384, "ES512": 521}
 

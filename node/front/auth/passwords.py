@@ -37,7 +37,6 @@ cost 31. Only --bcrypt-cost raises the limit."""
 TOO_LONG: Final = Status(Code.UNKNOWN, "bcrypt: password length exceeds 72 bytes")
 
 MAX_WAITING: Final = 2000
-"""Limit on waiting callers; further ones are rejected immediately."""
 
 WORKER_EXITED: Final = Status(Code.UNAVAILABLE, "the password hashing process has exited")
 
@@ -54,15 +53,12 @@ class Worker(Protocol):
     """The interface of the hashing worker. Results go to `PasswordQueue.on_result`."""
 
     slots: int
-    """Maximum concurrent jobs."""
 
     def send(self, packet: bytes) -> None:
         """Submits a job. Never blocks with at most `slots` jobs in flight."""
 
 
 class _Job:
-    """A password to hash or verify, and the callers waiting for it."""
-
     __slots__ = ("callers", "dedup_key", "hashed", "password")
 
     def __init__(self, password: bytes, hashed: bytes | None, dedup_key: tuple[bytes, bytes] | None = None) -> None:
@@ -129,7 +125,6 @@ class PasswordQueue:
         return queue
 
     def on_result(self, packet: bytes) -> None:
-        """Handles a result from the worker."""
         job_id, matches = HEAD.unpack_from(packet)
         job = self._running.pop(job_id)
         self._remove_dedup_key(job)
@@ -214,7 +209,6 @@ class _SerialWorker:
 
 
 def cost_of(hashed: bytes) -> int:
-    """The cost of a bcrypt hash (2**cost rounds), or 0 if it is invalid."""
     cost = hashed[4:6]
     return int(cost) if len(hashed) in BCRYPT_SIZES and cost.isdigit() else 0
 

@@ -23,15 +23,11 @@ PREFIX_LETTERS: Final = 16
 """Length of a simple token's random prefix (A10)."""
 
 MAX_WAITING: Final = 10_000
-"""Limit on calls waiting for a token lookup."""
 
 UserCallback = Callable[[bytes | Status], None]
-"""Receives a packed user or an error."""
 
 
 class Tokens(Protocol):
-    """The interface of a token provider."""
-
     epoch: int
     """Changes whenever cached `cached_user` results must be discarded, to invalidate or refresh them."""
 
@@ -46,8 +42,6 @@ class Tokens(Protocol):
 
 
 class NoTokens:
-    """The provider for --auth-token='': issues no tokens and accepts none."""
-
     epoch = 0
 
     def __init__(self, calls: Calls) -> None:
@@ -130,7 +124,6 @@ class SimpleTokenProvider:
             on_done(result)
 
     def _rotate_cache(self) -> None:
-        """Starts the next cache period."""
         self.epoch += 1
         self._older = self._recent
         self._recent = {}
@@ -140,8 +133,6 @@ class SimpleTokenProvider:
 
 
 class CallbackSink:
-    """A Sink that passes the result of an internal request to a callback."""
-
     __slots__ = ("_on_done",)
 
     def __init__(self, on_done: Callable[[Any], None]) -> None:

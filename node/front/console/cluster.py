@@ -23,13 +23,11 @@ REPORT: Final = "/kvorum.Console/Report"
 """The member-to-member RPC for a `report`. The request is the time of the last known sample, as JSON."""
 
 CACHE_TTL_S: Final = 2.0
-"""Reports are cached for this long."""
 
 STALE_AFTER_S: Final = 15.0
 """Older reports, left from an earlier visit, no longer count as a member's state."""
 
 MAX_WAIT_S: Final = 0.2
-"""Maximum time that a browser's request waits for slow or unresponsive members."""
 
 States = Mapping[int, Mapping[str, Any]]
 ReportDone = Callable[[dict[str, Any] | str], None]
@@ -37,13 +35,10 @@ ReportDone = Callable[[dict[str, Any] | str], None]
 
 
 class MemberTransport(Protocol):
-    """The interface for fetching reports from other members."""
-
     def request_report(self, urls: Sequence[str], since: float, token: str, on_done: ReportDone) -> None:
         """Requests a member's report with the samples after `since`. `token` is the console user's, or ""."""
 
-    def close_except(self, keep: Sequence[Sequence[str]]) -> None:
-        """Closes all connections except those in `keep`."""
+    def close_except(self, keep: Sequence[Sequence[str]]) -> None: ...
 
 
 def report(member_id: int, name: str, states: States, samples: list[dict[str, Any]]) -> dict[str, Any] | str:
@@ -74,8 +69,6 @@ def report(member_id: int, name: str, states: States, samples: list[dict[str, An
 
 
 class LastReport:
-    """The latest report and the samples of one member."""
-
     __slots__ = ("error", "report", "samples")
 
     def __init__(self) -> None:
@@ -85,12 +78,10 @@ class LastReport:
         self.samples: list[dict[str, Any]] = []
 
     def reset(self) -> None:
-        """Marks the state as unknown, keeping the samples."""
         self.error = None
         self.report = {}
 
     def record(self, result: dict[str, Any] | str) -> None:
-        """Records a report or an error. Earlier samples are kept, but the earlier state is not."""
         if isinstance(result, str):
             self.error = result
             self.report = {}
@@ -186,7 +177,6 @@ class ClusterView:
             self._respond_timer = self._call_later(MAX_WAIT_S, self._respond)
 
     def _respond(self) -> None:
-        """Responds to waiting requests with the reports received so far."""
         if self._respond_timer is not None:
             self._respond_timer.cancel()
             self._respond_timer = None
@@ -217,7 +207,6 @@ class ClusterView:
 
 
 def parse_report_response(code: int, text: str, message: bytes) -> dict[str, Any] | str:
-    """Converts the outcome of a `REPORT` call to a report or an error text."""
     if code == Code.UNIMPLEMENTED:
         return "the member's release does not report to the console"
     if code == Code.DEADLINE_EXCEEDED:
@@ -232,8 +221,6 @@ def parse_report_response(code: int, text: str, message: bytes) -> dict[str, Any
 
 
 class Reporter:
-    """The source of this member's reports. `gather` queries its processes."""
-
     def __init__(self, member_id: int, name: str, gather: Callable[[Callable[[States], None]], None]) -> None:
         self._member_id = member_id
         self._name = name
@@ -241,7 +228,6 @@ class Reporter:
         self._history = History()
 
     def sample(self, unix_s: float) -> None:
-        """Takes a sample asynchronously."""
 
         def on_states(states: States) -> None:
             if Process.APPLY in states:  # missing metrics would look like a drop to zero
@@ -250,5 +236,4 @@ class Reporter:
         self._gather(on_states)
 
     def report(self, since: float, on_done: ReportDone) -> None:
-        """Passes this member's current report to `on_done`."""
         self._gather(lambda states: on_done(report(self._member_id, self._name, states, self._history.since(since))))

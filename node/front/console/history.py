@@ -20,18 +20,13 @@ GAUGES: Final = {
     "keys": "etcd_debugging_mvcc_keys_total",
     "revision": "etcd_debugging_mvcc_current_revision",
 }
-"""Gauges copied unchanged: sample field -> metric name."""
 
 INTERVAL_S: Final = 10.0
 MAX_SAMPLES: Final = 180
-"""Samples: half an hour."""
 
 
 class Counters(NamedTuple):
-    """The counter values at one sample."""
-
     requests: list[int]
-    """Request counts by latency bucket."""
     writes: int
     """The number of those requests that were writes."""
     events: int
@@ -45,7 +40,6 @@ class History:
         self._previous: tuple[float, Counters] | None = None
 
     def add_sample(self, unix_s: float, metrics: Iterable[MetricValues]) -> None:
-        """Adds a sample from the metrics of all processes."""
         total: MetricValues = {}
         for process_metrics in metrics:
             for name in (REQUESTS, "etcd_debugging_mvcc_events_total", *GAUGES.values()):
@@ -64,13 +58,11 @@ class History:
         self._samples.append(sample)
 
     def since(self, unix_s: float) -> list[dict[str, Any]]:
-        """The samples after a time."""
         samples = list(self._samples)
         return samples[bisect_right(samples, unix_s, key=lambda sample: sample["at"]) :]
 
 
 def round_trips_ms(metrics: MetricValues) -> dict[str, float]:
-    """The mean round trip to each other member, by its id in hexadecimal."""
     return {
         labels[0]: round(1000 * trips["sum"] / trips["count"], 2)
         for labels, trips in metrics.get(ROUND_TRIPS, ())

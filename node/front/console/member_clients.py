@@ -28,8 +28,6 @@ NULL_LOGGER: Final = Logger((), Level.FATAL, LogFormat.JSON)
 
 
 class MemberClients:
-    """The `MemberTransport` that uses gRPC connections to client URLs."""
-
     def __init__(self, config: Config) -> None:
         self._config = config
         self._cached_dial_options: DialOptions | None = None

@@ -15,15 +15,12 @@ disabled."""
 
 
 class Console:
-    """The HTTP handler for /console."""
-
     def __init__(self, cluster: ClusterView, authorize: Authorize, serve_keyspaces: Callable[[Request], None]) -> None:
         self._serve_keyspaces = serve_keyspaces
         self._cluster = cluster
         self._authorize = authorize
 
     def serve(self, request: Request) -> None:
-        """Serves a request for a path under /console."""
         if not request.require_method("GET"):
             return
         if request.path == f"{ROOT}/api/cluster":

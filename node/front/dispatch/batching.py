@@ -16,7 +16,6 @@ from typing import Final
 from kvorum.timers import CallLater, CallSoon, Timer
 
 MAX_HOLD_S: Final = 0.002
-"""Maximum time that requests wait for the batch in flight."""
 
 MAX_GATHER_S: Final = 0.003
 """Maximum wait for the other clients of the last batch. Event loop timers may fire a millisecond early."""
@@ -63,9 +62,7 @@ class Batcher:
         self.is_enabled = True
         """If false, requests are sent in the event loop iteration in which they arrive."""
         self.is_scheduled = False
-        """Whether the pending batch is scheduled."""
         self.target_size = min_pipelined
-        """The batch is sent immediately at this size."""
         self._is_gathering = False  # waiting for the other clients of the last batch
         self._has_batch_in_flight = False
         self._sent_at = 0.0
@@ -98,7 +95,6 @@ class Batcher:
             self._call_soon(self._send_batch)
 
     def on_sent(self, now: float, in_flight: int) -> None:
-        """Records a sent batch; `in_flight` requests are in flight."""
         if self._is_gathering:
             self._stop_gathering()
             if now - self._waiting_since <= max(MIN_LATE_S, LATE_FACTOR * self._took_s):
@@ -132,7 +128,6 @@ class Batcher:
             self._send_batch()
 
     def _on_gather_timeout(self) -> None:
-        """Backs off after a futile wait."""
         self._stop_gathering()
         self._back_off()
         self._send_batch()

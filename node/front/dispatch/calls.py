@@ -77,11 +77,9 @@ NO_TIMEOUT_OPS: Final = ops.having(ops.NO_TIMEOUT)
 class Sink(Protocol):
     """The receiver of a call's response. `token` identifies the call within the sink, such as a stream ID."""
 
-    def reply(self, token: int, message: bytes, /) -> object:
-        """The call succeeded."""
+    def reply(self, token: int, message: bytes, /) -> object: ...
 
-    def fail(self, token: int, code: int, text: str, /) -> object:
-        """The call failed with a gRPC status."""
+    def fail(self, token: int, code: int, text: str, /) -> object: ...
 
 
 class ClientSink(Sink, Protocol):
@@ -95,7 +93,6 @@ Send = Callable[[int, int, bytes], None]
 
 
 def null_slow_call_log() -> SlowCallLog:
-    """A slow call log that logs nothing."""
     return SlowCallLog(SlowLog(lambda _message, **_fields: None, inf))
 
 
@@ -138,7 +135,6 @@ class PendingCalls:
         self.rejection: Status | None = None
         """The error for clients while the keyspace is not active, reported in the same way."""
         self.on_rejection_change: Callable[[], None] = lambda: None
-        """Called when `rejection` has changed."""
         self.on_keyspace_access: Callable[[bytes], None] = lambda _notice: None
         """Receives the ACCESS and ADDRESS of a named keyspace."""
         self.on_v2_event: Callable[[bytes], None] = lambda _event: None
@@ -187,7 +183,6 @@ class PendingCalls:
         self._overtaken: deque[tuple[float, int, int]] = deque()
         self._sent_bytes = 0
         self.failed = 0
-        """Proposals that were rejected or timed out."""
 
     @property
     def in_flight(self) -> int:
@@ -260,7 +255,6 @@ class PendingCalls:
 
     @property
     def oldest_proposal_s(self) -> float | None:
-        """The send time of the oldest pending proposal."""
         sent = [batch[0][0] for batch in (self._overtaken, self._sent_proposals) if batch]
         return min(sent) if sent else None
 
@@ -334,11 +328,9 @@ class PendingCalls:
         self._send(Process.RAFT, Kind.CHANGES, batch)
 
     def expect_reply(self, sequence: int, sink: Sink, token: int) -> None:
-        """Routes the response to an externally assigned `sequence` to the sink."""
         self._in_flight[sequence] = (sink, token, False, b"", self.now())
 
     def cancel_expected(self, sequence: int) -> None:
-        """Cancels an `expect_reply`."""
         self._in_flight.pop(sequence, None)
 
     def _send_reads(self) -> None:
@@ -467,7 +459,6 @@ class PendingCalls:
             self.on_rejection_change()
 
     def on_piece(self, data: bytes) -> None:
-        """A frame with a piece of a large reply."""
         sequence, size, offset = PIECE.unpack_from(data, HEADER_BYTES)
         call = self._in_flight.get(sequence)
         if call is None:
@@ -509,7 +500,6 @@ class PendingCalls:
         return slow
 
     def _log_completed(self, slow: dict[int, Call], data: bytes, now: float) -> None:
-        """Logs the slow calls that the replies in `data` complete."""
         completed = slow.keys() - self._in_flight.keys()
         offset = HEADER_BYTES
         while completed and offset < len(data):
@@ -564,7 +554,6 @@ class PendingCalls:
         return has_timeout and record[OP_OFFSET] not in NO_TIMEOUT_OPS
 
     def fail_all(self, status: Status = errors.STOPPED) -> None:
-        """Fails all pending calls at shutdown."""
         self._changes.clear()
         self._large_replies.fail_deferred(status)
         self.leader_reads.fail_all(status)
@@ -583,5 +572,4 @@ class PendingCalls:
 
 
 def _fail_with_token_error(sink: Sink, token: int, user: bytes) -> None:
-    """Fails a call with the error of its invalid token."""
     sink.fail(token, USER.unpack_from(user)[1], user[USER.size :].decode())

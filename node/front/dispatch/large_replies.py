@@ -29,10 +29,8 @@ class LargeReplies:
         self._buffered: dict[int, list[memoryview]] = {}
         self._deferred: dict[int, Call] = {}
         self.admitted: dict[int, Call] = {}
-        """The reads that hold a slot of the budget, by sequence."""
 
     def on_reply(self, sequence: int, call: Call, reply: bytes) -> None:
-        """Handles an unchunked reply that is large enough to count against the budget."""
         sink, token, _, record, _ = call
         is_deferrable = sequence >= FIRST_READ_SEQUENCE and READ.unpack_from(record)[2] & DEFERRABLE
         if not is_deferrable:
@@ -44,7 +42,6 @@ class LargeReplies:
             self.defer(sequence, call)
 
     def defer(self, sequence: int, call: Call) -> None:
-        """The read is executed again when the budget allows it."""
         self._deferred[sequence] = call
         if not self._budget.add_waiter(_budget_key(call[0]), call[0], partial(self._start, sequence)):
             del self._deferred[sequence]
@@ -61,14 +58,12 @@ class LargeReplies:
         return True
 
     def release_completed(self, in_flight: Container[int]) -> None:
-        """Frees the slots of the reads that have completed or failed."""
         for sequence in [admitted for admitted in self.admitted if admitted not in in_flight]:
             sink, token, *_ = self.admitted.pop(sequence)
             self._budget.track_reply(_budget_key(sink), sink, token)
             self._budget.release(_budget_key(sink))
 
     def fail_deferred(self, status: Status) -> None:
-        """Fails the deferred reads at shutdown."""
         deferred, self._deferred = self._deferred, {}
         for sink, token, *_ in deferred.values():
             sink.fail(token, *status)

@@ -20,12 +20,10 @@ if TYPE_CHECKING:
     from kvorum.node.front.dispatch.calls import PendingCalls, Sink
 
 MAX_REQUESTS: Final = 20_000
-"""Limit on requests in flight; further ones are rejected immediately."""
 
 NO_MEMBER: Final = 0
 
 RETRY_S: Final = 1.0
-"""Retry interval for forwarded requests."""
 
 
 class _PendingQuery:
@@ -94,7 +92,6 @@ class LeaseForwarder:
         self._send_to_leader(request_id, pending, now)
 
     def on_leader(self, leader: int) -> None:
-        """Handles a leader change (0: no leader)."""
         self._leader = leader
         if leader:
             now = self._now()
@@ -103,7 +100,6 @@ class LeaseForwarder:
                     self._send_to_leader(request_id, query, now)
 
     def expire(self) -> None:
-        """Fails timed-out requests and retries overdue ones."""
         now = self._now()
         timed_out: list[int] = []
         for request_id, query in self._pending.items():
@@ -128,14 +124,12 @@ class LeaseForwarder:
             self._log_if_slow(query)
 
     def fail(self, request_id: int, code: int, text: str) -> None:
-        """The request failed, or reached a member that is not the leader."""
         if code != NOT_LEADER:
             self._fail_requests([request_id], Status(code, text))
         elif request_id in self._pending:
             self._pending[request_id].sent_to = NO_MEMBER  # retried at the next leader change or tick
 
     def _send_to_leader(self, request_id: int, query: _PendingQuery, now: float) -> None:
-        """Sends a request to the leader, if there is one."""
         query.sent_to = self._leader
         if not self._leader:
             return
@@ -150,7 +144,6 @@ class LeaseForwarder:
         self._records.append(pack_read(query.op, sequence, query.body, query.flags, query.user))
 
     def _flush(self) -> None:
-        """Sends the requests collected in this loop iteration."""
         records = self._records
         self._records = []
         self._send(Process.RAFT, Kind.FORWARDS, self._header + b"".join(records))

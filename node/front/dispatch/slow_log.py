@@ -23,8 +23,6 @@ class CallStats(NamedTuple):
 
 
 class SlowCallLog:
-    """A logger for calls that exceed the duration limit of `slow_log`."""
-
     def __init__(self, slow_log: SlowLog) -> None:
         self._slow_log = slow_log
         self.limit_s = slow_log.limit_s

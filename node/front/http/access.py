@@ -23,7 +23,6 @@ class HttpAccess:
     """The rules of --cors and --host-whitelist. Empty, or with `*`, each allows everything."""
 
     def __init__(self, *, cors: Collection[str] = (), hosts: Collection[str] = (), tls: bool = False) -> None:
-        """`tls`: the listener uses TLS, so the Host header is not checked."""
         self._origins = None if not cors or ANY in cors else frozenset(cors)
         self._hosts = None if tls or not hosts or ANY in hosts else frozenset(hosts)
 

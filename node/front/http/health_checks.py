@@ -20,10 +20,7 @@ OutcomeCallback = Callable[[Outcome], None]
 
 
 class MemberProbes(Protocol):
-    """The member state that the health checks query."""
-
-    def probe_range(self, serializable: bool, on_done: OutcomeCallback) -> None:
-        """Reads one key and reports the error text on failure."""
+    def probe_range(self, serializable: bool, on_done: OutcomeCallback) -> None: ...
 
     def fetch_alarms(self, on_done: Callable[[Sequence[int] | None], None]) -> None:
         """Reports the active alarm types, or None if they are unavailable."""
@@ -31,16 +28,12 @@ class MemberProbes(Protocol):
     def fetch_storage_errors(self, on_done: Callable[[str, str], None]) -> None:
         """Reports the store's damage, and any current error of the store or the WAL; each is empty if there is none."""
 
-    def has_leader(self) -> bool:
-        """Whether the member knows a leader."""
+    def has_leader(self) -> bool: ...
 
-    def is_learner(self) -> bool:
-        """Whether the member is a learner."""
+    def is_learner(self) -> bool: ...
 
 
 class Check(StrEnum):
-    """The checks of /livez and /readyz by name."""
-
     DATA_CORRUPTION = "data_corruption"
     SERIALIZABLE_READ = "serializable_read"
     LINEARIZABLE_READ = "linearizable_read"
@@ -79,8 +72,6 @@ class FirstOutcome:
 
 
 class HealthChecks:
-    """The health check runner. `timeout_s` is the timeout of each check."""
-
     def __init__(self, probes: MemberProbes, call_later: CallLater, timeout_s: float) -> None:
         self._probes = probes
         self._call_later = call_later

@@ -10,8 +10,6 @@ States = Mapping[int, Mapping[str, Any]]
 
 
 class MemberView(Protocol):
-    """The member, its processes and their states."""
-
     member_id: int
 
     def cluster_version(self) -> str | None:
@@ -20,8 +18,7 @@ class MemberView(Protocol):
     def gather_states(self, on_done: Callable[[States], None]) -> None:
         """Queries the state of every process, including this one; `on_done` gets the timely responses."""
 
-    def processes(self) -> Sequence[int]:
-        """The processes that `gather_states` queries."""
+    def processes(self) -> Sequence[int]: ...
 
     def pids(self) -> Sequence[int]:
         """Their process ids, with the supervisor's; may be called from any thread."""

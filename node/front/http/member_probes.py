@@ -34,8 +34,6 @@ class ProbeSink:
 
 
 class LocalMemberView:
-    """The front's implementation of `MemberView` and `MemberProbes`."""
-
     def __init__(self, child: ChildContext, member: Member, states: StateQueries) -> None:
         self.member_id = child.member_id
         self._child = child

@@ -20,24 +20,19 @@ class RouteCounts(Protocol):
     """The gRPC server's counters for one method (`kvorum.wire.server_connection.Route`)."""
 
     @property
-    def started(self) -> int:
-        """Calls started."""
+    def started(self) -> int: ...
 
     @property
-    def received(self) -> int:
-        """Messages from clients."""
+    def received(self) -> int: ...
 
     @property
-    def sent_messages(self) -> int:
-        """Messages to clients."""
+    def sent_messages(self) -> int: ...
 
     @property
-    def ok(self) -> int:
-        """Successful calls."""
+    def ok(self) -> int: ...
 
     @property
-    def failed(self) -> Mapping[int, int]:
-        """Failed calls by gRPC code."""
+    def failed(self) -> Mapping[int, int]: ...
 
 
 def grpc_metrics(routes: Mapping[str, RouteCounts]) -> MetricValues:
@@ -63,13 +58,11 @@ def grpc_metrics(routes: Mapping[str, RouteCounts]) -> MetricValues:
 
 
 def method_labels(path: str) -> list[str]:
-    """The labels grpc_method, grpc_service and grpc_type."""
     service, _, method = path[1:].partition("/")
     return [method, service, grpc_type(path)]
 
 
 def grpc_type(path: str) -> str:
-    """The label grpc_type of a method."""
     route = METHODS.get(path)
     if route is not None:
         return GRPC_TYPES[route.client_streaming, route.server_streaming]
@@ -99,5 +92,4 @@ def member_metrics(*, member_id: int, api_version: str, cluster_version: str | N
 
 
 def process_name(process: int) -> str:
-    """The label `process`: raft, apply, watch, front0 and so on."""
     return f"front{process - Process.FRONT}" if process >= Process.FRONT else Process(process).name.lower()

@@ -14,7 +14,6 @@ from kvorum.telemetry.prometheus import TolerantProcessCollector
 
 SUMMED: Final = ("process_cpu_seconds_total", "process_resident_memory_bytes", "process_virtual_memory_bytes")
 REQUIRED_SERIES: Final = frozenset({*SUMMED, "process_start_time_seconds", "process_open_fds", "process_max_fds"})
-"""The series read from each process."""
 
 
 def process_metrics_of(pids: Iterable[int], proc: str = "/proc") -> MetricValues:

@@ -34,8 +34,6 @@ HEALTHY: Final = b'{"health":"true","reason":""}'
 
 
 class HttpRoutes:
-    """The endpoint handlers and their counters, shared by all listeners."""
-
     def __init__(self, member: MemberView, checks: HealthChecks, run_in_thread: RunInThread) -> None:
         self._member = member
         self._checks = checks
@@ -58,7 +56,6 @@ class HttpRoutes:
         self._routes = {**self._health_routes, "/version": self._serve_version, "/debug/vars": self._serve_debug_vars}
 
     def metrics(self) -> MetricValues:
-        """This front's health check counters."""
         return {
             "etcd_server_health_success": self.health_success,
             "etcd_server_health_failures": self.health_failures,
@@ -164,7 +161,6 @@ class HttpRoutes:
 
 
 def debug_vars(member_id: int, command_line: Sequence[str], metrics: MetricValues, states: States) -> bytes:
-    """The body of /debug/vars. `metrics` come from `process_metrics`."""
     values = {
         "cmdline": redact_argv(command_line),
         "file_descriptor_limit": metrics.get("os_fd_limit", 0),
@@ -243,7 +239,6 @@ class MetricsHttp:
 
 
 def redirect_if_unclean(request: Request, subtrees: Collection[str] = ()) -> bool:
-    """Redirects a non-canonical path, and returns whether it did."""
     reply = redirect(request.method, request.exchange.target, subtrees)
     if reply is not None:
         request.respond(*reply)

@@ -32,7 +32,6 @@ class AuditLog:
         self._logger = logger
 
     def wrap(self, calls: Calls, keyspace_id: int, method: str, handler: Callable[..., Any]) -> Callable[..., Any]:
-        """Takes and returns the handler of a method in an operator's scope."""
 
         def log(sink: GrpcPeer, head: Head, fields: dict[str, str], proceed: Callable[[], None] = lambda: None) -> None:
             operator = self._operators.name_of(credential_of(sink, head, is_operator=True))

@@ -70,7 +70,6 @@ class KeyspaceChecker:
         self._compared = self._incomplete = 0
 
     def check(self) -> None:
-        """Starts a pass, unless one is in progress."""
         if self._pass is None:
             self._compared = self._incomplete = 0
             self._pass = self._check_catalog()

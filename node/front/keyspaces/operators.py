@@ -38,7 +38,6 @@ class OperatorAuth:
         self._has_timer = False
 
     def is_cached_valid(self, credential: Credential) -> bool:
-        """Whether the credential was recently found valid."""
         if credential in self._recent:
             return True
         if credential in self._older and credential not in self._checking:

@@ -37,7 +37,6 @@ class KeyspaceRouter:
         self._held_bytes = 0
 
     def handle_unary(self, sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
-        """The handler of all UNARY methods."""
         handler = self._cached_handler(sink, head)
         if handler is not None:
             handler(sink, token, head, message)
@@ -54,7 +53,6 @@ class KeyspaceRouter:
         self._resolve(sink, head, len(message), resume)
 
     def open_stream(self, stream: ServerStream, head: Head) -> Any:
-        """Opens all STREAMS."""
         handler = self._cached_handler(stream, head)
         if handler is not None:
             return handler(stream, head)

@@ -80,12 +80,10 @@ class Scope:
         self.watches = WatchService(self.deliveries)
 
     def set_access(self, auth_enabled: bool, state: int) -> None:
-        """Takes the fields of an ACCESS."""
         self.member.calls.auth_enabled = auth_enabled or self.is_operator
         self.member.calls.rejection = REJECTIONS.get(state)
 
     def sync_cluster_state(self, member: Member) -> None:
-        """Takes over the cluster's state."""
         scoped = self.member
         scoped.term, scoped.leader, scoped.is_learner = member.term, member.leader, member.is_learner
         scoped.is_changing_leader = member.is_changing_leader
@@ -112,7 +110,6 @@ class Scope:
 
 
 _HandlerBuilder = Callable[[Scope, str], Callable[..., Any]]
-"""Takes the scope and the method."""
 
 _SERVICES: Final[dict[str, _HandlerBuilder]] = {
     "KV": lambda scope, path: kv.unary_handlers(scope.member)[path],

@@ -19,7 +19,6 @@ from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, LINEARIZABLE, R
 from kvorum.timers import CallLater, CallSoon
 
 IDLE_TIMEOUT_S: Final = 30.0
-"""A scope without calls and streams for at least this long is dropped."""
 
 Address = tuple[int, int]
 ScopeCallback = Callable[[Scope | Status], None]
@@ -37,7 +36,6 @@ class Scopes:
         self.handlers: dict[str, tuple[Scope, Callable[..., Any]]] = {}
         """By request path."""
         self.past_events = 0
-        """Events that dropped scopes have sent."""
         self._by_address: dict[Address, Scope] = {}
         self._paths: dict[Scope, list[str]] = {}
         self._opening: dict[Address, list[ScopeCallback]] = {}
@@ -63,7 +61,6 @@ class Scopes:
         read_with_retry(calls, Op.ACCESS, b"", flags, partial(self._on_access, address, flags))
 
     def handler(self, scope: Scope, path: str, method: str) -> Callable[..., Any]:
-        """A scope's handler, which `handlers` then holds."""
         if path not in self.handlers:
             self.handlers[path] = scope, scope.handler(method)
             self._paths[scope].append(path)
@@ -132,7 +129,6 @@ class Scopes:
             scope.sync_cluster_state(self._shared.member)
 
     def on_deliveries(self, data: bytes, *, is_only_frame: bool) -> None:
-        """Takes a KEYSPACE_DELIVERIES frame."""
         parts = list(iter_sections(data))
         for number, payload in parts:
             if (scope := self.by_number.get(number)) is not None:
@@ -149,6 +145,5 @@ class Scopes:
 
 
 def _closing_error(epoch: int, state: int) -> Status | None:
-    """The error with which a scope ends in this state, if it does."""
     status = REJECTIONS.get(state)
     return status if state == DELETED or (epoch != ANY_EPOCH and status != errors.IS_FROZEN) else None

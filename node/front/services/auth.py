@@ -81,14 +81,12 @@ class PasswordHasher(Protocol):
     """The part of `PasswordQueue` that hashes passwords."""
 
     max_cost: int
-    """The highest bcrypt cost that logins accept."""
 
     def hash(self, password: str, on_done: Callable[[str | Status], None]) -> None:
         """Gives `on_done` the hash as text."""
 
 
 def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, UnaryHandler]:
-    """The unary methods of etcdserverpb.Auth by path."""
     calls = member.calls
 
     def propose(op: Op, sink: Sink, token: int, caller: Caller, body: bytes) -> None:
@@ -177,7 +175,6 @@ class Authenticator:
         self.passwords = passwords
 
     def authenticate(self, sink: ClientSink, token: int, _caller: Caller, message: bytes) -> None:
-        """Handles Authenticate, which any caller may use."""
         try:
             request = AuthenticateRequest.FromString(message)
         except DecodeError as error:
@@ -189,8 +186,6 @@ class Authenticator:
 
 
 class LoginAttempt:
-    """A login in progress."""
-
     def __init__(
         self, authenticator: Authenticator, request: AuthenticateRequest, on_done: Callable[[bytes | Status], None]
     ) -> None:
@@ -213,7 +208,6 @@ class LoginAttempt:
             )
 
     def cancel(self) -> None:
-        """Cancels the queued password check because the client has disconnected."""
         self._is_cancelled = True
         if self._cancel_check is not None:
             self._cancel_check()

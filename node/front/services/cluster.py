@@ -88,7 +88,6 @@ def unary_handlers(member: Member, *, max_learners: int, unix_s: Callable[[], fl
 
 
 def member_list_handler(member: Member) -> UnaryHandler:
-    """MemberList, which named keyspaces also have."""
 
     def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         try:

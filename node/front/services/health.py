@@ -27,8 +27,6 @@ WATCH = "/grpc.health.v1.Health/Watch"
 
 
 class Health:
-    """The serving status and its watchers."""
-
     def __init__(self) -> None:
         self.state = SERVING
         self.watches: dict[HealthWatch, None] = {}
@@ -42,7 +40,6 @@ class Health:
 
 
 def unary_handlers(health: Health) -> dict[str, UnaryHandler]:
-    """The unary method by path."""
 
     def check(sink: Sink, token: int, _head: CallHeaders, message: bytes) -> None:
         try:
@@ -59,8 +56,6 @@ def unary_handlers(health: Health) -> dict[str, UnaryHandler]:
 
 
 class HealthWatch:
-    """One Health.Watch stream: sends the current status, then each change."""
-
     def __init__(self, member: Member, health: Health, stream: ReplyStream) -> None:
         self._member = member
         self._health = health

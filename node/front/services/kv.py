@@ -87,14 +87,12 @@ class RangeStreamCall:
         self.on_writable()
 
     def reply(self, _token: int, message: bytes) -> None:
-        """The last chunk."""
         if not self._closed:
             self.on_cancel(None)
             self._stream.send(message)
             self._stream.end(0, "")
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        """The call failed, perhaps after some chunks."""
         if not self._closed:
             self.on_cancel(None)
             self._stream.end(code, text)
@@ -113,7 +111,6 @@ def handlers(member: Member) -> dict[str, Handler]:
         calls.read(sink, token, RANGE, message, DEFERRABLE, caller.user)
 
     def proposal_handler(message_type: Any, check_fields: Callable[[Any], None], op: Op) -> Handler:
-        """A handler that validates a request and proposes it unchanged."""
 
         def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
             try:
@@ -160,7 +157,6 @@ def handlers(member: Member) -> dict[str, Handler]:
 
 
 def unary_handlers(member: Member) -> dict[str, UnaryHandler]:
-    """The handlers, wrapped in the admission checks."""
     wrapped = {path: with_admission(member, handler) for path, handler in handlers(member).items()}
     wrapped[methods.RANGE] = with_admission(member, handlers(member)[methods.RANGE], learner_serves=is_serializable)
     return wrapped
@@ -175,7 +171,6 @@ def is_serializable(message: bytes) -> bool:
 
 
 def range_stream_opener(member: Member) -> Callable[[Any, CallHeaders], RangeStreamCall]:
-    """Opens RangeStream calls."""
 
     def open_(stream: ReplyStream, head: CallHeaders) -> RangeStreamCall:
         call = RangeStreamCall(member, stream)
@@ -186,7 +181,6 @@ def range_stream_opener(member: Member) -> Callable[[Any, CallHeaders], RangeStr
 
 
 def parse_error(message_type: Any, message: bytes) -> Status | None:
-    """The error for a malformed message, or None."""
     try:
         message_type.FromString(message)
     except DecodeError as error:

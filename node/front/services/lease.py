@@ -96,7 +96,6 @@ def handlers(
 def unary_handlers(
     member: Member, random_lease_id: Callable[[], int], *, prioritises_revokes: bool = False
 ) -> dict[str, UnaryHandler]:
-    """The handlers, wrapped in the admission checks."""
     unwrapped = handlers(member, random_lease_id, prioritises_revokes=prioritises_revokes)
     return {path: with_admission(member, handler) for path, handler in unwrapped.items()}
 
@@ -167,14 +166,12 @@ class KeepAliveStream:
         self._send_ready_responses()
 
     def reply(self, token: int, message: bytes) -> None:
-        """Apply responded to the request `token`."""
         if self._closed:
             return
         self._responses[token - self._first_token] = message
         self._send_ready_responses()
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        """A failed keep-alive closes the stream."""
         self._close(code, text)
 
     def _send_ready_responses(self) -> None:
@@ -196,7 +193,6 @@ class KeepAliveStream:
 
 
 def keep_alive_opener(member: Member) -> Callable[[Any, CallHeaders], KeepAliveStream]:
-    """Opens LeaseKeepAlive streams."""
 
     def open_(stream: ReplyStream, head: CallHeaders) -> KeepAliveStream:
         handler = KeepAliveStream(member, stream)

@@ -53,7 +53,6 @@ REQUESTS: Final[dict[type[Any], tuple[str, type[Message]]]] = {
     DeleteRangeRequest: (methods.DELETE_RANGE, DeleteRangeResponse),
     LeaseGrantRequest: (methods.LEASE_GRANT, LeaseGrantResponse),
 }
-"""Recipe request type -> its method and response type."""
 
 RECIPES: Final[dict[str, tuple[type[Message], Callable[[Any], Recipe]]]] = {
     methods.LOCK: (LockRequest, lambda request: protocol.lock(request.name, request.lease)),
@@ -63,7 +62,6 @@ RECIPES: Final[dict[str, tuple[type[Message], Callable[[Any], Recipe]]]] = {
     methods.RESIGN: (ResignRequest, lambda request: protocol.resign(_leader_key(request))),
     methods.LEADER: (LeaderRequest, lambda request: protocol.leader_of(request.name)),
 }
-"""Unary method -> its request type and recipe."""
 
 
 def _leader_key(request: Any) -> Any:
@@ -71,13 +69,10 @@ def _leader_key(request: Any) -> Any:
 
 
 class RecipeListener(Protocol):
-    """The receiver of a recipe's responses."""
-
     def send_response(self, message: bytes, /) -> bool:
         """Sends one response. False pauses the recipe until `RecipeRun.resume`."""
 
-    def on_finished(self, status: Status | None, /) -> None:
-        """The recipe has finished, possibly with an error."""
+    def on_finished(self, status: Status | None, /) -> None: ...
 
 
 class RecipeRun:
@@ -94,11 +89,9 @@ class RecipeRun:
         self._is_aborted = False
 
     def start(self) -> None:
-        """Starts the first operation."""
         self._advance(None)
 
     def resume(self) -> None:
-        """Resumes once the caller is writable again."""
         if self._is_paused:
             self._is_paused = False
             self._advance(None)
@@ -124,12 +117,10 @@ class RecipeRun:
         self._advance(None, ApiError(Status(code if keeps_code else Code.UNKNOWN, text)))
 
     def on_event(self, reply: WatchResponse) -> None:
-        """The awaited event has arrived."""
         self._wait = None
         self._advance(reply)
 
     def on_watch_closed(self, status: Status) -> None:
-        """The watch was closed."""
         self._wait = None
         self._advance(None, ApiError(status))
 
@@ -183,13 +174,11 @@ class EventWait:
         self._stream: WatchStream | None = None
 
     def start(self, watches: WatchService, caller: Caller, operation: NextEvent) -> None:
-        """Creates the watches."""
         stream = self._stream = watches.open_admitted(self, caller)
         for create in operation.watches:
             stream.on_message(WatchRequest(create_request=create).SerializeToString())
 
     def cancel(self) -> None:
-        """Cancels the watches; no more callbacks follow."""
         stream, self._stream, self._run = self._stream, None, None
         if stream is not None:
             stream.on_cancel(None)
@@ -213,7 +202,6 @@ class EventWait:
         self.send(framed[grpc.PREFIX_SIZE : grpc.PREFIX_SIZE + size])
 
     def end(self, code: int, text: str) -> None:
-        """The member closed the stream."""
         run, self._run, self._stream = self._run, None, None
         if run is not None:
             run.on_watch_closed(Status(code, text))
@@ -226,8 +214,6 @@ class EventWait:
 
 
 class UnaryResponder:
-    """The RecipeListener of a unary call."""
-
     __slots__ = ("_sink", "_token")
 
     def __init__(self, sink: Sink, token: int) -> None:
@@ -245,8 +231,6 @@ class UnaryResponder:
 
 
 class ObserveStream:
-    """The stream handler of one Observe call."""
-
     def __init__(self, locks: LockService, stream: ReplyStream, caller: Caller) -> None:
         self._locks = locks
         self._stream = stream
@@ -257,7 +241,6 @@ class ObserveStream:
         locks.member.streams[self] = None
 
     def on_message(self, message: bytes) -> None:
-        """Handles the request; the transport rejects a second one."""
         if self._closed or self._has_request:
             return
         try:
@@ -274,16 +257,13 @@ class ObserveStream:
             self._run.start()
 
     def on_half_close(self) -> None:
-        """The client has sent its request."""
         if not self._has_request:
             self.on_finished(Status(Code.INTERNAL, "cardinality violation: expected one request message"))
 
     def on_cancel(self, _reason: object) -> None:
-        """The client cancelled the stream or disconnected."""
         self._release(errors.CANCELED)
 
     def on_writable(self) -> None:
-        """The stream is writable again."""
         if self._run is not None:
             self._run.resume()
 
@@ -318,7 +298,6 @@ class LockService:
         self.handlers: dict[str, Handler] = {**kv.handlers(member), **lease.handlers(member, random_lease_id)}
 
     def unary_handlers(self) -> dict[str, UnaryHandler]:
-        """The unary methods by path."""
         return {path: with_admission(self.member, self._recipe_handler(*recipe)) for path, recipe in RECIPES.items()}
 
     def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> ClientHandler:
@@ -335,6 +314,5 @@ class LockService:
         return handle
 
     def observe(self, stream: ReplyStream, head: CallHeaders) -> ObserveStream | None:
-        """Opens a /v3electionpb.Election/Observe stream."""
         caller = admit_stream(self.member, stream, head)
         return None if caller is None else ObserveStream(self, stream, caller)

@@ -47,7 +47,6 @@ VERSION: Final = re.compile(
 
 
 def unary_handlers(member: Member, states: StateQueries, *, in_keyspace: bool = False) -> dict[str, UnaryHandler]:
-    """The unary methods of etcdserverpb.Maintenance by path."""
     calls = member.calls
 
     def read_handler(message_type: Any, op: Op) -> Handler:
@@ -166,7 +165,6 @@ def status_response(raft: dict[str, Any], apply: dict[str, Any]) -> bytes:
 
 
 def _respond_with_keyspace_status(sink: Sink, token: int, member_status: bytes, description: bytes | Status) -> None:
-    """Responds with a named keyspace's own revision, sizes and alarms."""
     if isinstance(description, Status):
         sink.fail(token, *description)
         return

@@ -181,7 +181,6 @@ class SnapshotCall:
             self._read_next()
 
     def fail(self, text: str) -> None:
-        """The file could not be created."""
         self._service.in_flight -= 1
         self._close_stream(Code.UNKNOWN, text)
 
@@ -211,7 +210,6 @@ class SnapshotCall:
             self._stream.end(code, text)
 
     def _release(self) -> None:
-        """Releases the call; nothing more is sent."""
         self._closed = True
         self._member.streams.pop(self, None)
         self._member.leader_streams.pop(self, None)

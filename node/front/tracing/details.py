@@ -26,8 +26,6 @@ Attributes = dict[str, str | int | bool]
 
 
 class SpanDetail(NamedTuple):
-    """A span's name, and how it gets its attributes."""
-
     name: str
     kind: type[Message]
     extract_attributes: Callable[[Any], Attributes]
@@ -129,4 +127,3 @@ DETAILS: Final[Mapping[str, SpanDetail]] = {
     methods.LEASE_GRANT: SpanDetail("lease_grant", LeaseGrantRequest, _lease_grant_attributes),
     methods.LEASE_REVOKE: SpanDetail("lease_revoke", LeaseRevokeRequest, _lease_revoke_attributes),
 }
-"""By the method's path."""

@@ -40,7 +40,6 @@ from kvorum.wire.routes import ReplyStream, StreamHandler
 PER_MILLION: Final = 1_000_000
 
 FLUSH_TIMEOUT_S: Final = 1.0
-"""How long shutdown waits to export the remaining spans."""
 
 SERVER_ERROR_CODES: Final = frozenset(
     (
@@ -51,7 +50,6 @@ SERVER_ERROR_CODES: Final = frozenset(
 """Status codes that indicate a server error. Others are client errors and do not mark the span as failed."""
 
 WARN_INTERVAL_S: Final = 60.0
-"""Minimum interval between warnings about failed exports."""
 
 StreamOpener = Callable[[Any, Any], Any]
 
@@ -100,7 +98,6 @@ class Traces:
         self._draw_random = draw_random
 
     async def close(self) -> None:
-        """Flushes the remaining spans, with a short timeout."""
         loop, sent = asyncio.get_running_loop(), asyncio.Event()
 
         def shut_down() -> None:
@@ -114,11 +111,9 @@ class Traces:
             await asyncio.wait_for(sent.wait(), FLUSH_TIMEOUT_S)
 
     def wrap_unary(self, handlers: Mapping[str, UnaryHandler]) -> dict[str, UnaryHandler]:
-        """Wraps unary handlers in spans."""
         return {path: self._trace_unary(path, handler) for path, handler in handlers.items()}
 
     def wrap_streams(self, openers: Mapping[str, StreamOpener]) -> dict[str, StreamOpener]:
-        """Wraps streams in spans that last as long as the stream."""
         return {path: self._trace_stream(path, opener) for path, opener in openers.items()}
 
     def _trace_unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
@@ -165,7 +160,6 @@ class Traces:
         return open_
 
     def _start_call_span(self, path: str, head: CallHeaders, source: object) -> Span | None:
-        """Starts a call's span; None if it is not sampled."""
         metadata = head.metadata
         parent: Context | None = None
         if "traceparent" in metadata:
@@ -188,7 +182,6 @@ class Traces:
 
 
 def end_call_span(call: Span, code: int, text: str = "") -> None:
-    """Ends a call's span with its gRPC status."""
     call.set_attribute("rpc.grpc.status_code", int(code))
     if code in SERVER_ERROR_CODES:
         call.set_status(Status(StatusCode.ERROR, text))

@@ -26,7 +26,6 @@ class WatchSpans:
         self._open: dict[int, Span] = {}
 
     def on_request(self, message: bytes) -> None:
-        """Observes a client request."""
         try:
             request = WatchRequest.FromString(message)
         except DecodeError:
@@ -38,7 +37,6 @@ class WatchSpans:
             )
 
     def on_reply(self, message: bytes) -> None:
-        """Observes a response without events."""
         reply = WatchResponse.FromString(message)
         span = self._open.pop(reply.watch_id, None)
         if reply.created and self._pending_creates:
@@ -51,7 +49,6 @@ class WatchSpans:
             self._open[reply.watch_id] = span
 
     def close(self) -> None:
-        """The stream has ended."""
         for span in (*self._open.values(), *self._pending_creates):
             if span is not None:
                 span.end()

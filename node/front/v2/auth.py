@@ -23,8 +23,6 @@ _INVALID_JSON: Final = "Invalid JSON in request body."
 
 
 class AuthRoutes:
-    """The routes below /v2/auth."""
-
     def __init__(self, calls: V2Calls, responder: Responder) -> None:
         self._calls = calls
         self._responder = responder

@@ -24,8 +24,6 @@ class _Buffer:
 
 
 class BodyTransfers:
-    """The bodies in transit."""
-
     def __init__(self) -> None:
         self.held_bytes = 0
         self._buffers: dict[int, _Buffer] = {}  # by `id`; the exchanges' callbacks keep the data alive

@@ -21,7 +21,6 @@ from kvorum.wire.exchange import Exchange
 from kvorum.wire.routes import RequestContext
 
 MAX_VERIFIED: Final = 10_000
-"""The size of the cache of verified passwords."""
 
 MAX_UNVERIFIED_BYTES: Final = 64 << 20
 """The values of requests that wait for a password check. Further requests are rejected."""
@@ -48,7 +47,6 @@ ResponseCallback = Callable[[int, int, int, bytes], None]
 
 
 def error_response(error: KeysError) -> tuple[int, int, int, bytes]:
-    """The arguments of `ResponseCallback` for an error of the front."""
     return error.status, 0, 0, error.body(0)
 
 
@@ -94,7 +92,6 @@ class V2Calls:
         self._request_context.has_more = False
 
     def cache_verified(self, credentials: Credentials, password_hash: bytes) -> Credentials:
-        """The credentials after their password has matched this hash."""
         if len(self._verified) >= MAX_VERIFIED:
             del self._verified[next(iter(self._verified))]
         proof = self._verified[credentials.key] = v2.password_proof(password_hash)
@@ -102,8 +99,6 @@ class V2Calls:
 
 
 class _Call:
-    """The Sink of one attempt."""
-
     __slots__ = ("_calls", "_credentials", "_is_overwrite", "_on_done", "_quorum", "_request")
 
     def __init__(
@@ -117,7 +112,6 @@ class _Call:
         self._is_overwrite = False
 
     def on_access(self, access: bytes | Status) -> None:
-        """Proposes the write if the default keyspace is active."""
         status = access if isinstance(access, Status) else REJECTIONS.get(ACCESS.unpack(access)[1])
         if status is None:
             self._propose(Op.V2_WRITE)
@@ -162,7 +156,6 @@ class _Call:
 
 
 def _parse_basic_auth(header: bytes) -> tuple[bytes, bytes]:
-    """The user and password, or empty ones."""
     scheme, _, encoded = header.partition(b" ")
     try:
         user, colon, password = binascii.a2b_base64(encoded, strict_mode=True).partition(b":")

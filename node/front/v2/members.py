@@ -25,8 +25,6 @@ _HEX_ID: Final = re.compile(rb"0*[0-9a-fA-F]{1,16}")
 
 
 class _Head(NamedTuple):
-    """See CallHeaders."""
-
     metadata: Mapping[str, tuple[str | bytes, ...]]
 
 
@@ -64,7 +62,6 @@ class MemberRoutes:
         self.removed: Collection[int] = ()
 
     def serve_machines(self, http_request: Request) -> None:
-        """Serves /v2/machines."""
 
         def respond(members: Sequence[pb.Member]) -> None:
             http_request.respond(

@@ -11,15 +11,12 @@ from kvorum.wire.exchange import JSON, Exchange, Fields, Request
 
 
 class Responder:
-    """Adds the headers of the v2 API."""
-
     def __init__(self, member: Member) -> None:
         self._member = member
         self.bodies = BodyTransfers()
         self.cluster_id = (b"X-Etcd-Cluster-Id", b"%x" % member.cluster_id)
 
     def key_headers(self, request: Request, status: int, index: int, raft_index: int) -> Fields:
-        """The headers of a response from /v2/keys."""
         headers = (*request.common_headers, JSON, self.cluster_id, (b"X-Etcd-Index", b"%d" % index))
         if status >= 400:
             return headers
@@ -37,12 +34,10 @@ class Responder:
             self.bodies.write(exchange, body, exchange.finish)
 
     def send_json(self, request: Request, status: int, body: bytes) -> None:
-        """Responds to a request to another route."""
         headers = {204: (self.cluster_id,), 401: (JSON,)}.get(status, (JSON, self.cluster_id))
         self._send(request.exchange, status, (*request.common_headers, *headers), body)
 
     def send_error(self, request: Request, error: HttpError) -> None:
-        """As `send_json`."""
         self.send_json(request, error.status, error.body)
 
     def send_apply_response(self, request: Request, status: int, _index: int, _raft_index: int, body: bytes) -> None:

@@ -63,7 +63,6 @@ class V2Routes:
         return {WATCHERS: self.watches.count, "etcd_debugging_store_watch_requests_total": self.watches.requests}
 
     def serve(self, http_request: Request) -> None:
-        """Serves a request whose path starts with /v2/."""
         path, query = forms.decode_path(http_request.raw_path), http_request.raw_query.encode("latin-1")
         if path is None:
             http_request.text(400, "400 Bad Request")

@@ -31,8 +31,6 @@ class _WatchedPath:
 
 
 class Watches:
-    """The table of watches by path."""
-
     def __init__(self, calls: V2Calls, responder: Responder) -> None:
         self.calls = calls
         self.responder = responder
@@ -41,7 +39,6 @@ class Watches:
         self._paths = SortedDict()
 
     def open(self, http_request: Request, request: v2.Request, credentials: Credentials, *, stream: bool) -> None:
-        """Serves a GET with `wait`."""
         self.requests += 1
         if self.count >= MAX_WATCHES:
             error = KeysError(v2.INTERNAL, f"too many waiting watches: the limit is {MAX_WATCHES} per front process")
@@ -50,7 +47,6 @@ class Watches:
             _Watch(self, http_request, request, stream).start(credentials)
 
     def add(self, watch: _Watch, *, exists: bool) -> None:
-        """Passes all further events of its path to the watch."""
         watched = self._paths.get(watch.path)
         if watched is None:
             watched = self._paths[watch.path] = _WatchedPath()
@@ -58,7 +54,6 @@ class Watches:
         watched.watches[watch] = None
 
     def discard(self, watch: _Watch) -> None:
-        """The inverse of `add`."""
         if (watched := self._paths.get(watch.path)) is not None:
             watched.watches.pop(watch, None)
             if not watched.watches:
@@ -70,7 +65,6 @@ class Watches:
             watch.resume()
 
     def on_event(self, event: bytes) -> None:
-        """Takes an EVENT from apply."""
         if not self._paths:
             return
         if not event:
@@ -99,8 +93,6 @@ class Watches:
 
 
 class _Watch:
-    """One HTTP request. See Stoppable."""
-
     __slots__ = ("_http_request", "_is_started", "_next_index", "_request", "_stream", "_table", "path", "recursive")
 
     def __init__(self, table: Watches, http_request: Request, request: v2.Request, stream: bool) -> None:

@@ -49,7 +49,6 @@ MAX_ID_FIELD_BYTES: Final = 11
 
 
 _EVENTS: Final = int(WatchDelivery.EVENTS)
-"""The most common item: ints compare faster than enum members."""
 
 MarkerCallback = Callable[[Any, int], None]
 """Called with (subject, revision) when a create or marker request completes."""
@@ -78,7 +77,6 @@ class Deliveries:
         self.streams: dict[Any, None] = {}
         self.watches = 0
         self.events = 0
-        """Events sent to clients."""
         self.delivered_revision = 0
         """The revision up to which all live registrations have received their events."""
         self.auth_enabled = False
@@ -107,7 +105,6 @@ class Deliveries:
         self._timer_due_s = 0.0
 
     def header(self, revision: int) -> bytes:
-        """Field 1 of a reply."""
         return self._headers.encode(revision, self.member.term)
 
     # requests from the streams
@@ -128,13 +125,11 @@ class Deliveries:
         self._queue_request(encode_create(Create(handle, key, range_end, registration.next_revision, flags)))
 
     def unregister(self, registration: Registration) -> None:
-        """Cancels the registration's handle."""
         del self._registrations[registration.handle]
         self._queue_request(encode_cancel(registration.handle))
         registration.handle = 0
 
     def leave_group(self, registration: Registration) -> None:
-        """Takes a registration out of its group."""
         group = registration.group
         assert group is not None
         group.remove(registration)
@@ -151,7 +146,6 @@ class Deliveries:
         return True
 
     def release_reply(self, reply: Reply) -> None:
-        """Releases a stream's reference to a retained reply."""
         reply.holders -= 1
         if not reply.holders:
             self.retained_bytes -= reply.size_bytes
@@ -163,7 +157,6 @@ class Deliveries:
             self._call_soon(self.flush)
 
     def flush(self) -> None:
-        """Sends this loop iteration's requests as one frame."""
         self._flush_armed = False
         if self._items:
             payload = b"".join(self._items)
@@ -220,7 +213,6 @@ class Deliveries:
     def _on_events(
         self, data: bytes, offset: int, end: int, count: int, event_count: int, revision: int, is_only_item: bool
     ) -> None:
-        """Events of one revision for `count` groups."""
         self.delivered_revision = revision - 1
         body_at = offset + 8 * count
         numbers = struct.unpack_from(f"<{count}Q", data, offset)
@@ -330,7 +322,6 @@ class Deliveries:
             self._stale_ticks = 0
 
     def _arm_timer(self) -> None:
-        """One timer, for the earliest tick."""
         if not self._ticks:
             return
         due_s = self._ticks[0][0]
@@ -353,5 +344,4 @@ class Deliveries:
         self._arm_timer()
 
     def state(self) -> dict[str, int]:
-        """Counters for /metrics."""
         return {"watch_streams": len(self.streams), "watchers": self.watches, "watch_events": self.events}

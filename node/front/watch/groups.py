@@ -25,8 +25,6 @@ NO_MARK: Final = -1
 
 
 class WatchState(Enum):
-    """A registration's state as known to the front."""
-
     PENDING = auto()
     """Waiting for the create response."""
     BEHIND = auto()
@@ -87,19 +85,16 @@ class Registration:
         """A reply that these watches have yet to receive, and the last revision it covers."""
 
     def add(self, watch: ClientWatch) -> None:
-        """Adds a watch that is at the same revision."""
         self.watches[watch.id_field] = watch
         self.ids_by_length = None
         watch.registration = self
 
     def discard(self, watch: ClientWatch) -> None:
-        """Removes a cancelled watch."""
         del self.watches[watch.id_field]
         self.ids_by_length = None
         watch.registration = None
 
     def absorb(self, other: Registration) -> None:
-        """Takes over the watches of another registration at the same revision."""
         for watch in other.watches.values():
             # Preserve whether the watch has had an event since the last progress tick.
             watch.event_at_last_tick = self.last_event if watch.event_at_last_tick == other.last_event else NO_MARK
@@ -176,26 +171,22 @@ class SharedWatch:
         self.multi_watch: dict[Registration, None] = {}
 
     def add(self, registration: Registration) -> None:
-        """Adds a stream's first live registration in this group."""
         registration.group = self
         registration.state = WatchState.LIVE
         self.by_stream[registration.stream] = registration
         self._index(registration)
 
     def remove(self, registration: Registration) -> None:
-        """A registration is no longer live."""
         self._unindex(registration)
         del self.by_stream[registration.stream]
         registration.group = None
 
     def merge(self, registration: Registration, other: Registration) -> None:
-        """Merges another live registration of the same stream into the first."""
         self._unindex(registration)
         registration.absorb(other)
         self._index(registration)
 
     def discard(self, registration: Registration, watch: ClientWatch) -> None:
-        """One of several watches is canceled."""
         self._unindex(registration)
         registration.discard(watch)
         self._index(registration)

@@ -61,8 +61,6 @@ AUTH_CHANGED_REASON: Final = format_cancel_reason(*errors.AUTH_OLD_REVISION)
 
 
 class WatchStream:
-    """The handler of one Watch stream."""
-
     is_operator = False
     """The stream belongs to the Operator service: it requires root, and works in every state of the keyspace."""
 
@@ -73,7 +71,6 @@ class WatchStream:
         self._queue: deque[_QueuedRequest] | None = None
         self.closed = False
         self.paused = False
-        """Whether the stream is full and its registrations are parked."""
         self.opened_s = deliveries.now()
         self.interval_s = deliveries.progress_interval_s()
         self.watches: dict[int, ClientWatch] = {}
@@ -83,7 +80,6 @@ class WatchStream:
         self._pending_replies: dict[Registration, None] = {}
         """Parked registrations with a pending reply, oldest first."""
         self.live_registrations = 0
-        """The number of live registrations."""
         self._compacted_watches = 0
         """Watches cancelled by compaction whose IDs are still reserved (W15, W16)."""
         self._next_id = 0
@@ -102,7 +98,6 @@ class WatchStream:
 
     @property
     def needs_leader(self) -> bool:
-        """Whether the client requires a leader (`hasleader`)."""
         return self._caller.needs_leader
 
     # transport callbacks
@@ -134,7 +129,6 @@ class WatchStream:
         """The client has finished sending; its watches continue (W20)."""
 
     def on_cancel(self, reason: CancelReason | None) -> None:
-        """The client cancelled the stream or disconnected."""
         if not self.closed:
             self._deliveries.member.count_stream_failure(WATCH, reason)
             self._close()
@@ -275,7 +269,6 @@ class WatchStream:
         return self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES or not self._wire.writable
 
     def _complete_pending(self, size_bytes: int) -> None:
-        """Accounts for a completed request."""
         self._pending -= 1
         self._pending_bytes -= size_bytes
         self._maybe_resume_reading()
@@ -399,7 +392,6 @@ class WatchStream:
         self._deliveries.register(registration, on_marker, subject)
 
     def _drop_registration(self, registration: Registration) -> None:
-        """Removes a registration in any state."""
         if registration.state is WatchState.PARKED:
             self._release_pending_reply(registration)
             del self.parked[registration]
@@ -414,21 +406,18 @@ class WatchStream:
         self._deliveries.unregister(registration)
 
     def on_live(self, registration: Registration, next_revision: int) -> None:
-        """A registration is about to join its group."""
         registration.next_revision = next_revision
         for watch in registration.watches.values():
             if watch.start > self._progress_from:
                 self._progress_from = watch.start
 
     def fall_behind(self, registration: Registration) -> None:
-        """The registration's group was dissolved."""
         registration.group = None
         registration.state = WatchState.BEHIND
         registration.next_revision = max(registration.next_revision, self._deliveries.delivered_revision + 1)
         self.live_registrations -= 1
 
     def on_merged(self, registration: Registration) -> None:
-        """The registration was merged into another."""
         del self.registrations[registration]
 
     def pause(self, sent_count: Registration | None = None) -> None:
@@ -454,7 +443,6 @@ class WatchStream:
         self._retain_pending_reply(registration)
 
     def _retain_pending_reply(self, registration: Registration) -> None:
-        """Retains the pending reply of a parked registration, if the limit allows."""
         if registration.pending_reply is not None:
             reply = registration.pending_reply[0]
             if self._deliveries.retain_reply(reply):
@@ -511,7 +499,6 @@ class WatchStream:
     # closing
 
     def end(self, code: int, text: str) -> None:
-        """Closes the stream with a status."""
         if not self.closed:
             self._close()
             self._wire.end(code, text)
@@ -532,13 +519,10 @@ class WatchStream:
 
 
 class WatchService:
-    """The Watch service: opens streams, and closes them on loss of the leader or at shutdown."""
-
     def __init__(self, deliveries: Deliveries) -> None:
         self.deliveries = deliveries
 
     def open(self, stream: ReplyStream, head: CallHeaders) -> WatchStream:
-        """Opens an /etcdserverpb.Watch/Watch stream."""
         caller = admit_stream(self.deliveries.member, stream, head)
         if caller is not None:
             return self.open_admitted(stream, caller)
@@ -547,13 +531,11 @@ class WatchService:
         return handler
 
     def open_for_operator(self, stream: ReplyStream, head: CallHeaders) -> WatchStream:
-        """Opens a /kvorum.Operator/Watch stream."""
         handler = self.open(stream, head)
         handler.is_operator = True
         return handler
 
     def open_admitted(self, stream: ReplyStream, caller: Caller) -> WatchStream:
-        """Opens a stream for an admitted caller."""
         handler = WatchStream(self.deliveries, stream, caller)
         self.deliveries.streams[handler] = None
         return handler
@@ -563,7 +545,6 @@ class WatchService:
         self._close_all(errors.NO_LEADER, [item for item in self.deliveries.streams if item.needs_leader])
 
     def close_all(self, status: Status = errors.STOPPED) -> None:
-        """Closes all streams at shutdown or retirement."""
         self._close_all(status, list(self.deliveries.streams))
 
     @staticmethod

@@ -52,16 +52,13 @@ UNCHECKED: Final = (
 
 
 class LeaseKeys(Protocol):
-    """The part of the lessor that permission checks need."""
-
     def keys_of(self, lease_id: int) -> Collection[bytes]:
         """The keys attached to a lease; none when there is no such lease."""
 
     def has_keys_within(self, lease_id: int, ranges: Intervals) -> bool:
         """Whether all keys attached to a lease are within these ranges."""
 
-    def leases(self) -> Iterable[int]:
-        """All lease IDs."""
+    def leases(self) -> Iterable[int]: ...
 
 
 class Authorizer:
@@ -122,7 +119,6 @@ class Authorizer:
         self.check_put(self._users.permissions_for(caller), PutRequest.FromString(body))
 
     def check_put(self, permissions: Permissions, request: PutRequest) -> None:
-        """Raises PermissionDenied."""
         key = request.key
         if not permissions.write_parity(key) & 1:
             raise ApiError(errors.PERMISSION_DENIED)

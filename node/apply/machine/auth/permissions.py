@@ -39,7 +39,6 @@ class Intervals:
         return partial(bisect_right, self._bounds)
 
     def covers(self, start: bytes, end: bytes) -> bool:
-        """Whether the whole range is covered."""
         index = bisect_right(self._bounds, start)
         if not index & 1:
             return False
@@ -58,8 +57,6 @@ NOTHING = Intervals([])
 
 
 class Permissions:
-    """One user's permissions at one auth revision."""
-
     __slots__ = ("has_future_revision", "is_root", "read", "read_parity", "write", "write_parity")
 
     def __init__(self, is_root: bool, permissions: Iterable[Permission], *, has_future_revision: bool = False) -> None:
@@ -70,7 +67,6 @@ class Permissions:
         self.has_future_revision = has_future_revision
         """The caller presented a future auth revision, which is valid only for writes (A14)."""
         self.read = self.write = EVERYTHING
-        """The readable and the writable key ranges."""
         if not is_root:
             self.read = Intervals((p.key, p.range_end) for p in granted if p.permType != Permission.WRITE)
             self.write = Intervals((p.key, p.range_end) for p in granted if p.permType != Permission.READ)

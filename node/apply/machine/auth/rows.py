@@ -25,7 +25,6 @@ REVISION: Final = b"authRevision"
 
 
 def to_backend(rows: Iterable[Row]) -> dict[bytes, list[Row]]:
-    """Converts the sorted rows of TABLE to etcd's buckets `auth`, `authUsers` and `authRoles`."""
     buckets: dict[bytes, list[Row]] = {b"auth": [], b"authRoles": [], b"authUsers": []}
     for key, value in rows:
         if key == STATE:

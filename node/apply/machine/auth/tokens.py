@@ -30,7 +30,6 @@ class SimpleTokens:
         return len(self._tokens)
 
     def add(self, token: str, user: bytes, now: float) -> None:
-        """Registers a login. `find` returns `user`; `now` must be monotonic."""
         self._tokens.pop(token, None)
         self._tokens[token] = user, now + self._ttl_s
         self._evict_expired(now)

@@ -44,7 +44,6 @@ ROOT: Final = "root"
 """The name of the mandatory user, and of the role with full access."""
 
 MAX_CACHED: Final = 10_000
-"""Size of the permission cache, which is keyed by user and auth revision."""
 
 _OBJECT_BYTES: Final = 512
 
@@ -52,7 +51,6 @@ NO_PASSWORD: Final = Status(errors.Code.UNKNOWN, "auth: authentication failed, p
 """The login error for a user created without a password (A8)."""
 
 Change = tuple[bytes, bytes | None]
-"""A row and its value; None deletes the row."""
 
 
 class AuthStore:
@@ -142,7 +140,6 @@ class AuthStore:
             raise ApiError(errors.PERMISSION_DENIED)
 
     def _is_token_valid(self, name: str, revision: int) -> bool:
-        """Whether a token issued to this user at that revision is still valid."""
         return name in self._users and revision >= max(self._tokens_valid_since, self._user_tokens_valid_since[name])
 
     def password_hash(self, name: str) -> bytes:
@@ -162,7 +159,6 @@ class AuthStore:
             raise ApiError(errors.AUTH_FAILED)
 
     def roles_of(self, name: str) -> AuthUserGetResponse:
-        """Raises UserNotFound."""
         return AuthUserGetResponse(roles=self._require_user(name).roles)
 
     def has_role(self, name: str, role: str) -> bool:
@@ -176,11 +172,9 @@ class AuthStore:
         return AuthRoleGetResponse(perm=found.keyPermission)
 
     def user_names(self) -> AuthUserListResponse:
-        """All users, sorted."""
         return AuthUserListResponse(users=sorted(self._users, key=str.encode))
 
     def role_names(self) -> AuthRoleListResponse:
-        """All roles, sorted."""
         return AuthRoleListResponse(roles=sorted(self._roles, key=str.encode))
 
     # updates
@@ -201,7 +195,6 @@ class AuthStore:
         return rows
 
     def export(self) -> Users:
-        """All users with their password hashes, and all roles."""
         users = [self._users[name] for name in sorted(self._users)]
         roles = [self._roles[name] for name in sorted(self._roles)]
         return Users(revision=self.revision, enabled=self.enabled, users=users, roles=roles)
@@ -388,5 +381,4 @@ def _decode_password_hash(text: str) -> bytes:
 
 
 def _decode_name(name: bytes) -> str:
-    """Names are strings in requests and bytes in storage."""
     return name.decode()
