@@ -95,17 +95,8 @@ class ApplyComponents:
         self.leadership = Leadership(child.member_id, leases, child.config.election_timeout_s)
 
     def _new_compactor(self, compaction: Compaction) -> Compactor:
-        config = self.child.config
-        limit, sleep_s = config.compaction_batch_limit, config.compaction_sleep_interval_s
-        return Compactor(
-            compaction,
-            self.outbox,
-            self.metrics,
-            self.host.now,
-            self.logger,
-            batch_limit=limit,
-            sleep_interval_s=sleep_s,
-        )
+        limit, sleep_s = self.child.config.compaction_batch_limit, self.child.config.compaction_sleep_interval_s
+        return Compactor(compaction, self.outbox, self.metrics, self.host.now, self.logger, limit, sleep_s)
 
     def _build_reads(self) -> None:
         config, host, machine = self.child.config, self.host, self.machine

@@ -60,7 +60,7 @@ class EventFeed:
         """Everything up to it was sent, or announced as a gap."""
         self._encoded_revision = 0
         self.pending_bytes = 0
-        """Bytes encoded since the last `take_payload`; call it when this exceeds 1 MiB."""
+        """Bytes encoded since the last `take_payload`."""
         self.gaps = 0
         self._has_credit = False
         self._items: list[bytes] = []

@@ -64,7 +64,7 @@ class Leadership:
             return
         self._valid_until = max(self._valid_until, valid_until)
         if self.is_primary:
-            self._lessor.renew_leadership(now, valid_until)
+            self._lessor.extend_leadership(now, valid_until)
 
     def on_applied(self, index: int, term: int, now: float) -> None:
         """The store has applied the entry `index`, of `term`. Call it while not `is_caught_up`."""

@@ -17,7 +17,7 @@ Requester = int | bytes
 
 
 class Outbox:
-    """Queues of packed replies by reader. `outlet(process, kind)` and `send(process, kind, payload)` use the links."""
+    """Packed replies by requester. `outlet(process, kind)` and `send(process, kind, payload)` use the links."""
 
     def __init__(self, outlet: Callable[[int, int], Outlet], send: Callable[[int, int, bytes], None]) -> None:
         self._outlet = outlet
@@ -27,7 +27,7 @@ class Outbox:
         self._has_unsent = False
 
     def has_credit(self, requester: Requester) -> bool:
-        """Whether replies can be sent to this reader now. Any credit suffices to send the whole queue as one frame.
+        """Whether replies can be sent to this requester now. Any credit suffices to send the whole queue as one frame.
 
         Remote fronts are limited only by the requests that raft accepts from them.
         """
@@ -51,8 +51,8 @@ class Outbox:
     def has_piece_credit(self, front: int) -> bool:
         return self._outlet(front, Kind.PIECES).has_credit()
 
-    def send_piece(self, front: int, sequence: int, size_bytes: int, offset: int, send_piece: bytes) -> None:
-        self._send(front, Kind.PIECES, PIECE.pack(sequence, size_bytes, offset) + send_piece)
+    def send_piece(self, front: int, sequence: int, size_bytes: int, offset: int, piece: bytes) -> None:
+        self._send(front, Kind.PIECES, PIECE.pack(sequence, size_bytes, offset) + piece)
 
     def fail(self, requester: Requester, sequence: int, code: int, text: str) -> None:
         body = text.encode()

@@ -145,9 +145,9 @@ class ReadIndex:
 
 
 def split_linearizable(data: bytes, offset: int) -> tuple[bytes | None, bytes | None]:
-    """Splits the READ records in `data[at:]` into those that need a read index and those that do not.
+    """Splits the READ records in `data[offset:]` into those that need a read index and those that do not.
 
-    Each result is None if empty, and otherwise starts with `data[:at]`. If all records are of one kind, the result is
+    Each result is None if empty, else it starts with `data[:offset]`. If all are of one kind, the result is
     `data` itself, so the common case copies nothing.
     """
     unpack = READ.unpack_from

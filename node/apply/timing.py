@@ -17,10 +17,7 @@ from kvorum.node.links.request_text import format_serialized_request, range_coun
 from kvorum.node.links.requests import Op
 from kvorum.node.links.stats import Histograms, MetricValues
 from kvorum.node.slow_log import SlowLog, format_go_duration
-from kvorum.pb.rpc_pb2 import (
-    RangeRequest,
-    TxnRequest,
-)
+from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
 
 VERSION: Final = "v3"
 SUCCESS: Final = {True: "true", False: "false"}

@@ -9,11 +9,12 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
 from kvorum.durations import format_duration
-from kvorum.errors import Code, Status
+from kvorum.errors import Status
 from kvorum.node.corruption import (
     CheckResult,
     PeerHash,
@@ -22,6 +23,7 @@ from kvorum.node.corruption import (
     compare_compaction,
     compare_current_hashes,
 )
+from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
 from kvorum.node.links.hashes import decode_hash_reply
@@ -29,7 +31,7 @@ from kvorum.node.links.requests import INTERNAL_USER, LINEARIZABLE, Op
 from kvorum.node.links.state import StateQueries, States
 from kvorum.node.start.peer_hashes import PeerMember, fetch_peer_hash
 from kvorum.pb.internal_pb2 import MembershipState
-from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, HashKVRequest
+from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
 
@@ -71,8 +73,7 @@ class CorruptionChecker:
         self._agreed_revision = 0  # the newest compaction on which all members agree
 
     def start(self, call_later: CallLater, current_interval_s: float, compaction_interval_s: float | None) -> None:
-        """Compares the data every `current_interval_s` seconds (0: never), compactions every `compaction_interval_s`
-        (None: never)."""
+        """A `current_interval_s` of 0, or a `compaction_interval_s` of None, disables that check."""
         repeat = partial(repeat_on_leader, self._member, call_later)
         if current_interval_s > 0:
             interval = format_duration(round(current_interval_s * 1e9))
@@ -157,36 +158,29 @@ class CorruptionChecker:
             self._raise_corrupt(member_id)
 
 
+@dataclass(eq=False)
 class MemberHashes:
     """The `StoreHashes` of a running member. Each peer is queried in a thread.
 
     `query_peer` takes a URL, a revision and a keyspace ID, and may block.
     """
 
-    def __init__(
-        self,
-        member: Member,
-        states: StateQueries,
-        query_peer: Callable[[str, int, int], PeerHash | str],
-        call_soon_threadsafe: Callable[..., object],
-        logger: Logger,
-    ) -> None:
-        self._member = member
-        self._states = states
-        self._query_peer = query_peer
-        self._call_soon_threadsafe = call_soon_threadsafe
-        self._logger = logger
+    member: Member
+    states: StateQueries
+    query_peer: Callable[[str, int, int], PeerHash | str]
+    call_soon_threadsafe: Callable[..., object]
+    logger: Logger
+
+    def __post_init__(self) -> None:
         self._peers: list[PeerMember] = []
 
     def on_members(self, state: MembershipState) -> None:
-        peer_hashes = (member for member in state.members if member.ID != self._member.member_id)
-        self._peers = [PeerMember(member.ID, tuple(member.peerURLs)) for member in peer_hashes]
+        peers = (member for member in state.members if member.ID != self.member.member_id)
+        self._peers = [PeerMember(member.ID, tuple(member.peerURLs)) for member in peers]
 
     def local_hash(self, on_done: Callable[[PeerHash | Status], None], *, linearizable: bool) -> None:
-        body = HashKVRequest().SerializeToString()
-        self._member.calls.read(
-            _HashSink(on_done), 0, Op.HASH_KV, body, LINEARIZABLE if linearizable else 0, INTERNAL_USER
-        )
+        sink = CallbackSink(lambda result: on_done(result if isinstance(result, Status) else decode_hash_reply(result)))
+        self.member.calls.read(sink, 0, Op.HASH_KV, b"", LINEARIZABLE if linearizable else 0, INTERNAL_USER)
 
     def compaction_hashes(self, on_done: Callable[[Sequence[StoreHash]], None]) -> None:
         """See StoreHashes. Empty if apply does not respond in time."""
@@ -195,11 +189,11 @@ class MemberHashes:
             found: Iterable[Sequence[int]] = states.get(Process.APPLY, {}).get("compaction_hashes", ())
             on_done([StoreHash(*numbers) for numbers in found])
 
-        self._states.query({Process.APPLY}, on_states)
+        self.states.query({Process.APPLY}, on_states)
 
     def peer_hashes(self, revision: int, on_done: Callable[[PeerResponses], None], keyspace_id: int = 0) -> None:
         """See StoreHashes. For a named keyspace, the caller logs a summary of the failures."""
-        logger = None if keyspace_id else self._logger
+        logger = None if keyspace_id else self.logger
         peers = list(self._peers)
         responses: dict[int, PeerHash | str] = {}
         if not peers:
@@ -214,56 +208,33 @@ class MemberHashes:
                 on_done(responses)
 
         def query_peer(url: str, revision: int) -> PeerHash | str:
-            return self._query_peer(url, revision, keyspace_id)
+            return self.query_peer(url, revision, keyspace_id)
 
         def work(peer: PeerMember) -> None:
             response: PeerHash | str | Exception
             try:
-                response = fetch_peer_hash(self._member.member_id, peer, revision, query_peer, logger)
+                response = fetch_peer_hash(self.member.member_id, peer, revision, query_peer, logger)
             except Exception as error:
                 response = error
             with contextlib.suppress(RuntimeError):  # the loop is closed: shutdown does not wait for peers
-                self._call_soon_threadsafe(on_response, peer.id, response)
+                self.call_soon_threadsafe(on_response, peer.id, response)
 
         for peer in peers:
             threading.Thread(target=work, args=(peer,), name="hash", daemon=True).start()
 
 
-class _HashSink:
-    """The Sink for apply's HashKV response."""
-
-    def __init__(self, on_done: Callable[[PeerHash | Status], None]) -> None:
-        self._on_done = on_done
-
-    def reply(self, _token: int, message: bytes) -> None:
-        self._on_done(decode_hash_reply(message))
-
-    def fail(self, _token: int, code: int, text: str) -> None:
-        self._on_done(Status(Code(code), text))
-
-
-class _AlarmSink:
-    """A Sink that logs a failure to raise the alarm; the next check retries."""
-
-    def __init__(self, logger: Logger) -> None:
-        self._logger = logger
-
-    def reply(self, _token: int, _message: bytes) -> None:
-        pass
-
-    def fail(self, _token: int, _code: int, text: str) -> None:
-        self._logger.warn("failed to raise the CORRUPT alarm", error=text)
-
-
 def corrupt_alarm_raiser(member: Member, logger: Logger) -> Callable[[int], None]:
     """Raises CORRUPT for a member, or for the whole cluster (0)."""
+
+    def on_result(result: bytes | Status) -> None:
+        if isinstance(result, Status):  # the next check retries
+            logger.warn("failed to raise the CORRUPT alarm", error=result.message)
 
     def raise_corrupt(member_id: int) -> None:
         logger.warn("raising the CORRUPT alarm", member_id=f"{member_id:x}")
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member_id, alarm=AlarmType.CORRUPT)
-        user = (
-            INTERNAL_USER if member.calls.auth_enabled else b""
-        )  # a release without auth would stop at a record with a user
-        member.calls.propose(_AlarmSink(logger), 0, Op.ALARM, request.SerializeToString(), user)
+        # A release without auth would stop at a record with a user.
+        user = INTERNAL_USER if member.calls.auth_enabled else b""
+        member.calls.propose(CallbackSink(on_result), 0, Op.ALARM, request.SerializeToString(), user)
 
     return raise_corrupt

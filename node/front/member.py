@@ -90,7 +90,7 @@ RejectionCallback = Callable[[int, str], object]
 ClientHandler = Callable[[ClientSink, int, Caller, bytes], None]
 
 UnaryHandler = Callable[[ClientSink, int, CallHeaders, bytes], None]
-"""The handler that gRPC and the JSON gateway call; its guard derives a Caller from the headers."""
+"""The handler that gRPC and the JSON gateway call; `with_admission` derives a Caller from the headers."""
 
 
 @dataclass(slots=True)

@@ -6,9 +6,12 @@ The member accepts clients once they are applied, the store has caught up and th
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 from typing import Protocol
 
+from kvorum.errors import Status
 from kvorum.node.capabilities import published_version
+from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import Member
 from kvorum.node.links.requests import Op
@@ -19,27 +22,18 @@ class ProposalSender(Protocol):
     def propose(self, sink: Sink, token: int, op: int, body: bytes) -> None: ...
 
 
+@dataclass(eq=False)
 class Publisher:
-    """The startup task that retries publishing until it succeeds. In other fronts `attributes` is None and it only
-    waits.
+    """Retries until it succeeds; in other fronts `attributes` is None and it only waits. Each callback runs once."""
 
-    `on_published` and `on_ready` (clients can be served) are each called once.
-    """
+    member: Member
+    calls: ProposalSender
+    attributes: Publish | None
+    _: KW_ONLY
+    on_published: Callable[[], None]
+    on_ready: Callable[[], None]
 
-    def __init__(
-        self,
-        member: Member,
-        calls: ProposalSender,
-        attributes: Publish | None,
-        *,
-        on_published: Callable[[], None],
-        on_ready: Callable[[], None],
-    ) -> None:
-        self._member = member
-        self._calls = calls
-        self._attributes = attributes
-        self._on_published = on_published
-        self._on_ready = on_ready
+    def __post_init__(self) -> None:
         self._caught_up = False
         self._published = False
         self._ready = False
@@ -50,13 +44,13 @@ class Publisher:
         self.advance()
 
     def on_members(self, state: MembershipState) -> None:
-        member = self._member
+        member = self.member
         member.cluster_version = state.cluster_version
         member.members = frozenset([peer.ID for peer in state.members])
         for peer in state.members:
             if peer.ID == member.member_id:
                 member.is_learner = peer.isLearner
-                if self._attributes is None:
+                if self.attributes is None:
                     self._published = bool(peer.name)
         self.advance()
 
@@ -64,33 +58,20 @@ class Publisher:
         """Takes the next step. Called on every change, and periodically because proposals can be lost."""
         if self._ready or not self._caught_up:
             return
-        if self._attributes is not None and not self._published and not self._publishing:
+        if self.attributes is not None and not self._published and not self._publishing:
             self._publishing = True
             request = Publish()
-            request.CopyFrom(self._attributes)
+            request.CopyFrom(self.attributes)
             request.version = published_version(request.version)
-            self._calls.propose(ResultSink(self._on_publish), 0, Op.PUBLISH, request.SerializeToString())
-        member = self._member
+            self.calls.propose(CallbackSink(self._on_publish), 0, Op.PUBLISH, request.SerializeToString())
+        member = self.member
         if self._published and member.cluster_version and member.leader:
             self._ready = True
-            self._on_ready()
+            self.on_ready()
 
-    def _on_publish(self, succeeded: bool) -> None:
+    def _on_publish(self, result: bytes | Status) -> None:
         self._publishing = False
-        if succeeded and not self._published:
+        if not isinstance(result, Status) and not self._published:
             self._published = True
-            self._on_published()
+            self.on_published()
             self.advance()
-
-
-class ResultSink:
-    """A Sink that reports only whether the request succeeded."""
-
-    def __init__(self, on_done: Callable[[bool], None]) -> None:
-        self._on_done = on_done
-
-    def reply(self, _token: int, _message: bytes) -> None:
-        self._on_done(True)
-
-    def fail(self, _token: int, _code: int, _text: str) -> None:
-        self._on_done(False)

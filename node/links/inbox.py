@@ -73,7 +73,7 @@ class Inbox:
         """The queue may hold more: read it again without waiting."""
 
     def read(self, *, read_queue: bool) -> list[Frame]:
-        """Returns the available frames, skipping the ZeroMQ queue unless `read_queue`. Stops reading datagrams after an
+        """Returns the available frames, skipping the ZeroMQ queue unless `read_queue`. Stops reading datagrams after a
         `LATENCY_CRITICAL` frame.
 
         Polling an empty queue costs 3 us, or 10 us just after a wake-up.

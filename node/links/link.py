@@ -80,7 +80,7 @@ class Streams(Protocol):
     def outlet(self, to: int, kind: int) -> Outlet: ...
 
     def send(self, to: int, kind: int, payload: bytes) -> None:
-        """Sends one data frame. The caller must have checked that the outlet is open."""
+        """Sends one data frame. The caller must have checked that the outlet has credit."""
 
     def send_control(self, to: int, kind: int, payload: bytes) -> None: ...
 

@@ -194,7 +194,7 @@ def is_valid_batches(data: bytes) -> bool:
 
 
 def iter_batches(data: bytes, offset: int = 0, end: int | None = None) -> Iterator[Batch]:
-    """The batches of the log entry in `data[at:end]`, in order.
+    """The batches of the log entry in `data[offset:end]`, in order.
 
     An unknown format stops the member, which must not guess at a committed entry.
     """

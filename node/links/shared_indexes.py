@@ -4,7 +4,7 @@ import mmap
 
 
 class SharedIndexes:
-    """The synced and responded indexes (0: none yet), shared by all processes forked after its creation."""
+    """The synced and replied indexes (0: none yet), shared by all processes forked after its creation."""
 
     def __init__(self) -> None:
         self._numbers = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("Q")  # each is read and written atomically

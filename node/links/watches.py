@@ -73,7 +73,7 @@ def encode_cancel(handle: int) -> bytes:
 
 
 def decode_watches(data: bytes, offset: int = 0) -> Iterator[Create | int | None]:
-    """Decodes the items from offset `offset`: a Create, the handle of a cancel, or None for a marker request."""
+    """Decodes the items from `offset`: a Create, the handle of a cancel, or None for a marker request."""
     total = len(data)
     while offset < total:
         item = data[offset]

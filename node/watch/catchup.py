@@ -90,14 +90,14 @@ class Lane:
     def ranges(self, max_ranges: int) -> tuple[Range, ...] | None:
         return self._index.ranges() if len(self._index) <= max_ranges else None
 
-    def next_position(self) -> int:
+    def next_revision(self) -> int:
         """The scan's next revision. The lane must not be empty."""
         buckets = self._buckets
         index = buckets.bisect_left(self._cursor)
         position: int = buckets.keys()[index if index < len(buckets) else 0]
         return position
 
-    def lowest_position(self) -> int:
+    def lowest_revision(self) -> int:
         position: int = self._buckets.keys()[0]
         return position
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process
@@ -30,24 +31,18 @@ class Watch:
     def __init__(self, fronts: Sequence[int], links: Streams, now: Callable[[], float]) -> None:
         self._links = links
         self._now = now
-        self._registry = Registry(self._send_request)
+        self._registry = Registry(partial(links.send_control, Process.APPLY, Kind.WATCH_REQUEST))
         self._named = KeyspaceRegistries(fronts, links)
         self._busy = False
         self._unconsumed_bytes = 0
         for front in fronts:
             outlet = links.outlet(front, Kind.DELIVERIES)
-            self._registry.add_front(front, outlet.has_credit, self._sender(front))
+            self._registry.add_front(front, outlet.has_credit, partial(links.send, front, Kind.DELIVERIES))
 
     def start(self) -> None:
         """Opens the event stream. Call `run_once` afterwards."""
         self._links.open_inlet(Process.APPLY, Kind.EVENTS)
         self._links.open_inlet(Process.APPLY, Kind.KEYSPACE_EVENTS)
-
-    def _send_request(self, payload: bytes) -> None:
-        self._links.send_control(Process.APPLY, Kind.WATCH_REQUEST, payload)
-
-    def _sender(self, front: int) -> Callable[[bytes], None]:
-        return lambda payload: self._links.send(front, Kind.DELIVERIES, payload)
 
     def poll_timeout_s(self) -> float:
         return 0 if self._busy else MAX_POLL_TIMEOUT_S
@@ -86,12 +81,8 @@ class Watch:
             "registrations": registry.watchers,
             "pending_bytes": registry.pending_bytes,
             "metrics": {
-                "etcd_debugging_mvcc_slow_watcher_total": sum(
-                    each_registry.unsynced_count for each_registry in registries
-                ),
-                "etcd_debugging_mvcc_pending_events_total": sum(
-                    each_registry.pending_events for each_registry in registries
-                ),
+                "etcd_debugging_mvcc_slow_watcher_total": sum(item.unsynced_count for item in registries),
+                "etcd_debugging_mvcc_pending_events_total": sum(item.pending_events for item in registries),
             },
         }
 

@@ -71,12 +71,6 @@ class RangeIndex(Generic[T]):
         else:
             del self._keys[key]
 
-    def clear(self) -> None:
-        self._values.clear()
-        self._keys.clear()
-        self._root = None
-        self._cache.clear()
-
     def match(self, key: bytes) -> tuple[T, ...]:
         """The values of the ranges that hold `key`, in no particular order."""
         # Hot keys repeat: 0.05 us from the cache, against 3 us from a tree of 1,000 ranges.

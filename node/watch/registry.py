@@ -390,12 +390,12 @@ class Registry:
         """Serves one slice of the ring; watchers that reach its end become live."""
         lane = self._ring_lane
         ring = self._ring
-        if lane.lowest_position() < ring.first:
+        if lane.lowest_revision() < ring.first:
             for watcher in lane.take_below(ring.first):
                 self._assign_phase(watcher)
             if not lane:
                 return
-        start = lane.next_position()
+        start = lane.next_revision()
         revisions = ring.slice(start, MAX_REVISIONS, SLICE_BYTES)
         self._catch_up(lane, start, revisions[-1][0], revisions)
 
@@ -404,7 +404,7 @@ class Registry:
         large = self._large
         if (
             large
-            and lane.next_position() == large.revision > self.compacted
+            and lane.next_revision() == large.revision > self.compacted
             and (large.has_prev or not lane.prev_kv_watchers)
         ):
             self._large_delivery = self._catch_up_large(lane, large)
@@ -415,7 +415,7 @@ class Registry:
             encode_request(
                 HistoryRequest(
                     request_id=self._history_request,
-                    start=lane.next_position(),
+                    start=lane.next_revision(),
                     max_bytes=SLICE_BYTES,
                     max_rows=MAX_REVISIONS,
                     want_prev=lane.prev_kv_watchers > 0,
@@ -425,8 +425,7 @@ class Registry:
         )
 
     def _request_marker(self, now_s: float) -> None:
-        """Requests a marker, to complete the fronts' requests or to unsubscribe from events that are no longer
-        needed."""
+        """A marker completes the fronts' requests, or unsubscribes from events that are no longer needed."""
         if self.watchers:
             self._last_wanted_events_s = now_s
         if self._prev_kv_watchers:

@@ -70,8 +70,7 @@ class Watcher:
 
 
 class Group:
-    """The live registrations of one front for one range and the same flags. `last_served_revision` is its last event's
-    revision."""
+    """The live registrations of one front for one range and the same flags."""
 
     __slots__ = ("flags", "front", "key_range", "last_served_revision", "members", "number", "skips", "wants_prev")
 
@@ -83,7 +82,7 @@ class Group:
         self.skips = (flags & NOPUT != 0, flags & NODELETE != 0)
         """Whether it skips an event, by its `is_delete`."""
         self.wants_prev = flags & PREV != 0
-        self.last_served_revision = 0
+        self.last_served_revision = 0  # of its last event
         self.members: dict[Watcher, None] = {}
 
     @property

@@ -44,6 +44,6 @@ def read_contents(path: str) -> CheckpointInfo:
     database = Database(path, read_only=True)
     database.verify()  # the files are sent as they are, so damage would spread to the follower
     cursor = database.position.cursor
-    state: MembershipState = Membership(database.scan(TABLE, bytes((TABLE[0] + 1,)))).state()
+    state: MembershipState = Membership(database.scan_table(TABLE)).state()
     database.close()
     return CheckpointInfo(cursor.index, cursor.term, state.SerializeToString(deterministic=True))

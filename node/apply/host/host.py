@@ -52,8 +52,7 @@ class Job(Protocol):
 
 
 class Host(Protocol):
-    """The operating system as apply sees it. `now` is monotonic seconds; enter `background_heartbeats` around long
-    work."""
+    """The operating system for apply. `now` is monotonic seconds; enter `background_heartbeats` around long work."""
 
     now: Callable[[], float]
     wall_ns: Callable[[], int]

@@ -63,15 +63,9 @@ class KeyspaceMetrics:
         self._states = Counter(entry.state for entry in entries)
         replicas = (entry.progress.caught_up_ms for entry in entries if entry.state == CatalogEntry.REPLICA)
         self._oldest_replica_ms = min(replicas, default=0)
-        previous_requests, self._requests = (
-            self._requests,
-            {keyspace.id: keyspace.writes + keyspace.reads for keyspace in keyspaces},
-        )
-        busiest = nlargest(
-            MAX_SELECTED,
-            self._requests,
-            key=lambda keyspace: self._requests[keyspace] - previous_requests.get(keyspace, 0),
-        )
+        before = self._requests
+        self._requests = {keyspace.id: keyspace.writes + keyspace.reads for keyspace in keyspaces}
+        busiest = nlargest(MAX_SELECTED, self._requests, key=lambda key: self._requests[key] - before.get(key, 0))
         self._selected = sorted(
             {*busiest, *(keyspace.id for keyspace in nlargest(MAX_SELECTED, keyspaces, key=_fullness))}
         )

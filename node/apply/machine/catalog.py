@@ -60,8 +60,7 @@ def check_version(entry: CatalogEntry, copy_id: int, version: int) -> None:
 
 
 def transition(before: CatalogEntry, request: ChangeRequest, revision: int, lease_count: int) -> CatalogEntry:
-    """The entry after `request`, for a copy at `revision` that knows the TTLs of `lease_count` leases. Raises
-    ApiError."""
+    """The entry after `request`, for a copy at `revision` that knows `lease_count` lease TTLs. Raises ApiError."""
     require(request.action in _ALLOWED_STATES, f"unknown action {request.action}")
     require(before.name or request.action < ChangeRequest.UPDATE, "this action requires a named keyspace")
     check_version(before, request.id, request.version)

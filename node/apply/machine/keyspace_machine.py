@@ -128,12 +128,12 @@ class KeyspaceMachine:
         self.store.database.pending.update(rows)
 
     def check_read(self, op: int, caller: bytes, body: bytes) -> None:
-        """Authorizes a read-only request for the caller `caller` (`pack_user`). Raises ApiError."""
+        """Authorizes a read-only request for `caller` (`pack_user`). Raises ApiError."""
         self.replica.require_active(op)
         if self.users.enabled:
             self.authorizer.check(op, caller, body)
 
-    def _checking_wrapper(self) -> CheckedHandler | None:
+    def _select_checks(self) -> CheckedHandler | None:
         if self.alarms.any_active or self.replica.rejection:
             return self._execute_restricted
         return self._execute_authorized if self.users.enabled else None

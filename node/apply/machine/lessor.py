@@ -288,7 +288,7 @@ class Lessor:
         self._stopped_s = 0.0
         self._reschedule_all(self.lease_time())
 
-    def renew_leadership(self, now: float, valid_until: float) -> None:
+    def extend_leadership(self, now: float, valid_until: float) -> None:
         """Extends leadership to `valid_until`, as confirmed by a quorum in the term of the promotion.
 
         Any gap since the previous confirmation expired does not count toward TTLs.

@@ -106,7 +106,7 @@ class NamedKeyspace(KeyspaceMachine):
             assert op in _KNOWN_OPS, "this release does not know the operation"  # skipping it would diverge
             raise ApiError(errors.NOT_IN_KEYSPACE)
         self.writes += 1
-        checked = self._checking_wrapper()
+        checked = self._select_checks()
         return handler(body) if checked is None else checked(user, op, body, handler)
 
     def check_read(self, op: int, caller: bytes, body: bytes) -> None:
@@ -297,9 +297,9 @@ class NamedKeyspaces:
             ids = self._ids
             if request.names:
                 ids = SortedList({copy.id for name in request.names for copy in self._by_name.get(name, ())})
-            list_page = list(islice(ids.irange(request.after_id + 1), PAGE_ENTRIES + 1))
-            response.more = len(list_page) > PAGE_ENTRIES
-            for keyspace in map(self.by_id.__getitem__, list_page[:PAGE_ENTRIES]):
+            page = list(islice(ids.irange(request.after_id + 1), PAGE_ENTRIES + 1))
+            response.more = len(page) > PAGE_ENTRIES
+            for keyspace in map(self.by_id.__getitem__, page[:PAGE_ENTRIES]):
                 if request.usage:
                     response.keyspaces.add().MergeFromString(keyspace.replica.describe(b"", keyspace.usage()))
                 else:

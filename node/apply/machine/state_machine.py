@@ -220,7 +220,7 @@ class StateMachine(KeyspaceMachine):
         sequence = batch.first_sequence
         entry_first_sequence = sequence - self._requests_done  # the sequence minus the request's position in the entry
         offset = batch.records_at
-        checked = self._checking_wrapper()
+        checked = self._select_checks()
         internal_caller = INTERNAL_USER if batch.origin == APPLY else b""
         while offset < batch.end:
             length, op, flags, user_bytes = unpack(data, offset)
@@ -264,7 +264,7 @@ class StateMachine(KeyspaceMachine):
                     replies.append(pack_reply(sequence, len(reply), 0) + reply)
                 if op in HAS_FOLLOW_UP:
                     if op in CHANGES_CHECKS:
-                        checked = self._checking_wrapper()
+                        checked = self._select_checks()
                     else:
                         slice_cost += self.load_v2().cost_bytes
             sequence += 1

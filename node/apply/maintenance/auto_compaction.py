@@ -89,6 +89,7 @@ class _Schedule:
     target: int | None = None
 
 
+@dataclass(eq=False)
 class AutoCompaction(BackgroundJob):
     """Every member keeps the schedules, and the leader proposes (C12). A replica only follows its source.
 
@@ -98,19 +99,14 @@ class AutoCompaction(BackgroundJob):
 
     ticks_before_serving = False
 
-    def __init__(
-        self,
-        default: KeyspaceMachine,
-        policy: AutoCompactor | None,
-        leadership: Leadership,
-        proposals: InternalProposals,
-        logger: Logger,
-    ) -> None:
-        self._default = default
-        self._leadership = leadership
-        self._proposals = proposals
-        self._logger = logger
-        self._schedules = {} if policy is None else {default: _Schedule(policy)}
+    default: KeyspaceMachine
+    policy: AutoCompactor | None
+    leadership: Leadership
+    proposals: InternalProposals
+    logger: Logger
+
+    def __post_init__(self) -> None:
+        self._schedules = {} if self.policy is None else {self.default: _Schedule(self.policy)}
 
     def on_keyspace_changed(self, keyspace: NamedKeyspace, now: float) -> None:
         settings = keyspace.replica.entry.settings
@@ -125,7 +121,7 @@ class AutoCompaction(BackgroundJob):
         self._schedules.pop(keyspace, None)
 
     def tick(self, now: float) -> None:
-        self._proposals.drop_lost(now)
+        self.proposals.drop_lost(now)
         for keyspace, schedule in self._schedules.items():
             store, policy = keyspace.store, schedule.policy
             if schedule.target is not None and schedule.target <= store.compacted_revision:
@@ -133,18 +129,18 @@ class AutoCompaction(BackgroundJob):
                 schedule.target = None
             if (target := policy.tick(now, store.revision)) is None:
                 continue
-            may_propose = self._leadership.is_primary and keyspace.replica.rejection is None
-            if keyspace is not self._default:
+            may_propose = self.leadership.is_primary and keyspace.replica.rejection is None
+            if keyspace is not self.default:
                 schedule.target = target
                 if may_propose and target > store.compacted_revision:
-                    self._proposals.compact(keyspace.address, target, now, None)
+                    self.proposals.compact(keyspace.address, target, now, None)
             elif may_propose:
-                self._logger.info("starting auto compaction", revision=target)
-                self._proposals.compact(keyspace.address, target, now, partial(self._on_reply, policy, target))
+                self.logger.info("starting auto compaction", revision=target)
+                self.proposals.compact(keyspace.address, target, now, partial(self._on_reply, policy, target))
 
     def _on_reply(self, policy: AutoCompactor, revision: int, error: str | None, now: float) -> None:
         if error is None:
             policy.on_compacted(now, revision)
-            self._logger.info("completed auto compaction", revision=revision)
+            self.logger.info("completed auto compaction", revision=revision)
         else:
-            self._logger.warn("failed auto compaction", revision=revision, error=error)
+            self.logger.warn("failed auto compaction", revision=revision, error=error)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 from typing import Final
 
@@ -24,31 +25,23 @@ SLOW_SLICE_S: Final = 0.004
 RETRY_S: Final = 1.0
 
 
+@dataclass(eq=False)
 class Compactor:
     """Paces one keyspace's compaction; also holds the replies that wait for it to finish.
 
     It pauses for a total of `sleep_interval_s` per `batch_limit` rows.
     """
 
-    def __init__(
-        self,
-        compaction: Compaction,
-        outbox: Outbox,
-        metrics: ApplyMetrics,
-        now: Callable[[], float],
-        logger: Logger,
-        *,
-        batch_limit: int,
-        sleep_interval_s: float,
-    ) -> None:
-        self._compaction = compaction
-        self._outbox = outbox
-        self._metrics = metrics
-        self._now = now
-        self._logger = logger
-        self._batch_limit = batch_limit
-        self._sleep_interval_s = sleep_interval_s
-        self._max_rows = self._rows = min(batch_limit, MAX_ROWS)
+    compaction: Compaction
+    outbox: Outbox
+    metrics: ApplyMetrics
+    now: Callable[[], float]
+    logger: Logger
+    batch_limit: int
+    sleep_interval_s: float
+
+    def __post_init__(self) -> None:
+        self._max_rows = self._rows = min(self.batch_limit, MAX_ROWS)
         self._waiters: deque[tuple[int, int, int, bytes]] = deque()
         self._started_at: float | None = None  # start of the current compaction
         self._next_at = 0.0
@@ -56,12 +49,12 @@ class Compactor:
 
     @property
     def due_at(self) -> float | None:
-        return None if self._compaction.is_idle or self._damage else self._next_at
+        return None if self.compaction.is_idle or self._damage else self._next_at
 
     def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
         """See CompactionWaiters. An empty partial reply notifies the front that the request was applied."""
-        self._outbox.partial_reply(origin, sequence, b"")
-        self._waiters.append((self._compaction.compacted_revision, origin, sequence, reply))
+        self.outbox.partial_reply(origin, sequence, b"")
+        self._waiters.append((self.compaction.compacted_revision, origin, sequence, reply))
 
     def run_slice(self) -> None:
         """A slice of the compaction in progress, if it is time.
@@ -72,8 +65,8 @@ class Compactor:
         if self._damage is not None:
             self._fail_waiters(self._damage)
             return
-        compaction = self._compaction
-        started = self._now()
+        compaction = self.compaction
+        started = self.now()
         if compaction.is_idle or started < self._next_at:
             return
         if self._started_at is None:
@@ -89,47 +82,43 @@ class Compactor:
                 return
             if not is_database_error(error) or is_corruption(error):
                 raise
-            self._logger.error("cannot compact the database, trying again", error=str(error))
+            self.logger.error("cannot compact the database, trying again", error=str(error))
             self._next_at = started + RETRY_S
             return
-        finished_at = self._now()
+        finished_at = self.now()
         took_s = finished_at - started
-        self._metrics.compaction_slice_ms.observe(took_s * 1000)
-        self._next_at = finished_at + self._sleep_interval_s * rows / self._batch_limit
+        self.metrics.compaction_slice_ms.observe(took_s * 1000)
+        self._next_at = finished_at + self.sleep_interval_s * rows / self.batch_limit
         self._rows = max(1, rows // 2) if took_s > SLOW_SLICE_S else min(self._max_rows, rows * 2)
         if compaction.finished_revision != finished_before:
-            self._metrics.on_compacted(finished_at - self._started_at)
+            self.metrics.on_compacted(finished_at - self._started_at)
             self._started_at = None if compaction.is_idle else finished_at
-            self._logger.info("finished scheduled compaction", compact_revision=compaction.finished_revision)
+            self.logger.info("finished scheduled compaction", compact_revision=compaction.finished_revision)
             while self._waiters and self._waiters[0][0] <= compaction.finished_revision:
                 _, front, sequence, reply = self._waiters.popleft()
-                self._outbox.reply(front, sequence, reply)
+                self.outbox.reply(front, sequence, reply)
 
     def abandon(self) -> None:
         """The keyspace is deleted, which completes its compactions."""
         for _, front, sequence, reply in self._waiters:
-            self._outbox.reply(front, sequence, reply)
+            self.outbox.reply(front, sequence, reply)
 
     def _fail_waiters(self, error: ReadFailed) -> None:
         while self._waiters:
             _, front, sequence, _ = self._waiters.popleft()
-            self._outbox.fail(front, sequence, *error.status)
+            self.outbox.fail(front, sequence, *error.status)
 
 
+@dataclass(eq=False)
 class Compactions(BackgroundJob):
     """The default keyspace compacts at its own pace. The named ones take turns and share another."""
 
-    def __init__(
-        self,
-        default: Compactor,
-        named: NamedKeyspaces,
-        new_compactor: Callable[[Compaction], Compactor],
-        now: Callable[[], float],
-    ) -> None:
-        self._default = default
-        self._named = named
-        self._new_compactor = new_compactor
-        self._now = now
+    default: Compactor
+    named: NamedKeyspaces
+    new_compactor: Callable[[Compaction], Compactor]
+    now: Callable[[], float]
+
+    def __post_init__(self) -> None:
         self._queue: dict[NamedKeyspace, Compactor] = {}
         self._next_at = 0.0
 
@@ -137,7 +126,7 @@ class Compactions(BackgroundJob):
         """Returns whether the compaction, or a client that waits for it, is new."""
         is_new = keyspace not in self._queue
         if is_new:
-            self._queue[keyspace] = self._new_compactor(keyspace.store.compaction)
+            self._queue[keyspace] = self.new_compactor(keyspace.store.compaction)
         waiters = keyspace.take_compaction_waiters()
         for waiter in waiters:
             self._queue[keyspace].add_waiter(*waiter)
@@ -149,18 +138,18 @@ class Compactions(BackgroundJob):
 
     def due_at(self, now: float) -> float:
         named_at = self._next_at if self._queue else inf
-        return named_at if (default_at := self._default.due_at) is None else min(default_at, named_at)
+        return named_at if (default_at := self.default.due_at) is None else min(default_at, named_at)
 
     def run_slice(self) -> None:
-        self._default.run_slice()
-        if self._queue and self._now() >= self._next_at:
+        self.default.run_slice()
+        if self._queue and self.now() >= self._next_at:
             keyspace = next(iter(self._queue))
             compactor = self._queue.pop(keyspace)
             compactor.run_slice()
             if (due_at := compactor.due_at) is not None:
                 self._queue[keyspace] = compactor
                 self._next_at = due_at
-            self._named.reclaims += keyspace.store.compaction.is_idle
+            self.named.reclaims += keyspace.store.compaction.is_idle
 
     def close(self) -> None:
         for keyspace in self._queue:

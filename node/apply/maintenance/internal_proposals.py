@@ -6,6 +6,7 @@ This module does not retry. If a proposal is rejected or lost in a leader change
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from math import inf
 from typing import Final
 
@@ -30,32 +31,24 @@ ReplyCallback = Callable[[str | None, float], None]
 """Takes the error text, if any, and the time."""
 
 
+@dataclass(eq=False, kw_only=True)
 class InternalProposals:
     """The sender of apply's own proposals. One without a response after `timeout_s` is considered lost.
 
     `send(process, kind, payload)` writes to the links; `now` is monotonic seconds.
     """
 
-    def __init__(
-        self,
-        *,
-        member_id: int,
-        incarnation: int,
-        send: Callable[[int, int, bytes], None],
-        logger: Logger,
-        timeout_s: float,
-        prioritises_revokes: bool = False,
-    ) -> None:
-        self._member_id = member_id
-        self._incarnation = incarnation
-        self._send = send
-        self._logger = logger
-        self._timeout_s = timeout_s
-        self._revoke_flags = URGENT if prioritises_revokes else 0
+    member_id: int
+    incarnation: int
+    send: Callable[[int, int, bytes], None]
+    logger: Logger
+    timeout_s: float
+    prioritises_revokes: bool = False
+
+    def __post_init__(self) -> None:
+        self._revoke_flags = URGENT if self.prioritises_revokes else 0
         self._next_sequence = FIRST_SEQUENCE
-        self._pending_alarms: dict[
-            tuple[bytes, int], tuple[int, float]
-        ] = {}  # (address, member) -> (sequence, deadline)
+        self._pending_alarms: dict[tuple[bytes, int], tuple[int, float]] = {}  # address, member -> sequence, deadline
         self._awaited: dict[int, tuple[ReplyCallback, float]] = {}  # sequence -> (callback, deadline)
         self._pending_sweep = (0, -inf)  # sequence, deadline
 
@@ -73,25 +66,23 @@ class InternalProposals:
 
     def raise_no_space(self, reason: str, now: float, *, address: bytes = b"", member_id: int | None = None) -> None:
         """Proposes the NOSPACE alarm, by default for this member, unless such a proposal is already in flight."""
-        key = (address, self._member_id if member_id is None else member_id)
+        key = (address, self.member_id if member_id is None else member_id)
         self._pending_alarms = {key: sent for key, sent in self._pending_alarms.items() if now < sent[1]}
         if key in self._pending_alarms:
             return
-        self._logger.warn("raising the NOSPACE alarm", reason=reason)
+        self.logger.warn("raising the NOSPACE alarm", reason=reason)
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=key[1], alarm=AlarmType.NOSPACE)
-        self._pending_alarms[key] = (
-            self._propose(Op.ALARM, request.SerializeToString(), address=address),
-            now + self._timeout_s,
-        )
+        sequence = self._propose(Op.ALARM, request.SerializeToString(), address=address)
+        self._pending_alarms[key] = (sequence, now + self.timeout_s)
 
     def sweep_v2(self, body: bytes, now: float) -> None:
         if now >= self._pending_sweep[1]:
-            self._pending_sweep = (self._propose(Op.V2_WRITE, body), now + min(self._timeout_s, SWEEP_TIMEOUT_S))
+            self._pending_sweep = (self._propose(Op.V2_WRITE, body), now + min(self.timeout_s, SWEEP_TIMEOUT_S))
 
     def compact(self, address: bytes, revision: int, now: float, on_reply: ReplyCallback | None) -> None:
         sequence = self._propose(Op.COMPACT, CompactionRequest(revision=revision).SerializeToString(), address=address)
         if on_reply is not None:
-            self._awaited[sequence] = (on_reply, now + self._timeout_s)
+            self._awaited[sequence] = (on_reply, now + self.timeout_s)
 
     def drop_lost(self, now: float) -> None:
         self._awaited = {sequence: awaited for sequence, awaited in self._awaited.items() if now < awaited[1]}
@@ -111,8 +102,8 @@ class InternalProposals:
         sequence = self._next_sequence
         self._next_sequence += len(bodies)
         records = [pack_record(op, body, INTERNAL_USER if address else b"", address) for body in bodies]
-        batch = pack_batch(Process.APPLY, self._member_id, self._incarnation, sequence, records, flags)
-        self._send(Process.RAFT, Kind.PROPOSALS, batch)
+        batch = pack_batch(Process.APPLY, self.member_id, self.incarnation, sequence, records, flags)
+        self.send(Process.RAFT, Kind.PROPOSALS, batch)
         return sequence
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from math import inf
 from typing import Final
 
@@ -17,22 +18,17 @@ from kvorum.node.apply.metrics import ApplyMetrics
 MAX_EXPIRING_KEYSPACES: Final = 64
 
 
+@dataclass(eq=False)
 class LeaseExpiry(BackgroundJob):
     """The loop calls `expire` itself, because it knows whether keep-alives are waiting."""
 
-    def __init__(
-        self,
-        machine: StateMachine,
-        leadership: Leadership,
-        proposals: InternalProposals,
-        metrics: ApplyMetrics,
-        host: Host,
-    ) -> None:
-        self._machine = machine
-        self._leadership = leadership
-        self._proposals = proposals
-        self._metrics = metrics
-        self._host = host
+    machine: StateMachine
+    leadership: Leadership
+    proposals: InternalProposals
+    metrics: ApplyMetrics
+    host: Host
+
+    def __post_init__(self) -> None:
         self._deadlines: dict[NamedKeyspace, float] = {}  # `Lessor.due_s`
 
     def on_keyspace_changed(self, keyspace: NamedKeyspace, now: float) -> None:
@@ -49,18 +45,18 @@ class LeaseExpiry(BackgroundJob):
 
     def expire(self, now: float) -> None:
         """Proposes what is due. The responses trigger the next call."""
-        machine = self._machine
+        machine = self.machine
         self._propose(machine, now)
         if machine.named.by_id:
             self._expire_named(now)
         v2 = machine.v2
-        if v2 is not None and self._leadership.is_primary and (body := v2.sweep_request(self._host.wall_ns())):
-            self._proposals.sweep_v2(body, now)
+        if v2 is not None and self.leadership.is_primary and (body := v2.sweep_request(self.host.wall_ns())):
+            self.proposals.sweep_v2(body, now)
 
     def _expire_named(self, now: float) -> None:
-        for keyspace in self._machine.named.take_renewed():
+        for keyspace in self.machine.named.take_renewed():
             self.update_deadline(keyspace, now)
-        lease_time = self._machine.lessor.lease_time()
+        lease_time = self.machine.lessor.lease_time()
         budget = MAX_EXPIRING_KEYSPACES
         for keyspace in [keyspace for keyspace, due_s in self._deadlines.items() if due_s <= lease_time]:
             budget -= self._propose(keyspace, now)
@@ -71,8 +67,8 @@ class LeaseExpiry(BackgroundJob):
     def _propose(self, keyspace: KeyspaceMachine, now: float) -> bool:
         """Returns whether a lease has expired."""
         if expired := keyspace.lessor.take_expired(now):
-            self._proposals.revoke_leases(expired, keyspace.address)
-            self._metrics.expired_leases += len(expired)
+            self.proposals.revoke_leases(expired, keyspace.address)
+            self.metrics.expired_leases += len(expired)
         if checkpoints := keyspace.lessor.checkpoints(now):
-            self._proposals.checkpoint_leases(checkpoints, keyspace.address)
+            self.proposals.checkpoint_leases(checkpoints, keyspace.address)
         return bool(expired)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from math import inf
 from typing import Final
 
@@ -15,21 +16,21 @@ TASK_TIMEOUT_S: Final = 0.01
 """Poll interval while waiting for a thread or a front."""
 
 
+@dataclass(eq=False)
 class SnapshotResults(BackgroundJob):
-    def __init__(self, checkpoints: Checkpoints, backups: Backups, links: Streams) -> None:
-        self._checkpoints = checkpoints
-        self._backups = backups
-        self._links = links
+    checkpoints: Checkpoints
+    backups: Backups
+    links: Streams
 
     def due_at(self, now: float) -> float:
-        return now + TASK_TIMEOUT_S if self._checkpoints.is_busy or self._backups.is_busy else inf
+        return now + TASK_TIMEOUT_S if self.checkpoints.is_busy or self.backups.is_busy else inf
 
     def run_slice(self) -> None:
-        if (checkpoint := self._checkpoints.poll()) is not None:
-            self._links.send_control(Process.RAFT, Kind.CHECKPOINT, checkpoint)
-        for front, response in self._backups.poll():
-            self._links.send_control(front, Kind.BACKUP, response)
+        if (checkpoint := self.checkpoints.poll()) is not None:
+            self.links.send_control(Process.RAFT, Kind.CHECKPOINT, checkpoint)
+        for front, response in self.backups.poll():
+            self.links.send_control(front, Kind.BACKUP, response)
 
     def close(self) -> None:
-        self._checkpoints.close()
-        self._backups.close()
+        self.checkpoints.close()
+        self.backups.close()

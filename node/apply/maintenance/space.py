@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
 
 from kvorum.keyspaces import ANY_EPOCH
@@ -24,26 +25,19 @@ SPACE_CHECK_BYTES: Final = 1 << 20
 """After this many logged bytes, quota and disk space are checked without waiting for the tick."""
 
 
+@dataclass(eq=False)
 class SpaceMonitor(BackgroundJob):
     ticks_before_serving = False
 
-    def __init__(
-        self,
-        child: ChildContext,
-        links: Streams,
-        host: Host,
-        machine: StateMachine,
-        leadership: Leadership,
-        proposals: InternalProposals,
-        flusher: Flusher,
-    ) -> None:
-        self._child = child
-        self._links = links
-        self._host = host
-        self._machine = machine
-        self._leadership = leadership
-        self._proposals = proposals
-        self._flusher = flusher
+    child: ChildContext
+    links: Streams
+    host: Host
+    machine: StateMachine
+    leadership: Leadership
+    proposals: InternalProposals
+    flusher: Flusher
+
+    def __post_init__(self) -> None:
         self._has_disk_pressure = False
         self.unchecked_bytes = 0
         self.flush_at_index = 0
@@ -54,41 +48,41 @@ class SpaceMonitor(BackgroundJob):
 
     def check(self) -> None:
         self.unchecked_bytes = 0
-        store = self._machine.store
-        free_bytes = self._host.free_bytes()
+        store = self.machine.store
+        free_bytes = self.host.free_bytes()
         unflushed_bytes = store.database.unflushed_bytes
-        if self._leadership.is_serving:
-            quota_bytes = self._child.config.quota_backend_bytes
+        if self.leadership.is_serving:
+            quota_bytes = self.child.config.quota_backend_bytes
             if (reason := no_space_reason(store.sizes()[1], quota_bytes, free_bytes, unflushed_bytes)) is not None:
                 is_disk_shortage = no_space_reason(0, None, free_bytes, unflushed_bytes) is not None
                 self.raise_no_space(reason, is_disk_shortage=is_disk_shortage)
-        has_pressure = bool(self._machine.alarms.active(AlarmType.NOSPACE)) and (
+        has_pressure = bool(self.machine.alarms.active(AlarmType.NOSPACE)) and (
             self._has_disk_pressure or free_bytes < PRESSURE_BYTES
         )
         if has_pressure != self._has_disk_pressure:
             self._has_disk_pressure = has_pressure
-            self._links.send_control(Process.RAFT, Kind.DISK_PRESSURE, DISK_PRESSURE.pack(has_pressure))
+            self.links.send_control(Process.RAFT, Kind.DISK_PRESSURE, DISK_PRESSURE.pack(has_pressure))
         if 0 < self.flush_at_index <= store.database.position.cursor.index:
             self.flush_at_index = 0
-            self._flusher.request_flush()
-        flushed = self._flusher.tick(self._host.now(), has_disk_space=free_bytes >= unflushed_bytes)
+            self.flusher.request_flush()
+        flushed = self.flusher.tick(self.host.now(), has_disk_space=free_bytes >= unflushed_bytes)
         if flushed is not None:
-            self._links.send_control(Process.RAFT, Kind.FLUSHED, FLUSHED.pack(flushed))
+            self.links.send_control(Process.RAFT, Kind.FLUSHED, FLUSHED.pack(flushed))
 
     def raise_no_space(self, reason: str, *, is_disk_shortage: bool) -> None:
         """For this member; a full disk also stops the named keyspaces."""
-        raised = [alarm.memberID for alarm in self._machine.alarms.active(AlarmType.NOSPACE)]
-        others = [ALL_KEYSPACES] if is_disk_shortage and self._machine.named.by_id else []
-        for member_id in (self._child.member_id, *others):
-            if self._leadership.is_serving and member_id not in raised:
-                self._proposals.raise_no_space(reason, self._host.now(), member_id=member_id)
+        raised = [alarm.memberID for alarm in self.machine.alarms.active(AlarmType.NOSPACE)]
+        others = [ALL_KEYSPACES] if is_disk_shortage and self.machine.named.by_id else []
+        for member_id in (self.child.member_id, *others):
+            if self.leadership.is_serving and member_id not in raised:
+                self.proposals.raise_no_space(reason, self.host.now(), member_id=member_id)
 
     def on_quota_reached(self, keyspace: NamedKeyspace, now: float) -> None:
         if not keyspace.alarms.active(AlarmType.NOSPACE):
             reason = (
                 f'keyspace "{keyspace.name}" has {keyspace.used_bytes} bytes, and its quota is {keyspace.quota_bytes}'
             )
-            self._proposals.raise_no_space(reason, now, address=ADDRESS.pack(keyspace.id, ANY_EPOCH))
+            self.proposals.raise_no_space(reason, now, address=ADDRESS.pack(keyspace.id, ANY_EPOCH))
 
     def close(self) -> None:
-        self._flusher.close()
+        self.flusher.close()

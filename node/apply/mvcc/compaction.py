@@ -78,11 +78,8 @@ class Compaction:
         before = self.compacted_revision
         if len(self._queue) == _MAX_QUEUED:
             self._queue.pop()
-        self._queue.append(
-            _Target(
-                revision, before, hashed, uses_scan=revision > 0 and retained_rows < (revision - before) * SCAN_FACTOR
-            )
-        )
+        uses_scan = revision > 0 and retained_rows < (revision - before) * SCAN_FACTOR
+        self._queue.append(_Target(revision, before, hashed, uses_scan))
         self._database.pending[COMPACTION_SCHEDULED] = _SCHEDULED.pack(revision)
         self.compacted_revision = revision
 
@@ -154,10 +151,8 @@ class Compaction:
     def _scan_slice(self, target: _Target, count: int) -> bool:
         """Deletes each key's versions oldest first, as the walk does, so a walk can resume after a crash."""
         assert self._position is not None
-        revision_bytes, next_revision_bytes = (
-            target.revision.to_bytes(8, "big"),
-            (target.revision + 1).to_bytes(8, "big"),
-        )
+        revision_bytes = target.revision.to_bytes(8, "big")
+        next_revision_bytes = (target.revision + 1).to_bytes(8, "big")
         obsolete: dict[bytes, bytes] = {}
         last = last_key = last_value = b""
         budget = count * SCAN_FACTOR + 1

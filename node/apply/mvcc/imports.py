@@ -19,8 +19,7 @@ REVISION_END: Final = 1 << 63
 
 
 def parse_row(row: bytes, kv: bytes) -> tuple[int, KeyValue]:
-    """The revision and KeyValue of a row of the bucket "key"; that of a bumped revision is empty. Raises
-    CorruptFile."""
+    """A row of the bucket "key": its revision and KeyValue (empty for a bumped revision). Raises CorruptFile."""
     if len(row) < MARK_BYTES or row[8:9] != b"_" or row[MARK_BYTES:] not in (b"", TOMBSTONE):
         raise CorruptFile(f"bucket b'key' has the invalid row {row[:64]!r}")
     revision = int.from_bytes(row[:8])

@@ -42,7 +42,7 @@ _CHUNK_ROWS: Final = 100
 
 
 class PastScan:
-    """A sliced scan for the history rows that were live in [start, end) at revision `revision`, in key order.
+    """A sliced scan for the history rows that were live in [start, end) at `revision`, in key order.
 
     It reads every version in the range (0.5 us each) from one consistent view, unaffected by later writes and
     compactions.
@@ -54,7 +54,7 @@ class PastScan:
         stop = VERSIONS_END if end is None else versions_lower_bound(end)
         first = versions_lower_bound(start)
         self._versions: Iterator[tuple[bytes, bytes]] = database.scan(first, stop) if first < stop else iter(())
-        # A main revision at or below `at` sorts below this.
+        # A main revision at or below `revision` sorts below this.
         self._revision_bound = (revision + 1).to_bytes(8, "big")
         self._key = b""
         self._visible_row: bytes | None = None
@@ -88,7 +88,7 @@ class PastScan:
 
 
 class PastVersions:
-    """Looks up single keys at revision `revision`, in the view of its creation."""
+    """Looks up single keys at `revision`, in the view of its creation."""
 
     __slots__ = ("_before", "_seeker", "_uncommitted", "view")
 
@@ -138,7 +138,7 @@ def values_of(database: Database, rows: list[bytes]) -> Iterator[bytes]:
 
 
 class PastRange:
-    """A read of [start, end) at revision `revision`. `advance` until ready, then call `count` and `stored_rows` before
+    """A read of [start, end) at `revision`. `advance` until ready, then call `count` and `stored_rows` before
     any write."""
 
     def __init__(self, mvcc: MvccState, start: bytes, end: bytes | None, revision: int, limit: int, page: int) -> None:

@@ -197,10 +197,6 @@ class RangeRead(SlicedRead):
             return ALL_ROWS
         return self._read_bytes * self.rows // (self._read_rows or 1)
 
-    def step(self, rows: int) -> bytes | None:
-        pieces = self.step_in_pieces(rows)
-        return None if pieces is None else b"".join(pieces)
-
     def step_in_pieces(self, rows: int) -> list[bytes] | None:
         if self._past is not None:
             if not self._past.advance(rows):

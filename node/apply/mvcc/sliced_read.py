@@ -19,13 +19,13 @@ class SlicedRead(ABC):
         return 0
 
     @abstractmethod
-    def step(self, rows: int) -> bytes | None:
-        """Processes about `rows` rows (0.3 to 5 us each) or 2 MiB; returns the reply when complete.
+    def step_in_pieces(self, rows: int) -> list[bytes] | None:
+        """Processes about `rows` rows (0.3 to 5 us each) or 2 MiB; returns the reply when complete, in pieces, because
+        joining 20 MiB takes several milliseconds.
 
         Raises the request's API errors. Do not call it again after a reply or an error.
         """
 
-    def step_in_pieces(self, rows: int) -> list[bytes] | None:
-        """As `step`, but a large reply in pieces: joining 20 MiB takes several milliseconds."""
-        reply = self.step(rows)
-        return None if reply is None else [reply]
+    def step(self, rows: int) -> bytes | None:
+        pieces = self.step_in_pieces(rows)
+        return None if pieces is None else b"".join(pieces)

@@ -73,8 +73,8 @@ class _HashRead(SlicedRead):
         self._header = header
         self._run = run
 
-    def step(self, rows: int) -> bytes | None:
-        return self._header + self._run.response_body() if self._run.step(rows) else None
+    def step_in_pieces(self, rows: int) -> list[bytes] | None:
+        return [self._header + self._run.response_body()] if self._run.step(rows) else None
 
 
 class _CompletedRead(SlicedRead):
@@ -83,8 +83,8 @@ class _CompletedRead(SlicedRead):
     def __init__(self, reply: bytes) -> None:
         self._reply = reply
 
-    def step(self, rows: int) -> bytes | None:
-        return self._reply
+    def step_in_pieces(self, rows: int) -> list[bytes] | None:
+        return [self._reply]
 
 
 @dataclass(slots=True)
@@ -189,8 +189,7 @@ class Store:
         return self.header() + body
 
     def txn(self, request: bytes) -> bytes:
-        """TxnRequest to TxnResponse, for read-only ones too. Raises what the checks of its path raise, see
-        `plan_txn`."""
+        """Also for read-only transactions. Raises as `plan_txn`."""
         path = plan_txn(self.mvcc, TxnRequest.FromString(request))
         txn = WriteTxn(self.mvcc)
         body = execute_txn(self.mvcc, path, txn)

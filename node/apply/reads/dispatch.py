@@ -176,7 +176,7 @@ class ReadDispatcher(SlicedReads):
                 self._outbox.fail(requester, sequence, *status)
 
     def _reject_invalid(self, requester: Requester, data: bytes, offset: int) -> bytes:
-        """Rejects invalid ranges and returns the other records, prefixed with `data[:at]`."""
+        """Rejects invalid ranges and returns the other records, prefixed with `data[:offset]`."""
         valid = [data[:offset]]
         for sequence, op, body, record in _records(data, offset):
             status = _range_error(body) if op == Op.RANGE else None
@@ -457,7 +457,7 @@ def _completed_reads(data: bytes, offset: int, replies: Iterable[bytes]) -> Iter
 
 
 def _is_valid_forward(data: bytes, offset: int) -> bool:
-    """Validates a peer's frame: `data[at:]` must be a sequence of READ records with forwardable ops."""
+    """Validates a peer's frame: `data[offset:]` must be a sequence of READ records with forwardable ops."""
     while offset + READ.size <= len(data):
         length, op, flags, user_bytes, _ = READ.unpack_from(data, offset)
         offset += READ.size

@@ -8,6 +8,7 @@ grants made through other members.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvorum import errors
@@ -40,24 +41,18 @@ class _LeaseRequest(NamedTuple):
     keyspace: KeyspaceMachine
 
 
+@dataclass(eq=False)
 class LeaseReads:
     """The handler of lease queries. `now` is a monotonic clock; waiting requests fail after `timeout_s`."""
 
-    def __init__(
-        self,
-        outbox: Outbox,
-        metrics: ApplyMetrics,
-        now: Callable[[], float],
-        leadership: Leadership,
-        read_index: ReadIndex,
-        timeout_s: float,
-    ) -> None:
-        self._outbox = outbox
-        self._metrics = metrics
-        self._now = now
-        self._leadership = leadership
-        self._read_index = read_index
-        self._timeout_s = timeout_s
+    outbox: Outbox
+    metrics: ApplyMetrics
+    now: Callable[[], float]
+    leadership: Leadership
+    read_index: ReadIndex
+    timeout_s: float
+
+    def __post_init__(self) -> None:
         self._waiting: list[_LeaseRequest] = []
 
     def keep_alive(self, request: ReadRequest, *, is_current: bool) -> None:
@@ -72,7 +67,7 @@ class LeaseReads:
 
     def _with_deadline(self, request: ReadRequest) -> _LeaseRequest:
         requester, sequence, op, body, _, caller, _, keyspace = request
-        return _LeaseRequest(requester, sequence, op, body, self._now() + self._timeout_s, caller, keyspace)
+        return _LeaseRequest(requester, sequence, op, body, self.now() + self.timeout_s, caller, keyspace)
 
     @property
     def has_waiting(self) -> bool:
@@ -87,7 +82,7 @@ class LeaseReads:
             try:  # permissions may have been revoked, or keys attached
                 request.keyspace.check_read(request.op, request.caller, request.body)
             except ApiError as error:
-                self._outbox.fail(request.requester, request.sequence, *error.status)
+                self.outbox.fail(request.requester, request.sequence, *error.status)
                 continue
             if request.op == Op.LEASE_KEEP_ALIVE:
                 self._try_keep_alive(request, False)
@@ -98,7 +93,7 @@ class LeaseReads:
         requester, sequence, _, body, deadline, caller, keyspace = request
         lease_id = LeaseKeepAliveRequest.FromString(body).ID
         header = request.keyspace.store.header()  # before the renewal (L11)
-        now = self._now()
+        now = self.now()
         try:
             ttl_s = request.keyspace.lessor.keep_alive(lease_id, now)
         except ApiError:
@@ -108,19 +103,19 @@ class LeaseReads:
             if now < deadline:
                 self._wait(request)
             else:  # the front has timed out; retries must not accumulate here
-                self._outbox.fail(requester, sequence, *errors.TIMEOUT)
-        elif ttl_s or is_current or self._leadership.has_read_grant:
-            self._metrics.renewed_leases += ttl_s > 0
+                self.outbox.fail(requester, sequence, *errors.TIMEOUT)
+        elif ttl_s or is_current or self.leadership.has_read_grant:
+            self.metrics.renewed_leases += ttl_s > 0
             reply = header + LeaseKeepAliveResponse(ID=lease_id, TTL=ttl_s).SerializeToString()
-            self._outbox.reply(requester, sequence, reply)
-        elif not self._read_index.add(
+            self.outbox.reply(requester, sequence, reply)
+        elif not self.read_index.add(
             requester, pack_read(Op.LEASE_KEEP_ALIVE, sequence, body, user=caller, address=keyspace.address), 0, now
         ):  # which first confirms that an unknown lease does not exist (L13)
-            self._outbox.fail(requester, sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
+            self.outbox.fail(requester, sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
 
     def _try_time_to_live(self, request: _LeaseRequest) -> None:
         ttl_request = LeaseTimeToLiveRequest.FromString(request.body)
-        now = self._now()
+        now = self.now()
         try:
             ttl = request.keyspace.lessor.time_to_live(ttl_request.ID, now, keys=ttl_request.keys)
         except ApiError:
@@ -129,23 +124,23 @@ class LeaseReads:
         response = LeaseTimeToLiveResponse(
             ID=ttl_request.ID, TTL=ttl.ttl_s, grantedTTL=ttl.granted_ttl_s, keys=ttl.keys
         )
-        self._outbox.reply(
+        self.outbox.reply(
             request.requester, request.sequence, request.keyspace.store.header() + response.SerializeToString()
         )
 
     def _wait_or_redirect(self, request: _LeaseRequest, now: float) -> None:
         """The lessor is not primary: waits if that is temporary, otherwise redirects or fails the request."""
-        if not self._leadership.is_leader:
-            self._outbox.fail(request.requester, request.sequence, NOT_LEADER, "")
+        if not self.leadership.is_leader:
+            self.outbox.fail(request.requester, request.sequence, NOT_LEADER, "")
         elif now < request.deadline:
             self._wait(request)
         elif isinstance(request.requester, bytes):  # a remote front retries at the current leader
-            self._outbox.fail(request.requester, request.sequence, NOT_LEADER, "")
+            self.outbox.fail(request.requester, request.sequence, NOT_LEADER, "")
         else:  # leadership was not confirmed in time (L33)
-            self._outbox.fail(request.requester, request.sequence, *NOT_PRIMARY)
+            self.outbox.fail(request.requester, request.sequence, *NOT_PRIMARY)
 
     def _wait(self, request: _LeaseRequest) -> None:
         if len(self._waiting) < MAX_WAITING:
             self._waiting.append(request)
         else:
-            self._outbox.fail(request.requester, request.sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
+            self.outbox.fail(request.requester, request.sequence, *errors.REQUEST_TOO_MANY_REQUESTS)

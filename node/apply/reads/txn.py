@@ -42,10 +42,6 @@ class TxnRead(SlicedRead):
         """As `expected_bytes`, with what the current range reads but does not return."""
         return self._done_bytes + (self._reads[0].scanned_bytes if self._reads else 0)
 
-    def step(self, rows: int) -> bytes | None:
-        pieces = self.step_in_pieces(rows)
-        return None if pieces is None else b"".join(pieces)
-
     def step_in_pieces(self, rows: int) -> list[bytes] | None:
         reads = self._reads
         if reads:

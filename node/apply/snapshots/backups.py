@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -48,36 +49,24 @@ def export_in_subprocess(checkpoint: str, path: str, *keyspace_id: str) -> Expor
     return CheckpointWorker("kvorum-backup", write_backup, checkpoint, path, *keyspace_id)
 
 
+@dataclass(eq=False)
 class Backups:
-    """The backup request queue. `run_in_thread`, `now` and `free_bytes` come from `Host`; `on_duration` records
-    durations."""
+    """The backup request queue. `run_in_thread`, `now` and `free_bytes` come from `Host`."""
 
-    def __init__(
-        self,
-        database: SizedDatabase,
-        snap_path: str,
-        logger: Logger,
-        *,
-        run_in_thread: Callable[[str, Callable[[], None]], Job],
-        now: Callable[[], float],
-        free_bytes: Callable[[], int],
-        on_duration: Callable[[float], None],
-        start_export: Callable[..., ExportJob] = export_in_subprocess,
-        files: Files | None = None,
-        on_corruption: Callable[[ReadFailed], None] = lambda _error: None,
-        keyspace_size: Callable[[int], int | None] = lambda _keyspace_id: None,
-    ) -> None:
-        self._keyspace_size = keyspace_size
-        self._on_corruption = on_corruption
-        self._database = database
-        self._snap_path = snap_path
-        self._logger = logger
-        self._run_in_thread = run_in_thread
-        self._now = now
-        self._free_bytes = free_bytes
-        self._on_duration = on_duration
-        self._start_export = start_export
-        self._files = files or Files()
+    database: SizedDatabase
+    snap_path: str
+    logger: Logger
+    _: KW_ONLY
+    run_in_thread: Callable[[str, Callable[[], None]], Job]
+    now: Callable[[], float]
+    free_bytes: Callable[[], int]
+    on_duration: Callable[[float], None]
+    start_export: Callable[..., ExportJob] = export_in_subprocess
+    files: Files = field(default_factory=Files)
+    on_corruption: Callable[[ReadFailed], None] = lambda _error: None
+    keyspace_size: Callable[[int], int | None] = lambda _keyspace_id: None
+
+    def __post_init__(self) -> None:
         self._waiting: dict[int, list[BackupRequest]] = {}  # by keyspace, round robin
         self._current_requests: list[BackupRequest] = []  # served by the current run
         self._runs = 0
@@ -130,51 +119,51 @@ class Backups:
             self._runs += 1
             self._failure = ""
             # Clients may have read these changes, which are committed once the disk has space.
-            has_uncommitted = bool(self._database.pending)
-            self._job = self._run_in_thread(
-                "backup", partial(self._export, has_uncommitted, keyspace_id, self._keyspace_size(keyspace_id))
+            has_uncommitted = bool(self.database.pending)
+            self._job = self.run_in_thread(
+                "backup", partial(self._export, has_uncommitted, keyspace_id, self.keyspace_size(keyspace_id))
             )
 
     def _link_path(self, front: int, request_id: int) -> str:
-        return f"{self._snap_path}/{BACKUP_PREFIX}{front}-{request_id}"
+        return f"{self.snap_path}/{BACKUP_PREFIX}{front}-{request_id}"
 
     def _export(self, has_uncommitted: bool, keyspace_id: int, size_bytes: int | None) -> None:
         """Runs in a thread and must not raise."""
-        started = self._now()
-        path = f"{self._snap_path}/{BACKUP_PREFIX}{self._runs}"
-        checkpoint = f"{self._snap_path}/{OUTGOING}{BACKUP_PREFIX}{self._runs}"
+        started = self.now()
+        path = f"{self.snap_path}/{BACKUP_PREFIX}{self._runs}"
+        checkpoint = f"{self.snap_path}/{OUTGOING}{BACKUP_PREFIX}{self._runs}"
         try:
             if has_uncommitted:
                 raise CheckpointError("no disk space to commit the latest writes")
-            self._check_capacity(size_bytes or self._database.size_bytes)
-            make_checkpoint(self._database, checkpoint, self._free_bytes())
-            self._export_job = self._start_export(checkpoint, path, *([str(keyspace_id)] if keyspace_id else []))
+            self._check_capacity(size_bytes or self.database.size_bytes)
+            make_checkpoint(self.database, checkpoint, self.free_bytes())
+            self._export_job = self.start_export(checkpoint, path, *([str(keyspace_id)] if keyspace_id else []))
             if self._closed:  # closed just before the line above
                 self._export_job.kill()
             self._export_job.result()
             for request in self._current_requests:
-                self._files.link(path, self._link_path(*request))
+                self.files.link(path, self._link_path(*request))
         except ReadFailed as error:
             # The checkpoint is about to be removed; its files are links to those of the store.
-            error = ReadFailed(str(error).replace(checkpoint, str(Path(self._snap_path).with_name("db"))))
-            self._on_corruption(error)
+            error = ReadFailed(str(error).replace(checkpoint, str(Path(self.snap_path).with_name("db"))))
+            self.on_corruption(error)
             self._failure = f"cannot create a snapshot: {describe_store_error(error)}"
         except Exception as error:  # rocksdict raises plain Exceptions
             self._failure = f"cannot create a snapshot: {error}"
             if not self._closed:
-                self._logger.error("cannot create a snapshot for a client", error=str(error))
+                self.logger.error("cannot create a snapshot for a client", error=str(error))
         else:
-            self._on_duration(self._now() - started)
+            self.on_duration(self.now() - started)
         self._export_job = None
         try:
-            self._files.remove_tree(checkpoint)
+            self.files.remove_tree(checkpoint)
             with suppress(FileNotFoundError):
-                self._files.remove_file(path)
+                self.files.remove_file(path)
         except OSError as error:
-            self._logger.warn("cannot remove snapshot files", path=path, error=str(error))
+            self.logger.warn("cannot remove snapshot files", path=path, error=str(error))
 
     def _check_capacity(self, size_bytes: int) -> None:
         """A file that fills the disk would stop all writes."""
-        free_bytes = self._free_bytes()
+        free_bytes = self.free_bytes()
         if free_bytes < size_bytes + RESERVE_BYTES:
             raise CheckpointError(f"the disk has {free_bytes} bytes left, and the file may take {size_bytes}")

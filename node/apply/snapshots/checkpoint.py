@@ -10,6 +10,7 @@ the checkpoint has the previous entry's index, and the follower resumes within t
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 from typing import Final, Protocol
 
 from kvorum.node.apply.host.checkpoint_info import CheckpointInfo
@@ -52,30 +53,21 @@ def make_checkpoint(database: CheckpointSource, path: str, free_bytes: int) -> N
     database.checkpoint(path)
 
 
+@dataclass(eq=False)
 class Checkpoints:
-    """Raft's checkpoint requests and their results. `run_in_thread`, `read_checkpoint`, `now` and `free_bytes` come
-    from `Host`."""
+    """Raft's checkpoint requests and their results. `on_duration` takes seconds; the other callables are `Host`'s."""
 
-    def __init__(
-        self,
-        database: CheckpointSource,
-        snap_path: str,
-        logger: Logger,
-        *,
-        run_in_thread: Callable[[str, Callable[[], None]], Job],
-        read_checkpoint: Callable[[str], CheckpointInfo],
-        now: Callable[[], float],
-        free_bytes: Callable[[], int],
-        on_duration: Callable[[float], None],
-    ) -> None:
-        self._database = database
-        self._snap_path = snap_path
-        self._logger = logger
-        self._run_in_thread = run_in_thread
-        self._now = now
-        self._free_bytes = free_bytes
-        self._on_duration = on_duration
-        self._read_checkpoint = read_checkpoint
+    database: CheckpointSource
+    snap_path: str
+    logger: Logger
+    _: KW_ONLY
+    run_in_thread: Callable[[str, Callable[[], None]], Job]
+    read_checkpoint: Callable[[str], CheckpointInfo]
+    now: Callable[[], float]
+    free_bytes: Callable[[], int]
+    on_duration: Callable[[float], None]
+
+    def __post_init__(self) -> None:
         self._request_id = 0  # the request in progress
         self._next_request_id = 0  # the next request; raft has abandoned any in between
         self._job: Job | None = None
@@ -89,7 +81,7 @@ class Checkpoints:
     def request(self, request_id: int) -> None:
         if self._job is None:
             self._request_id = request_id
-            self._job = self._run_in_thread("checkpoint", self._create_checkpoint)
+            self._job = self.run_in_thread("checkpoint", self._create_checkpoint)
         else:
             self._next_request_id = request_id
 
@@ -117,19 +109,19 @@ class Checkpoints:
 
     def _create_checkpoint(self) -> None:
         """Runs in a thread and must not raise."""
-        started = self._now()
-        path = f"{self._snap_path}/{OUTGOING}{self._request_id}"
+        started = self.now()
+        path = f"{self.snap_path}/{OUTGOING}{self._request_id}"
         try:
-            make_checkpoint(self._database, path, self._free_bytes())
-            contents = self._read_checkpoint(path)
+            make_checkpoint(self.database, path, self.free_bytes())
+            contents = self.read_checkpoint(path)
         except Exception as error:  # rocksdict raises plain Exceptions
-            self._logger.error("cannot create a snapshot for a follower", error=str(error))
+            self.logger.error("cannot create a snapshot for a follower", error=str(error))
             self._response = self._failure_response(str(error))
             self._remove(path)
             if isinstance(error, ReadFailed):
                 self._corruption = error
             return
-        self._on_duration(self._now() - started)
+        self.on_duration(self.now() - started)
         name = path.encode()
         head = CHECKPOINT.pack(self._request_id, contents.index, contents.term, len(name))
         self._response = head + name + contents.membership
@@ -142,4 +134,4 @@ class Checkpoints:
         try:
             Files().remove_tree(path)
         except OSError as error:
-            self._logger.warn("cannot remove a failed snapshot", path=path, error=str(error))
+            self.logger.warn("cannot remove a failed snapshot", path=path, error=str(error))

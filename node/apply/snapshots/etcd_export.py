@@ -39,11 +39,6 @@ from kvorum.node.datadir import FILE_MODE
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.pb.varint import varint
 
-LEASE_TABLE_END: Final = bytes((LEASE_TABLE[0] + 1,))
-CHECKPOINT_TABLE_END: Final = bytes((CHECKPOINT_TABLE[0] + 1,))
-ALARM_TABLE_END: Final = bytes((ALARM_TABLE[0] + 1,))
-AUTH_TABLE_END: Final = bytes((auth_rows.TABLE[0] + 1,))
-
 SCHEDULED: Final = b"scheduledCompactRev"
 FINISHED: Final = b"finishedCompactRev"
 
@@ -110,8 +105,8 @@ def _kvorum_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]
 
 def _etcd_buckets(database: Database, term: int = 0) -> Iterator[tuple[bytes, Iterable[Row]]]:
     """The buckets of all etcd versions, sorted by name; etcd's tools expect each to exist."""
-    yield b"alarm", sorted((alarm, b"") for _, alarm in database.scan_committed(ALARM_TABLE, ALARM_TABLE_END))
-    yield from auth_rows.to_backend(database.scan_committed(auth_rows.TABLE, AUTH_TABLE_END)).items()
+    yield b"alarm", sorted((alarm, b"") for _, alarm in database.scan_table(ALARM_TABLE))
+    yield from auth_rows.to_backend(database.scan_table(auth_rows.TABLE)).items()
     yield b"cluster", ()
     yield b"key", ((row[1:], kv) for row, kv in database.scan_committed(HISTORY, HISTORY_END))
     yield b"lease", _lease_rows(database)
@@ -121,10 +116,8 @@ def _etcd_buckets(database: Database, term: int = 0) -> Iterator[tuple[bytes, It
 
 
 def _lease_rows(database: Database) -> Iterator[Row]:
-    remaining_ttls = {
-        row[1:]: remaining for row, remaining in database.scan_committed(CHECKPOINT_TABLE, CHECKPOINT_TABLE_END)
-    }
-    for row, ttl_s in database.scan_committed(LEASE_TABLE, LEASE_TABLE_END):
+    remaining_ttls = {row[1:]: remaining for row, remaining in database.scan_table(CHECKPOINT_TABLE)}
+    for row, ttl_s in database.scan_table(LEASE_TABLE):
         lease_id = row[1:]
         fields = (lease_id, ttl_s if any(ttl_s) else _REPLICA_TTL, remaining_ttls.get(lease_id, b""))
         numbers = (varint(int.from_bytes(value, "big")) for value in fields)

@@ -61,8 +61,7 @@ class Accounts:
         return not self.enabled or ROOT in self._roles_of(caller)
 
     def is_permitted(self, caller: bytes, access: str, key: bytes, *, recursive: bool) -> bool:
-        """Whether the caller may READ or WRITE the key, while authentication is enabled. Raises
-        PasswordCheckRequired."""
+        """`access` is READ or WRITE. Call it only while authentication is enabled. Raises PasswordCheckRequired."""
         for name in self._roles_of(caller):
             if name == ROOT:
                 return True
@@ -103,7 +102,7 @@ class Accounts:
                 ]
                 return json_line({"users": users or None})
             case ["users", name]:
-                return json_line(self._user_json(name, lambda _require_role: True))
+                return json_line(self._user_json(name, lambda _role: True))
             case ["roles"]:
                 return json_line({"roles": [self._role_json(name) for name in sorted([ROOT, *self._roles])]})
             case ["roles", name]:

@@ -51,10 +51,6 @@ class Listing(SlicedRead):
     def expected_bytes(self) -> int:
         return self._size_bytes
 
-    def step(self, rows: int) -> bytes | None:
-        pieces = self.step_in_pieces(rows)
-        return None if pieces is None else b"".join(pieces)
-
     def step_in_pieces(self, rows: int) -> list[bytes] | None:
         parts: list[bytes] = []
         count, limit_bytes = 1 + rows // ROWS_PER_NODE, self._size_bytes + SLICE_BYTES

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 from kvorum.node.apply.host.host import Job
@@ -22,23 +23,19 @@ class Flushable(Protocol):
         """Make everything committed durable; returns the cursor that is durable then."""
 
 
+@dataclass(eq=False)
 class Flusher:
     """The flush scheduler, triggered by write volume. `run_in_thread` comes from `Host`.
 
     `max_requests` may be below `FLUSH_REQUESTS`, because Raft snapshots need a flush (--snapshot-count).
     """
 
-    def __init__(
-        self,
-        database: Flushable,
-        logger: Logger,
-        run_in_thread: Callable[[str, Callable[[], None]], Job],
-        max_requests: int = FLUSH_REQUESTS,
-    ) -> None:
-        self._database = database
-        self._max_requests = max_requests
-        self._logger = logger
-        self._run_in_thread = run_in_thread
+    database: Flushable
+    logger: Logger
+    run_in_thread: Callable[[str, Callable[[], None]], Job]
+    max_requests: int = FLUSH_REQUESTS
+
+    def __post_init__(self) -> None:
         self._thread: Job | None = None
         self._flushed: Cursor | None = None
         self._error: Exception | None = None
@@ -71,16 +68,16 @@ class Flusher:
         if error is not None:
             if not is_database_error(error):
                 raise error
-            self._logger.error("cannot flush the database, trying again", error=str(error))
+            self.logger.error("cannot flush the database, trying again", error=str(error))
             self._requests += self._in_flight[0]
             self._bytes += self._in_flight[1]
             self._not_before = now + RETRY_S
         self._in_flight = (0, 0)
-        due = self._requests >= min(self._max_requests, FLUSH_REQUESTS) or self._bytes >= FLUSH_BYTES
+        due = self._requests >= min(self.max_requests, FLUSH_REQUESTS) or self._bytes >= FLUSH_BYTES
         if due and has_disk_space and now >= self._not_before:
             self._in_flight = (self._requests, self._bytes)
             self._requests = self._bytes = 0
-            self._thread = self._run_in_thread("flush", self._flush)
+            self._thread = self.run_in_thread("flush", self._flush)
         return None if flushed is None else flushed.index
 
     def close(self) -> None:
@@ -92,10 +89,10 @@ class Flusher:
         if self._error is not None:
             if not is_database_error(self._error):
                 raise self._error
-            self._logger.error("cannot flush the database", error=str(self._error))
+            self.logger.error("cannot flush the database", error=str(self._error))
 
     def _flush(self) -> None:
         try:
-            self._flushed = self._database.flush()
+            self._flushed = self.database.flush()
         except Exception as error:
             self._error = error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -50,12 +51,10 @@ _KEY_TYPES: Final[dict[str, tuple[type[Any], type[Any]]]] = {
 _CURVE_BITS: Final = {"ES256": 256, "ES384": 384, "ES512": 521}
 
 
+@dataclass(repr=False)
 class JwtKeys:
-    """The signing key (None on a verify-only member) and the verification key."""
-
-    def __init__(self, signing_key: PrivateKey | bytes | None, verification_key: PublicKey | bytes) -> None:
-        self.signing_key = signing_key
-        self.verification_key = verification_key
+    signing_key: PrivateKey | bytes | None  # None on a verify-only member
+    verification_key: PublicKey | bytes
 
 
 warnings.simplefilter("ignore", jwt.InsecureKeyLengthWarning)  # `check_keys` logs it once
@@ -119,6 +118,7 @@ def _read_key_file(path: str) -> bytes:
         raise StartFailed(f"auth: invalid auth options: cannot read {path}: {error.strerror}") from None
 
 
+@dataclass(eq=False, repr=False)
 class JwtTokens:
     """The JWT implementation of Tokens. `unix_s` is the clock for expiry.
 
@@ -126,25 +126,18 @@ class JwtTokens:
     and earlier releases reject them.
     """
 
-    def __init__(
-        self,
-        settings: AuthTokens,
-        keys: JwtKeys,
-        calls: Calls,
-        *,
-        call_later: CallLater,
-        run_in_thread: RunInThread,
-        unix_s: Callable[[], float],
-        keyspace: str = "",
-    ) -> None:
-        self._claims = {"keyspace": keyspace} if keyspace else {}
-        self._user_claim = "keyspace_user" if keyspace else "username"
-        self._settings = settings
-        self._keys = keys
-        self._calls = calls
-        self._call_later = call_later
-        self._run_in_thread = run_in_thread
-        self._unix_s = unix_s
+    settings: AuthTokens
+    keys: JwtKeys
+    calls: Calls
+    _: KW_ONLY
+    call_later: CallLater
+    run_in_thread: RunInThread
+    unix_s: Callable[[], float]
+    keyspace: str = ""
+
+    def __post_init__(self) -> None:
+        self._claims = {"keyspace": self.keyspace} if self.keyspace else {}
+        self._user_claim = "keyspace_user" if self.keyspace else "username"
         self._cache: dict[str, bytes] = {}
         self.epoch = 0
 
@@ -155,12 +148,12 @@ class JwtTokens:
         """See Tokens. The reason why a token is invalid is not disclosed."""
         try:
             claims = jwt.decode(
-                token, self._keys.verification_key, algorithms=[self._settings.sign_method], options=_UNVERIFIED_CLAIMS
+                token, self.keys.verification_key, algorithms=[self.settings.sign_method], options=_UNVERIFIED_CLAIMS
             )
             name, revision = claims[self._user_claim], claims["revision"]
             if self._claims and claims["keyspace"] != self._claims["keyspace"]:
                 raise ValueError("the token is for another keyspace")
-            remaining_s = claims.get("exp", math.inf) - self._unix_s()
+            remaining_s = claims.get("exp", math.inf) - self.unix_s()
             if type(name) is not str or type(revision) not in (int, float) or not 0 <= revision < 1 << 64:
                 raise ValueError("invalid claim type")
             if len(name.encode()) > MAX_NAME_BYTES:
@@ -171,7 +164,7 @@ class JwtTokens:
             return
         if len(self._cache) < MAX_CACHED:
             self._cache[token] = user
-            self._call_later(max(0.0, min(remaining_s, RECHECK_S)), partial(self._evict, token))
+            self.call_later(max(0.0, min(remaining_s, RECHECK_S)), partial(self._evict, token))
         on_done(user)
 
     def _evict(self, token: str) -> None:
@@ -180,12 +173,12 @@ class JwtTokens:
 
     def issue(self, name: str, _hashed: bytes, revision: int, on_done: Callable[[bytes | Status], None]) -> None:
         """See Tokens. Any auth change after `revision` makes the token stale."""
-        signing_key = self._keys.signing_key
+        signing_key = self.keys.signing_key
         if signing_key is None:
             on_done(VERIFY_ONLY)
             return
-        claims = {self._user_claim: name, "revision": revision, "exp": int(self._unix_s() + self._settings.ttl_s)}
-        self._run_in_thread(
-            lambda: jwt.encode({**claims, **self._claims}, signing_key, self._settings.sign_method),
-            lambda token: respond_with_token(token, self._calls, on_done),
+        claims = {self._user_claim: name, "revision": revision, "exp": int(self.unix_s() + self.settings.ttl_s)}
+        self.run_in_thread(
+            lambda: jwt.encode({**claims, **self._claims}, signing_key, self.settings.sign_method),
+            lambda token: respond_with_token(token, self.calls, on_done),
         )

@@ -7,6 +7,7 @@ the page is open, and all open pages share the result.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -94,6 +95,7 @@ class LastReport:
         return self.samples[-1]["at"] if self.samples else 0.0
 
 
+@dataclass(eq=False)
 class ClusterView:
     """A cached view of all members' reports.
 
@@ -101,21 +103,14 @@ class ClusterView:
     `call_later`.
     """
 
-    def __init__(
-        self,
-        member_id: int,
-        list_members: Callable[[Callable[[Sequence[MemberMessage] | None], None]], None],
-        local_report: Callable[[float, ReportDone], None],
-        transport: MemberTransport,
-        now: Callable[[], float],
-        call_later: CallLater,
-    ) -> None:
-        self._member_id = member_id
-        self._list_members = list_members
-        self._local_report = local_report
-        self._transport = transport
-        self._now = now
-        self._call_later = call_later
+    member_id: int
+    list_members: Callable[[Callable[[Sequence[MemberMessage] | None], None]], None]
+    local_report: Callable[[float, ReportDone], None]
+    transport: MemberTransport
+    now: Callable[[], float]
+    call_later: CallLater
+
+    def __post_init__(self) -> None:
         self._members: list[MemberMessage] = []
         self._last_reports: dict[int, LastReport] = {}
         self._waiting: list[tuple[float, Callable[[bytes], None]]] = []
@@ -126,13 +121,13 @@ class ClusterView:
 
     def get_page(self, since: float, token: str, on_done: Callable[[bytes], None]) -> None:
         """Passes the cluster as JSON to `on_done`, with samples after `since`. The user must already be authorized."""
-        if not self._is_refreshing and self._now() - self._refreshed_at < CACHE_TTL_S:
+        if not self._is_refreshing and self.now() - self._refreshed_at < CACHE_TTL_S:
             on_done(self._render_page(since))
             return
         self._waiting.append((since, on_done))
         if not self._is_refreshing:
             self._is_refreshing = True
-            self._list_members(partial(self._on_members, token))
+            self.list_members(partial(self._on_members, token))
         elif self._pending_reports:
             self._schedule_respond()
 
@@ -140,21 +135,21 @@ class ClusterView:
         if members is not None:  # if the store is unresponsive, keep the previous membership
             self._members = sorted(members, key=lambda member: member.ID)
         self._last_reports = {member.ID: self._last_reports.get(member.ID) or LastReport() for member in self._members}
-        if self._now() - self._refreshed_at > STALE_AFTER_S:
+        if self.now() - self._refreshed_at > STALE_AFTER_S:
             for last_report in self._last_reports.values():
                 last_report.reset()
-        self._transport.close_except(
-            [member.clientURLs for member in self._members if member.clientURLs and member.ID != self._member_id]
+        self.transport.close_except(
+            [member.clientURLs for member in self._members if member.clientURLs and member.ID != self.member_id]
         )
         self._pending_reports = 1
         self._schedule_respond()
         for member in self._members:
             last_report = self._last_reports[member.ID]
             self._pending_reports += 1
-            if member.ID == self._member_id:
-                self._local_report(last_report.last_sample_at(), partial(self._on_report, last_report))
+            if member.ID == self.member_id:
+                self.local_report(last_report.last_sample_at(), partial(self._on_report, last_report))
             elif member.clientURLs:
-                self._transport.request_report(
+                self.transport.request_report(
                     member.clientURLs, last_report.last_sample_at(), token, partial(self._on_report, last_report)
                 )
             else:
@@ -169,12 +164,12 @@ class ClusterView:
         self._pending_reports -= 1
         if not self._pending_reports:
             self._is_refreshing = False
-            self._refreshed_at = self._now()
+            self._refreshed_at = self.now()
             self._respond()
 
     def _schedule_respond(self) -> None:
         if self._respond_timer is None:
-            self._respond_timer = self._call_later(MAX_WAIT_S, self._respond)
+            self._respond_timer = self.call_later(MAX_WAIT_S, self._respond)
 
     def _respond(self) -> None:
         if self._respond_timer is not None:
@@ -187,7 +182,7 @@ class ClusterView:
     def _render_page(self, since: float) -> bytes:
         return orjson.dumps(
             {
-                "self": f"{self._member_id:x}",
+                "self": f"{self.member_id:x}",
                 "members": [self._member_json(member, since) for member in self._members],
             }
         )

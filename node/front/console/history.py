@@ -44,11 +44,8 @@ class History:
         for process_metrics in metrics:
             for name in (REQUESTS, "etcd_debugging_mvcc_events_total", *GAUGES.values()):
                 if name in process_metrics:
-                    total[name] = (
-                        add_metric_values(total[name], process_metrics[name])
-                        if name in total
-                        else process_metrics[name]
-                    )
+                    value = process_metrics[name]
+                    total[name] = add_metric_values(total[name], value) if name in total else value
         counters = _extract_counters(total)
         sample: dict[str, Any] = {"at": round(unix_s, 1)}
         sample.update({name: total[series] for name, series in GAUGES.items() if series in total})

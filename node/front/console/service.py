@@ -8,8 +8,9 @@ from typing import Any
 
 import orjson
 
-from kvorum.errors import Code
+from kvorum.errors import Code, Status
 from kvorum.node.config import Config
+from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.console.cluster import REPORT, ClusterView, ReportDone, Reporter
 from kvorum.node.front.console.history import INTERVAL_S
 from kvorum.node.front.console.keyspaces import serve_keyspaces
@@ -31,17 +32,6 @@ from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
 from kvorum.pb.rpc_pb2 import MemberListResponse
 from kvorum.timers import CallLater
-
-
-class _MemberListSink:
-    def __init__(self, on_done: Callable[[Sequence[MemberMessage] | None], None]) -> None:
-        self._on_done = on_done
-
-    def reply(self, _token: int, message: bytes) -> None:
-        self._on_done(MemberListResponse.FromString(message).members)
-
-    def fail(self, _token: int, _code: int, _text: str) -> None:
-        self._on_done(None)
 
 
 class ConsoleService:
@@ -77,7 +67,10 @@ class ConsoleService:
         self._call_later(INTERVAL_S, self._sample_periodically)
 
     def _list_members(self, on_done: Callable[[Sequence[MemberMessage] | None], None]) -> None:
-        self._member.calls.read(_MemberListSink(on_done), 0, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
+        def on_result(result: bytes | Status) -> None:
+            on_done(None if isinstance(result, Status) else MemberListResponse.FromString(result).members)
+
+        self._member.calls.read(CallbackSink(on_result), 0, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
 
     def _on_report(self, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         try:

@@ -80,8 +80,7 @@ class Batcher:
             self.target_size = min_pipelined
 
     def schedule(self, now: float, *, is_only_request: bool) -> None:
-        """Schedules a batch on its first request. `is_only_request`: no other request is in flight or arrived with
-        it."""
+        """Call it on a batch's first request. `is_only_request`: no other is in flight or arrived with it."""
         self.is_scheduled = True
         self._waiting_since = now
         if self._has_batch_in_flight and now < self._sent_at + MAX_HOLD_S:

@@ -447,8 +447,7 @@ class PendingCalls:
         self._read_batcher.set_min_pipelined(MIN_PIPELINED_READS if single_voter else 0)
 
     def on_serving(self, auth_enabled: bool, state: int = ACTIVE) -> None:
-        """Sets the initial ACCESS. A value received among apply's replies is at least as recent, whichever arrives
-        first."""
+        """Sets the initial ACCESS. One among apply's replies is at least as recent, whichever arrives first."""
         if not self._auth_reported:
             self._set_access(auth_enabled, state)
 

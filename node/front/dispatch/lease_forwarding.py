@@ -8,6 +8,7 @@ renewals are idempotent.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
@@ -41,30 +42,23 @@ class _PendingQuery:
         self.sent_at = 0.0
 
 
+@dataclass(eq=False)
 class LeaseForwarder:
     """A front's pending lease queries, and the Sink for their responses, with the request number as token.
 
     `header` is the front's FORWARD header; `now` and `timeout_s` are those of `PendingCalls`.
     """
 
-    def __init__(
-        self,
-        calls: PendingCalls,
-        *,
-        member_id: int,
-        header: bytes,
-        send: Callable[[int, int, bytes], None],
-        call_soon: Callable[[Callable[[], None]], object],
-        now: Callable[[], float],
-        timeout_s: float,
-    ) -> None:
-        self._calls = calls
-        self._member_id = member_id
-        self._header = header
-        self._send = send
-        self._call_soon = call_soon
-        self._now = now
-        self._timeout_s = timeout_s
+    calls: PendingCalls
+    _: KW_ONLY
+    member_id: int
+    header: bytes
+    send: Callable[[int, int, bytes], None]
+    call_soon: Callable[[Callable[[], None]], object]
+    now: Callable[[], float]
+    timeout_s: float
+
+    def __post_init__(self) -> None:
         self._leader = 0
         self._pending: dict[int, _PendingQuery] = {}  # oldest first, so ordered by deadline
         self._next_request_id = 0
@@ -87,20 +81,20 @@ class LeaseForwarder:
             flags, user = flags | IN_KEYSPACE, address + user
         request_id = self._next_request_id
         self._next_request_id += 1
-        now = self._now()
-        pending = self._pending[request_id] = _PendingQuery(sink, token, op, body, flags, user, now + self._timeout_s)
+        now = self.now()
+        pending = self._pending[request_id] = _PendingQuery(sink, token, op, body, flags, user, now + self.timeout_s)
         self._send_to_leader(request_id, pending, now)
 
     def on_leader(self, leader: int) -> None:
         self._leader = leader
         if leader:
-            now = self._now()
+            now = self.now()
             for request_id, query in list(self._pending.items()):
                 if query.sent_to != leader:
                     self._send_to_leader(request_id, query, now)
 
     def expire(self) -> None:
-        now = self._now()
+        now = self.now()
         timed_out: list[int] = []
         for request_id, query in self._pending.items():
             if query.deadline > now:
@@ -110,7 +104,7 @@ class LeaseForwarder:
         if self._leader:
             for request_id, query in list(self._pending.items()):
                 # The local apply always responds, so it needs no retry.
-                if query.sent_to == NO_MEMBER or (query.sent_to != self._member_id and now - query.sent_at >= RETRY_S):
+                if query.sent_to == NO_MEMBER or (query.sent_to != self.member_id and now - query.sent_at >= RETRY_S):
                     self._send_to_leader(request_id, query, now)
 
     def fail_all(self, status: Status) -> None:
@@ -119,7 +113,7 @@ class LeaseForwarder:
     def reply(self, request_id: int, message: bytes) -> None:
         query = self._pending.pop(request_id, None)
         if query is not None:
-            self._calls.cancel_expected(FIRST_FORWARD_SEQUENCE + request_id)
+            self.calls.cancel_expected(FIRST_FORWARD_SEQUENCE + request_id)
             query.sink.reply(query.token, message)
             self._log_if_slow(query)
 
@@ -133,31 +127,31 @@ class LeaseForwarder:
         query.sent_to = self._leader
         if not self._leader:
             return
-        if self._leader == self._member_id:
-            self._calls.read(self, request_id, query.op, query.body, query.flags, query.user)
+        if self._leader == self.member_id:
+            self.calls.read(self, request_id, query.op, query.body, query.flags, query.user)
             return
         query.sent_at = now
         sequence = FIRST_FORWARD_SEQUENCE + request_id
-        self._calls.expect_reply(sequence, self, request_id)
+        self.calls.expect_reply(sequence, self, request_id)
         if not self._records:
-            self._call_soon(self._flush)
+            self.call_soon(self._flush)
         self._records.append(pack_read(query.op, sequence, query.body, query.flags, query.user))
 
     def _flush(self) -> None:
         records = self._records
         self._records = []
-        self._send(Process.RAFT, Kind.FORWARDS, self._header + b"".join(records))
+        self.send(Process.RAFT, Kind.FORWARDS, self.header + b"".join(records))
 
     def _fail_requests(self, request_ids: list[int], status: Status) -> None:
         for request_id in request_ids:
             query = self._pending.pop(request_id, None)
             if query is not None:
-                self._calls.cancel_expected(FIRST_FORWARD_SEQUENCE + request_id)
+                self.calls.cancel_expected(FIRST_FORWARD_SEQUENCE + request_id)
                 query.sink.fail(query.token, *status)
                 self._log_if_slow(query)
 
     def _log_if_slow(self, query: _PendingQuery) -> None:
         """Times a completed request. Keep-alives belong to a stream and are not timed."""
         if query.op == Op.LEASE_TIME_TO_LIVE:
-            took_s = self._now() - query.deadline + self._timeout_s
-            self._calls.slow_calls.on_call_finished(query.sink, UNARY_RPCS[query.op], took_s)
+            took_s = self.now() - query.deadline + self.timeout_s
+            self.calls.slow_calls.on_call_finished(query.sink, UNARY_RPCS[query.op], took_s)

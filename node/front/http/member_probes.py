@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.errors import NOT_ACTIVE
+from kvorum.errors import NOT_ACTIVE, Status
+from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.http.health_checks import OutcomeCallback
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
@@ -19,32 +20,14 @@ PROBE: Final = RangeRequest(key=b"health").SerializeToString()
 SERIALIZABLE_PROBE: Final = RangeRequest(key=b"health", serializable=True).SerializeToString()
 
 
-class ProbeSink:
-    """The Sink for a probe's response. A keyspace that is not active is live, but not ready."""
-
-    def __init__(self, on_done: OutcomeCallback, is_liveness: bool) -> None:
-        self._is_liveness = is_liveness
-        self._on_done = on_done
-
-    def reply(self, _token: int, _message: bytes) -> None:
-        self._on_done(None)
-
-    def fail(self, _token: int, code: int, text: str) -> None:
-        self._on_done(None if self._is_liveness and (code, text) in NOT_ACTIVE else text)
-
-
 class LocalMemberView:
     def __init__(self, child: ChildContext, member: Member, states: StateQueries) -> None:
         self.member_id = child.member_id
         self._child = child
         self._member = member
         self._states = states
-        self._processes = (
-            Process.RAFT,
-            Process.APPLY,
-            Process.WATCH,
-            *(Process.FRONT + i for i in range(child.config.front_workers)),
-        )
+        fronts = (Process.FRONT + i for i in range(child.config.front_workers))
+        self._processes = (Process.RAFT, Process.APPLY, Process.WATCH, *fronts)
 
     def cluster_version(self) -> str | None:
         """See MemberView. A member serves only once the cluster's version is agreed."""
@@ -66,8 +49,12 @@ class LocalMemberView:
         return [argument.decode(errors="replace") for argument in arguments]
 
     def probe_range(self, serializable: bool, on_done: OutcomeCallback) -> None:
+        def on_result(result: bytes | Status) -> None:
+            is_live = serializable and result in NOT_ACTIVE  # a keyspace that is not active is live, but not ready
+            on_done(result.message if isinstance(result, Status) and not is_live else None)
+
         probe = SERIALIZABLE_PROBE if serializable else PROBE
-        self._member.calls.read(ProbeSink(on_done, serializable), 0, Op.RANGE, probe, user=INTERNAL_USER)
+        self._member.calls.read(CallbackSink(on_result), 0, Op.RANGE, probe, user=INTERNAL_USER)
 
     def fetch_alarms(self, on_done: Callable[[Sequence[int] | None], None]) -> None:
 

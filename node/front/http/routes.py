@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import orjson
@@ -45,14 +47,14 @@ class HttpRoutes:
         self._last_results: dict[tuple[str, str], int] = {}  # (name, type) -> 1 when it passed
         self._health_routes: dict[str, Callable[[Request], None]] = {
             "/health": self._serve_health,
-            "/metrics": self._serve_metrics,
+            "/metrics": self._scrapes.add,
             "/livez": lambda request: self._serve_checks(request, "livez", LIVEZ),
             "/readyz": lambda request: self._serve_checks(request, "readyz", READYZ),
         }
-        for check in LIVEZ:
-            self._health_routes[f"/livez/{check}"] = self._single_check_handler("livez", check)
-        for check in READYZ:
-            self._health_routes[f"/readyz/{check}"] = self._single_check_handler("readyz", check)
+        for kind, listed in (("livez", LIVEZ), ("readyz", READYZ)):
+            for check in listed:
+                serve = partial(self._serve_checks, kind=kind, checks=(check,), excludable=False)
+                self._health_routes[f"/{kind}/{check}"] = serve
         self._routes = {**self._health_routes, "/version": self._serve_version, "/debug/vars": self._serve_debug_vars}
 
     def metrics(self) -> MetricValues:
@@ -92,9 +94,6 @@ class HttpRoutes:
             on_done=on_done,
         )
 
-    def _single_check_handler(self, kind: str, check: Check) -> Callable[[Request], None]:
-        return lambda request: self._serve_checks(request, kind, (check,), excludable=False)
-
     def _serve_checks(self, request: Request, kind: str, checks: Sequence[Check], *, excludable: bool = True) -> None:
         if not request.require_method("GET"):
             return
@@ -127,9 +126,6 @@ class HttpRoutes:
                 "storage": cluster or "unknown",
             }
             request.respond(200, (JSON,), orjson.dumps(versions))
-
-    def _serve_metrics(self, request: Request) -> None:
-        self._scrapes.add(request)
 
     def _serve_debug_vars(self, request: Request) -> None:
         if not request.require_method("GET"):
@@ -191,39 +187,34 @@ def raft_status(member_id: int, states: States) -> dict[str, Any]:
     }
 
 
+@dataclass(eq=False)
 class ClientHttp:
     """The HTTP router of a client listener. --enable-grpc-gateway=false disables /v3 (J20) and so the console."""
 
-    def __init__(
-        self,
-        access: HttpAccess,
-        routes: HttpRoutes,
-        gateway: JsonGateway | None,
-        console: Console | None = None,
-        v2: Callable[[Request], None] | None = None,
-    ) -> None:
-        self._v2 = v2
-        self._access = access
-        self._routes = routes
-        self._gateway = gateway
-        self._console = console
+    access: HttpAccess
+    routes: HttpRoutes
+    gateway: JsonGateway | None
+    console: Console | None = None
+    v2: Callable[[Request], None] | None = None
+
+    def __post_init__(self) -> None:
         self._subtrees = [
-            root for root, served in ((GATEWAY_ROOT, gateway), (CONSOLE_ROOT, console)) if served is not None
+            root for root, served in ((GATEWAY_ROOT, self.gateway), (CONSOLE_ROOT, self.console)) if served is not None
         ]
 
     def handle(self, exchange: Exchange) -> None:
-        request = self._access.admit(exchange)
-        if request is not None and self._v2 is not None and request.path.startswith("/v2/"):
-            self._v2(request)
+        request = self.access.admit(exchange)
+        if request is not None and self.v2 is not None and request.path.startswith("/v2/"):
+            self.v2(request)
             return
         if request is None or redirect_if_unclean(request, self._subtrees):
             return
-        if self._gateway is not None and request.path.startswith((PREFIX, BETA_PREFIX)):
-            self._gateway.handle(request)
-        elif self._console is not None and request.path.startswith(f"{CONSOLE_ROOT}/"):
-            self._console.serve(request)
-        elif self._console is None or not redirect_browser(request):
-            self._routes.serve(request)
+        if self.gateway is not None and request.path.startswith((PREFIX, BETA_PREFIX)):
+            self.gateway.handle(request)
+        elif self.console is not None and request.path.startswith(f"{CONSOLE_ROOT}/"):
+            self.console.serve(request)
+        elif self.console is None or not redirect_browser(request):
+            self.routes.serve(request)
 
 
 class MetricsHttp:

@@ -6,6 +6,7 @@ Keyspaces are checked one at a time. A pass stops after `MAX_PASS_S`, and the ne
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -42,30 +43,22 @@ PeerHashes = Callable[[int, Callable[[PeerResponses], None], int], None]
 """`MemberHashes.peer_hashes`."""
 
 
+@dataclass(eq=False)
 class KeyspaceChecker:
     """Compares current hashes (MA35) or, with `compactions`, those of the latest compactions (MA36)."""
 
-    def __init__(
-        self,
-        member: Member,
-        read: Read,
-        peer_hashes: PeerHashes,
-        raise_corrupt: Callable[[int], None],
-        logger: Logger,
-        *,
-        compactions: bool,
-    ) -> None:
-        self._member = member
-        self._read = read
-        self._peer_hashes = peer_hashes
-        self._raise_corrupt = raise_corrupt
-        self._logger = logger
-        self._compactions = compactions
+    member: Member
+    read: Read
+    peer_hashes: PeerHashes
+    raise_corrupt: Callable[[int], None]
+    logger: Logger
+    _: KW_ONLY
+    compactions: bool
+
+    def __post_init__(self) -> None:
         self._pass: Steps[None] | None = None
         self._after_id = 0
-        self._verified_revisions: dict[
-            int, int
-        ] = {}  # by keyspace ID: the newest compaction on which all members agree
+        self._verified: dict[int, int] = {}  # by keyspace ID: the newest compaction on which all members agree
         self._listed: set[int] = set()
         self._compared = self._incomplete = 0
 
@@ -81,14 +74,14 @@ class KeyspaceChecker:
             query = self._pass.send(result)
         except ApiError as error:
             self._pass = None
-            self._logger.warn("failed to check hash KV", error=error.status.message)
+            self.logger.warn("failed to check hash KV", error=error.status.message)
         except StopIteration:
             self._pass = None
             if self._compared:
-                self._logger.log(
+                self.logger.log(
                     Level.WARN if self._incomplete else Level.INFO,
                     "finished keyspace corruption check",
-                    check="compaction" if self._compactions else "periodic",
+                    check="compaction" if self.compactions else "periodic",
                     keyspaces=self._compared,
                     keyspaces_with_skipped_peers=self._incomplete,
                 )
@@ -96,13 +89,13 @@ class KeyspaceChecker:
             query(self._resume)
 
     def _check_catalog(self) -> Steps[None]:
-        member = self._member
+        member = self.member
         deadline = member.calls.now() + MAX_PASS_S
         page = Catalog(more=True)
         while page.more:
             request = ListRequest(after_id=self._after_id).SerializeToString()
             page = Catalog.FromString((yield from self._query(0, Op.KEYSPACE_LIST, request)))
-            for entry in (keyspace_entry.entry for keyspace_entry in page.keyspaces):
+            for entry in (keyspace.entry for keyspace in page.keyspaces):
                 if member.calls.now() >= deadline or member.leader != member.member_id:
                     return
                 self._after_id = entry.id
@@ -110,15 +103,11 @@ class KeyspaceChecker:
                 if entry.state == CatalogEntry.IMPORTING:
                     continue
                 try:
-                    yield from self._check_compaction(entry) if self._compactions else self._check_current(entry)
+                    yield from self._check_compaction(entry) if self.compactions else self._check_current(entry)
                 except ApiError as error:
                     if error.status != errors.NO_KEYSPACE:  # deleted since it was listed
                         raise
-        self._verified_revisions = {
-            keyspace_entry: revision
-            for keyspace_entry, revision in self._verified_revisions.items()
-            if keyspace_entry in self._listed
-        }
+        self._verified = {key: revision for key, revision in self._verified.items() if key in self._listed}
         self._listed.clear()
         self._after_id = 0
 
@@ -137,22 +126,22 @@ class KeyspaceChecker:
         }
         after = decode_hash_reply((yield from self._query(entry.id, Op.HASH_KV, flags=LINEARIZABLE)))
         self._report(
-            entry, before.store_hash, peers, compare_current_hashes(self._member.member_id, before, peers, after)
+            entry, before.store_hash, peers, compare_current_hashes(self.member.member_id, before, peers, after)
         )
 
     def _check_compaction(self, entry: CatalogEntry) -> Steps[None]:
         hashes = orjson.loads((yield from self._query(entry.id, Op.COMPACTION_HASHES)))
-        if hashes and (local := StoreHash(*hashes[-1])).revision > self._verified_revisions.get(entry.id, 0):
+        if hashes and (local := StoreHash(*hashes[-1])).revision > self._verified.get(entry.id, 0):
             peers = yield partial(self._query_peers, entry.id, local.revision)
-            result = compare_compaction(self._member.member_id, local, peers)
+            result = compare_compaction(self.member.member_id, local, peers)
             if result.all_equal:
-                self._verified_revisions[entry.id] = local.revision
+                self._verified[entry.id] = local.revision
             self._report(entry, local, peers, result)
 
     def _query(self, keyspace_id: int, op: Op, body: bytes = b"", flags: int = 0) -> Steps[bytes]:
         """Reads from this member. Raises ApiError."""
         address = ADDRESS.pack(keyspace_id, ANY_EPOCH) if keyspace_id else b""
-        reply: bytes | Status = yield lambda on_done: self._read(
+        reply: bytes | Status = yield lambda on_done: self.read(
             CallbackSink(on_done), 0, op, body, flags, INTERNAL_USER, address
         )
         if isinstance(reply, Status):
@@ -160,7 +149,7 @@ class KeyspaceChecker:
         return reply
 
     def _query_peers(self, keyspace_id: int, revision: int, on_done: Callable[[PeerResponses], None]) -> None:
-        self._peer_hashes(revision, on_done, keyspace_id)
+        self.peer_hashes(revision, on_done, keyspace_id)
 
     def _report(self, entry: CatalogEntry, local: StoreHash, peers: PeerResponses, result: CheckResult) -> None:
         """Logs details only for a mismatch, because there may be thousands of keyspaces."""
@@ -171,6 +160,6 @@ class KeyspaceChecker:
         )
         if result.corrupt_members:
             for level, msg, fields in result.log_records:
-                self._logger.log(level, msg, keyspace=entry.name, **fields)
+                self.logger.log(level, msg, keyspace=entry.name, **fields)
         for member_id in result.corrupt_members:
-            self._raise_corrupt(member_id)
+            self.raise_corrupt(member_id)

@@ -115,9 +115,7 @@ _SERVICES: Final[dict[str, _HandlerBuilder]] = {
     "KV": lambda scope, path: kv.unary_handlers(scope.member)[path],
     "Lease": lambda scope, path: lease.unary_handlers(scope.member, scope._shared.random_id)[path],
     "Auth": lambda scope, path: auth.unary_handlers(scope.member, scope._passwords)[path],
-    "Maintenance": lambda scope, path: maintenance.unary_handlers(scope.member, scope._shared.states, in_keyspace=True)[
-        path
-    ],
+    "Maintenance": lambda s, path: maintenance.unary_handlers(s.member, s._shared.states, in_keyspace=True)[path],
     "Operator": lambda scope, path: operator.unary_handlers(scope.member, scope._calls.propose_replace)[path],
     **dict.fromkeys(("Lock", "Election"), lambda scope, path: scope._locks.unary_handlers()[path]),
 }

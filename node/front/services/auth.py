@@ -20,14 +20,13 @@ from kvorum.node.front.dispatch.calls import ClientSink, Sink
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.front.member import (
     Caller,
-    Handler,
     Member,
     UnaryHandler,
     authorize_unary,
     is_too_large,
     with_admission,
 )
-from kvorum.node.front.services.kv import parse_error
+from kvorum.node.front.services.kv import parsing, read_handler
 from kvorum.node.links.requests import LINEARIZABLE, MAX_NAME_BYTES, Op
 from kvorum.pb.rpc_pb2 import (
     AuthDisableRequest,
@@ -89,31 +88,11 @@ class PasswordHasher(Protocol):
 def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, UnaryHandler]:
     calls = member.calls
 
-    def propose(op: Op, sink: Sink, token: int, caller: Caller, body: bytes) -> None:
+    def propose(op: Op, sink: Sink, token: int, caller: Caller, body: bytes, _request: object = None) -> None:
         if is_too_large(member.limits, body):
             sink.fail(token, *errors.REQUEST_TOO_LARGE)
         else:
             calls.propose(sink, token, op, body, caller.user)
-
-    def proposal_handler(message_type: Any, op: Op) -> Handler:
-        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-            status = parse_error(message_type, message)
-            if status is None:
-                propose(op, sink, token, caller, message)
-            else:
-                sink.fail(token, *status)
-
-        return handle
-
-    def read_handler(message_type: Any, op: Op, flags: int) -> Handler:
-        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-            status = parse_error(message_type, message)
-            if status is None:
-                calls.read(sink, token, op, message, flags, caller.user)
-            else:
-                sink.fail(token, *status)
-
-        return handle
 
     def hash_and_propose(request: Any, op: Op, sink: Sink, token: int, caller: Caller) -> None:
         """Proposes a request with its password replaced by the hash (A51)."""
@@ -130,12 +109,7 @@ def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, Unary
         start_hashing = partial(passwords.hash, request.password, on_hash)
         authorize_unary(member, caller, Op.IS_ROOT, sink, token, start_hashing)
 
-    def add_user(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        try:
-            request = AuthUserAddRequest.FromString(message)
-        except DecodeError as error:
-            sink.fail(token, *unmarshal_error(error))
-            return
+    def add_user(sink: Sink, token: int, caller: Caller, message: bytes, request: AuthUserAddRequest) -> None:
         if len(request.name.encode()) > MAX_NAME_BYTES:
             sink.fail(token, *errors.REQUEST_TOO_LARGE)
         elif request.options.no_password:
@@ -143,12 +117,9 @@ def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, Unary
         else:
             hash_and_propose(request, Op.USER_ADD, sink, token, caller)
 
-    def change_password(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        try:
-            request = AuthUserChangePasswordRequest.FromString(message)
-        except DecodeError as error:
-            sink.fail(token, *unmarshal_error(error))
-            return
+    def change_password(
+        sink: Sink, token: int, caller: Caller, message: bytes, request: AuthUserChangePasswordRequest
+    ) -> None:
         if request.password:
             hash_and_propose(request, Op.USER_CHANGE_PASSWORD, sink, token, caller)
         elif (cost := _cost_of(request.hashedPassword)) > passwords.max_cost:
@@ -158,10 +129,10 @@ def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, Unary
             propose(Op.USER_CHANGE_PASSWORD, sink, token, caller, message)
 
     methods = {
-        "UserAdd": add_user,
-        "UserChangePassword": change_password,
-        **{name: proposal_handler(*spec) for name, spec in PROPOSED_METHODS.items()},
-        **{name: read_handler(*spec) for name, spec in READ_METHODS.items()},
+        "UserAdd": parsing(AuthUserAddRequest, add_user),
+        "UserChangePassword": parsing(AuthUserChangePasswordRequest, change_password),
+        **{name: parsing(request, partial(propose, op)) for name, (request, op) in PROPOSED_METHODS.items()},
+        **{name: read_handler(member, *spec) for name, spec in READ_METHODS.items()},
     }
     return {f"/etcdserverpb.Auth/{name}": with_admission(member, handler) for name, handler in methods.items()}
 

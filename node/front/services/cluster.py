@@ -6,10 +6,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from google.protobuf.message import DecodeError
-
 from kvorum import errors
-from kvorum.errors import ApiError, unmarshal_error
+from kvorum.errors import ApiError
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import (
     Caller,
@@ -20,6 +18,7 @@ from kvorum.node.front.member import (
     is_too_large,
     with_admission,
 )
+from kvorum.node.front.services.kv import parsing
 from kvorum.node.links.requests import LINEARIZABLE, Op
 from kvorum.node.start.ids import added_member_id
 from kvorum.pb.internal_pb2 import MemberChange
@@ -37,12 +36,9 @@ def unary_handlers(member: Member, *, max_learners: int, unix_s: Callable[[], fl
     """The unary methods of etcdserverpb.Cluster by path; an added member's id depends on the time `unix_s` (M3)."""
 
     def change_handler(message_type: Any, op: Op, to_change: Callable[[Any], MemberChange]) -> Handler:
-        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        def handle(sink: Sink, token: int, caller: Caller, _message: bytes, request: Any) -> None:
             try:
-                change = to_change(message_type.FromString(message))
-            except DecodeError as error:
-                sink.fail(token, *unmarshal_error(error))
-                return
+                change = to_change(request)
             except ApiError as error:
                 sink.fail(token, *error.status)
                 return
@@ -54,7 +50,7 @@ def unary_handlers(member: Member, *, max_learners: int, unix_s: Callable[[], fl
                     member, caller, Op.IS_ROOT, sink, token, partial(member.calls.send_change, sink, token, op, body)
                 )
 
-        return handle
+        return parsing(message_type, handle)
 
     def add_change(request: MemberAddRequest) -> MemberChange:
         urls = sorted(parse_peer_urls(request.peerURLs), key=str)
@@ -89,16 +85,12 @@ def unary_handlers(member: Member, *, max_learners: int, unix_s: Callable[[], fl
 
 def member_list_handler(member: Member) -> UnaryHandler:
 
-    def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        try:
-            request = MemberListRequest.FromString(message)
-        except DecodeError as error:
-            sink.fail(token, *unmarshal_error(error))
-        else:
-            flags = LINEARIZABLE if request.linearizable else 0
-            member.calls.read(sink, token, Op.MEMBER_LIST, message, flags, caller.user)
+    def handle(sink: Sink, token: int, caller: Caller, message: bytes, request: MemberListRequest) -> None:
+        member.calls.read(
+            sink, token, Op.MEMBER_LIST, message, LINEARIZABLE if request.linearizable else 0, caller.user
+        )
 
-    return with_admission(member, handle)
+    return with_admission(member, parsing(MemberListRequest, handle))
 
 
 def parse_peer_urls(texts: Iterable[str]) -> list[Url]:

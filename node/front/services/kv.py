@@ -102,7 +102,7 @@ class RangeStreamCall:
 
 
 def handlers(member: Member) -> dict[str, Handler]:
-    """The unary methods of etcdserverpb.KV by path, for calls that have passed the guard."""
+    """The unary methods of etcdserverpb.KV by path, for calls that have passed admission."""
     calls = member.calls
     limits = member.limits
 
@@ -186,3 +186,24 @@ def parse_error(message_type: Any, message: bytes) -> Status | None:
     except DecodeError as error:
         return unmarshal_error(error)
     return None
+
+
+def parsing(message_type: Any, handler: Callable[[Sink, int, Caller, bytes, Any], None]) -> Handler:
+    """Fails a malformed request. `handler` gets the parsed one after a Handler's arguments."""
+
+    def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        try:
+            request = message_type.FromString(message)
+        except DecodeError as error:
+            sink.fail(token, *unmarshal_error(error))
+        else:
+            handler(sink, token, caller, message, request)
+
+    return handle
+
+
+def read_handler(member: Member, message_type: Any, op: Op, flags: int = 0) -> Handler:
+    def read(sink: Sink, token: int, caller: Caller, message: bytes, _request: object) -> None:
+        member.calls.read(sink, token, op, message, flags, caller.user)
+
+    return parsing(message_type, read)

@@ -10,15 +10,14 @@ from functools import partial
 from typing import Any, Final
 
 from google.protobuf import text_format
-from google.protobuf.message import DecodeError
 
 from kvorum import API_VERSION, errors
-from kvorum.errors import Code, Status, unmarshal_error
+from kvorum.errors import Code, Status
 from kvorum.methods import STATUS
 from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import Caller, Handler, Member, UnaryHandler, authorize_unary, with_admission
-from kvorum.node.front.services.kv import parse_error
+from kvorum.node.front.services.kv import parsing, read_handler
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import INTERNAL_USER, LINEARIZABLE, Op
 from kvorum.node.links.state import StateQueries, States, storage_errors
@@ -49,22 +48,7 @@ VERSION: Final = re.compile(
 def unary_handlers(member: Member, states: StateQueries, *, in_keyspace: bool = False) -> dict[str, UnaryHandler]:
     calls = member.calls
 
-    def read_handler(message_type: Any, op: Op) -> Handler:
-        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-            status = parse_error(message_type, message)
-            if status is None:
-                calls.read(sink, token, op, message, 0, caller.user)
-            else:
-                sink.fail(token, *status)
-
-        return handle
-
-    def alarm(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        try:
-            request = AlarmRequest.FromString(message)
-        except DecodeError as error:
-            sink.fail(token, *unmarshal_error(error))
-            return
+    def alarm(sink: Sink, token: int, caller: Caller, message: bytes, request: AlarmRequest) -> None:
         if request.action not in AlarmRequest.AlarmAction.values():
             sink.fail(token, *UNKNOWN_ALARM_ACTION)
         elif in_keyspace and request.action != AlarmRequest.GET and request.alarm == AlarmType.CORRUPT:
@@ -85,11 +69,7 @@ def unary_handlers(member: Member, states: StateQueries, *, in_keyspace: bool = 
         else:
             calls.propose(sink, token, Op.ALARM, message, caller.user)
 
-    def status(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        rejection = parse_error(StatusRequest, message)
-        if rejection is not None:
-            sink.fail(token, *rejection)
-            return
+    def status(sink: Sink, token: int, caller: Caller, _message: bytes, _request: StatusRequest) -> None:
         started = calls.now()
 
         def on_done(reports: States) -> None:
@@ -99,39 +79,29 @@ def unary_handlers(member: Member, states: StateQueries, *, in_keyspace: bool = 
                 return
             response = status_response(reports[Process.RAFT], reports[Process.APPLY])
             if in_keyspace:
-                calls.read(
-                    CallbackSink(partial(_respond_with_keyspace_status, sink, token, response)),
-                    0,
-                    Op.DESCRIBE,
-                    b"",
-                    0,
-                    INTERNAL_USER,
-                )
+                on_described = partial(_respond_with_keyspace_status, sink, token, response)
+                calls.read(CallbackSink(on_described), 0, Op.DESCRIBE, b"", 0, INTERNAL_USER)
             else:
                 sink.reply(token, response)
 
         query_states = partial(states.query, {Process.RAFT, Process.APPLY}, on_done)
         authorize_unary(member, caller, Op.IS_USER, sink, token, query_states)
 
-    def move_leader(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        status = parse_error(MoveLeaderRequest, message)
-        if status is None:
-            move = partial(calls.send_change, sink, token, Op.MOVE_LEADER, message)
-            authorize_unary(member, caller, Op.IS_ROOT, sink, token, move)
-        else:
-            sink.fail(token, *status)
+    def move_leader(sink: Sink, token: int, caller: Caller, message: bytes, _request: MoveLeaderRequest) -> None:
+        move = partial(calls.send_change, sink, token, Op.MOVE_LEADER, message)
+        authorize_unary(member, caller, Op.IS_ROOT, sink, token, move)
 
     methods = {
-        "Alarm": alarm,
-        "Status": status,
-        "Hash": read_handler(HashRequest, Op.HASH),
-        "HashKV": read_handler(HashKVRequest, Op.HASH_KV),
-        "Defragment": read_handler(DefragmentRequest, Op.DEFRAGMENT),
-        "MoveLeader": move_leader,
+        "Alarm": parsing(AlarmRequest, alarm),
+        "Status": parsing(StatusRequest, status),
+        "Hash": read_handler(member, HashRequest, Op.HASH),
+        "HashKV": read_handler(member, HashKVRequest, Op.HASH_KV),
+        "Defragment": read_handler(member, DefragmentRequest, Op.DEFRAGMENT),
+        "MoveLeader": parsing(MoveLeaderRequest, move_leader),
         "Downgrade": downgrade_handler(member),
     }
     wrapped = {name: with_admission(member, handler) for name, handler in methods.items()}
-    wrapped["Status"] = with_admission(member, status, learner_serves=lambda _message: True)
+    wrapped["Status"] = with_admission(member, methods["Status"], learner_serves=lambda _message: True)
     return {f"/etcdserverpb.Maintenance/{name}": handler for name, handler in wrapped.items()}
 
 
@@ -188,12 +158,7 @@ def parse_target_version(version: str) -> str | None:
 def downgrade_handler(member: Member) -> Handler:
     """Downgrade: apply serves VALIDATE, while ENABLE and CANCEL go through the Raft log (MA26 to MA32)."""
 
-    def downgrade(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        try:
-            request = DowngradeRequest.FromString(message)
-        except DecodeError as error:
-            sink.fail(token, *unmarshal_error(error))
-            return
+    def downgrade(sink: Sink, token: int, caller: Caller, message: bytes, request: DowngradeRequest) -> None:
         if request.action == DowngradeRequest.CANCEL:
             member.calls.propose(sink, token, Op.DOWNGRADE, message, caller.user)
             return
@@ -211,4 +176,4 @@ def downgrade_handler(member: Member) -> Handler:
         else:
             member.calls.read(sink, token, Op.DOWNGRADE_VALIDATE, body, LINEARIZABLE, caller.user)
 
-    return downgrade
+    return parsing(DowngradeRequest, downgrade)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from threading import Thread
@@ -50,21 +51,17 @@ def close_in_thread(fd: int) -> None:
     Thread(target=os.close, args=(fd,), name="free", daemon=True).start()
 
 
+@dataclass(eq=False)
 class SnapshotService:
     """This front's Snapshot calls in progress. `send_request` sends apply a BACKUP_REQUEST payload."""
 
-    def __init__(
-        self,
-        member: Member,
-        send_request: Callable[[bytes], None],
-        run_in_thread: RunInThread,
-        close_file: Callable[[int], None] = close_in_thread,
-    ) -> None:
-        self.member = member
-        self.run_in_thread = run_in_thread
-        self.close_file = close_file
+    member: Member
+    send_request: Callable[[bytes], None]
+    run_in_thread: RunInThread
+    close_file: Callable[[int], None] = close_in_thread
+
+    def __post_init__(self) -> None:
         self.in_flight = 0
-        self._send_request = send_request
         self._last_request_id = 0
         self._waiting: dict[int, SnapshotCall] = {}
 
@@ -88,10 +85,10 @@ class SnapshotService:
         self.in_flight += 1
         self._last_request_id += 1
         self._waiting[self._last_request_id] = call
-        self._send_request(BACKUP_REQUEST.pack(self._last_request_id, call.keyspace_id))
+        self.send_request(BACKUP_REQUEST.pack(self._last_request_id, call.keyspace_id))
 
     def on_backup_result(self, data: bytes, offset: int) -> None:
-        """The payload of a BACKUP frame begins at `data[at]`."""
+        """The payload of a BACKUP frame begins at `data[offset]`."""
         request_id, succeeded = BACKUP.unpack_from(data, offset)
         text = data[offset + BACKUP.size :].decode()
         call = self._waiting.pop(request_id)

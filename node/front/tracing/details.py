@@ -53,10 +53,6 @@ def _range_attributes(request: RangeRequest) -> Attributes:
     }
 
 
-def _put_attributes(request: PutRequest) -> Attributes:
-    return {"key": _key_text(request.key)}
-
-
 def _delete_range_attributes(request: DeleteRangeRequest) -> Attributes:
     return {"range_begin": _key_text(request.key), "range_end": _key_text(request.range_end)}
 
@@ -95,18 +91,6 @@ def _first_lease(operations: Iterable[RequestOp]) -> int:
     return next((item.request_put.lease for item in operations if item.HasField("request_put")), -1)
 
 
-def _compact_attributes(request: CompactionRequest) -> Attributes:
-    return {"is_physical": request.physical, "rev": request.revision}
-
-
-def _lease_grant_attributes(request: LeaseGrantRequest) -> Attributes:
-    return {"id": request.ID, "ttl": request.TTL}
-
-
-def _lease_revoke_attributes(request: LeaseRevokeRequest) -> Attributes:
-    return {"id": request.ID}
-
-
 def watch_attributes(request: WatchCreateRequest) -> Attributes:
     return {
         "key": _key_text(request.key),
@@ -120,10 +104,12 @@ def watch_attributes(request: WatchCreateRequest) -> Attributes:
 
 DETAILS: Final[Mapping[str, SpanDetail]] = {
     methods.RANGE: SpanDetail("range", RangeRequest, _range_attributes),
-    methods.PUT: SpanDetail("put", PutRequest, _put_attributes),
+    methods.PUT: SpanDetail("put", PutRequest, lambda put: {"key": _key_text(put.key)}),
     methods.DELETE_RANGE: SpanDetail("delete_range", DeleteRangeRequest, _delete_range_attributes),
     methods.TXN: SpanDetail("txn", TxnRequest, _txn_attributes),
-    methods.COMPACT: SpanDetail("compact", CompactionRequest, _compact_attributes),
-    methods.LEASE_GRANT: SpanDetail("lease_grant", LeaseGrantRequest, _lease_grant_attributes),
-    methods.LEASE_REVOKE: SpanDetail("lease_revoke", LeaseRevokeRequest, _lease_revoke_attributes),
+    methods.COMPACT: SpanDetail(
+        "compact", CompactionRequest, lambda compact: {"is_physical": compact.physical, "rev": compact.revision}
+    ),
+    methods.LEASE_GRANT: SpanDetail("lease_grant", LeaseGrantRequest, lambda grant: {"id": grant.ID, "ttl": grant.TTL}),
+    methods.LEASE_REVOKE: SpanDetail("lease_revoke", LeaseRevokeRequest, lambda revoke: {"id": revoke.ID}),
 }

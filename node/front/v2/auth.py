@@ -27,74 +27,59 @@ class AuthRoutes:
         self._calls = calls
         self._responder = responder
 
-    def require_root(self, http_request: Request, on_allowed: Callable[[], None]) -> None:
-        """Calls `on_allowed` if the caller has the role root or v2 authentication is disabled, and otherwise
-        responds."""
+    def require_root(self, http: Request, on_allowed: Callable[[], None]) -> None:
+        """Calls `on_allowed` if the caller has the role root or v2 authentication is disabled; otherwise responds."""
 
         def on_done(status: int, index: int, raft_index: int, body: bytes) -> None:
             if status == 200:
                 on_allowed()
             else:
-                self._responder.send_apply_response(http_request, status, index, raft_index, body)
+                self._responder.send_apply_response(http, status, index, raft_index, body)
 
-        self._calls.send(v2.Request(Action.IS_ROOT), self._calls.credentials(http_request.exchange), on_done)
+        self._calls.send(v2.Request(Action.IS_ROOT), self._calls.credentials(http.exchange), on_done)
 
-    def serve(self, http_request: Request, path: bytes) -> None:
+    def serve(self, http: Request, path: bytes) -> None:
         """`path` is below /v2/auth/."""
         table, slash, name = path.partition(b"/")
         if table not in (b"users", b"roles") and path != b"enable":
-            http_request.not_found()
+            http.not_found()
         elif b"/" in name or len(name) > MAX_NAME_BYTES or v2.as_text(name).encode() != name:
-            http_request.respond(400, (JSON,), HttpError(400, "Invalid path").body)
+            http.respond(400, (JSON,), HttpError(400, "Invalid path").body)
         elif not (
-            http_request.require_method("GET", "PUT", "DELETE")
-            if name or table == b"enable"
-            else http_request.require_method("GET")
+            http.require_method("GET", "PUT", "DELETE") if name or table == b"enable" else http.require_method("GET")
         ):
             return
-        elif http_request.method == "GET":
-            self._send(http_request, v2.Request(Action.GET_AUTH, path.removesuffix(slash) if not name else path))
-        elif http_request.method == "DELETE" or not name:
-            self._send(
-                http_request, v2.Request(Action.CHANGE_AUTH, path, value=b"{}" if http_request.method == "PUT" else b"")
-            )
+        elif http.method == "GET":
+            self._send(http, v2.Request(Action.GET_AUTH, path.removesuffix(slash) if not name else path))
+        elif http.method == "DELETE" or not name:
+            self._send(http, v2.Request(Action.CHANGE_AUTH, path, value=b"{}" if http.method == "PUT" else b""))
         else:
             limit_bytes = self._calls.member.limits.max_request_bytes
-            self.require_root(
-                http_request,
-                partial(
-                    self._responder.bodies.read,
-                    http_request.exchange,
-                    limit_bytes,
-                    partial(self._put, http_request, path),
-                ),
-            )
+            on_body = partial(self._put, http, path)
+            self.require_root(http, partial(self._responder.bodies.read, http.exchange, limit_bytes, on_body))
 
-    def _send(self, http_request: Request, request: v2.Request) -> None:
-        self._calls.send(
-            request,
-            self._calls.credentials(http_request.exchange),
-            partial(self._responder.send_apply_response, http_request),
-        )
+    def _send(self, http: Request, request: v2.Request) -> None:
+        respond = partial(self._responder.send_apply_response, http)
+        self._calls.send(request, self._calls.credentials(http.exchange), respond)
 
-    def _put(self, http_request: Request, path: bytes, body: bytes | None) -> None:
+    def _put(self, http: Request, path: bytes, body: bytes | None) -> None:
         table, _, name = path.decode().partition("/")
         try:
             if body is None:
                 raise HttpError(413, "The request body exceeds --max-request-bytes.")
             change = (parse_user if table == "users" else parse_role)(name, body)
         except HttpError as error:
-            self._responder.send_error(http_request, error)
+            self._responder.send_error(http, error)
             return
 
         def send(**fields: str) -> None:
-            self._send(http_request, v2.Request(Action.CHANGE_AUTH, path, value=orjson.dumps(change | fields)))
+            self._send(http, v2.Request(Action.CHANGE_AUTH, path, value=orjson.dumps(change | fields)))
 
         def on_hash(result: str | Status) -> None:
             if isinstance(result, str):
                 send(password=result)
             else:
-                self._responder.send_error(http_request, HttpError(400 if result == TOO_LONG else 500, result.message))
+                self._responder.send_error(http, HttpError(400 if result == TOO_LONG else 500, result.message))
 
         if change.get("password"):
             self._calls.passwords.hash(change["password"], on_hash)

@@ -61,92 +61,88 @@ class MemberRoutes:
         self._responder = responder
         self.removed: Collection[int] = ()
 
-    def serve_machines(self, http_request: Request) -> None:
+    def serve_machines(self, request: Request) -> None:
 
         def respond(members: Sequence[pb.Member]) -> None:
-            http_request.respond(
+            request.respond(
                 200, (TEXT,), ", ".join(sorted(url for member in members for url in member.clientURLs)).encode()
             )
 
-        if http_request.require_method("GET", "HEAD"):
-            self._list_members(http_request, respond)
+        if request.require_method("GET", "HEAD"):
+            self._list_members(request, respond)
 
-    def serve(self, http_request: Request, name: bytes) -> None:
+    def serve(self, request: Request, name: bytes) -> None:
         """`name` is the path below /v2/members/."""
-        if not http_request.require_method("GET", "POST", "DELETE", "PUT"):
+        if not request.require_method("GET", "POST", "DELETE", "PUT"):
             return
-        if http_request.method != "GET":
-            self._auth.require_root(http_request, partial(self._serve_change, http_request, name))
+        if request.method != "GET":
+            self._auth.require_root(request, partial(self._serve_change, request, name))
         elif name in (b"", b"leader"):
             self._list_members(
-                http_request, partial(self._respond_with_leader if name else self._respond_with_members, http_request)
+                request, partial(self._respond_with_leader if name else self._respond_with_members, request)
             )
         else:
-            self._responder.send_error(http_request, HttpError(404, "Not found"))
+            self._responder.send_error(request, HttpError(404, "Not found"))
 
-    def _list_members(self, http_request: Request, on_members: Callable[[Sequence[pb.Member]], None]) -> None:
+    def _list_members(self, request: Request, on_members: Callable[[Sequence[pb.Member]], None]) -> None:
         sink = _Sink(
             lambda reply: on_members(pb.MemberListResponse.FromString(reply).members),
-            partial(self._fail, http_request, 0),
+            partial(self._fail, request, 0),
         )
         self._member.calls.read(sink, 0, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
 
-    def _respond_with_members(self, http_request: Request, members: Sequence[pb.Member]) -> None:
-        self._responder.send_json(
-            http_request, 200, v2.json_line({"members": [_member_json(member) for member in members]})
-        )
+    def _respond_with_members(self, request: Request, members: Sequence[pb.Member]) -> None:
+        self._responder.send_json(request, 200, v2.json_line({"members": [_member_json(member) for member in members]}))
 
-    def _respond_with_leader(self, http_request: Request, members: Sequence[pb.Member]) -> None:
+    def _respond_with_leader(self, request: Request, members: Sequence[pb.Member]) -> None:
         leader = next((member for member in members if self._member.leader == member.ID), None)
         if leader is None:
-            self._responder.send_error(http_request, HttpError(503, "During election"))
+            self._responder.send_error(request, HttpError(503, "During election"))
         else:
-            self._responder.send_json(http_request, 200, v2.json_line(_member_json(leader)))
+            self._responder.send_json(request, 200, v2.json_line(_member_json(leader)))
 
-    def _serve_change(self, http_request: Request, name: bytes) -> None:
-        content_type = http_request.header(b"content-type") or ""
-        if http_request.method != "POST" and not name:
-            http_request.text(405, "Method Not Allowed\n", self._responder.cluster_id)
-        elif http_request.method != "POST" and not _HEX_ID.fullmatch(name):
-            self._responder.send_error(http_request, HttpError(404, f"No such member: {v2.as_text(name)}"))
-        elif http_request.method == "DELETE":
-            self._call(http_request, "MemberRemove", pb.MemberRemoveRequest(ID=int(name, 16)), int(name, 16))
+    def _serve_change(self, request: Request, name: bytes) -> None:
+        content_type = request.header(b"content-type") or ""
+        if request.method != "POST" and not name:
+            request.text(405, "Method Not Allowed\n", self._responder.cluster_id)
+        elif request.method != "POST" and not _HEX_ID.fullmatch(name):
+            self._responder.send_error(request, HttpError(404, f"No such member: {v2.as_text(name)}"))
+        elif request.method == "DELETE":
+            self._call(request, "MemberRemove", pb.MemberRemoveRequest(ID=int(name, 16)), int(name, 16))
         elif content_type.partition(";")[0] != "application/json":
             self._responder.send_error(
-                http_request, HttpError(415, f"Bad Content-Type {content_type}, accept application/json")
+                request, HttpError(415, f"Bad Content-Type {content_type}, accept application/json")
             )
         else:
             self._responder.bodies.read(
-                http_request.exchange, self._member.limits.max_request_bytes, partial(self._on_body, http_request, name)
+                request.exchange, self._member.limits.max_request_bytes, partial(self._on_body, request, name)
             )
 
-    def _on_body(self, http_request: Request, name: bytes, body: bytes | None) -> None:
+    def _on_body(self, request: Request, name: bytes, body: bytes | None) -> None:
         try:
             urls = parse_peer_urls(body)
         except HttpError as error:
-            self._responder.send_error(http_request, error)
+            self._responder.send_error(request, error)
             return
-        if http_request.method == "POST":
-            self._call(http_request, "MemberAdd", pb.MemberAddRequest(peerURLs=urls), 0)
+        if request.method == "POST":
+            self._call(request, "MemberAdd", pb.MemberAddRequest(peerURLs=urls), 0)
         else:
-            self._call(
-                http_request, "MemberUpdate", pb.MemberUpdateRequest(ID=int(name, 16), peerURLs=urls), int(name, 16)
-            )
+            self._call(request, "MemberUpdate", pb.MemberUpdateRequest(ID=int(name, 16), peerURLs=urls), int(name, 16))
 
-    def _call(self, http_request: Request, method: str, request: Message, member_id: int) -> None:
+    def _call(self, request: Request, method: str, message: Message, member_id: int) -> None:
         def on_reply(reply: bytes) -> None:
-            if http_request.method == "POST":
+            if request.method == "POST":
                 self._responder.send_json(
-                    http_request, 201, v2.json_line(_member_json(pb.MemberAddResponse.FromString(reply).member))
+                    request, 201, v2.json_line(_member_json(pb.MemberAddResponse.FromString(reply).member))
                 )
             else:
-                self._responder.send_json(http_request, 204, b"")
+                self._responder.send_json(request, 204, b"")
 
-        sink = _Sink(on_reply, partial(self._fail, http_request, member_id))
-        self._cluster[f"/etcdserverpb.Cluster/{method}"](sink, 0, _ANONYMOUS, request.SerializeToString())
+        sink = _Sink(on_reply, partial(self._fail, request, member_id))
+        self._cluster[f"/etcdserverpb.Cluster/{method}"](sink, 0, _ANONYMOUS, message.SerializeToString())
 
-    def _fail(self, http_request: Request, member_id: int, status: errors.Status) -> None:
-        if status == errors.MEMBER_NOT_FOUND and http_request.method == "DELETE" and member_id in self.removed:
+    def _fail(self, request: Request, member_id: int, status: errors.Status) -> None:
+        if status == errors.MEMBER_NOT_FOUND and request.method == "DELETE" and member_id in self.removed:
             error = HttpError(410, f"Member permanently removed: {member_id:x}")
         elif status == errors.MEMBER_NOT_FOUND:
             error = HttpError(404, f"No such member: {member_id:x}")
@@ -158,7 +154,7 @@ class MemberRoutes:
             error = HttpError(500, "Internal Server Error: v3 authentication is enabled, so use the v3 API")
         else:
             error = HttpError(500, f"Internal Server Error: {status.message}")
-        self._responder.send_error(http_request, error)
+        self._responder.send_error(request, error)
 
 
 def parse_peer_urls(body: bytes | None) -> list[str]:

@@ -23,7 +23,7 @@ class Responder:
         return (*headers, (b"X-Raft-Index", b"%d" % raft_index), (b"X-Raft-Term", b"%d" % self._member.term))
 
     def send_keys_response(self, request: Request, status: int, index: int, raft_index: int, body: bytes) -> None:
-        """Responds to a request to /v2/keys. With `request` bound, it is a `Done`."""
+        """Responds to a request to /v2/keys. With `request` bound, it is a `ResponseCallback`."""
         self._send(request.exchange, status, self.key_headers(request, status, index, raft_index), body)
 
     def _send(self, exchange: Exchange, status: int, headers: Fields, body: bytes) -> None:

@@ -62,88 +62,74 @@ class V2Routes:
     def metrics(self) -> MetricValues:
         return {WATCHERS: self.watches.count, "etcd_debugging_store_watch_requests_total": self.watches.requests}
 
-    def serve(self, http_request: Request) -> None:
-        path, query = forms.decode_path(http_request.raw_path), http_request.raw_query.encode("latin-1")
+    def serve(self, http: Request) -> None:
+        path, query = forms.decode_path(http.raw_path), http.raw_query.encode("latin-1")
         if path is None:
-            http_request.text(400, "400 Bad Request")
-        elif (b"//" in path or b"/." in path) and _redirect_if_unclean(http_request, path):
+            http.text(400, "400 Bad Request")
+        elif (b"//" in path or b"/." in path) and _redirect_if_unclean(http, path):
             return
         elif path.startswith(KEYS) and path[len(KEYS) : len(KEYS) + 1] in (b"", b"/"):
-            if http_request.require_method("HEAD", "GET", "PUT", "POST", "DELETE"):
-                self._with_form(http_request, query, partial(self._serve_keys, http_request, path[len(KEYS) :]))
+            if http.require_method("HEAD", "GET", "PUT", "POST", "DELETE"):
+                self._with_form(http, query, partial(self._serve_keys, http, path[len(KEYS) :]))
         elif path.startswith(AUTH):
-            self._auth.serve(http_request, path[len(AUTH) :])
+            self._auth.serve(http, path[len(AUTH) :])
         elif path == MEMBERS or path.startswith(MEMBERS + b"/"):
-            self.members.serve(http_request, path[len(MEMBERS) + 1 :])
+            self.members.serve(http, path[len(MEMBERS) + 1 :])
         elif path == MACHINES:
-            self.members.serve_machines(http_request)
+            self.members.serve_machines(http)
         elif path.startswith(STATS):
-            self._stats.serve(http_request, path[len(STATS) :])
+            self._stats.serve(http, path[len(STATS) :])
         elif path == INDEX:
-            if http_request.require_method("PUT"):
-                self._with_form(http_request, query, partial(self._raise_index, http_request))
+            if http.require_method("PUT"):
+                self._with_form(http, query, partial(self._raise_index, http))
         else:
-            http_request.not_found()
+            http.not_found()
 
-    def _with_form(self, http_request: Request, query: bytes, on_form: Callable[[forms.Form], None]) -> None:
+    def _with_form(self, http: Request, query: bytes, on_form: Callable[[forms.Form], None]) -> None:
         """`on_form` may raise KeysError."""
-        if http_request.method in ("PUT", "POST") and _is_form(http_request.header(b"content-type")):
-            self._responder.bodies.read(
-                http_request.exchange,
-                V2_FORM_FACTOR * self._max_value_bytes,
-                partial(self._on_body, http_request, query, on_form),
-            )
+        if http.method in ("PUT", "POST") and _is_form(http.header(b"content-type")):
+            on_body = partial(self._on_body, http, query, on_form)
+            self._responder.bodies.read(http.exchange, V2_FORM_FACTOR * self._max_value_bytes, on_body)
         else:
-            self._on_body(http_request, query, on_form, b"")
+            self._on_body(http, query, on_form, b"")
 
-    def _on_body(
-        self, http_request: Request, query: bytes, on_form: Callable[[forms.Form], None], body: bytes | None
-    ) -> None:
+    def _on_body(self, http: Request, query: bytes, on_form: Callable[[forms.Form], None], body: bytes | None) -> None:
         try:
             if body is None:
                 raise KeysError(v2.INVALID_FORM, "http: POST too large")
             form = forms.parse_form(body)
             on_form(forms.parse_form(query) | form if query else form)
         except KeysError as error:
-            self._responder.send_keys_response(http_request, *error_response(error))
+            self._responder.send_keys_response(http, *error_response(error))
 
-    def _serve_keys(self, http_request: Request, key: bytes, form: forms.Form) -> None:
-        request, options = forms.parse_keys_request(
-            http_request.method, key, form, self._now_ns(), self._max_value_bytes
-        )
-        credentials = self._calls.credentials(http_request.exchange)
-        if http_request.header(ANY_STATE) == "true":
+    def _serve_keys(self, http: Request, key: bytes, form: forms.Form) -> None:
+        request, options = forms.parse_keys_request(http.method, key, form, self._now_ns(), self._max_value_bytes)
+        credentials = self._calls.credentials(http.exchange)
+        if http.header(ANY_STATE) == "true":
             request = request._replace(flags=request.flags | v2.ANY_STATE)
         if request.action == Action.WATCH:
-            self.watches.open(http_request, request, credentials, stream=options == forms.STREAM)
+            self.watches.open(http, request, credentials, stream=options == forms.STREAM)
         else:
-            self._calls.send(
-                request,
-                credentials,
-                partial(self._responder.send_keys_response, http_request),
-                quorum=options == forms.QUORUM,
-            )
+            respond = partial(self._responder.send_keys_response, http)
+            self._calls.send(request, credentials, respond, quorum=options == forms.QUORUM)
 
-    def _raise_index(self, http_request: Request, form: forms.Form) -> None:
+    def _raise_index(self, http: Request, form: forms.Form) -> None:
         """For `kvorumctl migrate`: new in-order keys must sort after the copied ones."""
         index = forms.parse_number(form, b"value", v2.INVALID_INDEX)
         if not 0 < index <= v2.MAX_INDEX:
             raise KeysError(v2.INVALID_INDEX, f'"value" must be from 1 to {v2.MAX_INDEX}')
-        request, credentials = (
-            v2.Request(Action.RAISE_INDEX, number=index),
-            self._calls.credentials(http_request.exchange),
-        )
-        self._calls.send(request, credentials, partial(self._responder.send_keys_response, http_request))
+        request, credentials = v2.Request(Action.RAISE_INDEX, number=index), self._calls.credentials(http.exchange)
+        self._calls.send(request, credentials, partial(self._responder.send_keys_response, http))
 
 
 def _is_form(content_type: str | None) -> bool:
     return content_type is not None and content_type.partition(";")[0].strip().lower() == FORM
 
 
-def _redirect_if_unclean(http_request: Request, path: bytes) -> bool:
+def _redirect_if_unclean(http: Request, path: bytes) -> bool:
     """Unlike the other routes, these are cleaned after decoding."""
-    target = quote(path, safe="/:@&=+$,;") + (f"?{http_request.raw_query}" if http_request.raw_query else "")
-    reply = redirect(http_request.method, target, status=MOVED_PERMANENTLY)
+    target = quote(path, safe="/:@&=+$,;") + (f"?{http.raw_query}" if http.raw_query else "")
+    reply = redirect(http.method, target, status=MOVED_PERMANENTLY)
     if reply is not None:
-        http_request.respond(*reply)
+        http.respond(*reply)
     return reply is not None

@@ -35,33 +35,29 @@ class StatsRoutes:
         self._responder = responder
         self._now_ns = now_ns
 
-    def serve(self, http_request: Request, name: bytes) -> None:
+    def serve(self, request: Request, name: bytes) -> None:
         """`name` is the path below /v2/stats/."""
         if name not in (b"self", b"leader", b"store"):
-            http_request.not_found()
-        elif not http_request.require_method("GET"):
+            request.not_found()
+        elif not request.require_method("GET"):
             return
         elif name == b"store":
-            self._query_states(http_request, self._fronts, self._serve_store)
+            self._query_states(request, self._fronts, self._serve_store)
         else:
-            self._query_states(
-                http_request, {Process.RAFT}, self._serve_self if name == b"self" else self._serve_leader
-            )
+            self._query_states(request, {Process.RAFT}, self._serve_self if name == b"self" else self._serve_leader)
 
-    def _query_states(
-        self, http_request: Request, processes: set[int], respond: Callable[[Request, States], None]
-    ) -> None:
+    def _query_states(self, request: Request, processes: set[int], respond: Callable[[Request, States], None]) -> None:
         def on_done(states: States) -> None:
             if states.keys() == processes:
-                respond(http_request, states)
+                respond(request, states)
             else:
                 self._responder.send_error(
-                    http_request, HttpError(500, "Internal Server Error: a member process does not respond")
+                    request, HttpError(500, "Internal Server Error: a member process does not respond")
                 )
 
         self._states.query(processes, on_done)
 
-    def _serve_self(self, http_request: Request, states: States) -> None:
+    def _serve_self(self, request: Request, states: States) -> None:
         leader, report = states[Process.RAFT]["leader"], states[Process.RAFT]["v2"]
         since_ns = report["leader_since_ns"]
         uptime = format_duration(max(self._now_ns() - since_ns, 0))
@@ -76,27 +72,27 @@ class StatsRoutes:
                 "startTime": v2.format_timestamp(since_ns),
             },
         }
-        _respond(http_request, page | report["appends"])
+        _respond(request, page | report["appends"])
 
-    def _serve_leader(self, http_request: Request, states: States) -> None:
+    def _serve_leader(self, request: Request, states: States) -> None:
         raft = states[Process.RAFT]
         if raft["leader"] == self._id:
-            _respond(http_request, {"leader": f"{self._id:x}", "followers": raft["v2"]["followers"]})
+            _respond(request, {"leader": f"{self._id:x}", "followers": raft["v2"]["followers"]})
         else:
-            http_request.respond(403, (JSON,), HttpError(403, "not current leader").body)
+            request.respond(403, (JSON,), HttpError(403, "not current leader").body)
 
-    def _serve_store(self, http_request: Request, states: States) -> None:
+    def _serve_store(self, request: Request, states: States) -> None:
         watchers = sum(state["metrics"][WATCHERS] for state in states.values())
-        self._calls.send(v2.Request(Action.COUNTS), MEMBER, partial(self._on_counts, http_request, watchers))
+        self._calls.send(v2.Request(Action.COUNTS), MEMBER, partial(self._on_counts, request, watchers))
 
     def _on_counts(
-        self, http_request: Request, watchers: int, status: int, index: int, raft_index: int, body: bytes
+        self, request: Request, watchers: int, status: int, index: int, raft_index: int, body: bytes
     ) -> None:
         if status == 200:
-            _respond(http_request, orjson.loads(body) | {"watchers": watchers})
+            _respond(request, orjson.loads(body) | {"watchers": watchers})
         else:
-            self._responder.send_apply_response(http_request, status, index, raft_index, body)
+            self._responder.send_apply_response(request, status, index, raft_index, body)
 
 
-def _respond(http_request: Request, page: dict[str, Any]) -> None:
-    http_request.respond(200, (JSON,), orjson.dumps(page))
+def _respond(request: Request, page: dict[str, Any]) -> None:
+    request.respond(200, (JSON,), orjson.dumps(page))

@@ -38,13 +38,13 @@ class Watches:
         self.requests = 0
         self._paths = SortedDict()
 
-    def open(self, http_request: Request, request: v2.Request, credentials: Credentials, *, stream: bool) -> None:
+    def open(self, http: Request, request: v2.Request, credentials: Credentials, *, stream: bool) -> None:
         self.requests += 1
         if self.count >= MAX_WATCHES:
             error = KeysError(v2.INTERNAL, f"too many waiting watches: the limit is {MAX_WATCHES} per front process")
-            self.responder.send_keys_response(http_request, *error_response(error))
+            self.responder.send_keys_response(http, *error_response(error))
         else:
-            _Watch(self, http_request, request, stream).start(credentials)
+            _Watch(self, http, request, stream).start(credentials)
 
     def add(self, watch: _Watch, *, exists: bool) -> None:
         watched = self._paths.get(watch.path)
@@ -93,11 +93,11 @@ class Watches:
 
 
 class _Watch:
-    __slots__ = ("_http_request", "_is_started", "_next_index", "_request", "_stream", "_table", "path", "recursive")
+    __slots__ = ("_http", "_is_started", "_next_index", "_request", "_stream", "_table", "path", "recursive")
 
-    def __init__(self, table: Watches, http_request: Request, request: v2.Request, stream: bool) -> None:
+    def __init__(self, table: Watches, http: Request, request: v2.Request, stream: bool) -> None:
         self._table = table
-        self._http_request = http_request
+        self._http = http
         self._request = request
         self._stream = stream
         self._next_index = request.number
@@ -108,13 +108,13 @@ class _Watch:
     def start(self, credentials: Credentials) -> None:
         self._table.count += 1
         self._table.calls.member.streams[self] = None
-        self._http_request.exchange.on_disconnect = self._unregister
+        self._http.exchange.on_disconnect = self._unregister
         self._table.calls.send(self._request, credentials, self._on_reply)
 
     def resume(self) -> None:
         """Continues from the window, as soon as the client has read the earlier events."""
         self._table.discard(self)
-        exchange = self._http_request.exchange
+        exchange = self._http.exchange
         if exchange.writable:
             exchange.on_writable = None
             self._table.calls.send(self._request._replace(number=self._next_index), MEMBER, self._on_reply)
@@ -122,7 +122,7 @@ class _Watch:
             exchange.on_writable = self.resume
 
     def _on_reply(self, status: int, index: int, raft_index: int, body: bytes) -> None:
-        exchange, responder = self._http_request.exchange, self._table.responder
+        exchange, responder = self._http.exchange, self._table.responder
         if exchange.ended:
             return
         if status not in (v2.WAITING, v2.FROM_HISTORY):
@@ -130,11 +130,11 @@ class _Watch:
             if self._is_started:  # the client repeats its request, and then gets the error
                 exchange.finish()
             else:
-                responder.send_keys_response(self._http_request, status, index, raft_index, body)
+                responder.send_keys_response(self._http, status, index, raft_index, body)
             return
         if not self._is_started:
             self._is_started = True
-            exchange.start(200, responder.key_headers(self._http_request, 200, index, raft_index))
+            exchange.start(200, responder.key_headers(self._http, 200, index, raft_index))
         if status == v2.WAITING:
             self._next_index = max(self._next_index, index + 1)
             self._table.add(self, exists=bool(body[0]))
@@ -145,7 +145,7 @@ class _Watch:
     def on_event(self, index: int, json: bytes) -> None:
         if index < self._next_index:
             return
-        exchange = self._http_request.exchange
+        exchange = self._http.exchange
         if self._stream and len(json) <= PIECE_BYTES and exchange.writable:
             self._next_index = index + 1
             exchange.write(json)
@@ -155,20 +155,18 @@ class _Watch:
 
     def _send_unregistered(self, index: int, json: bytes) -> None:
         self._next_index = index + 1
-        self._table.responder.bodies.write(
-            self._http_request.exchange, json, self.resume if self._stream else self._finish
-        )
+        self._table.responder.bodies.write(self._http.exchange, json, self.resume if self._stream else self._finish)
 
     def stop(self, _status: Status) -> None:
         """Clients repeat a watch after an empty body."""
-        if self._http_request.exchange.on_writable is not None:  # it may have only part of an event
-            self._http_request.exchange.abort()
+        if self._http.exchange.on_writable is not None:  # it may have only part of an event
+            self._http.exchange.abort()
         elif self._is_started:
             self._finish()
 
     def _finish(self) -> None:
         self._unregister()
-        self._http_request.exchange.finish()
+        self._http.exchange.finish()
 
     def _unregister(self) -> None:
         streams = self._table.calls.member.streams

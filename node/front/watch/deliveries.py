@@ -115,8 +115,7 @@ class Deliveries:
         self._queue_request(MARKER_REQUEST)
 
     def register(self, registration: Registration, on_marker: MarkerCallback, subject: object) -> None:
-        """Registers under a new handle from `registration.next_revision` (0: from now). Completes like
-        `request_marker`."""
+        """Starts at `registration.next_revision` (0: now), under a new handle. Completes like `request_marker`."""
         handle = registration.handle = self._next_handle
         self._next_handle = handle + 1
         self._registrations[handle] = registration
@@ -230,8 +229,8 @@ class Deliveries:
                 reply = unfragmented = unfragmented or self._build_reply(header, events, event_count, fragment=False)
             self.events += event_count * group.watch_count
             blocked = group.deliver(reply, revision, is_only_delivery=is_only_item)
-            for stream, sent_count in blocked:
-                stream.pause(sent_count)
+            for stream, split in blocked:
+                stream.pause(split)
 
     def _build_reply(self, header: bytes, events: bytes, event_count: int, *, fragment: bool) -> Reply:
         limit_bytes = self._fragment_bytes
@@ -255,13 +254,13 @@ class Deliveries:
             if reply is None:
                 reply = replies[fragment] = self._build_reply(header, events, event_count, fragment=fragment)
             self.events += event_count * len(registration.watches)
-            sent_count = registration.send_reply(reply, served)
-            if sent_count is None and registration.wire.writable:
+            split = registration.send_reply(reply, served)
+            if split is None and registration.wire.writable:
                 continue
-            if sent_count is None and self._may_read_ahead(registration.wire):
+            if split is None and self._may_read_ahead(registration.wire):
                 registration.stream.delay_progress()
             else:
-                registration.stream.pause(sent_count)
+                registration.stream.pause(split)
 
     def _may_read_ahead(self, wire: ReplyStream) -> bool:
         if not isinstance(wire, ServerStream) or wire.buffered_bytes >= READ_AHEAD_BYTES:
@@ -342,6 +341,3 @@ class Deliveries:
             else:
                 stream.on_tick()
         self._arm_timer()
-
-    def state(self) -> dict[str, int]:
-        return {"watch_streams": len(self.streams), "watchers": self.watches, "watch_events": self.events}

@@ -113,9 +113,9 @@ class Registration:
         if ids_by_length is None:
             ids_by_length = self.ids_by_length = _group_ids_by_length(self.watches)
         remaining = len(self.watches)
-        for group_index, id_fields_of_length in enumerate(ids_by_length):
+        for group_index, id_fields in enumerate(ids_by_length):
             offset = 0
-            for framed, count in reply.chunks(id_fields_of_length):
+            for framed, count in reply.chunks(id_fields):
                 wire.send_framed(framed, count * reply.pieces)
                 offset += count
                 remaining -= count
@@ -128,25 +128,25 @@ class Registration:
         return None
 
     def _split(self, reply: Reply, revision: int, group_index: int, offset: int) -> Registration:
-        """Splits off the watches before position `offset` of `ids_by_length[number]`."""
+        """Splits off the watches before position `offset` of `ids_by_length[group_index]`."""
         ids_by_length = self.ids_by_length
         assert ids_by_length is not None
-        sent_count = Registration(self.stream, self.wire, self.spec, revision + 1)
-        sent_count.last_event = revision
-        sent_count.state = WatchState.PARKED
+        served = Registration(self.stream, self.wire, self.spec, revision + 1)
+        served.last_event = revision
+        served.state = WatchState.PARKED
         for id_fields in (*ids_by_length[:group_index], ids_by_length[group_index][:offset]):
             for id_field in id_fields:
-                watch = sent_count.watches[id_field] = self.watches.pop(id_field)
-                watch.registration = sent_count
+                watch = served.watches[id_field] = self.watches.pop(id_field)
+                watch.registration = served
         self.ids_by_length = [
-            id_fields_of_length
-            for id_fields_of_length in (ids_by_length[group_index][offset:], *ids_by_length[group_index + 1 :])
-            if id_fields_of_length
+            id_fields
+            for id_fields in (ids_by_length[group_index][offset:], *ids_by_length[group_index + 1 :])
+            if id_fields
         ]
         if self.state is WatchState.LIVE:
             self.next_revision = max(self.next_revision, revision)  # a live registration lacks only this revision
         self.pending_reply = (reply, revision)
-        return sent_count
+        return served
 
 
 def _group_ids_by_length(watches: dict[bytes, ClientWatch]) -> list[list[bytes]]:
@@ -241,11 +241,11 @@ class SharedWatch:
                     blocked.append((registration.stream, None))
         for registration in tuple(self.multi_watch):
             watches_before = len(registration.watches)
-            sent_count = registration.send_reply(reply, revision)
-            if sent_count is not None and registration in self.multi_watch:
+            served = registration.send_reply(reply, revision)
+            if served is not None and registration in self.multi_watch:
                 del self.multi_watch[registration]
                 self.watch_count -= watches_before
                 self._index(registration)
-            if sent_count is not None or not registration.wire.writable:
-                blocked.append((registration.stream, sent_count))
+            if served is not None or not registration.wire.writable:
+                blocked.append((registration.stream, served))
         return blocked

@@ -38,8 +38,7 @@ MAX_PENDING_BYTES: Final = 1 << 20
 
 
 class _QueuedRequest:
-    """A queued request. For a create, `rejection` is why it was denied and `is_allowed` means that apply authorized
-    it."""
+    """For a create, `rejection` is why it was denied and `is_allowed` means that apply authorized it."""
 
     __slots__ = ("awaits_permission", "is_allowed", "rejection", "request", "size_bytes")
 
@@ -420,16 +419,16 @@ class WatchStream:
     def on_merged(self, registration: Registration) -> None:
         del self.registrations[registration]
 
-    def pause(self, sent_count: Registration | None = None) -> None:
+    def pause(self, served: Registration | None = None) -> None:
         """The stream is full: parks its registrations to stop deliveries.
 
-        `sent_count` holds the served watches of a partly served registration.
+        `served` holds the served watches of a partly served registration.
         """
         if self.closed:
             return
         self.paused = True
-        if sent_count is not None:
-            self.parked[sent_count] = None
+        if served is not None:
+            self.parked[served] = None
         for registration in [item for item in self.registrations if item.state is not WatchState.PENDING]:
             self._park(registration)
 
@@ -464,11 +463,11 @@ class WatchStream:
             assert registration.pending_reply is not None
             reply, revision = registration.pending_reply
             self._release_pending_reply(registration)
-            sent_count = registration.send_reply(reply, revision)
-            if sent_count is not None:
-                self.parked[sent_count] = None
+            served = registration.send_reply(reply, revision)
+            if served is not None:
+                self.parked[served] = None
                 self._retain_pending_reply(registration)
-            if sent_count is not None or not self._wire.writable:
+            if served is not None or not self._wire.writable:
                 return
         self.paused = False
         parked, self.parked = self.parked, {}

@@ -176,10 +176,10 @@ class TestLeadership:
         lessor.promote(100.0, ELECTION_S, valid_until=101.0)
         assert collect_expiries(lessor, 100.0, 120.0) == []
         # At 101 there were 4 s left; from 120 on they pass, until the next confirmation ends, and from 130 on again.
-        lessor.renew_leadership(120.0, 122.0)
+        lessor.extend_leadership(120.0, 122.0)
         assert lessor.time_to_live(1, 120.0).ttl_s == 3
         assert collect_expiries(lessor, 120.0, 130.0) == []
-        lessor.renew_leadership(130.0, math.inf)
+        lessor.extend_leadership(130.0, math.inf)
         assert [now for now, _ in collect_expiries(lessor, 130.0, 133.0)] == [132.25]
 
     def test_keep_alive_after_unconfirmed_period_gives_exactly_full_ttl(self) -> None:
@@ -187,7 +187,7 @@ class TestLeadership:
         lessor.grant(1, 4)
         lessor.promote(100.0, ELECTION_S, valid_until=101.0)
         collect_expiries(lessor, 100.0, 120.0)
-        lessor.renew_leadership(120.0, math.inf)
+        lessor.extend_leadership(120.0, math.inf)
         assert lessor.keep_alive(1, 120.5) == 4
         assert lessor.time_to_live(1, 120.5).ttl_s == 3
         assert [now for now, _ in collect_expiries(lessor, 120.5, 125.0)] == [124.75]
@@ -195,7 +195,7 @@ class TestLeadership:
     def test_stale_confirmation_does_not_shorten_leadership(self) -> None:
         lessor = primary_lessor((1, 4))
         lessor.promote(100.0, ELECTION_S, valid_until=110.0)
-        lessor.renew_leadership(101.0, 105.0)
+        lessor.extend_leadership(101.0, 105.0)
         assert lessor.keep_alive(1, 101.5) == 4
         assert [now for now, _ in collect_expiries(lessor, 101.5, 109.0)] == [105.75, 108.75]
 

@@ -109,10 +109,10 @@ class Leases(RuleBasedStateMachine):
             lease.revoke_proposed_at = None
 
     @rule(confirmed_s=STEPS_S)
-    def renew_leadership(self, confirmed_s: float) -> None:
+    def extend_leadership(self, confirmed_s: float) -> None:
         if self.primary:
             self.valid_until = max(self.valid_until, self.now + confirmed_s)
-            self.lessor.renew_leadership(self.now, self.now + confirmed_s)
+            self.lessor.extend_leadership(self.now, self.now + confirmed_s)
 
     @rule()
     def demote(self) -> None:

@@ -64,7 +64,8 @@ def test_range_tree_stays_balanced_for_any_insertion_order() -> None:
             index.remove((b"%04d" % number, b"%04d" % (number + 300) if number % 5 else b"\0"))
             check(index._root)
         assert len(index) == 300
-        index.clear()
+        for key_range in index.ranges():
+            index.remove(key_range)
         assert index.match(b"0001") == ()
 
 

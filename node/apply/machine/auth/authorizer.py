@@ -98,7 +98,7 @@ class Authorizer:
         self._checks.clear()
 
     def check(self, op: int, caller: bytes, body: bytes) -> None:
-        """`caller` is the caller (`pack_user`), or empty. Raises DecodeError and ApiError."""
+        """`caller` is from `pack_user`, or empty. Raises DecodeError and ApiError."""
         check = self._checks.get(op)
         if check is None:
             self._users.check_root(caller)
@@ -113,7 +113,7 @@ class Authorizer:
         permissions = self._users.permissions_for(caller)
         if permissions.has_future_revision:
             raise ApiError(errors.AUTH_OLD_REVISION)
-        _require_permission(permissions.may_read(request.key, request.range_end))
+        _require(permissions.may_read(request.key, request.range_end))
 
     def _check_put_body(self, caller: bytes, body: bytes) -> None:
         self.check_put(self._users.permissions_for(caller), PutRequest.FromString(body))
@@ -123,14 +123,14 @@ class Authorizer:
         if not permissions.write_parity(key) & 1:
             raise ApiError(errors.PERMISSION_DENIED)
         if request.prev_kv:
-            _require_permission(permissions.may_read(key))
+            _require(permissions.may_read(key))
         if request.lease:
-            _require_permission(permissions.is_root or self._leases.has_keys_within(request.lease, permissions.write))
+            _require(permissions.is_root or self._leases.has_keys_within(request.lease, permissions.write))
 
     def _check_delete(self, permissions: Permissions, request: DeleteRangeRequest) -> None:
-        _require_permission(permissions.may_write(request.key, request.range_end))
+        _require(permissions.may_write(request.key, request.range_end))
         if request.prev_kv:
-            _require_permission(permissions.may_read(request.key, request.range_end))
+            _require(permissions.may_read(request.key, request.range_end))
 
     def _check_txn_body(self, caller: bytes, body: bytes) -> None:
         if caller:
@@ -149,7 +149,7 @@ class Authorizer:
 
     def _check_txn(self, caller: bytes, request: TxnRequest) -> None:
         for compare in request.compare:
-            _require_permission(self._users.permissions_for(caller).may_read(compare.key, compare.range_end))
+            _require(self._users.permissions_for(caller).may_read(compare.key, compare.range_end))
         for branch in (request.success, request.failure):
             for operation in branch:
                 self._check_operation(caller, operation)
@@ -160,9 +160,7 @@ class Authorizer:
                 self.check_put(self._users.permissions_for(caller), operation.request_put)
             case "request_range":
                 range_request = operation.request_range
-                _require_permission(
-                    self._users.permissions_for(caller).may_read(range_request.key, range_request.range_end)
-                )
+                _require(self._users.permissions_for(caller).may_read(range_request.key, range_request.range_end))
             case "request_delete_range":
                 self._check_delete(self._users.permissions_for(caller), operation.request_delete_range)
             case "request_txn":
@@ -174,7 +172,7 @@ class Authorizer:
         self._users.check_user(caller)
         if self._leases.keys_of(lease_id):
             permissions = self._users.permissions_for(caller)
-            _require_permission(permissions.is_root or self._leases.has_keys_within(lease_id, permissions.write))
+            _require(permissions.is_root or self._leases.has_keys_within(lease_id, permissions.write))
 
     def _check_time_to_live(self, caller: bytes, body: bytes) -> None:
         request = LeaseTimeToLiveRequest.FromString(body)
@@ -187,7 +185,7 @@ class Authorizer:
                 permissions = self._users.permissions_for(caller)
                 if permissions.is_root:
                     return
-                _require_permission(self._leases.has_keys_within(lease_id, permissions.read))
+                _require(self._leases.has_keys_within(lease_id, permissions.read))
 
     # other requests
 
@@ -206,6 +204,6 @@ class Authorizer:
             self._users.check_root(caller)
 
 
-def _require_permission(allowed: bool) -> None:
+def _require(allowed: bool) -> None:
     if not allowed:
         raise ApiError(errors.PERMISSION_DENIED)

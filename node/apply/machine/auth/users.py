@@ -79,12 +79,12 @@ class AuthStore:
                 self.revision, self._tokens_valid_since, self.enabled = STATE_ROW.unpack(value)
             elif key.startswith(USERS):
                 user = User.FromString(value[VALID_SINCE.size :])
-                name = _decode_name(user.name)
+                name = user.name.decode()
                 self._users[name] = user
                 (self._user_tokens_valid_since[name],) = VALID_SINCE.unpack_from(value)
             else:
                 role = Role.FromString(value)
-                self._roles[_decode_name(role.name)] = role
+                self._roles[role.name.decode()] = role
         self._change_handlers: dict[type[Message], Callable[..., list[Change]]] = {
             AuthEnableRequest: self._enable,
             AuthDisableRequest: self._disable,
@@ -210,8 +210,8 @@ class AuthStore:
             self._tokens_valid_since = source.revision
         self.revision, self.enabled = source.revision, source.enabled
         # Copies: a part of a parsed message would keep all of it in memory.
-        self._users = {_decode_name(user.name): User.FromString(user.SerializeToString()) for user in source.users}
-        self._roles = {_decode_name(role.name): Role.FromString(role.SerializeToString()) for role in source.roles}
+        self._users = {user.name.decode(): User.FromString(user.SerializeToString()) for user in source.users}
+        self._roles = {role.name.decode(): Role.FromString(role.SerializeToString()) for role in source.roles}
         self._user_tokens_valid_since = {
             name: valid_since[name]
             if name in old_users and old_users[name].password == user.password
@@ -316,18 +316,14 @@ class AuthStore:
             raise ApiError(errors.INVALID_AUTH_MGMT)
         role = self._require_role(request.name)
         key_range = (granted.key, granted.range_end)
-        others = [
-            permission for permission in role.keyPermission if (permission.key, permission.range_end) != key_range
-        ]
+        others = [held for held in role.keyPermission if (held.key, held.range_end) != key_range]
         insort(others, granted, key=lambda permission: permission.key)
         return self._store_role(Role(name=role.name, keyPermission=others))
 
     def _revoke_permission(self, request: AuthRoleRevokePermissionRequest) -> list[Change]:
         role = self._require_role(request.role)
         key_range = (request.key, request.range_end)
-        remaining = [
-            permission for permission in role.keyPermission if (permission.key, permission.range_end) != key_range
-        ]
+        remaining = [held for held in role.keyPermission if (held.key, held.range_end) != key_range]
         if len(remaining) == len(role.keyPermission):
             raise ApiError(errors.PERMISSION_NOT_GRANTED)
         return self._store_role(Role(name=role.name, keyPermission=remaining))
@@ -353,11 +349,11 @@ class AuthStore:
         return self._store_user(changed)
 
     def _store_user(self, user: User) -> list[Change]:
-        self._users[_decode_name(user.name)] = user
+        self._users[user.name.decode()] = user
         return self._bump_revision(self._user_row(user))
 
     def _store_role(self, role: Role) -> list[Change]:
-        self._roles[_decode_name(role.name)] = role
+        self._roles[role.name.decode()] = role
         return self._bump_revision((ROLES + role.name, role.SerializeToString(deterministic=True)))
 
     def _bump_revision(self, *rows: Change) -> list[Change]:
@@ -368,7 +364,7 @@ class AuthStore:
         return STATE, STATE_ROW.pack(self.revision, self._tokens_valid_since, self.enabled)
 
     def _user_row(self, user: User) -> Change:
-        valid_since = VALID_SINCE.pack(self._user_tokens_valid_since[_decode_name(user.name)])
+        valid_since = VALID_SINCE.pack(self._user_tokens_valid_since[user.name.decode()])
         return USERS + user.name, valid_since + user.SerializeToString(deterministic=True)
 
 
@@ -378,7 +374,3 @@ def _decode_password_hash(text: str) -> bytes:
         return b64decode(text, validate=True)
     except ValueError as error:
         raise ApiError(NO_PASSWORD) from error
-
-
-def _decode_name(name: bytes) -> str:
-    return name.decode()

@@ -332,7 +332,8 @@ def test_W21_closing_stream_removes_its_watches(world: World, client: Client) ->
     assert client.take() == []
     assert len(other.take()) == 1
     assert world.registry.watchers == 1
-    assert world.fronts[0].deliveries.state() == {"watch_streams": 1, "watchers": 1, "watch_events": 1}
+    deliveries = world.fronts[0].deliveries
+    assert (len(deliveries.streams), deliveries.watches, deliveries.events) == (1, 1, 1)
 
 
 def test_W22_5000_identical_watches_share_one_registration_and_all_get_event(world: World, client: Client) -> None:
