@@ -315,8 +315,8 @@ class Generation:
         process = Apply(components)
         self.store = components.store
         self._close_apply = process.close
-        components.backups._files = self.member.disk.databases
-        components.backups._start_export = partial(SimulatedBackup, self.member.disk.databases)
+        components.backups.files = self.member.disk.databases
+        components.backups.start_export = partial(SimulatedBackup, self.member.disk.databases)
         if self.world.settings.v2:
             self._observe_v2(components.machine.load_v2().tree)
         process.start()

@@ -139,7 +139,7 @@ def deletes_lease_keys_in_member_specific_order(patch: Patch) -> None:
 
 def reports_flush_without_flushing(patch: Patch) -> None:
     def fake_flush(self: flusher.Flusher) -> None:
-        self._flushed = self._database.position.cursor  # type: ignore[attr-defined]  # it is a Database
+        self._flushed = self.database.position.cursor  # type: ignore[attr-defined]  # it is a Database
 
     patch.setattr(flusher.Flusher, "_flush", fake_flush)
 
