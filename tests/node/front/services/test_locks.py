@@ -246,7 +246,7 @@ def test_slow_election_observer_catches_up_when_stream_is_writable(front: Front)
 
 @pytest.mark.parametrize("writable", [True, False])
 def test_observe_stream_is_cleaned_up_on_cancel_and_on_shutdown(front: Front, writable: bool) -> None:
-    for close in (lambda call: call.on_cancel(None), lambda call: call.kill(errors.STOPPED)):
+    for close in (lambda call: call.on_cancel(None), lambda call: call.stop(errors.STOPPED)):
         call, stream = front.start_observe()
         stream.writable = writable
         front.reply(RangeResponse(header=front.header(), kvs=[KeyValue(key=OLDER)]))
