@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import io
 import sys
 from collections.abc import Callable, Mapping
 
@@ -154,3 +155,8 @@ class Clock:
             self.now = max(self.now, due_at)
             timer.fire()
             self.after_each()
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True

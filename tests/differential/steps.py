@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from google.protobuf.message import Message
+from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 
 from kvorum.pb.rpc_pb2 import (
@@ -325,3 +326,13 @@ def sequences(draw: st.DrawFn) -> list[Step]:
 def cluster_sequences() -> st.SearchStrategy[list[Step]]:
     """Like `sequences`, without the steps on which the members of an etcd cluster diverge."""
     return sequences().map(lambda steps: [_avoid_single_member_failure(step) for step in steps])
+
+
+def example_settings(examples: int) -> settings:
+    return settings(
+        max_examples=examples,
+        deadline=None,
+        print_blob=True,
+        suppress_health_check=list(HealthCheck),
+        phases=(Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink),
+    )

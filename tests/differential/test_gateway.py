@@ -11,6 +11,7 @@ import pytest
 
 from kvorum.pb.rpc_pb2 import LeaseRevokeRequest, StatusRequest
 from loadtest.harness.launcher import Kind
+from tests.differential.http_requests import http_request
 from tests.differential.side import Side, differs
 from tests.servers import start
 
@@ -23,35 +24,6 @@ CORS = {
 
 def b64(data: bytes) -> str:
     return base64.b64encode(data).decode()
-
-
-class HttpResponse:
-    """A fully read HTTP response."""
-
-    def __init__(self, response: http.client.HTTPResponse) -> None:
-        self.status, self.headers, self.body = response.status, response.headers, response.read()
-
-    @property
-    def json(self) -> Any:
-        return json.loads(self.body)
-
-    @property
-    def error(self) -> tuple[int, int, str]:
-        """(HTTP status, gRPC code, message)."""
-        return self.status, self.json["code"], self.json["message"]
-
-
-def http_request(
-    api: Side, path: str, body: Any = None, *, method: str = "POST", headers: dict[str, str] | None = None
-) -> HttpResponse:
-    """Sends one request. A string `body` is sent unchanged, anything else as JSON."""
-    connection = http.client.HTTPConnection(api.address, timeout=20)
-    try:
-        data = body if isinstance(body, str | None) else json.dumps(body)
-        connection.request(method, path, data, headers or {})
-        return HttpResponse(connection.getresponse())
-    finally:
-        connection.close()
 
 
 def put(api: Side, name: str, value: bytes = b"", **fields: Any) -> Any:

@@ -12,8 +12,8 @@ from kvorum import API_VERSION
 from kvorum.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest, MemberListRequest, StatusRequest
 from loadtest.harness.launcher import Kind, Port, Server, wait_until
 from tests.calls import Api
+from tests.differential.http_requests import HttpResponse, http_request
 from tests.differential.side import Side, differs
-from tests.differential.test_gateway import HttpResponse, http_request
 from tests.servers import start
 
 HEALTH_TYPE = "text/plain; charset=utf-8"

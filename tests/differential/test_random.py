@@ -9,10 +9,10 @@ import contextlib
 from collections.abc import Iterator, Sequence
 
 import pytest
-from hypothesis import HealthCheck, Phase, given, note, settings
+from hypothesis import given, note
 
 from tests.differential.pair import Pair, PairProvider
-from tests.differential.steps import Step, sequences
+from tests.differential.steps import Step, example_settings, sequences
 from tests.seeds import rounds
 from tests.servers import start_etcd, start_kvorum, start_proxy_and_gateway
 
@@ -50,16 +50,6 @@ def proxied_pairs() -> Iterator[PairProvider[Pair]]:
     pairs = PairProvider(proxied_kvorum, single_etcd, Pair)
     yield pairs
     pairs.close()
-
-
-def example_settings(examples: int) -> settings:
-    return settings(
-        max_examples=examples,
-        deadline=None,
-        print_blob=True,
-        suppress_health_check=list(HealthCheck),
-        phases=(Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink),
-    )
 
 
 @example_settings(EXAMPLES)

@@ -10,8 +10,7 @@ import pytest
 from hypothesis import given, note
 
 from tests.differential.pair import Pair, PairProvider
-from tests.differential.steps import Step, cluster_sequences
-from tests.differential.test_random import example_settings
+from tests.differential.steps import Step, cluster_sequences, example_settings
 from tests.seeds import rounds
 from tests.servers import start_etcd_cluster, start_kvorum_cluster
 

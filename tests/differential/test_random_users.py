@@ -45,7 +45,7 @@ from tests.calls import Api
 from tests.differential.pair import PairProvider, assert_same, normalise
 from tests.differential.realm import ROOT
 from tests.differential.side import delete_op, put_op, range_op
-from tests.differential.test_random import example_settings
+from tests.differential.steps import example_settings
 from tests.seeds import rounds
 from tests.servers import start_etcd, start_kvorum, start_proxy_and_gateway
 

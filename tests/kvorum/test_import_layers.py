@@ -1,6 +1,7 @@
-"""Modules import only from their own layer and lower ones."""
+"""Modules import only from their own layer and lower ones, and never from a test file."""
 
 import ast
+import re
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -27,6 +28,11 @@ LAYERS = (
 """A module belongs to the layer of its longest matching prefix, and may import from that layer and earlier ones."""
 
 LAYER_INDEX = {layer_prefix: index for index, prefixes in enumerate(LAYERS) for layer_prefix in prefixes}
+
+RERUN_OTHER_TESTS = {"tests/proxy/watch/test_contract.py"}
+"""Files that import test files in order to run their tests against another implementation."""
+
+TEST_FILE_IMPORT = re.compile(r"^ *(?:from|import) (?:[^\n(#]*\([^)]*|[^\n#]*)\btest_\w", re.MULTILINE)
 
 
 def layer_prefix(module):
@@ -99,3 +105,9 @@ def test_member_proxy_and_gateway_do_not_import_each_other():
         if module.startswith(tier) and name.startswith(tiers) and not name.startswith(tier)
     ]
     assert not violations
+
+
+def test_no_module_imports_from_a_test_file():
+    paths = [path for folder in ("tests", "loadtest") for path in ROOT.joinpath(folder).rglob("*.py")]
+    importers = {str(path.relative_to(ROOT)) for path in paths if TEST_FILE_IMPORT.search(path.read_text())}
+    assert importers == RERUN_OTHER_TESTS, "move shared code to a plain module"

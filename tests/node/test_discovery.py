@@ -1,6 +1,5 @@
 """A new cluster that bootstraps through v3 discovery, with kvorum or etcd as the service (behaviour CL-8 to CL-10)."""
 
-import base64
 import contextlib
 import subprocess
 from collections.abc import Iterator, Mapping
@@ -12,18 +11,7 @@ import pytest
 from kvorum.net.self_signed import write_certificate
 from loadtest.harness.cluster import call_json
 from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Server, etcd_tool, running, wait_until
-
-TOKEN = "6c007a14"
-SIZE = f"/_etcd/registry/{TOKEN}/_config/size"
-TIMEOUT_S = 20.0
-
-
-def b64(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()
-
-
-def announce(service: Server, size: str) -> None:
-    call_json(service.address, "/v3/kv/put", {"key": b64(SIZE), "value": b64(size)}, TIMEOUT_S)
+from tests.node.discovery_service import SIZE, TIMEOUT_S, TOKEN, announce
 
 
 @contextlib.contextmanager

@@ -11,15 +11,8 @@ from kvorum.node.apply.machine.auth.permissions import Permission, Permissions
 from kvorum.node.check import check_txn
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import Op
-from kvorum.pb.rpc_pb2 import Compare, TxnRequest
-
-
-def guarded(key, revision, value, lease=0, *, else_get=True):
-    return TxnRequest(
-        compare=[Compare(key=key, target=Compare.MOD, mod_revision=revision)],
-        success=[{"request_put": {"key": key, "value": value, "lease": lease}}],
-        failure=[{"request_range": {"key": key}}] * else_get,
-    )
+from kvorum.pb.rpc_pb2 import TxnRequest
+from tests.node.transactions import guarded
 
 
 def fields(random, key_bytes, value_bytes):

@@ -8,10 +8,11 @@ import pytest
 from kvorum import errors
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.lock_pb2 import LockRequest
-from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, DescribeRequest
+from kvorum.pb.operator_pb2 import Attempt, DescribeRequest
 from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import OK, Api
+from tests.keyspaces import change
 
 CREATE = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"a"))
 CLIENT_CALLS = (
@@ -20,11 +21,6 @@ CLIENT_CALLS = (
     *(rpc.LeaseGrantRequest(), rpc.LeaseTimeToLiveRequest(ID=1), rpc.LeaseLeasesRequest()),
     *(rpc.AuthRoleAddRequest(name="r"), rpc.AuthUserListRequest(), LockRequest(name=b"other", lease=1)),
 )
-
-
-def change(api, action, **fields):
-    entry = api(DescribeRequest()).entry
-    api(ChangeRequest(action=action, id=entry.id, version=entry.version, **fields))
 
 
 def test_frozen_or_retired_cluster_rejects_clients_until_promoted():

@@ -10,8 +10,8 @@ import pytest
 
 from loadtest.harness.fleet import running_fleet, tenant
 from loadtest.harness.launcher import wait_until
+from tests.ops.config_maps import CONFIG_MAPS, TIMEOUT_S, Writer, resource_versions
 from tests.ops.control_plane import MISSING, running_control_plane
-from tests.ops.test_apiserver_migration import CONFIG_MAPS, TIMEOUT_S, Writer, resource_versions
 
 pytestmark = pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}")
 

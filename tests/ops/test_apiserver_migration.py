@@ -4,12 +4,8 @@ import contextlib
 import itertools
 import json
 import subprocess
-import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
-from http import HTTPStatus
 from pathlib import Path
-from urllib.error import HTTPError
 
 import pytest
 
@@ -17,48 +13,12 @@ from loadtest.harness.launcher import Kind, wait_until
 from loadtest.harness.proxies import running_gateway
 from loadtest.harness.replicas import replica_command, running_replica
 from loadtest.harness.secure_cluster import disposable_cluster
-from tests.ops.control_plane import MISSING, ControlPlane, running_control_plane
+from tests.ops.config_maps import CONFIG_MAPS, TIMEOUT_S, Writer, resource_versions
+from tests.ops.control_plane import MISSING, running_control_plane
 
 pytestmark = pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}")
 
-CONFIG_MAPS = "/api/v1/namespaces/kube-public/configmaps"
 ROLES = "/apis/rbac.authorization.k8s.io/v1/clusterroles"
-TIMEOUT_S = 120
-
-
-def resource_versions(plane: ControlPlane, path: str) -> dict[str, str]:
-    with plane.request(path) as response:
-        return {item["metadata"]["name"]: item["metadata"]["resourceVersion"] for item in json.load(response)["items"]}
-
-
-class Writer:
-    """Creates config maps until it is stopped, and retries server errors as a controller would."""
-
-    def __init__(self, plane: ControlPlane) -> None:
-        self.plane = plane
-        self.stop = threading.Event()
-        self.versions: dict[str, str] = {}
-        self.times: list[float] = []
-        self.errors = 0
-
-    def run(self) -> None:
-        while not self.stop.wait(0.01):
-            name = f"c{len(self.versions)}"
-            try:
-                with self.plane.request(CONFIG_MAPS, {"metadata": {"name": name}}) as response:
-                    self.versions[name] = json.load(response)["metadata"]["resourceVersion"]
-                self.times.append(time.monotonic())
-            except HTTPError as error:
-                error.close()
-                self.errors += 1
-                if error.code == HTTPStatus.CONFLICT:  # the previous attempt was applied
-                    self.versions[name] = resource_versions(self.plane, CONFIG_MAPS)[name]
-                elif error.code < HTTPStatus.INTERNAL_SERVER_ERROR:
-                    raise
-
-    def wait_for(self, more: int) -> None:
-        count = len(self.versions) + more
-        wait_until(lambda: len(self.versions) >= count, "writes", TIMEOUT_S)
 
 
 def test_resource_versions_and_a_watch_survive_the_migration(tmp_path: Path) -> None:

@@ -1,7 +1,6 @@
 """The proxy's command line: flags, settings and error messages (PX26)."""
 
 import dataclasses
-import signal
 import socket
 from pathlib import Path
 
@@ -9,32 +8,11 @@ import pytest
 
 from kvorum.cli.daemon import run
 from kvorum.client.transport.endpoints import Endpoint
-from kvorum.proxy import supervisor
 from kvorum.proxy.command import ROOT
 from kvorum.proxy.config import ProxyConfig
-from kvorum.telemetry.log import Logger
+from tests.proxy.command_line import config_of, start, started_configs
 
-
-@pytest.fixture
-def started_configs(monkeypatch: pytest.MonkeyPatch) -> list[ProxyConfig]:
-    """Records the configuration instead of starting the proxy."""
-    configs: list[ProxyConfig] = []
-
-    def serve(config: ProxyConfig, logger: Logger) -> int:
-        configs.append(config)
-        return -signal.SIGTERM
-
-    monkeypatch.setattr(supervisor, "serve", serve)
-    return configs
-
-
-def start(*flags: str) -> int:
-    return run(ROOT, ["start", *flags], "kvorum grpc-proxy")
-
-
-def config_of(started_configs: list[ProxyConfig], *flags: str) -> ProxyConfig:
-    assert start(*flags) == -signal.SIGTERM
-    return started_configs.pop()
+__all__ = ["started_configs"]  # fixtures
 
 
 DEFAULTS = {

@@ -9,7 +9,7 @@ from kvorum.methods import DELETE_RANGE
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import running_proxy
-from tests.kvorum.wire.test_receive_windows import InterleavingClient
+from tests.kvorum.wire.peer import InterleavingClient
 from tests.servers import kvorum_server
 
 __all__ = ["kvorum_server"]

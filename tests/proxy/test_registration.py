@@ -28,7 +28,7 @@ from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.fakes import Clock
 from tests.proxy.fakes import FakeUpstream
-from tests.proxy.tenants.test_live_tenants import wait_for
+from tests.proxy.waiting import wait_for
 from tests.servers import start_proxy
 
 LOGGER = Logger((lambda _level, _line: None,), Level.INFO, LogFormat.JSON)

@@ -15,7 +15,7 @@ from kvorum.proxy.worker_context import WorkerContext
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_url
-from tests.proxy.test_command import config_of, started_configs
+from tests.proxy.command_line import config_of, started_configs
 
 __all__ = ["started_configs"]
 

@@ -19,7 +19,7 @@ from kvorum.wire.deadlines import WRITE_GRACE_S
 from tests.kvorum.wire.peer import ServerPeer, data, message, request_fields
 from tests.kvorum.wire.serving import Serving
 from tests.proxy.fake_member import FakeMember, UnaryResult, abort_connection, poll_until, with_members
-from tests.proxy.test_calls import running_front
+from tests.proxy.harness import running_front
 
 STALE_TOKEN = (errors.INVALID_AUTH_TOKEN.message, errors.AUTH_OLD_REVISION.message)
 

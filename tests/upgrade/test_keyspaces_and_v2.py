@@ -16,8 +16,8 @@ from kvorum.replication.catalog import CREATE
 from kvorum.replication.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import tool_path
+from tests.upgrade.harness import REPEATS, TIMEOUT_S, secure_cluster, writing
 from tests.upgrade.releases import WITH_V2, export_source_tree, release_of, use_source_tree
-from tests.upgrade.test_rolling_upgrade import REPEATS, TIMEOUT_S, secure_cluster, writing
 from tests.v2 import FLAGS, V2
 
 TENANT = {"keyspace": "alpha", "keyspace_user": "root", "keyspace_password": "tenant"}

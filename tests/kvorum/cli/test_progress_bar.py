@@ -5,11 +5,7 @@ import io
 import pytest
 
 from kvorum.cli.progress_bar import CELLS, ProgressBar
-
-
-class Terminal(io.StringIO):
-    def isatty(self) -> bool:
-        return True
+from tests.fakes import Terminal
 
 
 @pytest.mark.parametrize("file", [Terminal(), io.StringIO()], ids=["terminal", "file"])

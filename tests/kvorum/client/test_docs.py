@@ -1,23 +1,10 @@
 """Runs every example of docs/client.md unchanged, except for the server's address."""
 
-import re
-from pathlib import Path
-
 from loadtest.harness.launcher import running
+from tests.kvorum.client.doc_examples import PAGE, examples
 from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import SUBJECT
-
-PAGE = Path(__file__).parents[3] / "docs" / "client.md"
-EXAMPLE = re.compile(r"^```python( title=.mTLS.)?\n(.*?)^```", re.MULTILINE | re.DOTALL)
-
-
-def examples(tls):
-    """Yields each example's code, padded so that line numbers match the page."""
-    text = PAGE.read_text()
-    for match in EXAMPLE.finditer(text):
-        if bool(match[1]) is tls:
-            yield "\n" * text.count("\n", 0, match.start(2)) + match[2]
 
 
 def run(codes, address):

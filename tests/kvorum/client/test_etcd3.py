@@ -10,8 +10,8 @@ from kvorum import InvalidRequest, LoginFailed, etcd3
 from kvorum.etcd3 import exceptions
 from kvorum.etcd3.events import DeleteEvent, PutEvent
 from loadtest.harness.launcher import Kind
-from tests.kvorum.client.recipes.test_locks import until
 from tests.kvorum.client.secure import secure_server
+from tests.kvorum.client.waiting import until
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import start_kvorum
 

@@ -11,7 +11,7 @@ import pytest
 from kvorum import AsyncClient, Client, Closed, EtcdError, Unavailable
 from kvorum.pb.rpc_pb2 import PutResponse, ResponseHeader
 from loadtest.harness.launcher import Kind, running
-from tests.kvorum.client.recipes.test_locks import until
+from tests.kvorum.client.waiting import until
 from tests.kvorum.wire.serving import Serving
 from tests.servers import SUBJECT, start_etcd_cluster, start_kvorum_cluster
 

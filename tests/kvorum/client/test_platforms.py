@@ -11,7 +11,7 @@ from packaging.requirements import Requirement
 
 from kvorum import Client
 from tests.kvorum.client import other_platform
-from tests.kvorum.client.test_docs import examples
+from tests.kvorum.client.doc_examples import examples
 
 pytestmark = pytest.mark.parametrize("platform", ["darwin", "win32"])
 

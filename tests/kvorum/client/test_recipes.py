@@ -8,7 +8,7 @@ import pytest
 
 from kvorum import AsyncClient, Client, Closed, Compacted, Conflict, Put, Refused
 from kvorum.client.recipes.naming import Address
-from tests.kvorum.client.recipes.test_locks import until
+from tests.kvorum.client.waiting import until
 
 
 @pytest.mark.parametrize("level", ["snapshot", "serializable", "repeatable"])

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kvorum.client.test_docs import examples
+from tests.kvorum.client.doc_examples import examples
 
 ROOT = Path(__file__).parents[3]
 

@@ -5,13 +5,7 @@ import pytest
 from kvorum.cli.commands import flags_of, load_handler
 from kvorum.cli.main import run
 from kvorum.ctl.commands import ALL_FORMATS, ROOT
-
-
-def all_command_paths(path=(ROOT,)):
-    """Yields the path of every command and command group."""
-    for command in path[-1].commands:
-        yield (*path, command)
-        yield from all_command_paths((*path, command))
+from tests.kvorum.ctl.command_paths import all_command_paths
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from kvorum.replication.move import Move
 from kvorum.replication.snapshot_file import SnapshotFile
 from tests.kvorum.replication.world import Process, SimulatedConnection
 from tests.node.apply.entries import normal_entry
-from tests.node.apply.test_keyspaces import Member
+from tests.node.apply.keyspace_member import Member
 
 NAME = "tenant"
 

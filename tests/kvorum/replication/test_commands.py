@@ -1,33 +1,19 @@
 """Following, takeovers and bad input, on simulated clusters. All sleeps take simulated time."""
 
 import asyncio
-import functools
 
 import pytest
 
 from kvorum.cli.commands import CommandFailed
 from kvorum.ctl.subcommands.replica import _can_abort_normally
 from kvorum.pb import rpc_pb2 as rpc
-from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry
 from kvorum.replication import etcd, recovery
 from kvorum.replication.interfaces import Diverged, ReplicationError
-from tests.kvorum.replication.world import Etcd, Kvorum, Process, World, simulate
+from tests.kvorum.replication.harness import before_freeze, quiet_world, simulated, write_calls
+from tests.kvorum.replication.world import Etcd, Kvorum, Process, World
 
 both_sources = pytest.mark.parametrize("kind", [Kvorum, Etcd])
-
-
-def simulated(test):
-    return functools.wraps(test)(lambda **arguments: simulate(test(**arguments)))
-
-
-def quiet_world(kind):
-    world = World(kind)
-    world.has_client_load = False
-    return world
-
-
-def write_calls(process):
-    return [name for _, name, request in process.calls if name == "Replicate" or getattr(request, "action", 0)]
 
 
 def diverge_history(world, compacted=-1):
@@ -147,17 +133,6 @@ async def test_event_missed_at_compact_revision_stops_replication_as_diverged(ki
     with pytest.raises(Diverged, match="HashKV at revision 4"):
         await follower
     assert "HashKV at revision 4" in world.replica.entry.progress.error
-
-
-def before_freeze(world, action):
-    change = world.source.Change
-
-    def hooked_change(request):
-        if request.action == ChangeRequest.FREEZE:
-            action()
-        return change(request)
-
-    world.source.Change = hooked_change
 
 
 @simulated

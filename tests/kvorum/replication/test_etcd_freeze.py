@@ -8,7 +8,7 @@ from kvorum import errors
 from kvorum.pb.operator_pb2 import Attempt
 from kvorum.replication.cutover import Cutover
 from kvorum.replication.interfaces import ReplicationError, TransientError
-from tests.kvorum.replication.test_commands import quiet_world, simulated
+from tests.kvorum.replication.harness import quiet_world, simulated, start_sealed_cutover
 from tests.kvorum.replication.world import Etcd, Process, wait_finished
 
 
@@ -33,15 +33,6 @@ def on_freeze(world, action):
         return response
 
     world.source.Alarm = activated
-
-
-async def start_sealed_cutover(world):
-    process = Process(world)
-    process.stop_source = lambda _: asyncio.sleep(60)
-    process.cutover()
-    await asyncio.sleep(2)
-    assert world.replica.entry.attempt.phase == Attempt.SEALED
-    return process
 
 
 @pytest.mark.parametrize("drain_s", [7, 20])

@@ -3,7 +3,7 @@
 import asyncio
 
 from kvorum.replication import etcd, session
-from tests.kvorum.replication.test_commands import quiet_world, simulated
+from tests.kvorum.replication.harness import quiet_world, simulated
 from tests.kvorum.replication.world import Etcd, Process
 
 

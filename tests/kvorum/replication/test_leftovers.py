@@ -7,8 +7,7 @@ from kvorum.replication.catalog import CatalogClient
 from kvorum.replication.cutover import Cutover, CutoverOptions
 from kvorum.replication.interfaces import ReplicationError
 from kvorum.replication.leftovers import LeftoverChecker, stranded_keyspaces
-from tests.kvorum.replication.test_commands import before_freeze, quiet_world, simulated, write_calls
-from tests.kvorum.replication.test_etcd_freeze import start_sealed_cutover
+from tests.kvorum.replication.harness import before_freeze, quiet_world, simulated, start_sealed_cutover, write_calls
 from tests.kvorum.replication.world import Etcd, Kvorum, Process
 
 

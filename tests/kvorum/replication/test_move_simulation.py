@@ -15,8 +15,8 @@ from kvorum.replication.catalog import CatalogClient
 from kvorum.replication.cutover import Cutover, CutoverOptions
 from kvorum.replication.operator_client import OperatorClient
 from tests.kvorum.replication.fleet import NAME, READS, Cluster, Mover
+from tests.kvorum.replication.harness import ROUNDS
 from tests.kvorum.replication.tenants import Tenants
-from tests.kvorum.replication.test_simulation import ROUNDS
 from tests.kvorum.replication.world import simulate, wait_finished
 
 

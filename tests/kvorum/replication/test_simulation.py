@@ -1,16 +1,15 @@
 """Cutovers with a fault at every step, and races between commands: at most one side is active, and nothing is lost."""
 
 import asyncio
-import os
 
 import pytest
 
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest
 from kvorum.replication import cutover, etcd, recovery
 from kvorum.replication.operator_client import OperatorClient
+from tests.kvorum.replication.harness import ROUNDS
 from tests.kvorum.replication.world import Etcd, Kvorum, Process, World, simulate, wait_finished
 
-ROUNDS = int(os.environ.get("KVORUM_REPLICATION_ROUNDS", "1"))
 both_sources = pytest.mark.parametrize("kind", [Kvorum, Etcd])
 
 

@@ -4,14 +4,18 @@ import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+import h2.config
+import h2.connection
+import h2.events
 from hpack import Decoder, Encoder
 
+from kvorum.methods import PUT
 from kvorum.wire import frames
 from kvorum.wire.calls import ClientCall
 from kvorum.wire.client_connection import ClientConnection
 from kvorum.wire.connection import Connection
 from kvorum.wire.frames import ErrorCode
-from kvorum.wire.limits import ClientLimits, ServerLimits
+from kvorum.wire.limits import KIB, ClientLimits, ServerLimits
 from kvorum.wire.routes import ServerShared, StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
 from tests.kvorum.wire.serving import echo
@@ -201,3 +205,44 @@ def reset(output: list[Frame], stream_id: int) -> ErrorCode:
     """Code of the RST_STREAM that must be the only frame."""
     assert [(frame.kind, frame.stream_id) for frame in output] == [(frames.RST_STREAM, stream_id)], output
     return ErrorCode(output[0].number)
+
+
+class InterleavingClient:
+    """Sends one frame of each stream in turn, as Node and Java do. Each `round_trip` delivers one flight each way."""
+
+    def __init__(self, core):
+        self.core = core
+        self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True))
+        self.h2.initiate_connection()
+        self.unsent = {}
+        self.statuses = {}
+
+    def start(self, request, path=PUT):
+        """`request` is a message or its size."""
+        stream_id = self.h2.get_next_available_stream_id()
+        self.h2.send_headers(stream_id, request_fields(path))
+        self.unsent[stream_id] = memoryview(message(bytes(request)))
+        return stream_id
+
+    def round_trip(self):
+        while sendable := [
+            candidate_id for candidate_id in self.unsent if self.h2.local_flow_control_window(candidate_id) > 0
+        ]:
+            for stream_id in sendable:
+                rest = self.unsent[stream_id]
+                size = min(len(rest), 16_384, self.h2.local_flow_control_window(stream_id))
+                if size > 0:
+                    self.h2.send_data(stream_id, bytes(rest[:size]), end_stream=size == len(rest))
+                    self.unsent[stream_id] = rest[size:]
+                    if size == len(rest):
+                        del self.unsent[stream_id]
+        flight = self.h2.data_to_send()
+        for at in range(0, len(flight), 64 * KIB):
+            self.core.receive(flight[at : at + 64 * KIB], 1000.0)
+        for event in self.h2.receive_data(self.core.take_output()):
+            if isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
+                if b"grpc-status" in dict(event.headers):
+                    self.statuses[event.stream_id] = int(dict(event.headers)[b"grpc-status"])
+                    self.unsent.pop(event.stream_id, None)
+            else:
+                assert not isinstance(event, h2.events.ConnectionTerminated), event

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -139,3 +139,17 @@ class Serving:
         listener.close()
         await self.server.shutdown(self._grace_s)
         await listener.wait_closed()
+
+
+def run(loop: str, test: Callable[[], Awaitable[None]]) -> None:
+    """Runs a coroutine on the loop. Any call of the loop's exception handler fails the test."""
+    errors: list[dict[str, Any]] = []
+
+    async def guarded() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        async with asyncio.timeout(DEADLINE_S):
+            await test()
+
+    with asyncio.Runner(loop_factory=LOOPS[loop]) as runner:
+        runner.run(guarded())
+    assert not errors

@@ -3,7 +3,7 @@
 import asyncio
 import gc
 import socket
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from concurrent import futures
 from typing import Any
 
@@ -17,21 +17,7 @@ from kvorum.wire.limits import ClientLimits, ServerLimits
 from kvorum.wire.routes import CancelReason
 from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
-from tests.kvorum.wire.serving import DEADLINE_S, LOOPS, Echo, Serving, echo
-
-
-def run(loop: str, test: Callable[[], Awaitable[None]]) -> None:
-    """Runs a coroutine on the loop. Any call of the loop's exception handler fails the test."""
-    errors: list[dict[str, Any]] = []
-
-    async def guarded() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-        async with asyncio.timeout(DEADLINE_S):
-            await test()
-
-    with asyncio.Runner(loop_factory=LOOPS[loop]) as runner:
-        runner.run(guarded())
-    assert not errors
+from tests.kvorum.wire.serving import DEADLINE_S, LOOPS, Echo, Serving, echo, run
 
 
 def echo_metadata(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:

@@ -6,7 +6,7 @@ import h11
 import pytest
 
 from kvorum.wire.http1_simple import parse, response_head
-from tests.kvorum.wire.test_http1 import connect, read_until, serving, site
+from tests.kvorum.wire.http1_site import connect, read_until, serving, site
 from tests.seeds import rounds, seed
 
 __all__ = ["serving", "site"]

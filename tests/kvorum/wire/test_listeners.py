@@ -26,10 +26,9 @@ from kvorum.wire.server_connection import ServerConnection
 from kvorum.wire.sockets import TCP_NOTSENT_LOWAT
 from kvorum.wire.tls import client_context, server_context
 from ops.certificates import CertificateSpec, Validity, ensure_certificates
+from tests.kvorum.wire.http1_site import Site, read_all, read_until_closed
 from tests.kvorum.wire.peer import ServerPeer, request_fields
-from tests.kvorum.wire.serving import DEADLINE_S, LOOPS, Echo, Serving, echo
-from tests.kvorum.wire.test_client import run
-from tests.kvorum.wire.test_http1 import Site, read_all, read_until_closed
+from tests.kvorum.wire.serving import DEADLINE_S, LOOPS, Echo, Serving, echo, run
 
 
 @dataclass(frozen=True)

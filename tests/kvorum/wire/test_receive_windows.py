@@ -1,8 +1,5 @@
 """Windows over a long link and in a burst, with the h2 library as the peer that checks them."""
 
-import h2.config
-import h2.connection
-import h2.events
 import pytest
 
 from kvorum.methods import LOCK, PUT
@@ -10,49 +7,8 @@ from kvorum.wire import admission, frames, grpc
 from kvorum.wire.calls import UnaryClientCall
 from kvorum.wire.limits import KIB, MIB, ClientLimits, ServerLimits
 from kvorum.wire.server_connection import ServerConnection
-from tests.kvorum.wire.peer import ClientPeer, ServerPeer, data, message, request_fields
+from tests.kvorum.wire.peer import ClientPeer, InterleavingClient, ServerPeer, data, message, request_fields
 from tests.kvorum.wire.serving import Echo
-
-
-class InterleavingClient:
-    """Sends one frame of each stream in turn, as Node and Java do. Each `round_trip` delivers one flight each way."""
-
-    def __init__(self, core):
-        self.core = core
-        self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True))
-        self.h2.initiate_connection()
-        self.unsent = {}
-        self.statuses = {}
-
-    def start(self, request, path=PUT):
-        """`request` is a message or its size."""
-        stream_id = self.h2.get_next_available_stream_id()
-        self.h2.send_headers(stream_id, request_fields(path))
-        self.unsent[stream_id] = memoryview(message(bytes(request)))
-        return stream_id
-
-    def round_trip(self):
-        while sendable := [
-            candidate_id for candidate_id in self.unsent if self.h2.local_flow_control_window(candidate_id) > 0
-        ]:
-            for stream_id in sendable:
-                rest = self.unsent[stream_id]
-                size = min(len(rest), 16_384, self.h2.local_flow_control_window(stream_id))
-                if size > 0:
-                    self.h2.send_data(stream_id, bytes(rest[:size]), end_stream=size == len(rest))
-                    self.unsent[stream_id] = rest[size:]
-                    if size == len(rest):
-                        del self.unsent[stream_id]
-        flight = self.h2.data_to_send()
-        for at in range(0, len(flight), 64 * KIB):
-            self.core.receive(flight[at : at + 64 * KIB], 1000.0)
-        for event in self.h2.receive_data(self.core.take_output()):
-            if isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
-                if b"grpc-status" in dict(event.headers):
-                    self.statuses[event.stream_id] = int(dict(event.headers)[b"grpc-status"])
-                    self.unsent.pop(event.stream_id, None)
-            else:
-                assert not isinstance(event, h2.events.ConnectionTerminated), event
 
 
 class Member:

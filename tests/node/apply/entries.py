@@ -19,6 +19,7 @@ from kvorum.node.links.requests import REPLY, Op, pack_batch, pack_record
 from kvorum.node.membership import Membership
 from kvorum.node.raft.core.change import ChangeType, ConfChange, encode_change
 from kvorum.node.raft.core.messages import EntryType
+from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.internal_pb2 import ClusterVersion, Founding, Login, MemberChange, Publish
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, ReplicateRequest
 from kvorum.pb.rpc_pb2 import (
@@ -194,3 +195,12 @@ class MachineUnderTest:
     def rows(self) -> dict[bytes, bytes]:
         """Everything in the database but the cursor."""
         return {row: value for row, value in self.database.scan_committed(b"", b"\xff" * 9) if row != b"mcursor"}
+
+
+def random_request(rng):
+    key, lease = b"%d" % rng.randrange(10), rng.randrange(4)
+    write = rpc.PutRequest(key=key, value=rng.randbytes(rng.choice((0, 9, 3000))), lease=lease)
+    delete = rpc.DeleteRangeRequest(key=key, range_end=b"9")
+    twice = rpc.TxnRequest(success=[rpc.RequestOp(request_put=write), rpc.RequestOp(request_delete_range=delete)])
+    leases = [rpc.LeaseGrantRequest(ID=lease + 1, TTL=rng.randrange(5, 99)), rpc.LeaseRevokeRequest(ID=lease)]
+    return rng.choices([write, delete, twice, *leases], [12, 1, 1, 3, 1])[0]

@@ -2,9 +2,11 @@
 
 import socket
 from collections import deque
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
+from kvorum.node.apply.host.host import Job
 from kvorum.node.flags import Start, parse
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.link import UNBOUNDED, Outlet
@@ -140,3 +142,18 @@ def parse_replies(frames: list[bytes]) -> list[tuple[int, int, bytes]]:
             found.append((number, code, data[at : at + length]))
             at += length
     return found
+
+
+class FinishedJob:
+    """A job that has already finished."""
+
+    def is_alive(self) -> bool:
+        return False
+
+    def join(self) -> None:
+        pass
+
+
+def run_at_once(_name: str, work: Callable[[], None]) -> Job:
+    work()
+    return FinishedJob()

@@ -24,7 +24,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from tests.node.apply.entries import MEMBER, batch, normal_entry
-from tests.node.apply.test_cluster import OTHER, MemberUnderTest, grant, keep_alive, local_reads, time_to_live
+from tests.node.apply.voter import OTHER, MemberUnderTest, grant, keep_alive, local_reads, time_to_live
 
 ELECTION_S = 1.0
 

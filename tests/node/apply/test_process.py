@@ -9,7 +9,6 @@ import pytest
 from kvorum.node.apply import loop
 from kvorum.node.apply.host import host, quota
 from kvorum.node.apply.host.heartbeat import HeartbeatThread
-from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.maintenance import scheduler
 from kvorum.node.apply.maintenance.compactor import MAX_ROWS, RETRY_S, Compactor
 from kvorum.node.apply.maintenance.internal_proposals import split_replies
@@ -45,7 +44,16 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.runtime.lifeline import Lifeline
 from loadtest.harness.launcher import wait_until
 from tests.node.apply.entries import MEMBER, batch, bootstrap_entry, normal_entry
-from tests.node.apply.fakes import FRONT, FakeLinks, LogCapture, MonotonicClock, get, parse_replies, reads_frame
+from tests.node.apply.fakes import (
+    FRONT,
+    FakeLinks,
+    LogCapture,
+    MonotonicClock,
+    get,
+    parse_replies,
+    reads_frame,
+    run_at_once,
+)
 from tests.node.apply.harness import ApplyUnderTest
 from tests.node.apply.mvcc.store import StoreUnderTest
 
@@ -329,21 +337,6 @@ class FakeDatabase:
         if self.error is not None:
             raise self.error
         return Cursor(self.index)
-
-
-class FinishedJob:
-    """A job that has already finished."""
-
-    def is_alive(self) -> bool:
-        return False
-
-    def join(self) -> None:
-        pass
-
-
-def run_at_once(_name: str, work: Callable[[], None]) -> Job:
-    work()
-    return FinishedJob()
 
 
 def tick(flusher: Flusher, now: float, *, has_space: bool = True) -> int | None:

@@ -4,8 +4,7 @@ import errno
 from unittest.mock import Mock
 
 from kvorum.node.apply.maintenance.store_health import StoreHealth
-from tests.node.apply.fakes import LogCapture
-from tests.node.apply.test_process import run_at_once
+from tests.node.apply.fakes import LogCapture, run_at_once
 
 
 def test_unwritable_store_is_not_reopened_until_disk_fits_failed_compaction():

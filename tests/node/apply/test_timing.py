@@ -18,7 +18,7 @@ from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnR
 from tests.node.apply.entries import batch, normal_entry
 from tests.node.apply.fakes import get, reads_frame
 from tests.node.apply.harness import ApplyUnderTest
-from tests.node.apply.reads.test_dispatch import ReadsUnderTest
+from tests.node.apply.reads.harness import ReadsUnderTest
 
 APPLY = "etcd_server_apply_duration_seconds"
 RANGE = "etcd_server_range_duration_seconds"

@@ -1,37 +1,12 @@
 """The same command lines must give the same error text in etcd and kvorum (behaviour 22, where both versions agree)."""
 
-import os
-import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
-import orjson
 import pytest
 
 from kvorum.node.flags import Exit, parse
-from loadtest.harness.launcher import etcd_tool
-
-ERROR_MESSAGES = {"failed to verify flags", "discovery failed"}
-
-
-def run_etcd(arguments: tuple[str, ...], environ: Mapping[str, str], directory: Path) -> tuple[int, str]:
-    """etcd's exit code and error: the first line of a usage error, else the `error` field of the last log line."""
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
-    result = subprocess.run(
-        [str(etcd_tool("etcd")), *arguments],
-        env={**clean, **environ},
-        cwd=directory,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        timeout=20,
-        check=False,
-    )
-    lines = result.stderr.decode().splitlines()
-    if result.returncode == 2:
-        return 2, lines[0]
-    logged = [orjson.loads(line) for line in lines if line.startswith("{")]
-    errors = [line["error"] for line in logged if line["msg"] in ERROR_MESSAGES]
-    return result.returncode, errors[-1] if errors else lines[-1] if not logged else logged[-1]["msg"]
+from tests.node.flags.etcd_binary import ERROR_MESSAGES, run_etcd
 
 
 def run_kvorum(arguments: tuple[str, ...], environ: Mapping[str, str]) -> tuple[int, str]:

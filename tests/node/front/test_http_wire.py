@@ -18,7 +18,7 @@ from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, ResponseHeader, WatchRequ
 from kvorum.wire.server import Server
 from kvorum.wire.server_connection import CancelReason
 from tests.http_fake import FakeStreams, FakeUnary, run_inline
-from tests.node.front.http.test_routes import FakeMember
+from tests.node.front.http.fakes import FakeMember
 
 WAIT_S = 10.0
 PUT, WATCH = "/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"

@@ -19,12 +19,12 @@ from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.pb.rpc_pb2 import StatusRequest
 from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind, wait_until
+from tests.auth import enable_auth
 from tests.keyspaces import create_keyspace
-from tests.kvorum.ctl.subcommands.test_keyspaces import enable_auth
 from tests.kvorum.utl.commands import save
+from tests.node.corruption import alarms
 from tests.node.flags.parsing import config
-from tests.node.front.test_corruption_checks import CheckerUnderTest
-from tests.node.start.test_diverged_data import alarms
+from tests.node.front.corruption_checker import CheckerUnderTest
 from tests.servers import COMMON_FLAGS, STABLE_LEADER
 
 PERIODIC = {"corrupt-check-time": "50ms"}

@@ -4,7 +4,7 @@ import contextlib
 
 from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
-from tests.node.start.test_diverged_data import alarms, corrupt_a_value, log_count
+from tests.node.corruption import alarms, corrupt_a_value, log_count
 
 CORRUPT = (15, "etcdserver: corrupt cluster")
 PUT = {"key": "aw==", "value": "dmFsdWU="}

@@ -34,8 +34,7 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.wire.routes import CancelReason
 from tests.fakes import Head, Sink, Stream
 from tests.node.front.calls import make_calls
-
-MEMBER, CLUSTER = 0x8E9E05C52164694D, 0xCDF818194E3A8C32
+from tests.node.front.services.harness import CLUSTER, MEMBER
 
 
 class Front:

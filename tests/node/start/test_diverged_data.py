@@ -2,30 +2,12 @@
 
 import orjson
 
-from kvorum.node.apply.mvcc.database import Database
-from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END
 from loadtest.harness.cluster import call_json, running_cluster, status
-from loadtest.harness.launcher import Kind, Server, wait_until
+from loadtest.harness.launcher import Kind, wait_until
+from tests.node.corruption import alarms, corrupt_a_value, log_count
 
 PASSED = "initial corruption checking passed; no corruption"
 GATE = {"feature-gates": "InitialCorruptCheck=true", "corrupt-check-time": "500ms"}
-
-
-def log_count(server: Server, msg: str) -> int:
-    return sum(line["msg"] == msg for line in server.log_records())
-
-
-def corrupt_a_value(server: Server) -> None:
-    """Changes a value in a stopped member's store, as a faulty disk might."""
-    database = Database(str(server.data_dir / "member" / "db"))
-    row, kv = next(database.scan(HISTORY, HISTORY_END))
-    database.write_unbatched([(row, kv.replace(b"value", b"VALUE"))])
-    database.flush()
-    database.close()
-
-
-def alarms(server: Server) -> list[dict[str, str]]:
-    return list(call_json(server.address, "/v3/maintenance/alarm", {"action": "GET"}, timeout_s=15.0).get("alarms", ()))
 
 
 def test_initial_corrupt_check_stops_member_with_diverged_data() -> None:

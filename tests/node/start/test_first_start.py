@@ -24,8 +24,8 @@ from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_urls
 from loadtest.harness.launcher import Kind, Port, Server
 from tests.calls import Api
+from tests.node.flags.etcd_binary import run_etcd
 from tests.node.flags.parsing import config as parsed
-from tests.node.flags.test_against_etcd import run_etcd
 
 QUIET = Logger((), Level.INFO, LogFormat.JSON)
 

@@ -12,8 +12,8 @@ import pytest
 
 from loadtest.harness.cluster import call_json, running_cluster
 from loadtest.harness.launcher import Kind, Port, Server, running, wait_until
+from tests.node.discovery_service import TOKEN, announce
 from tests.node.raft.peers.certificates import Authority
-from tests.node.test_discovery import TOKEN, announce
 from tests.v2 import FLAGS, V2
 
 TIMEOUT_S = 60

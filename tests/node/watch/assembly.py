@@ -292,3 +292,15 @@ class World:
         """Fires the timers that fall due, in order, and lets everything come to rest after each."""
         self.clock.advance(seconds)
         self.run()
+
+
+def revisions(replies: list[WatchResponse]) -> list[int]:
+    return [event.kv.mod_revision for reply in replies for event in reply.events]
+
+
+def create_watch(world: World, client: Client, **fields: Any) -> WatchResponse:
+    client.create(**fields)
+    world.run()
+    (reply,) = client.take()
+    assert reply.created
+    return reply

@@ -10,7 +10,7 @@ from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.replication.catalog import CREATE
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.differential.routes import MODULES
-from tests.proxy.tenants.test_differential_two_tenants import expect_success, start_pytest
+from tests.proxy.differential_runs import expect_success, start_pytest
 from tests.servers import COMMON_FLAGS, start_kvorum, start_proxy
 
 HOSTS = ("127.0.0.1", "localhost")

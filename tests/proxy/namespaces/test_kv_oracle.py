@@ -23,7 +23,8 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.proxy.namespaces import calls
 from kvorum.proxy.namespaces.namespace import Namespace
 from tests.node.apply.mvcc.model import Model
-from tests.node.apply.mvcc.test_model import DELETES, PUTS, RANGES, outcome, txns
+from tests.node.apply.mvcc.store import outcome
+from tests.node.apply.mvcc.strategies import DELETES, PUTS, RANGES, txns
 from tests.seeds import rounds
 
 PREFIXES = (b"t/", b"\xff", b"a\xff", b"a", b"\0")

@@ -15,7 +15,7 @@ from kvorum.proxy.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens
 from tests.proxy.fakes import FakeUpstream
-from tests.proxy.tenants.test_tokens import make_jwt
+from tests.proxy.tenants.jwts import make_jwt
 
 FILE = """
 tenants:

@@ -41,9 +41,8 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness import processes
 from loadtest.harness.launcher import Server
 from tests.calls import Api
+from tests.proxy.waiting import DEADLINE_S, wait_for
 from tests.servers import start_proxy
-
-DEADLINE_S = 30.0
 
 FILE = """
 tenants:
@@ -64,13 +63,6 @@ tenants:
 """
 
 Connect = Callable[[str], Api]
-
-
-def wait_for(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not hold within the deadline"
-        time.sleep(0.01)
 
 
 @pytest.fixture(scope="module")

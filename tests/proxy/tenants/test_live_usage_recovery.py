@@ -6,7 +6,7 @@ from pathlib import Path
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest
 from tests.calls import Api
-from tests.proxy.tenants.test_live_tenants import wait_for
+from tests.proxy.waiting import wait_for
 from tests.servers import start_kvorum, start_proxy
 
 FILE = """

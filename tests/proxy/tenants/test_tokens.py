@@ -1,8 +1,5 @@
 """Finding the user of an auth token."""
 
-import base64
-
-import orjson
 import pytest
 
 from kvorum import errors
@@ -19,13 +16,9 @@ from kvorum.proxy.tenants.tokens import (
     strip_bearer,
 )
 from tests.proxy.fakes import FakeUpstream
+from tests.proxy.tenants.jwts import make_jwt
 
 METADATA = ((b"token", b"t"),)
-
-
-def make_jwt(header: object, claims: object) -> str:
-    parts = [base64.urlsafe_b64encode(orjson.dumps(part)).rstrip(b"=").decode() for part in (header, claims)]
-    return ".".join([*parts, "signature"])
 
 
 def test_A14_username_is_read_from_jwt_claims() -> None:

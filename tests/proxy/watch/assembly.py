@@ -288,3 +288,12 @@ class ProxyWorld:
     def upstream_watches(self) -> int:
         """Watches at the member, as it sees them."""
         return sum(front.deliveries.watches for front in self.member.fronts)
+
+
+def open_watch(world: ProxyWorld, **fields: object) -> ProxyClient:
+    client = world.open()
+    client.create(**fields)  # type: ignore[arg-type]  # a create's fields
+    world.run()
+    (reply,) = [reply for reply in client.take() if reply.created]
+    assert not reply.canceled
+    return client

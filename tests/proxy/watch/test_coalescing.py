@@ -4,26 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.pb.rpc_pb2 import WatchResponse
-from tests.proxy.watch.assembly import ProxyClient, ProxyWorld
+from tests.node.watch.assembly import revisions
+from tests.proxy.watch.assembly import ProxyWorld, open_watch
 
 
 @pytest.fixture
 def world() -> ProxyWorld:
     return ProxyWorld(ring_bytes=100_000)
-
-
-def revisions(replies: list[WatchResponse]) -> list[int]:
-    return [event.kv.mod_revision for reply in replies for event in reply.events]
-
-
-def open_watch(world: ProxyWorld, **fields: object) -> ProxyClient:
-    client = world.open()
-    client.create(**fields)  # type: ignore[arg-type]  # a create's fields
-    world.run()
-    (reply,) = [reply for reply in client.take() if reply.created]
-    assert not reply.canceled
-    return client
 
 
 def test_ten_thousand_watches_of_a_key_are_one_upstream_watch_on_one_stream(world: ProxyWorld) -> None:

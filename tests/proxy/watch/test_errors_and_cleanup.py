@@ -21,8 +21,8 @@ from kvorum.proxy.watch.spec import rejection_text
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import UpstreamWatchStream
 from tests.fakes import Head
-from tests.proxy.watch.assembly import ProxyClient, ProxyWorld
-from tests.proxy.watch.test_coalescing import open_watch, revisions
+from tests.node.watch.assembly import revisions
+from tests.proxy.watch.assembly import ProxyClient, ProxyWorld, open_watch
 
 DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 

@@ -13,11 +13,9 @@ import uvloop
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import (
     PutRequest,
     WatchCancelRequest,
-    WatchCreateRequest,
     WatchProgressRequest,
     WatchRequest,
     WatchResponse,
@@ -26,17 +24,10 @@ from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Server, wait_until
 from loadtest.proxy_hang import watch_all
 from tests.calls import OK, Api, WatchStream
+from tests.proxy.watch.messages import create, events_of
 from tests.servers import start_kvorum, start_kvorum_cluster, start_proxy
 
 PREFIX, END = b"live-watch/", b"live-watch0"
-
-
-def create(**fields: object) -> WatchRequest:
-    return WatchRequest(create_request=WatchCreateRequest(**fields))  # type: ignore[arg-type]  # a create's fields
-
-
-def events_of(replies: list[WatchResponse], watch_id: int = 0) -> list[Event]:
-    return [event for reply in replies if reply.watch_id == watch_id for event in reply.events]
 
 
 def metric(address: str, path: str, name: str) -> float:

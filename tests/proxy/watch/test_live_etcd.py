@@ -21,7 +21,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
-from tests.proxy.watch.test_live import create, events_of
+from tests.proxy.watch.messages import create, events_of
 from tests.servers import start_etcd, start_proxy
 
 PASSWORD = "p"

@@ -15,8 +15,8 @@ from kvorum.proxy.watch.session import REFRESH_S
 from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.upstream_stream import MAX_OPEN_REQUESTS, UpstreamStream, UpstreamWatch, UpstreamWatchStream
 from kvorum.wire.grpc import Metadata
-from tests.proxy.watch.assembly import ProxyWorld
-from tests.proxy.watch.test_coalescing import open_watch, revisions
+from tests.node.watch.assembly import revisions
+from tests.proxy.watch.assembly import ProxyWorld, open_watch
 
 
 @pytest.fixture

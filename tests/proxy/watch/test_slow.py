@@ -6,8 +6,8 @@ import pytest
 
 from kvorum.proxy.watch import group
 from kvorum.proxy.watch.stream import MAX_PENDING
-from tests.proxy.watch.assembly import ProxyClient, ProxyWorld
-from tests.proxy.watch.test_coalescing import open_watch, revisions
+from tests.node.watch.assembly import revisions
+from tests.proxy.watch.assembly import ProxyClient, ProxyWorld, open_watch
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 from kvorum import AsyncClient, Client, LoginFailed, PermissionDenied, Refused
 from kvorum.client.values import Permission
 from loadtest.harness.launcher import Kind
-from tests.kvorum.client.recipes.test_locks import until
+from tests.kvorum.client.waiting import until
 from tests.servers import start
 
 

@@ -10,7 +10,7 @@ from kvorum.client.values import Alarm
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind, Server
-from tests.kvorum.client.recipes.test_locks import until
+from tests.kvorum.client.waiting import until
 
 CHANGE_TIMEOUT_S = 60
 """Members reject changes until all their peer connections have been up for a while."""

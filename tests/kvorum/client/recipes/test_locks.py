@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -10,13 +9,7 @@ import pytest
 
 from kvorum import AsyncClient, Client, Closed, LockError, LockLost, LockTimeout, NotLeader, Put
 from tests.clients.etcdctl import RunningCommand
-
-
-def until(condition, timeout_s=15):
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+from tests.kvorum.client.waiting import until
 
 
 def test_lock_is_mutually_exclusive_with_increasing_fencing_tokens(db):

@@ -8,7 +8,7 @@ from kvorum.errors import IS_FROZEN, IS_REPLICA, Code
 from kvorum.methods import LOCK, PUT, RANGE, WATCH
 from kvorum.pb.lock_pb2 import LockRequest
 from tests.proxy.fake_member import StreamResult, call_upstream, poll_until, with_members
-from tests.proxy.test_calls import running_front
+from tests.proxy.harness import running_front
 
 
 def reject(member, status):

@@ -18,17 +18,12 @@ from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, CreateRequest
 from kvorum.replication.catalog import CREATE
 from kvorum.replication.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import Kind, wait_until
+from tests.auth import enable_auth
 from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import save, tool
 from tests.servers import start_etcd, start_kvorum
 
 ROOT = {"user": "root", "password": "operator"}
-
-
-def enable_auth(db, password):
-    db.call(api.USER_ADD, rpc.AuthUserAddRequest(name="root", password=password))
-    db.call(api.USER_GRANT_ROLE, rpc.AuthUserGrantRoleRequest(user="root", role="root"))
-    db.call(api.AUTH_ENABLE, rpc.AuthEnableRequest())
 
 
 @pytest.fixture(scope="module")

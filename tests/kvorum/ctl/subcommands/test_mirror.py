@@ -11,7 +11,7 @@ from kvorum.client.values import KeyValue
 from kvorum.ctl.subcommands.mirror import Batch, KeyMapping, Mirror, MirrorOptions, differences
 from loadtest.harness.launcher import wait_until
 from tests.clients.etcdctl import RunningCommand
-from tests.kvorum.cli.test_progress_bar import Terminal
+from tests.fakes import Terminal
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.servers import start_etcd, start_kvorum
 

@@ -15,8 +15,8 @@ from kvorum.net.srv import SrvRecord
 from kvorum.v2_client.client import MAYBE_APPLIED, Client, ClientSettings, parse_url_endpoint
 from kvorum.v2_client.responses import V2Error
 from tests.clients.etcdctl import TIMEOUT_S
+from tests.kvorum.ctl.command_paths import all_command_paths
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, UNUSED_ADDRESS
-from tests.kvorum.ctl.test_commands import all_command_paths
 from tests.kvorum.ctl.v2.tools import Running, http_response, run_etcdctl, run_kvorumctl, scripted_server, variables_for
 from tests.servers import start_kvorum
 from tests.v2 import FLAGS, V2

@@ -18,7 +18,7 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Role, User
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Changes, ReplicateRequest, Users
-from tests.node.apply.entries import MachineUnderTest, batch, normal_entry
+from tests.node.apply.entries import MachineUnderTest, batch, normal_entry, random_request
 
 ATTEMPT = Attempt(id=5)
 
@@ -88,15 +88,6 @@ def replica(source):
 
 def put(key, revision, created=0, version=1):
     return Event(kv=KeyValue(key=key, create_revision=created or revision, mod_revision=revision, version=version))
-
-
-def random_request(rng):
-    key, lease = b"%d" % rng.randrange(10), rng.randrange(4)
-    write = rpc.PutRequest(key=key, value=rng.randbytes(rng.choice((0, 9, 3000))), lease=lease)
-    delete = rpc.DeleteRangeRequest(key=key, range_end=b"9")
-    twice = rpc.TxnRequest(success=[rpc.RequestOp(request_put=write), rpc.RequestOp(request_delete_range=delete)])
-    leases = [rpc.LeaseGrantRequest(ID=lease + 1, TTL=rng.randrange(5, 99)), rpc.LeaseRevokeRequest(ID=lease)]
-    return rng.choices([write, delete, twice, *leases], [12, 1, 1, 3, 1])[0]
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import SlicedRead, Store
@@ -179,3 +180,11 @@ def keys(response: RangeResponse) -> list[bytes]:
 
 def values(kvs: Iterable[KeyValue]) -> dict[bytes, bytes]:
     return {kv.key: kv.value for kv in kvs}
+
+
+def outcome(call: Any, *arguments: Any) -> Any:
+    """The reply, or the status of the API's error."""
+    try:
+        return call(*arguments)
+    except ApiError as error:
+        return error.status

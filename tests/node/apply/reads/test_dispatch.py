@@ -1,7 +1,7 @@
 """Requests that bypass the log: validation, slicing, limits, and deferred replies."""
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -9,14 +9,8 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code, Status
-from kvorum.node.apply.host.host import Job
-from kvorum.node.apply.leadership import Leadership
-from kvorum.node.apply.machine.auth.tokens import SimpleTokens
-from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.outbox import Outbox
-from kvorum.node.apply.reads.dispatch import ReadDispatcher
 from kvorum.node.apply.reads.sliced import LARGE_REPLY_BYTES, MAX_TASKS, STREAM_VIEW_S, STREAM_WINDOW
-from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.links.frames import HEADER_BYTES, Kind, pack_frame, unpack_frame
 from kvorum.node.links.requests import (
     DEFERRABLE,
@@ -30,7 +24,6 @@ from kvorum.node.links.requests import (
     pack_read,
     pack_user,
 )
-from kvorum.node.slow_log import SlowLog
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.rpc_pb2 import (
     AuthEnableRequest,
@@ -55,70 +48,10 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from tests.node.apply.entries import MEMBER, MachineUnderTest, bootstrap_entry, normal_entry
-from tests.node.apply.fakes import FRONT, FakeLinks, MonotonicClock, get, parse_replies, reads_frame
+from tests.node.apply.entries import bootstrap_entry, normal_entry
+from tests.node.apply.fakes import FRONT, FakeLinks, get, reads_frame
 from tests.node.apply.mvcc.store import put_op, range_op
-
-TIMEOUT_S = 7.0
-
-
-def run_in_thread(name: str, work: Callable[[], None]) -> Job:
-    thread = threading.Thread(target=work, name=name)
-    thread.start()
-    return thread
-
-
-class ReadsUnderTest:
-    """A `ReadDispatcher` on a state machine, with fake links and a fake clock."""
-
-    def __init__(self, path: Path) -> None:
-        self.machine = MachineUnderTest(path)
-        self.links = FakeLinks(2)
-        self.clock = MonotonicClock()
-        self.metrics = ApplyMetrics()
-        self.tokens = SimpleTokens(300)
-        self.outbox = Outbox(self.links.outlet, self.links.send)
-        self.slow: list[dict[str, str]] = []
-        lines = SlowLog(lambda _message, **fields: self.slow.append(fields), 0.003, unix_s=self.clock)
-        self.times = ApplyTimer(lines, self.metrics, self.clock)
-        self.leadership = Leadership(MEMBER, self.machine.lessor, 1.0)
-        self.leadership.on_leadership(1, MEMBER, 0, True, self.clock.now_s)
-        self.leadership.on_applied(0, 1, self.clock.now_s)
-        self.reads = ReadDispatcher(
-            self.machine.machine,
-            self.outbox,
-            self.metrics,
-            self.leadership,
-            self.clock,
-            run_in_thread,
-            max_request_bytes=1 << 20,
-            request_timeout_s=TIMEOUT_S,
-            timer=self.times,
-            tokens=self.tokens,
-        )
-
-    def run_once(self, slices_s: float = 1.0) -> bool:
-        """Runs one loop iteration; returns whether more work is ready."""
-        more_reads = self.reads.serve()
-        more_tasks = self.reads.run_slices(self.clock.now_s + slices_s)
-        self.outbox.flush()
-        return more_reads or more_tasks
-
-    def request(self, *requests: tuple[int, bytes]) -> list[tuple[int, int, bytes]]:
-        """Sends the reads and returns all replies."""
-        self.reads.on_frame(reads_frame(*requests))
-        while self.run_once():
-            pass
-        return self.take_replies()
-
-    def take_replies(self, front: int = FRONT) -> list[tuple[int, int, bytes]]:
-        return parse_replies(self.links.take(front, Kind.REPLIES))
-
-    def fill(self, count: int, size: int = 10) -> None:
-        put = self.machine.store.put
-        for number in range(count):
-            put(PutRequest(key=b"k%06d" % number, value=bytes(size)).SerializeToString())
-        self.machine.commit()
+from tests.node.apply.reads.harness import TIMEOUT_S, ReadsUnderTest
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from kvorum.pb.rpc_pb2 import PutRequest
 from loadtest.harness.launcher import wait_until
 from tests.node.apply.entries import MachineUnderTest, normal_entry
 from tests.node.apply.fakes import LogCapture
-from tests.node.apply.snapshots.test_checkpoint import puts, run_in_thread
+from tests.node.apply.snapshots.harness import puts, run_in_thread
 
 
 class BlockedExport:

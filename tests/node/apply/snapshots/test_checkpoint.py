@@ -8,37 +8,26 @@ import pytest
 
 from kvorum.node.apply.host.checkpoint_info import CheckpointInfo, read_contents, read_in_subprocess
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError
-from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.host.quota import RESERVE_BYTES
 from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.snapshots.checkpoint import Checkpoints
 from kvorum.node.links.frames import CHECKPOINT
 from kvorum.node.snapshot_files import OUTGOING
 from kvorum.pb.internal_pb2 import MembershipState
-from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse, PutRequest
+from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from loadtest.harness.launcher import wait_until
-from tests.node.apply.entries import MachineUnderTest, batch, bootstrap_entry, frame, normal_entry
+from tests.node.apply.entries import MachineUnderTest, bootstrap_entry, frame, normal_entry
 from tests.node.apply.fakes import LogCapture
 from tests.node.apply.mvcc.store import finish
+from tests.node.apply.snapshots.harness import puts, run_in_thread
 
 TIMEOUT_S = 20.0
-
-
-def run_in_thread(name: str, work: Callable[[], None]) -> Job:
-    thread = threading.Thread(target=work, name=name, daemon=True)
-    thread.start()
-    return thread
 
 
 def hash_kv(machine: MachineUnderTest) -> tuple[int, int]:
     reading = machine.store.begin_hash_kv(HashKVRequest().SerializeToString())
     reply = HashKVResponse.FromString(finish(reading, 1000))
     return reply.hash, reply.hash_revision
-
-
-def puts(entry: int, count: int = 3, size: int = 100) -> bytes:
-    requests = [PutRequest(key=b"k%d" % (i % 7), value=b"%d-%d " % (entry, i) * (size // 8)) for i in range(count)]
-    return batch(*requests, first=entry * 1000)
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from kvorum.node.links.v2 import DIR, RECURSIVE, REFRESH, SECOND_NS, Action, Key
 from kvorum.pb.operator_pb2 import ChangeRequest, DescribeRequest, Description
 from kvorum.pb.rpc_pb2 import AlarmRequest, PutRequest
 from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, frame, normal_entry
-from tests.node.apply.test_keyspaces import Member
+from tests.node.apply.keyspace_member import Member
 from tests.seeds import rounds, seed
 
 

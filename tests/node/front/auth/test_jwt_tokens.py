@@ -20,7 +20,7 @@ from kvorum.node.links.requests import AuthMethod, pack_user
 from kvorum.pb.rpc_pb2 import AuthenticateResponse, AuthStatusResponse
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
-from tests.node.front.auth.test_tokens import FakeApply
+from tests.node.front.auth.fakes import FakeApply
 
 METHODS = [*(f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)), "EdDSA"]
 ALICE = {"username": "alice", "revision": 7}

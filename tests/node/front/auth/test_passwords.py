@@ -14,26 +14,7 @@ import pytest
 from kvorum import errors
 from kvorum.node.front.auth import passwords
 from kvorum.node.front.auth.passwords import HEAD, TOO_LONG, WORKER_EXITED, PasswordProcess, PasswordQueue
-
-COST = 4
-
-
-class Worker:
-    """Records the jobs; the test completes them."""
-
-    slots = 2
-
-    def __init__(self) -> None:
-        self.jobs: list[bytes] = []
-        self.passwords = PasswordQueue(COST, self)
-
-    def send(self, packet: bytes) -> None:
-        self.jobs.append(packet)
-
-    def complete(self, is_right: bool) -> None:
-        """Completes the oldest job."""
-        number = self.jobs.pop(0)[:8]
-        self.passwords.on_result(number + bytes((is_right,)))
+from tests.node.front.auth.fakes import COST, Worker
 
 
 @pytest.fixture

@@ -8,43 +8,10 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.front.auth import tokens
 from kvorum.node.front.auth.tokens import NoTokens, SimpleTokenProvider
-from kvorum.node.links.frames import HEADER_BYTES
-from kvorum.node.links.requests import READ, RECORD, REPLY, Op, iter_batches
+from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.rpc_pb2 import AuthenticateResponse, AuthStatusResponse
-from tests.fakes import Clock
-from tests.node.front.calls import make_calls
-
-
-class FakeApply:
-    """A fake apply process: records a front's requests, and the test replies."""
-
-    def __init__(self) -> None:
-        self.clock = Clock()
-        self._sent: list[bytes] = []
-        self.calls = make_calls(send=lambda _process, _kind, payload: self._sent.append(payload), now=self.clock.time)
-
-    def read(self) -> tuple[int, int, bytes]:
-        """The single read sent since the last call: (sequence, op, body)."""
-        (record,) = self._sent
-        self._sent.clear()
-        length, op, _, _, sequence = READ.unpack_from(record)
-        assert len(record) == READ.size + length
-        return sequence, op, record[READ.size :]
-
-    def proposal(self) -> tuple[int, int, bytes]:
-        """The single proposal sent since the last call: (sequence, op, body)."""
-        (payload,) = self._sent
-        self._sent.clear()
-        (batch,) = iter_batches(payload)
-        _, op, _, _ = RECORD.unpack_from(payload, batch.records_at)
-        return batch.first_sequence, op, payload[batch.records_at + RECORD.size :]
-
-    def has_requests(self) -> bool:
-        return bool(self._sent)
-
-    def reply(self, sequence: int, body: bytes, code: int = 0) -> None:
-        self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(sequence, len(body), code) + body)
+from tests.node.front.auth.fakes import FakeApply
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from kvorum.node.front.http.scrapes import ScrapeQueue
 from kvorum.node.links.frames import Process
 from kvorum.wire.exchange import Request
 from tests.http_fake import FakeExchange, ManualThread
-from tests.node.front.http.test_routes import FakeMember
+from tests.node.front.http.fakes import FakeMember
 
 
 class SlowMember(FakeMember):

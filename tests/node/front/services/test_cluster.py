@@ -10,12 +10,10 @@ from google.protobuf.message import Message
 
 from kvorum import API_VERSION, errors
 from kvorum.errors import Code
-from kvorum.node.front.member import Limits, Member, UnaryHandler
-from kvorum.node.front.services import cluster, maintenance
-from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame, unpack_frame
-from kvorum.node.links.requests import LINEARIZABLE, READ, REPLY, Op
-from kvorum.node.links.state import TIMEOUT_S, StateQueries, state_response
-from kvorum.node.raft.changes import decode_requests
+from kvorum.node.front.services import maintenance
+from kvorum.node.links.frames import Kind, Process, pack_frame, unpack_frame
+from kvorum.node.links.requests import LINEARIZABLE, READ, Op
+from kvorum.node.links.state import TIMEOUT_S, state_response
 from kvorum.pb.internal_pb2 import MemberChange
 from kvorum.pb.rpc_pb2 import (
     DowngradeInfo,
@@ -29,50 +27,9 @@ from kvorum.pb.rpc_pb2 import (
     StatusRequest,
     StatusResponse,
 )
-from tests.fakes import Clock, Head, Sink
-from tests.node.front.calls import make_calls
-from tests.node.front.test_services import CLUSTER, MEMBER
+from tests.node.front.services.harness import CLUSTER, MEMBER, Front
 
 URLS = ["http://10.0.0.2:2380", "http://10.0.0.1:2380"]
-NOW_S = 1_700_000_000.9
-
-
-class Front:
-    def __init__(self) -> None:
-        self.sent: list[tuple[int, int, bytes]] = []
-        self.queries: list[tuple[int, bytes]] = []
-        self.clock = Clock()
-        calls = self.calls = make_calls(
-            member=MEMBER, send=lambda process, kind, payload: self.sent.append((process, kind, payload))
-        )
-        self.states = StateQueries(
-            lambda process, _kind, payload: self.queries.append((process, payload)), self.clock.call_later
-        )
-        member = self.member = Member(MEMBER, CLUSTER, Limits(1_572_864, 128, 2, 7.0), calls)
-        self.sink = Sink()
-        self.unary: dict[str, UnaryHandler] = {
-            **cluster.unary_handlers(member, max_learners=3, unix_s=lambda: NOW_S),
-            **maintenance.unary_handlers(member, self.states),
-        }
-
-    def call(self, method: str, request: Message | bytes) -> list[tuple[object, ...]]:
-        body = request if isinstance(request, bytes) else request.SerializeToString()
-        self.unary[f"/etcdserverpb.{method}"](self.sink, 5, Head(), body)
-        results = self.sink.take()
-        assert all(token == 5 for token, *_ in results)
-        return [tuple(response) for _, *response in results]
-
-    def change(self) -> tuple[int, bytes]:
-        """Passes the root check, and returns the op and body of the single change sent to raft."""
-        ((_, _, payload),) = self.sent
-        _, op, _, _, sequence = READ.unpack_from(payload)
-        assert op == Op.IS_ROOT
-        self.sent.clear()
-        self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(sequence, 0, 0))
-        ((process, kind, payload),) = self.sent
-        assert (process, kind) == (Process.RAFT, Kind.CHANGES)
-        (change_request,) = decode_requests(payload)
-        return change_request.op, change_request.body
 
 
 @pytest.mark.parametrize(

@@ -16,8 +16,7 @@ from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.rpc_pb2 import AuthenticateRequest
 from tests.fakes import Sink
-from tests.node.front.auth.test_passwords import Worker
-from tests.node.front.auth.test_tokens import FakeApply
+from tests.node.front.auth.fakes import FakeApply, Worker
 
 
 class Connection(Sink):

@@ -7,7 +7,7 @@ from kvorum.node.front.services.maintenance import UNKNOWN_METHOD, parse_target_
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.requests import BATCH, LINEARIZABLE, READ, RECORD, Op
 from kvorum.pb.rpc_pb2 import DowngradeRequest
-from tests.node.front.services.test_cluster import Front
+from tests.node.front.services.harness import Front
 
 VALIDATE, ENABLE, CANCEL = DowngradeRequest.VALIDATE, DowngradeRequest.ENABLE, DowngradeRequest.CANCEL
 

@@ -8,8 +8,8 @@ import pytest
 
 from kvorum.node.front.v2 import bodies
 from kvorum.wire.limits import MIB
+from tests.kvorum.wire.http1_site import connect, read_until, read_until_closed
 from tests.kvorum.wire.serving import Serving
-from tests.kvorum.wire.test_http1 import connect, read_until, read_until_closed
 
 
 class Site:

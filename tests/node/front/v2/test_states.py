@@ -9,8 +9,8 @@ from kvorum.pb.operator_pb2 import Attempt, DescribeRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest
 from loadtest.harness.replicas import tool_path
 from tests.calls import Api
+from tests.keyspaces import change
 from tests.kvorum.utl.commands import save
-from tests.node.test_keyspace_states import change
 from tests.servers import start_kvorum
 from tests.v2 import FLAGS, V2
 

@@ -8,37 +8,15 @@ from kvorum import errors
 from kvorum.node.front.member import RECEIVE, WATCH
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
-from tests.node.watch.assembly import CLUSTER_ID, MEMBER_ID, TERM, Client, World
+from tests.node.watch.assembly import CLUSTER_ID, MEMBER_ID, TERM, Client, World, create_watch, revisions
 
 NOPUT, NODELETE = WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE
 DUPLICATE = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE = "mvcc: watcher range is empty"
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
-@pytest.fixture
-def client(world: World) -> Client:
-    return world.fronts[0].open()
-
-
 def keys(reply: WatchResponse) -> list[bytes]:
     return [event.kv.key for event in reply.events]
-
-
-def revisions(replies: list[WatchResponse]) -> list[int]:
-    return [event.kv.mod_revision for reply in replies for event in reply.events]
-
-
-def create_watch(world: World, client: Client, **fields: Any) -> WatchResponse:
-    client.create(**fields)
-    world.run()
-    (reply,) = client.take()
-    assert reply.created
-    return reply
 
 
 def test_W1_created_response_has_current_revision_and_precedes_events(world: World, client: Client) -> None:

@@ -3,10 +3,7 @@
 import pytest
 
 from kvorum import errors
-from tests.node.front.watch.test_watch import client, create_watch, revisions, world
-from tests.node.watch.assembly import Client, World
-
-__all__ = ["client", "world"]  # fixtures
+from tests.node.watch.assembly import Client, World, create_watch, revisions
 
 
 def test_A30_unchecked_watch_create_racing_with_auth_enable_is_rejected(world: World, client: Client) -> None:

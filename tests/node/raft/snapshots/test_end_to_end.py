@@ -18,10 +18,10 @@ from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse, PutRequest
 from tests.node.apply.entries import MachineUnderTest, batch, bootstrap_entry, normal_entry
 from tests.node.apply.fakes import LogCapture, child_context
 from tests.node.apply.mvcc.store import IDENTITY, finish
-from tests.node.apply.snapshots.test_checkpoint import run_in_thread
+from tests.node.apply.snapshots.harness import run_in_thread
 from tests.node.raft.peers.members import run, until
+from tests.node.raft.snapshots.harness import Follower, SenderPoolUnderTest
 from tests.node.raft.snapshots.snapshots import FOLLOWER, LEADER, TERM
-from tests.node.raft.snapshots.test_sender_pool import Follower, SenderPoolUnderTest
 
 MIB = 1 << 20
 

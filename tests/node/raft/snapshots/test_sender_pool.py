@@ -12,7 +12,6 @@ from typing import cast
 import pytest
 
 from kvorum.net.self_signed import write_certificate
-from kvorum.node.config import PeerTls
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.channel import peer_channel
 from kvorum.node.raft.peers.identity import PeerIdentity
@@ -20,25 +19,21 @@ from kvorum.node.raft.peers.incoming import PEER_SERVER_LIMITS
 from kvorum.node.raft.snapshots import sender as sender_module
 from kvorum.node.raft.snapshots import sender_pool as sending_module
 from kvorum.node.raft.snapshots import transfer
-from kvorum.node.raft.snapshots.receiver import QUEUE_BYTES, DoneCallback
+from kvorum.node.raft.snapshots.receiver import QUEUE_BYTES
 from kvorum.node.raft.snapshots.sender import SNAPSHOT_CLIENT_LIMITS, SendFailed, SnapshotUpload
-from kvorum.node.raft.snapshots.sender_pool import PROCESSES_MAX, SenderPool, backoff_after
-from kvorum.node.raft.snapshots.thread import WorkerThread
+from kvorum.node.raft.snapshots.sender_pool import PROCESSES_MAX, backoff_after
 from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, encode_position
-from kvorum.node.snapshot_files import RECEIVED, RECEIVING, snapshot_path
-from kvorum.telemetry.log import LogSettings
 from kvorum.wire.client import Channel
 from tests.node.apply.fakes import LogCapture
 from tests.node.raft.peers.certificates import NO_TLS
-from tests.node.raft.peers.members import Endpoint, TestMember, close, run, until
-from tests.node.raft.snapshots.faulty_proxy import FaultyProxy
+from tests.node.raft.peers.members import run, until
+from tests.node.raft.snapshots.harness import Follower, SenderPoolUnderTest
 from tests.node.raft.snapshots.snapshots import (
     CLUSTER,
     FOLLOWER,
     INDEX,
     LEADER,
     TERM,
-    ReceiverUnderTest,
     contents,
     encoded,
     make_checkpoint,
@@ -47,60 +42,6 @@ from tests.node.raft.snapshots.snapshots import (
 
 MIB = 1 << 20
 MARK = b"this mark is somewhere in the middle of the largest of the files"
-
-
-class PausableThread:
-    """A thread that can be made to wait."""
-
-    def __init__(self, thread: WorkerThread) -> None:
-        self.thread = thread
-        self.waiting: list[tuple[Callable[[], None], DoneCallback]] | None = None
-
-    def __call__(self, work: Callable[[], None], done: DoneCallback) -> None:
-        if self.waiting is None:
-            self.thread(work, done)
-        else:
-            self.waiting.append((work, done))
-
-    def pause(self) -> None:
-        self.waiting = []
-
-    def resume(self) -> None:
-        waiting, self.waiting = self.waiting or [], None
-        for work, done in waiting:
-            self.thread(work, done)
-
-
-class Follower:
-    """A member that receives snapshots, and a proxy in front of it."""
-
-    def __init__(self, directory: Path, tls: PeerTls | None = None) -> None:
-        self.thread = WorkerThread(asyncio.get_running_loop(), "snapshots")
-        self.disk = PausableThread(self.thread)
-        self.under_test = ReceiverUnderTest(directory, self.disk)
-        endpoint = Endpoint.tcp("http" if tls is None else "https")
-        self.proxy = FaultyProxy(endpoint.port)
-        routes = self.under_test.receiver.routes
-        self.member = TestMember(FOLLOWER, [endpoint], cluster_id=CLUSTER, routes=routes, tls=tls)
-
-    async def __aenter__(self) -> "Follower":
-        await self.member.start()
-        await self.proxy.open()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.disk.resume()
-        await self.proxy.close()
-        await close(self.member)
-        self.thread.close()
-
-    @property
-    def received(self) -> Path:
-        return Path(snapshot_path(str(self.under_test.snap), INDEX, RECEIVED))
-
-    @property
-    def receiving(self) -> Path:
-        return Path(snapshot_path(str(self.under_test.snap), INDEX, RECEIVING))
 
 
 class Leader:
@@ -329,29 +270,6 @@ def test_checkpoint_truncated_during_upload_fails(tmp_path: Path, checkpoint: Pa
                 await leader.upload.run()
 
     run(test)
-
-
-class SenderPoolUnderTest:
-    """A `SenderPool` as raft's loop starts it, and the results that it reported."""
-
-    def __init__(self, follower: Follower, tls: PeerTls | None = None) -> None:
-        self.results: list[tuple[int, bool]] = []
-        self.log = LogCapture()
-        self.urls = {FOLLOWER: [follower.proxy.url]}
-        self.pool = SenderPool(
-            identity=PeerIdentity(CLUSTER, LEADER),
-            tls=tls,
-            urls=lambda member: self.urls.get(member, [follower.proxy.url]),
-            on_sent=lambda member, ok: self.results.append((member, ok)),
-            log=LogSettings(outputs=("/dev/null",)),
-            logger=self.log.logger,
-        )
-
-    def has_results(self, times: int) -> bool:
-        return len(self.results) == times
-
-    def pids(self) -> list[int]:
-        return [process.pid for process in self.pool._watched if process.pid is not None]
 
 
 def test_snapshot_is_sent_by_low_priority_subprocess_and_counted(tmp_path: Path, checkpoint: Path) -> None:

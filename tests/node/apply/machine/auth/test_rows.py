@@ -5,7 +5,7 @@ from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.links.requests import AuthMethod
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
-from tests.node.apply.machine.auth.test_users import H1, PersistedAuth, caller_of, grant
+from tests.node.apply.machine.auth.harness import H1, PersistedAuth, caller_of, grant
 
 
 def populated_store():

@@ -1,0 +1,62 @@
+"""A TLS cluster of a given release, and writers that keep running while it is upgraded."""
+
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from itertools import count
+
+from kvorum import EtcdError
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import Kind, wait_until
+from tests.servers import COMMON_FLAGS
+from tests.upgrade.releases import use_source_tree
+
+WRITES = int(os.environ.get("KVORUM_UPGRADE_WRITES", "100"))
+WRITERS = 4
+REPEATS = 300
+"""Of the key in its value: enough for the migration to format 3 to have work."""
+TIMEOUT_S = 60
+
+
+def secure_cluster(directory, tls, tree, extra_flags=()):
+    """Three members of that release, not yet started."""
+    files = {"trusted-ca-file": tls.ca, "cert-file": tls.certificate, "key-file": tls.key, "client-cert-auth": "true"}
+    flags = {side + name: str(value) for name, value in files.items() for side in ("", "peer-")}
+    cluster = Cluster(Kind.KVORUM, directory, 3, COMMON_FLAGS | flags | dict(extra_flags))
+    for member in cluster.members:
+        use_source_tree(member, tree)
+        member.flags = {name: value.replace("http:", "https:") for name, value in member.flags.items()}
+        member.flags |= dict.fromkeys(("listen-client-urls", "advertise-client-urls"), f"https://{member.address}")
+        member.flags["listen-peer-urls"] = f"https://{member.peer_address}"
+    return cluster
+
+
+@contextmanager
+def writing(connect, acknowledged):
+    """Writers record the revision of each acknowledged key. Yields a function that waits for `WRITES` more."""
+    stop = threading.Event()
+    numbers = count()
+
+    def write():
+        with connect() as db:
+            while not stop.is_set():
+                key = b"k/%d" % next(numbers)
+                try:
+                    acknowledged[key] = db.put(key, key * REPEATS).revision
+                except EtcdError as error:
+                    if not error.maybe_applied:
+                        raise
+
+    def wait_for_writes():
+        target = len(acknowledged) + WRITES
+        wait_until(lambda: len(acknowledged) >= target or any(other.done() for other in writers), "writes", TIMEOUT_S)
+
+    with ThreadPoolExecutor(WRITERS) as pool:
+        writers = [pool.submit(write) for _ in range(WRITERS)]
+        try:
+            yield wait_for_writes
+        finally:
+            stop.set()
+    for writer in writers:
+        writer.result()
