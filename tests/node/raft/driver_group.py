@@ -238,7 +238,7 @@ class RaftUnderTest:
         self.links.grant(Process.APPLY, Kind.ENTRIES, size_bytes)
         self.driver.on_control([])
 
-    def rejections(self, to: int = FRONT) -> list[tuple[int, int, bytes]]:
+    def take_replies(self, to: int = FRONT) -> list[tuple[int, int, bytes]]:
         return parse_replies(self.links.take(to, Kind.REPLIES))
 
     def stop(self) -> None:

@@ -61,7 +61,7 @@ def test_only_the_unsupported_requests_of_a_batch_are_rejected(group, at, known_
     assert request(group, Op.PUT, Op.USER_ADD, Op.PUT, Op.TXN, Op.DOWNGRADE, at=at) == [1, 3, 4]
     text = b'kvorum: capability "%b" requires an upgrade of member c (mc, release 0.1.5)'
     code = Code.FAILED_PRECONDITION
-    assert group[at].rejections() == [(2, code, text % b"auth"), (5, code, text % b"downgrade")]
+    assert group[at].take_replies() == [(2, code, text % b"auth"), (5, code, text % b"downgrade")]
     publish(group, CURRENT)
     assert request(group, Op.USER_ADD, at=at) == [1]
 
@@ -70,7 +70,7 @@ def test_capability_gate_checks_record_flags_and_internal_proposals(group):
     publish(group, BARE)
     assert request(group, Op.PUT, user=INTERNAL_USER) == []
     assert request(group, Op.LEASE_CHECKPOINT, origin=Process.APPLY) == []
-    assert len(group[A].rejections(Process.APPLY)) == 1
+    assert len(group[A].take_replies(Process.APPLY)) == 1
 
 
 def test_member_without_published_capabilities_is_probed_on_each_connection(group):
@@ -83,7 +83,7 @@ def test_member_without_published_capabilities_is_probed_on_each_connection(grou
     group[A].driver._capability_gate._connected_since = lambda _member: 1.0
     group.tick()
     assert request(group, Op.USER_ADD) == []
-    assert b"member c (mc, release 0.1.0)" in group[A].rejections()[0][2]
+    assert b"member c (mc, release 0.1.0)" in group[A].take_replies()[0][2]
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_op_of_newly_added_capability_is_rejected_until_members_support_it(group
     monkeypatch.setattr(capabilities, "CAPABILITIES", (*CAPABILITIES, Capability("later", frozenset({63}), 0, 99)))
     publish(group, version, store_format=USERS_FORMAT)
     assert request(group, 63, Op.USER_ADD) == [2]
-    assert b"member c " in group[A].rejections()[0][2]
+    assert b"member c " in group[A].take_replies()[0][2]
 
 
 def test_join_is_rejected_if_cluster_uses_capability_that_member_lacks():

@@ -38,7 +38,7 @@ def membership(started: int, unstarted: int = 0, learners: int = 0) -> Membershi
     return Membership.restore(MembershipState(members=members))
 
 
-def conditions_of(
+def cluster_view(
     members: Membership,
     connected: Iterable[int] = (),
     *,
@@ -69,7 +69,7 @@ def add(conditions: ClusterView, *, learner: bool = False) -> Status | None:
 def test_M12_M14_adding_voter_requires_quorum_of_started_voters(
     started: int, unstarted: int, status: Status | None
 ) -> None:
-    conditions = conditions_of(membership(started, unstarted), range(2, 10))
+    conditions = cluster_view(membership(started, unstarted), range(2, 10))
     assert add(conditions) == status
     assert add(conditions, learner=True) is None
     assert add(conditions._replace(strict=False)) is None
@@ -93,7 +93,7 @@ def test_M12_M14_adding_voter_requires_quorum_of_started_voters(
 def test_M13_X19_member_add_requires_connected_quorum_counting_new_member_as_down(
     voters: int, connected: int, status: Status | None, learner: bool
 ) -> None:
-    conditions = conditions_of(
+    conditions = cluster_view(
         membership(voters, learners=3), [*range(2, 2 + connected), 11, 12, 13]
     )  # learners do not count
     assert add(conditions, learner=learner) == status
@@ -102,8 +102,8 @@ def test_M13_X19_member_add_requires_connected_quorum_counting_new_member_as_dow
 
 def test_M13_peer_connection_counts_as_healthy_after_five_seconds() -> None:
     members = membership(2)
-    assert add(conditions_of(members, [2], since=NOW - HEALTHY_S - 0.001)) is None
-    assert add(conditions_of(members, [2], since=NOW - HEALTHY_S)) == errors.UNHEALTHY
+    assert add(cluster_view(members, [2], since=NOW - HEALTHY_S - 0.001)) is None
+    assert add(cluster_view(members, [2], since=NOW - HEALTHY_S)) == errors.UNHEALTHY
 
 
 def remove(conditions: ClusterView, member_id: int) -> Status | None:
@@ -111,33 +111,33 @@ def remove(conditions: ClusterView, member_id: int) -> Status | None:
 
 
 def test_M15_member_remove_must_leave_quorum_of_started_voters() -> None:
-    assert remove(conditions_of(membership(1)), ME) == errors.MEMBER_NOT_ENOUGH_STARTED
-    assert remove(conditions_of(membership(1, learners=1)), ME) == errors.MEMBER_NOT_ENOUGH_STARTED
+    assert remove(cluster_view(membership(1)), ME) == errors.MEMBER_NOT_ENOUGH_STARTED
+    assert remove(cluster_view(membership(1, learners=1)), ME) == errors.MEMBER_NOT_ENOUGH_STARTED
     two_and_one = membership(2, 1)
-    assert remove(conditions_of(two_and_one, [2]), 2) == errors.MEMBER_NOT_ENOUGH_STARTED
-    assert remove(conditions_of(two_and_one, [2]), 3) is None
-    assert remove(conditions_of(two_and_one, [2], strict=False), 2) is None
+    assert remove(cluster_view(two_and_one, [2]), 2) == errors.MEMBER_NOT_ENOUGH_STARTED
+    assert remove(cluster_view(two_and_one, [2]), 3) is None
+    assert remove(cluster_view(two_and_one, [2], strict=False), 2) is None
 
 
 def test_M15_member_remove_must_leave_connected_quorum_unless_target_is_down() -> None:
     three = membership(3)
-    assert remove(conditions_of(three, [2]), 3) is None  # it is down
-    assert remove(conditions_of(three, [2]), 2) == errors.UNHEALTHY
-    assert remove(conditions_of(three, [2]), ME) == errors.UNHEALTHY
-    assert remove(conditions_of(three, [2, 3]), 2) is None
-    assert remove(conditions_of(three, [2, 3]), ME) is None
-    assert remove(conditions_of(three, [2, 3], since=NOW), 2) == errors.UNHEALTHY
-    assert remove(conditions_of(three, [], since=NOW), 2) is None
-    assert remove(conditions_of(three, [2], strict=False), 2) is None
+    assert remove(cluster_view(three, [2]), 3) is None  # it is down
+    assert remove(cluster_view(three, [2]), 2) == errors.UNHEALTHY
+    assert remove(cluster_view(three, [2]), ME) == errors.UNHEALTHY
+    assert remove(cluster_view(three, [2, 3]), 2) is None
+    assert remove(cluster_view(three, [2, 3]), ME) is None
+    assert remove(cluster_view(three, [2, 3], since=NOW), 2) == errors.UNHEALTHY
+    assert remove(cluster_view(three, [], since=NOW), 2) is None
+    assert remove(cluster_view(three, [2], strict=False), 2) is None
 
 
 def test_M15_learner_may_always_be_removed() -> None:
-    assert remove(conditions_of(membership(1, 2, learners=1), [11]), 11) is None
+    assert remove(cluster_view(membership(1, 2, learners=1), [11]), 11) is None
 
 
 def test_M16_removal_of_unknown_member_passes_pre_proposal_check() -> None:
-    assert remove(conditions_of(membership(1)), NEW) is None
-    assert remove(conditions_of(membership(3), [2, 3]), NEW) is None
+    assert remove(cluster_view(membership(1)), NEW) is None
+    assert remove(cluster_view(membership(3), [2, 3]), NEW) is None
 
 
 def promote(conditions: ClusterView, member_id: int) -> Status | None:
@@ -147,7 +147,7 @@ def promote(conditions: ClusterView, member_id: int) -> Status | None:
 def test_M24_promotion_checks_membership_then_log_progress_then_strict_quorum() -> None:
     matches = {1: 1000, 2: 1000, 11: 899}
     weak = membership(1, 2, learners=1)  # with the learner 2 of 4 are started
-    conditions = conditions_of(weak, matches=matches)
+    conditions = cluster_view(weak, matches=matches)
     assert promote(conditions, NEW) == errors.MEMBER_NOT_FOUND
     assert promote(conditions, 11) == errors.LEARNER_NOT_READY
     ready = conditions._replace(matches={**matches, 11: 900})
@@ -159,11 +159,11 @@ def test_M24_promotion_checks_membership_then_log_progress_then_strict_quorum() 
 
 
 def test_M23_promotion_check_on_follower_fails_with_not_leader() -> None:
-    assert promote(conditions_of(membership(1, learners=1)), 11) == errors.NOT_LEADER
+    assert promote(cluster_view(membership(1, learners=1)), 11) == errors.NOT_LEADER
 
 
 def test_member_update_skips_strict_reconfig_check() -> None:
-    assert check_change(UPDATE, MemberChange(ID=NEW), conditions_of(membership(1, 2))) is None
+    assert check_change(UPDATE, MemberChange(ID=NEW), cluster_view(membership(1, 2))) is None
 
 
 def test_member_ops_map_to_conf_change_types_with_batch_as_context() -> None:

@@ -218,7 +218,7 @@ def test_proposals_are_rejected_over_apply_backlog_limit_until_it_drains(
     raft = RaftUnderTest(child, disk, credit_bytes=1).start()
     raft.entries()
     logged = 0
-    while not (rejected := raft.rejections()):
+    while not (rejected := raft.take_replies()):
         raft.propose(proposal(5 * KIB, first=1 + 3 * logged, count=3))
         logged += 1
     assert rejected == rejections(errors.REQUEST_TOO_MANY_REQUESTS, *range(3 * logged - 2, 3 * logged + 1))
@@ -228,7 +228,7 @@ def test_proposals_are_rejected_over_apply_backlog_limit_until_it_drains(
     assert len(raft.entries()) == logged
     raft.propose(proposal(5 * KIB, first=99))
     assert [index for index, _, _, _ in raft.entries()] == [2 + logged]
-    assert raft.rejections() == []
+    assert raft.take_replies() == []
     raft.stop()
 
 
@@ -240,14 +240,14 @@ def test_P5_urgent_proposals_are_accepted_up_to_twice_backlog_limit(
     raft.links.grant(FRONT, Kind.REPLIES, 1 << 20)
     raft.entries()
     sequence = 1
-    while not raft.rejections():
+    while not raft.take_replies():
         raft.propose(proposal(5 * KIB, first=sequence))
         sequence += 1
     logged = raft.wal.last_index
     raft.propose(proposal(5 * KIB, first=sequence), urgent(5 * KIB, first=sequence + 1))
-    assert raft.rejections() == rejections(errors.REQUEST_TOO_MANY_REQUESTS, sequence)
+    assert raft.take_replies() == rejections(errors.REQUEST_TOO_MANY_REQUESTS, sequence)
     assert raft.wal.last_index == logged + 1
-    while not (rejected := raft.rejections()):
+    while not (rejected := raft.take_replies()):
         sequence += 1
         raft.propose(urgent(5 * KIB, first=sequence + 1))
     assert rejected == rejections(errors.REQUEST_TOO_MANY_REQUESTS, sequence + 1)
@@ -269,7 +269,7 @@ def test_steadily_drained_backlog_never_triggers_rejections(
             raft.grant(5 * KIB)
             executed += len(raft.entries())
             assert executed < raft.wal.last_index, "apply caught up"
-    assert raft.rejections() == []
+    assert raft.take_replies() == []
     assert executed > 80
     while executed < raft.wal.last_index:
         raft.grant(20 * KIB)
@@ -285,15 +285,15 @@ def test_full_wal_disk_rejects_proposals_with_no_space_and_loses_no_index(
     raft = RaftUnderTest(child, disk).start()
     raft.entries()
     sequence = 1
-    while not (rejected := raft.rejections()):
+    while not (rejected := raft.take_replies()):
         raft.propose(proposal(5 * KIB, first=sequence, count=2))
         sequence += 2
     assert rejected == rejections(errors.NO_SPACE, sequence - 2, sequence - 1)
     assert raft.wal.last_index
     assert raft.log.has("no disk space for the WAL")
     raft.propose(proposal(5 * KIB, first=7, sender=Process.APPLY), proposal(5 * KIB, first=9, sender=FRONT + 1))
-    assert raft.rejections(Process.APPLY) == rejections(errors.NO_SPACE, 7), "also what apply proposes itself"
-    assert raft.rejections(FRONT + 1) == rejections(errors.NO_SPACE, 9)
+    assert raft.take_replies(Process.APPLY) == rejections(errors.NO_SPACE, 7), "also what apply proposes itself"
+    assert raft.take_replies(FRONT + 1) == rejections(errors.NO_SPACE, 9)
     indices = [index for index, _, _, _ in raft.entries()]
     disk.free_bytes = 1 << 20
     raft.propose(proposal(5 * KIB))

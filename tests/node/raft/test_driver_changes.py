@@ -42,7 +42,7 @@ def test_removed_leader_transfers_leadership_and_exits(group: Group) -> None:
     group.clock.now_s += 10
     group.request_change(B, Op.MEMBER_REMOVE, MemberChange(ID=A))
     group.settle()
-    assert group[B].rejections() == []
+    assert group[B].take_replies() == []
     group.tick(2)
     assert leader.exit_reasons == []
     group.tick(12)
@@ -186,7 +186,7 @@ def test_leaderless_member_reports_local_check_errors_before_no_leader(group: Gr
     group.network.partitioned = {B, C}
     group.tick(30)
     assert isolated.driver.state()["leader"] == 0
-    isolated.rejections()
+    isolated.take_replies()
     request: list[tuple[Op, MemberChange | MoveLeaderRequest, errors.Status]] = [
         (Op.MEMBER_ADD, MemberChange(ID=D, peerURLs=[url(D)]), errors.UNHEALTHY),
         (Op.MEMBER_REMOVE, MemberChange(ID=A), errors.UNHEALTHY),
@@ -197,7 +197,7 @@ def test_leaderless_member_reports_local_check_errors_before_no_leader(group: Gr
     ]
     for op, body, status in request:
         group.request_change(A, op, body)
-        assert isolated.rejections() == [(77, status.code, status.message.encode())], op
+        assert isolated.take_replies() == [(77, status.code, status.message.encode())], op
 
 
 def test_malformed_conf_change_does_not_block_queued_changes(group: Group) -> None:
@@ -217,7 +217,7 @@ def test_forwarded_change_other_than_promotion_is_dropped(group: Group, op: Op) 
     leader.driver.on_forward(B, b"c" + pack_batch(FRONT, B, INCARNATION, 1, [record]))
     assert "dropped an invalid message from a peer" in leader.log.lines[-1]
     group.settle()
-    assert not leader.entries() and not group[B].rejections()
+    assert not leader.entries() and not group[B].take_replies()
 
 
 def test_forwarded_member_add_revokes_read_grant_first(tmp_path: Path) -> None:

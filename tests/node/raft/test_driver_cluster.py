@@ -171,10 +171,10 @@ def test_P11_proposal_without_a_leader_is_rejected_at_the_request_timeout(group:
     group.tick(25)
     group[B].propose(proposal())
     group.tick()
-    assert group[B].rejections() == []
+    assert group[B].take_replies() == []
     group.clock.now_s += 8
     group.tick()
-    assert [(code, text.decode()) for _, code, text in group[B].rejections()] == [NEVER_PROPOSED]
+    assert [(code, text.decode()) for _, code, text in group[B].take_replies()] == [NEVER_PROPOSED]
 
 
 def test_proposals_that_waited_longer_than_the_request_timeout_are_not_proposed(group: Group) -> None:
@@ -195,7 +195,7 @@ def test_proposals_over_held_bytes_limit_are_rejected(group: Group, monkeypatch:
     group[B].propose(proposal(200))
     group[B].propose(proposal(200, first=5, count=2))
     code, text = errors.REQUEST_TOO_MANY_REQUESTS
-    assert group[B].rejections() == [(5, code, text.encode()), (6, code, text.encode())]
+    assert group[B].take_replies() == [(5, code, text.encode()), (6, code, text.encode())]
 
 
 @pytest.mark.parametrize("member", MEMBERS)
@@ -292,12 +292,12 @@ def test_forwarded_requests_reach_leader_and_replies_reach_current_incarnation(g
 def test_move_leader_replies_once_target_is_leader(group: Group) -> None:
     leader = group.elect(A)
     group.request_change(A, Op.MOVE_LEADER, MoveLeaderRequest(targetID=C))
-    assert leader.rejections() == []
+    assert leader.take_replies() == []
     group.settle()
     assert group.leader() == C
-    assert leader.rejections() == [(77, 0, b"")]
+    assert leader.take_replies() == [(77, 0, b"")]
     group.request_change(A, Op.MOVE_LEADER, MoveLeaderRequest(targetID=C))
-    assert [code for _, code, _ in leader.rejections()] == [errors.NOT_LEADER.code]
+    assert [code for _, code, _ in leader.take_replies()] == [errors.NOT_LEADER.code]
 
 
 def test_driver_state_reports_peer_connection_times(group: Group) -> None:
@@ -312,7 +312,7 @@ def test_move_leader_to_unreachable_member_times_out(group: Group) -> None:
     leader.propose(proposal())
     group.tick(12)
     status = errors.TIMEOUT_LEADER_TRANSFER
-    assert leader.rejections() == [(77, status.code, status.message.encode())]
+    assert leader.take_replies() == [(77, status.code, status.message.encode())]
     assert sum(map(len, data(leader.entries()))) == len(PUT), "what came meanwhile waited"
 
 
@@ -333,7 +333,7 @@ INVALID_FORWARDS = [
 def test_malformed_forward_from_peer_is_dropped_and_logged(group: Group, payload: bytes) -> None:
     leader = group.elect(A)
     leader.driver.on_forward(B, payload)
-    assert not leader.rejections()
+    assert not leader.take_replies()
     assert "dropped an invalid message from a peer" in leader.log.lines[-1]
 
 
@@ -454,7 +454,7 @@ def test_queued_responses_are_bounded_while_follower_wal_disk_is_full(group: Gro
 def fill_log(leader: RaftUnderTest, group: Group) -> int:
     """Proposes until a proposal is rejected for lack of space; returns how many were accepted."""
     accepted = 0
-    while not (rejected := leader.rejections()):
+    while not (rejected := leader.take_replies()):
         assert accepted < 100, "the disk never filled up"
         accepted += 1
         leader.propose(proposal(5 * KIB, first=accepted))
