@@ -1,4 +1,4 @@
-"""Builds the guarded transactions that Kubernetes sends."""
+"""Builds guarded puts: transactions that write a key only at a given revision."""
 
 from kvorum.pb.rpc_pb2 import Compare, TxnRequest
 
