@@ -22,14 +22,6 @@ STARTERS = frozenset(
     }
 )
 
-ALSO_LIVE = (
-    "kvorum/client/test_recipes.py",  # gets its servers from conftest.py
-    "kvorum/wire/test_http1_simple.py",
-    "node/apply/test_store_health.py",
-    "node/front/v2/test_bodies.py",
-)
-"""Files in `tests` that count as live although they import nothing that starts a process."""
-
 LONG = (
     "sim/test_mutations.py",
     "sim/test_sim.py",
@@ -66,7 +58,7 @@ def is_live(path: Path) -> bool:
     for package, imported in _IMPORT.findall(path.read_text()):
         parts = re.findall(r"[\w.]+", imported.partition("#")[0] if imported[0] != "(" else imported)
         names |= {package, *(f"{package}.{part}" for part in parts)} if package else set(parts)
-    if names & STARTERS or any(path == ROOT / "tests" / name for name in ALSO_LIVE):
+    if names & STARTERS:
         return True
     helpers = (ROOT.joinpath(*name.split(".")).with_suffix(".py") for name in names if name.startswith("tests."))
     return any(is_live(helper) for helper in helpers if helper.is_file())

@@ -10,6 +10,8 @@ from kvorum import AsyncClient, Client, Closed, Compacted, Conflict, Put, Refuse
 from kvorum.client.recipes.naming import Address
 from tests.kvorum.client.waiting import until
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.parametrize("level", ["snapshot", "serializable", "repeatable"])
 def test_atomic_function_retries_on_conflict_at_every_isolation_level(db, level):
