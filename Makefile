@@ -10,10 +10,10 @@ PARALLEL = --numprocesses=$(or $(JOBS),5) --dist=loadfile --no-loadscope-reorder
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts cutover sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast lint types types-portable compiled-tests proto bench soak loadtest crash damage restarts cutover sim upgrade test-lowest clean help
 
 help:  ## this list
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
+	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
 
 # constraints.txt pins all versions, including build dependencies; which variable pip reads for those depends on its
 # version. CONSTRAINTS= takes the newest that pyproject.toml allows.
@@ -46,10 +46,10 @@ test: lint  ## lint, types and all tests except those marked `full`; JOBS=5 file
 	$(MAKE) --no-print-directory --jobs=2 types compiled-tests
 	$(BIN)/python -m pytest $(PARALLEL) --durations=20 $(ARGS)
 
-test-full:  ## `make test` with three times the random cases, and the tests marked `full`
+test-full: types-portable  ## `make test` with all random cases, and the tests marked `full`
 	KVORUM_FULL=1 $(MAKE) --no-print-directory test
 
-test-extra: $(VENV)/installed-test  ## only what `make test-full` adds to `make test`
+test-extra: types-portable  ## only what `make test-full` adds to `make test`
 	KVORUM_FULL=1 KVORUM_FULL_ONLY=1 $(BIN)/python -m pytest $(PARALLEL) --durations=20 $(ARGS)
 
 test-fast: lint types  ## lint, types and the tests without real processes or long simulations
@@ -59,8 +59,10 @@ lint: $(VENV)/installed-test  ## ruff: lint and format check
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
-types: $(VENV)/installed-test  ## mypy, strict; the client and kvorumctl also for macOS and Windows
+types: $(VENV)/installed-test  ## mypy, strict
 	$(BIN)/mypy
+
+types-portable: $(VENV)/installed-test  ## mypy for the client and kvorumctl on macOS and Windows
 	for platform in darwin win32; do \
 	  $(BIN)/mypy --platform $$platform --cache-dir .mypy_cache/$$platform -p kvorum.client -p kvorum.ctl -p kvorum.etcd3 || exit; \
 	done

@@ -11,14 +11,11 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from loadtest.harness.launcher import BUILD_CACHE_DIR, Kind
-from tests import fork_server, temporary_files
+from tests import fork_server
 from tests.live import has_rounds, is_live, is_long
 from tests.scheduling import Controller, Worker
 from tests.seeds import FRESH, FULL, FULL_ONLY, seed
 from tests.servers import attach_logs
-from tests.temporary_files import tmp_path
-
-__all__ = ["tmp_path"]
 
 # Python may be told to keep nothing that it compiles. Then each worker would take half a minute for the tests alone.
 if sys.dont_write_bytecode:
@@ -54,7 +51,6 @@ def pytest_report_header() -> str:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     random.seed(f"{SEED} {item.nodeid}")  # independently of the tests that ran before
     fork_server.enabled = item.get_closest_marker("real_exec") is None
-    temporary_files.select_for(item.path)
 
 
 def _mark_runs_against_etcd(items: list[pytest.Item]) -> None:

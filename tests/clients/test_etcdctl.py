@@ -53,6 +53,7 @@ def servers(pairs: list[tuple[ExitStack, ServerPair]]) -> ServerPair:
     return pairs[0][1]
 
 
+@pytest.mark.full
 def test_check_datascale_passes_and_leaves_no_keys(servers: ServerPair) -> None:
     """It writes 10,000 keys, reads how much memory that took off the metrics, and leaves none behind."""
     for server in servers:

@@ -204,6 +204,7 @@ id:
         assert page.evaluate(script, [value, value_format]) == expected
 
 
+@pytest.mark.full
 def test_edit_does_not_overwrite_a_concurrent_change(page, api):
     api(PutRequest(key=b"edit/it", value=b"first\nsame"))
     page.goto("#/keys?in=edit/&key=edit/it")
@@ -451,6 +452,7 @@ def test_pages_fit_a_phone_screen(browser, cluster, api):
     context.close()
 
 
+@pytest.mark.full
 def test_tenant_sees_its_usage_and_only_its_keys(page, api, tenants_port):
     page.allowed = ["429 (Too Many Requests)"]
     for key in (b"alpha/a", b"alpha/b", b"others/c"):

@@ -23,7 +23,7 @@ from tests.crash.verify import verify
 from tests.seeds import rounds, seed
 from tests.servers import SUBJECT
 
-SECONDS = rounds(15, "KVORUM_CLUSTER_SECONDS")
+SECONDS = rounds(15, "KVORUM_CLUSTER_SECONDS", in_make_test=5)
 SEED = seed("KVORUM_CRASH_SEED")
 RECOVERY_TIMEOUT_S = 30.0
 MEAN_PAUSE_S = 0.02

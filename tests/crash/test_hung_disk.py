@@ -30,7 +30,7 @@ def readyz(member: Server) -> int:
         return response.status
 
 
-@pytest.mark.parametrize("sync_s", [0.002, 0.0], ids=["threaded", "inline"])
+@pytest.mark.parametrize("sync_s", [0.002, pytest.param(0.0, marks=pytest.mark.full)], ids=["threaded", "inline"])
 def test_the_cluster_survives_a_hung_leader_disk(tmp_path, sync_s):
     with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
         delays = {member: SyncDelay(member) for member in cluster.members}

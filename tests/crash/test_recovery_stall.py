@@ -25,7 +25,7 @@ def process_named(server: Server, name: str) -> int:
     return named[name]
 
 
-@pytest.mark.parametrize("name", ["kvorum-apply", "kvorum-raft"])
+@pytest.mark.parametrize("name", ["kvorum-apply", pytest.param("kvorum-raft", marks=pytest.mark.full)])
 def test_stalled_process_bounds_queued_requests_and_completes_accepted_ones(name: str) -> None:
     """Invariant 8. The stall is shorter than the supervisor's heartbeat timeout."""
     with start_kvorum() as server, Api(server.address) as api:

@@ -44,12 +44,13 @@ def call(server, *request, **options):
         return v2.call(*request, **options)
 
 
-def get_stats(server, name):
+def get_stats(server, name, tls=None):
     """A member responds with 500 while one of its processes has not run for 2 s, as on a busy machine."""
     responses = []
 
     def is_served():
-        responses.append(call(server, "GET", f"stats/{name}"))
+        with V2(server.address, tls) as v2:
+            responses.append(v2.call("GET", f"stats/{name}"))
         return b"a member process does not respond" not in responses[-1].body
 
     wait_until(is_served, "the statistics")
@@ -258,6 +259,9 @@ def test_v2_member_changes_fail_under_v3_auth_and_lost_leader_returns_503(kind, 
             assert v2.call("GET", "members/leader").json == {"message": "During election"}
             after = v2.call("GET", "members").json["members"]
             assert [member["peerURLs"] for member in after] == [member["peerURLs"] for member in before]
-            assert v2.call("GET", "stats/leader").status == 403
-            assert get_stats(server, "store").status == v2.call("GET", "stats/self").status == 200
+            assert [get_stats(server, name, cluster.tls).status for name in ("leader", "store", "self")] == [
+                403,
+                200,
+                200,
+            ]
         server.kill()

@@ -16,6 +16,8 @@ from kvorum.embed import Cluster, Server, StartError
 from loadtest.harness import processes
 from loadtest.harness.launcher import etcd_tool, wait_until
 
+pytestmark = pytest.mark.real_exec
+
 ROOT = Path(__file__).parents[2]
 
 UNUSED = """
@@ -25,8 +27,6 @@ assert {name for name in sys.modules if name.startswith("kvorum")} == {"kvorum",
 
 PARENT = """
 import os, sys, threading, kvorum
-
-pytestmark = pytest.mark.real_exec
 server = kvorum.embed.Server(sys.argv[1])
 thread = threading.Thread(target=server.start)
 thread.start()
@@ -39,6 +39,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.full
 def test_pytest_examples_in_docs_pass_and_plugin_imports_no_server_code(tmp_path):
     code = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "testing.md").read_text(), re.DOTALL)
     (tmp_path / "test_app.py").write_text("\n".join([UNUSED, *code]))

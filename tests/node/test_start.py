@@ -184,7 +184,7 @@ class TestTls:
     def test_auto_tls_generates_certificate_once_and_reuses_it(self, member: Member) -> None:
         flags = [f"--listen-client-urls={self.URL}", "--auto-tls"]
         member.start(*flags)
-        assert "serving client traffic securely" in member.messages()
+        member.wait_for("serving client traffic securely")  # logged just after the readiness
         cert, key = (member.data_dir / "fixtures" / "client" / name for name in ("cert.pem", "key.pem"))
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(cert, key)

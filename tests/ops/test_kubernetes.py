@@ -81,6 +81,7 @@ def pods(tmp_path: Path) -> Iterator[list[Pod]]:
         port.release()
 
 
+@pytest.mark.full
 def test_pods_bootstrap_join_late_and_rejoin_after_data_loss(pods: list[Pod]) -> None:
     first, second, late = pods
     for pod in (first, second):

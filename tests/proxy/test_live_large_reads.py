@@ -41,7 +41,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Serv
         yield {"member": member, "proxy": proxy}
 
 
-@pytest.fixture(params=["member", "proxy"])
+@pytest.fixture(params=[pytest.param("member", marks=pytest.mark.full), "proxy"])
 def server(request: pytest.FixtureRequest, servers: dict[str, Server]) -> Server:
     return servers[request.param]
 

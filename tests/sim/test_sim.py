@@ -8,7 +8,7 @@ from tests.seeds import rounds
 from tests.sim.run import run
 from tests.sim.seeds import digest_with_hash_seed, run_seeds
 
-SEEDS = rounds(40, "KVORUM_SIM_SEEDS", in_make_test=6)
+SEEDS = rounds(40, "KVORUM_SIM_SEEDS", in_make_test=4)
 
 
 @pytest.mark.full

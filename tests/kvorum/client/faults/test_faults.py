@@ -48,6 +48,7 @@ def put(cluster, key):
                 assert error.maybe_applied
 
 
+@pytest.mark.full
 def test_faults_cause_no_lost_or_repeated_event_and_no_lock_held_twice(cluster):
     print(f"KVORUM_CRASH_SEED={SEED}")
     rng = random.Random(SEED)
