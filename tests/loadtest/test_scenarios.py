@@ -133,6 +133,7 @@ def test_a_scenario_reports_each_operation_and_finds_no_fault(name: str, runs: d
         assert operation["p50"] <= operation["p90"] <= operation["p99"] <= operation["p99.9"]
 
 
+@pytest.mark.full
 def test_lost_watch_event_makes_locust_exit_1(runs: dict[str, LocustResult]) -> None:
     run = runs[LOSSY.stem]
     assert run.status == 1, run.output
