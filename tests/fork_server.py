@@ -11,6 +11,7 @@ import io
 import json
 import os
 import pkgutil
+import resource
 import runpy
 import socket
 import subprocess
@@ -69,12 +70,13 @@ def _fork_or_execute(popen, *arguments):
     args, executable, preexec_fn, _, pass_fds, cwd, env, _, _, shell = arguments[:10]
     pipes = arguments[10:16]
     _, gid, gids, uid, umask, new_session, process_group = arguments[16:]
-    env = dict(os.environ if env is None else env)
+    env = {os.fsdecode(name): os.fsdecode(value) for name, value in (os.environ if env is None else env).items()}
     cwd = str(cwd or Path.cwd())
     is_plain = not (executable or preexec_fn or pass_fds or shell) and (gid, gids, uid, umask) == (None, None, None, -1)
     module, flags = _parse(args) if enabled and is_plain else ("", [])
     shadows_kvorum = Path(cwd) != ROOT and Path(cwd, "kvorum").exists()
-    request = json.dumps([flags, env, cwd, new_session, process_group], default=str).encode() if module else b""
+    fd_limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    request = json.dumps([flags, env, cwd, fd_limits, new_session, process_group]).encode() if module else b""
     if not module or shadows_kvorum or len(request) > MAX_REQUEST_BYTES or _startup(env) != _startup(os.environ):
         return _execute_child(popen, *arguments)
     streams = [fd if fd != -1 else inherited for inherited, fd in enumerate((pipes[0], pipes[3], pipes[5]))]
@@ -144,7 +146,7 @@ def _serve():
             request, streams, _, _ = socket.recv_fds(channel, MAX_REQUEST_BYTES, 3)
             if not request:
                 os._exit(0)
-            flags, env, cwd, new_session, process_group = json.loads(request)
+            flags, env, cwd, fd_limits, new_session, process_group = json.loads(request)
             pid_reader, pid_writer = os.pipe()
             if (middle := os.fork()) == 0:
                 if os.fork() != 0:
@@ -157,6 +159,7 @@ def _serve():
                 os.close(pid_reader)
                 os.close(pid_writer)
                 _adopt(streams, env, cwd)
+                resource.setrlimit(resource.RLIMIT_NOFILE, fd_limits)
                 return flags
             os.waitpid(middle, 0)
             for fd in (*streams, pid_writer):

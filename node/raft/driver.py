@@ -354,7 +354,7 @@ class Driver:
                 self._delivery.reset_stall_timer()
                 self._proposer.drop_from(Process.APPLY)
                 self._reconfiguration.on_leader(node)
-            self._retention.request_checkpoint()
+            self._retention.request_snapshot_for_follower()
         finally:
             self._is_processing = False
         self._processed_at = self._now()

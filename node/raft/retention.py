@@ -131,7 +131,7 @@ class Retention:
             self._now(), max(min_index, self._reconfiguration.last_change_index, self._excess_index())
         )
 
-    def request_checkpoint(self) -> None:
+    def request_snapshot_for_follower(self) -> None:
         request_id = self._checkpoints.take_request()
         if request_id is not None:
             self._links.send_control(Process.APPLY, Kind.CHECKPOINT_REQUEST, CHECKPOINT_REQUEST.pack(request_id))

@@ -12,6 +12,8 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from loadtest.harness import processes
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, wait_until
@@ -45,6 +47,7 @@ def wait_for_next_write(clients: Clients, moment_s: float) -> float:
     return (clients.first_write_acked_after(moment_s) or float("nan")) - moment_s
 
 
+@pytest.mark.real_exec  # forked members would share one hash seed
 def test_cluster_stays_linearizable_under_random_faults(tmp_path: Path) -> None:
     print(f"KVORUM_CRASH_SEED={SEED}")
     rng = random.Random(SEED)

@@ -6,6 +6,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from kvorum.node.raft.wal.disk import DiskDirectory
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.pb.rpc_pb2 import (
@@ -119,6 +121,7 @@ def test_corruption_in_mid_wal_fails_startup_and_reports_offset(tmp_path: Path) 
         assert segment.read_bytes() == data, "nothing was cut"
 
 
+@pytest.mark.real_exec
 def test_kills_during_startup_lose_no_data(tmp_path: Path) -> None:
     with killed_after_puts(tmp_path, 50) as server:
         for delay_s in (0.05, 0.2, 0.3, 0.4, 0.5):

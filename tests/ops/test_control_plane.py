@@ -117,7 +117,7 @@ def test_manifests_apply_cleanly_and_schedule_one_pod_per_node(plane: ControlPla
     wait_until(lambda: disruptions_allowed() == 1, "one pod that may be taken away", TIMEOUT_S)
 
 
-def test_snapshot_manifests_schedule_an_on_demand_job(plane: ControlPlane) -> None:
+def test_job_created_from_the_snapshot_cronjob_gets_a_node(plane: ControlPlane) -> None:
     """Relies on the cluster's manifests from the previous test."""
     snapshots = MANIFESTS.with_name("snapshots.yaml")
     for command in documented_commands(snapshots):

@@ -156,7 +156,7 @@ def test_reads_during_speculation_wait_and_trigger_sync_query(apply: ApplyUnderT
     assert apply.links.take(FRONT, Kind.STATE)
 
 
-def test_apply_requests_sync_notification_if_watchers_exist(apply: ApplyUnderTest) -> None:
+def test_apply_needs_notice_of_the_wal_sync_if_watchers_exist(apply: ApplyUnderTest) -> None:
     apply.apply._feed.wants_events = True
     apply.run_once(speculative_put(apply, b"a"))
     ((_, is_awaited, _),) = deferred_replies(apply)

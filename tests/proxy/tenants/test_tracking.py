@@ -382,7 +382,7 @@ def test_reader_reauthenticates_when_its_token_is_rejected() -> None:
     assert harness.stream.metadata == ((b"token", b"two"),)
 
 
-def test_without_authentication_the_reader_needs_no_token() -> None:
+def test_usage_tracker_lists_without_a_token_if_auth_is_disabled() -> None:
     harness = TrackerHarness(reader=READER)
     harness.upstream.reject(AUTHENTICATE, *errors.AUTH_NOT_ENABLED)
     assert harness.upstream.calls[-1][3] == ()
