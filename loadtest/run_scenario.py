@@ -60,9 +60,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--duration", type=_seconds, default="10s", help="run time, such as 30s or 5m (default 10s)")
     parser.add_argument("--target", choices=TARGETS, default="member", help="component that the users connect to")
     parser.add_argument("--members", type=_positive_int, default=1, help="cluster size (default 1)")
-    parser.add_argument(
-        "--kind", type=Kind, choices=list(Kind), default=Kind.KVORUM, help="kvorum, or reference for etcd"
-    )
+    parser.add_argument("--kind", type=Kind, metavar="KIND", default=Kind.KVORUM, help="kvorum, or reference for etcd")
     parser.add_argument("--tenants", type=_positive_int, default=4, help=f"quiet tenants in {NOISY_NEIGHBOUR}")
     parser.add_argument("--noisy-limit", type=float, default=100.0, help="noisy tenant's rate limit, in calls/s")
     parser.add_argument("--web", action="store_true", help="serve locust's web UI until Ctrl-C instead of running")

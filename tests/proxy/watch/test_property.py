@@ -49,9 +49,7 @@ class Script:
         self.world.upstream.max_txn_ranges = 1 if buffer_bytes == 600 else 128
         self.world.service.shared.max_buffered_bytes = total_buffer_bytes
         self.mark_bytes = mark_bytes
-        self.buffer_bytes = buffer_bytes
         self.streams = [self.open(), self.open(), self.open()]
-        self.closed_streams: list[StreamOracle] = []
 
     def open(self) -> StreamOracle:
         return StreamOracle(cast(World, self.world), self.world.open(self.mark_bytes))
