@@ -67,7 +67,7 @@ def test_recipes_reload_and_watches_raise_after_server_revision_rollback(kind):
         asyncio.run(main(server))
 
 
-def test_watch_detects_revision_rollback_routes_that_keeps_stream_open(monkeypatch):
+def test_watch_detects_revision_rollback_behind_proxy_that_keeps_stream_open(monkeypatch):
     monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.2)
     monkeypatch.setattr("kvorum.client.blocking.watch_connection.TICK_S", 0.05)
     with start(Kind.KVORUM) as server, start_proxy([server.address]) as proxy, Client(proxy.address, timeout=30) as db:
