@@ -99,7 +99,7 @@ crash: $(VENV)/installed-test  ## the long round of faults: kills of one member 
 	  $(BIN)/python -m pytest tests/crash tests/upgrade tests/kvorum/client/faults -s $(ARGS)
 
 damage: $(VENV)/installed-test  ## the damage sweep: DAMAGES=500 corrupted, truncated, deleted or unreadable files
-	KVORUM_DAMAGES=$(or $(DAMAGES),500) $(BIN)/python -m pytest --numprocesses=$(or $(JOBS),2) tests/damage/test_sweep.py $(ARGS)
+	KVORUM_FULL=1 KVORUM_DAMAGES=$(or $(DAMAGES),500) $(BIN)/python -m pytest --numprocesses=$(or $(JOBS),2) tests/damage/test_sweep.py $(ARGS)
 
 restarts: $(VENV)/installed-test  ## 30 rolling restarts with mTLS and authentication, under puts, watches and leases
 	$(BIN)/python -m loadtest.standalone.rolling_restart $(ARGS)

@@ -200,6 +200,7 @@ SCENARIOS = {
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.full
 def test_scenario_output_matches_etcd(pair: ClusterPair, name: str) -> None:
     for line in SCENARIOS[name]:
         ours, theirs = (side.run_etcdctl(line) for side in pair)

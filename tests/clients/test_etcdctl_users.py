@@ -2,6 +2,8 @@
 
 import shlex
 
+import pytest
+
 from tests.clients.etcdctl import normalize, run
 from tests.servers import start_etcd, start_kvorum
 
@@ -85,6 +87,7 @@ LINES = [
 ]
 
 
+@pytest.mark.full
 def test_user_and_role_commands_match_etcd() -> None:
     with start_kvorum(LOW_BCRYPT_COST) as kvorum, start_etcd(LOW_BCRYPT_COST) as etcd:
         for line in LINES:

@@ -123,6 +123,7 @@ def all_children_replaced(server: Server, before: list[int]) -> bool:
     return not set(before) & set(processes.children(server.pid))
 
 
+@pytest.mark.full
 def test_killing_any_child_process_restarts_all_children() -> None:
     """Each process of a member in turn, so that no role depends on the luck of the draw."""
     with start(Kind.KVORUM) as server:

@@ -112,8 +112,6 @@ def test_full_disk_raises_nospace_alarm_and_keeps_serving_reads(
         assert api(StatusRequest()).errors == [f"memberID:{member} alarm:NOSPACE"]
         assert keys(api, b"a") == stored, "reads go on"
         api(DeleteRangeRequest(key=stored[-1]))
-        disk.fill()
-        assert keys(api, b"a") == stored[:-1]
         disk.remove_filler()
         assert put_is_rejected(api), "MA14: until disarmed, even with space free"
         disarm(api)
@@ -124,6 +122,8 @@ def test_full_disk_raises_nospace_alarm_and_keeps_serving_reads(
         assert keys(api, b"a") == stored[:-1]
         assert api(RangeRequest(key=b"b")).kvs[0].value == VALUE
         assert alarms(api) == []
+        disk.fill()  # last: a flush that it interrupts would raise the alarm again after the disarming
+        assert keys(api, b"a") == stored[:-1], "reads go on without any free space"
 
 
 @pytest.mark.parametrize(
@@ -194,6 +194,7 @@ def test_database_resumes_after_failed_flush_once_space_is_freed(without_spare_s
         assert len(keys(api, b"a")) == 19
 
 
+@pytest.mark.full
 def test_wal_without_space_for_next_segment_rejects_writes(tmp_path: Path) -> None:
     """The only segment holds 64 MiB. The alarm that apply proposes is rejected too, and proposed again."""
     with server_on_small_disk(tmp_path, 100 * MIB) as (disk, server):
@@ -224,6 +225,7 @@ def test_wal_without_space_for_next_segment_rejects_writes(tmp_path: Path) -> No
             assert api(RangeRequest(key=b"probe")).count == 1
 
 
+@pytest.mark.full
 def test_leader_with_full_wal_disk_transfers_leadership(tmp_path: Path) -> None:
     """The WAL has its own disk, so no alarm is raised; the others continue, and the member catches up later."""
     with contextlib.ExitStack() as stack:

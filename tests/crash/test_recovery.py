@@ -134,6 +134,7 @@ def test_kills_during_startup_lose_no_data(tmp_path: Path) -> None:
         assert count_keys(server) == 50
 
 
+@pytest.mark.full
 def test_repeated_wal_replay_of_100k_keys_gives_the_same_state(tmp_path: Path) -> None:
     server = Server(Kind.KVORUM, tmp_path, {"max-txn-ops": "1000"})
     try:

@@ -253,6 +253,7 @@ def server(tmp_path, io_errors):
 
 
 @pytest.mark.parametrize("number", range(CASES))
+@pytest.mark.full
 def test_damaged_file_yields_correct_data_or_explicit_error(number, originals, server, io_errors):
     sweep_seed = seed("KVORUM_DAMAGE_SEED")
     random = Random(f"{sweep_seed} {number}")

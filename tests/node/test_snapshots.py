@@ -138,6 +138,7 @@ def test_new_member_gets_all_data_from_snapshot(cluster: Cluster) -> None:
     assert count(member, INSTALLED) == 1
 
 
+@pytest.mark.full
 def test_follower_killed_at_any_snapshot_stage_still_catches_up(cluster: Cluster) -> None:
     follower = follower_of(cluster)
     others = make_lag_behind_log(cluster, follower)
@@ -151,6 +152,7 @@ def test_follower_killed_at_any_snapshot_stage_still_catches_up(cluster: Cluster
     wait_caught_up(follower, others)
 
 
+@pytest.mark.full
 def test_follower_catches_up_after_leader_is_killed_during_snapshot(cluster: Cluster) -> None:
     follower = follower_of(cluster)
     make_lag_behind_log(cluster, follower)

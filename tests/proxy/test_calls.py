@@ -29,7 +29,7 @@ async def test_known_metadata_and_deadline_are_forwarded_to_member(upstream: Ups
         forwarded = {name: (value,) for name, value in metadata.items() if name != "x-other"}
         assert member.heads[-1].metadata == forwarded
         timeout_s = member.heads[-1].timeout_s
-        assert timeout_s is not None and 15.0 < timeout_s <= 20.0
+        assert timeout_s is not None and 15.0 < timeout_s <= 20.001, "grpc-timeout is rounded up to a millisecond"
         await front.channel.unary(RANGE, b"q")
         assert member.heads[-1].metadata == {}, "the next caller on the connection is another"
         assert member.heads[-1].timeout_s is None

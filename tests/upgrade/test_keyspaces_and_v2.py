@@ -36,6 +36,7 @@ def enable_auth(db, password):
     db.enable_auth()
 
 
+@pytest.mark.full
 def test_rolling_upgrade_keeps_data_and_gates_new_operations_until_last_member(cluster, tls, tmp_path):
     assert {release_of(member) for member in cluster.members} == {"0.7.0"}
     with Client(cluster.addresses, tls=tls, timeout=TIMEOUT_S) as db:

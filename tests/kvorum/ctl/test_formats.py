@@ -155,6 +155,7 @@ def test_protobuf_decoding_helper_masks_random_ids():
 
 
 @pytest.mark.parametrize("output_format", ALL_FORMATS)
+@pytest.mark.full
 def test_every_output_format_matches_etcdctl(servers, monkeypatch, output_format):
     common = {"FORMAT": output_format, "NUMBER": str(2 + ALL_FORMATS.index(output_format))}
     with ThreadPoolExecutor(1) as pool:

@@ -1,10 +1,13 @@
 """`get --stream` prints the same as `get`, on servers that have RangeStream."""
 
+import pytest
+
 from kvorum import Client
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.servers import start_etcd, start_kvorum
 
 
+@pytest.mark.full
 def test_get_stream_prints_the_same_as_plain_get():
     with start_kvorum() as server, Client(server.address) as client:
         for number in range(2500):

@@ -114,6 +114,7 @@ def test_keyspace_move_and_abort_recover_from_a_fault_at_every_step(clusters, sc
     sweep(clusters, scenario, fault)
 
 
+@pytest.mark.full
 def test_move_of_over_quota_keyspace_recovers_from_a_crash_at_every_step(clusters):
     sweep(clusters, faulty_move_over_quota, "crash")
 
@@ -161,6 +162,7 @@ async def race(clusters, seed):
     await recover(world, abort_first=True)
 
 
+@pytest.mark.full
 def test_concurrent_moves_and_aborts_to_two_targets_leave_one_active_copy(clusters):
     for seed in range(10 * ROUNDS):
         print(f"{seed=}")

@@ -330,6 +330,7 @@ def test_migrate_warns_that_v2_keys_are_not_migrated(
     assert ("v2 keys are not migrated" in log, "cannot check" in log) == (has_v2, False)
 
 
+@pytest.mark.full
 def test_raft_term_starts_above_source_term_after_migrate_restore_or_salvage(origin: Server, tmp_path: Path) -> None:
     def term(server: Server) -> int:
         with Api(server.address) as api:

@@ -62,6 +62,7 @@ def test_leadership_transfer_is_not_reported_as_no_leader() -> None:
         transfers.result()
 
 
+@pytest.mark.full
 def test_rolling_restarts_lose_no_put_watch_or_lease() -> None:
     with running_secure_cluster(COMMON_FLAGS) as cluster:
         outcomes = rolling_restart(cluster, 3)
