@@ -345,7 +345,7 @@ def _check_compactions(linearized: Sequence[_Linearized]) -> list[str]:
                 and _compacts_beyond(other.operation, revision, isinstance(operation.request, CompactionRequest))
             ]
             if min(began, default=math.inf) > operation.ended_s:
-                problems.append(f"nobody had compacted that: {operation}")
+                problems.append(f"the revision was not compacted: {operation}")
         elif op.revision and op.linearizable and isinstance(operation.outcome, RangeResponse):
             problems += [
                 f"a revision compacted before it began: {operation}"

@@ -272,7 +272,7 @@ def test_compacted_errors_must_agree_with_acknowledged_compactions() -> None:
     compaction = operation(10, 11, CompactionRequest(revision=4), CompactionResponse(header=header(5)))
     rejected = operation(12, 13, RangeRequest(key=b"a", revision=3), errors.COMPACTED)
     assert problems(compaction, rejected) == ""
-    assert "nobody had compacted that" in problems(rejected)
+    assert "the revision was not compacted" in problems(rejected)
     assert "compacted before it began" in problems(compaction, read(12, 13, b"a", 5, A2, revision=3))
     assert problems(compaction, read(12, 13, b"a", 5, A3, revision=4)) == ""
 

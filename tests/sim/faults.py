@@ -123,7 +123,7 @@ class FaultInjector:
     def _stop_gracefully(self) -> None:
         member = self._pick_member()
         if member is not None and member.generation is not None:
-            self._note(f"{member.id:x} is told to stop")
+            self._note(f"{member.id:x} stops gracefully")
             member.generation.stop_gracefully()
 
     def _crash_during_disk_operation(self) -> None:
