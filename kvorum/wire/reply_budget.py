@@ -2,14 +2,17 @@
 
 The size of a reply is not known before the read has begun. But reads are idempotent: one that turns out large while
 there is no capacity is dropped, waits here without holding data, and is executed again.
+
+A body that many calls share is in memory once, so it counts once: for the oldest call that is still sending it.
 """
 
 from collections import Counter, deque
 from collections.abc import Callable, Hashable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvorum.timers import CallLater
 from kvorum.wire.flow import Stream
+from kvorum.wire.frames import DEFAULT_FRAME_SIZE
 from kvorum.wire.limits import KIB, MIB
 from kvorum.wire.server_connection import ServerConnection
 
@@ -64,6 +67,43 @@ def is_call_closed(sink: object, stream_id: int) -> bool:
     return connection is not None and stream_id not in connection.streams
 
 
+def reply_shared(sink: Any, token: int, prefix: bytes, body: bytes) -> None:
+    """Replies with the message `prefix + body`. A gRPC connection sends views of `body`, so that slow readers share one
+    copy. The JSON gateway and gzip clients get the joined message."""
+    size_bytes = len(prefix) + len(body)
+    if size_bytes > DEFAULT_FRAME_SIZE and connection_of(sink) is not None and sink.begin_reply(token, size_bytes):
+        sink.reply_piece(token, memoryview(prefix), False)
+        sink.reply_piece(token, memoryview(body), True)
+    else:
+        sink.reply(token, prefix + body)
+
+
+class _Reader(NamedTuple):
+    """A call that is sending a shared body, with its state when the body was queued."""
+
+    client: Hashable
+    connection: ServerConnection
+    call: Stream
+    queued_at: float
+    queued_bytes: int
+
+
+class _Readers:
+    """The calls that are sending one shared body, oldest first. The first one is charged for it."""
+
+    def __init__(self, first: _Reader) -> None:
+        self.queue = deque((first,))
+        self._prune_at = 0
+
+    def add(self, reader: _Reader) -> None:
+        queue = self.queue
+        if len(queue) >= self._prune_at:  # finished calls must not accumulate behind a slow one
+            first = queue.popleft()
+            queue = self.queue = deque((first, *(other for other in queue if not other.call.local_closed)))
+            self._prune_at = 2 * len(queue)
+        queue.append(reader)
+
+
 class _Unsent:
     """The queued replies of one client on one connection."""
 
@@ -104,6 +144,8 @@ class ReplyBudget:
         self._building: set[Hashable] = set()
         self._waiting: dict[Hashable, dict[ServerConnection | None, deque[Start]]] = {}
         self._unsent: dict[tuple[Hashable, ServerConnection], _Unsent] = {}
+        self._readers: dict[int, _Readers] = {}
+        """By the `id` of the body, which is alive while one of the calls is open."""
         self._total_load = self._recent_load = self._ceiling_load = _Load(Counter())
         self._is_polling = False
 
@@ -113,6 +155,25 @@ class ReplyBudget:
         connection = connection_of(sink)
         is_exempt = size_bytes <= EXEMPT_REPLY_BYTES and (client, connection) not in self._unsent
         return is_exempt or self._fits(client, connection)
+
+    def can_share(self, client: Hashable, sink: object, body: bytes) -> bool:
+        """`has_capacity` for a shared body. One that other calls are still sending takes no more memory."""
+        return len(body) <= LARGE_REPLY_BYTES or self._is_held(id(body)) or self.has_capacity(client, sink, len(body))
+
+    def send_shared(self, client: Hashable, sink: object, stream_id: int, prefix: bytes, body: bytes) -> None:
+        """`reply_shared` and `track_reply` in one. The body counts once, until its last call has sent it."""
+        reply_shared(sink, stream_id, prefix, body)
+        connection = connection_of(sink)
+        if len(body) <= LARGE_REPLY_BYTES or connection is None or (call := connection.streams.get(stream_id)) is None:
+            return
+        reader = _Reader(client, connection, call, self._now(), call.queued_bytes)
+        if call.head.gzip:  # it has its own, compressed copy
+            self._charge(reader)
+        elif self._is_held(id(body)):
+            self._readers[id(body)].add(reader)
+        else:
+            self._readers[id(body)] = _Readers(reader)
+            self._charge(reader)
 
     def acquire(self, client: Hashable, sink: object) -> bool:
         """Takes a slot if one is free now."""
@@ -136,11 +197,7 @@ class ReplyBudget:
         `reserved_bytes` on top, and reports each message."""
         connection = connection_of(sink)
         if connection is not None and (call := connection.streams.get(stream_id)) is not None:
-            unsent = self._unsent.setdefault((client, connection), _Unsent(self._now()))
-            if call not in unsent.calls:
-                unsent.calls[call] = reserved_bytes
-                unsent.added_at = self._now()
-            unsent.progress_bytes += call.queued_bytes
+            self._charge(_Reader(client, connection, call, self._now(), call.queued_bytes), reserved_bytes)
 
     def release(self, client: Hashable) -> None:
         """Frees the client's slot. Call `track_reply` first."""
@@ -148,12 +205,36 @@ class ReplyBudget:
         _move_to_end(self._waiting, client)
         self._admit()
 
+    def _charge(self, reader: _Reader, reserved_bytes: int = 0) -> None:
+        unsent = self._unsent.setdefault((reader.client, reader.connection), _Unsent(reader.queued_at))
+        if reader.call not in unsent.calls:
+            unsent.calls[reader.call] = reserved_bytes
+            unsent.added_at = max(unsent.added_at, reader.queued_at)
+        unsent.progress_bytes += reader.queued_bytes
+
+    def _is_held(self, body_id: int) -> bool:
+        """Whether a call is still sending this shared body. Charges the next call if the first has finished."""
+        readers = self._readers.get(body_id)
+        if readers is None:
+            return False
+        queue = readers.queue
+        if queue[0].call.local_closed:
+            while queue and queue[0].call.local_closed:
+                queue.popleft()
+            if not queue:
+                del self._readers[body_id]
+                return False
+            self._charge(queue[0])
+        return True
+
     def _fits(self, client: Hashable, connection: ServerConnection | None) -> bool:
         if (client, connection) in self._unsent:
             return self._total_load.fits(client)
         return self._recent_load.fits(client) and self._ceiling_load.fits(client)
 
     def _measure(self) -> None:
+        for body_id in list(self._readers):
+            self._is_held(body_id)
         now = self._now()
         sizes: Counter[Hashable] = Counter()
         recent: Counter[Hashable] = Counter()

@@ -4,7 +4,7 @@ from collections.abc import Hashable
 
 import pytest
 
-from kvorum.wire import frames
+from kvorum.wire import frames, grpc
 from kvorum.wire.limits import MIB, ServerLimits
 from kvorum.wire.reply_budget import (
     BUDGET_BYTES,
@@ -18,8 +18,9 @@ from kvorum.wire.reply_budget import (
     STALL_S,
     STREAM_BYTES,
     ReplyBudget,
+    reply_shared,
 )
-from tests.fakes import Clock
+from tests.fakes import Clock, Sink
 from tests.kvorum.wire.peer import ServerPeer, request_fields, reset
 from tests.kvorum.wire.serving import Echo
 
@@ -177,3 +178,44 @@ def test_idle_open_streams_hold_memory_budget_until_they_end_and_are_not_reset(h
     peer.core.streams[1].end(0, "")
     harness.clock.advance(POLL_S)
     assert harness.started == ["tenant"]
+
+
+def unread_shared(harness: BudgetHarness, body: bytes) -> ServerPeer:
+    """A client that has not read the shared body on stream 1."""
+    peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started()
+    peer.feed(peer.request(1))
+    assert harness.budget.can_share(peer.core, peer.core, body)
+    harness.budget.send_shared(peer.core, peer.core, 1, b"head", body)
+    peer.drain()
+    return peer
+
+
+@pytest.mark.parametrize("size_bytes", [0, 100, 60_000])
+def test_shared_reply_is_the_prefix_followed_by_the_body(size_bytes: int) -> None:
+    body = bytes(range(100)) * (size_bytes // 100)
+    peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started()
+    peer.feed(peer.request(1))
+    reply_shared(peer.core, 1, b"head", body)
+    received = b"".join(frame.payload for frame in peer.drain() if frame.kind == frames.DATA)
+    assert received == grpc.frame(b"head" + body)
+    assert not peer.core.streams
+    sink = Sink()
+    reply_shared(sink, 7, b"head", body)
+    assert sink.responses == [(7, b"head" + body)]
+
+
+def test_shared_body_is_not_copied_and_counts_once_for_all_slow_readers(harness: BudgetHarness) -> None:
+    body = bytes(CLIENT_BYTES)
+    peers = [unread_shared(harness, body) for _ in range(2 * CEILING_FACTOR * BUDGET_BYTES // len(body))]
+    assert all(peer.core.streams[1].queue[0].obj is body for peer in peers)
+    harness.request("other")
+    assert harness.started == ["other"]
+
+
+def test_shared_body_counts_until_its_last_reader_has_finished(harness: BudgetHarness) -> None:
+    bodies = [bytes(len(REPLY)) for _ in range(BUDGET_BYTES // CLIENT_BYTES)]
+    readers = [[unread_shared(harness, body) for _ in range(3)] for body in bodies]
+    for peer in readers[0]:
+        assert not harness.budget.can_share("other", None, bytes(CLIENT_BYTES))
+        peer.core.on_connection_lost("closed")
+    assert harness.budget.can_share("other", None, bytes(CLIENT_BYTES))
