@@ -52,7 +52,13 @@ class Core:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._sync_task: asyncio.Task[None] | None = None
-        self._dial_options = DialOptions(settings.limits, tls=settings.context, server_name=settings.server_name)
+        self._dial_options = DialOptions(
+            settings.limits,
+            tls=settings.context,
+            server_name=settings.server_name,
+            authority=settings.authority,
+            observer=settings.observer,
+        )
         self.timeout_s = settings.timeout_s
         self._credentials = settings.credentials
         self._login_task: asyncio.Task[None] | None = None
@@ -191,6 +197,7 @@ class Core:
             text = outcome.text
             action = classify(path, code, text, outcome.sent)
             if action is Action.RELOGIN and self.should_relogin(text, token, logins):
+                upstream.notify_retry(path, text)
                 logins += 1
                 now = upstream.now()
                 continue
@@ -198,6 +205,7 @@ class Core:
             needed_s = backoff_s + DEADLINE_MARGIN_S if text in NOT_ACTIVE else backoff_s
             has_time = deadline_at is None or upstream.now() + needed_s < deadline_at
             if action is Action.RETRY and endpoint is None and has_time:
+                upstream.notify_retry(path, text)
                 if outcome.head is not None:
                     last_rejection = outcome
                 if len(self._settings.endpoints) > 1 and outcome.sent:
@@ -374,7 +382,7 @@ class Core:
             login = self._login_task
             if login is None or login.done():
                 self._last_login_failure = None
-                login = self._login_task = asyncio.get_running_loop().create_task(self._authenticate(deadline_at))
+                login = self._login_task = asyncio.get_running_loop().create_task(self._observed_login(deadline_at))
                 login.add_done_callback(_retrieve_exception)
             remaining_s = None if deadline_at is None else max(0.0, deadline_at - upstream.now())
             await asyncio.wait([login], timeout=remaining_s)
@@ -393,6 +401,18 @@ class Core:
             if is_expired or not isinstance(error, Unavailable | TimedOut):
                 raise error
 
+    async def _observed_login(self, deadline_at: float | None) -> None:
+        observer, now = self._settings.observer, self.upstream.now
+        started_at = now()
+        try:
+            await self._authenticate(deadline_at)
+        except EtcdError as error:
+            if observer is not None:
+                observer.on_login(now() - started_at, error)
+            raise
+        if observer is not None:
+            observer.on_login(now() - started_at, None)
+
     async def _authenticate(self, deadline_at: float | None) -> None:
         """Takes at least the default timeout, since other callers may wait for it."""
         credentials = self._credentials
@@ -407,6 +427,7 @@ class Core:
             if not self.should_fail_over(outcome.code, outcome.text) or now() + CALL_BACKOFF.max_s >= retry_until:
                 break
             self._last_login_failure = outcome
+            self.upstream.notify_retry(AUTHENTICATE, outcome.text)
             self.avoid(outcome.channel.address)
             await self.sleep_with_jitter(backoff_s)
             backoff_s = CALL_BACKOFF.after(backoff_s)

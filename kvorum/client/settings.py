@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     import logging
     import ssl
 
+    from kvorum.wire.calls import Observer
+
 
 DEFAULT_LIMITS: Final = ClientLimits(keepalive_interval_s=10.0, keepalive_timeout_s=5.0, backoff_max_s=1.0)
 """Servers close connections that ping more often than every 5 s, or without an open call."""
@@ -50,6 +52,10 @@ class TLS(NamedTuple):
 
 class Settings:
     """One client's settings. Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
+
+    observer: Observer | None = None
+    authority = ""
+    """With `observer`, set by load tests. Only the event loop's core uses them."""
 
     def __init__(
         self,
@@ -90,6 +96,14 @@ class Settings:
         self.context = (tls or TLS()).context() if secure else None
         if not secure and (user is not None or token is not None or keyspace_user is not None):
             log().warning("credentials are sent in plain text, without TLS")
+
+    def for_new_client(self) -> Settings:
+        """A copy that logs in separately. It shares the TLS context, which is slow to load and large."""
+        from copy import copy
+
+        settings = copy(self)
+        settings.credentials, settings._operator_credentials = copy(self.credentials), copy(self._operator_credentials)
+        return settings
 
     def as_operator(self) -> Settings:
         """The same cluster, without the keyspace."""

@@ -30,6 +30,24 @@ class CallHandler(Protocol):
         """`writable` is true again after it was false."""
 
 
+class Observer(Protocol):
+    """Is notified of the work that a client does without its caller's knowledge. Load tests report it."""
+
+    def on_connected(self, seconds: float) -> None:
+        """A connection is ready, after a handshake of this duration."""
+
+    def on_disconnected(self, reason: str) -> None:
+        """A connection was lost, or an attempt to connect failed."""
+
+    def on_retry(self, path: str, reason: str) -> None:
+        """A unary call will be sent again."""
+
+    def on_login(self, seconds: float, error: Exception | None) -> None: ...
+
+    def new_stream(self, path: str, fields: Fields, deadline_at: float | None, handler: CallHandler) -> "ClientStream":
+        """Creates a stream, which may be of a subclass that observes its messages."""
+
+
 class RpcError(Exception):
     """A call ended with a status other than OK."""
 

@@ -25,7 +25,16 @@ from functools import partial
 from kvorum import __version__
 from kvorum.errors import Code
 from kvorum.wire import grpc
-from kvorum.wire.calls import CANCELLED_TEXT, CallHandler, ClientCall, ClientStream, Fields, UnaryClientCall, UnaryDone
+from kvorum.wire.calls import (
+    CANCELLED_TEXT,
+    CallHandler,
+    ClientCall,
+    ClientStream,
+    Fields,
+    Observer,
+    UnaryClientCall,
+    UnaryDone,
+)
 from kvorum.wire.calls import RpcError as RpcError
 from kvorum.wire.client_connection import DEADLINE_TEXT, ClientConnection
 from kvorum.wire.client_protocol import ClientProtocol
@@ -57,10 +66,12 @@ class Channel:
         limits: ClientLimits | None = None,
         on_lost: Callable[["Channel", str], None] | None = None,
         local_host: str = "",
+        authority: str = "",
+        observer: Observer | None = None,
     ) -> None:
         """`server_name` replaces the host in certificate verification. `on_lost` receives the reason when a connection
         or a connection attempt fails, before the affected calls fail. `local_host` is the source address, if it has the
-        same family as the server's."""
+        same family as the server's. `authority` replaces the address in the `:authority` header."""
         self.address = address
         self._local_host = local_host
         self._on_lost = on_lost
@@ -84,7 +95,8 @@ class Channel:
         self._tick_timer: asyncio.TimerHandle | None = None
         self._keepalive_factor = 1
         self._closed = False
-        self._authority = "localhost" if address.startswith("unix:") else address
+        self._authority = authority or ("localhost" if address.startswith("unix:") else address)
+        self._observer = observer
 
     @property
     def connected(self) -> bool:
@@ -126,7 +138,8 @@ class Channel:
         timeout_s: float | None = None,
     ) -> ClientStream:
         now = time.monotonic()
-        call = ClientStream(path, encode_metadata(metadata), None if timeout_s is None else now + timeout_s, handler)
+        new_stream = ClientStream if self._observer is None else self._observer.new_stream
+        call = new_stream(path, encode_metadata(metadata), None if timeout_s is None else now + timeout_s, handler)
         self.launch(call, now)
         return call
 
@@ -244,6 +257,8 @@ class Channel:
         if call.unprocessed_retries == len(_UNPROCESSED_BACKOFF_S):
             call.unprocessed_retries = 0  # its owner may launch it again
             return False
+        if self._observer is not None:
+            self._observer.on_retry(call.path, "the server did not process the call")
         call.reset_for_retry()
         self._retry_timers[call] = self._loop.call_later(
             _UNPROCESSED_BACKOFF_S[call.unprocessed_retries], self._retry, call
@@ -279,6 +294,7 @@ class Channel:
                 delay_s = self._reconnect_at - self._loop.time()
                 if delay_s > 0:
                     await asyncio.sleep(delay_s)
+                started_at = time.perf_counter()
                 try:
                     async with asyncio.timeout(self.limits.connect_timeout_s):
                         protocol = await self._try_connect()
@@ -299,6 +315,8 @@ class Channel:
                         return  # the timer, or the next call that cannot start, triggers another attempt
                     continue
                 self._failures = 0
+                if self._observer is not None:
+                    self._observer.on_connected(time.perf_counter() - started_at)
                 return
         finally:
             self._connecting = None

@@ -22,7 +22,7 @@ from kvorum.client.transport.standby import ActiveClusterSearch, HoldableCall
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
 from kvorum.methods import IDEMPOTENT as IDEMPOTENT
 from kvorum.wire import grpc
-from kvorum.wire.calls import NO_MESSAGE_TEXT, CallHandler, ClientStream, Fields, UnaryDone, ignore
+from kvorum.wire.calls import NO_MESSAGE_TEXT, CallHandler, ClientStream, Fields, Observer, UnaryDone, ignore
 from kvorum.wire.client import Channel
 from kvorum.wire.client import encode_metadata as encode_metadata
 from kvorum.wire.limits import ClientLimits
@@ -45,6 +45,8 @@ class DialOptions(NamedTuple):
     tls_by_scheme: ssl.SSLContext | None = None
     """For https endpoints, where `tls` is None."""
     server_name: str | None = None
+    authority: str = ""
+    observer: Observer | None = None
 
 
 class PendingCall(HoldableCall):
@@ -86,7 +88,10 @@ class AwaitableCall(PendingCall):
         return self.reply or b""
 
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
-        if self.done is None or (code == Code.UNAVAILABLE and self.upstream.retry_if_safe(self, text)):
+        if self.done is None:
+            return
+        if code == Code.UNAVAILABLE and self.upstream.retry_if_safe(self, text):
+            self.upstream.notify_retry(self.path, text)
             return
         self.done = None
         if not code and self.reply is None:
@@ -275,6 +280,8 @@ class Upstream:
                 server_name=dial_options.server_name,
                 limits=dial_options.limits,
                 on_lost=self._on_lost,
+                authority=dial_options.authority,
+                observer=dial_options.observer,
             )
             self._channels[endpoint] = channel
             self._endpoint_of[channel] = endpoint
@@ -365,6 +372,10 @@ class Upstream:
         channel.launch(pending_call, now)
         return True
 
+    def notify_retry(self, path: str, reason: str) -> None:
+        if self._dial_options.observer is not None:
+            self._dial_options.observer.on_retry(path, reason)
+
     def on_rejection(self, endpoint: Endpoint) -> None:
         """The endpoint has rejected a stream, because it is not active."""
         self.search.on_rejection(endpoint)
@@ -393,6 +404,8 @@ class Upstream:
         endpoint = self._endpoint_of.get(channel)
         if endpoint is None or self._closed:
             return
+        if self._dial_options.observer is not None:
+            self._dial_options.observer.on_disconnected(reason)
         if endpoint in self._channels:
             self._log_unreachable(endpoint, reason)
         if self.endpoints.on_down(endpoint):
