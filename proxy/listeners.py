@@ -5,14 +5,11 @@ from __future__ import annotations
 import os
 import socket
 from pathlib import Path
-from typing import Final
 
-from kvorum.net.listeners import ListenFailed, bind_tcp, bind_unix, format_tcp_address, listen_error
+from kvorum.net.listeners import BACKLOG, ListenFailed, bind_tcp, bind_unix, format_tcp_address, listen_error
 from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.lifeline import inherit_fd
 from kvorum.urls import Url, split_host_port
-
-BACKLOG: Final = 4096
 
 
 class BoundSocket:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import random
-import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -26,7 +25,7 @@ from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.http.routes import HttpRoutes
-from kvorum.proxy.listeners import BACKLOG, BoundSocket
+from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.services import Services
 from kvorum.proxy.tls import reloading_listen_context, reloading_upstream_context
 from kvorum.proxy.worker_context import WorkerContext
@@ -36,10 +35,10 @@ from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
 from kvorum.telemetry.log_output import dropped_lines
 from kvorum.telemetry.series import MetricValues, sum_metrics
+from kvorum.wire.acceptor import Acceptor, RejectionLog, Tls
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.server import CLOSED_FOR_VIOLATION, Server
 from kvorum.wire.tls import HTTP1_ALPN, Reloadable
-from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
 DRAIN_S: Final = 5.0
 """How long shutdown waits for calls in flight."""
@@ -60,7 +59,7 @@ class Proxy:
         self._rejection_log = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
         self._tasks: set[asyncio.Task[None]] = set()
         self._rendering = asyncio.Lock()
-        self._listeners: list[asyncio.Server | TlsListener] = []
+        self._listeners: list[Acceptor] = []
 
         self.upstream = Upstream(Endpoints(config.endpoints, random.choice), dial_options(config, logger), logger)
         self._prober = HealthProber(self.upstream)
@@ -97,11 +96,11 @@ class Proxy:
         worker = self._worker
         self.services.start()
         await self._worker_metrics.open()
-        await self._serve_socket(self.server, worker.clients, self._listen_tls)
+        self._serve_socket(self.server, worker.clients, self._listen_tls)
         if worker.metrics is not None:
             url = worker.config.metrics_addr
             assert url is not None
-            await self._serve_socket(self._metrics_server, worker.metrics, self._listen_tls if url.is_secure else None)
+            self._serve_socket(self._metrics_server, worker.metrics, self._listen_tls if url.is_secure else None)
 
     def reload(self) -> None:
         self.services.reload()
@@ -129,6 +128,11 @@ class Proxy:
         self._side_thread.close()
         self.services.close()
 
+    def abort(self) -> None:
+        """Drops all client connections after a failure, which the process may outlive."""
+        for listener in self._listeners:
+            listener.abort()
+
     def metrics(self) -> MetricValues:
         parts = [self._connection_metrics(), self.services.metrics(), metrics.grpc_metrics(self.server.routes)]
         if self._gateway is not None:
@@ -149,17 +153,17 @@ class Proxy:
         usage = UsageEndpoint(services.callers, services.unary[RANGE], self._worker_metrics.metrics, self._spawn, now)
         return ConsoleHttp(pages, self._gateway, usage, has_tenants=bool(self._config.namespaces_file))
 
-    async def _serve_socket(self, server: Server, bound: BoundSocket, tls: Reloadable[ssl.SSLContext] | None) -> None:
-        sock = bound.socket()
-        listener: asyncio.Server | TlsListener
-        if tls is not None:
-            sock.listen(BACKLOG)
-            listener = TlsListener(sock, tls, server.protocol_factory, self._rejection_log, self._logger)
-        elif sock.family == socket.AF_UNIX:
-            listener = await self._loop.create_unix_server(server.protocol_factory, sock=sock, backlog=BACKLOG)
-        else:
-            listener = await self._loop.create_server(server.protocol_factory, sock=sock, backlog=BACKLOG)
-        self._listeners.append(listener)
+    def _serve_socket(self, server: Server, bound: BoundSocket, contexts: Reloadable[ssl.SSLContext] | None) -> None:
+        is_client_port = server is self.server
+        acceptor = Acceptor(
+            bound.socket(),
+            self._logger,
+            plain=server.protocol_factory if contexts is None else None,
+            tls=None if contexts is None else Tls(contexts, server.protocol_factory, self._rejection_log),
+            is_for_monitoring=not is_client_port,
+            has_siblings=is_client_port and self._config.workers > 1,
+        )
+        self._listeners.append(acceptor)
 
     def _connection_metrics(self) -> MetricValues:
         return {
@@ -246,5 +250,6 @@ async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     gc.disable()
     await stopped.wait()
     if failures:
+        proxy.abort()
         raise failures[0]
     await proxy.stop()

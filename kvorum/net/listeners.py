@@ -4,6 +4,10 @@ import errno
 import socket
 import stat
 from pathlib import Path
+from typing import Final
+
+BACKLOG: Final = 65_535
+"""The accept queue holds a reconnect storm. The kernel caps it at net.core.somaxconn."""
 
 
 class ListenFailed(Exception):

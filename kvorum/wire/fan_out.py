@@ -4,7 +4,6 @@ An event for a thousand connections is a thousand writes of about 11 us each, ke
 connection's output and flushing it later would add 4 us, because by then it has left the CPU caches.
 """
 
-import os
 from collections.abc import Sequence
 
 from kvorum.wire import frames
@@ -31,9 +30,10 @@ def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int) -> 
             continue
         connection = stream.connection
         shared = connection.shared
+        write = connection.write_direct
         if (
             connection.dirty
-            or connection.descriptor < 0
+            or write is None
             or connection.direct_write_flush_count == shared.flush_count
             or size > connection.credit
             or size > stream.send_window
@@ -51,11 +51,6 @@ def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int) -> 
         if stream.id != stream_id:  # most clients watch on their connection's first stream
             stream_id = stream.id
             frame = frames.pack_head(size << 8, 0, stream_id) + framed
-        try:
-            sent = os.write(connection.descriptor, frame)
-        except OSError:  # full or broken: the transport gets the same error and handles it
-            sent = 0
-        shared.sent_bytes += sent
-        if sent < total:
-            connection.send_remainder(frame[sent:])
+        shared.sent_bytes += total
+        write(frame)
     return skipped

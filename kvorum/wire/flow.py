@@ -103,15 +103,17 @@ class Sender:
 
     # For the shell.
 
-    def take_output(self) -> bytes:
+    def take_pieces(self) -> list[bytes | memoryview]:
         """Returns all pending output. If `has_more_output` is then true, call again in the next loop iteration."""
-        out = self.out
-        data = b"".join(out)
-        out.clear()
+        pieces, self.out = self.out, []
         self.dirty = False
         if self.credit < self.limits.turn_bytes >> 1:  # otherwise enough remains for the next iteration
             self._renew_credit()
-        return data
+        return pieces
+
+    def take_output(self) -> bytes:
+        """`take_pieces`, joined."""
+        return b"".join(self.take_pieces())
 
     @property
     def has_more_output(self) -> bool:

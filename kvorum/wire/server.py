@@ -1,14 +1,13 @@
 """The asyncio server: one listener's connections, plain or TLS, gRPC and HTTP/1.1 on one port.
 
     server = Server(unary={"/package.Service/Method": handler}, streams={}, limits=ServerLimits())
-    listener = await loop.create_server(server.protocol_factory, sock=sock, ssl=context)
+    acceptor = Acceptor(sock, log, plain=server.protocol_factory)
 
 Handlers are called inside `data_received`; their responses go out in one write per connection at its end, or by
 `flush` when they respond later.
 """
 
 import asyncio
-import os
 import ssl
 import time
 from collections.abc import Callable, Mapping
@@ -17,7 +16,6 @@ from typing import cast
 
 from kvorum.net.listeners import format_socket_address
 from kvorum.wire import frames
-from kvorum.wire.direct_write import plain_descriptor, write_direct_or_buffer
 from kvorum.wire.http1 import Http1Connection, Http1Handler
 from kvorum.wire.http2 import Http2Handler
 from kvorum.wire.limits import ServerLimits
@@ -35,6 +33,7 @@ _GOAWAY_ACK_S = 0.5  # longer than a round trip; only clients that do not read t
 _GOAWAY_POLL_S = 0.005
 _WRITE_HIGH = 256 * 1024
 _WRITE_LOW = 64 * 1024
+_LARGE_PIECE_BYTES = 4096  # output whose pieces average more is not joined: they may be views of a shared body
 _RESPONSE_HEADER_BYTES = 128  # headers and errors bypass flow control, so they accumulate while a client is paused
 
 
@@ -91,7 +90,7 @@ class Server:
     # Output.
 
     def protocol_factory(self) -> asyncio.Protocol:
-        """For `loop.create_server` and `loop.create_unix_server`."""
+        """For an `Acceptor`, or for `loop.create_server`."""
         return AcceptedProtocol(self)
 
     def defer_flush(self) -> None:
@@ -274,7 +273,6 @@ class AcceptedProtocol(asyncio.Protocol):
 class GrpcProtocol(asyncio.Protocol):
     __slots__ = (
         "_close_by",
-        "_descriptor",
         "_paused_reading",
         "_server",
         "_time",
@@ -289,10 +287,10 @@ class GrpcProtocol(asyncio.Protocol):
         self._paused_reading = False
         self._close_by: float | None = None
         transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)
-        self._descriptor = plain_descriptor(transport)
         self.connection = ServerConnection(
             server.shared, partial(server.wake, self), accepted_at, peer_name(transport), common_name(transport)
         )
+        self.connection.write_direct = transport.write
         if transport.get_extra_info("ssl_object") is not None:
             self.connection.grow_windows()  # G14
 
@@ -320,46 +318,30 @@ class GrpcProtocol(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._server.remove(self)
-        self.connection.descriptor = -1
         self.connection.on_connection_lost("connection lost" if exc is None else str(exc))
         self._server.flush()
 
     def write(self) -> None:
         connection = self.connection
-        descriptor = connection.descriptor
-        if descriptor < 0 and (self._transport.is_closing() or self._close_by is not None):
+        transport = self._transport
+        if self._close_by is not None or transport.is_closing():
             connection.out.clear()
             connection.dirty = False
             return
-        data = connection.take_output()
-        if data:
-            connection.shared.sent_bytes += len(data)
-            if self._descriptor < 0:  # TLS
-                self._transport.write(data)
-                if connection.congested:
-                    self._check_backlog()
+        pieces = connection.take_pieces()
+        if pieces:
+            size_bytes = sum(map(len, pieces))
+            connection.shared.sent_bytes += size_bytes
+            if size_bytes > _WRITE_LOW and size_bytes > _LARGE_PIECE_BYTES * len(pieces):
+                transport.writelines(pieces)
             else:
-                try:
-                    sent = os.write(descriptor, data) if descriptor >= 0 else 0
-                except OSError:  # full or broken: the transport gets the same error and handles it
-                    sent = 0
-                if sent < len(data):
-                    self._buffer_remainder(data, sent)
+                transport.write(b"".join(pieces))
+            if connection.congested:
+                self._check_backlog()
         if connection.ready_streams and connection.has_more_output:
             asyncio.get_running_loop().call_soon(self._continue_writing)
         elif connection.closed or (connection.draining and connection.drained):
             self._close_with_linger()
-
-    def _buffer_remainder(self, data: bytes, sent: int) -> None:
-        """Passes the unwritten remainder to the transport, or all data if the transport was already buffering."""
-        connection = self.connection
-        if connection.descriptor >= 0:
-            connection.descriptor = -1
-            self._transport.write(memoryview(data)[sent:])
-        elif write_direct_or_buffer(self._descriptor, self._transport, data):
-            connection.descriptor = self._descriptor
-        if connection.congested:
-            self._check_backlog()
 
     def tick(self, now: float) -> None:
         if self._close_by is not None:
@@ -399,7 +381,6 @@ class GrpcProtocol(asyncio.Protocol):
             violation = self.connection.violation
             if violation is not None and violation.code != frames.ErrorCode.NO_ERROR:
                 self._server.on_violation(self.connection.peer, violation.text)
-            self.connection.descriptor = -1
             self.connection.on_connection_lost("connection closed")
             if self._transport.can_write_eof() and not self.connection.is_idle_since_goaway:
                 self._transport.write_eof()

@@ -62,12 +62,12 @@ class ServerConnection(KeepaliveConnection):
         "_remaining_content_lengths",
         "_trailers",
         "context",
-        "descriptor",
         "direct_write_flush_count",
         "max_streams",
         "peer",
         "peer_common_name",
         "shared",
+        "write_direct",
     )
 
     def __init__(
@@ -83,8 +83,8 @@ class ServerConnection(KeepaliveConnection):
         self.peer_common_name = peer_common_name
         self.context: Any = None
         """The handlers' per-connection state."""
-        self.descriptor = -1
-        """The socket's descriptor, for direct writes; -1 with TLS or while the transport has buffered data."""
+        self.write_direct: Callable[[bytes], None] | None = None
+        """The transport's `write`, for frames that bypass `out`; None once the connection is closed."""
         self.direct_write_flush_count = 0
         """The server's `flush_count` at the last direct write."""
         self.max_streams = min(shared.limits.max_concurrent_streams, shared.limits.streams_hard_limit)
@@ -312,10 +312,6 @@ class ServerConnection(KeepaliveConnection):
             self.fail(call.id, *(TIMEOUT if call.route.is_write else (Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)))
             call.notify_cancelled()
 
-    def send_remainder(self, data: bytes) -> None:
-        self.out.append(data)
-        self._mark_dirty()
-
     # Hooks of the base class.
 
     def tick(self, now: float) -> None:
@@ -325,6 +321,7 @@ class ServerConnection(KeepaliveConnection):
 
     def on_connection_lost(self, text: str) -> None:
         super().on_connection_lost(text)
+        self.write_direct = None
         self._largest_reply = None  # its `on_cancel` may refer to this connection, and servers do not collect cycles
 
     def _initial_settings(self) -> dict[int, int]:

@@ -59,12 +59,10 @@ from kvorum.runtime.cpu_pressure import CpuPressure
 from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
 from kvorum.telemetry.series import MetricValues, add_metric_values
+from kvorum.wire.acceptor import Acceptor, RejectionLog, Tls
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.routes import RequestContext, Route
 from kvorum.wire.server import CLOSED_FOR_VIOLATION, Server
-from kvorum.wire.tls.listener import RejectionLog, TlsListener
-
-BACKLOG: Final = 4096
 
 DRAIN_S: Final = 5.0
 
@@ -244,7 +242,7 @@ class FrontProcess:
                 request_context=request_context,
                 on_violation=violations.report,
             )
-        self._listeners: list[asyncio.Server | TlsListener] = []
+        self._listeners: list[Acceptor] = []
         self._rejection_log = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
         attributes = Publish(
             member_id=child.member_id,
@@ -443,26 +441,26 @@ class FrontProcess:
 
     async def _open_listeners(self, listeners: Sequence[Listener]) -> None:
         for fd in dict.fromkeys(listener.fd for listener in listeners):
-            self._listeners.append(await self._open(fd, [listener for listener in listeners if listener.fd == fd]))
+            self._listeners.append(self._open(fd, [listener for listener in listeners if listener.fd == fd]))
 
-    async def _open(self, fd: int, listeners: Sequence[Listener]) -> asyncio.Server | TlsListener:
+    def _open(self, fd: int, listeners: Sequence[Listener]) -> Acceptor:
         """Serves one socket, which a TLS and a plaintext listener may share."""
-        sock = socket.socket(fileno=fd)
-        sock.setblocking(False)
         factories = {
             listener.is_secure: self._servers[listener.serves, listener.is_secure].protocol_factory
             for listener in listeners
         }
-        plain, secure = factories.get(False), factories.get(True)
-        if secure is not None:
-            tls = self._child.config.client_tls
-            assert tls is not None, "a secure listener without TLS settings"
-            contexts = reloading_server_context(tls, self._logger)
-            return TlsListener(sock, contexts, secure, self._rejection_log, self._logger, plain=plain)
-        assert plain is not None
-        if sock.family == socket.AF_UNIX:
-            return await self._loop.create_unix_server(plain, sock=sock, backlog=BACKLOG)
-        return await self._loop.create_server(plain, sock=sock, backlog=BACKLOG)
+        tls = None
+        if True in factories:
+            settings = self._child.config.client_tls
+            assert settings is not None, "a secure listener without TLS settings"
+            tls = Tls(reloading_server_context(settings, self._logger), factories[True], self._rejection_log)
+        return Acceptor(
+            socket.socket(fileno=fd),
+            self._logger,
+            plain=factories.get(False),
+            tls=tls,
+            is_for_monitoring=listeners[0].serves is ListenerKind.METRICS,
+        )
 
     def _on_listening(self, before_ready: bool, task: asyncio.Task[None]) -> None:
         error = task.exception()

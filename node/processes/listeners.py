@@ -10,18 +10,14 @@ import os
 import socket
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
 
-from kvorum.net.listeners import ListenFailed, bind_tcp, bind_unix, format_tcp_address, listen_error
+from kvorum.net.listeners import BACKLOG, ListenFailed, bind_tcp, bind_unix, format_tcp_address, listen_error
 from kvorum.node.config import Config
 from kvorum.node.processes.child import Listener, ListenerKind
 from kvorum.urls import Url
 
 _Address = tuple[str, int]
 """The bound host and port, or a Unix socket's path and 0."""
-
-BACKLOG: Final = 4096
-"""The listen backlog; the kernel caps it at net.core.somaxconn."""
 
 
 def configured_listeners(config: Config) -> list[tuple[Url, ListenerKind]]:

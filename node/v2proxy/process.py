@@ -34,7 +34,7 @@ from kvorum.runtime.spawn import STOP_SIGNALS
 from kvorum.runtime.systemd import notify_ready, notify_stopping
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
-from kvorum.wire.tls.listener import RejectionLog, TlsListener
+from kvorum.wire.acceptor import Acceptor, RejectionLog, Tls
 
 CONNECTIONS_MAX: Final = 50_000
 """Client connections; fewer if the descriptor limit does not allow a connection to a member for each."""
@@ -103,7 +103,7 @@ async def _serve(
     refresher = Refresher(config, peers, endpoints, contexts.dial_context(config.peer_tls, log), log)
     clients = ClientConnections(min(CONNECTIONS_MAX, (raise_fd_limit() - RESERVED_FDS) // 2))
     servers = [
-        await _serve_socket([listener for listener in bound if listener.fd == fd], clients, routes, config, log)
+        _serve_socket([listener for listener in bound if listener.fd == fd], clients, routes, config, log)
         for fd in dict.fromkeys(listener.fd for listener in bound)
     ]
     log.info(
@@ -149,9 +149,9 @@ async def _tick(clients: ClientConnections, pool: Pool, log: Logger) -> NoReturn
         fd_monitor.check(now_s)
 
 
-async def _serve_socket(
+def _serve_socket(
     socket_listeners: Sequence[Listener], clients: ClientConnections, routes: Routes, config: Config, log: Logger
-) -> asyncio.Server | TlsListener:
+) -> Acceptor:
     """Serves one socket, which a TLS and a plaintext listener may share."""
 
     def handler(listener: Listener) -> Serve:
@@ -162,13 +162,10 @@ async def _serve_socket(
 
     loop = asyncio.get_running_loop()
     sock = socket.socket(fileno=os.dup(socket_listeners[0].fd))
-    sock.setblocking(False)
     factories = {listener.is_secure: partial(clients.protocol, handler(listener)) for listener in socket_listeners}
+    tls = None
     if True in factories:
         assert config.client_tls is not None, "a secure listener without TLS settings"
         rejection_log = RejectionLog(log, "rejected connection on client endpoint", loop.time)
-        secure = contexts.listener_context(config.client_tls, log)
-        return TlsListener(sock, secure, factories[True], rejection_log, log, plain=factories.get(False))
-    if sock.family == socket.AF_UNIX:
-        return await loop.create_unix_server(factories[False], sock=sock, backlog=listeners.BACKLOG)
-    return await loop.create_server(factories[False], sock=sock, backlog=listeners.BACKLOG)
+        tls = Tls(contexts.listener_context(config.client_tls, log), factories[True], rejection_log)
+    return Acceptor(sock, log, plain=factories.get(False), tls=tls)

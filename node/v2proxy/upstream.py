@@ -11,13 +11,14 @@ import h11
 from kvorum.net.tcp_keepalive import enable_keepalive
 from kvorum.node.config import V2Proxy
 from kvorum.urls import Url
-from kvorum.wire.tls.listener import HANDSHAKE_TIMEOUT_S
 
 CONNECTION_ERRORS: Final = (OSError, UnicodeError, h11.RemoteProtocolError)
 """The errors of a connection. OSError includes timeouts and TLS; UnicodeError comes from an invalid host name."""
 
 READ_BYTES: Final = 64 * 1024
 """Also the limit on a response's headers. Reading from the socket pauses when twice as much is buffered."""
+
+HANDSHAKE_TIMEOUT_S: Final = 10.0
 
 IDLE_MAX: Final = 128
 """Idle connections per URL."""

@@ -1,9 +1,7 @@
 """TLS: contexts from files, peer certificate checks, and reloading after a certificate rotation.
 
-    contexts = Reloadable(paths, lambda: server_context(certificate, key, client_ca=ca), log)
-    listener = TlsListener(sock, contexts, server.protocol_factory, rejections, log)
-
-`TlsListener` is not imported here, because it needs asyncio.
+contexts = Reloadable(paths, lambda: server_context(certificate, key, client_ca=ca), log)
+acceptor = Acceptor(sock, log, tls=Tls(contexts, server.protocol_factory, rejections))
 """
 
 from kvorum.wire.tls.contexts import HTTP1_ALPN, client_context, server_context

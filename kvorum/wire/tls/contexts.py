@@ -19,7 +19,7 @@ OptionalFile = str | PathLike[str] | None
 
 
 class HandshakeFailed(ssl.SSLError):
-    """One side rejected the other. `alert` must still be sent to the peer: event loops close the connection first."""
+    """One side rejected the other. `alert` is the record that tells the peer why."""
 
     def __init__(self, text: str, alert: bytes = b"") -> None:
         super().__init__(1, text)
@@ -118,6 +118,10 @@ def server_context(
         context.load_default_certs(ssl.Purpose.CLIENT_AUTH)
     _apply_ciphers_and_versions(context, ciphers, versions)
     context.set_alpn_protocols(["h2", "http/1.1"])
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    # TLS 1.3 tickets cost OpenSSL 3.0 a third of a handshake. gRPC clients discard them, and they are valid only in the
+    # process that issued them.
+    context.num_tickets = 0
     return context
 
 

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
-from kvorum.net.listeners import listen_error, strip_ipv4_mapping
+from kvorum.net.listeners import BACKLOG, listen_error, strip_ipv4_mapping
 from kvorum.node.config import PeerTls
 from kvorum.node.links.stats import MetricValues
 from kvorum.node.processes.child import Listener
@@ -31,11 +31,11 @@ from kvorum.node.raft.transport import TransportHandlers
 from kvorum.node.tls import reloading_client_context, reloading_server_context
 from kvorum.pb.rpc_pb2 import Member
 from kvorum.telemetry.log import Level, Logger
+from kvorum.wire.acceptor import Acceptor, RejectionLog, Tls
 from kvorum.wire.client import Channel
 from kvorum.wire.routes import StreamOpen
 from kvorum.wire.server import CLOSED_FOR_VIOLATION, AcceptedProtocol, Server, peer_name
 from kvorum.wire.tls.guard import Certificate
-from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
 if TYPE_CHECKING:
     from kvorum.node.raft.peers.v2_stats import V2Stats
@@ -50,7 +50,6 @@ LOG_INTERVAL_S: Final = 30.0
 
 LOGGED_MAX: Final = 1000
 
-BACKLOG: Final = 1024
 
 SendSnapshot = Callable[[Message, str], None]
 
@@ -95,7 +94,7 @@ class PeerTransport:
         self._incoming = IncomingStreams(self)
         self._http_routes = PeerRoutes(identity.cluster_id, members, cluster_version, request_hash, store_format)
         self._routes = dict(routes) if routes is not None else {}
-        self._servers: list[tuple[asyncio.Server | TlsListener, Server]] = []
+        self._servers: list[tuple[Acceptor, Server]] = []
         self._handlers: TransportHandlers | None = None
         self._unreachable: dict[int, None] = {}
         self._background_tasks: set[asyncio.Task[None]] = set()
@@ -113,7 +112,7 @@ class PeerTransport:
         self._handlers = handlers
         while self._listeners:
             listener = self._listeners.pop(0)
-            await self._listen(listener)
+            self._listen(listener)
             self._logger.info("serving peer traffic", address=str(listener.url))
         for peer in self._peers.values():
             peer.connect()
@@ -132,8 +131,6 @@ class PeerTransport:
             listener.close()
         self._incoming.close_all()
         await asyncio.gather(*[server.shutdown(0.5) for _, server in self._servers])
-        for listener, _ in self._servers:
-            await listener.wait_closed()
         while self._background_tasks:
             await asyncio.wait(self._background_tasks)
 
@@ -315,7 +312,7 @@ class PeerTransport:
             for member in members:
                 self._handlers.on_unreachable(member)
 
-    async def _listen(self, listener: Listener) -> None:
+    def _listen(self, listener: Listener) -> None:
         tls = self._tls if listener.is_secure else None
         assert tls is not None or not listener.is_secure, "a secure listener without TLS settings"
         server = Server(
@@ -329,7 +326,7 @@ class PeerTransport:
         sock = socket.socket(fileno=listener.fd)
         sock.setblocking(False)
         try:
-            sock.listen(BACKLOG)  # the event loop would not report a failure
+            sock.listen(BACKLOG)
         except OSError as error:
             sock.close()
             raise listen_error(f"tcp {listener.url.host}", error) from None
@@ -337,16 +334,12 @@ class PeerTransport:
         def accept() -> asyncio.Protocol:
             return PeerConnectionProtocol(server, self, tls)
 
-        listening_server: asyncio.Server | TlsListener
-        if tls is not None:
-            listening_server = TlsListener(
-                sock, reloading_server_context(tls, self._logger), accept, self.rejection_log, self._logger
-            )
-        elif sock.family == socket.AF_UNIX:
-            listening_server = await self.loop.create_unix_server(accept, sock=sock, backlog=BACKLOG)
+        if tls is None:
+            acceptor = Acceptor(sock, self._logger, plain=accept)
         else:
-            listening_server = await self.loop.create_server(accept, sock=sock, backlog=BACKLOG)
-        self._servers.append((listening_server, server))
+            contexts = reloading_server_context(tls, self._logger)
+            acceptor = Acceptor(sock, self._logger, tls=Tls(contexts, accept, self.rejection_log))
+        self._servers.append((acceptor, server))
 
     def _probe(self) -> None:
         self._timer = self.loop.call_later(PROBE_INTERVAL_S, self._probe)

@@ -19,7 +19,7 @@ IMPORT_ALL = """
 import importlib, pkgutil
 for name in ("kvorum.client", "kvorum.cli", "kvorum.ctl", "kvorum.etcd3", "kvorum.wire.tls", "kvorum.embed"):
     for module in pkgutil.walk_packages(importlib.import_module(name).__path__, name + "."):
-        if not module.name.endswith(("gevent_loop", "tls.listener")):
+        if not module.name.endswith("gevent_loop"):
             importlib.import_module(module.name)
 """
 

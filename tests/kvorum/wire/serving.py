@@ -1,7 +1,10 @@
 """A wire server on its own event loop in a thread, so that tests can use blocking clients."""
 
 import asyncio
+import socket
+import ssl
 import threading
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from types import TracebackType
@@ -9,12 +12,16 @@ from typing import Any, Self, TypeVar
 
 import uvloop
 
+from kvorum.net.listeners import bind_tcp, bind_unix
+from kvorum.telemetry.log import Level, LogFormat, Logger
+from kvorum.wire.acceptor import Acceptor, ProtocolFactory, RejectionLog, Tls
 from kvorum.wire.head import Head
 from kvorum.wire.limits import ServerLimits
 from kvorum.wire.routes import CancelReason, StreamOpen, UnaryHandler
 from kvorum.wire.server import Server
 from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
+from kvorum.wire.tls import Reloadable
 
 Result = TypeVar("Result")
 
@@ -47,6 +54,15 @@ class Echo:
 
 def echo(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
     connection.reply(stream_id, message)
+
+
+def accept(sock: socket.socket, protocol: ProtocolFactory, context: ssl.SSLContext | None) -> Acceptor:
+    """An acceptor without a log."""
+    log = Logger((), Level.INFO, LogFormat.JSON)
+    if context is None:
+        return Acceptor(sock, log, plain=protocol)
+    rejections = RejectionLog(log, "rejected", time.monotonic)
+    return Acceptor(sock, log, tls=Tls(Reloadable((), lambda: context, log), protocol, rejections))
 
 
 class Serving:
@@ -124,13 +140,10 @@ class Serving:
         self._stop = asyncio.Event()
         try:
             self.server = Server(**self._arguments)
-            if self._unix is not None:
-                listener = await self.loop.create_unix_server(self.server.protocol_factory, self._unix, ssl=self._ssl)
-            else:
-                listener = await self.loop.create_server(
-                    self.server.protocol_factory, "127.0.0.1", self.port, ssl=self._ssl
-                )
-                self.port = listener.sockets[0].getsockname()[1]
+            sock = bind_tcp("127.0.0.1", self.port) if self._unix is None else bind_unix(self._unix)
+            if self._unix is None:
+                self.port = sock.getsockname()[1]
+            listener = accept(sock, self.server.protocol_factory, self._ssl)
         except BaseException as error:
             self._started.set_exception(error)
             return
@@ -138,7 +151,6 @@ class Serving:
         await self._stop.wait()
         listener.close()
         await self.server.shutdown(self._grace_s)
-        await listener.wait_closed()
 
 
 def run(loop: str, test: Callable[[], Awaitable[None]]) -> None:

@@ -12,7 +12,7 @@ from kvorum.wire.fan_out import write_each
 from kvorum.wire.head import Head
 from kvorum.wire.limits import ServerLimits
 from kvorum.wire.server_calls import ServerStream
-from tests.kvorum.wire.peer import ServerPeer, data, message, request_fields, split
+from tests.kvorum.wire.peer import ServerPeer, data, message, request_fields
 from tests.kvorum.wire.serving import DEADLINE_S, LOOPS, Echo, Serving
 
 PATH = "/t.S/Told"
@@ -27,7 +27,7 @@ class Watcher:
         self.server_socket, self.socket = socket.socketpair()
         for end in (self.server_socket, self.socket):
             end.setblocking(False)
-        self.peer.core.descriptor = self.server_socket.fileno()
+        self.peer.core.write_direct = self.server_socket.sendall
         self.peer.shared.flush_count = 1
         self.start(1)
         self.stream = self.streams[0]
@@ -102,15 +102,15 @@ def write_before(watcher: Watcher) -> None:
     assert watcher.received() == data(3, message(b"first"))
 
 
-def buffer(watcher: Watcher) -> None:
-    watcher.peer.core.descriptor = -1
+def disconnect(watcher: Watcher) -> None:
+    watcher.peer.core.on_connection_lost("closed")
 
 
 @pytest.mark.parametrize(
     "prepare",
     [
         pytest.param(lambda watcher: watcher.stream.send(b"x"), id="other output waits"),
-        pytest.param(buffer, id="the transport holds octets, or encrypts"),
+        pytest.param(disconnect, id="the connection is closed"),
         pytest.param(lambda watcher: watcher.peer.core.set_congested(True), id="the socket takes nothing"),
         pytest.param(write_before, id="the connection had a write in this turn"),
         pytest.param(use_window(65_535 - 8), id="the window is too small"),
@@ -140,19 +140,6 @@ def test_fan_out_allows_one_direct_write_per_connection_per_loop_iteration(watch
 def test_fan_out_skips_messages_larger_than_one_frame(watchers: list[Watcher]) -> None:
     assert write_each([watcher.stream for watcher in watchers], b"x" * 16_385, 1) == [0, 1, 2]
     assert write_each([watcher.stream for watcher in watchers], b"x" * 16_384, 1) == []
-
-
-def test_remainder_of_a_partial_fan_out_write_is_sent_before_later_output(watchers: list[Watcher]) -> None:
-    watcher = watchers[0]
-    watcher.server_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
-    sent = [message(b"%05d" % number * 3_000) for number in range(4)]
-    for framed in sent:
-        watcher.peer.shared.flush_count += 1
-        if write_each([watcher.stream], framed, 1):
-            watcher.stream.send_framed(framed, 1)
-    assert watcher.peer.wake_count
-    received = b"".join(iter(watcher.received, b"")) + watcher.peer.core.take_output()
-    assert [frame.payload for frame in split(received)] == sent
 
 
 class Reader:

@@ -106,7 +106,6 @@ def test_client_without_required_certificate_gets_unavailable(files: Files) -> N
             await channel.close()
 
         run("asyncio", test)
-        serving.errors.clear()  # asyncio reports the failed handshake
 
 
 def test_client_rejects_server_with_unknown_ca_unless_verification_is_off(files: Files) -> None:
@@ -125,7 +124,6 @@ def test_client_rejects_server_with_unknown_ca_unless_verification_is_off(files:
             await unverified_channel.close()
 
         run("asyncio", test)
-        serving.errors.clear()
 
 
 @pytest.mark.parametrize("loop", LOOPS)

@@ -1,5 +1,6 @@
 """Starting the peer transport, extra routes on the peer port, and clean shutdown."""
 
+import asyncio
 import socket
 from pathlib import Path
 
@@ -137,9 +138,8 @@ def open_files() -> int:
 
 def test_close_notifies_peers_and_leaks_no_file_descriptors() -> None:
     async def test() -> None:
-        first = TestMember(1, [Endpoint.tcp()])  # the loop keeps a file open once it has a listener
-        await first.start()
-        await close(first)
+        (await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", 0)).close()
+        await asyncio.sleep(0)  # the loop keeps a spare file open from its first socket on
         before = open_files()
         m1, m2, m3 = (TestMember(id_, [Endpoint.tcp()]) for id_ in (1, 2, 3))
         await start_connected(m1, m2, m3)

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import resource
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -16,11 +17,11 @@ import orjson
 import pytest
 
 from kvorum.telemetry.log import Level, LogFormat, Logger
+from kvorum.wire import acceptor as module
+from kvorum.wire.acceptor import Acceptor, RejectionLog, Tls
 from kvorum.wire.tls import Reloadable, server_context
-from kvorum.wire.tls import listener as module
 from kvorum.wire.tls.files import read_revoked_serials
 from kvorum.wire.tls.guard import PeerPolicy
-from kvorum.wire.tls.listener import RejectionLog, TlsListener
 from tests.kvorum.wire.serving import DEADLINE_S, LOOPS
 from tests.node.raft.peers.certificates import Authority, Files
 
@@ -116,22 +117,28 @@ async def listening(
     *,
     extra_files: Sequence[Path] = (),
     plain: bool = False,
+    port: int = 0,
+    has_siblings: bool = False,
 ) -> AsyncIterator[RunningListener]:
-    sock = socket.create_server(("127.0.0.1", 0))
+    sock = socket.create_server(("127.0.0.1", port), reuse_port=has_siblings)
     endpoint = RunningListener(sock.getsockname()[1], [])
     log = Logger((lambda _level, line: endpoint.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
     contexts = Reloadable(
         [str(path) for path in (server_files.certificate, server_files.key, *extra_files)], make_context, log
     )
     rejections = RejectionLog(log, REJECTED, asyncio.get_running_loop().time)
-    listener = TlsListener(
-        sock, contexts, lambda: Echo(b"tls:"), rejections, log, plain=(lambda: Echo(b"plain:")) if plain else None
+    listener = Acceptor(
+        sock,
+        log,
+        tls=Tls(contexts, lambda: Echo(b"tls:"), rejections),
+        plain=(lambda: Echo(b"plain:")) if plain else None,
+        has_siblings=has_siblings,
     )
     try:
         yield endpoint
     finally:
-        listener.close()
-        await listener.wait_closed()
+        listener.abort()
+        await asyncio.sleep(0)
 
 
 def client(authority: Authority, files: Files | None = None) -> ssl.SSLContext:
@@ -191,7 +198,8 @@ def test_plaintext_closed_and_timed_out_handshakes_are_logged_with_reason(
             for payload, reason in [
                 (b"GET / HTTP/1.1\r\n\r\n", "the peer does not use TLS"),
                 (None, "the connection was closed during the handshake"),
-                (b"", "SSL handshake is taking longer than 0.1 seconds: aborting the connection"),
+                (b"", "nothing was sent for 0.1 s"),
+                (b"\x16\x03", "the handshake took longer than 0.1 s"),
             ]:
                 with await endpoint.connect() as connection:
                     name = connection.getsockname()
@@ -206,22 +214,42 @@ def test_plaintext_closed_and_timed_out_handshakes_are_logged_with_reason(
     run(test)
 
 
-def test_fd_exhaustion_rejects_only_the_affected_connection(
-    run: Any, ca: Authority, server_files: Files, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("has_siblings", [False, True])
+def test_at_the_descriptor_limit_clients_are_served_and_new_connections_wait_or_go_to_a_sibling(
+    run: Any, ca: Authority, server_files: Files, monkeypatch: pytest.MonkeyPatch, has_siblings: bool
 ) -> None:
-    def fail_with_emfile(_fd: int) -> int:
-        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+    monkeypatch.setattr(module, "ACCEPT_PAUSE_S", 0.01)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+
+    def make_context() -> ssl.SSLContext:
+        return server_context(server_files.certificate, server_files.key)
 
     async def test() -> None:
-        async with listening(
-            server_files, lambda: server_context(server_files.certificate, server_files.key)
-        ) as endpoint:
-            with monkeypatch.context() as patch:
-                patch.setattr(os, "dup", fail_with_emfile)
-                with await endpoint.connect():
-                    [line] = await endpoint.wait_rejections()
-            assert "Too many open files" in line["error"]
-            (await endpoint.connect_tls(client(ca))).close()
+        async with listening(server_files, make_context, plain=True, port=port, has_siblings=has_siblings) as endpoint:
+            with await endpoint.connect_tls(client(ca)) as established, socket.socket() as late:
+                lowest_free = os.dup(late.fileno())
+                os.close(lowest_free)
+                limit = lowest_free + 1  # the last descriptor is reserved
+                with monkeypatch.context() as patch:
+                    patch.setattr(resource, "getrlimit", lambda _: (limit, limit))
+                    late.connect(("127.0.0.1", port))
+                    while not endpoint.lines:
+                        await asyncio.sleep(0.002)
+                    assert await asyncio.to_thread(send_hello, established) == b"tls:hello"
+                    if has_siblings:
+                        with socket.create_server(("127.0.0.1", port), reuse_port=True) as sibling:
+                            sibling.settimeout(DEADLINE_S)
+                            for _ in range(20):
+                                with socket.create_connection(("127.0.0.1", port), DEADLINE_S):
+                                    sibling.accept()[0].close()
+                [line] = endpoint.lines
+                assert (line["msg"], line["limit"], line["connections"]) == ("paused accepting connections", limit, 1)
+                if not has_siblings:
+                    assert await asyncio.to_thread(send_hello, late) == b"plain:hello"
+            while True:
+                with contextlib.suppress(ConnectionRefusedError), await endpoint.connect_tls(client(ca)):
+                    break
 
     run(test)
 
@@ -295,7 +323,7 @@ def test_updated_crl_rejects_new_and_resumed_handshakes_but_not_open_connections
         async with listening(server_files, make_context, extra_files=[revoked]) as endpoint:
             with await endpoint.connect_tls(context) as first:
                 with await endpoint.connect_tls(context, first.session) as resumed:
-                    assert resumed.session_reused
+                    assert resumed.session_reused is (version is ssl.TLSVersion.TLSv1_2)  # no TLS 1.3 tickets
                 revoked.write_bytes(ca.revoked(member.certificate))
                 with pytest.raises(OSError):
                     await endpoint.connect_tls(context, first.session)
@@ -346,11 +374,11 @@ def test_plaintext_and_tls_are_served_on_the_same_port(run: Any, ca: Authority, 
     run(test)
 
 
-def test_idle_handshakes_are_dropped_when_the_handshake_limit_is_reached(
+def test_stalled_handshakes_do_not_block_others_and_are_not_aborted(
     run: Any, ca: Authority, server_files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "HANDSHAKES_MAX", 3)
-    monkeypatch.setattr(module, "BUSY_HANDSHAKE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(module, "SLOW_HANDSHAKE_S", 0.05)
 
     async def test() -> None:
         async with listening(
@@ -358,10 +386,10 @@ def test_idle_handshakes_are_dropped_when_the_handshake_limit_is_reached(
         ) as endpoint:
             idle_connections = [await endpoint.connect() for _ in range(7)]
             (await endpoint.connect_tls(client(ca))).close()
-            [line] = await endpoint.wait_rejections()
-            assert line["error"] == "the handshake took too long while others waited"
             for connection in idle_connections:
-                connection.close()
+                with connection:
+                    assert await asyncio.to_thread(send_hello, connection) == b"plain:hello"
+            assert endpoint.lines == []
 
     run(test)
 
