@@ -20,7 +20,7 @@ from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvorum.replication.catalog import CREATE
 from kvorum.wire.tls import client_context
 from loadtest.generators.go_load import bounded_int
-from loadtest.harness.fleet import Fleet, running_fleet, tenant
+from loadtest.harness.deployment import Deployment, running_deployment, tenant
 from loadtest.harness.launcher import Server
 from loadtest.harness.processes import cpu_s, pss_bytes
 from loadtest.harness.replicas import root_client
@@ -31,23 +31,23 @@ CALLS = 12_000
 IDLE_S = 8.0
 
 
-def create_keyspaces(fleet: Fleet, cluster_index: int, numbers: Iterable[int]) -> list[str]:
+def create_keyspaces(deployment: Deployment, cluster_index: int, numbers: Iterable[int]) -> list[str]:
     """Creates keyspaces with hourly auto-compaction, and returns their names."""
     settings = Settings(quota_bytes=4 << 30, retention_seconds=3600)
     requests = [CreateRequest(name=f"t{n}", nonce=n + 1, lineage=n + 1, settings=settings) for n in numbers]
-    with root_client(fleet.clusters[cluster_index]) as client, ThreadPoolExecutor(8) as pool:
+    with root_client(deployment.clusters[cluster_index]) as client, ThreadPoolExecutor(8) as pool:
         return [created.entry.name for created in pool.map(partial(client.call, CREATE), requests)]
 
 
-def tls_context(fleet: Fleet, name: str) -> ssl.SSLContext:
-    tls = fleet.tls(name)
+def tls_context(deployment: Deployment, name: str) -> ssl.SSLContext:
+    tls = deployment.tls(name)
     return client_context(ca=Path(str(tls.ca)), certificate=Path(str(tls.certificate)), key=Path(str(tls.key)))
 
 
-def read_cpu_s(fleet: Fleet, proxy: Server, clusters: int = 1) -> list[float]:
+def read_cpu_s(deployment: Deployment, proxy: Server, clusters: int = 1) -> list[float]:
     return [
         cpu_s(proxy.pid),
-        sum(cpu_s(member.pid) for cluster in fleet.clusters[:clusters] for member in cluster.members),
+        sum(cpu_s(member.pid) for cluster in deployment.clusters[:clusters] for member in cluster.members),
     ]
 
 
@@ -60,27 +60,29 @@ def compare(unit: str, runs: Mapping[str, Callable[[], list[float]]]) -> None:
         print(f"  {name}: proxy {proxy:.1f} us, members {members:.1f} us per {unit}; {ratio:.2f}x", flush=True)
 
 
-def run_mixed(fleet: Fleet, proxy: Server, contexts: Sequence[ssl.SSLContext], clusters: int = 1) -> list[float]:
-    return uvloop.run(measure_mixed(proxy.address, contexts, CALLS, partial(read_cpu_s, fleet, proxy, clusters)))
+def run_mixed(
+    deployment: Deployment, proxy: Server, contexts: Sequence[ssl.SSLContext], clusters: int = 1
+) -> list[float]:
+    return uvloop.run(measure_mixed(proxy.address, contexts, CALLS, partial(read_cpu_s, deployment, proxy, clusters)))
 
 
 def bench_active(members: int) -> None:
     """100 connections to one keyspace, or to one each."""
-    with running_fleet(1, members) as fleet:
-        names = create_keyspaces(fleet, 0, range(100))
-        fleet.write_file([tenant(name) for name in names])
-        contexts = [tls_context(fleet, name) for name in names]
-        with fleet.proxy() as proxy:
+    with running_deployment(1, members) as deployment:
+        names = create_keyspaces(deployment, 0, range(100))
+        deployment.write_file([tenant(name) for name in names])
+        contexts = [tls_context(deployment, name) for name in names]
+        with deployment.proxy() as proxy:
             loads = {"1 keyspace": contexts[:1] * 100, "100 keyspaces": contexts}
-            compare("request", {name: partial(run_mixed, fleet, proxy, load) for name, load in loads.items()})
+            compare("request", {name: partial(run_mixed, deployment, proxy, load) for name, load in loads.items()})
 
 
 def bench_idle(members: int) -> None:
     """Memory and CPU of the busiest member, with empty keyspaces."""
-    with running_fleet(1, members) as fleet:
-        pids = [member.pid for member in fleet.clusters[0].members]
+    with running_deployment(1, members) as deployment:
+        pids = [member.pid for member in deployment.clusters[0].members]
         for start, count in itertools.pairwise((0, 0, 1000, 10_000)):
-            create_keyspaces(fleet, 0, range(start, count))
+            create_keyspaces(deployment, 0, range(start, count))
             time.sleep(2)
             before = {pid: cpu_s(pid) for pid in pids}
             time.sleep(IDLE_S)
@@ -90,17 +92,20 @@ def bench_idle(members: int) -> None:
 
 def bench_watches(members: int) -> None:
     """1,000 watches on 100 connections. Neither tenant has users."""
-    with running_fleet(1, members) as fleet:
-        (name,) = create_keyspaces(fleet, 0, range(1))
-        with root_client(fleet.clusters[0]) as client:
+    with running_deployment(1, members) as deployment:
+        (name,) = create_keyspaces(deployment, 0, range(1))
+        with root_client(deployment.clusters[0]) as client:
             client.disable_auth()
-        fleet.write_file([tenant(name), {"name": "prefix", "namespace": "prefix/", "common_names": ["prefix"]}])
-        with fleet.proxy() as proxy:
+        deployment.write_file([tenant(name), {"name": "prefix", "namespace": "prefix/", "common_names": ["prefix"]}])
+        with deployment.proxy() as proxy:
 
             def run(name: str) -> list[float]:
                 return uvloop.run(
                     measure_fan_out(
-                        proxy.address, [tls_context(fleet, name)] * 100, 150, partial(read_cpu_s, fleet, proxy)
+                        proxy.address,
+                        [tls_context(deployment, name)] * 100,
+                        150,
+                        partial(read_cpu_s, deployment, proxy),
                     )
                 )
 
@@ -109,20 +114,24 @@ def bench_watches(members: int) -> None:
 
 def clusters(_members: int) -> None:
     """32 connections per cluster. Clusters have one member each, to fit on one machine."""
-    with running_fleet(8) as fleet:
-        names = [name for cluster_index in range(8) for name in create_keyspaces(fleet, cluster_index, [cluster_index])]
-        fleet.write_file([tenant(name) for name in names])
-        contexts = [tls_context(fleet, name) for name in names]
-        with fleet.proxy() as proxy:
-            compare("request", {str(n): partial(run_mixed, fleet, proxy, contexts[:n] * 32, n) for n in (1, 2, 4, 8)})
+    with running_deployment(8) as deployment:
+        names = [
+            name for cluster_index in range(8) for name in create_keyspaces(deployment, cluster_index, [cluster_index])
+        ]
+        deployment.write_file([tenant(name) for name in names])
+        contexts = [tls_context(deployment, name) for name in names]
+        with deployment.proxy() as proxy:
+            compare(
+                "request", {str(n): partial(run_mixed, deployment, proxy, contexts[:n] * 32, n) for n in (1, 2, 4, 8)}
+            )
 
 
 def bench_move(megabytes: int, members: int, sync_delay_s: float = 0.0) -> None:
     """The slowest put of one client while a keyspace of incompressible 10 kB values moves."""
-    with running_fleet(2, members, sync_delay_s=sync_delay_s) as fleet:
-        (name,) = create_keyspaces(fleet, 0, range(1))
-        fleet.write_file([tenant(name)])
-        with fleet.proxy() as proxy, fleet.client(proxy, name) as client, ThreadPoolExecutor(1) as pool:
+    with running_deployment(2, members, sync_delay_s=sync_delay_s) as deployment:
+        (name,) = create_keyspaces(deployment, 0, range(1))
+        deployment.write_file([tenant(name)])
+        with deployment.proxy() as proxy, deployment.client(proxy, name) as client, ThreadPoolExecutor(1) as pool:
             for batch in range(megabytes):
                 puts = [PutRequest(key=b"%d/%d" % (batch, n), value=os.urandom(10_000)) for n in range(100)]
                 client.call(api.TXN, TxnRequest(success=[RequestOp(request_put=put) for put in puts]))
@@ -138,7 +147,7 @@ def bench_move(megabytes: int, members: int, sync_delay_s: float = 0.0) -> None:
 
             started, writing = time.monotonic(), pool.submit(write)
             try:
-                print(" ", fleet.run(0, "move", name, to=1), end="")
+                print(" ", deployment.run(0, "move", name, to=1), end="")
             finally:
                 stop.set()
             print(f"  {time.monotonic() - started:.1f} s; slowest put {writing.result() * 1000:.0f} ms", flush=True)

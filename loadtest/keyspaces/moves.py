@@ -15,7 +15,7 @@ import time
 from loadtest.cutover.clients import running_clients
 from loadtest.cutover.scenario import MAX_REPORTED, check_clients
 from loadtest.generators.go_load import LoadFailed, bounded_int, build
-from loadtest.harness.fleet import Fleet, running_fleet, tenant
+from loadtest.harness.deployment import Deployment, running_deployment, tenant
 from loadtest.harness.launcher import Server, server_environment
 from loadtest.harness.secure_cluster import PASSWORD
 
@@ -24,10 +24,10 @@ FAULTS = ("none", "stale proxy", "mover", "source member", "target member")
 TIMEOUT_S = 120
 
 
-def move(fleet: Fleet, source: int, proxy: Server, fault: str, after_s: float, rng: random.Random) -> None:
+def move(deployment: Deployment, source: int, proxy: Server, fault: str, after_s: float, rng: random.Random) -> None:
     """One move with a fault after this delay. An interrupted move is rerun."""
     arguments, target = ("move", NAMES[0], "--freeze-timeout=10s"), 1 - source
-    command = fleet.command(source, *arguments, to=target)
+    command = deployment.command(source, *arguments, to=target)
     with subprocess.Popen(command, env=server_environment(), stderr=subprocess.DEVNULL) as mover:
         try:
             time.sleep(after_s)
@@ -36,7 +36,7 @@ def move(fleet: Fleet, source: int, proxy: Server, fault: str, after_s: float, r
             elif fault == "mover":
                 mover.kill()
             elif fault != "none":
-                member = rng.choice(fleet.clusters[source if fault == "source member" else target].members)
+                member = rng.choice(deployment.clusters[source if fault == "source member" else target].members)
                 member.kill()
                 member.start()
             mover.wait(TIMEOUT_S)
@@ -44,34 +44,34 @@ def move(fleet: Fleet, source: int, proxy: Server, fault: str, after_s: float, r
             mover.kill()
             proxy.resume()
     if mover.returncode:
-        print("  rerun:", fleet.run(source, *arguments, to=target), end="", flush=True)
+        print("  rerun:", deployment.run(source, *arguments, to=target), end="", flush=True)
 
 
 def run(seed: int, rounds: int) -> list[str]:
     """The violations. Raises LoadFailed or RuntimeError."""
     rng = random.Random(seed)
     with contextlib.ExitStack() as stack:
-        fleet = stack.enter_context(running_fleet(2, 3))
-        fleet.write_file([tenant(name) for name in NAMES])
-        proxies = [stack.enter_context(fleet.proxy()) for _ in range(2)]
+        deployment = stack.enter_context(running_deployment(2, 3))
+        deployment.write_file([tenant(name) for name in NAMES])
+        proxies = [stack.enter_context(deployment.proxy()) for _ in range(2)]
         loads = []
         for name in NAMES:
-            fleet.run(0, "create", name)
-            with fleet.client(proxies[0], name) as client:
+            deployment.run(0, "create", name)
+            with deployment.client(proxies[0], name) as client:
                 client.add_user("root", PASSWORD)
                 client.grant_role("root", "root")
                 client.enable_auth()
             addresses = [proxy.address for proxy in proxies]
-            clients = running_clients(addresses, seed, tls=fleet.tls(name), user="root", password=PASSWORD)
+            clients = running_clients(addresses, seed, tls=deployment.tls(name), user="root", password=PASSWORD)
             loads.append(stack.enter_context(clients))
         elapsed_s = 0.0
         for number in range(rounds):
             fault = FAULTS[number % len(FAULTS)]
-            with fleet.client(proxies[0], NAMES[0], user="root", password=PASSWORD) as client:
+            with deployment.client(proxies[0], NAMES[0], user="root", password=PASSWORD) as client:
                 client.compact(loads[0].advance(50))
             print(f"move {number + 1}, fault: {fault}", flush=True)
             started = time.monotonic()
-            move(fleet, number % 2, proxies[1], fault, rng.uniform(0.4, 1) * elapsed_s, rng)
+            move(deployment, number % 2, proxies[1], fault, rng.uniform(0.4, 1) * elapsed_s, rng)
             if fault == "none":
                 elapsed_s = time.monotonic() - started
         for load in loads:

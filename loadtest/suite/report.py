@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,11 @@ def format_number(value: float) -> str:
     if math.isnan(value):
         return "-"
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+
+
+def format_step(step: str, measured: Mapping[str, float]) -> str:
+    """One line with the results that are not zero."""
+    return f"  {step:10}" + "  ".join(f"{name} {format_number(value)}" for name, value in measured.items() if value)
 
 
 def format_bound(result: Result, value: float | None) -> str:

@@ -95,15 +95,30 @@ _PRODUCTION: Final[tuple[tuple[str, str, Bounds], ...]] = (
     ("update-64 CPU", "s", (0.9, 0.5)),
     ("update-64 p99", "ms", (1.1, 0.7)),
     ("replay time", "s", (1.0, 0.5)),
+    ("replay CPU", "s", (0.8, 0.3)),
     ("get-8 p50", "ms", (1.1, 0.8)),
     ("get-64 CPU", "s", NO_BOUNDS),
     ("list time", "s", (0.67, None)),
+    ("list CPU", "s", (0.8, 0.3)),
     ("mixed p99", "ms", (1.0, 0.5)),
     ("lease CPU", "s", NO_BOUNDS),
     ("compact CPU", "s", (1.0, 0.3)),
     ("total written", "MiB", (1.0, 0.7)),
     ("total memory", "MiB", (0.65, None)),
     ("total disk", "MiB", NO_BOUNDS),
+)
+
+_FLEET: Final[tuple[tuple[str, str, Against, Bounds], ...]] = (
+    ("join CPU", "s", Against.RATIO, (0.6, 0.3)),
+    ("idle CPU", "s", Against.RATIO, (1.0, 0.5)),
+    ("steady CPU", "s", Against.RATIO, (0.55, 0.3)),
+    ("burst CPU", "s", Against.RATIO, (0.3, 0.1)),
+    ("storm CPU", "s", Against.RATIO, NO_BOUNDS),
+    ("rejoin CPU", "s", Against.RATIO, (1.3, 0.8)),
+    ("join KiB per agent", "KiB", Against.ABSOLUTE, (64, 40)),
+    ("join failed_calls", "calls", Against.ABSOLUTE, (0, None)),
+    ("storm slowest_put_ms", "ms", Against.ABSOLUTE, (500, 100)),
+    ("total lost_leases", "leases", Against.ABSOLUTE, (0, None)),
 )
 
 METRICS: Final = (
@@ -115,6 +130,11 @@ METRICS: Final = (
     Metric("production-fan-out", "proxy CPU", "us/event", False, Against.RATIO, 0.6, None),
     Metric("production-fan-out", "p50", "ms", False, Against.RATIO, *NO_BOUNDS),
     Metric("production-fan-out", "p99", "ms", False, Against.RATIO, *NO_BOUNDS),
+    *(
+        Metric(case, name, unit, False, against, *bounds)
+        for case in ("fleet-proxy", "fleet-direct")
+        for name, unit, against, bounds in _FLEET
+    ),
     *(
         Metric(f"link-{round_trip_ms}ms", name, "ms", False, Against.RATIO, None if round_trip_ms == 1 else 1.5, None)
         for round_trip_ms in (1, 20, 80)

@@ -8,7 +8,7 @@ from urllib.error import HTTPError
 
 import pytest
 
-from loadtest.harness.fleet import running_fleet, tenant
+from loadtest.harness.deployment import running_deployment, tenant
 from loadtest.harness.launcher import wait_until
 from tests.ops.config_maps import CONFIG_MAPS, TIMEOUT_S, Writer, resource_versions
 from tests.ops.control_plane import MISSING, running_control_plane
@@ -19,20 +19,20 @@ pytestmark = pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(
 def test_tenant_compacts_and_moves_while_another_exceeds_its_quota(tmp_path):
     with contextlib.ExitStack() as stack:
         enter = stack.enter_context
-        fleet = enter(running_fleet(2, 3))
-        fleet.write_file([tenant("moving"), tenant("full")])
-        proxy = enter(fleet.proxy())
+        deployment = enter(running_deployment(2, 3))
+        deployment.write_file([tenant("moving"), tenant("full")])
+        proxy = enter(deployment.proxy())
 
         def start(name, quota, compaction):
-            fleet.run(0, "create", name, f"--quota={quota}")
-            tls = fleet.tls(name)
+            deployment.run(0, "create", name, f"--quota={quota}")
+            tls = deployment.tls(name)
             store = {"etcd-cafile": tls.ca, "etcd-certfile": tls.certificate, "etcd-keyfile": tls.key}
             store |= {"etcd-servers": f"https://{proxy.address}", "etcd-compaction-interval": compaction}
             (tmp_path / name).mkdir()
             return enter(running_control_plane(tmp_path / name, store, "kube-apiserver"))
 
         def compacted(name):
-            with fleet.client(proxy, name) as client:
+            with deployment.client(proxy, name) as client:
                 return client.hash_keys(proxy.address)[1]
 
         moving, full = start("moving", "1GiB", "5s"), start("full", "8MiB", "1h")
@@ -51,7 +51,7 @@ def test_tenant_compacts_and_moves_while_another_exceeds_its_quota(tmp_path):
                 with rejection.value as response:
                     assert b"database space exceeded" in response.read()
                 writer.wait_for(50)
-                fleet.run(0, "move", "moving", "--freeze-timeout=30s", to=1)
+                deployment.run(0, "move", "moving", "--freeze-timeout=30s", to=1)
                 writer.wait_for(50)
             finally:
                 writer.stop.set()

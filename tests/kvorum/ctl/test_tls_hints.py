@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from loadtest.harness.fleet import running_fleet
+from loadtest.harness.deployment import running_deployment
 from loadtest.harness.replicas import tool_path
 from tests.keyspaces import create_keyspace
 from tests.servers import start_kvorum
@@ -12,9 +12,9 @@ from tests.servers import start_kvorum
 
 @pytest.fixture(scope="module")
 def names():
-    with running_fleet(1, flags={"bcrypt-cost": "4"}) as fleet, start_kvorum() as plain:
+    with running_deployment(1, flags={"bcrypt-cost": "4"}) as deployment, start_kvorum() as plain:
         create_keyspace(plain, "a")
-        yield {"plain": plain.address, "tls": fleet.clusters[0].addresses[0], "ca": fleet.clusters[0].tls.ca}
+        yield {"plain": plain.address, "tls": deployment.clusters[0].addresses[0], "ca": deployment.clusters[0].tls.ca}
 
 
 @pytest.mark.parametrize(

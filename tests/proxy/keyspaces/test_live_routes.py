@@ -20,7 +20,7 @@ from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest, MemberListRequest
 from kvorum.proxy.keyspaces.service import CONFIRM_S
 from kvorum.replication.catalog import CREATE
 from kvorum.replication.operator_client import CHANGE
-from loadtest.harness.fleet import running_fleet, tenant
+from loadtest.harness.deployment import running_deployment, tenant
 from loadtest.harness.launcher import etcd_tool, wait_until
 from loadtest.harness.replicas import connection_flags, root_client, tool_path
 from loadtest.harness.secure_cluster import PASSWORD
@@ -34,17 +34,17 @@ TENANTS = [
 
 
 @pytest.fixture(scope="module")
-def fleet():
-    with running_fleet(2, flags={"bcrypt-cost": "4"}) as fleet:
-        fleet.write_file(TENANTS)
-        fleet.run(0, "create", "east")
-        fleet.run(1, "create", "west")
-        yield fleet
+def deployment():
+    with running_deployment(2, flags={"bcrypt-cost": "4"}) as deployment:
+        deployment.write_file(TENANTS)
+        deployment.run(0, "create", "east")
+        deployment.run(1, "create", "west")
+        yield deployment
 
 
 @pytest.fixture(scope="module")
-def proxy(fleet):
-    with fleet.proxy() as proxy:
+def proxy(deployment):
+    with deployment.proxy() as proxy:
         yield proxy
 
 
@@ -62,14 +62,14 @@ def reload(proxy):
     wait_until(lambda: len(proxy.log_records("reloaded")) > count, "the reload")
 
 
-def test_writes_watch_and_queued_lock_survive_two_keyspace_moves(fleet, proxy):
-    fleet.run(0, "create", "moving")
-    with fleet.client(proxy, "moving") as db:
+def test_writes_watch_and_queued_lock_survive_two_keyspace_moves(deployment, proxy):
+    deployment.run(0, "create", "moving")
+    with deployment.client(proxy, "moving") as db:
         db.add_user("root", "own")
         db.grant_role("root", "root")
         db.enable_auth()
     stop = Event()
-    with fleet.client(proxy, "moving", user="root", password="own") as db, ThreadPoolExecutor() as pool:
+    with deployment.client(proxy, "moving", user="root", password="own") as db, ThreadPoolExecutor() as pool:
 
         def write():
             count = 0
@@ -87,7 +87,7 @@ def test_writes_watch_and_queued_lock_survive_two_keyspace_moves(fleet, proxy):
                 waiting, writing = pool.submit(lock), pool.submit(write)
                 try:
                     for source in (0, 1):
-                        fleet.run(source, "move", "moving", "--freeze-timeout=30s", to=1 - source)
+                        deployment.run(source, "move", "moving", "--freeze-timeout=30s", to=1 - source)
                 finally:
                     stop.set()
             assert waiting.result(30)
@@ -96,25 +96,25 @@ def test_writes_watch_and_queued_lock_survive_two_keyspace_moves(fleet, proxy):
         assert db.get("k").version == count > 0
 
 
-def test_a_keyspace_is_served_from_its_creation_to_its_deletion(fleet, proxy):
-    with fleet.client(proxy, "late") as db:
+def test_a_keyspace_is_served_from_its_creation_to_its_deletion(deployment, proxy):
+    with deployment.client(proxy, "late") as db:
         for cluster in (0, 1):
             wait_until(lambda: fails_with(lambda: db.get("k", serializable=True), '"late" does not exist'), "the error")
-            fleet.run(cluster, "create", "late")
+            deployment.run(cluster, "create", "late")
             assert db.get("k", serializable=True) is None
             db.put("k", "v")
             assert db.get("k", serializable=True).mod_revision == 2
-            fleet.run(cluster, "delete", "late", "--yes")
+            deployment.run(cluster, "delete", "late", "--yes")
 
 
-def test_slow_catalog_poll_does_not_hide_a_new_keyspace(fleet, proxy):
-    (member,) = fleet.clusters[0].members
-    with fleet.client(proxy, "slow") as db, ThreadPoolExecutor() as pool, ExitStack() as stack:
+def test_slow_catalog_poll_does_not_hide_a_new_keyspace(deployment, proxy):
+    (member,) = deployment.clusters[0].members
+    with deployment.client(proxy, "slow") as db, ThreadPoolExecutor() as pool, ExitStack() as stack:
         wait_until(lambda: fails_with(lambda: db.get("k"), '"slow" does not exist'), "the error")
         for server in (proxy, member):
             stack.callback(server.resume)
         proxy.suspend()
-        fleet.run(0, "create", "slow")
+        deployment.run(0, "create", "slow")
         member.suspend()
         proxy.resume()
         put = pool.submit(db.put, "k", "v")
@@ -124,18 +124,18 @@ def test_slow_catalog_poll_does_not_hide_a_new_keyspace(fleet, proxy):
         assert put.result(30).revision == 2
 
 
-def test_unrelated_keyspaces_with_same_name_are_rejected(fleet, proxy):
+def test_unrelated_keyspaces_with_same_name_are_rejected(deployment, proxy):
     for cluster in (0, 1):
-        fleet.run(cluster, "create", "twice")
-    with fleet.client(proxy, "twice") as db:
+        deployment.run(cluster, "create", "twice")
+    with deployment.client(proxy, "twice") as db:
         wait_until(lambda: fails_with(lambda: db.get("k"), "unrelated keyspaces"), "the error")
-        fleet.run(0, "delete", "twice", "--yes")
+        deployment.run(0, "delete", "twice", "--yes")
         db.put("k", "v")
 
 
-def test_quota_alarm_and_snapshot_are_per_tenant(fleet, proxy, tmp_path):
-    fleet.run(0, "create", "small", "--quota=100KiB")
-    with fleet.client(proxy, "small") as small, fleet.client(proxy, "east") as east:
+def test_quota_alarm_and_snapshot_are_per_tenant(deployment, proxy, tmp_path):
+    deployment.run(0, "create", "small", "--quota=100KiB")
+    with deployment.client(proxy, "small") as small, deployment.client(proxy, "east") as east:
         with pytest.raises(NoSpace):
             for _ in range(100):
                 small.put("own-key", bytes(10_000))
@@ -147,7 +147,7 @@ def test_quota_alarm_and_snapshot_are_per_tenant(fleet, proxy, tmp_path):
         small.call(api.COMPACT, CompactionRequest(revision=small.status().revision, physical=True))
         small.call(api.ALARM, disarm)
         small.put("own-key", "v")
-    tls, file = fleet.tls("small"), tmp_path / "small.db"
+    tls, file = deployment.tls("small"), tmp_path / "small.db"
     flags = [
         f"--endpoints=https://{proxy.address}",
         f"--cacert={tls.ca}",
@@ -158,9 +158,9 @@ def test_quota_alarm_and_snapshot_are_per_tenant(fleet, proxy, tmp_path):
     assert b"own-key" in file.read_bytes() and b"foreign-key" not in file.read_bytes()
 
 
-def test_watch_and_byte_rate_limits_apply_to_keyspace_tenant(fleet, proxy):
-    fleet.run(1, "create", "limited")
-    with fleet.client(proxy, "limited") as db:
+def test_watch_and_byte_rate_limits_apply_to_keyspace_tenant(deployment, proxy):
+    deployment.run(1, "create", "limited")
+    with deployment.client(proxy, "limited") as db:
         with db.watch("k"):
             assert fails_with(lambda: db.watch("other").__enter__(), "watches is 1")
         db.put("k", bytes(500_000))
@@ -169,22 +169,22 @@ def test_watch_and_byte_rate_limits_apply_to_keyspace_tenant(fleet, proxy):
         assert fails_with(lambda: db.get("k"), "read_bytes_per_second")
 
 
-def test_a_hung_cluster_affects_only_its_tenants(fleet, proxy):
-    (member,) = fleet.clusters[0].members
+def test_a_hung_cluster_affects_only_its_tenants(deployment, proxy):
+    (member,) = deployment.clusters[0].members
     member.suspend()
     try:
-        with fleet.proxy() as new:
+        with deployment.proxy() as new:
             for server in (proxy, new):
-                with fleet.client(server, "west") as west, fleet.client(server, "east", timeout=0.5) as east:
+                with deployment.client(server, "west") as west, deployment.client(server, "east", timeout=0.5) as east:
                     assert fails_with(lambda: east.get("k"), "")
                     west.put("k", "v")
     finally:
         member.resume()
 
 
-def test_proxy_reauthenticates_after_operator_token_is_invalidated(fleet, proxy):
-    cluster = fleet.clusters[1]
-    with fleet.client(proxy, "west") as db, db.watch("again") as changes:
+def test_proxy_reauthenticates_after_operator_token_is_invalidated(deployment, proxy):
+    cluster = deployment.clusters[1]
+    with deployment.client(proxy, "west") as db, db.watch("again") as changes:
         with cluster.client(cluster.addresses) as root:
             root.change_password("root", PASSWORD)
         cluster.members[0].restart()
@@ -192,35 +192,39 @@ def test_proxy_reauthenticates_after_operator_token_is_invalidated(fleet, proxy)
         assert next(changes).events[0].value == b"v"
 
 
-def test_a_reload_adds_a_cluster_and_reassigns_a_tenant(fleet):
+def test_a_reload_adds_a_cluster_and_reassigns_a_tenant(deployment):
     first, second = (
-        {"name": f"c{index}", "endpoints": cluster.addresses} for index, cluster in enumerate(fleet.clusters)
+        {"name": f"c{index}", "endpoints": cluster.addresses} for index, cluster in enumerate(deployment.clusters)
     )
-    fleet.write_file([tenant("east"), tenant("west")], clusters=[first])
+    deployment.write_file([tenant("east"), tenant("west")], clusters=[first])
     try:
-        with fleet.proxy() as proxy, fleet.client(proxy, "west") as west, fleet.client(proxy, "east") as east:
+        with (
+            deployment.proxy() as proxy,
+            deployment.client(proxy, "west") as west,
+            deployment.client(proxy, "east") as east,
+        ):
             east.put("owner", "east")
             assert fails_with(lambda: west.get("k"), "does not exist")
-            second |= {"tls": fleet.clusters[1].client_flags, "operator": {"user": "root", "password": PASSWORD}}
-            fleet.write_file([tenant("east"), tenant("west")], clusters=[first, second])
+            second |= {"tls": deployment.clusters[1].client_flags, "operator": {"user": "root", "password": PASSWORD}}
+            deployment.write_file([tenant("east"), tenant("west")], clusters=[first, second])
             reload(proxy)
             west.put("owner", "west")
-            fleet.write_file([tenant("east", keyspace="west")], clusters=[second])
+            deployment.write_file([tenant("east", keyspace="west")], clusters=[second])
             reload(proxy)
             assert east.get("owner").value == b"west"
             assert fails_with(lambda: west.get("k"), "no namespace")
     finally:
-        fleet.write_file(TENANTS)
+        deployment.write_file(TENANTS)
 
 
-def test_watches_are_coalesced_within_a_keyspace(fleet):
+def test_watches_are_coalesced_within_a_keyspace(deployment):
     with (
         Port() as port,
-        fleet.proxy({"metrics-addr": f"http://127.0.0.1:{port.number}"}) as proxy,
+        deployment.proxy({"metrics-addr": f"http://127.0.0.1:{port.number}"}) as proxy,
         ExitStack() as stack,
     ):
         names = ("east", "east", "east", "west", "west")
-        clients = [stack.enter_context(fleet.client(proxy, name)) for name in names]
+        clients = [stack.enter_context(deployment.client(proxy, name)) for name in names]
         watches = [stack.enter_context(client.watch("shared")) for client in clients]
         clients[0].put("shared", "east")
         clients[-1].put("shared", "west")
@@ -234,35 +238,35 @@ def test_watches_are_coalesced_within_a_keyspace(fleet):
         assert 'kvorum_grpc_proxy_cluster_up{cluster="c1"} 1' in metrics()
 
 
-def test_force_promoted_copy_is_routed_to_despite_missed_epochs(fleet, proxy):
+def test_force_promoted_copy_is_routed_to_despite_missed_epochs(deployment, proxy):
     def replica(index, *arguments):
-        flags = connection_flags(fleet.clusters[index], "endpoints", "")
+        flags = connection_flags(deployment.clusters[index], "endpoints", "")
         subprocess.run(
             [tool_path("kvorumctl"), "--keyspace=old", "replica", *arguments, "--yes", *flags], check=True, timeout=60
         )
 
-    fleet.run(0, "create", "old")
-    with fleet.client(proxy, "old") as db:
+    deployment.run(0, "create", "old")
+    with deployment.client(proxy, "old") as db:
         db.put("k", "early")
-        fleet.run(0, "move", "old", "--keep-source", "--freeze-timeout=30s", to=1)
+        deployment.run(0, "move", "old", "--keep-source", "--freeze-timeout=30s", to=1)
         for _ in range(2):
             replica(1, "retire")
             replica(1, "promote", "--force")
         db.put("k", "late")
-        fleet.run(1, "delete", "old", "--yes")
+        deployment.run(1, "delete", "old", "--yes")
         replica(0, "promote", "--force")
         assert db.get("k").value == b"early"
 
 
-def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(fleet, proxy):
+def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(deployment, proxy):
     names = ("frozen0", "frozen1")
     listing = TxnRequest(success=[{"request_range": {"key": b"a", "range_end": b"z"}}])
-    cluster = fleet.clusters[0]
+    cluster = deployment.clusters[0]
     with ExitStack() as stack, ThreadPoolExecutor() as pool, root_client(cluster) as root:
         changes, held = [], []
         for number, name in enumerate(names, 1):
             entry = root.call(CREATE, CreateRequest(name=name, nonce=number, lineage=number)).entry
-            db = stack.enter_context(fleet.client(proxy, name))
+            db = stack.enter_context(deployment.client(proxy, name))
             db.put("k", "v")
             change = api.Method(path_prefix(entry.id, 0) + CHANGE.path, CHANGE.request, CHANGE.reply)
             request = ChangeRequest(action="FREEZE", id=entry.id, version=entry.version, attempt={"id": 1})
@@ -270,7 +274,7 @@ def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(fleet, proxy):
             request.action, request.version = ChangeRequest.THAW, entry.version + 1
             changes.append((change, request))
             held.append(pool.submit(db.call, api.TXN, listing))
-        with fleet.client(proxy, "east") as east:
+        with deployment.client(proxy, "east") as east:
             for _ in range(200):
                 assert east.call(api.TXN, listing).succeeded
         assert not any(call.done() for call in held)
@@ -279,27 +283,29 @@ def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(fleet, proxy):
         assert all(call.result(30).succeeded for call in held)
 
 
-def test_new_endpoints_do_not_send_a_tenant_to_an_unrelated_keyspace(fleet):
-    fleet.run(0, "create", "own")
+def test_new_endpoints_do_not_send_a_tenant_to_an_unrelated_keyspace(deployment):
+    deployment.run(0, "create", "own")
     first, second = (
-        {"name": f"c{index}", "endpoints": cluster.addresses} for index, cluster in enumerate(fleet.clusters)
+        {"name": f"c{index}", "endpoints": cluster.addresses} for index, cluster in enumerate(deployment.clusters)
     )
-    fleet.write_file([tenant("own")])
+    deployment.write_file([tenant("own")])
     try:
-        with Port() as closed, fleet.proxy() as proxy, fleet.client(proxy, "own") as db:
+        with Port() as closed, deployment.proxy() as proxy, deployment.client(proxy, "own") as db:
             db.put("k", "v")
-            fleet.run(1, "create", "own")
+            deployment.run(1, "create", "own")
             wait_until(lambda: fails_with(lambda: db.get("k"), "unrelated keyspaces"), "the error")
-            fleet.write_file([tenant("own")], clusters=[first | {"endpoints": [f"127.0.0.1:{closed.number}"]}, second])
+            deployment.write_file(
+                [tenant("own")], clusters=[first | {"endpoints": [f"127.0.0.1:{closed.number}"]}, second]
+            )
             reload(proxy)
             assert fails_with(lambda: db.put("k", "v"), "unrelated keyspaces")
     finally:
-        fleet.write_file(TENANTS)
+        deployment.write_file(TENANTS)
 
 
-def test_member_list_and_alarm_disarm_require_keyspace_authentication(fleet, proxy):
-    fleet.run(1, "create", "guarded", "--quota=100KiB")
-    with fleet.client(proxy, "guarded") as db, root_client(fleet.clusters[1]) as root:
+def test_member_list_and_alarm_disarm_require_keyspace_authentication(deployment, proxy):
+    deployment.run(1, "create", "guarded", "--quota=100KiB")
+    with deployment.client(proxy, "guarded") as db, root_client(deployment.clusters[1]) as root:
         listed = db.call(api.MEMBER_LIST, MemberListRequest())
         assert listed.header.cluster_id == root.call(api.MEMBER_LIST, MemberListRequest()).header.cluster_id
         assert [member.ID for member in listed.members] == [0]
@@ -309,58 +315,58 @@ def test_member_list_and_alarm_disarm_require_keyspace_authentication(fleet, pro
         db.put("k", bytes(200_000))
         db.enable_auth()
         assert fails_with(lambda: db.call(api.MEMBER_LIST, MemberListRequest()), "user name is empty")
-    with fleet.client(proxy, "guarded", user="plain", password="own") as db:
+    with deployment.client(proxy, "guarded", user="plain", password="own") as db:
         assert db.call(api.MEMBER_LIST, MemberListRequest()).members == listed.members
         assert fails_with(lambda: db.call(api.ALARM, AlarmRequest(action="DEACTIVATE", alarm="NOSPACE")), "denied")
 
 
-def test_endpoints_of_two_clusters_serve_the_keyspaces_of_both(fleet):
+def test_endpoints_of_two_clusters_serve_the_keyspaces_of_both(deployment):
     """Whichever endpoint the proxy or the client picks first, one of the two keyspaces is elsewhere."""
-    both = [address for cluster in fleet.clusters for address in cluster.addresses]
+    both = [address for cluster in deployment.clusters for address in cluster.addresses]
     operator = {"user": "root", "password": PASSWORD}
-    file = fleet.directory / "without-clusters.yaml"
+    file = deployment.directory / "without-clusters.yaml"
     file.write_text(json.dumps({"operator": operator, "tenants": [*map(tenant, ("east", "west", "absent"))]}))
-    with fleet.proxy({"endpoints": ",".join(both), "namespaces-file": str(file)}) as proxy:
+    with deployment.proxy({"endpoints": ",".join(both), "namespaces-file": str(file)}) as proxy:
         for name in ("east", "west"):
-            with fleet.client(proxy, name) as db:
+            with deployment.client(proxy, name) as db:
                 db.put("both", name)
-        with fleet.client(proxy, "absent") as db:
+        with deployment.client(proxy, "absent") as db:
             wait_until(lambda: fails_with(lambda: db.get("k"), '"absent" does not exist'), "the error")
 
 
 @pytest.mark.parametrize("name", ["east", "west", "absent"])
-def test_client_finds_its_keyspace_among_the_endpoints_of_two_clusters(fleet, monkeypatch, name):
+def test_client_finds_its_keyspace_among_the_endpoints_of_two_clusters(deployment, monkeypatch, name):
     monkeypatch.setattr("random.choice", lambda endpoints: endpoints[0])
-    both = [address for cluster in fleet.clusters for address in cluster.addresses]
-    with Client(both, tls=fleet.clusters[0].tls, user="root", password=PASSWORD, keyspace=name, timeout=30) as db:
+    both = [address for cluster in deployment.clusters for address in cluster.addresses]
+    with Client(both, tls=deployment.clusters[0].tls, user="root", password=PASSWORD, keyspace=name, timeout=30) as db:
         if name == "absent":
             assert fails_with(lambda: db.put("k", "v"), '"absent" does not exist')
         else:
             db.put("k", "v")
 
 
-def test_reload_warns_of_a_keyspace_that_does_not_exist(fleet, proxy):
+def test_reload_warns_of_a_keyspace_that_does_not_exist(deployment, proxy):
     def warnings():
         return str(proxy.log_records("a tenant's keyspace does not exist"))
 
-    fleet.write_file([*TENANTS, tenant("typo")])
+    deployment.write_file([*TENANTS, tenant("typo")])
     try:
         reload(proxy)
         wait_until(lambda: "typo" in warnings(), "the warning", 15)
         assert "east" not in warnings() and "west" not in warnings()
     finally:
-        fleet.write_file(TENANTS)
+        deployment.write_file(TENANTS)
 
 
 @pytest.mark.full
 def test_tenant_fails_over_with_default_keyspace_retired_or_quorum_lost():
-    with running_fleet(1, 3, {"bcrypt-cost": "4"}) as fleet, ExitStack() as stack:
-        (cluster,) = fleet.clusters
-        fleet.run(0, "create", "alpha")
-        fleet.write_file([tenant("alpha")])
+    with running_deployment(1, 3, {"bcrypt-cost": "4"}) as deployment, ExitStack() as stack:
+        (cluster,) = deployment.clusters
+        deployment.run(0, "create", "alpha")
+        deployment.write_file([tenant("alpha")])
         flags = connection_flags(cluster, "endpoints", "")
         subprocess.run([tool_path("kvorumctl"), "replica", "retire", "--yes", *flags], check=True, timeout=60)
-        db = stack.enter_context(fleet.client(stack.enter_context(fleet.proxy()), "alpha", timeout=2))
+        db = stack.enter_context(deployment.client(stack.enter_context(deployment.proxy()), "alpha", timeout=2))
         by_id = {}
         for member, address in zip(cluster.members, cluster.addresses, strict=True):
             with cluster.client([address]) as direct:

@@ -9,7 +9,7 @@ from math import inf
 import pytest
 
 from kvorum.node.links.v2 import MAX_DEPTH, MAX_PATH_BYTES
-from loadtest.harness.fleet import running_fleet
+from loadtest.harness.deployment import running_deployment
 from loadtest.harness.launcher import Kind, Server, etcd_tool, wait_until
 from loadtest.harness.replicas import tool_path
 from tests.kvorum.utl.commands import save
@@ -135,11 +135,11 @@ def test_raising_v2_index_closes_waiting_watches(db):
 
 
 def test_v2_password_and_certificate_auth_work_in_mtls_cluster():
-    with running_fleet(1, 3, FLAGS | {"bcrypt-cost": "4"}) as fleet, ExitStack() as stack:
-        (cluster,) = fleet.clusters
+    with running_deployment(1, 3, FLAGS | {"bcrypt-cost": "4"}) as deployment, ExitStack() as stack:
+        (cluster,) = deployment.clusters
 
         def client(at, name=None, auth=None):
-            return stack.enter_context(V2(cluster.addresses[at], fleet.tls(name) if name else cluster.tls, auth))
+            return stack.enter_context(V2(cluster.addresses[at], deployment.tls(name) if name else cluster.tls, auth))
 
         wait_until(lambda: cluster.members[0].log_records("the v2 API is open"), "the warning")
         root = client(0, auth=("root", "r"))

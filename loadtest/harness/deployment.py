@@ -23,7 +23,7 @@ def tenant(name: str, **fields: Any) -> dict[str, Any]:
     return {"name": name, "keyspace": name, "common_names": [name], **fields}
 
 
-class Fleet:
+class Deployment:
     """The clusters share one CA."""
 
     def __init__(self, clusters: Sequence[SecureCluster]) -> None:
@@ -74,16 +74,16 @@ class Fleet:
 
 
 @contextlib.contextmanager
-def running_fleet(
+def running_deployment(
     count: int, size: int = 1, flags: Mapping[str, str] | None = None, sync_delay_s: float = 0.0
-) -> Iterator[Fleet]:
+) -> Iterator[Deployment]:
     """`count` clusters of `size` members. They are killed on exit."""
     clusters: list[SecureCluster] = []
     with contextlib.ExitStack() as stack:
         slow = stack.enter_context(slow_syncs(sync_delay_s)) if sync_delay_s else None
         try:
             for _ in range(count):
-                directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvorum-fleet-")))
+                directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvorum-deployment-")))
                 for first in clusters[:1]:
                     for path in (*first.directory.glob("*.pem"), *first.directory.glob("*.key")):
                         shutil.copy(path, directory)
@@ -95,7 +95,7 @@ def running_fleet(
                 else:
                     slow.submit(clusters[-1].start).result()
                 clusters[-1].enable_auth({})
-            yield Fleet(clusters)
+            yield Deployment(clusters)
         finally:
             for member in [member for cluster in clusters for member in cluster.running]:
                 member.kill()

@@ -1,0 +1,1 @@
+"""Fleets of watching agents on etcd's Go client."""

@@ -1,0 +1,70 @@
+"""Runs a fleet of Go agents with mTLS against temporary servers, and prints the cost of each step.
+
+`make bench ARGS='--case fleet'` compares the default fleet with etcd's. The exit status is 1 if an agent misses an
+event, gets one twice or loses its lease.
+"""
+
+import argparse
+import sys
+
+from kvorum.runtime.fd_limits import raise_fd_limit
+from loadtest.fleet.run import Fleet, run_fleet
+from loadtest.generators.go_load import LoadFailed, bounded_int
+from loadtest.harness.launcher import Kind, use_etcd
+from loadtest.suite.report import format_step
+
+
+def parse_arguments() -> tuple[Kind, Fleet]:
+    parser = argparse.ArgumentParser(prog="python -m loadtest.fleet", description=__doc__)
+    for flag, field, lowest, text in (
+        ("agents", "agents", 1, "number of agents"),
+        ("proxies", "proxies", 0, "number of proxies; with 0, agents connect to the member"),
+        ("workers", "workers", 1, "workers of each proxy"),
+        ("keys", "keys", 1, "objects of 1,000 bytes that each agent lists"),
+        ("ttl", "ttl_s", 1, "TTL of each agent's lease, in seconds"),
+        ("join-rate", "join_rate", 0, "agents that join per second; with 0, all at once"),
+        ("write-interval", "write_interval_s", 1, "seconds between writes"),
+        ("idle", "idle_s", 0, "seconds of the idle step"),
+        ("steady-writes", "steady_writes", 1, "writes of the steady step"),
+        ("burst-writes", "burst_writes", 1, "writes of the burst"),
+    ):
+        default = Fleet._field_defaults[field]
+        parser.add_argument(
+            f"--{flag}", dest=field, metavar="N", type=bounded_int(lowest), default=default, help=f"{text} ({default})"
+        )
+    variant = parser.add_mutually_exclusive_group()
+    variant.add_argument("--passwords", action="store_true", help="agents log in with a password")
+    variant.add_argument("--keyspace", action="store_true", help="agents are a tenant with a keyspace")
+    parser.add_argument("--failover", action="store_true", help="three members; the leader is killed in every step")
+    parser.add_argument("--etcd", metavar="BINARY", help="measure this etcd and its proxy instead")
+    options = vars(parser.parse_args())
+    etcd, fleet = options.pop("etcd"), Fleet(**options)
+    if not fleet.proxies and (fleet.keyspace or fleet.failover or fleet.workers > 1):
+        parser.error("--keyspace, --failover and --workers need a proxy")
+    if not etcd:
+        return Kind.KVORUM, fleet
+    if fleet.keyspace or fleet.workers > 1:
+        parser.error("etcd has neither keyspaces nor proxy workers")
+    try:
+        use_etcd(etcd)
+    except ValueError as error:
+        parser.error(str(error))
+    return Kind.ETCD, fleet
+
+
+def main() -> None:
+    kind, fleet = parse_arguments()
+    raise_fd_limit()
+    lost_leases = 0.0
+    try:
+        for step, measured in run_fleet(kind, fleet):
+            print(format_step(step, measured), flush=True)
+            lost_leases += measured["lost_leases"]
+    except LoadFailed as error:
+        sys.exit(str(error))
+    if lost_leases:
+        sys.exit(f"{lost_leases:.0f} agents lost their leases")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,157 @@
+"""One run of a fleet: starts the servers, takes the agents through the steps, and measures each step."""
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final, NamedTuple
+
+from kvorum.telemetry.scrape import http_context, read_metrics, sum_series
+from loadtest.fleet.agents import AGENTS_PER_PROCESS, Agents, running_agents
+from loadtest.generators.go_load import LoadFailed
+from loadtest.harness import processes
+from loadtest.harness.deployment import Deployment, tenant
+from loadtest.harness.launcher import Kind, Server
+from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
+from loadtest.suite.loads import Measured
+
+USER: Final = "agent"
+FAILOVER_DELAY_S: Final = 0.2
+"""The leader is killed this long after a step begins."""
+
+MEMBER_COUNTERS: Final = {"ranges": "etcd_mvcc_range_total", "events": "etcd_debugging_mvcc_events_total"}
+
+
+class Fleet(NamedTuple):
+    """The agents, their load and their servers. Without `proxies`, agents connect to the member."""
+
+    agents: int = 4000
+    proxies: int = 1
+    workers: int = 1
+    keys: int = 200
+    """Objects of 1,000 bytes in the list."""
+    ttl_s: int = 30
+    join_rate: int = 0
+    """Agents per second; 0: all at once."""
+    write_interval_s: float = 0.5
+    idle_s: float = 20.0
+    steady_writes: int = 30
+    burst_writes: int = 100
+    passwords: bool = False
+    keyspace: bool = False
+    failover: bool = False
+    """Three members, whose leader is killed during every step."""
+
+
+def run_fleet(kind: Kind, fleet: Fleet) -> Iterator[tuple[str, Measured]]:
+    """Yields each step's name and results. Raises LoadFailed if an agent misses an event or gets one twice."""
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(disposable_cluster(kind, {}, size=3 if fleet.failover else 1))
+        tls, proxy_flags = cluster.tls, {"workers": str(fleet.workers)} if fleet.workers > 1 else {}
+        if fleet.keyspace:
+            cluster.enable_auth({})
+            deployment = Deployment([cluster])
+            deployment.run(0, "create", USER)
+            deployment.write_file([tenant(USER)])
+            tls = deployment.tls(USER)
+            proxy_flags["namespaces-file"] = str(deployment.file)
+        flags: dict[str, object] = {"cacert": tls.ca, "cert": tls.certificate, "key": tls.key}
+        flags |= {"keys": fleet.keys, "ttl": fleet.ttl_s}
+        if fleet.agents > AGENTS_PER_PROCESS:  # the generators would need more memory than the servers
+            flags["buffer"] = 2048
+        if fleet.passwords:
+            cluster.enable_auth({USER: "/"})
+            flags |= {"user": USER, "password": PASSWORD}
+        proxies = [stack.enter_context(cluster.proxy(proxy_flags)) for _ in range(fleet.proxies)]
+        for proxy in proxies:
+            stack.callback(proxy.kill)
+        targets = proxies or cluster.members
+        # Only a proxy maps a client to its keyspace.
+        writer_targets = proxies if fleet.keyspace else cluster.members
+        agents = stack.enter_context(running_agents(fleet.agents, _urls(targets), _urls(writer_targets), flags))
+        yield from _Steps(fleet, cluster, proxies, agents).run()
+
+
+def _urls(servers: Sequence[Server]) -> list[str]:
+    return [f"https://{server.address}" for server in servers]
+
+
+class _Steps:
+    def __init__(self, fleet: Fleet, cluster: SecureCluster, proxies: Sequence[Server], agents: Agents) -> None:
+        self._fleet = fleet
+        self._cluster = cluster
+        self._agents = agents
+        self._servers = [*proxies, *cluster.members]
+        self._killed_cpu_s: dict[Server, float] = {}
+
+    def run(self) -> Iterator[tuple[str, Measured]]:
+        fleet, agents, interval_s = self._fleet, self._agents, self._fleet.write_interval_s
+        join_s = fleet.agents / fleet.join_rate if fleet.join_rate else 0.0
+
+        def join() -> None:
+            agents.join(fleet.join_rate)
+            agents.write(max(10, math.ceil(join_s / interval_s) + 1), interval_s)
+
+        def storm() -> None:
+            agents.probe()
+            agents.disconnect()
+            agents.write(4, min(interval_s, 0.5))
+
+        def rejoin() -> None:
+            self._servers[0].launch()
+            agents.write(4, interval_s)
+
+        agents.write(fleet.keys, 0)
+        agents.report()
+        empty_mib = self._pss_mib()
+        joined = self._measure(join)
+        yield "join", joined | {"KiB per agent": (joined["MiB"] - empty_mib) * 1024 / fleet.agents}
+        yield "idle", self._measure(lambda: time.sleep(fleet.idle_s))
+        yield "steady", self._measure(lambda: agents.write(fleet.steady_writes, interval_s))
+        yield "burst", self._measure(lambda: agents.write(fleet.burst_writes, 0))
+        if not fleet.join_rate:  # a fleet that must join gradually cannot reconnect all at once either
+            yield "storm", self._measure(storm)
+        self._servers[0].kill()
+        yield "rejoin", self._measure(rejoin)
+
+    def _measure(self, step: Callable[[], None]) -> Measured:
+        """A server that starts during the step counts with its start."""
+        counted, before = self._member_counters(), self._cpu_s()
+        began = time.perf_counter()
+        with ThreadPoolExecutor(1) as pool:
+            failover = pool.submit(self._kill_leader) if self._fleet.failover else None
+            step()
+            self._agents.await_writes()
+        leader = failover.result() if failover else None
+        elapsed_s = time.perf_counter() - began
+        used = {server: cpu_s - before.get(server, 0.0) for server, cpu_s in self._cpu_s().items()}
+        measured = {"time": elapsed_s, "CPU": sum(used.values()), "MiB": self._pss_mib()}
+        measured["member CPU"] = sum(used[member] for member in self._cluster.members)
+        measured |= self._agents.report()
+        if measured["wrong_events"]:
+            raise LoadFailed(f"{measured['wrong_events']:.0f} events were out of sequence")
+        if leader is not None:
+            self._killed_cpu_s.clear()
+            leader.start()
+        else:
+            measured |= {name: value - counted.get(name, 0.0) for name, value in self._member_counters().items()}
+        return measured
+
+    def _kill_leader(self) -> Server:
+        leader = self._cluster.wait_for_leader()
+        time.sleep(FAILOVER_DELAY_S)
+        self._killed_cpu_s[leader] = processes.cpu_s(leader.pid)
+        leader.kill()
+        return leader
+
+    def _cpu_s(self) -> dict[Server, float]:
+        return {server: processes.cpu_s(server.pid) for server in self._servers if server.running} | self._killed_cpu_s
+
+    def _pss_mib(self) -> float:
+        return sum(processes.pss_bytes(server.pid) for server in self._servers if server.running) / 2**20
+
+    def _member_counters(self) -> Measured:
+        context = http_context(self._cluster.tls)
+        samples = [sample for member in self._cluster.running for sample in read_metrics(member.address, context, 30)]
+        return {name: sum_series(samples, series) for name, series in MEMBER_COUNTERS.items()}
