@@ -191,7 +191,7 @@ class SimulatedFront:
         self.member = Member(member_id, cluster_id, limits, self.calls)
         self.member.client_cert_auth = True
         tokens = self.member.tokens = SimpleTokenProvider(
-            self.calls, worker.call_later, config.auth_tokens.ttl_s, random.choice
+            self.calls, worker.call_later, config.auth_tokens.ttl_s, random.randrange
         )
         passwords = SimulatedBcrypt(worker, random).passwords
         logins = Authenticator(self.calls, tokens, passwords)

@@ -63,7 +63,7 @@ class SharedState(Protocol):
     leases_granted: int
     granted_ttl_s: Histogram
     leases_revoked: int
-    on_login: Callable[[str, bytes], None]
+    on_login: Callable[[str, bytes, bytes], None]
     timed: Callable[[int, Handler], Handler]
 
     def require_format(self, number: int) -> None:
@@ -215,5 +215,6 @@ class KeyspaceMachine:
         # A client may take a replica's token to the source. etcd would wait for the index, but rejects a third part.
         suffix = ".standby" if self.replica.rejection else ""
         token = f"{login.prefix}{suffix}.{self._shared.applied_index + 1}"
-        self._shared.on_login(self.token_key(token), pack_user(login.name, self.users.revision, AuthMethod.LOGIN))
+        user = pack_user(login.name, self.users.revision, AuthMethod.LOGIN)
+        self._shared.on_login(self.token_key(token), user, self.address)
         return self.store.header() + AuthenticateResponse(token=token).SerializeToString()

@@ -99,15 +99,15 @@ class StateMachine(KeyspaceMachine):
         alarms: Alarms,
         users: AuthStore,
         compaction_waiters: CompactionWaiters,
-        on_login: Callable[[str, bytes], None] = lambda _token, _user: None,
+        on_login: Callable[[str, bytes, bytes], None] = lambda _token, _user, _keyspace: None,
         timed: Callable[[int, Handler], Handler] = lambda _op, handler: handler,
         fronts: Iterable[int] = (),
         authorizer: Authorizer | None = None,
         may_grow: Callable[[TxnRequest], bool] = has_put,
     ) -> None:
-        """`on_login` receives each new token's key and its packed user. `timed` can wrap all handlers except put's to
-        time them. `fronts` are notified when `access` changes. `authorizer` (permissions) and `may_grow` (NOSPACE) can
-        be replaced to replay etcd's WAL."""
+        """`on_login` receives each new token's key, packed user and keyspace address. `timed` can wrap all handlers
+        except put's to time them. `fronts` are notified when `access` changes. `authorizer` (permissions) and
+        `may_grow` (NOSPACE) can be replaced to replay etcd's WAL."""
         super().__init__(self, store, lessor, alarms, users)
         self.membership = membership
         membership.store_format = store.database.format

@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 import socket
 import struct
 import threading
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
 from queue import SimpleQueue
 from typing import Any, Final, Protocol
 
@@ -36,7 +40,10 @@ cost 31. Only --bcrypt-cost raises the limit."""
 
 TOO_LONG: Final = Status(Code.UNKNOWN, "bcrypt: password length exceeds 72 bytes")
 
-MAX_WAITING: Final = 2000
+MAX_WAITING: Final = 10_000
+"""Callers per queue. A fleet's logins wait only for their first hash, or behind wrong passwords."""
+
+MAX_MATCHES: Final = 4096
 
 WORKER_EXITED: Final = Status(Code.UNAVAILABLE, "the password hashing process has exited")
 
@@ -59,18 +66,24 @@ class Worker(Protocol):
 
 
 class _Job:
-    __slots__ = ("callers", "dedup_key", "hashed", "password")
+    __slots__ = ("callers", "digest", "hashed", "is_running", "password")
 
-    def __init__(self, password: bytes, hashed: bytes | None, dedup_key: tuple[bytes, bytes] | None = None) -> None:
-        self.dedup_key = dedup_key
+    def __init__(self, password: bytes, hashed: bytes | None, digest: bytes | None = None) -> None:
         self.password = password
         self.hashed = hashed
+        self.digest = digest
+        """Identifies a check whose result can be shared."""
+        self.is_running = False
         self.callers: dict[int, ResultCallback] = {}
 
 
 class PasswordQueue:
-    """A FIFO queue of bcrypt jobs. Identical pending jobs are coalesced, because after a failover hundreds of clients
-    log in as the same user."""
+    """A FIFO queue of callers that wait for bcrypt. A fleet that logs in as one user costs one hash, because matches
+    are remembered and identical checks share a job.
+
+    That must not reveal a correct guess cheaply. So a caller succeeds only at the head of the queue and with a free
+    slot, where a wrong password would have started a job that cannot be cancelled.
+    """
 
     def __init__(self, cost: int, worker: Worker) -> None:
         """`cost` applies to new hashes: 2**cost rounds."""
@@ -78,22 +91,22 @@ class PasswordQueue:
         """A hash with a higher cost matches no password."""
         self._cost = cost
         self._worker = worker
-        self._waiting: dict[int, _Job] = {}
-        self._running: dict[int, _Job] = {}
-        self._job_ids_by_key: dict[tuple[bytes, bytes], int] = {}
+        self._queue: OrderedDict[int, _Job] = OrderedDict()  # by caller
+        self._running: dict[int, _Job] = {}  # by the caller that started it
+        self._jobs: dict[bytes, _Job] = {}  # by digest
+        self._matches: OrderedDict[bytes, None] = OrderedDict()  # digests, in order of last use
+        self._digest_key = secrets.token_bytes(32)
         self._next_id = 1
-        self._caller_count = 0
-
-    @property
-    def waiting(self) -> int:
-        return self._caller_count
+        self._is_dispatching = False
+        self.waiting = 0
+        """The number of callers without a result."""
 
     def hash(self, password: str, on_done: ResultCallback) -> None:
         """Calls `on_done` with the bcrypt hash or an error Status."""
         encoded = password.encode()
         if len(encoded) > HASH_MAX_BYTES:
             on_done(TOO_LONG)
-        elif self._caller_count >= MAX_WAITING:
+        elif self.waiting >= MAX_WAITING:
             on_done(errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._enqueue(_Job(encoded, None), on_done)
@@ -104,18 +117,14 @@ class PasswordQueue:
 
         Returns a cancel function, or None if `on_done` was already called.
         """
-        if self._caller_count >= MAX_WAITING:
+        if self.waiting >= MAX_WAITING:
             on_done(errors.REQUEST_TOO_MANY_REQUESTS)
             return None
         encoded = password.encode()[:HASH_MAX_BYTES]
-        dedup_key = (encoded, hashed)
-        job_id = self._job_ids_by_key.get(dedup_key)
-        if job_id is None:
-            job_id = self._job_ids_by_key[dedup_key] = self._next_id
-            caller = self._enqueue(_Job(encoded, hashed, dedup_key), on_done)
-        else:
-            caller = self._add_caller(self._waiting.get(job_id) or self._running[job_id], on_done)
-        return lambda: self._remove_caller(job_id, caller)
+        digest = blake2b(bytes((len(encoded),)) + encoded + hashed, key=self._digest_key, digest_size=32).digest()
+        job = self._jobs.setdefault(digest, _Job(encoded, hashed, digest))
+        caller = self._enqueue(job, on_done)
+        return partial(self._cancel, job, caller) if caller in job.callers else None
 
     def for_keyspace(self) -> PasswordQueue:
         """A queue that passes one job at a time to this one, so that a tenant's logins cannot starve the others."""
@@ -127,54 +136,66 @@ class PasswordQueue:
     def on_result(self, packet: bytes) -> None:
         job_id, matches = HEAD.unpack_from(packet)
         job = self._running.pop(job_id)
-        self._remove_dedup_key(job)
+        job.is_running = False
+        callers = list(job.callers)
+        if matches and job.digest is not None:
+            self._matches[job.digest] = None
+            if len(self._matches) > MAX_MATCHES:
+                self._matches.popitem(last=False)
+            callers = [caller for caller in callers if caller not in self._queue]
+        self._finish(job, callers, bool(matches) if job.hashed is not None else packet[HEAD.size :].decode())
         self._dispatch()
-        result = bool(matches) if job.hashed is not None else packet[HEAD.size :].decode()
-        self._notify_callers(job, result)
 
     def on_worker_exit(self, status: Status = WORKER_EXITED) -> None:
         """The worker exited or did not start, and its jobs are lost; the next job starts a new one."""
         lost, self._running = self._running, {}
         for job in lost.values():
-            self._remove_dedup_key(job)
-            self._notify_callers(job, status)
+            job.is_running = False
+            self._finish(job, [caller for caller in job.callers if caller not in self._queue], status)
         self._dispatch()
 
     def _enqueue(self, job: _Job, on_done: ResultCallback) -> int:
-        self._waiting[self._next_id] = job
+        caller = self._next_id
         self._next_id += 1
-        caller = self._add_caller(job, on_done)
+        self.waiting += 1
+        job.callers[caller] = on_done
+        self._queue[caller] = job
         self._dispatch()
         return caller
 
-    def _add_caller(self, job: _Job, on_done: ResultCallback) -> int:
-        caller = self._next_id
-        self._next_id += 1
-        job.callers[caller] = on_done
-        self._caller_count += 1
-        return caller
+    def _cancel(self, job: _Job, caller: int) -> None:
+        if caller in job.callers:
+            self._remove_callers(job, [caller])
 
-    def _remove_caller(self, job_id: int, caller: int) -> None:
-        job = self._waiting.get(job_id) or self._running.get(job_id)
-        if job is not None and job.callers.pop(caller, None) is not None:
-            self._caller_count -= 1
-            if not job.callers and self._waiting.pop(job_id, None) is not None:
-                self._remove_dedup_key(job)
-
-    def _remove_dedup_key(self, job: _Job) -> None:
-        if job.dedup_key is not None:
-            del self._job_ids_by_key[job.dedup_key]
-
-    def _notify_callers(self, job: _Job, result: object) -> None:
-        self._caller_count -= len(job.callers)
-        for on_done in job.callers.values():
+    def _finish(self, job: _Job, callers: list[int], result: object) -> None:
+        for on_done in self._remove_callers(job, callers):
             on_done(result)
 
+    def _remove_callers(self, job: _Job, callers: list[int]) -> list[ResultCallback]:
+        self.waiting -= len(callers)
+        for caller in callers:
+            self._queue.pop(caller, None)
+        callbacks = [job.callers.pop(caller) for caller in callers]
+        if job.digest is not None and not job.callers and not job.is_running:
+            del self._jobs[job.digest]
+        return callbacks
+
     def _dispatch(self) -> None:
-        while self._waiting and len(self._running) < self._worker.slots:
-            job_id = next(iter(self._waiting))
-            job = self._running[job_id] = self._waiting.pop(job_id)
-            self._worker.send(self._encode_job(job_id, job))
+        if self._is_dispatching:  # a callback has queued another check
+            return
+        self._is_dispatching = True
+        try:
+            while self._queue and len(self._running) < self._worker.slots:
+                caller, job = self._queue.popitem(last=False)
+                if job.digest is not None and job.digest in self._matches:
+                    self._matches.move_to_end(job.digest)
+                    self._finish(job, [caller], True)
+                elif not job.is_running:
+                    job.is_running = True
+                    self._running[caller] = job
+                    self._worker.send(self._encode_job(caller, job))
+        finally:
+            self._is_dispatching = False
 
     def _encode_job(self, job_id: int, job: _Job) -> bytes:
         """Encodes a job. bcrypt settings without a hash request a new hash."""

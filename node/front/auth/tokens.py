@@ -22,6 +22,8 @@ LETTERS: Final = string.ascii_letters
 PREFIX_LETTERS: Final = 16
 """Length of a simple token's random prefix (A10)."""
 
+_LETTER_WEIGHTS: Final = [len(LETTERS) ** position for position in range(PREFIX_LETTERS)]
+
 MAX_WAITING: Final = 10_000
 
 UserCallback = Callable[[bytes | Status], None]
@@ -64,11 +66,11 @@ class SimpleTokenProvider:
     """
 
     def __init__(
-        self, calls: Calls, call_later: CallLater, ttl_s: float, choose: Callable[[str], str] = secrets.choice
+        self, calls: Calls, call_later: CallLater, ttl_s: float, random_below: Callable[[int], int] = secrets.randbelow
     ) -> None:
-        """`choose` picks a letter and must be cryptographically secure."""
+        """`random_below` must be cryptographically secure."""
         self.epoch = 0
-        self._choose = choose
+        self._random_below = random_below
         self._calls = calls
         self._call_later = call_later
         self._period_s = min(1.0, ttl_s / 10)
@@ -102,7 +104,8 @@ class SimpleTokenProvider:
                 waiting.append(on_done)
 
     def issue(self, name: str, hashed: bytes, _revision: int, on_done: Callable[[bytes | Status], None]) -> None:
-        prefix = "".join([self._choose(LETTERS) for _ in range(PREFIX_LETTERS)])
+        number = self._random_below(len(LETTERS) ** PREFIX_LETTERS)  # one system call instead of one per letter
+        prefix = "".join([LETTERS[number // weight % len(LETTERS)] for weight in _LETTER_WEIGHTS])
         login = Login(name=name, hash=hashed, prefix=prefix)
         self._calls.propose(CallbackSink(on_done), 0, Op.AUTHENTICATE, login.SerializeToString())
 

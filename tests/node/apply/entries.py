@@ -158,7 +158,7 @@ class MachineUnderTest:
             alarms=self.alarms,
             users=self.users,
             compaction_waiters=self.physical,
-            on_login=lambda token, user: self.logins.append((token, user)),
+            on_login=lambda token, user, _keyspace: self.logins.append((token, user)),
             fronts=(FRONT, FRONT + 1),
         )
 

@@ -9,45 +9,82 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
+from kvorum.node.links.requests import USER
+
 DEFAULT_TTL_S: Final = 300
 
-MAX_TOKENS: Final = 100_000
-"""About 30 MB. Above this, the least recently used token is evicted."""
+MAX_TENANT_TOKENS: Final = 300_000
+"""About 100 MB. An agent on etcd's Go client logs in three times to join and twice to reconnect."""
+
+MAX_TOKENS: Final = 600_000
+"""Above this total, a tenant is limited to an equal share of it."""
 
 RESOLUTION_S: Final = 1.0
 """A token may outlive its TTL by this much, because fronts do not report every use."""
 
+EXPIRY_SLICE: Final = 256
+"""Expired tokens removed per call: those of a whole fleet expire together."""
+
+
+class _Tenant(OrderedDict[str, None]):
+    """The tokens of a named keyspace, or of one user of the default keyspace, in order of last use."""
+
+    __slots__ = ("name",)
+    name: tuple[bytes, bytes]
+
 
 class SimpleTokens:
-    """Tokens in order of last use, which is also their order of expiry."""
+    """Tokens in order of last use, which is also their order of expiry.
+
+    A login at the limit evicts the least recently used token of its own tenant, never one of another.
+    """
 
     def __init__(self, ttl_s: float) -> None:
         """`ttl_s` counts from a token's last use; 0 or less is the default."""
         self._ttl_s = (ttl_s if ttl_s > 0 else DEFAULT_TTL_S) + RESOLUTION_S
-        self._tokens: OrderedDict[str, tuple[bytes, float]] = OrderedDict()
+        self._tokens: OrderedDict[str, tuple[bytes, float, _Tenant]] = OrderedDict()
+        self._tenants: dict[tuple[bytes, bytes], _Tenant] = {}
 
     def __len__(self) -> int:
         return len(self._tokens)
 
-    def add(self, token: str, user: bytes, now: float) -> None:
-        self._tokens.pop(token, None)
-        self._tokens[token] = user, now + self._ttl_s
-        self._evict_expired(now)
-        if len(self._tokens) > MAX_TOKENS:
-            self._tokens.popitem(last=False)
+    def add(self, token: str, user: bytes, now: float, keyspace: bytes = b"") -> None:
+        """`user` is packed. `keyspace` is a named keyspace's address."""
+        self._remove_expired(now)
+        if token in self._tokens:
+            self._remove(token)
+        name = (keyspace, b"" if keyspace else user[USER.size :])
+        tenant = self._tenants.get(name)
+        if tenant is None:
+            tenant = self._tenants[name] = _Tenant()
+            tenant.name = name
+        tenant[token] = None
+        self._tokens[token] = user, now + self._ttl_s, tenant
+        share = MAX_TOKENS if len(self._tokens) <= MAX_TOKENS else max(1, MAX_TOKENS // len(self._tenants))
+        if len(tenant) > min(share, MAX_TENANT_TOKENS):
+            self._remove(next(iter(tenant)))
 
     def find(self, token: str, now: float) -> bytes | None:
         """Returns the token's user and refreshes its TTL; None if it is unknown or expired."""
-        self._evict_expired(now)
-        entry = self._tokens.pop(token, None)
-        if entry is None:
+        self._remove_expired(now)
+        entry = self._tokens.get(token)
+        if entry is None or entry[1] <= now:
             return None
-        self._tokens[token] = entry[0], now + self._ttl_s
-        return entry[0]
+        user, _, tenant = entry
+        self._tokens[token] = user, now + self._ttl_s, tenant
+        self._tokens.move_to_end(token)
+        tenant.move_to_end(token)
+        return user
 
-    def _evict_expired(self, now: float) -> None:
-        while self._tokens:
+    def _remove_expired(self, now: float) -> None:
+        for _ in range(min(EXPIRY_SLICE, len(self._tokens))):
             oldest = next(iter(self._tokens))
             if self._tokens[oldest][1] > now:
                 break
-            del self._tokens[oldest]
+            self._remove(oldest)
+
+    def _remove(self, token: str) -> None:
+        tenant = self._tokens.pop(token)[2]
+        del tenant[token]
+        if not tenant:
+            del self._tenants[tenant.name]

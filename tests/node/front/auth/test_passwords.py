@@ -44,8 +44,60 @@ def test_identical_concurrent_checks_share_one_bcrypt_job(worker: Worker) -> Non
     assert len(worker.jobs) == 2
     worker.complete(True)
     assert results == [True] * 100
+
+
+def test_only_a_match_with_the_same_hash_is_remembered(worker: Worker) -> None:
+    results: list[object] = []
+    for password, is_right in (("secret", True), ("guess", False), ("guess", False)):
+        worker.passwords.verify(password, b"hash", results.append)
+        worker.complete(is_right)
+    assert worker.passwords.verify("secret", b"hash", results.append) is None
+    assert (results, worker.jobs) == ([True, False, False, True], [])
+    worker.passwords.verify("secret", b"changed", results.append)
+    assert (len(results), len(worker.jobs)) == (4, 1)
+
+
+def test_least_recently_used_match_is_forgotten(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passwords, "MAX_MATCHES", 2)
+    hashed = []
+    for password in "abacab":
+        if worker.passwords.verify(password, b"hash", lambda _: None):
+            hashed.append(password)
+            worker.complete(True)
+    assert hashed == list("abcb")
+
+
+@pytest.mark.parametrize("is_remembered", [True, False], ids=["remembered", "being checked for its owner"])
+def test_correct_guess_succeeds_only_after_all_earlier_guesses_were_hashed(worker: Worker, is_remembered: bool) -> None:
+    worker.passwords.verify("secret", b"hash", lambda _: None)
+    if is_remembered:
+        worker.complete(True)
+    results: list[object] = []
+    for number in range(20):
+        worker.passwords.verify(f"guess{number}", b"hash", results.append)
     worker.passwords.verify("secret", b"hash", results.append)
-    assert len(worker.jobs) == 2, "results are not cached"
+    while worker.jobs:
+        worker.complete(worker.jobs[0].endswith(b"secret"))
+    assert results == [False] * 19 + [True, False]
+
+
+def test_cancelling_guesses_does_not_free_their_slots(worker: Worker) -> None:
+    worker.passwords.verify("secret", b"hash", lambda _: None)
+    worker.complete(True)
+    results: list[object] = []
+    for password in ("a", "b", "c", "secret"):
+        worker.passwords.verify(password, b"hash", results.append)()
+    assert results == []
+    assert [job[-1:] for job in worker.jobs] == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("is_right", [True, False])
+def test_fleet_in_a_keyspace_costs_one_hash(worker: Worker, is_right: bool) -> None:
+    queue, results = worker.passwords.for_keyspace(), []
+    for _ in range(passwords.MAX_WAITING):
+        queue.verify("secret", b"$2a$04$" + b"h" * 53, results.append)
+    worker.complete(is_right)
+    assert (results, worker.jobs, queue.waiting) == ([is_right] * passwords.MAX_WAITING, [], 0)
 
 
 def test_cancelled_checks_leave_queue(worker: Worker) -> None:
