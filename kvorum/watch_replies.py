@@ -151,6 +151,20 @@ class Reply:
             yield self._frame(id_field), 1
 
 
+class ReplySequence(Reply):
+    """The responses of consecutive revisions, for `framed` only."""
+
+    __slots__ = ("_replies",)
+
+    def __init__(self, replies: Sequence[Reply]) -> None:
+        super().__init__(b"", (), 0)
+        self._replies = replies
+        self.pieces = sum(reply.pieces for reply in replies)
+
+    def _frame(self, id_field: bytes) -> bytes:
+        return b"".join([reply.framed(id_field) for reply in self._replies])
+
+
 def split_events(events: bytes, overhead_bytes: int, limit_bytes: int) -> list[bytes]:
     """Splits the `events` field into fragment tails (WE14).
 

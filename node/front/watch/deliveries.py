@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.errors import Code
 from kvorum.node.front.member import Member
+from kvorum.node.front.watch import pacing
 from kvorum.node.front.watch.groups import Registration, SharedWatch
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
 from kvorum.node.links.watches import (
@@ -24,7 +25,7 @@ from kvorum.node.links.watches import (
     encode_create,
 )
 from kvorum.timers import Timer
-from kvorum.watch_replies import HeaderEncoder, Reply, split_events
+from kvorum.watch_replies import HeaderEncoder, Reply, ReplySequence, split_events
 from kvorum.wire.routes import ReplyStream
 from kvorum.wire.server_calls import ServerStream
 
@@ -103,6 +104,7 @@ class Deliveries:
         self._stale_ticks = 0
         self._timer: Timer | None = None
         self._timer_due_s = 0.0
+        self._pacer = pacing.FanOutPacer(self._on_items, call_later, now)
 
     def header(self, revision: int) -> bytes:
         return self._headers.encode(revision, self.member.term)
@@ -166,6 +168,7 @@ class Deliveries:
         """Drops the pending requests and timers, after all streams were closed."""
         self._items.clear()
         self._pending_markers.clear()
+        self._pacer.clear()
         self._ticks.clear()
         if self._timer is not None:
             self._timer.cancel()
@@ -174,6 +177,18 @@ class Deliveries:
 
     def on_deliveries(self, data: bytes, *, is_only_frame: bool, offset: int = HEADER_BYTES) -> None:
         """Handles a DELIVERIES frame; the caller then flushes once. `is_only_frame`: no other frame arrived with it."""
+        streams = self._streams_of_item(data, offset) if len(self.streams) >= pacing.MIN_STREAMS else 0
+        if streams >= pacing.MIN_STREAMS or self._pacer.held:
+            self._pacer.hold(data[offset:], streams)
+        else:
+            self._on_items(data, offset, is_only_frame)
+
+    def _streams_of_item(self, data: bytes, offset: int) -> int:
+        item, count, _, _, _ = ITEM.unpack_from(data, offset)
+        numbers = struct.unpack_from(f"<{count}Q", data, offset + ITEM_BYTES) if item == _EVENTS else ()
+        return sum(len(self._groups[number].by_stream) for number in numbers if number in self._groups)
+
+    def _on_items(self, data: bytes, offset: int = 0, is_only_frame: bool = True) -> None:
         total = len(data)
         single_item_bytes = total - offset - ITEM_BYTES if is_only_frame else -1
         unpack = ITEM.unpack_from
@@ -182,7 +197,10 @@ class Deliveries:
             offset += ITEM_BYTES
             end = offset + size
             if item == _EVENTS:
-                self._on_events(data, offset, end, count, events, revision, size == single_item_bytes)
+                if count == 1 and end < total and (run_end := self._on_event_run(data, offset - ITEM_BYTES)):
+                    end = run_end
+                else:
+                    self._on_events(data, offset, end, count, events, revision, size == single_item_bytes)
             elif item == WatchDelivery.COMPLETED:
                 self.delivered_revision = revision
                 self.auth_enabled = events == 1
@@ -231,6 +249,28 @@ class Deliveries:
             blocked = group.deliver(reply, revision, is_only_delivery=is_only_item)
             for stream, split in blocked:
                 stream.pause(split)
+
+    def _on_event_run(self, data: bytes, offset: int) -> int:
+        """Sends consecutive revisions for one large group with one call per stream. Returns where they end in `data`,
+        or 0 if the group does not qualify."""
+        number = data[offset + ITEM_BYTES : offset + ITEM_BYTES + 8]
+        group = self._groups.get(int.from_bytes(number, "little"))
+        if group is None or len(group.by_stream) < pacing.MIN_STREAMS or group.multi_watch or group.is_fragmented:
+            return 0
+        replies: list[Reply] = []
+        limit = min(len(data), offset + pacing.MAX_HELD_BYTES)
+        while offset < limit:
+            item, count, events, size, revision = ITEM.unpack_from(data, offset)
+            body_at = offset + ITEM_BYTES
+            if item != _EVENTS or count != 1 or not data.startswith(number, body_at):
+                break
+            offset = body_at + size
+            self.delivered_revision = revision - 1
+            replies.append(Reply(self.header(revision), (data[body_at + 8 : offset],), events))
+            self.events += events * group.watch_count
+        for stream, split in group.deliver(ReplySequence(replies), self.delivered_revision + 1, is_only_delivery=False):
+            stream.pause(split)
+        return offset
 
     def _build_reply(self, header: bytes, events: bytes, event_count: int, *, fragment: bool) -> Reply:
         limit_bytes = self._fragment_bytes

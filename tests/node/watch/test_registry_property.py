@@ -7,6 +7,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kvorum import watch_replies
+from kvorum.node.front.watch import pacing
 from kvorum.node.watch import catchup, large, outbox, registry
 from tests.node.watch.assembly import World
 from tests.node.watch.client_steps import create_identical, finish, play
@@ -86,9 +87,14 @@ class Script:
             link.granting = True
             link.grant()
 
+    def run(self) -> None:
+        self.world.run()
+        while any(front.deliveries._pacer.held for front in self.world.fronts):
+            self.world.pass_time(pacing.MAX_HOLD_S)
+
     def finish(self) -> None:
         self.resume_links()
-        finish(self.streams, self.world.run)
+        finish(self.streams, self.run)
         assert not any(front.deliveries.retained_bytes for front in self.world.fronts)
 
 
@@ -115,4 +121,18 @@ def test_long_random_schedules_match_watch_oracle(
         script = Script(*random.choice(SIZES))
         for _ in range(random.randrange(100, 400)):
             script.play(random.choice(OPERATIONS), random.randrange(256), random.randrange(256), random.randrange(32))
+        script.finish()
+
+
+@pytest.mark.parametrize("max_held_bytes", [300, 3000])
+def test_random_schedules_with_held_and_joined_events_match_watch_oracle(max_held_bytes, monkeypatch):
+    monkeypatch.setattr(pacing, "MIN_STREAMS", 1)
+    monkeypatch.setattr(pacing, "MAX_HELD_BYTES", max_held_bytes)
+    for seed in range(rounds(40)):
+        random = Random(seed)
+        script = Script(*random.choice(SIZES))
+        for _ in range(random.randrange(100, 400)):
+            script.play(random.choice(OPERATIONS), random.randrange(256), random.randrange(256), random.randrange(32))
+            if random.random() < 0.03:
+                script.run()
         script.finish()
