@@ -88,7 +88,7 @@ class ApplyComponents:
             membership=Membership(table(membership.TABLE)),
             users=AuthStore(table(auth_rows.TABLE)),
             compaction_waiters=self.compactor,
-            on_login=lambda token, user: self._tokens.add(token, user, host.now()),
+            on_login=lambda token, user, keyspace: self._tokens.add(token, user, host.now(), keyspace),
             timed=self.timer.timed,
             fronts=self.fronts,
         )
@@ -176,6 +176,7 @@ class ApplyComponents:
             Reclaimer(store, named, self.health, scrubber, host, logger),
             SnapshotResults(self.checkpoints, self.backups, links),
             Periodic(store.mvcc.deltas.evict_idle),
+            Periodic(self.reads.lists.evict_idle),
             AutoCompaction(machine, retention, leadership, proposals, logger),
             Periodic(lambda _now: self.reads.leases.retry_waiting(), before_serving=False),
             self.space,

@@ -42,8 +42,8 @@ class Outbox:
         else:
             self._queued.setdefault(requester, []).extend(replies)
 
-    def reply(self, requester: Requester, sequence: int, body: bytes) -> None:
-        self.add(requester, [REPLY.pack(sequence, len(body), 0) + body])
+    def reply(self, requester: Requester, sequence: int, body: bytes, code: int = 0) -> None:
+        self.add(requester, [REPLY.pack(sequence, len(body), code), body])
 
     def partial_reply(self, requester: Requester, sequence: int, body: bytes) -> None:
         self.add(requester, [REPLY.pack(sequence, len(body), MORE) + body])
@@ -55,8 +55,7 @@ class Outbox:
         self._send(front, Kind.PIECES, PIECE.pack(sequence, size_bytes, offset) + piece)
 
     def fail(self, requester: Requester, sequence: int, code: int, text: str) -> None:
-        body = text.encode()
-        self.add(requester, [REPLY.pack(sequence, len(body), code) + body])
+        self.reply(requester, sequence, text.encode(), code)
 
     def flush(self) -> None:
         if not self._has_unsent:

@@ -102,8 +102,8 @@ def encode_revision(revision: int, changes: list[Change], with_prev: bool) -> by
                 prev,
             )
         )
-    body = _encode_changes(changes, with_prev)
-    return _ITEM.pack(Item.REVISION, _HAS_PREV if with_prev else 0, len(body), revision) + body
+    parts = _encode_changes(changes, with_prev)
+    return b"".join((_ITEM.pack(Item.REVISION, _HAS_PREV if with_prev else 0, sum(map(len, parts)), revision), *parts))
 
 
 def encode_marker(request_id: int, revision: int, compacted: int, auth_enabled: bool = False) -> bytes:
@@ -122,9 +122,9 @@ def encode_history(
     parts = [_HISTORY.pack(request_id, start, compacted)]
     for revision, changes in revisions or ():
         body = _encode_changes(changes, with_prev)
-        parts += (_PAST_REVISION.pack(revision, len(body)), body)
-    body = b"".join(parts)
-    return _ITEM.pack(Item.HISTORY, _COMPACTED if revisions is None else 0, len(body), end) + body
+        parts += (_PAST_REVISION.pack(revision, sum(map(len, body))), *body)
+    flags = _COMPACTED if revisions is None else 0
+    return b"".join((_ITEM.pack(Item.HISTORY, flags, sum(map(len, parts)), end), *parts))
 
 
 def encode_history_error(request_id: int, start: int, compacted: int, error: str) -> bytes:
@@ -132,14 +132,14 @@ def encode_history_error(request_id: int, start: int, compacted: int, error: str
     return _ITEM.pack(Item.HISTORY, _FAILED, len(body), 0) + body
 
 
-def _encode_changes(changes: list[Change], with_prev: bool) -> bytes:
+def _encode_changes(changes: list[Change], with_prev: bool) -> list[bytes]:
     parts: list[bytes] = []
     for is_delete, key, kv, prev in changes:
         if prev is None or not with_prev:
             parts += (_CHANGE.pack(is_delete, len(key), len(kv), NO_VALUE), key, kv)
         else:
             parts += (_CHANGE.pack(is_delete, len(key), len(kv), len(prev)), key, kv, prev)
-    return b"".join(parts)
+    return parts
 
 
 def _decode_changes(data: bytes, offset: int, end: int) -> list[Change]:

@@ -71,6 +71,14 @@ NOT_LEADER: Final = 0x7F
 DEFERRED: Final = 0x7E
 """Internal reply code: the reply would be large, so the front resends the read when it has capacity."""
 
+SHARED_BODY: Final = MORE | 1
+"""Internal reply code: a body that several replies will share, with its ID as the sequence. An empty one deletes it."""
+
+SHARED_REPLY: Final = 0x7D
+"""Internal reply code: a SHARED_ID and a header. The response is that header, followed by the shared body."""
+
+SHARED_ID: Final = struct.Struct("<Q")
+
 AUTHENTICATED: Final = 1
 """RECORD flag: the record has a user. A release without authentication stops at such a record."""
 

@@ -126,14 +126,14 @@ def encode_events(revision: int, groups: list[int], event_count: int, events: by
     )
 
 
-def encode_caught_up(served: int, current: int, handles: list[int], event_count: int, events: bytes) -> bytes:
+def encode_caught_up(served: int, current: int, handles: list[int], event_count: int, *events: bytes) -> bytes:
     """A CAUGHT_UP item: `events` are of revisions up to `served`, `current` is the store's revision."""
     count = len(handles)
     return b"".join(
         (
-            ITEM.pack(WatchDelivery.CAUGHT_UP, count, event_count, 8 + 8 * count + len(events), served),
+            ITEM.pack(WatchDelivery.CAUGHT_UP, count, event_count, 8 + 8 * count + sum(map(len, events)), served),
             struct.pack(f"<{count + 1}Q", current, *handles),
-            events,
+            *events,
         )
     )
 

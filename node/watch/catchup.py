@@ -141,10 +141,10 @@ class Lane:
                 break
         blocked: list[Watcher] = []
         for members, matched in hits.values():
-            for front, watchers, number, events in _encode_replies(members, matched, start, end, compacted):
+            for front, watchers, events in _encode_replies(members, matched, start, end, compacted):
                 if front.outbox.has_capacity():
                     handles = [watcher.handle for watcher in watchers]
-                    front.outbox.push(encode_caught_up(end, current, handles, number, events))
+                    front.outbox.push(encode_caught_up(end, current, handles, len(events), *events))
                 else:
                     blocked += watchers
         for watcher in blocked:
@@ -194,8 +194,8 @@ class Lane:
 
 def _encode_replies(
     members: dict[Watcher, None], matched: list[tuple[int, Change]], start: int, end: int, compacted: int
-) -> Iterator[tuple[FrontWatches, list[Watcher], int, bytes]]:
-    """Yields (front, watchers, event count, encoded events) for one range; identical watchers share a reply."""
+) -> Iterator[tuple[FrontWatches, list[Watcher], list[bytes]]]:
+    """Yields (front, watchers, encoded events) for one range; identical watchers share a reply."""
     by_reply: dict[tuple[int, int, int], tuple[FrontWatches, list[Watcher]]] = {}
     positions: dict[int, int] = {}  # position -> index of the first event at or after it
     for watcher in members:
@@ -211,15 +211,14 @@ def _encode_replies(
             by_reply[key] = (watcher.front, [watcher])
         else:
             entry[1].append(watcher)
-    encoded: dict[tuple[int, int], tuple[int, bytes]] = {}
+    encoded: dict[tuple[int, int], list[bytes]] = {}
     for (_, filters, first), (front, watchers) in by_reply.items():
-        reply = encoded.get((filters, first))
-        if reply is None:
-            fields = [
+        events = encoded.get((filters, first))
+        if events is None:
+            events = encoded[filters, first] = [
                 encode_event_field(change, filters & PREV != 0 and revision > compacted)
                 for revision, change in matched[first:]
                 if not filters & (NODELETE if change[0] else NOPUT)
             ]
-            reply = encoded[filters, first] = (len(fields), b"".join(fields))
-        if reply[0]:
-            yield front, watchers, *reply
+        if events:
+            yield front, watchers, events

@@ -305,7 +305,7 @@ class RangeRead(SlicedRead):
             parts.append(_KV_FIELD[size] if size < TABLE_SIZE else b"\x12" + varint(size))
             parts.append(kv)
         self._unjoined_bytes += size_bytes
-        if self._unjoined_bytes >= _PIECE_BYTES:
+        if self._unjoined_bytes >= _PIECE_BYTES and self.expected_bytes > LARGE_REPLY_BYTES:
             self._joined.append(b"".join(parts))
             parts.clear()
             self._unjoined_bytes = 0

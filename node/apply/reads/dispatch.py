@@ -31,6 +31,7 @@ from kvorum.node.apply.outbox import Outbox, Requester
 from kvorum.node.apply.read_index import RANGE, PendingReads, ReadIndex, split_linearizable
 from kvorum.node.apply.reads.leases import LeaseReads
 from kvorum.node.apply.reads.queries import QUERIES, Query
+from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES, SharedList
 from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.check import check_range
@@ -229,7 +230,7 @@ class ReadDispatcher(SlicedReads):
     def _serve_frame(self, front: Requester, queued: QueuedFrame, deadline: float) -> int:
         """Serves the rest of a frame until the deadline; returns the offset of the first unserved read."""
         data, offset, is_current, arrived_at = queued
-        replies: list[bytes] = []
+        replies: list[bytes] = []  # header and body in turn, so that a body is copied only into the frame
         machine = self._machine
         begin_range = machine.store.begin_range
         handlers = self._handlers
@@ -251,6 +252,7 @@ class ReadDispatcher(SlicedReads):
         get = self._machine.store.get
         reply_bytes = self._reply_bytes
         rejection = self._machine.replica.rejection
+        lists = self.lists.by_key
         while offset < end and reply_bytes < REPLY_BUDGET_BYTES:
             if not ranges & CLOCK_CHECK_MASK and offset != start_offset and now() >= deadline:
                 break
@@ -261,15 +263,16 @@ class ReadDispatcher(SlicedReads):
                 caller = data[offset : offset + user_bytes]
             offset += length
             try:
-                if flags >= IN_KEYSPACE or (rejection is not None and op != V2_READ):
+                if flags >= IN_KEYSPACE or ((rejection is not None or (lists and body in lists)) and op != V2_READ):
                     ranges += op == RANGE
                     user = data[offset - length : offset - length + user_bytes]
-                    result = self._serve_in_keyspace(front, sequence, op, flags, user, body, queued)
-                    if result is None:
+                    outcome = self._serve_in_keyspace(front, sequence, op, flags, user, body, queued)
+                    if type(outcome) is not bytes:
                         deferred += op == RANGE
+                        reply_bytes += outcome.size_bytes if isinstance(outcome, SharedList) else 0
                         continue
                     txns += op == TXN_READ
-                    reply = result
+                    reply = outcome
                 elif op == RANGE:
                     ranges += 1
                     if not auth_enabled:
@@ -293,6 +296,8 @@ class ReadDispatcher(SlicedReads):
                         deferred += 1
                         continue
                     reply = read
+                    if len(reply) >= MIN_BYTES:
+                        self.lists.add(machine, body, [reply], machine.store.revision, started)
                 elif op == V2_READ:
                     v2_result = machine.load_v2().read(body, machine.applied_index, front, self._outbox)
                     if not isinstance(v2_result, bytes):
@@ -320,11 +325,11 @@ class ReadDispatcher(SlicedReads):
                 failed[op] = failed.get(op, 0) + 1
                 code, text = error.status
                 message = text.encode()
-                replies.append(pack_reply(sequence, len(message), code) + message)
+                replies += (pack_reply(sequence, len(message), code), message)
             except DecodeError as error:
                 failed[op] = failed.get(op, 0) + 1
                 message = f"grpc: error unmarshalling request: {error}".encode()
-                replies.append(pack_reply(sequence, len(message), Code.INTERNAL) + message)
+                replies += (pack_reply(sequence, len(message), Code.INTERNAL), message)
             else:
                 size_bytes = len(reply)
                 reply_bytes += size_bytes
@@ -332,7 +337,7 @@ class ReadDispatcher(SlicedReads):
                     self._outbox.fail(front, sequence, DEFERRED, "")
                     deferred += 1
                 else:
-                    replies.append(pack_reply(sequence, size_bytes, 0) + reply)
+                    replies += (pack_reply(sequence, size_bytes, 0), reply)
         self._reply_bytes = reply_bytes
         self._metrics.ranges += ranges
         txns += failed.get(Op.TXN_READ, 0)
@@ -344,8 +349,9 @@ class ReadDispatcher(SlicedReads):
 
     def _serve_in_keyspace(
         self, front: Requester, sequence: int, op: int, flags: int, user: bytes, body: bytes, queued: QueuedFrame
-    ) -> bytes | None:
-        """The general path, for a keyspace that is named or not active. Returns None if the reply follows later."""
+    ) -> bytes | SharedList | None:
+        """The general path: for a keyspace that is named or not active, and for a repeated list. Returns the reply, or
+        the list that it has replied with, or None if the reply follows later."""
         keyspace: KeyspaceMachine = self._machine
         if flags & IN_KEYSPACE:
             if op in CLUSTER_ONLY_OPS:
@@ -358,8 +364,17 @@ class ReadDispatcher(SlicedReads):
         elif front == Process.RAFT:
             user = INTERNAL_USER
         keyspace.check_read(op, user, body)
-        if op == RANGE and type(reply := keyspace.store.begin_range(body)) is bytes:
-            return reply
+        if op == RANGE:
+            store = keyspace.store
+            shared = self.lists.find(keyspace, body, store.revision, self._now()) if self.lists.by_key else None
+            if shared is None:
+                if type(reply := store.begin_range(body)) is bytes:
+                    if len(reply) >= MIN_BYTES:
+                        self.lists.add(keyspace, body, [reply], store.revision, self._now())
+                    return reply
+            elif shared.size_bytes <= MAX_FRONT_COPY_BYTES:
+                self._reply_shared(ReadRequest(front, sequence, op, body, queued[3], user, flags, keyspace), shared)
+                return shared
         if op in self._handlers:
             return self._handlers[op](keyspace, body)
         return self._start_read(ReadRequest(front, sequence, op, body, queued[3], user, flags, keyspace), queued[2])
@@ -445,11 +460,11 @@ def _records(data: bytes, offset: int) -> Iterator[tuple[int, int, bytes, bytes]
         offset = record_end
 
 
-def _completed_reads(data: bytes, offset: int, replies: Iterable[bytes]) -> Iterator[CompletedRead]:
+def _completed_reads(data: bytes, offset: int, replies: list[bytes]) -> Iterator[CompletedRead]:
     replies_by_sequence = {}
-    for packed in replies:
-        sequence, _, code = REPLY.unpack_from(packed)
-        replies_by_sequence[sequence] = code, packed[REPLY.size :]
+    for header, reply in zip(replies[::2], replies[1::2], strict=True):
+        sequence, _, code = REPLY.unpack(header)
+        replies_by_sequence[sequence] = code, reply
     for sequence, op, body, _ in _records(data, offset):
         if sequence in replies_by_sequence and op in (Op.RANGE, Op.TXN_READ):
             code, reply = replies_by_sequence[sequence]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Hashable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -16,9 +16,10 @@ from kvorum.node.apply.mvcc.errors import ReadFailed, describe_store_error
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
 from kvorum.node.apply.mvcc.stream import RangeStream
 from kvorum.node.apply.outbox import Outbox, Requester
+from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, SharedList, SharedLists, body_pieces, list_key
 from kvorum.node.apply.reads.txn import TxnRead
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
-from kvorum.node.links.requests import DEFERRABLE, DEFERRED, STREAM_CREDIT
+from kvorum.node.links.requests import DEFERRABLE, DEFERRED, STREAM_CREDIT, Op
 from kvorum.node.links.stats import Histogram
 
 Task = Iterator[bool]
@@ -85,6 +86,7 @@ class SlicedReads:
         self._timer = timer
         self._max_request_bytes = max_request_bytes
         self._on_defragment = on_defragment
+        self.lists = SharedLists(outbox)
         self._tasks: deque[Task] = deque()
         self._queued: deque[Task] = deque()  # not started
         self._streams: dict[tuple[Requester, int], _StreamState] = {}
@@ -159,49 +161,78 @@ class SlicedReads:
     def _queue_long_read(
         self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], took_s: Histogram | None = None
     ) -> None:
-        self._queued.append(self._read_task(request, begin, took_s))
+        self._queued.append(self._read_task(request, begin, took_s, request.keyspace.store.revision))
 
     def _read_task(
-        self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], histogram: Histogram | None
+        self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], histogram: Histogram | None, revision: int
     ) -> Task:
-        front, sequence, op, body, arrived_at, _, flags, _ = request
-        while not self._outbox.has_credit(front):
-            yield False
+        """`revision` was the store's when the read was queued, so a shared list that is as recent is linearizable."""
+        front, sequence, op, body, arrived_at, _, flags, keyspace = request
+        key = list_key(keyspace, body) if op == Op.RANGE else None
+        while (must_wait := not self._outbox.has_credit(front)) or self.lists.is_awaited(key, revision):
+            yield not must_wait
         started = self._now()
         try:
             self._reauthorize(request)
-            read = begin()
-            if isinstance(read, bytes):  # the range has shrunk meanwhile
-                pieces = [read]
+            shared = None if key is None else self.lists.find(keyspace, body, revision, started)
+            if shared is None:
+                pieces = yield from self._encode(request, begin, key)
+            elif shared.size_bytes <= MAX_FRONT_COPY_BYTES:
+                self._reply_shared(request, shared)
+                return
             else:
-                rows = SAMPLE_ROWS
-                while (slice_ := read.step_in_pieces(rows)) is None:
-                    if flags & DEFERRABLE and read.expected_bytes > LARGE_REPLY_BYTES:
-                        self._outbox.fail(front, sequence, DEFERRED, "")
-                        return
-                    rows = SLICE_ROWS
-                    yield True
-                    _check_exists(request)
-                pieces = slice_
+                pieces = [keyspace.store.header(shared.revision), *body_pieces(shared)]
         except (ApiError, ReadFailed) as error:
             self._timer.observe_sliced_read(arrived_at, started, CompletedRead(op, body, b"", error.status.message))
             self._outbox.fail(front, sequence, *error.status)
             return
+        shared = None  # may be evicted while the pieces are sent
         if histogram is not None:
             histogram.observe(self._now() - started)
-        size_bytes = sum(map(len, pieces))
-        if size_bytes <= LARGE_REPLY_BYTES or isinstance(front, bytes):
+        size_bytes = sum(map(len, pieces or ()))
+        if pieces is not None and (size_bytes <= LARGE_REPLY_BYTES or isinstance(front, bytes)):
             reply = b"".join(pieces)
             self._timer.observe_sliced_read(arrived_at, started, CompletedRead(op, body, reply))
             self._outbox.reply(front, sequence, reply)
-        elif flags & DEFERRABLE:
+        elif pieces is None or flags & DEFERRABLE:
             self._outbox.fail(front, sequence, DEFERRED, "")
         else:
+            assert isinstance(front, int)
             self._timer.observe_sliced_read(
                 arrived_at, started, CompletedRead(op, body, pieces[-1], size_bytes=size_bytes)
             )
-            del read  # releases its database view
             yield from self._send_in_pieces(front, sequence, pieces, size_bytes)
+
+    def _encode(
+        self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], key: Hashable | None
+    ) -> Generator[bool, None, list[bytes] | None]:
+        """Returns the reply's pieces, or None if it is deferred. `key` is that of a range."""
+        revision = request.keyspace.store.revision
+        read = begin()
+        if isinstance(read, bytes):  # the range has shrunk meanwhile
+            return [read]
+        if key is not None:
+            self.lists.encoding.add(key)
+        try:
+            rows = SAMPLE_ROWS
+            while (pieces := read.step_in_pieces(rows)) is None:
+                if request.flags & DEFERRABLE and read.expected_bytes > LARGE_REPLY_BYTES:
+                    return None
+                rows = SLICE_ROWS
+                yield True
+                _check_exists(request)
+        finally:
+            self.lists.encoding.discard(key)
+        if key is not None:
+            self.lists.add(request.keyspace, request.body, pieces, revision, self._now())
+        return pieces
+
+    def _reply_shared(self, request: ReadRequest, shared: SharedList) -> None:
+        front, sequence, op, body, arrived_at, _, _, keyspace = request
+        assert isinstance(front, int), "ranges are not forwarded"
+        self.lists.reply(shared, front, sequence, keyspace.store.header(shared.revision))
+        completed = CompletedRead(op, body, shared.pieces[-1], size_bytes=shared.size_bytes)
+        self._timer.observe_sliced_read(arrived_at, self._now(), completed)
 
     def _send_in_pieces(self, front: int, sequence: int, pieces: list[bytes], size_bytes: int) -> Task:
         remaining = deque(filter(None, pieces))

@@ -39,6 +39,8 @@ from kvorum.node.links.requests import (
     RECORD,
     REJECTIONS,
     REPLY,
+    SHARED_BODY,
+    SHARED_REPLY,
     STREAM_CREDIT,
     URGENT,
     USER,
@@ -384,7 +386,9 @@ class PendingCalls:
                         self._large_replies.on_reply(sequence, call, body)
             elif code & MORE:
                 call = in_flight.get(sequence)
-                if sequence == ACCESS_SEQUENCE and length > ACCESS.size:
+                if code == SHARED_BODY:
+                    self._large_replies.on_shared_body(sequence, body)
+                elif sequence == ACCESS_SEQUENCE and length > ACCESS.size:
                     self.on_keyspace_access(body)
                 elif sequence == ACCESS_SEQUENCE:
                     self._auth_reported = True
@@ -402,6 +406,8 @@ class PendingCalls:
                 call = in_flight.pop(sequence, None)
                 if call is not None and code == DEFERRED:
                     self._large_replies.defer(sequence, call)
+                elif call is not None and code == SHARED_REPLY:
+                    self._large_replies.on_shared_reply(sequence, call, body)
                 elif call is not None:
                     call[0].fail(call[1], code, body.decode())
             if sequence < FIRST_CHANGE_SEQUENCE:
@@ -506,7 +512,10 @@ class PendingCalls:
             offset += REPLY.size
             if sequence in completed and not code & MORE and code not in (DEFERRED, NEVER_PROPOSED.code):
                 completed.discard(sequence)
-                self._log_slow_call(sequence, slow[sequence], b"" if code else data[offset : offset + length], now)
+                reply = data[offset : offset + length] if code in (0, SHARED_REPLY) else b""
+                if code == SHARED_REPLY:
+                    reply = b"".join(self._large_replies.resolve(reply))
+                self._log_slow_call(sequence, slow[sequence], reply, now)
             offset += length
 
     def _log_slow_call(self, sequence: int, call: Call, reply: bytes, now: float, size_bytes: int = 0) -> None:

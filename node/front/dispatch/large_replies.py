@@ -11,9 +11,9 @@ from typing import Any
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, READ
+from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, READ, SHARED_ID
 from kvorum.wire.calls import CANCELLED_TEXT
-from kvorum.wire.reply_budget import ReplyBudget, connection_of, is_call_closed
+from kvorum.wire.reply_budget import ReplyBudget, connection_of, is_call_closed, reply_shared
 from kvorum.wire.server_connection import ServerConnection
 
 Call = tuple[Any, int, bool, bytes, float]
@@ -28,6 +28,7 @@ class LargeReplies:
         self._resend = resend
         self._buffered: dict[int, list[memoryview]] = {}
         self._deferred: dict[int, Call] = {}
+        self._shared_bodies: dict[int, bytes] = {}
         self.admitted: dict[int, Call] = {}
 
     def on_reply(self, sequence: int, call: Call, reply: bytes) -> None:
@@ -38,6 +39,30 @@ class LargeReplies:
         elif self._budget.has_capacity(_budget_key(sink), sink, len(reply)):
             sink.reply(token, reply)
             self._budget.track_reply(_budget_key(sink), sink, token)
+        else:
+            self.defer(sequence, call)
+
+    def on_shared_body(self, body_id: int, body: bytes) -> None:
+        if body:
+            self._shared_bodies[body_id] = body
+        else:
+            del self._shared_bodies[body_id]
+
+    def resolve(self, reply: bytes) -> tuple[bytes, bytes]:
+        """The header and body of a SHARED_REPLY. The body is empty if apply has deleted it since."""
+        return reply[SHARED_ID.size :], self._shared_bodies.get(SHARED_ID.unpack_from(reply)[0], b"")
+
+    def on_shared_reply(self, sequence: int, call: Call, reply: bytes) -> None:
+        sink, token, _, record, _ = call
+        client, (header, body) = _budget_key(sink), self.resolve(reply)
+        assert body, "apply has not sent a shared body"
+        if self.admitted.pop(sequence, None) is not None:
+            self._budget.send_shared(client, sink, token, header, body)
+            self._budget.release(client)
+        elif not READ.unpack_from(record)[2] & DEFERRABLE:
+            reply_shared(sink, token, header, body)
+        elif self._budget.can_share(client, sink, body):
+            self._budget.send_shared(client, sink, token, header, body)
         else:
             self.defer(sequence, call)
 

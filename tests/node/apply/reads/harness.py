@@ -12,6 +12,7 @@ from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.reads.dispatch import ReadDispatcher
 from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.links.frames import Kind
+from kvorum.node.links.requests import SHARED_BODY, SHARED_ID, SHARED_REPLY
 from kvorum.node.slow_log import SlowLog
 from kvorum.pb.rpc_pb2 import PutRequest
 from tests.node.apply.entries import MEMBER, MachineUnderTest
@@ -36,6 +37,7 @@ class ReadsUnderTest:
         self.metrics = ApplyMetrics()
         self.tokens = SimpleTokens(300)
         self.outbox = Outbox(self.links.outlet, self.links.send)
+        self.shared_bodies: dict[int, dict[int, bytes]] = {}
         self.slow: list[dict[str, str]] = []
         lines = SlowLog(lambda _message, **fields: self.slow.append(fields), 0.003, unix_s=self.clock)
         self.times = ApplyTimer(lines, self.metrics, self.clock)
@@ -70,7 +72,18 @@ class ReadsUnderTest:
         return self.take_replies()
 
     def take_replies(self, front: int = FRONT) -> list[tuple[int, int, bytes]]:
-        return parse_replies(self.links.take(front, Kind.REPLIES))
+        """The replies, with shared bodies resolved as a front does."""
+        replies, bodies = [], self.shared_bodies.setdefault(front, {})
+        for number, code, body in parse_replies(self.links.take(front, Kind.REPLIES)):
+            if code == SHARED_BODY and body:
+                bodies[number] = body
+            elif code == SHARED_BODY:
+                del bodies[number]
+            elif code == SHARED_REPLY:
+                replies.append((number, 0, body[SHARED_ID.size :] + bodies[SHARED_ID.unpack_from(body)[0]]))
+            else:
+                replies.append((number, code, body))
+        return replies
 
     def fill(self, count: int, size: int = 10) -> None:
         put = self.machine.store.put

@@ -255,7 +255,7 @@ def test_A19_queued_long_read_is_authorized_when_it_starts(under_test: ReadsUnde
 def test_long_reads_do_not_start_without_flow_control_credit(under_test: ReadsUnderTest) -> None:
     under_test.fill(1500)
     under_test.links = FakeLinks(2, credit_bytes=1)
-    under_test.outbox = under_test.reads._outbox = Outbox(under_test.links.outlet, under_test.links.send)
+    under_test.outbox.__init__(under_test.links.outlet, under_test.links.send)
     under_test.reads.on_frame(reads_frame(*[get(b"k", b"l")] * 2000))
     under_test.reads.serve()
     under_test.outbox.reply(FRONT, 1, b"takes the credit")

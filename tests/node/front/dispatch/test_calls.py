@@ -11,6 +11,7 @@ from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS
 from kvorum.node.front.dispatch.calls import BATCH_BYTES, MAX_CHANGES, PendingCalls
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.requests import (
+    DEFERRABLE,
     FIRST_CHANGE_SEQUENCE,
     FIRST_READ_SEQUENCE,
     MORE,
@@ -19,6 +20,9 @@ from kvorum.node.links.requests import (
     READ,
     RECORD,
     REPLY,
+    SHARED_BODY,
+    SHARED_ID,
+    SHARED_REPLY,
     Op,
     is_urgent,
     iter_batches,
@@ -136,6 +140,16 @@ def test_large_reply_is_reassembled_for_non_streaming_sink() -> None:
         h.calls.on_piece(frame)
     assert h.sink.responses == [(5, b"one two three")]
     assert h.calls.in_flight == 1
+
+
+def test_shared_replies_are_joined_with_their_own_headers() -> None:
+    h = Harness()
+    for token in (5, 6):
+        h.calls.read(h.sink, token, Op.RANGE, b"r", DEFERRABLE)
+    h.reply((9, SHARED_BODY, b"body"), (FIRST_READ_SEQUENCE, SHARED_REPLY, SHARED_ID.pack(9) + b"first "))
+    h.reply((FIRST_READ_SEQUENCE + 1, SHARED_REPLY, SHARED_ID.pack(9) + b"second "), (9, SHARED_BODY, b""))
+    assert h.sink.responses == [(5, b"first body"), (6, b"second body")]
+    assert (h.calls.in_flight, h.calls._large_replies._shared_bodies) == (0, {})
 
 
 def test_large_reply_is_streamed_to_grpc_connection_piece_by_piece() -> None:
