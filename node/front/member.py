@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
@@ -131,6 +132,8 @@ class Member:
     tokens: TokenResolver = field(default_factory=RejectAllTokens)
     client_cert_auth: bool = False
     """Whether a client certificate's CN authenticates a user (A55)."""
+    hold_renewal: Callable[[Callable[[], None]], None] = operator.call
+    """Runs a lease renewal shortly, together with others: see `RenewalBatch`."""
     streams: dict[Stoppable, None] = field(default_factory=dict)
     """Open streams to close at shutdown. The Watch service tracks its own."""
     leader_streams: dict[Stoppable, None] = field(default_factory=dict)

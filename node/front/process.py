@@ -110,6 +110,7 @@ class FrontProcess:
         self.states = StateQueries(links.send_control, loop.call_later)
         self.member = Member(child.member_id, child.cluster_id, limits, self.calls)
         member = self.member
+        member.hold_renewal = lease.RenewalBatch(loop.call_later).add
         new_deliveries = partial(
             Deliveries,
             call_soon=loop.call_soon,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
@@ -28,10 +29,12 @@ from kvorum.node.links.requests import LINEARIZABLE, Op
 from kvorum.pb.rpc_pb2 import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse,
     LeaseLeasesRequest,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
 )
+from kvorum.timers import CallLater
 from kvorum.wire.routes import CancelReason, ReplyStream
 
 MAX_TTL_S: Final = 9_000_000_000
@@ -41,6 +44,14 @@ QUERY_BYTES: Final = 16
 
 MAX_PENDING_KEEP_ALIVES: Final = 1024
 """Pending keep-alives per stream; at this limit the stream is no longer read."""
+
+HOLD_S: Final = 0.1
+MIN_HOLD_STREAMS: Final = 200
+"""With this many streams, periodic renewals are held for up to `HOLD_S`. Sent singly, each would wake two processes
+with cold caches, which triples its cost."""
+
+MIN_PERIOD_S: Final = 1.0
+"""A client that renews more often is not periodic, and may be waiting for the response."""
 
 
 def handlers(
@@ -111,6 +122,24 @@ def strip_unknown_fields(message_type: Any, message: bytes) -> bytes:
     return stripped
 
 
+class RenewalBatch:
+    """Runs the callbacks together, `HOLD_S` after the first was added."""
+
+    def __init__(self, call_later: CallLater) -> None:
+        self._call_later = call_later
+        self._renewals: list[Callable[[], None]] = []
+
+    def add(self, renew: Callable[[], None]) -> None:
+        if not self._renewals:
+            self._call_later(HOLD_S, self._release)
+        self._renewals.append(renew)
+
+    def _release(self) -> None:
+        renewals, self._renewals = self._renewals, []
+        for renew in renewals:
+            renew()
+
+
 class KeepAliveStream:
     """One LeaseKeepAlive stream: one response per request, in request order (L7).
 
@@ -125,6 +154,8 @@ class KeepAliveStream:
         self._responses: deque[bytes | None] = deque()
         self._half_closed = False
         self._closed = False
+        self._last_response = b""
+        self._last_request_at = 0.0
         self.caller = ANONYMOUS
         member.streams[self] = None
 
@@ -132,7 +163,7 @@ class KeepAliveStream:
         if self._closed:
             return
         try:
-            LeaseKeepAliveRequest.FromString(message)
+            lease_id = LeaseKeepAliveRequest.FromString(message).ID
         except DecodeError as error:
             self._member.count_stream_failure(KEEP_ALIVE, CancelReason.BAD_MESSAGE)
             self._close(*unmarshal_error(error))
@@ -143,6 +174,21 @@ class KeepAliveStream:
         if len(self._responses) == MAX_PENDING_KEEP_ALIVES:
             self._stream.pause_reading()
         request = strip_unknown_fields(LeaseKeepAliveRequest, message)
+        if len(self._member.streams) >= MIN_HOLD_STREAMS and self._may_hold(lease_id):
+            self._member.hold_renewal(partial(self._renew, token, request))
+        else:
+            self._renew(token, request)
+
+    def _may_hold(self, lease_id: int) -> bool:
+        """Whether this request repeats the previous one, whose renewal has at least half its TTL left."""
+        now = self._member.calls.now()
+        period_s, self._last_request_at = now - self._last_request_at, now
+        if period_s < MIN_PERIOD_S or len(self._responses) > 1:
+            return False
+        last = LeaseKeepAliveResponse.FromString(self._last_response)
+        return last.ID == lease_id and period_s <= last.TTL / 2
+
+    def _renew(self, token: int, request: bytes) -> None:
         query_leader = self._member.calls.leader_reads.query
         resolve_user(
             self._member, self.caller, lambda user: query_leader(self, token, Op.LEASE_KEEP_ALIVE, request, 0, user)
@@ -180,6 +226,7 @@ class KeepAliveStream:
         while not self._closed and responses and (response := responses[0]) is not None and self._stream.writable:
             responses.popleft()
             self._stream.send(response)
+            self._last_response = response
             self._first_token += 1
         if full and len(responses) < MAX_PENDING_KEEP_ALIVES and not self._closed:
             self._stream.resume_reading()

@@ -25,6 +25,7 @@ from kvorum.pb.rpc_pb2 import (
     CompactionRequest,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse,
     LeaseTimeToLiveRequest,
     PutRequest,
     RangeRequest,
@@ -32,7 +33,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvorum.wire.routes import CancelReason
-from tests.fakes import Head, Sink, Stream
+from tests.fakes import Clock, Head, Sink, Stream
 from tests.node.front.calls import make_calls
 from tests.node.front.services.harness import CLUSTER, MEMBER
 
@@ -144,6 +145,35 @@ def keep_alive(front: Front) -> tuple[KeepAliveStream, Stream]:
 
 
 PING = LeaseKeepAliveRequest(ID=7).SerializeToString()
+
+
+@pytest.mark.parametrize(
+    ("streams", "previous_id", "period_s", "is_held"),
+    [
+        (lease.MIN_HOLD_STREAMS, 7, 10.0, True),
+        (lease.MIN_HOLD_STREAMS - 1, 7, 10.0, False),
+        (lease.MIN_HOLD_STREAMS, 8, 10.0, False),
+        (lease.MIN_HOLD_STREAMS, 7, 0.5, False),
+        (lease.MIN_HOLD_STREAMS, 7, 16.0, False),
+    ],
+    ids=["fleet", "few streams", "another lease", "not periodic", "under half the TTL left"],
+)
+def test_periodic_renewals_of_a_fleet_are_held_and_sent_together(streams, previous_id, period_s, is_held):
+    front, clock, queried = Front(), Clock(100.0), []
+    front.member.calls.now = clock.time
+    front.member.calls.leader_reads.query = lambda sink, *_: queried.append(sink)
+    front.member.hold_renewal = lease.RenewalBatch(clock.call_later).add
+    handlers = [keep_alive(front)[0] for _ in range(streams)]
+    for handler in handlers:
+        handler.on_message(LeaseKeepAliveRequest(ID=previous_id).SerializeToString())
+        handler.reply(0, LeaseKeepAliveResponse(ID=previous_id, TTL=30).SerializeToString())
+    assert queried == handlers
+    clock.advance(period_s)
+    for handler in handlers:
+        handler.on_message(PING)
+    assert queried == handlers * (1 if is_held else 2)
+    clock.advance(lease.HOLD_S)
+    assert queried == handlers * 2
 
 
 def test_l7_l9_keep_alive_responses_keep_request_order() -> None:
