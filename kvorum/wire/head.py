@@ -1,5 +1,6 @@
 """Parses and validates the headers of a gRPC request. Requests with the same header block share one `Head`."""
 
+import re
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -23,12 +24,11 @@ _TRANSPORT: Final = frozenset(
         b"host",
     )
 )
-_BAD_VALUE: Final = (b"\0", b"\r", b"\n")
+_find_bad_value_octet: Final = re.compile(rb"[\0\r\n]").search
+_is_valid_name: Final = re.compile(rb"[^A-Z ][^A-Z :]*").fullmatch
 _LENGTH_DIGITS: Final = 19
 NOT_GRPC: Final = 415
 """The HTTP status for a content type that is not gRPC's."""
-
-_UPPER: Final = frozenset(range(0x41, 0x5B))
 
 
 class Rejection(NamedTuple):
@@ -111,12 +111,9 @@ def _bad_timeout(text: bytes) -> Rejection:
 def _is_valid_field(name: bytes, value: bytes) -> bool:
     """RFC 9113, sections 8.2 and 8.2.1."""
     return (
-        bool(name)
-        and not _UPPER.intersection(name)
+        _is_valid_name(name) is not None
         and name not in _FORBIDDEN
-        and b":" not in name[1:]
-        and b" " not in name
-        and not any(octet in value for octet in _BAD_VALUE)
+        and not _find_bad_value_octet(value)
         and (name != b"te" or value == b"trailers")
     )
 
@@ -138,7 +135,7 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
     regular: list[hpack.Field] = []
     for name, value in fields:
         if name.startswith(b":"):
-            if regular or name not in _PSEUDO or name in pseudo or any(octet in value for octet in _BAD_VALUE):
+            if regular or name not in _PSEUDO or name in pseudo or _find_bad_value_octet(value):
                 head.malformed = True
             pseudo[name] = value
         else:

@@ -45,6 +45,18 @@ _FIRST_DYNAMIC: Final = len(_STATIC_ENTRIES)
 _INTERNED_ENTRIES: Final = 256
 _INTERNED_BYTES: Final = 2048
 
+COMMON_NAMES: Final = frozenset(
+    (b":authority", b":method", b":path", b":scheme", b"content-type", b"grpc-accept-encoding", b"te", b"user-agent")
+) | {b"client-api-version", b"hasleader"}
+"""Fields that are the same on many connections, and hold no credentials."""
+
+_MAX_COMMON_FIELDS: Final = 1024
+_MAX_COMMON_VALUE_BYTES: Final = 126
+_COMMON_FIELDS: Final[dict[Field, HeaderField]] = {}
+"""The first short ones that this process has decoded. All decoders share them."""
+_COMMON_LITERALS: Final[dict[tuple[bytes, bytes], HeaderField]] = {}
+"""The same, by name and undecoded string literal."""
+
 
 class HpackError(ValueError):
     """The block is malformed: a connection error COMPRESSION_ERROR (section 2.4; RFC 9113, section 4.3)."""
@@ -85,6 +97,12 @@ def _decode_string(block: bytes, pos: int) -> tuple[bytes, int]:
         except huffman.HuffmanError as error:
             raise HpackError(str(error)) from error
     return text, end
+
+
+def _decode_name(block: bytes, pos: int) -> tuple[bytes, int]:
+    end = pos + 1 + (block[pos] & 0x7F)
+    name = _NAMES_BY_LITERAL.get(block[pos:end])
+    return _decode_string(block, pos) if name is None else (name, end)
 
 
 class Decoder:
@@ -174,16 +192,16 @@ class Decoder:
                         raise HpackError("index past the table")
                     name = entries[index + 0x80].name
                 else:
-                    name, pos = _decode_string(block, pos)
+                    name, pos = _decode_name(block, pos)
                     if name == varying:
                         name = varying  # one object, so that names compare by identity
-                value, pos = _decode_string(block, pos)
                 if name is varying and self.varying_value is None:
                     # The value rarely repeats, so it is neither interned nor part of the key.
+                    value, pos = _decode_string(block, pos)
                     self.varying_value = value
                     entry = HeaderField(name, value)
                 else:
-                    entry = self._intern(name, value)
+                    entry, pos = self._decode_field(name, block, pos)
                     key.append(entry)
                 if octet >= 0x40:
                     self._insert(entry)
@@ -200,6 +218,20 @@ class Decoder:
             if remaining < 0:
                 raise HeaderListTooLarge
         return [(entry.name, entry.value) for entry in key]
+
+    def _decode_field(self, name: bytes, block: bytes, pos: int) -> tuple[HeaderField, int]:
+        """The field whose value's literal is at `pos`, and the position after it."""
+        end = pos + 1 + (block[pos] & 0x7F)
+        literal = (name, block[pos:end])
+        entry = _COMMON_LITERALS.get(literal)
+        if entry is not None:
+            return entry, end
+        value, value_end = _decode_string(block, pos)
+        if name in COMMON_NAMES and len(value) <= _MAX_COMMON_VALUE_BYTES:
+            if value_end == end and len(_COMMON_LITERALS) < _MAX_COMMON_FIELDS:
+                _COMMON_LITERALS[literal] = _COMMON_FIELDS.setdefault((name, value), HeaderField(name, value))
+            entry = _COMMON_FIELDS.get((name, value))
+        return entry or self._intern(name, value), value_end
 
     def _intern(self, name: bytes, value: bytes) -> HeaderField:
         """The interned field. Long fields, and those beyond the per-peer limit, get a new object each time."""
@@ -259,6 +291,9 @@ def encode_string(text: bytes) -> bytes:
     if coded_size < len(text):
         return encode_integer(coded_size, 7, 0x80) + huffman.encode(text)
     return encode_integer(len(text), 7, 0) + text
+
+
+_NAMES_BY_LITERAL: Final = {encode_string(name): name for name in (*COMMON_NAMES, b"grpc-timeout", b"token")}
 
 
 def encode_literal(name: bytes, value: bytes) -> bytes:

@@ -1,6 +1,9 @@
 """TLS contexts from files, with the ALPN names of gRPC and HTTP/1.1."""
 
+import contextlib
+import os
 import ssl
+import sys
 from collections.abc import Sequence
 from os import PathLike
 from pathlib import Path
@@ -74,7 +77,7 @@ def _check_peer(session: GuardedSession | GuardedSocket) -> None:
     context = session.context
     assert isinstance(context, GuardedContext)
     guard = context.guard
-    if guard is not ALLOW_ALL:
+    if any(guard):
         rejection = guard.rejection_reason(_chain(session))
         if rejection is not None:
             raise HandshakeFailed(rejection)
@@ -122,7 +125,40 @@ def server_context(
     # TLS 1.3 tickets cost OpenSSL 3.0 a third of a handshake. gRPC clients discard them, and they are valid only in the
     # process that issued them.
     context.num_tickets = 0
+    _pin_chain(context, key)
     return context
+
+
+def _pin_chain(context: ssl.SSLContext, key: Path) -> None:
+    """Loads the chain that the context sends as its certificate file.
+
+    For a file with only a leaf, OpenSSL builds the chain from the CA bundle and verifies its signatures in every
+    handshake. Python cannot turn that off, and loads certificates only from paths.
+    """
+    chain = _sent_chain(context)
+    if len(chain) < 2 or sys.platform != "linux":
+        return
+    with open(os.memfd_create("chain"), "w", encoding="ascii") as file:  # noqa: PTH123 - a descriptor
+        file.write("".join(chain))
+        file.flush()
+        path = Path(f"/proc/self/fd/{file.fileno()}")
+        if path.exists():  # /proc may not be mounted
+            load_pair(context, path, key)
+
+
+def _sent_chain(context: ssl.SSLContext) -> list[str]:
+    """The PEM certificates that a server sends; none if it shares no cipher with a default client."""
+    client_side = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client_side.check_hostname = False
+    client_side.verify_mode = ssl.CERT_NONE
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = client_side.wrap_bio(to_client, to_server)
+    server = context.wrap_bio(to_server, to_client, server_side=True)
+    for side in (client, server, client):
+        with contextlib.suppress(ssl.SSLError):  # each step ends by waiting for the other side
+            side.do_handshake()
+    chain = client._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # public from Python 3.13, as DER
+    return [certificate.public_bytes() for certificate in chain or ()]
 
 
 def client_context(

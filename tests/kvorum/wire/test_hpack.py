@@ -207,3 +207,10 @@ def test_static_and_huffman_tables_match_the_hpack_package() -> None:
     assert tuple(oracle.table.HeaderTable.STATIC_TABLE) == STATIC_TABLE
     codes = zip(oracle.huffman_constants.REQUEST_CODES, oracle.huffman_constants.REQUEST_CODES_LENGTH, strict=True)
     assert tuple(codes) == HUFFMAN_CODES
+
+
+def test_decoders_share_common_fields_but_never_credentials() -> None:
+    block = hpack.encode_stateless([(b"te", b"trailers"), (b"token", b"secret")])
+    (te, token), (other_te, other_token) = (hpack.Decoder(1000).decode(block) for _ in range(2))
+    assert te is other_te
+    assert token is not other_token
