@@ -70,6 +70,8 @@ class ProxyConfig:
     auto_tls: bool
     self_signed_cert_validity_years: int
     keepalive: Keepalive
+    drain_period_s: float
+    max_connection_age_s: float
     max_send_bytes: int
     max_recv_bytes: int
     max_concurrent_streams: int
@@ -115,6 +117,10 @@ def check_config(config: ProxyConfig) -> None:
         raise StartFailed('invalid advertise-client-url "" with --namespaces-file')
     if config.leasing_prefix and config.namespaces_file:
         raise StartFailed("--experimental-leasing-prefix and --namespaces-file cannot be used together")
+    if config.drain_period_s < 0:
+        raise StartFailed("--drain-period must not be negative")
+    if config.max_connection_age_s != 0 and config.max_connection_age_s < 1:
+        raise StartFailed("--max-connection-age must be 0 or at least 1s")
     if config.workers < 1:
         raise StartFailed(f"invalid workers {config.workers}")
     if config.workers > 1 and (_has_port_zero(config.listen_addr) or config.listen_addr.startswith("unix:")):

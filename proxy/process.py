@@ -59,7 +59,7 @@ class Proxy:
         self._rejection_log = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
         self._tasks: set[asyncio.Task[None]] = set()
         self._rendering = asyncio.Lock()
-        self._listeners: list[Acceptor] = []
+        self._listeners: dict[Server, Acceptor] = {}
 
         self.upstream = Upstream(Endpoints(config.endpoints, random.choice), dial_options(config, logger), logger)
         self._prober = HealthProber(self.upstream)
@@ -67,12 +67,13 @@ class Proxy:
         if config.endpoints_auto_sync_interval_s > 0:
             self._sync = EndpointSync(self.upstream, config.endpoints_auto_sync_interval_s, logger)
 
-        self.services = Services(worker, self.upstream, self._spawn, logger)
+        self.services = Services(worker, self.upstream, self.spawn, logger)
         self._worker_metrics = WorkerMetrics(worker.run_dir, worker.index, config.workers, self.metrics)
         routes = partial(
-            HttpRoutes, self.upstream, self.services.keyspaces, self._spawn, self._render_metrics, self._tls_of
+            HttpRoutes, self.upstream, self.services.keyspaces, self.spawn, self._render_metrics, self._tls_of
         )
         pages, operator_pages = routes(is_client_port=True), routes(is_client_port=False)
+        self._pages = (pages, operator_pages)
         limits = server_limits(config)
         self._side_thread = SideThread(self._loop)
         self._gateway: JsonGateway | None = None
@@ -105,9 +106,20 @@ class Proxy:
     def reload(self) -> None:
         self.services.reload()
 
+    async def drain(self) -> None:
+        """Turn new clients away, and move the connected ones elsewhere over the drain period."""
+        self._listeners[self.server].close()
+        self._worker.clients.close()
+        self.services.deregister()
+        for pages in self._pages:
+            pages.is_draining = True
+        period_s = self._config.drain_period_s
+        self._logger.info("draining connections", connections=self.server.connections_open, period=f"{period_s:g}s")
+        await self.server.retire_all(period_s)
+
     async def stop(self) -> None:
         """Stop accepting calls, then close the long-lived streams, then wait for the other calls for a while."""
-        for listener in self._listeners:
+        for listener in self._listeners.values():
             listener.close()
         self._worker.clients.close()
         if self._worker.metrics is not None:
@@ -130,7 +142,7 @@ class Proxy:
 
     def abort(self) -> None:
         """Drops all client connections after a failure, which the process may outlive."""
-        for listener in self._listeners:
+        for listener in self._listeners.values():
             listener.abort()
 
     def metrics(self) -> MetricValues:
@@ -150,7 +162,7 @@ class Proxy:
             run_in_thread=self._side_thread.run,
             message_bytes=limits.message_bytes,
         )
-        usage = UsageEndpoint(services.callers, services.unary[RANGE], self._worker_metrics.metrics, self._spawn, now)
+        usage = UsageEndpoint(services.callers, services.unary[RANGE], self._worker_metrics.metrics, self.spawn, now)
         return ConsoleHttp(pages, self._gateway, usage, has_tenants=bool(self._config.namespaces_file))
 
     def _serve_socket(self, server: Server, bound: BoundSocket, contexts: Reloadable[ssl.SSLContext] | None) -> None:
@@ -163,7 +175,7 @@ class Proxy:
             is_for_monitoring=not is_client_port,
             has_siblings=is_client_port and self._config.workers > 1,
         )
-        self._listeners.append(acceptor)
+        self._listeners[server] = acceptor
 
     def _connection_metrics(self) -> MetricValues:
         return {
@@ -184,7 +196,7 @@ class Proxy:
         uses_tls = self._config.upstream_tls.is_enabled if endpoint.secure is None else endpoint.secure
         return self._fetch_tls if uses_tls else None
 
-    def _spawn(self, coroutine: Awaitable[None]) -> asyncio.Task[None]:
+    def spawn(self, coroutine: Awaitable[None]) -> asyncio.Task[None]:
         assert isinstance(coroutine, Coroutine)
         task = self._loop.create_task(coroutine)
         self._tasks.add(task)
@@ -209,6 +221,7 @@ def server_limits(config: ProxyConfig) -> ServerLimits:
         message_bytes=config.max_send_bytes + GRPC_OVERHEAD_BYTES,
         max_stream_window_bytes=config.max_send_bytes + GRPC_OVERHEAD_BYTES,
         max_concurrent_streams=config.max_concurrent_streams,
+        max_age_s=config.max_connection_age_s or None,
         keepalive_min_time_s=config.keepalive.min_time_s,
         keepalive_interval_s=config.keepalive.interval_s,
         keepalive_timeout_s=config.keepalive.timeout_s,
@@ -217,7 +230,7 @@ def server_limits(config: ProxyConfig) -> ServerLimits:
 
 class Control(Protocol):
     def attach(self, stop: Callable[[], None], reload: Callable[[], None]) -> None:
-        """Called once the loop runs, before the proxy serves."""
+        """Called once the loop runs, before the proxy serves. A second call of `stop` ends the drain period."""
 
     def ready(self) -> None:
         """Called once the proxy serves."""
@@ -232,23 +245,29 @@ def run(worker: WorkerContext, logger: Logger, control: Control) -> None:
 
 async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     loop = asyncio.get_running_loop()
-    stopped = asyncio.Event()
+    stopped, drained = asyncio.Event(), asyncio.Event()
     failures: list[BaseException] = []
 
     def on_unhandled(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
         failures.append(error if isinstance(error, BaseException) else RuntimeError(str(context.get("message"))))
         stopped.set()
+        drained.set()
 
     loop.set_exception_handler(on_unhandled)
     proxy = Proxy(worker, logger)
-    control.attach(stopped.set, proxy.reload)
+    control.attach(lambda: (drained if stopped.is_set() else stopped).set(), proxy.reload)
     await proxy.listen()
     control.ready()
     # The cores make no cycles, so a collection would only cost time.
     gc.freeze()
     gc.disable()
     await stopped.wait()
+    if worker.config.drain_period_s and not drained.is_set():
+        draining = proxy.spawn(proxy.drain())
+        draining.add_done_callback(lambda _: drained.set())
+        await drained.wait()
+        draining.cancel()
     if failures:
         proxy.abort()
         raise failures[0]

@@ -139,6 +139,11 @@ class Services:
         for reload in self._reload_callbacks:
             reload()
 
+    def deregister(self) -> None:
+        """Stop advertising this proxy, which keeps serving."""
+        if self._registration is not None:
+            self._registration.stop(lambda: None)
+
     def stop(self, on_released: Callable[[], None]) -> None:
         """Close all streams. `on_released` is called once the registration and leased keys are released."""
         for stop in self._stop_callbacks:

@@ -41,6 +41,11 @@ READY: Final = "started gRPC proxy"
 HEARTBEAT_INTERVAL_S: Final = 1.0
 HEARTBEAT_TIMEOUT_S: Final = 10.0
 STOP_LIMIT_S: Final = DRAIN_S + 5.0
+"""For workers to exit after the drain period."""
+
+END_DRAIN_SIGNAL: Final = signal.SIGUSR1
+"""Forwards a second stop signal to a worker, which ignores the original."""
+
 MAX_START_FAILURES: Final = 3
 """Consecutive start-up failures allowed per worker."""
 
@@ -105,6 +110,10 @@ def _provide_certificate(config: ProxyConfig, logger: Logger) -> None:
         raise StartFailed(str(error)) from None
 
 
+def _notify_stopping(config: ProxyConfig, logger: Logger) -> None:
+    notify_stopping(os.environ, logger, config.drain_period_s and config.drain_period_s + STOP_LIMIT_S)
+
+
 def _monitor_fds(logger: Logger) -> None:
     loop = asyncio.get_running_loop()
     monitor = FdMonitor(logger)
@@ -132,7 +141,7 @@ class _SignalControl:
         def on_stop(number: int) -> None:
             self.received = number
             self._logger.info("received signal; shutting down", signal=signal.Signals(number).name)
-            notify_stopping(os.environ, self._logger)
+            _notify_stopping(self._worker.config, self._logger)
             stop()
 
         for number in STOP_SIGNALS:
@@ -188,6 +197,7 @@ class _ParentControl:
             loop.call_later(HEARTBEAT_INTERVAL_S, beat)
 
         loop.add_reader(lifeline.fileno(), on_control_message)
+        loop.add_signal_handler(END_DRAIN_SIGNAL, stop)
         loop.add_signal_handler(signal.SIGHUP, reload)
         beat()
         _monitor_fds(self._logger)
@@ -269,14 +279,14 @@ class Supervisor:
             if not self._run_once(RESTART_WAIT_S if self._restart_at else HEARTBEAT_INTERVAL_S):
                 return EXIT_FAILED
         self._logger.info("received signal; shutting down", signal=signal.Signals(self._signal).name)
-        notify_stopping(os.environ, self._logger)
-        deadline = time.monotonic() + STOP_LIMIT_S
+        _notify_stopping(self._config, self._logger)
+        deadline = time.monotonic() + self._config.drain_period_s + STOP_LIMIT_S
         for bound in (*self._sockets, *([self._metrics] if self._metrics is not None else [])):
             bound.close()
         for child in self._children.running.values():
             child.request_stop()
         while self._workers and (remaining_s := deadline - time.monotonic()) > 0:
-            self._run_once(remaining_s)
+            self._run_once(min(remaining_s, STOP_LIMIT_S))
         return -self._signal
 
     def _start(self, index: int, run_dir: SocketDir) -> None:
@@ -313,6 +323,9 @@ class Supervisor:
 
     def _on_signal(self, number: int) -> None:
         if number in STOP_SIGNALS:
+            if self._signal is not None and self._config.drain_period_s:
+                for child in self._children.running.values():
+                    os.kill(child.pid, END_DRAIN_SIGNAL)
             self._signal = self._signal or number
         elif number == signal.SIGHUP:
             self._reload()

@@ -39,7 +39,7 @@ def fds_in_use() -> int:
 
 
 class FdMonitor:
-    """Warns when most descriptors are in use: once they run out, connections are reset without an explanation."""
+    """Warns when most descriptors are in use: once they run out, no connection is accepted."""
 
     def __init__(self, log: Logger, in_use: Callable[[], int] = fds_in_use) -> None:
         self._log = log

@@ -19,10 +19,12 @@ def notify_ready(environ: Mapping[str, str], log: Logger) -> None:
     log.info("successfully notified init daemon")
 
 
-def notify_stopping(environ: Mapping[str, str], log: Logger) -> None:
+def notify_stopping(environ: Mapping[str, str], log: Logger, needs_s: float = 0.0) -> None:
+    """`needs_s` extends the unit's TimeoutStopSec, if that is shorter."""
     if environ.get("NOTIFY_SOCKET"):
+        extension = b"\nEXTEND_TIMEOUT_USEC=%d" % (needs_s * 1e6) if needs_s else b""
         try:
-            _notify(environ["NOTIFY_SOCKET"], b"STOPPING=1")
+            _notify(environ["NOTIFY_SOCKET"], b"STOPPING=1" + extension)
         except OSError as error:
             log.warn("failed to notify systemd of the stop", error=str(error))
 

@@ -156,6 +156,8 @@ class Http1Connection(asyncio.Protocol):
             self._flush()
             self._transport.close()
 
+    retire = drain
+
     def abort(self) -> None:
         self._transport.abort()
 

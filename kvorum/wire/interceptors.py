@@ -6,7 +6,7 @@ They cost each call some microseconds, so they are used only for features such a
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from kvorum.errors import Code
 from kvorum.wire.calls import CANCELLED_TEXT
@@ -14,6 +14,8 @@ from kvorum.wire.routes import CancelReason, ReplyStream, StreamHandler
 
 OnEnd = Callable[[int, str], None]
 """(gRPC code, text); called once."""
+
+_CODES: Final = {CancelReason.DEADLINE: Code.DEADLINE_EXCEEDED, CancelReason.RETIRED: Code.UNAVAILABLE}
 
 
 class ObservedSink:
@@ -99,7 +101,5 @@ class ObservedHandler:
         self._handler.on_message(message)
 
     def on_cancel(self, reason: CancelReason) -> None:
-        self._stream.report_end(
-            Code.DEADLINE_EXCEEDED if reason is CancelReason.DEADLINE else Code.CANCELLED, reason.value
-        )
+        self._stream.report_end(_CODES.get(reason, Code.CANCELLED), reason.value)
         self._handler.on_cancel(reason)

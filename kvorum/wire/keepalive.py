@@ -1,6 +1,7 @@
 """gRPC server keep-alive: pings, the limits on client pings and resets, idle timeouts and graceful shutdown."""
 
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final
 
 from kvorum.wire import frames
@@ -17,12 +18,15 @@ _DRAIN_PING: Final = b"kv-drain"
 _DRAIN_AT_STREAM_ID: Final = frames.MAX_STREAM_ID - 2**27  # the other 67 million calls last for minutes at any speed
 _ALIVE_PING: Final = b"kv-alive"
 
+QUIET_TICK_S: Final = 30.0
+"""The tick interval of a connection that starts no calls. A tick per second would cost more than its lease renewals."""
+
 BDP_PING: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
 """grpc-go measures the bandwidth-delay product with this PING, to size its windows. It sends the next one with the
 first DATA after each ACK, so immediate ACKs cost both sides a wakeup, a read and a write per response. The server
 therefore delays this ACK for BDP_DELAY_S, unless output is queued or BDP_SAMPLE_BYTES have been sent."""
 
-BDP_DELAY_S: Final = 1.0
+BDP_DELAY_S: Final = 30.0
 BDP_SAMPLE_BYTES: Final = 128 << 10
 """The client sets its windows to twice the bytes that it received before the ACK."""
 
@@ -43,6 +47,7 @@ class KeepaliveConnection(Connection):
         "_sent_at_ping",
         "_strikes",
         "draining",
+        "retire_at",
         "server_limits",
     )
 
@@ -50,6 +55,8 @@ class KeepaliveConnection(Connection):
         self.server_limits = limits  # the initial SETTINGS frame advertises some of them
         super().__init__(limits, wake, now)
         self.draining = False
+        self.retire_at = inf
+        """From then on the connection drains, and its endless streams are closed."""
         self._accepted_at = now
         self._recent_id = self._aged_id = 0
         """The highest stream ids at the last two ticks. Streams up to the older one have been open for a second."""
@@ -68,7 +75,7 @@ class KeepaliveConnection(Connection):
     # For the shell.
 
     def tick(self, now: float) -> None:
-        """Checks timeouts; called about once a second."""
+        """Checks timeouts; called about once a second, but see `quiet_until`."""
         if self.closed:
             return
         self.now = now
@@ -91,6 +98,8 @@ class KeepaliveConnection(Connection):
             self.out.append(frames.ping(_ALIVE_PING, ack=False))
         if self.last_peer_id > _DRAIN_AT_STREAM_ID:
             self.drain(b"stream ids are running out")
+        elif now >= self.retire_at:
+            self.drain(b"max_age")
         if self._drain_started_at is not None and self.goaway_sent is None:
             timeout_s = _DRAIN_PING_TIMEOUT_S if self.streams else _DRAIN_IDLE_TIMEOUT_S
             if now - self._drain_started_at > timeout_s:
@@ -104,6 +113,14 @@ class KeepaliveConnection(Connection):
             and now - max(self._idle_since, self.last_received) > limits.idle_timeout_s
         ):
             self.drain(b"max_idle")
+
+    def quiet_until(self) -> float:
+        """After a tick: the time before which no other is needed, unless a call starts or the connection drains."""
+        limits = self.server_limits
+        has_recent_call = not self._aged_id or self._aged_id != self.last_peer_id
+        if has_recent_call or self.draining or self._pinged_at is not None or limits.idle_timeout_s is not None:
+            return self.now
+        return min(self.now + QUIET_TICK_S, self.last_received + limits.keepalive_interval_s, self.retire_at)
 
     def drain(self, text: bytes = b"graceful_stop") -> None:
         """Starts a graceful shutdown that loses no call in flight.

@@ -145,6 +145,9 @@ class ServerLimits(ConnectionLimits):
     idle_timeout_s: float | None = None
     """A connection without streams for this long gets a graceful GOAWAY. Disabled by default, as in grpc-go."""
 
+    max_age_s: float | None = None
+    """--max-connection-age: an HTTP/2 connection is retired at this age, give or take a tenth."""
+
     keepalive_min_time_s: float | None = 5.0
     """--grpc-keepalive-min-time: the minimum interval between a client's pings (2 hours if it has no streams). The
     third early ping gets GOAWAY ENHANCE_YOUR_CALM `too_many_pings`. With None, pings are ordinary control frames, as on

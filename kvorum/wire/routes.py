@@ -3,21 +3,27 @@
 import time
 from collections.abc import Callable
 from enum import Enum
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from kvorum.errors import Code
 from kvorum.keyspaces import ROUTES, route_of
-from kvorum.methods import AT_MOST_ONCE
+from kvorum.methods import AT_MOST_ONCE, HEALTH_WATCH, KEEP_ALIVE, OBSERVE, OPERATOR_WATCH, WATCH
 from kvorum.timers import CallSoon
 from kvorum.wire.admission import WriteAdmission
 from kvorum.wire.deadlines import WRITE_GRACE_S, Deadlines
-from kvorum.wire.head import Head, Rejection
+from kvorum.wire.head import Head, Rejection, parse_request
+from kvorum.wire.hpack import COMMON_NAMES, Field
 from kvorum.wire.limits import ServerLimits
 
 if TYPE_CHECKING:
     from kvorum.wire.http2 import Http2Handler
     from kvorum.wire.server_calls import ServerStream
     from kvorum.wire.server_connection import ServerConnection
+
+_ENDLESS: Final = frozenset((WATCH, OPERATOR_WATCH, KEEP_ALIVE, OBSERVE, HEALTH_WATCH))
+"""Streams that never finish by themselves, and that clients can reopen on another connection."""
+
+_MAX_SHARED_HEADS: Final = 256
 
 
 class CancelReason(Enum):
@@ -28,6 +34,7 @@ class CancelReason(Enum):
     LOST = "connection lost"
     BAD_MESSAGE = "a message that cannot be read"
     OVERFLOW = "the client is not reading responses"
+    RETIRED = "the server is closing this connection"
 
 
 class StreamHandler(Protocol):
@@ -72,11 +79,23 @@ StreamOpen = Callable[["ServerStream", Head], StreamHandler | None]
 
 
 class Route:
-    __slots__ = ("failed", "grace_s", "is_write", "method", "ok", "received", "sent", "service", "started")
+    __slots__ = (
+        "failed",
+        "grace_s",
+        "is_endless",
+        "is_write",
+        "method",
+        "ok",
+        "received",
+        "sent",
+        "service",
+        "started",
+    )
 
     def __init__(self, path: str) -> None:
         self.service, _, self.method = path.removeprefix("/").rpartition("/")
         self.is_write = path.removeprefix(ROUTES) in AT_MOST_ONCE
+        self.is_endless = path.removeprefix(ROUTES) in _ENDLESS
         self.grace_s = WRITE_GRACE_S if self.is_write else 0.0
         self.started = 0
         self.received = 0
@@ -124,6 +143,7 @@ class RequestContext:
 
 class ServerShared:
     __slots__ = (
+        "_heads",
         "admission",
         "call_soon",
         "clock",
@@ -154,12 +174,28 @@ class ServerShared:
         """The handler for non-gRPC requests; None rejects them."""
         self.clock: Callable[[], float] = time.monotonic
         self.deadlines = Deadlines()
+        self._heads: dict[tuple[Field, ...], Head] = {}
         self.sent_bytes = 0
         self.flush_count = 0
         """Incremented each time the connections' output is flushed."""
         self.routes: dict[str, Route] = {path: UnaryRoute(path, handler) for path, handler in unary.items()}
         self.routes.update({path: StreamRoute(path, open_stream) for path, open_stream in streams.items()})
         self.services = {route.service for route in self.routes.values()}
+
+    def parse_head(self, fields: list[Field] | None) -> Head:
+        """Connections share the heads that hold no credentials, since a fleet's clients all send the same ones."""
+        if fields is None:
+            return parse_request(None, self.find_route)
+        key = tuple(fields)
+        head = self._heads.get(key)
+        if head is None:
+            head = parse_request(fields, self.find_route)
+            size_bytes = sum([len(name) + len(value) for name, value in fields])
+            if size_bytes <= self.limits.head_cache_item_bytes and all(name in COMMON_NAMES for name, _ in fields):
+                if len(self._heads) >= _MAX_SHARED_HEADS:
+                    self._heads.clear()
+                self._heads[key] = head
+        return head
 
     def find_route(self, path: str) -> Route | Rejection:
         route = self.routes.get(path) or self.routes.get(route_of(path))

@@ -8,10 +8,12 @@ Handlers are called inside `data_received`; their responses go out in one write 
 """
 
 import asyncio
+import random
 import ssl
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
+from math import ceil
 from typing import cast
 
 from kvorum.net.listeners import format_socket_address
@@ -31,6 +33,8 @@ _TIMER_RESOLUTION_S = 0.001  # uvloop's timers may fire this much early
 _LINGER_S = 2.0  # for the peer to read the final frames before the socket closes
 _GOAWAY_ACK_S = 0.5  # longer than a round trip; only clients that do not read take all of it
 _GOAWAY_POLL_S = 0.005
+_RETIRE_POLL_S = 0.02
+_AGE_JITTER = 0.1  # as in gRPC's MAX_CONNECTION_AGE
 _WRITE_HIGH = 256 * 1024
 _WRITE_LOW = 64 * 1024
 _LARGE_PIECE_BYTES = 4096  # output whose pieces average more is not joined: they may be views of a shared body
@@ -64,6 +68,9 @@ class Server:
         self._dirty: list[GrpcProtocol] = []
         self._flush_scheduled = False
         self._protocols: set[ServedProtocol] = set()
+        self._ticking: set[ServedProtocol] = set()
+        self._parked: dict[int, set[GrpcProtocol]] = {}
+        """Quiet connections by the second of their next tick. The others are ticked each second."""
         self._tick_timer: asyncio.TimerHandle | None = None
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._deadline_at = float("inf")
@@ -105,6 +112,19 @@ class Server:
             self._dirty = []
             for protocol in dirty:
                 protocol.write()
+
+    # Shutdown.
+
+    async def retire_all(self, period_s: float) -> None:
+        """Retires the connections one by one, evenly over the period. Returns at its end, or when all have closed.
+        Close the listeners first."""
+        waiting = list(self._protocols)
+        count, started_at = len(waiting), time.monotonic()
+        while self._protocols and (elapsed_s := time.monotonic() - started_at) < period_s:
+            while waiting and count - len(waiting) <= count * elapsed_s / period_s:
+                if (protocol := waiting.pop()) in self._protocols:
+                    protocol.retire()
+            await asyncio.sleep(_RETIRE_POLL_S)
 
     async def stop_accepting(self) -> None:
         """Send GOAWAY, and return when no connection accepts new calls. Close the listeners first.
@@ -158,6 +178,7 @@ class Server:
             return False
         self.connections_accepted += 1
         self._protocols.add(protocol)
+        self._ticking.add(protocol)
         if self._tick_timer is None:
             self._tick_timer = self._loop.call_later(_TICK_S, self._tick)
         return True
@@ -165,11 +186,27 @@ class Server:
     def replace(self, old: "AcceptedProtocol", new: "ServedProtocol") -> None:
         self._protocols.discard(old)
         self._protocols.add(new)
+        self._ticking.discard(old)
+        self._ticking.add(new)
 
     def remove(self, protocol: "ServedProtocol") -> None:
+        if isinstance(protocol, GrpcProtocol):
+            self.unpark(protocol)
         self._protocols.discard(protocol)
+        self._ticking.discard(protocol)
         if not self._protocols and self._all_closed is not None and not self._all_closed.done():
             self._all_closed.set_result(None)
+
+    def park(self, protocol: "GrpcProtocol", until: float) -> None:
+        protocol.parked_until = ceil(until)
+        self._ticking.remove(protocol)
+        self._parked.setdefault(protocol.parked_until, set()).add(protocol)
+
+    def unpark(self, protocol: "GrpcProtocol") -> None:
+        if protocol.parked_until:
+            self._parked[protocol.parked_until].remove(protocol)
+            protocol.parked_until = 0
+            self._ticking.add(protocol)
 
     def wake(self, protocol: "GrpcProtocol", connection: ServerConnection) -> None:
         self._dirty.append(protocol)
@@ -196,7 +233,11 @@ class Server:
     def _tick(self) -> None:
         self._tick_timer = None
         now = time.monotonic()
-        for protocol in list(self._protocols):
+        for second in [second for second in self._parked if second <= now]:
+            for parked in list(self._parked[second]):
+                self.unpark(parked)
+            del self._parked[second]
+        for protocol in list(self._ticking):
             protocol.tick(now)
         if self._protocols:
             self._tick_timer = self._loop.call_later(_TICK_S, self._tick)
@@ -265,6 +306,8 @@ class AcceptedProtocol(asyncio.Protocol):
     def drain(self) -> None:
         self.abort()
 
+    retire = drain
+
     def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
@@ -278,6 +321,7 @@ class GrpcProtocol(asyncio.Protocol):
         "_time",
         "_transport",
         "connection",
+        "parked_until",
     )
 
     def __init__(self, server: Server, transport: asyncio.Transport, accepted_at: float) -> None:
@@ -286,11 +330,17 @@ class GrpcProtocol(asyncio.Protocol):
         self._time = time.monotonic
         self._paused_reading = False
         self._close_by: float | None = None
+        self.parked_until = 0
+        """The second of the next tick, or 0 if it is ticked each second."""
         transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)
         self.connection = ServerConnection(
             server.shared, partial(server.wake, self), accepted_at, peer_name(transport), common_name(transport)
         )
         self.connection.write_direct = transport.write
+        if server.limits.max_age_s is not None:
+            self.connection.retire_at = accepted_at + server.limits.max_age_s * (
+                1 + random.uniform(-1, 1) * _AGE_JITTER
+            )
         if transport.get_extra_info("ssl_object") is not None:
             self.connection.grow_windows()  # G14
 
@@ -298,7 +348,10 @@ class GrpcProtocol(asyncio.Protocol):
         server = self._server
         connection = self.connection
         server.bytes_received += len(data)
+        last_stream_id = connection.last_peer_id
         connection.receive(data, self._time())
+        if self.parked_until and connection.last_peer_id != last_stream_id:
+            server.unpark(self)
         if connection.out or connection.ready_streams or connection.closed or connection.draining:
             self.write()
         else:  # most responses are sent later
@@ -349,11 +402,19 @@ class GrpcProtocol(asyncio.Protocol):
                 self._transport.abort()
             return
         self.connection.tick(now)
+        if (quiet_until := self.connection.quiet_until()) > now + _TICK_S:
+            self._server.park(self, quiet_until)
         self.write()
 
     def drain(self) -> None:
+        self._server.unpark(self)
+        self.connection.now = self._time()
         self.connection.drain()
         self.write()
+
+    def retire(self) -> None:
+        self.connection.retire_at = self._time()
+        self.drain()
 
     def abort(self) -> None:
         self._transport.abort()
@@ -378,6 +439,7 @@ class GrpcProtocol(asyncio.Protocol):
         """Half-closes the connection, and lingers so that the peer can read the reason."""
         if self._close_by is None:
             self._close_by = self._time() + _LINGER_S
+            self._server.unpark(self)
             violation = self.connection.violation
             if violation is not None and violation.code != frames.ErrorCode.NO_ERROR:
                 self._server.on_violation(self.connection.peer, violation.text)

@@ -12,7 +12,7 @@ from kvorum.wire.deadlines import NEAR_DEADLINE_S, SLOTS_PER_S
 from kvorum.wire.flow import Stream
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.grpc import DEADLINE_TEXT
-from kvorum.wire.head import Head, parse_request
+from kvorum.wire.head import Head
 from kvorum.wire.http2 import DiscardedRequest, Http2Exchange
 from kvorum.wire.keepalive import KeepaliveConnection
 from kvorum.wire.routes import (
@@ -49,6 +49,9 @@ _MESSAGE_OFFSET: Final = frames.HEADER_SIZE + grpc.PREFIX_SIZE
 _MAX_COPIED_BYTES: Final = 256 << 10
 """A larger reply is not copied behind its prefix, which gets a frame of its own."""
 
+RETIRE_GRACE_S: Final = 5.0
+"""How long the endless streams of a retired connection wait for its other calls."""
+
 
 class ServerConnection(KeepaliveConnection):
     __slots__ = (
@@ -57,6 +60,7 @@ class ServerConnection(KeepaliveConnection):
         "_discarded",
         "_fast_reply_limit",
         "_first_block",
+        "_has_served_http",
         "_largest_reply",
         "_max_single_frame_message",
         "_remaining_content_lengths",
@@ -105,6 +109,7 @@ class ServerConnection(KeepaliveConnection):
         self._remaining_content_lengths: dict[int, int] = {}
         """The bytes still to come of each request with a content-length."""
         self._discarded: dict[int, DiscardedRequest] = {}
+        self._has_served_http = False
         super().__init__(shared.limits, wake, now)
 
     # For handlers.
@@ -318,6 +323,25 @@ class ServerConnection(KeepaliveConnection):
         for stream in list(self._discarded.values()):
             self.stop_request(stream)
         super().tick(now)
+        self._close_endless_streams()
+
+    def quiet_until(self) -> float:
+        return self.now if self._has_served_http or self._discarded else super().quiet_until()
+
+    def finish_drain(self) -> None:
+        super().finish_drain()
+        self._close_endless_streams()
+
+    def _close_endless_streams(self) -> None:
+        """GOAWAY moves no stream. A retired connection closes the endless ones when the other calls have finished, or
+        have had their time. Those go on: a snapshot or a lock's waiter could not resume."""
+        if self.goaway_sent is None or self.now < self.retire_at:
+            return
+        streams = self.streams.values()
+        endless = [stream for stream in streams if isinstance(stream, ServerStream) and stream.route.is_endless]
+        if len(endless) == len(streams) or self.now >= self.retire_at + RETIRE_GRACE_S:
+            for stream in endless:
+                stream.cancel(Code.UNAVAILABLE, CancelReason.RETIRED.value, CancelReason.RETIRED)
 
     def on_connection_lost(self, text: str) -> None:
         super().on_connection_lost(text)
@@ -335,7 +359,7 @@ class ServerConnection(KeepaliveConnection):
             self._fast_reply_limit = self.peer_max_frame
 
     def _parse_headers(self, fields: list[hpack.Field] | None) -> Head:
-        return parse_request(fields, self.shared.find_route)
+        return self.shared.parse_head(fields)
 
     def _with_timeout(self, head: Head, timeout: bytes) -> Head:
         return head.with_timeout(timeout)
@@ -415,6 +439,7 @@ class ServerConnection(KeepaliveConnection):
             if self.backlog_bytes > self.limits.queued_bytes:
                 self._reject_stream(stream_id)
                 return
+            self._has_served_http = True
             exchange = Http2Exchange(self, stream_id, head.http)
             exchange.remote_closed = end_stream
             self.streams[stream_id] = exchange

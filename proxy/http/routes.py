@@ -42,6 +42,7 @@ class HttpRoutes:
         self._spawn = spawn
         self._own_metrics = own_metrics
         self._tls = tls
+        self.is_draining = False
 
     def handle(self, exchange: Exchange) -> None:
         redirection = redirect(exchange.method, exchange.target)
@@ -58,6 +59,8 @@ class HttpRoutes:
         elif exchange.method not in ("GET", "HEAD"):
             headers = (TEXT, NO_SNIFF, (b"Allow", b"GET"))
             exchange.respond(405, headers, b"Method Not Allowed\n")
+        elif self.is_draining and path.endswith("/health"):
+            _send_health(exchange, "the proxy is draining")
         elif keyspaces is not None and keyspaces.is_serving and path.endswith("/health"):
             _send_health(exchange, None)  # a load balancer must not drop every proxy because one cluster is down
         elif keyspaces is not None and self._is_client_port and path.endswith("/metrics"):

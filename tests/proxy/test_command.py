@@ -32,6 +32,8 @@ DEFAULTS = {
     "listen_tls": None,
     "auto_tls": False,
     "self_signed_cert_validity_years": 1,
+    "drain_period_s": 0.0,
+    "max_connection_age_s": 0.0,
     "max_send_bytes": 1572864,
     "max_recv_bytes": 2147483647,
     "max_concurrent_streams": 4294967295,
@@ -83,6 +85,8 @@ def test_every_setting_has_a_flag(started_configs: list[ProxyConfig]) -> None:
         "--grpc-keepalive-min-time=1s",
         "--grpc-keepalive-interval=0",
         "--grpc-keepalive-timeout=2s",
+        "--drain-period=30s",
+        "--max-connection-age=1h",
         "--max-send-bytes=1000",
         "--max-recv-bytes=2000",
         "--max-concurrent-streams=10",
@@ -104,6 +108,7 @@ def test_every_setting_has_a_flag(started_configs: list[ProxyConfig]) -> None:
     assert dataclasses.astuple(config.keepalive) == (10.0, 1.5, True, 1.0, float("inf"), 2.0)
     assert (config.max_send_bytes, config.max_recv_bytes, config.max_concurrent_streams) == (1000, 2000, 10)
     assert (config.serializable_ordering, config.leasing_prefix, config.workers) == (True, "leasing/", 3)
+    assert (config.drain_period_s, config.max_connection_age_s) == (30.0, 3600.0)
     assert not config.enable_console
 
 
@@ -165,6 +170,8 @@ def test_auto_tls_certificates_go_in_data_dir_unless_files_are_set(started_confi
     ("flags", "text"),
     [
         (["--resolver-prefix=/p"], "invalid resolver-ttl 0"),
+        (["--drain-period=-1s"], "--drain-period must not be negative"),
+        (["--max-connection-age=10ms"], "--max-connection-age must be 0 or at least 1s"),
         (["--resolver-ttl=5"], 'invalid resolver-prefix ""'),
         (["--resolver-prefix=/p", "--resolver-ttl=5", "--advertise-client-url="], 'invalid advertise-client-url ""'),
         (["--endpoints="], "etcdclient: no available endpoints"),

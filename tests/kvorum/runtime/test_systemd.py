@@ -56,6 +56,13 @@ def test_systemd_is_notified_of_ready_and_stopping_exactly_once(name: str, notif
         notify_socket.recv(100)
 
 
+def test_draining_proxy_extends_the_stop_timeout(notify_socket: socket.socket, tmp_path: Path) -> None:
+    with Proxy(Kind.KVORUM, tmp_path, UNUSED_ENDPOINTS, {"drain-period": "50s"}) as proxy:
+        assert notify_socket.recv(100) == b"READY=1"
+        proxy.stop()
+        assert notify_socket.recv(100) == b"STOPPING=1\nEXTEND_TIMEOUT_USEC=60000000"
+
+
 STOPPED_WHEN_READY = """
 import os, signal
 from kvorum.gateway import command, process
