@@ -12,12 +12,15 @@ from kvorum.client.transport.interfaces import Transport
 from kvorum.errors import Status
 from kvorum.proxy import calls
 from kvorum.proxy.cache.invalidation import Invalidator
+from kvorum.proxy.cache.lists import SharedLists
 from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays
 from kvorum.proxy.large_reads import LargeReads, NonHoldingUpstream
 from kvorum.proxy.lease.keep_alive import KeepAliveService
+from kvorum.proxy.pools import Pools
+from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.service import WatchService
 from kvorum.wire.reply_budget import ReplyBudget
 from kvorum.wire.routes import StreamOpen, UnaryHandler
@@ -57,6 +60,7 @@ class Backend:
         callers: Callers,
         cache: RangeCache,
         budget: ReplyBudget,
+        pools: Pools,
         *,
         ordered: bool,
         read_owned: Callable[[bytes], bytes | None] | None = None,
@@ -73,15 +77,15 @@ class Backend:
         self.keep_alives = KeepAliveService(
             transport, callers, now=time.monotonic, call_soon=loop.call_soon, call_later=loop.call_later
         )
-        self.watches = WatchService(
-            transport, callers.resolve, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
-        )
-        self.keep_alives.terms = self.watches.shared.terms = invalidator.terms
+        hub = WatchHub(transport, pools, loop.call_soon, loop.call_later, loop.time)
+        self.watches = WatchService(hub, callers.resolve)
+        self.lists = SharedLists(hub)
+        self.keep_alives.terms = hub.terms = invalidator.terms
         self.unary: dict[str, UnaryHandler] = {}
         self.streams: dict[str, StreamOpen] = {}
         self.add(PassThrough(transport, callers, self._relays))
         self.add(large_reads)
-        self.add(CachedReads(large_reads, callers, invalidator, ordered=ordered, read_owned=read_owned))
+        self.add(CachedReads(large_reads, callers, invalidator, self.lists, ordered=ordered, read_owned=read_owned))
         self.add(self.keep_alives)
         self.add(self.watches)
 
@@ -94,4 +98,5 @@ class Backend:
         """Closes the long-lived streams."""
         self._relays.stop(status)
         self.keep_alives.stop(status)
+        self.lists.stop()
         self.watches.stop(status)

@@ -26,6 +26,7 @@ from kvorum.proxy.call_log import CallLog
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.keyspaces.service import KeyspaceService, Spawn
 from kvorum.proxy.metrics import Measure
+from kvorum.proxy.pools import Pools
 from kvorum.proxy.registration import MemberList, Registration, Registry, encode_registration
 from kvorum.proxy.tenants.service import TenantService
 from kvorum.proxy.tenants.shared_usage import SharedUsage
@@ -71,11 +72,13 @@ class Services:
                 logger=logger,
             )
         callers = self.callers if tenants is None else self.callers.for_keyspace("")
+        pools = Pools()
         backend = Backend(
             self.leasing or upstream,
             callers,
             cache,
             ReplyBudget(loop.call_later, loop.time),
+            pools,
             ordered=config.serializable_ordering,
             read_owned=self.leasing.read if self.leasing is not None else None,
         )
@@ -84,7 +87,7 @@ class Services:
         self._stop_callbacks: list[Callable[[], None]] = [partial(backend.stop, errors.STOPPED)]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
         self._reload_callbacks: list[Callable[[], None]] = []
-        self._metric_sources: list[Measure] = [cache.metrics, backend.watches.metrics]
+        self._metric_sources: list[Measure] = [cache.metrics, backend.watches.metrics, pools.metrics]
         """Metric sources besides the transport. Every name must be in `metrics.SERIES`."""
 
         self._registry: Registry | None = None
@@ -96,7 +99,7 @@ class Services:
         self.keyspaces: KeyspaceService | None = None
         if tenants is not None and tokens is not None and pool is not None:
             assert worker.namespaces is not None
-            keyspaces = self.keyspaces = KeyspaceService(worker, self.callers, pool, spawn, logger, member_list)
+            keyspaces = self.keyspaces = KeyspaceService(worker, self.callers, pool, pools, spawn, logger, member_list)
             tracker = UsageTracker(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
             upstream.add_change_listener(tracker.reconnect)
             tenancy = TenantService(

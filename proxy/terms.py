@@ -22,11 +22,11 @@ class TermTracker:
 
     def with_latest_term(self, response: bytes) -> bytes:
         """An earlier response, or only its header field, with at least the latest response's term."""
-        old, new = _header_field(response), _header_field(self.head)
+        old, new = header_field_of(response), header_field_of(self.head)
         return _raise_term(old, new) + response[len(old) :] if old and new else response
 
 
-def _header_field(response: bytes) -> bytes:
+def header_field_of(response: bytes) -> bytes:
     return response[: 2 + response[1]] if len(response) > 1 and response[0] == 0x0A and response[1] < 0x80 else b""
 
 

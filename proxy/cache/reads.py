@@ -11,6 +11,7 @@ from kvorum.errors import ApiError, Code
 from kvorum.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WATCH
 from kvorum.proxy import calls
 from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, header_revision, is_serializable, to_linearizable
+from kvorum.proxy.cache.lists import SharedList, SharedLists, is_shareable
 from kvorum.proxy.cache.range_cache import CACHE_BYTES, MAX_SHARE
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.large_reads import BudgetedCall, LargeReads
@@ -19,7 +20,7 @@ from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFi
 from kvorum.wire import grpc
 from kvorum.wire.calls import CANCELLED_TEXT, CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.wire.head import Head
-from kvorum.wire.reply_budget import LARGE_REPLY_BYTES, connection_of
+from kvorum.wire.reply_budget import LARGE_REPLY_BYTES, connection_of, is_call_closed
 from kvorum.wire.routes import StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
 
@@ -107,7 +108,8 @@ def can_share_cache(caller: Caller) -> bool:
 
 
 class CachedReads:
-    """The Range handler: serializable reads are served from the cache, and other reads refresh it.
+    """The Range handler: serializable reads are served from the cache, and other reads refresh it. Identical lists
+    share their upstream reads.
 
     With `ordered`, a serializable read that returns an older revision than this proxy has already returned is retried
     as a linearizable read.
@@ -118,6 +120,7 @@ class CachedReads:
         reads: LargeReads,
         callers: Callers,
         invalidator: Invalidator,
+        lists: SharedLists,
         *,
         ordered: bool,
         read_owned: Callable[[bytes], bytes | None] | None = None,
@@ -126,6 +129,7 @@ class CachedReads:
         self._reads = reads
         self._resolve = callers.resolve_or_wait
         self._invalidator = invalidator
+        self._lists = lists
         self._ordered = ordered
         self._read_owned = read_owned
 
@@ -165,13 +169,16 @@ class CachedReads:
         elif self._ordered and not caller.hasleader:
             serializable = is_serializable(message)
         call = _RangeCall(self._reads, connection, stream_id, head, caller, request, response_filter)
-        call.invalidator, call.message, call.pieces = invalidator, message, None
+        call.invalidator, call.message, call.pieces, call.shared = invalidator, message, None, None
         call.min_revision = invalidator.cache.max_revision if serializable and self._ordered else 0
-        call.send()
+        if is_shareable(request):
+            self._lists.add(call, request, hash(connection.peer))
+        else:
+            call.send()
 
 
 class _RangeCall(BudgetedCall):
-    __slots__ = ("invalidator", "message", "min_revision", "pieces")
+    __slots__ = ("invalidator", "message", "min_revision", "pieces", "shared")
 
     path = RANGE
     invalidator: Invalidator
@@ -180,6 +187,56 @@ class _RangeCall(BudgetedCall):
     min_revision: int
     """A reply with a lower revision is stale."""
     pieces: RangeChunks | None
+    shared: SharedList | None
+    """Other calls that wait for this one's response."""
+
+    # The `ListCall` interface.
+
+    @property
+    def caller(self) -> Caller:
+        return self._caller
+
+    @property
+    def timeout_s(self) -> float | None:
+        return self._head.timeout_s
+
+    @property
+    def is_closed(self) -> bool:
+        return is_call_closed(self._connection, self._stream_id)
+
+    def forward(self, shared: SharedList | None = None) -> None:
+        self.shared = shared
+        self.send()
+
+    def send_shared(self, header: bytes, body: bytes) -> bool:
+        budget, client, tenant = self._reads.budget, self._client, self._caller.tenant
+        is_metered = tenant is not None and self._response_filter is not None
+        if tenant is not None and is_metered and (error := tenant.read_rate_error(RANGE)):
+            self.fail(*error.status)
+            return True
+        if not budget.can_share(client, self._connection, body):
+            return False
+        if tenant is not None and is_metered:
+            tenant.read_rate.charge(len(header) + len(body))
+        if self._response_filter is not None:
+            self._response_filter.end(0)
+        budget.send_shared(client, self._connection, self._stream_id, header, body)
+        return True
+
+    def fail(self, code: int, text: str) -> None:
+        self._respond(code, text, b"")
+
+    def _share(self, pieces: list[bytes]) -> None:
+        shared, self.shared = self.shared, None
+        if shared is not None:
+            shared.on_read(pieces)
+
+    # Forwarding.
+
+    def defer(self) -> None:
+        super().defer()
+        if not self._has_slot:  # the others must not wait for this client's share of the budget
+            self._share([])
 
     def receive_pieces(self, size_bytes: int) -> Callable[[bytes | memoryview], None]:
         """See PIECEWISE_BYTES."""
@@ -233,6 +290,8 @@ class _RangeCall(BudgetedCall):
                 connection.now,
                 is_shareable=can_share_cache(caller),
             )
+        if self.shared is not None:
+            self._share([] if client_reply is None else [client_reply])
 
     def _on_pieces(self, received: RangeChunks) -> None:
         try:
@@ -258,6 +317,7 @@ class _RangeCall(BudgetedCall):
             caller.prefix, self.message, self._request, pieces[0], client_reply, connection.now, is_shareable=is_cached
         )
         self._charge_reply()
+        self._share(pieces)
 
 
 def _send_response(

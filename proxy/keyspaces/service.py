@@ -27,6 +27,7 @@ from kvorum.proxy.keyspaces.survey import EndpointSurvey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
 from kvorum.proxy.namespaces_file import ClusterEntry, NamespacesFile
+from kvorum.proxy.pools import Pools
 from kvorum.proxy.registration import MemberList
 from kvorum.proxy.worker_context import WorkerContext
 from kvorum.telemetry.log import Logger
@@ -78,6 +79,7 @@ class KeyspaceService:
         worker: WorkerContext,
         callers: Callers,
         pool: CachePool,
+        pools: Pools,
         spawn: Spawn,
         logger: Logger,
         member_list: MemberList | None = None,
@@ -86,6 +88,7 @@ class KeyspaceService:
         self._worker = worker
         self._callers = callers
         self._pool = pool
+        self._pools = pools
         self._spawn = spawn
         self._logger = logger
         self._loop = asyncio.get_running_loop()
@@ -341,7 +344,13 @@ class KeyspaceService:
         callers = self._callers.for_keyspace(name)
         non_holding = NonHoldingTransport(keyspace.transport)
         keyspace.backend = Backend(
-            keyspace.transport, callers, keyspace.cache, cluster.budget, ordered=ordered, non_holding=non_holding
+            keyspace.transport,
+            callers,
+            keyspace.cache,
+            cluster.budget,
+            self._pools,
+            ordered=ordered,
+            non_holding=non_holding,
         )
         if self._member_list is not None:
             keyspace.backend.unary.update(self._member_list.unary(keyspace.transport, callers))
@@ -349,6 +358,7 @@ class KeyspaceService:
     def _disconnect(self, keyspace: _Keyspace, error: Status) -> None:
         backend, keyspace.backend, keyspace.error = keyspace.backend, None, error
         if backend is not None and keyspace.transport is not None:
+            backend.lists.stop()
             backend.watches.stop(ROUTE_CHANGED)
             backend.keep_alives.stop(ROUTE_CHANGED)
             keyspace.transport.disconnect()

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Final
 
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
-from kvorum.pb.varint import varint
+from kvorum.pb.varint import read_varint, varint
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.watch import strip_watch
-from kvorum.watch_replies import Reply, split_events
+from kvorum.watch_replies import FRAGMENT, Reply, split_events
 
 FRAGMENT_BYTES: Final = 1_572_864 + (512 << 10)
 """Fragmentation threshold: the default request limit plus etcd's gRPC overhead (WE14). The proxy does not know the
@@ -46,30 +49,43 @@ def header_field(header: ResponseHeader) -> bytes:
 class Batch:
     """The events of complete revisions from `first` to `last`, framed once for all watchers."""
 
-    __slots__ = ("first", "last", "reply")
+    __slots__ = ("_offsets", "_revisions", "first", "last", "reply", "size_bytes")
 
     def __init__(self, first: int, last: int, reply: Reply) -> None:
         self.first = first
         self.last = last
         self.reply = reply
-
-    @property
-    def size_bytes(self) -> int:
+        self.size_bytes = reply.size_bytes + _BATCH_BYTES
         """The memory needed to retain the batch."""
-        return self.reply.size_bytes + _BATCH_BYTES
+        self._revisions: Sequence[int] = ()
+        self._offsets: Sequence[int] = ()
+        """Each event's revision and position, found once for all watches that start within the batch."""
 
     def since(self, revision: int) -> Batch | None:
-        """The batch without events before `revision`, or None if it would be empty. Fragments are joined first."""
+        """The batch without events before `revision`, or None if it would be empty."""
         if self.first >= revision:
             return self
-        if self.last < revision:
-            return None
-        events = WatchResponse.FromString(b"".join(self.reply.tails)).events
-        remaining = [event for event in events if event.kv.mod_revision >= revision]
-        tail = WatchResponse(events=remaining).SerializeToString()
-        fragment = self.reply.pieces > 1
+        return None if self.last < revision else self._part(revision, self.last)
+
+    def until(self, revision: int) -> Batch | None:
+        """The batch without events after `revision`, or None if it would be empty."""
+        if self.last <= revision:
+            return self
+        return None if self.first > revision else self._part(self.first, revision)
+
+    def _part(self, first: int, last: int) -> Batch:
+        reply = self.reply
+        events = b"".join([tail.removeprefix(FRAGMENT) for tail in reply.tails])
+        if not self._revisions:
+            self._revisions = array("q", [event.kv.mod_revision for event in WatchResponse.FromString(events).events])
+            offsets = self._offsets = array("q", [0])
+            while offsets[-1] < len(events):
+                offsets.append(sum(read_varint(events, offsets[-1] + 1)))
+        revisions = self._revisions
+        start, end = bisect_left(revisions, first), bisect_right(revisions, last)
+        tail = events[self._offsets[start] : self._offsets[end]]
         return Batch(
-            remaining[0].kv.mod_revision, self.last, _build_reply(self.reply.header, tail, len(remaining), fragment)
+            revisions[start], revisions[end - 1], _build_reply(reply.header, tail, end - start, reply.pieces > 1)
         )
 
 
@@ -84,6 +100,7 @@ def batch_of(reply: WatchResponse, namespace: Namespace | None, *, fragment: boo
     reply.ClearField("header")
     reply.watch_id = 0
     reply.fragment = False
+    reply.DiscardUnknownFields()
     return Batch(first, last, _build_reply(header, reply.SerializeToString(), count, fragment))
 
 

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Protocol
 
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.watch.batch import Batch
+from kvorum.proxy.watch.buffer import EventBuffer
 from kvorum.watch_replies import Reply
+from kvorum.wire.calls import Fields
 from kvorum.wire.routes import ReplyStream
 
 if TYPE_CHECKING:
@@ -27,12 +29,21 @@ class Wire(ReplyStream, Protocol):
 
 
 class CohortMember(Protocol):
-    wire: Wire
+    credentials: Fields
     watches: dict[bytes, Cohort | None]
     """Cohorts by ID field. None if the create is pending or a compaction canceled the watch."""
 
+    @property
+    def wire(self) -> Wire: ...
+
     def park(self, group: Group, ids: Ids, next_revision: int) -> None:
-        """Suspends watches while the stream is not writable."""
+        """Suspends watches that are in no other cohort, at the group's current epoch."""
+
+    def resume(self) -> None:
+        """Lets parked watches join their groups, after a permission check if the epoch has changed."""
+
+    def end(self, code: int, text: str) -> None:
+        """Closes the stream, which removes its watches."""
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
         """Cancels a watch because a member canceled its upstream watch with this response."""
@@ -78,6 +89,10 @@ def count_of(ids: Ids) -> int:
     return 1 if isinstance(ids, bytes) else len(ids.fields)
 
 
+def fields_of(ids: Ids) -> list[bytes]:
+    return [ids] if isinstance(ids, bytes) else list(ids.fields)
+
+
 def send_to_watches(wire: Wire, ids: Ids, reply: Reply) -> Ids | None:
     """Sends a response to watches of one stream. Returns those skipped because the stream is full."""
     if isinstance(ids, bytes):
@@ -111,13 +126,13 @@ class CohortPhase(Enum):
     BEHIND = auto()
     """Catching up through its own upstream watch."""
     PARKED = auto()
-    """Belongs to one stream that is not writable."""
+    """Belongs to one stream that is not writable, or waits for a permission check or for buffered events."""
 
 
 class Cohort:
     """Watches with the same spec and next revision. That is `next`, or for a live cohort the group's position + 1."""
 
-    __slots__ = ("group", "members", "next", "phase", "size", "upstream")
+    __slots__ = ("epoch", "group", "history", "members", "next", "phase", "size", "upstream")
 
     def __init__(self, group: Group, phase: CohortPhase, next_revision: int) -> None:
         self.group = group
@@ -126,6 +141,10 @@ class Cohort:
         self.members: dict[CohortMember, Ids] = {}
         self.size = 0
         self.upstream: UpstreamWatch | None = None
+        self.history: EventBuffer | None = None
+        """The events that a lagging cohort has received, which extend the group's buffer once it has caught up."""
+        self.epoch: int | None = group.epoch
+        """Of a parked cohort: the group's epoch for which it is authorized; None while a check is pending."""
 
     def add(self, stream: CohortMember, ids: Ids) -> None:
         members = self.members

@@ -2,53 +2,46 @@
 
 A group's *position* is the revision up to which its live watches are complete. A watch that starts at the next revision
 is live immediately. A later one waits for the group. An earlier one is served from the group's buffer, or catches up
-through a separate upstream watch and then joins.
+through a separate upstream watch and then joins. The events of a catch-up extend the buffer for later watches.
+
+Subscribers have any credentials, and each was authorized by a member. An upstream watch is created with those of the
+subscriber that needs it first. When it is interrupted, a direct client would have to be authorized again, so the
+group's *epoch* changes: subscribers with the watch's credentials are authorized by its re-creation, and all others are
+parked until their own check has passed.
 """
 
 from __future__ import annotations
 
 import sys
-from collections import deque
 from collections.abc import Iterator
 from heapq import heappop, heappush
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
+from kvorum.errors import Status
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.watch.batch import Batch, batch_of
-from kvorum.proxy.watch.cohort import Cohort, CohortMember, CohortPhase, Ids, count_of, send_to_watches, without
+from kvorum.proxy.watch.buffer import EventBuffer
+from kvorum.proxy.watch.cohort import (
+    Cohort,
+    CohortMember,
+    CohortPhase,
+    Ids,
+    count_of,
+    fields_of,
+    send_to_watches,
+    without,
+)
 from kvorum.proxy.watch.spec import FRAGMENT, Spec
 from kvorum.proxy.watch.upstream_stream import UpstreamWatch
+from kvorum.wire.calls import Fields
 
-MAX_BUFFER_BYTES: Final = 4 << 20
-"""Limit of one group's event buffer, which serves blocked streams and pending creates."""
+if TYPE_CHECKING:
+    from kvorum.proxy.watch.hub import WatchHub
 
-MAX_TOTAL_BUFFER_BYTES: Final = 64 << 20
-"""Limit for all groups. At either limit the oldest batches are evicted and watches catch up from upstream."""
+CATCH_UP_WAIT_S: Final = 1.0
+"""How long a new watch waits for another's catch-up to fill the buffer, before it starts its own."""
 
 _STALE_STARTS: Final = 64
-
-
-class GroupOwner(Protocol):
-    def open_live(self, group: Group, *, exact: bool) -> UpstreamWatch:
-        """Creates the group's upstream watch, from its position on."""
-        ...
-
-    def open_behind(self, cohort: Cohort) -> UpstreamWatch:
-        """Creates an upstream watch for one cohort."""
-        ...
-
-    def close_upstream(self, upstream: UpstreamWatch) -> None:
-        """Cancels an upstream watch."""
-
-    def drop(self, group: Group) -> None:
-        """Removes an unused group."""
-
-    def count_events(self, events: int, watches: int) -> None:
-        """Counts events delivered to this many watches."""
-
-    def reserve_buffer(self, size_bytes: int) -> bool:
-        """Reserves buffer space and returns whether it is available. A negative size releases space."""
-        ...
 
 
 class Group:
@@ -56,15 +49,16 @@ class Group:
 
     __slots__ = (
         "__weakref__",
-        "_buffer_bytes",
+        "_oldest_catch_up",
         "_starts",
+        "_waiting",
         "behind",
         "buffer",
-        "floor",
+        "epoch",
         "future",
         "holds",
+        "hub",
         "live",
-        "owner",
         "position",
         "progress_watches",
         "spec",
@@ -72,8 +66,9 @@ class Group:
         "users",
     )
 
-    def __init__(self, owner: GroupOwner, spec: Spec) -> None:
-        self.owner = owner
+    def __init__(self, hub: WatchHub, spec: Spec) -> None:
+        self.hub = hub
+        self.epoch = 0
         self.spec = spec
         self.upstream: UpstreamWatch | None = None
         self.position = 0
@@ -84,37 +79,70 @@ class Group:
         """A heap of the keys of `future`, including stale ones."""
         self.behind: dict[int, Cohort] = {}
         """By the revision each needs next."""
-        self.buffer: deque[Batch] = deque()
-        self.floor = 0
-        """The buffer holds all events after this revision."""
+        self._oldest_catch_up: EventBuffer | None = None
+        """The history of the catch-up that will extend the buffer furthest."""
+        self._waiting: dict[CohortMember, None] = {}
+        """Streams with watches that are parked until then."""
+        self.buffer = EventBuffer(hub.pools.events, 0)
         self.holds = 0
-        """Pending creates and parked cohorts, which need new events buffered."""
+        """Pending and recent creates and parked cohorts, which need new events buffered."""
         self.users = 0
         """Watches plus pending creates."""
         self.progress_watches: dict[CohortMember, dict[bytes, int]] = {}
         """Watches with progress notifications, and their start revisions."""
-        self._buffer_bytes = 0
 
     # Membership.
 
     def begin(self, revision: int) -> None:
         """Sets the position to a freshly read store revision before the first watch joins."""
-        self.position = self.floor = revision
+        self.position = self.buffer.floor = revision
 
     def join(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
         """Adds watches that have received all events before `next_revision`."""
-        if self.upstream is None:
-            self.upstream = self.owner.open_live(self, exact=False)
+        self._ensure_upstream(stream.credentials)
         if next_revision > self.position:
             self._assign_cohort(stream, ids, next_revision)
-        elif next_revision > self.floor:
+        elif next_revision > self.buffer.floor:
             self._replay(stream, ids, next_revision)
         else:
-            cohort = self.behind.get(next_revision)
-            if cohort is None:
-                cohort = self.behind[next_revision] = Cohort(self, CohortPhase.BEHIND, next_revision)
-                cohort.upstream = self.owner.open_behind(cohort)
-            cohort.add(stream, ids)
+            self.catch_up(stream, ids, next_revision)
+
+    def catch_up(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
+        """Adds watches that get their first events from the member."""
+        self._ensure_upstream(stream.credentials)
+        cohort = self.behind.get(next_revision)
+        if cohort is None:
+            cohort = self.behind[next_revision] = Cohort(self, CohortPhase.BEHIND, next_revision)
+            cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, stream.credentials, exact=True))
+            cohort.history = EventBuffer(self.hub.pools.events, next_revision - 1)
+            if self._oldest_catch_up is None or cohort.history.floor < self._oldest_catch_up.floor:
+                self._oldest_catch_up = cohort.history
+        cohort.add(stream, ids)
+
+    def await_catch_up(self, stream: CohortMember, id_field: bytes, start: int) -> bool:
+        """Parks a new watch if a catch-up in progress will buffer its events. Returns whether it did."""
+        history = self._oldest_catch_up
+        if (
+            history is None
+            or not history.floor < start <= self.buffer.floor
+            or start in self.behind
+            or self.hub.version.has_ordered_progress is False
+        ):
+            return False
+        if not self._waiting:
+            self.hub.call_later(CATCH_UP_WAIT_S, self._resume_waiting)
+        self._waiting[stream] = None
+        stream.park(self, id_field, start)
+        return True
+
+    def _resume_waiting(self) -> None:
+        waiting, self._waiting = self._waiting, {}
+        for stream in waiting:
+            stream.resume()
+
+    def _ensure_upstream(self, credentials: Fields, *, exact: bool = False) -> None:
+        if self.upstream is None:
+            self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, credentials, exact=exact))
 
     def _assign_cohort(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
         if next_revision <= self.position + 1:
@@ -142,12 +170,16 @@ class Group:
 
     def _replay(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
         """Replays the buffer from a revision, after which the watches are live."""
-        for batch in self.buffer:
-            part = batch.since(next_revision)
-            if part is None:
-                continue
-            self.owner.count_events(batch.reply.events, count_of(ids))
-            skipped = send_to_watches(stream.wire, ids, part.reply)
+        for batch in self.buffer.since(next_revision):
+            reply = batch.reply
+            header = self.hub.terms.with_latest_term(reply.header)
+            if header != reply.header:
+                reply.header = header
+                reply.clear_framed()
+            self.hub.events_coalesced += reply.events * count_of(ids)
+            skipped = send_to_watches(stream.wire, ids, reply)
+            if ids:  # only the frames for ID 0 stay cached, which bounds the buffer's memory
+                reply.clear_framed()
             if skipped is not None:
                 stream.park(self, skipped, max(next_revision, batch.first))
                 delivered = without(ids, skipped)
@@ -183,17 +215,34 @@ class Group:
     def release_users(self, count: int) -> None:
         self.users -= count
         if not self.users:
-            self.owner.drop(self)
+            self.hub.drop(self)
 
     def dispose(self) -> None:
         """Releases the buffer and breaks reference cycles."""
-        self.clear_buffer()
+        self._close_live()
+        self._waiting.clear()
         del self.live.group
+
+    def _close_live(self) -> None:
+        upstream, self.upstream = self.upstream, None
+        if upstream is not None:
+            self.hub.close_upstream(upstream)
+        self.buffer.clear(self.position)
 
     def _close_upstream(self, cohort: Cohort) -> None:
         upstream, cohort.upstream = cohort.upstream, None
         if upstream is not None:
-            self.owner.close_upstream(upstream)
+            self.hub.close_upstream(upstream)
+        self._drop_history(cohort)
+
+    def _drop_history(self, cohort: Cohort) -> None:
+        history, cohort.history = cohort.history, None
+        if history is not None:
+            history.clear()
+            if history is self._oldest_catch_up:
+                self._oldest_catch_up = None
+                if self._waiting:
+                    self.hub.call_soon(self._resume_waiting)
 
     def remove_progress_watch(self, stream: CohortMember, id_field: bytes) -> None:
         fields = self.progress_watches.get(stream)
@@ -209,52 +258,33 @@ class Group:
 
     def release(self) -> None:
         self.holds -= 1
-        if not self.holds and self.buffer:
-            self.clear_buffer()
-
-    def clear_buffer(self) -> None:
-        if self.buffer:
-            self.floor = self.buffer[-1].last
-            self.owner.reserve_buffer(-self._buffer_bytes)
-            self._buffer_bytes = 0
+        if not self.holds:
             self.buffer.clear()
-
-    def _buffer_batch(self, batch: Batch) -> None:
-        size_bytes = batch.size_bytes
-        while self.buffer and self._buffer_bytes + size_bytes > MAX_BUFFER_BYTES:
-            oldest = self.buffer.popleft()
-            self.floor = oldest.last
-            self._buffer_bytes -= oldest.size_bytes
-            self.owner.reserve_buffer(-oldest.size_bytes)
-        if size_bytes > MAX_BUFFER_BYTES or not self.owner.reserve_buffer(size_bytes):
-            self.clear_buffer()
-            self.floor = batch.last
-            return
-        self.buffer.append(batch)
-        self._buffer_bytes += size_bytes
 
     # Upstream responses.
 
+    def _batch_of(self, message: WatchResponse) -> Batch:
+        self.hub.pools.upstream_events += len(message.events)
+        return batch_of(message, self.spec.namespace, fragment=self.spec.flags & FRAGMENT != 0)
+
     def on_events(self, message: WatchResponse) -> None:
-        spec = self.spec
-        whole = batch_of(message, spec.namespace, fragment=spec.flags & FRAGMENT != 0)
-        previous_position = self.position
-        batch = whole.since(previous_position + 1)
+        batch = self._batch_of(message).since(self.position + 1)
         if batch is None:
             return  # nothing new: some versions repeat events after a slow stream (X16)
         self.position = batch.last
         is_buffering = self.holds > 0
         if is_buffering:
-            self._buffer_batch(batch)
+            self.buffer.append(batch)
         if self.future:
             self._deliver_to_future(batch)
         live = self.live
-        self.owner.count_events(batch.reply.events, live.size)
+        self.hub.count_events(batch.reply.events, live.size)
         missed = live.deliver(batch)
+        batch.reply.clear_framed()
         if missed and not is_buffering:
-            self._buffer_batch(batch)
+            self.buffer.append(batch)
         elif not is_buffering:
-            self.floor = batch.last
+            self.buffer.clear(batch.last)
         for stream, skipped in missed:
             live.remove_watches(stream, skipped)
             stream.park(self, skipped, batch.first)
@@ -276,7 +306,7 @@ class Group:
 
     def _deliver_or_park(self, cohort: Cohort, batch: Batch) -> None:
         """Delivers a batch to a cohort that is not live, and parks watches on full streams."""
-        self.owner.count_events(batch.reply.events, cohort.size)
+        self.hub.count_events(batch.reply.events, cohort.size)
         for stream, skipped in cohort.deliver(batch):
             cohort.remove_watches(stream, skipped)
             stream.park(self, skipped, max(cohort.next, batch.first))
@@ -304,10 +334,12 @@ class Group:
     # Cohorts that catch up.
 
     def on_behind_events(self, cohort: Cohort, message: WatchResponse) -> None:
-        spec = self.spec
-        batch = batch_of(message, spec.namespace, fragment=spec.flags & FRAGMENT != 0).since(cohort.next)
+        batch = self._batch_of(message).since(cohort.next)
         if batch is not None:
+            if cohort.history is not None:
+                cohort.history.append(batch)
             self._deliver_or_park(cohort, batch)
+            batch.reply.clear_framed()
             self.advance(cohort, batch.last + 1)
 
     def advance(self, cohort: Cohort, next_revision: int) -> None:
@@ -317,10 +349,12 @@ class Group:
         if self.behind.get(cohort.next) is cohort:
             del self.behind[cohort.next]
         cohort.next = next_revision
+        if next_revision > self.buffer.floor and cohort.history is not None and self.holds:
+            self.buffer.extend_back(cohort.history)
         if not cohort.size:
             self._close_upstream(cohort)
             return
-        if next_revision > self.floor:
+        if next_revision > self.buffer.floor:
             self._close_upstream(cohort)
             members, cohort.members = cohort.members, {}
             cohort.size = 0
@@ -334,41 +368,84 @@ class Group:
         existing.merge(cohort)
         self._close_upstream(cohort)
 
-    # Cancellation.
+    # Interruption and cancellation.
 
-    def on_canceled(self, reply: WatchResponse) -> None:
+    def on_interrupted(self, upstream: UpstreamWatch) -> None:
+        """The stream of an upstream watch has ended. The watch is re-created if its credentials still need it."""
+        self.users += 1  # delays the drop
+        cohorts = self._park_others(upstream)
+        if upstream.cohort is None:
+            self.buffer.clear(self.position)  # the next member may have another history
+            if not any(cohort.size for cohort in cohorts):
+                self._close_live()
+        else:
+            self._drop_history(upstream.cohort)
+        self.release_users(1)
+
+    def on_rejected(self, upstream: UpstreamWatch, outcome: Status | WatchResponse) -> None:
+        """The member rejects an upstream watch's credentials. Only subscribers with the same ones are affected: a
+        status closes their streams, and a response cancels their watches."""
+        self.users += 1
+        if upstream.cohort is None:
+            self._close_live()
+        else:
+            self._close_upstream(upstream.cohort)
+        for cohort in self._park_others(upstream):
+            if isinstance(outcome, Status):
+                for stream in list(cohort.members):
+                    stream.end(*outcome)
+            else:
+                self._cancel_cohort(cohort, outcome)
+        self.release_users(1)
+
+    def _park_others(self, upstream: UpstreamWatch) -> list[Cohort]:
+        """Starts an epoch, and parks the upstream watch's subscribers with other credentials. Returns its cohorts."""
+        cohorts = [self.live, *self.future.values()] if upstream.cohort is None else [upstream.cohort]
+        for cohort in cohorts:
+            next_revision = self.position + 1 if cohort is self.live else cohort.next
+            for stream, ids in list(cohort.members.items()):
+                if stream.credentials != upstream.credentials:
+                    cohort.remove_stream(stream)
+                    stream.park(self, ids, next_revision)
+                    self._waiting[stream] = None
+            self.drop_if_empty(cohort)
+        self.epoch += 1
+        if self._waiting:
+            self.hub.call_soon(self._resume_waiting)
+        return cohorts
+
+    def on_canceled(self, upstream: UpstreamWatch, reply: WatchResponse) -> None:
         """Propagates a member's cancellation of the upstream watch to the clients."""
         self.upstream = None
+        self.hub.close_upstream(upstream)
         compacted = reply.compact_revision
         canceled: list[Cohort] = []
         if not compacted or compacted > self.position + 1:
             canceled.append(self.live)
-            self.live = Cohort(self, CohortPhase.LIVE, 0)
         canceled += [cohort for _, cohort in self._take_future(compacted - 1 if compacted else sys.maxsize)]
-        if compacted > self.position + 1:
-            self.clear_buffer()
-            self.position = self.floor = compacted - 1
+        if canceled:
+            self.position = max(self.position, compacted - 1)
+            self.buffer.clear(self.position)
         for cohort in canceled:
             self._cancel_cohort(cohort, reply)
-        # Retrying a rejected create would fail again, so that is left to the next watch that joins.
-        if compacted and self.users and self.upstream is None:
+        # After any other cancellation a retry would fail again, so that is left to the next watch that joins.
+        if compacted and self.users:
             self._promote()
-            self.upstream = self.owner.open_live(self, exact=True)
+            self._ensure_upstream(upstream.credentials, exact=True)
 
-    def on_behind_canceled(self, cohort: Cohort, reply: WatchResponse) -> None:
-        cohort.upstream = None
+    def on_behind_canceled(self, upstream: UpstreamWatch, cohort: Cohort, reply: WatchResponse) -> None:
+        self._close_upstream(cohort)
         if 0 < reply.compact_revision <= cohort.next:
-            cohort.upstream = self.owner.open_behind(cohort)
-            return
-        if self.behind.get(cohort.next) is cohort:
-            del self.behind[cohort.next]
-        self._cancel_cohort(cohort, reply)
+            cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, upstream.credentials, exact=True))
+        else:
+            self._cancel_cohort(cohort, reply)
 
     def _cancel_cohort(self, cohort: Cohort, reply: WatchResponse) -> None:
         members, cohort.members = cohort.members, {}
         cohort.size = 0
+        self.drop_if_empty(cohort)
         for stream, ids in members.items():
-            fields = [ids] if isinstance(ids, bytes) else list(ids.fields)
+            fields = fields_of(ids)
             for field in fields:
                 self.remove_progress_watch(stream, field)
                 stream.end_watch(field, reply)

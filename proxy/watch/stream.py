@@ -9,13 +9,16 @@ from google.protobuf.message import DecodeError
 from kvorum import errors
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from kvorum.proxy.checks import credentials_of
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.batch import header_field
-from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire
+from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire, fields_of
 from kvorum.proxy.watch.group import Group
-from kvorum.proxy.watch.session import QueuedRequest, RequestKind, WatchSession
+from kvorum.proxy.watch.requests import QueuedRequest, RequestKind
+from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.spec import Spec, flags_of, id_field_of, rejection_text
+from kvorum.proxy.watch.upstream_stream import LOGIN_ERRORS, LOGIN_NEEDED
 from kvorum.ranges import FROM_KEY
 from kvorum.watch_replies import (
     CANCELED,
@@ -28,10 +31,11 @@ from kvorum.watch_replies import (
     encode_rejected,
     watch_id_field,
 )
+from kvorum.wire.calls import Fields
 from kvorum.wire.routes import CancelReason
 
 if TYPE_CHECKING:
-    from kvorum.proxy.watch.service import WatchService
+    from kvorum.proxy.watch.hub import WatchHub
 
 MAX_PENDING: Final = 128
 MAX_PENDING_BYTES: Final = 1 << 20
@@ -42,6 +46,7 @@ class WatchStream:
     __slots__ = (
         "__weakref__",
         "_delayed",
+        "_hub",
         "_last_start",
         "_next_id",
         "_parked",
@@ -49,10 +54,11 @@ class WatchStream:
         "_pending_bytes",
         "_progress_pending",
         "_reading",
-        "_service",
-        "_session",
+        "_sessions",
         "_tenant",
+        "credentials",
         "is_closed",
+        "metadata",
         "namespace",
         "pending_creates",
         "watches",
@@ -61,17 +67,21 @@ class WatchStream:
 
     def __init__(
         self,
-        service: WatchService,
-        session: WatchSession,
+        hub: WatchHub,
         wire: Wire,
+        metadata: Fields,
         namespace: Namespace | None,
         tenant: Tenant | None,
     ) -> None:
-        self._service = service
+        self._hub = hub
+        hub.subscribers[self] = None
+        self.metadata = metadata
+        self.credentials = credentials_of(metadata)
         self._tenant = tenant
         if tenant is not None:
             tenant.streams[self] = self._end_for_tenant
-        self._session = session
+        self._sessions: tuple[WatchSession, ...] = ()
+        """Where it waits for progress."""
         self.wire = wire
         self.namespace = namespace
         self.is_closed = False
@@ -115,7 +125,7 @@ class WatchStream:
             return
         kind = request.WhichOneof("request_union")
         if kind == "create_request":
-            tenant, call_later = self._tenant, self._service.shared.call_later
+            tenant, call_later = self._tenant, self._hub.call_later
             if is_paced or tenant is None or tenant.create_pacer.take(self, self._resume_delayed, call_later):
                 self._create(request.create_request, len(message))
             else:  # clients treat a rejected create as final
@@ -135,21 +145,48 @@ class WatchStream:
         self._close()
 
     def on_writable(self) -> None:
+        self.resume()
+
+    def resume(self) -> None:
         """Resumes each parked watch from its revision."""
-        if self.is_closed:
-            return
-        parked, self._parked = self._parked, {}
-        for cohort in parked.values():
-            group = cohort.group
-            (ids,) = cohort.members.values()
-            group.join(self, ids, cohort.next)
+        for cohort in list(self._parked.values()):
+            if self._parked.get((cohort.group.spec, cohort.next)) is cohort:
+                self._resume_cohort(cohort)
+        self._repeat_progress_request()
+        self._maybe_resume_reading()
+
+    def _resume_cohort(self, cohort: Cohort) -> None:
+        group = cohort.group
+        if cohort.epoch == group.epoch:
+            del self._parked[group.spec, cohort.next]
+            group.join(self, cohort.members[self], cohort.next)
             group.release()
-            if self.is_closed:
-                return
-        if self._progress_pending:
+        elif cohort.epoch is not None:
+            cohort.epoch = None
+            queued = QueuedRequest(RequestKind.RECHECK, self, group.spec[:2], 0)
+            queued.group, queued.cohort = self._hub.acquire_group(group.spec), cohort
+            self._enqueue(queued)
+
+    def on_rechecked(self, cohort: Cohort, header: bytes, denial: Status | None) -> None:
+        group = cohort.group
+        if self._parked.get((group.spec, cohort.next)) is not cohort:
+            return  # its watches were canceled
+        if denial is None:
+            cohort.epoch = group.epoch
+            self._resume_cohort(cohort)
+            self._repeat_progress_request()
+        elif denial in LOGIN_ERRORS:
+            self.end(*LOGIN_NEEDED)
+        else:
+            for id_field in fields_of(cohort.members[self]):
+                if not self.is_closed:
+                    self._remove_watch(cohort, id_field)
+                    self.wire.send(encode_canceled(header, id_field, rejection_text(*denial)))
+
+    def _repeat_progress_request(self) -> None:
+        if self._progress_pending and not self.is_closed:
             self._progress_pending = False
             self._enqueue(QueuedRequest(RequestKind.PROGRESS, self, None, 0))
-        self._maybe_resume_reading()
 
     # Requests.
 
@@ -173,7 +210,7 @@ class WatchStream:
             namespace = self.namespace
             if namespace is not None:
                 key, range_end = namespace.watch_interval(key, range_end)
-            group = self._session.acquire_group(Spec(key, range_end, flags_of(request), namespace))
+            group = self._hub.acquire_group(Spec(key, range_end, flags_of(request), namespace))
             queued = QueuedRequest(RequestKind.CREATE, self, group.spec[:2], size_bytes)
             queued.id_field = id_field
             queued.group = group
@@ -200,11 +237,11 @@ class WatchStream:
                 tenant.open_watch()
             except ApiError as error:
                 return rejection_text(*error.status)
-        self._service.shared.watches += 1
+        self._hub.watches += 1
         return None
 
     def _deduct_watches(self, watches: int = 1) -> None:
-        self._service.shared.watches -= watches
+        self._hub.watches -= watches
         if self._tenant is not None:
             self._tenant.close_watches(watches)
 
@@ -222,17 +259,13 @@ class WatchStream:
         id_field = id_field_of(watch_id)
         if id_field not in self.watches:
             return  # canceling an unknown ID gets no response (W18)
-        cohort = self.watches.pop(id_field)
+        cohort = self.watches[id_field]
         key_range = None
         if cohort is not None:
-            group = cohort.group
-            key_range = group.spec[:2]
-            group.discard(cohort, self, id_field)
-            if cohort.phase is CohortPhase.PARKED and not cohort.size:
-                del self._parked[group.spec, cohort.next]
-                group.release()
-            self._deduct_watches()
+            key_range = cohort.group.spec[:2]
+            self._remove_watch(cohort, id_field)
         else:
+            del self.watches[id_field]
             create = self.pending_creates.pop(id_field, None)
             if create is not None:
                 assert create.group is not None
@@ -243,10 +276,19 @@ class WatchStream:
         queued.id_field = id_field
         self._enqueue(queued)
 
+    def _remove_watch(self, cohort: Cohort, id_field: bytes) -> None:
+        group = cohort.group
+        del self.watches[id_field]
+        group.discard(cohort, self, id_field)
+        if cohort.phase is CohortPhase.PARKED and not cohort.size:
+            del self._parked[group.spec, cohort.next]
+            group.release()
+        self._deduct_watches()
+
     def _enqueue(self, queued: QueuedRequest) -> None:
         self._pending += 1
         self._pending_bytes += queued.size_bytes
-        self._session.enqueue(queued)
+        self._hub.enqueue(queued)
 
     def _is_full(self) -> bool:
         is_at_limit = self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES
@@ -286,8 +328,25 @@ class WatchStream:
     def send_canceled(self, header: bytes, id_field: bytes) -> None:
         self.wire.send(header + id_field + CANCELED)
 
+    def await_progress(self) -> None:
+        """Waits on every upstream stream that serves a watch. There is no response without one (WP7)."""
+        self._stop_waiting()
+        groups = {cohort.group: None for cohort in self.watches.values() if cohort is not None}
+        sessions = {self._hub.sessions[item.upstream.credentials]: None for item in groups if item.upstream is not None}
+        self._sessions = tuple(sessions)
+        for session in sessions:
+            session.await_progress(self)
+        if not sessions:
+            self.on_progress_timeout()
+
+    def _stop_waiting(self) -> None:
+        sessions, self._sessions = self._sessions, ()
+        for session in sessions:
+            session.remove_waiter(self)
+
     def send_progress(self, header: bytes) -> None:
         """Reports that all watches are complete up to the header's revision (WP6)."""
+        self._stop_waiting()
         # Sent even if the stream is full: its requests are then not read, which bounds these responses (WP9).
         self.wire.send(header + watch_id_field(NO_WATCH))
 
@@ -297,6 +356,7 @@ class WatchStream:
 
     def on_progress_timeout(self) -> None:
         """A progress request is still unanswered. If flow control is the cause, it is repeated later (WP9)."""
+        self._stop_waiting()
         self._progress_pending = bool(self._parked)
 
     def is_complete(self, revision: int) -> bool:
@@ -355,7 +415,8 @@ class WatchStream:
         self.watches.clear()
         self.pending_creates.clear()
         self._parked.clear()
-        self._service.on_stream_closed(self, self._session)
+        self._stop_waiting()
+        self._hub.remove_stream(self)
 
     def _count_compacted(self) -> int:
         return sum(cohort is None for cohort in self.watches.values()) - len(self.pending_creates)

@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.errors import Code
+from kvorum.errors import Code, Status
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse
 from kvorum.proxy.watch.batch import ReplyKind, header_field, kind_of
 from kvorum.proxy.watch.spec import create_message
 from kvorum.wire import grpc
+from kvorum.wire.calls import Fields
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.cohort import Cohort
@@ -35,13 +36,18 @@ PROGRESS_REQUEST: Final = grpc.frame(WatchRequest(progress_request=WatchProgress
 LOGIN_ERRORS: Final = (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY)
 """Errors that a client overcomes by logging in again."""
 
+LOGIN_NEEDED: Final = Status(Code.UNAVAILABLE, "the credentials of this watch stream have expired; open a new stream")
+"""Clients resume a watch after UNAVAILABLE, with a new token. They give up one that is cancelled (G19)."""
+
 
 class UpstreamWatch:
     """A watch on a member, serving a group or a lagging cohort."""
 
-    __slots__ = ("closed", "cohort", "created_after", "exact", "group", "watch_id")
+    __slots__ = ("closed", "cohort", "created_after", "credentials", "exact", "group", "watch_id")
 
-    def __init__(self, group: Group, cohort: Cohort | None, *, exact: bool) -> None:
+    def __init__(self, group: Group, cohort: Cohort | None, credentials: Fields, *, exact: bool) -> None:
+        self.credentials = credentials
+        """Those of the subscriber that needed it first, which may have left."""
         self.group = group
         self.cohort = cohort
         self.exact = exact
@@ -83,9 +89,6 @@ class StreamOwner(Protocol):
 
     def on_upstream_lost(self, upstream_stream: UpstreamWatchStream, code: int, text: str) -> None:
         """The stream was closed."""
-
-    def on_login_needed(self) -> None:
-        """The member no longer accepts the credentials with which the clients created their watches."""
 
 
 class UpstreamWatchStream:
@@ -281,12 +284,12 @@ class UpstreamWatchStream:
     def _on_canceled(self, watch: UpstreamWatch, reply: WatchResponse) -> None:
         if watch.closed:
             return
-        if any(reply.cancel_reason.endswith(error.message) for error in LOGIN_ERRORS):
-            self.close()
-            self._owner.on_login_needed()
-            return
         self._remove(watch)
-        if watch.cohort is None:
-            watch.group.on_canceled(reply)
+        if any(reply.cancel_reason.endswith(error.message) for error in LOGIN_ERRORS):
+            watch.group.on_rejected(watch, LOGIN_NEEDED)
+        elif reply.created or reply.cancel_reason.endswith(errors.PERMISSION_DENIED.message):
+            watch.group.on_rejected(watch, reply)
+        elif watch.cohort is None:
+            watch.group.on_canceled(watch, reply)
         else:
-            watch.group.on_behind_canceled(watch.cohort, reply)
+            watch.group.on_behind_canceled(watch, watch.cohort, reply)

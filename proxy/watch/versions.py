@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Final
 
+from kvorum.client.transport.interfaces import UnaryTransport
+from kvorum.client.transport.replies import parsing_callback
+from kvorum.client.transport.upstream import RETRY_TIMEOUT_S
+from kvorum.methods import STATUS
 from kvorum.pb.rpc_pb2 import StatusResponse
+from kvorum.wire.calls import Fields
 
 ORDERED_PROGRESS: Final = (3, 5, 8)
 """Older members can send a progress response before the events that it covers (WP8, X14)."""
+
+OLD_VERSION_S: Final = 60.0
+"""How long an older version is remembered: the member may be upgraded while no watch stream would show a restart."""
 
 _NUMBERS: Final = re.compile(r"(\d+)\.(\d+)\.(\d+)")
 
@@ -22,3 +31,43 @@ def version_of(status: StatusResponse) -> tuple[int, ...]:
 def has_ordered_progress(version: tuple[int, ...]) -> bool:
     """Whether a progress response always follows all events up to its revision (WP5)."""
     return version >= ORDERED_PROGRESS
+
+
+class MemberVersion:
+    """What is known about the version of the active endpoint."""
+
+    def __init__(self, upstream: UnaryTransport, now: Callable[[], float]) -> None:
+        self._upstream = upstream
+        self._now = now
+        self._is_ordered: bool | None = None
+        self._fetched_at = 0.0
+        self._resets = 0
+        self._queries: dict[Fields, dict[Callable[[], None], None]] = {}
+
+    @property
+    def has_ordered_progress(self) -> bool | None:
+        """None if it is not known."""
+        if self._is_ordered is False and self._now() > self._fetched_at + OLD_VERSION_S:
+            self._is_ordered = None
+        return self._is_ordered
+
+    def reset(self) -> None:
+        """The member may have changed."""
+        self._is_ordered = None
+        self._resets += 1
+
+    def fetch(self, credentials: Fields, done: Callable[[], None]) -> None:
+        """Queries the version and calls `done`, also after a failure."""
+        if credentials in self._queries:
+            self._queries[credentials][done] = None
+            return
+        self._queries[credentials] = {done: None}
+        resets = self._resets
+
+        def on_status(code: int, _text: str, status: StatusResponse) -> None:
+            if not code and resets == self._resets:
+                self._is_ordered, self._fetched_at = has_ordered_progress(version_of(status)), self._now()
+            for callback in self._queries.pop(credentials):
+                callback()
+
+        self._upstream.call(STATUS, b"", parsing_callback(StatusResponse, on_status), credentials, RETRY_TIMEOUT_S)

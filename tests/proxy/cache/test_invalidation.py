@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -125,6 +126,7 @@ class Connection(Sink):
     """A client's connection; `now` is the start of its loop iteration."""
 
     now = 0.0
+    peer = "client"
 
 
 class Proxy:
@@ -137,7 +139,8 @@ class Proxy:
         self.rejection: errors.Status | None = None
         clock = Clock()
         large = LargeReads(self.transport.call, cast(Callers, self), ReplyBudget(clock.call_later, clock.time))
-        reads = CachedReads(large, cast(Callers, self), self.invalidator, ordered=ordered)
+        lists = Mock(add=lambda call, *_: call.forward())
+        reads = CachedReads(large, cast(Callers, self), self.invalidator, lists, ordered=ordered)
         self.handler = reads.unary()[RANGE]
         self.connection = Connection()
         self.head = Head.__new__(Head)

@@ -7,10 +7,15 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from kvorum import errors
+from kvorum.client.transport.upstream import encode_metadata
 from kvorum.errors import Code
-from kvorum.pb.rpc_pb2 import RangeRequest, ResponseHeader, StatusResponse, TxnRequest, TxnResponse
+from kvorum.pb.rpc_pb2 import ResponseHeader, StatusResponse, TxnRequest, TxnResponse, WatchRequest
+from kvorum.proxy.pools import Pools
 from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.service import WatchService
+from kvorum.proxy.watch.spec import rejection_text
 from kvorum.wire.calls import CallHandler, Fields, UnaryDone
 from tests.fakes import Head
 from tests.node.watch.assembly import CLUSTER_ID, MEMBER_ID, TERM, Client, World
@@ -33,7 +38,10 @@ class Member(World):
 class FakeUpstreamStream:
     """A stream between proxy and member; messages stay in flight until a step delivers them."""
 
-    def __init__(self, client: Client, handler: CallHandler, fields: Fields) -> None:
+    def __init__(
+        self, client: Client, handler: CallHandler, fields: Fields, rejections: dict[Fields, errors.Status]
+    ) -> None:
+        self.rejections = rejections
         self.client = client
         self.handler: CallHandler | None = handler
         self.fields = fields
@@ -66,7 +74,10 @@ class FakeUpstreamStream:
             message = self.sent.popleft()
             self.requests += 1
             assert self.client.handler is not None
-            if self.client.reading:
+            if self.fields in self.rejections and WatchRequest.FromString(message).HasField("create_request"):
+                reason = rejection_text(*self.rejections[self.fields])
+                self.client.handler._request_marker(self.client.handler._on_rejected, reason, 0)
+            elif self.client.reading:
                 self.client.handler.on_message(message)
             else:
                 self.client.held.append(message)
@@ -110,6 +121,8 @@ class FakeUpstream:
         self.calls: deque[Call] = deque()
         self.listeners: list[Callable[[], None]] = []
         self.denied: set[bytes] = set()
+        self.rejections: dict[Fields, errors.Status] = {}
+        """Errors for the checks and upstream creates with these credentials."""
         self.version = "3.7.0"
         self.status_code = 0
         self.max_txn_ranges = 128
@@ -132,7 +145,7 @@ class FakeUpstream:
         assert path == "/etcdserverpb.Watch/Watch"
         self.opened += 1
         client = Client(1 << 40)
-        end = FakeUpstreamStream(client, handler, metadata)
+        end = FakeUpstreamStream(client, handler, metadata, self.rejections)
         if self.up:
             client.handler = self.member.fronts[self.endpoint].service.open(client, Head())
             self.streams.append(end)
@@ -161,9 +174,8 @@ class FakeUpstream:
         request = TxnRequest.FromString(call.message)
         self.checks += 1
         ranges = [operation.request_range for operation in request.success]
-        assert (
-            ranges and not request.failure and all(isinstance(range_request, RangeRequest) for range_request in ranges)
-        )
+        probes = [operation.request_range for operation in request.failure]
+        assert ranges and all(probe.count_only and probe.serializable and not probe.range_end for probe in probes)
         assert all(range_request.serializable for range_request in ranges), "a check would wait for the leader"
         (false_compare,) = request.compare
         assert (false_compare.result, false_compare.target, false_compare.version) == (
@@ -175,6 +187,12 @@ class FakeUpstream:
             call.done(Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request", b"")
         elif {false_compare.key, *[range_request.key for range_request in ranges]} & self.denied:
             call.done(*DENIED, b"")
+        elif call.fields in self.rejections:
+            call.done(*self.rejections[call.fields], b"")
+        elif any(probe.revision < self.member.store.compacted for probe in probes):
+            call.done(*errors.COMPACTED, b"")
+        elif any(probe.revision > self.member.store.revision for probe in probes):
+            call.done(*errors.FUTURE_REV, b"")
         else:
             call.done(0, "", TxnResponse(header=self._header()).SerializeToString())
 
@@ -225,19 +243,20 @@ class Caller:
 class ProxyWorld:
     """A member and a proxy, with the same interface as the member's harness."""
 
+    upstream_type = FakeUpstream
+
     def __init__(self, *, prefix: bytes = b"", **member: Any) -> None:
         self.member = Member(**member)
         self.member.outer = self
-        self.upstream = FakeUpstream(self.member)
+        self.upstream = self.upstream_type(self.member)
         self.soon: list[Callable[[], None]] = []
         self.prefix = prefix
         self.tenant: Tenant | None = None
+        clock = self.member.clock
+        self.pools = Pools()
+        self.hub = WatchHub(self.upstream, self.pools, self.soon.append, clock.call_later, clock.time)
         self.service = WatchService(
-            self.upstream,
-            lambda _, head: Caller(tuple(head.metadata.items()), self.prefix, self.tenant),
-            call_soon=self.soon.append,
-            call_later=self.member.clock.call_later,
-            now=self.member.clock.time,
+            self.hub, lambda _, head: Caller(encode_metadata(head.metadata), self.prefix, self.tenant)
         )
         self.upstream.listeners.append(self.service.reconnect)
         self.fronts = [self]

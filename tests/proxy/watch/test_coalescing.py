@@ -74,14 +74,6 @@ def test_progress_notify_and_filter_order_do_not_prevent_coalescing(world: Proxy
     assert world.upstream_watches == 1
 
 
-def test_different_credentials_use_separate_upstream_streams(world: ProxyWorld) -> None:
-    open_watch(world)
-    other = world.open(metadata={"token": ("secret",)})
-    other.create()
-    world.run()
-    assert world.upstream.opened == world.upstream_watches == 2
-
-
 def test_historical_watch_catches_up_separately_then_merges(world: ProxyWorld) -> None:
     past = [world.put() for _ in range(3)]
     world.put(b"other")
@@ -166,13 +158,15 @@ def test_closing_last_client_stream_closes_upstream_streams(world: ProxyWorld) -
     world.put()
     client = open_watch(world)
     open_watch(world, start_revision=1)
-    for stream in list(next(iter(world.service._sessions.values())).streams):
+    for stream in list(world.hub.subscribers):
         stream.on_cancel(None)
-    assert not world.service._sessions and client.status is None
+    world.settle()
+    assert not world.hub.sessions and client.status is None
     assert all(end.handler is None for end in world.upstream.streams)
     assert world.service.metrics() == {
         "etcd_grpc_proxy_watchers_coalescing_total": 0,
         "etcd_grpc_proxy_events_coalescing_total": 0,
+        "kvorum_grpc_proxy_upstream_watches": 0,
     }
 
 
@@ -241,8 +235,7 @@ def test_many_future_start_watches_get_right_events_with_bounded_memory(world: P
             client.cancel(start)
         world.settle()
     client.take()
-    (session,) = world.service._sessions.values()
-    (group,) = session.groups.values()
+    (group,) = world.hub.groups.values()
     assert len(group._starts) <= 2 * len(group.future) + 64
     put_revisions = [world.put() for _ in range(20)]
     world.run()

@@ -17,7 +17,6 @@ from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.service import WatchService
 from kvorum.proxy.watch.session import WatchSession
-from kvorum.proxy.watch.spec import rejection_text
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import UpstreamWatchStream
 from tests.fakes import Head
@@ -96,7 +95,7 @@ def test_create_canceled_before_response_gets_created_then_canceled(world: Proxy
         (True, False, 4),
         (False, True, 4),
     ]
-    assert world.upstream_watches == 0 and world.service.shared.watches == 0
+    assert world.upstream_watches == 0 and world.hub.watches == 0
 
 
 def test_stream_closed_during_create_leaks_no_watch(world: ProxyWorld) -> None:
@@ -107,9 +106,8 @@ def test_stream_closed_during_create_leaks_no_watch(world: ProxyWorld) -> None:
     assert client.handler is not None
     client.handler.on_cancel(None)
     world.run()
-    assert (world.upstream_watches, world.service.shared.watches) == (1, 1)
-    (session,) = world.service._sessions.values()
-    assert [group.progress_watches for group in session.groups.values()] == [{}]
+    assert (world.upstream_watches, world.hub.watches) == (1, 1)
+    assert [group.progress_watches for group in world.hub.groups.values()] == [{}]
 
 
 def test_W15_W16_a_compacted_watch_keeps_its_id_and_stops_progress_until_it_is_canceled(world: ProxyWorld) -> None:
@@ -136,7 +134,7 @@ def test_W15_W16_a_compacted_watch_keeps_its_id_and_stops_progress_until_it_is_c
     client.progress()
     world.run()
     assert [(item.watch_id, item.canceled) for item in client.take()] == [(4, True), (5, True), (-1, False)]
-    assert world.service.shared.watches == 1
+    assert world.hub.watches == 1
 
 
 def test_upstream_cancel_is_forwarded_to_all_coalesced_watches(world: ProxyWorld) -> None:
@@ -170,7 +168,7 @@ def test_P16_proxy_shutdown_closes_every_stream(world: ProxyWorld) -> None:
     clients = [open_watch(world), open_watch(world)]
     world.service.stop(errors.STOPPED)
     assert [client.status for client in clients] == [tuple(errors.STOPPED)] * 2
-    assert not world.service._sessions
+    assert not world.hub.sessions
 
 
 def test_unresolvable_caller_is_rejected() -> None:
@@ -178,9 +176,7 @@ def test_unresolvable_caller_is_rejected() -> None:
         raise ApiError(errors.PERMISSION_DENIED)
 
     world = ProxyWorld()
-    service = WatchService(
-        world.upstream, reject, call_soon=world.soon.append, call_later=world.clock.call_later, now=lambda: 0.0
-    )
+    service = WatchService(world.hub, reject)
     client = ProxyClient(1000)
     assert service.open(client, Head()) is None
     assert client.status == tuple(errors.PERMISSION_DENIED)
@@ -308,8 +304,9 @@ def test_closed_streams_create_no_cyclic_garbage() -> None:
 
 
 def _objects_of(world: ProxyWorld) -> Iterator[object]:
-    for session in world.service._sessions.values():
-        yield from (session, session._live, session._behind, *session.groups.values(), *session.streams)
+    yield from (*world.hub.groups.values(), *world.hub.subscribers)
+    for session in world.hub.sessions.values():
+        yield from (session, session._live, session._behind)
 
 
 def test_PX9_upstream_ignoring_watch_ids_is_reported_as_non_member(world: ProxyWorld) -> None:
@@ -327,13 +324,10 @@ def test_PX9_upstream_ignoring_watch_ids_is_reported_as_non_member(world: ProxyW
 @pytest.mark.parametrize("error", [errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY])
 def test_expired_token_on_upstream_reconnect_closes_client_stream(world: ProxyWorld, error: errors.Status) -> None:
     clients = [open_watch(world), open_watch(world, key=b"other")]
+    world.upstream.rejections[()] = error
     world.upstream.switch_endpoint()
-    handler = world.upstream.streams[-1].handler
-    assert handler is not None
-    rejection = WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=rejection_text(*error))
-    handler.on_message(rejection.SerializeToString())
     world.run()
     for client in clients:
         assert client.take() == []
         assert client.status is not None and client.status[0] == Code.UNAVAILABLE
-    assert (world.upstream_watches, world.service.shared.watches) == (0, 0)
+    assert (world.upstream_watches, world.hub.watches) == (0, 0)

@@ -3,6 +3,7 @@ nothing after its cancel; and correct `created` and progress responses."""
 
 from __future__ import annotations
 
+from itertools import cycle
 from random import Random
 from typing import cast
 
@@ -11,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kvorum import watch_replies
-from kvorum.proxy.watch import batch, group, session, upstream_stream
+from kvorum.proxy.watch import batch, buffer, requests, upstream_stream
 from tests.node.watch.assembly import World
 from tests.node.watch.client_steps import create_identical, finish, play
 from tests.node.watch.oracle import StreamOracle
@@ -37,8 +38,8 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_replies, "CHUNK_BYTES", 100)
     monkeypatch.setattr(batch, "FRAGMENT_BYTES", 300)
     monkeypatch.setattr(upstream_stream, "SEND_BYTES", 50)
-    monkeypatch.setattr(session, "MAX_BATCH_REQUESTS", 3)
-    monkeypatch.setattr(session, "RANGES_PER_TXN", 2)
+    monkeypatch.setattr(requests, "MAX_BATCH_REQUESTS", 3)
+    monkeypatch.setattr(requests, "RANGES_PER_TXN", 2)
 
 
 class Script:
@@ -47,12 +48,13 @@ class Script:
     def __init__(self, mark_bytes: int, buffer_bytes: int, total_buffer_bytes: int) -> None:
         self.world = ProxyWorld(fronts=2, ring_bytes=2500)
         self.world.upstream.max_txn_ranges = 1 if buffer_bytes == 600 else 128
-        self.world.service.shared.max_buffered_bytes = total_buffer_bytes
+        self.world.pools.events.max_bytes = total_buffer_bytes
         self.mark_bytes = mark_bytes
+        self.tokens = cycle("abacd")
         self.streams = [self.open(), self.open(), self.open()]
 
     def open(self) -> StreamOracle:
-        return StreamOracle(cast(World, self.world), self.world.open(self.mark_bytes))
+        return StreamOracle(cast(World, self.world), self.world.open(self.mark_bytes, {"token": (next(self.tokens),)}))
 
     def play(self, name: str, a: int, b: int, c: int) -> None:
         world = self.world
@@ -112,22 +114,24 @@ class Script:
         for stream in self.streams:
             assert stream.client.handler is not None
             stream.client.handler.on_cancel(None)
-        shared = world.service.shared
-        assert (shared.buffered_bytes, shared.watches, world.service.upstream_watches) == (0, 0, 0)
+        world.pass_time(3.0)
+        hub = world.hub
+        assert (world.pools.events.size_bytes, hub.watches, hub.upstream_watches) == (0, 0, 0)
+        assert not (hub.groups or hub.sessions or hub.queues or hub.subscribers)
         world.settle()
         assert world.upstream_watches == 0
 
 
 def play_all(sizes: tuple[int, int, int], steps: list[tuple[str, int, int, int]]) -> None:
-    buffer_bytes = group.MAX_BUFFER_BYTES
-    group.MAX_BUFFER_BYTES = sizes[1]  # type: ignore[misc]  # a limit made small
+    buffer_bytes = buffer.MAX_BUFFER_BYTES
+    buffer.MAX_BUFFER_BYTES = sizes[1]  # type: ignore[misc]  # a limit made small
     try:
         script = Script(*sizes)
         for name, a, b, c in steps:
             script.play(name, a, b, c)
         script.finish()
     finally:
-        group.MAX_BUFFER_BYTES = buffer_bytes  # type: ignore[misc]
+        buffer.MAX_BUFFER_BYTES = buffer_bytes  # type: ignore[misc]
 
 
 @pytest.mark.parametrize("sizes", SIZES, ids=str)

@@ -238,13 +238,13 @@ def test_WP5_progress_response_does_not_advance_watch_created_after_request() ->
     owner = RecordingOwner()
     upstream_stream = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, NullStream()))
     upstream_stream.open()
-    group = RecordingGroup(cast("object", None), Spec(b"k", b"", 0, None))  # type: ignore[arg-type]  # never used
+    group = RecordingGroup(ProxyWorld().hub, Spec(b"k", b"", 0, None))
     group.advanced = 0
     cohort = Cohort(group, CohortPhase.BEHIND, 3)
     created = WatchResponse(header=ResponseHeader(revision=9), created=True, watch_id=1).SerializeToString()
     progress = WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString()
     upstream_stream.request_progress()
-    upstream_stream.create(UpstreamWatch(group, cohort, exact=True))
+    upstream_stream.create(UpstreamWatch(group, cohort, (), exact=True))
     upstream_stream.on_message(created)
     upstream_stream.on_message(progress)
     assert (owner.covered, group.advanced) == ([1], 0)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.proxy.watch import group
+from kvorum.proxy.watch import buffer
+from kvorum.proxy.watch.hub import RETAIN_S
 from kvorum.proxy.watch.stream import MAX_PENDING
 from tests.node.watch.assembly import revisions
 from tests.proxy.watch.assembly import ProxyClient, ProxyWorld, open_watch
@@ -40,7 +41,8 @@ def test_slow_client_delays_no_other_and_catches_up_from_buffer(world: ProxyWorl
     assert client.max_buffered_bytes < 600
     assert drain_revisions(world, client) == put_revisions
     assert world.upstream.streams[0].requests == 1, "no upstream watch was made for it"
-    assert world.service.shared.buffered_bytes == 0
+    world.pass_time(2 * RETAIN_S)
+    assert world.pools.events.size_bytes == 0
 
 
 def test_delivery_to_full_stream_pauses_between_its_watches(world: ProxyWorld, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,15 +71,15 @@ def test_slow_client_catches_up_from_upstream_after_buffer_overflow(
     world: ProxyWorld, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     if limit == "group":
-        monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 2000)
+        monkeypatch.setattr(buffer, "MAX_BUFFER_BYTES", 2000)
     else:
-        world.service.shared.max_buffered_bytes = 2000
+        world.pools.events.max_bytes = 2000
     client, other = open_slow_watch(world), open_watch(world)
     put_revisions = []
     for _ in range(50):
         put_revisions.append(world.put(value=b"v" * 100))
         world.settle()
-        assert world.service.shared.buffered_bytes <= 2000
+        assert world.pools.events.size_bytes <= 2000
     assert revisions(other.take()) == put_revisions
     assert drain_revisions(world, client) == put_revisions
     world.pass_time(2)
@@ -85,16 +87,16 @@ def test_slow_client_catches_up_from_upstream_after_buffer_overflow(
 
 
 def test_buffer_of_client_that_never_reads_is_bounded(world: ProxyWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 3000)
+    monkeypatch.setattr(buffer, "MAX_BUFFER_BYTES", 3000)
     client = open_slow_watch(world)
     for _ in range(200):
         world.put(value=b"v" * 100)
         world.settle()
-        assert world.service.shared.buffered_bytes <= 3000
+        assert world.pools.events.size_bytes <= 3000
     assert client.max_buffered_bytes < 600
     assert client.handler is not None
     client.handler.on_cancel(None)
-    assert world.service.shared.buffered_bytes == 0
+    assert world.pools.events.size_bytes == 0
 
 
 def test_watch_paused_by_backpressure_can_be_canceled(world: ProxyWorld) -> None:
@@ -107,13 +109,13 @@ def test_watch_paused_by_backpressure_can_be_canceled(world: ProxyWorld) -> None
     assert replies[-1].canceled and revisions(replies) == put_revisions[: len(replies) - 1]
     world.run()
     assert client.take() == []
-    assert (world.service.shared.buffered_bytes, world.upstream_watches) == (0, 0)
+    assert (world.pools.events.size_bytes, world.upstream_watches) == (0, 0)
 
 
 def test_WE10_compaction_cancels_paused_watch_without_buffered_events(
     world: ProxyWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 0)
+    monkeypatch.setattr(buffer, "MAX_BUFFER_BYTES", 0)
     client = open_slow_watch(world)
     put_revisions = [world.put(value=b"v" * 100) for _ in range(10)]
     world.run()
@@ -168,7 +170,7 @@ def test_paused_future_start_watch_survives_compaction_before_its_start(
     world: ProxyWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It needs nothing before its start revision, however old the group's position is."""
-    monkeypatch.setattr(group, "MAX_BUFFER_BYTES", 0)
+    monkeypatch.setattr(buffer, "MAX_BUFFER_BYTES", 0)
     client = open_slow_watch(world, start_revision=20)
     client.create(b"other")
     world.run()

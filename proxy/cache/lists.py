@@ -1,0 +1,387 @@
+"""Serves identical lists from one upstream read, with the consistency and permissions of a member.
+
+- A list is forwarded at once unless an identical one is in flight. Lists that arrive meanwhile share the next read,
+  which is therefore sent after all of them arrived.
+- The member authorizes each caller with a check that has the caller's metadata and the list's consistency. The check
+  follows the read, so no caller gets data that was written after its permission was revoked. Callers with the same
+  metadata as the read need no check.
+- Once several connections have requested a list, its response is retained. It serves a later list, with the check's
+  header, if the range's shared watch reaches the check's revision without an event.
+
+Whenever sharing fails, the list is forwarded, so errors are the member's too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from functools import partial
+from typing import Final, Protocol
+
+from google.protobuf.message import DecodeError
+
+from kvorum.errors import Code
+from kvorum.methods import TXN
+from kvorum.pb.rpc_pb2 import RangeRequest, ResponseHeader
+from kvorum.pb.varint import read_varint
+from kvorum.proxy.callers import Caller
+from kvorum.proxy.checks import credentials_of, permission_check_txn
+from kvorum.proxy.terms import header_field_of
+from kvorum.proxy.watch.hub import WatchHub
+from kvorum.proxy.watch.observer import RangeObserver
+from kvorum.proxy.watch.spec import Spec
+from kvorum.ranges import FROM_KEY
+from kvorum.timers import Timer
+from kvorum.wire.calls import Fields
+
+MAX_RESPONSE_BYTES: Final = 16 << 20
+MAX_REQUEST_BYTES: Final = 1024
+"""Larger lists are not shared."""
+
+MAX_LISTS: Final = 1024
+"""Distinct requests that are tracked. Beyond it the least recently used one is dropped."""
+
+MAX_WAITING: Final = 100_000
+"""Calls that wait for one read or check. Further ones are forwarded."""
+
+IDLE_S: Final = 10.0
+"""A list is forgotten after once to twice this time without a request."""
+
+MAX_MISSES: Final = 2
+"""After this many retained responses have turned out stale, a call waits for a read of its own."""
+
+
+def is_shareable(request: bytes) -> bool:
+    """Whether a RangeRequest has a range end, in the field order of every encoder. For one key, a check would cost as
+    much as the read."""
+    if not 3 < len(request) <= MAX_REQUEST_BYTES or request[0] != 0x0A or request[1] & request[2] & 0x80:
+        return False
+    end = 2 + request[1] if request[1] < 0x80 else sum(read_varint(request, 1))
+    return request[end : end + 1] == b"\x12"
+
+
+class ListCall(Protocol):
+    """A client's Range call."""
+
+    min_revision: int
+    """A response with a lower revision is stale."""
+
+    @property
+    def caller(self) -> Caller: ...
+
+    @property
+    def timeout_s(self) -> float | None: ...
+
+    @property
+    def is_closed(self) -> bool: ...
+
+    def forward(self, shared: SharedList | None = None) -> None:
+        """Sends the call to the member and responds. Calls `shared.on_read` once, with the client's response, or with
+        nothing if it fails or has to wait for memory."""
+
+    def send_shared(self, header: bytes, body: bytes) -> bool:
+        """Responds, unless the reply budget is exhausted."""
+
+    def fail(self, code: int, text: str) -> None: ...
+
+
+class _Result:
+    """A response as clients get it, split after the header."""
+
+    __slots__ = ("body", "cluster_id", "header", "observer", "revision")
+
+    def __init__(self, response: bytes) -> None:
+        """Raises DecodeError."""
+        self.header = header_field_of(response)
+        self.body = response[len(self.header) :]
+        header = ResponseHeader.FromString(self.header[2:])
+        self.cluster_id, self.revision = header.cluster_id, header.revision
+        self.observer: RangeObserver | None = None
+        """Set while the response is retained."""
+
+    @property
+    def unchanged_until(self) -> int:
+        return 0 if self.observer is None else self.observer.unchanged_until
+
+
+class _Waiter:
+    __slots__ = ("call", "has_failed", "header", "is_fresh", "misses", "result", "revision")
+
+    result: _Result
+    is_fresh: bool
+    """Whether the result was read after the call arrived."""
+    header: bytes
+    revision: int
+    """The header and revision from its check."""
+
+    def __init__(self, call: ListCall) -> None:
+        self.call = call
+        self.misses = 0
+        self.has_failed = False
+        """Whether another caller's read has failed for it."""
+
+
+class SharedList:
+    """The calls of one tenant and namespace with the same request."""
+
+    def __init__(self, hub: WatchHub, request: bytes, connection: int) -> None:
+        self._hub = hub
+        self._request = request
+        self._connection = connection
+        self._is_popular = False
+        """Whether several connections have requested it."""
+        self._is_too_large = False
+        self._is_closed = False
+        self.is_recent = True
+        self._queue: list[_Waiter] = []
+        self._reading: list[_Waiter] | None = None
+        """The calls that share the read in flight, its sender first; empty while the member's version is queried."""
+        self._checks: dict[Fields, list[_Waiter]] = {}
+        """By the metadata of each check in flight, the calls that wait for the next one."""
+        self._retained: _Result | None = None
+        self._awaiting_watch: list[_Waiter] = []
+
+    def add(self, call: ListCall, connection: int) -> None:
+        self.is_recent = True
+        self._is_popular = self._is_popular or connection != self._connection
+        if self._is_too_large:
+            self.is_recent = False  # it is forgotten, and then measured again
+            call.forward()
+        else:
+            self._admit(_Waiter(call))
+            self._read_next()
+
+    def close(self) -> None:
+        """Waiting calls still complete."""
+        self._is_closed = True
+        self._release()
+        self._read_next()
+
+    def _admit(self, waiter: _Waiter) -> None:
+        retained = self._retained
+        if retained is not None and retained.unchanged_until and waiter.misses < MAX_MISSES:
+            self._check(waiter, retained, is_fresh=False)
+        elif len(self._queue) < MAX_WAITING:
+            self._queue.append(waiter)
+        else:
+            waiter.call.forward()
+
+    # Reads.
+
+    def _read_next(self, accepted: Caller | None = None, *, may_query_version: bool = True) -> None:
+        """`accepted` is a caller whose read has just succeeded."""
+        if self._reading is not None or not self._queue:
+            return
+        version = self._hub.version
+        if len(self._queue) > 1 and version.has_ordered_progress is None and may_query_version:
+            self._reading = []
+            version.fetch(credentials_of((accepted or self._queue[0].call.caller).metadata), self._on_version)
+            return
+        waiters, self._queue = _open(self._queue), []
+        if not waiters:
+            return
+        # A caller that has passed a check cannot make the read fail for lack of permission.
+        waiters.sort(key=lambda waiter: not waiter.has_failed)
+        can_share = version.has_ordered_progress and not self._is_too_large
+        self._reading = waiters if can_share else waiters[:1]
+        self._hub.pools.upstream_lists += 1
+        sender = waiters[0].call
+        if self._is_popular and version.has_ordered_progress is None:
+            version.fetch(credentials_of(sender.caller.metadata), _ignore)
+        sender.forward(self)
+        for waiter in () if can_share else waiters[1:]:
+            waiter.call.forward()
+
+    def _on_version(self) -> None:
+        self._reading = None
+        self._read_next(may_query_version=False)
+
+    def on_read(self, pieces: list[bytes]) -> None:
+        """The sender has its response, which is these pieces; none after an error."""
+        assert self._reading
+        sender, *others = self._reading
+        self._reading = None
+        caller = sender.call.caller
+        self._is_too_large = sum(map(len, pieces)) > MAX_RESPONSE_BYTES
+        result = None
+        if pieces and (others or self._is_popular) and not self._is_too_large:
+            result = _parse_result(b"".join(pieces))
+        if result is not None:
+            self._retain(result, caller)
+        for waiter in others:
+            if result is not None and waiter.call.caller.metadata == caller.metadata:
+                self._send(waiter, result, result.header, result.revision)
+            elif result is not None:
+                self._check(waiter, result, is_fresh=True)
+            elif pieces or waiter.has_failed:
+                waiter.call.forward()
+            else:  # the cause may be the sender's own: its token, deadline or budget
+                waiter.has_failed = True
+                self._check(waiter, _NO_RESULT, is_fresh=False)
+        queue, self._queue = self._queue, []
+        for waiter in queue:
+            self._admit(waiter)
+        self._read_next(caller if pieces else None)
+
+    def _retain(self, result: _Result, caller: Caller) -> None:
+        hub, retained = self._hub, self._retained
+        if retained is not None and retained.unchanged_until >= result.revision:
+            return
+        self._release()
+        request = RangeRequest.FromString(self._request)  # the member has parsed it
+        if (
+            self._is_popular
+            and not self._is_closed
+            and hub.version.has_ordered_progress
+            and len(result.body) <= hub.pools.lists.free_bytes
+            and (request.key < request.range_end or request.range_end == FROM_KEY)
+        ):
+            spec = Spec(request.key, request.range_end, 0, hub.namespace(caller.prefix))
+            credentials = credentials_of(caller.metadata)
+            result.observer = RangeObserver(hub, spec, credentials, result.revision, self._on_watch)
+            hub.pools.lists.size_bytes += len(result.body)
+            self._retained = result
+
+    def _release(self) -> None:
+        result, self._retained = self._retained, None
+        if result is None:
+            return
+        assert result.observer is not None
+        result.observer.close()
+        result.observer = None
+        self._hub.pools.lists.size_bytes -= len(result.body)
+        if self._awaiting_watch:
+            self._hub.call_soon(self._on_watch)
+
+    # Checks.
+
+    def _check(self, waiter: _Waiter, result: _Result, *, is_fresh: bool) -> None:
+        waiter.result, waiter.is_fresh = result, is_fresh
+        metadata = waiter.call.caller.metadata
+        waiting = self._checks.get(metadata)
+        if waiting is None:
+            self._send_check(metadata, [waiter])
+        elif len(waiting) < MAX_WAITING:
+            waiting.append(waiter)
+        else:
+            waiter.call.forward()
+
+    def _send_check(self, metadata: Fields, waiters: list[_Waiter]) -> None:
+        try:
+            request = RangeRequest.FromString(self._request)
+        except DecodeError:
+            for waiter in waiters:
+                waiter.call.forward()
+            return
+        self._checks[metadata] = []
+        ranges = [(request.key, request.range_end)]
+        check = permission_check_txn(ranges, serializable=request.serializable, revision=request.revision)
+        timeouts = [waiter.call.timeout_s for waiter in waiters]
+        timeout_s = None if None in timeouts else max(timeout or 0.0 for timeout in timeouts)
+        self._hub.pools.permission_checks += 1
+        self._hub.upstream.call(TXN, check, partial(self._on_checked, metadata, waiters), metadata, timeout_s)
+
+    def _on_checked(self, metadata: Fields, waiters: list[_Waiter], code: int, text: str, reply: bytes) -> None:
+        following = _open(self._checks.pop(metadata))
+        if following:
+            self._send_check(metadata, following)
+        checked = None if code else _parse_result(reply)
+        for waiter in _open(waiters):
+            result = waiter.result
+            if code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED):  # the transport has already retried
+                waiter.call.fail(code, text)
+            elif checked is None:
+                waiter.call.forward()
+            elif result is _NO_RESULT:
+                self._admit(waiter)
+            elif checked.cluster_id != result.cluster_id or checked.revision < result.revision:
+                waiter.call.forward()
+            elif waiter.is_fresh:
+                self._send(waiter, result, result.header, result.revision)
+            else:
+                waiter.header, waiter.revision = checked.header, checked.revision
+                self._reuse(waiter)
+        self._read_next()
+
+    def _reuse(self, waiter: _Waiter) -> None:
+        result = waiter.result
+        if waiter.revision <= result.unchanged_until:
+            self._send(waiter, result, waiter.header, waiter.revision)
+        elif result.observer is None or result.observer.has_ended:
+            waiter.misses += 1
+            self._admit(waiter)
+        else:
+            self._awaiting_watch.append(waiter)
+            result.observer.reach(waiter.revision)
+
+    def _on_watch(self) -> None:
+        waiters, self._awaiting_watch = _open(self._awaiting_watch), []
+        if self._retained is not None and not self._retained.unchanged_until:
+            self._release()
+        for waiter in waiters:
+            self._reuse(waiter)
+        self._read_next()
+
+    def _send(self, waiter: _Waiter, result: _Result, header: bytes, revision: int) -> None:
+        call = waiter.call
+        if revision >= call.min_revision and call.send_shared(self._hub.terms.with_latest_term(header), result.body):
+            self._hub.pools.shared_lists += 1
+        else:
+            call.forward()
+
+
+class SharedLists:
+    """The recent lists of one keyspace in a proxy worker."""
+
+    def __init__(self, hub: WatchHub) -> None:
+        self._hub = hub
+        self._lists: dict[tuple[Hashable, bytes, bytes], SharedList] = {}
+        """By tenant, namespace and upstream request, the least recently used first."""
+        self._timer: Timer | None = None
+
+    def add(self, call: ListCall, request: bytes, connection: int) -> None:
+        """Serves a call whose upstream request `is_shareable`. `connection` identifies the client's connection."""
+        if self._hub.version.has_ordered_progress is False:
+            call.forward()
+            return
+        lists = self._lists
+        key = (call.caller.tenant, call.caller.prefix, request)
+        shared = lists[key] = lists.pop(key) if key in lists else SharedList(self._hub, request, connection)
+        if len(lists) > MAX_LISTS:
+            lists.pop(next(iter(lists))).close()
+        if self._timer is None:
+            self._timer = self._hub.call_later(IDLE_S, self._sweep)
+        shared.add(call, connection)
+
+    def stop(self) -> None:
+        """Releases the retained responses."""
+        if self._timer is not None:
+            self._timer.cancel()
+        lists, self._lists, self._timer = self._lists, {}, None
+        for shared in lists.values():
+            shared.close()
+
+    def _sweep(self) -> None:
+        for key, shared in list(self._lists.items()):
+            if not shared.is_recent:
+                self._lists.pop(key).close()
+            shared.is_recent = False
+        self._timer = self._hub.call_later(IDLE_S, self._sweep) if self._lists else None
+
+
+_NO_RESULT: Final = _Result(b"")
+
+
+def _parse_result(response: bytes) -> _Result | None:
+    try:
+        result = _Result(response)
+    except DecodeError:
+        return None
+    return result if result.revision else None
+
+
+def _open(waiters: list[_Waiter]) -> list[_Waiter]:
+    return [waiter for waiter in waiters if not waiter.call.is_closed]
+
+
+def _ignore() -> None:
+    """The version is needed only when the read completes."""

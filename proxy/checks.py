@@ -1,0 +1,35 @@
+"""Builds the transactions with which a member authorizes a caller for data that the proxy already has."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from kvorum.pb.rpc_pb2 import Compare, RangeRequest, RequestOp, TxnRequest
+from kvorum.wire.calls import Fields
+
+Range = tuple[bytes, bytes]
+
+REQUIRE_LEADER: Final[Fields] = ((b"hasleader", b"true"),)
+
+
+def credentials_of(metadata: Fields) -> Fields:
+    """A caller's metadata without require-leader."""
+    credentials = tuple(field for field in metadata if field[0] != b"hasleader")
+    return metadata if len(credentials) == len(metadata) else credentials
+
+
+def permission_check_txn(ranges: Sequence[Range], *, serializable: bool, revision: int = 0) -> bytes:
+    """A transaction that requires read permission on the ranges and returns the member's revision.
+
+    A member authorizes both branches, but the one with the ranges never runs, since no version is below 0. With a
+    `revision`, the other branch counts one key there, which fails if that revision is compacted or in the future.
+    """
+    key = ranges[0][0]
+    never: Any = Compare(result=Compare.LESS, target=Compare.VERSION, key=key, version=0)
+    reads = [RangeRequest(key=start, range_end=end, limit=1, serializable=serializable) for start, end in ranges]
+    request = TxnRequest(compare=[never], success=[RequestOp(request_range=read) for read in reads])
+    if revision > 0:
+        probe = RangeRequest(key=key, revision=revision, count_only=True, serializable=serializable)
+        request.failure.add(request_range=probe)
+    return request.SerializeToString()

@@ -1,0 +1,40 @@
+"""The memory limits and counters of sharing, which are common to all keyspaces of a proxy worker."""
+
+from __future__ import annotations
+
+from typing import Final
+
+MAX_EVENT_BYTES: Final = 64 << 20
+MAX_LIST_BYTES: Final = 64 << 20
+
+
+class Pool:
+    __slots__ = ("max_bytes", "size_bytes")
+
+    def __init__(self, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
+        self.size_bytes = 0
+
+    @property
+    def free_bytes(self) -> int:
+        return self.max_bytes - self.size_bytes
+
+
+class Pools:
+    def __init__(self) -> None:
+        self.events = Pool(MAX_EVENT_BYTES)
+        self.lists = Pool(MAX_LIST_BYTES)
+        self.upstream_events = 0
+        self.upstream_lists = 0
+        self.shared_lists = 0
+        self.permission_checks = 0
+
+    def metrics(self) -> dict[str, int]:
+        return {
+            "kvorum_grpc_proxy_event_buffer_bytes": self.events.size_bytes,
+            "kvorum_grpc_proxy_shared_list_bytes": self.lists.size_bytes,
+            "kvorum_grpc_proxy_upstream_events_total": self.upstream_events,
+            "kvorum_grpc_proxy_upstream_lists_total": self.upstream_lists,
+            "kvorum_grpc_proxy_shared_lists_total": self.shared_lists,
+            "kvorum_grpc_proxy_permission_checks_total": self.permission_checks,
+        }

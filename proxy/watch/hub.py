@@ -1,0 +1,190 @@
+"""The state that all watches of one keyspace share in a proxy worker, whatever their callers' credentials."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
+
+from kvorum.client.transport.interfaces import UnaryTransport
+from kvorum.errors import Code, Status
+from kvorum.proxy.checks import REQUIRE_LEADER
+from kvorum.proxy.namespaces.namespace import Namespace
+from kvorum.proxy.pools import Pools
+from kvorum.proxy.terms import TermTracker
+from kvorum.proxy.watch.group import Group
+from kvorum.proxy.watch.requests import QueuedRequest, RequestQueue
+from kvorum.proxy.watch.session import WatchSession
+from kvorum.proxy.watch.spec import Spec
+from kvorum.proxy.watch.upstream_stream import UpstreamStream, UpstreamWatch
+from kvorum.proxy.watch.versions import MemberVersion
+from kvorum.timers import CallLater, CallSoon, Timer
+from kvorum.wire.calls import CallHandler, Fields
+
+if TYPE_CHECKING:
+    from kvorum.proxy.watch.cohort import CohortMember
+    from kvorum.proxy.watch.stream import WatchStream
+
+RETAIN_S: Final = 15.0
+"""A group buffers its events for once to twice this time after a create, because creates come in storms."""
+
+RESTORED: Final = Status(Code.UNAVAILABLE, "the cluster was restored to an earlier revision; open a new stream")
+
+
+class WatchUpstream(UnaryTransport, Protocol):
+    def open(self, path: str, handler: CallHandler, metadata: Fields, /) -> UpstreamStream: ...
+
+
+class WatchHub:
+    def __init__(
+        self,
+        upstream: WatchUpstream,
+        pools: Pools,
+        call_soon: CallSoon,
+        call_later: CallLater,
+        now: Callable[[], float],
+    ) -> None:
+        self.upstream = upstream
+        self.pools = pools
+        self.call_soon = call_soon
+        self.call_later = call_later
+        self.now = now
+        self.terms = TermTracker()
+        self.version = MemberVersion(upstream, now)
+        self.header = b""
+        """The header from the last successful check; empty before the first."""
+        self.groups: dict[Spec, Group] = {}
+        self.sessions: dict[Fields, WatchSession] = {}
+        self.queues: dict[Fields, RequestQueue] = {}
+        self.subscribers: dict[CohortMember, None] = {}
+        """Client streams, and the observers of shared lists."""
+        self._leader_streams: dict[WatchStream, None] = {}
+        self._namespaces: dict[bytes, Namespace] = {}
+        self._retained: dict[Group, bool] = {}
+        """With whether the group has had a create since the last sweep."""
+        self._sweep_timer: Timer | None = None
+        self.watches = 0
+        self.events_coalesced = 0
+        """Events delivered to clients without another copy from the member."""
+
+    @property
+    def upstream_watches(self) -> int:
+        return sum(session.upstream_watches for session in self.sessions.values())
+
+    def namespace(self, prefix: bytes) -> Namespace | None:
+        """Interns namespaces, so that watches in the same one can be coalesced."""
+        if not prefix:
+            return None
+        namespace = self._namespaces.get(prefix)
+        if namespace is None:
+            namespace = self._namespaces[prefix] = Namespace(prefix)
+        return namespace
+
+    # Subscribers.
+
+    def require_leader(self, stream: WatchStream) -> None:
+        self._leader_streams[stream] = None
+        self._session(REQUIRE_LEADER)
+
+    def remove_stream(self, stream: WatchStream) -> None:
+        del self.subscribers[stream]
+        if stream in self._leader_streams:
+            del self._leader_streams[stream]
+            if not self._leader_streams:
+                self.sessions.pop(REQUIRE_LEADER).close()
+
+    def enqueue(self, request: QueuedRequest) -> None:
+        metadata = request.stream.metadata
+        queue = self.queues.get(metadata)
+        if queue is None:
+            queue = self.queues[metadata] = RequestQueue(self, metadata)
+        queue.add(request)
+
+    def on_leader_lost(self, status: Status) -> None:
+        for stream in list(self._leader_streams):
+            stream.end(*status)
+
+    def on_restored(self, lost_revision: int) -> None:
+        """The cluster is below a revision that a group had reached. Only the first report has an effect."""
+        if any(group.position >= lost_revision for group in self.groups.values()):
+            self.stop(RESTORED)
+
+    def stop(self, status: Status) -> None:
+        """Closes all subscribers. Later ones get new groups and sessions."""
+        for subscriber in list(self.subscribers):
+            subscriber.end(*status)
+        for group in list(self.groups.values()):
+            self.drop(group)
+        for session in list(self.sessions.values()):
+            self.close_if_unused(session)
+
+    def reconnect(self) -> None:
+        """Moves the upstream streams to the new active endpoint."""
+        self.version.reset()
+        for group in self.groups.values():
+            group.epoch += 1  # checks in flight go to the previous endpoint
+        for session in list(self.sessions.values()):
+            session.reconnect()
+
+    # Groups.
+
+    def acquire_group(self, spec: Spec) -> Group:
+        """Finds or creates the group for a spec, counts the caller as a user and holds the buffer."""
+        group = self.groups.get(spec)
+        if group is None:
+            group = self.groups[spec] = Group(self, spec)
+        group.users += 1
+        group.hold()
+        return group
+
+    def drop(self, group: Group) -> None:
+        if self.groups.get(group.spec) is group:
+            del self.groups[group.spec]
+            self._retained.pop(group, None)
+            if not self._retained and self._sweep_timer is not None:
+                self._sweep_timer.cancel()
+                self._sweep_timer = None
+            group.dispose()
+
+    def retain(self, group: Group) -> None:
+        if group not in self._retained:
+            group.hold()
+        self._retained[group] = True
+        if self._sweep_timer is None:
+            self._sweep_timer = self.call_later(RETAIN_S, self._sweep)
+
+    def _sweep(self) -> None:
+        for group, is_recent in self._retained.items():
+            if not is_recent:
+                group.release()
+        self._retained = {group: False for group, is_recent in self._retained.items() if is_recent}
+        self._sweep_timer = self.call_later(RETAIN_S, self._sweep) if self._retained else None
+
+    def count_events(self, events: int, watches: int) -> None:
+        if watches > 1:
+            self.events_coalesced += events * (watches - 1)
+
+    # Upstream watches.
+
+    def open_upstream(self, watch: UpstreamWatch) -> UpstreamWatch:
+        if not self.sessions:
+            self.version.reset()  # no stream would have shown a restart of the member
+        self._session(watch.credentials).create(watch)
+        return watch
+
+    def close_upstream(self, watch: UpstreamWatch) -> None:
+        session = self.sessions[watch.credentials]
+        session.cancel(watch)
+        if not session.upstream_watches:
+            self.call_soon(partial(self.close_if_unused, session))  # its stream may be dispatching a response
+
+    def close_if_unused(self, session: WatchSession) -> None:
+        if self.sessions.get(session.credentials) is session and not session.upstream_watches:
+            del self.sessions[session.credentials]
+            session.close()
+
+    def _session(self, credentials: Fields) -> WatchSession:
+        session = self.sessions.get(credentials)
+        if session is None:
+            session = self.sessions[credentials] = WatchSession(self, credentials)
+        return session
