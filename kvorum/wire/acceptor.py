@@ -25,8 +25,9 @@ from kvorum.wire.socket_transport import SocketTransport, Transports
 from kvorum.wire.tls.reload import Reloadable
 from kvorum.wire.tls_transport import ServerHandshake, SharedBios, TlsTransport
 
-HANDSHAKE_SLICE_S: Final = 0.005
-"""In each loop iteration, accepting and handshakes get as much time as all other work took, up to this."""
+HANDSHAKE_SLICE_S: Final = 0.01
+"""The time for accepting and handshakes in each loop iteration. In a storm, the first calls of that many new
+connections then form a batch."""
 
 HANDSHAKES_MAX: Final = 256
 """Concurrent handshakes per listener: a quarter of a second of CPU. At the limit, new connections wait in the accept
@@ -147,7 +148,6 @@ class Acceptor:
         self._transports = Transports()
         self._bios = SharedBios()
         self._poller = Poller(self._run_slice)
-        self._slice_ended_at = 0.0
         self._recent: dict[_Arrival, float] = {}
         self._slow: dict[_Arrival, float] = {}
         """Handshakes in progress with their start times, oldest first."""
@@ -181,11 +181,9 @@ class Acceptor:
             transport.abort()
 
     def _run_slice(self) -> None:
-        now = time.monotonic()
-        until = now + min(now - self._slice_ended_at, HANDSHAKE_SLICE_S)
+        until = time.monotonic() + HANDSHAKE_SLICE_S
         while self._poller.dispatch(_STEPS_PER_POLL) and time.monotonic() < until:
             pass
-        self._slice_ended_at = time.monotonic()
 
     # Accepting.
 
