@@ -85,6 +85,7 @@ def tenants_by_name(options: argparse.Namespace) -> bool:
 def locust_command(host: str, options: argparse.Namespace, stem: Path) -> list[str]:
     command = [sys.executable, "-m", "locust", "-f", str(SCENARIOS / f"{options.scenario}.py"), "--host", host]
     command += ["--users", str(options.users), "--spawn-rate", str(min(options.users, 100))]
+    command.append("--fail-on-retry")  # nothing disturbs a temporary cluster
     if not options.web:
         command += ["--headless", "--only-summary", "--run-time", f"{options.duration}s"]
         command += ["--html", f"{stem}.html", "--figures", f"{stem}.json"]

@@ -45,6 +45,8 @@ class Command(NamedTuple):
     formats: tuple[str, ...] = ()
     """The supported values of --write-out; empty if the command ignores that flag."""
     hidden: bool = False
+    forwards_flags: bool = False
+    """Unknown flags become arguments, for the program that the command runs."""
 
 
 class Invocation(NamedTuple):
@@ -148,7 +150,7 @@ def _edit_distance(first: str, second: str) -> int:
 def parse_command_line(root: Command, arguments: Sequence[str]) -> Invocation:
     """Raises UnknownCommand, BadFlag and HelpRequested."""
     path, remaining = find_command(root, arguments)
-    return Invocation(path, parse(flags_of(path), remaining))
+    return Invocation(path, parse(flags_of(path), remaining, keep_unknown=path[-1].forwards_flags))
 
 
 def load_handler(command: Command) -> Callable[[Invocation], int | None]:

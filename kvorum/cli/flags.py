@@ -90,8 +90,9 @@ class ParsedFlags:
         self.changed.add(flag.name)
 
 
-def parse(flags: Iterable[Flag], arguments: Sequence[str]) -> ParsedFlags:
-    """Parse a command line. Raises BadFlag and HelpRequested."""
+def parse(flags: Iterable[Flag], arguments: Sequence[str], *, keep_unknown: bool = False) -> ParsedFlags:
+    """Parse a command line. Raises BadFlag and HelpRequested. `keep_unknown` treats unknown flags as arguments, and
+    also --help after an argument."""
     parsed = ParsedFlags(flags)
     shorts = {flag.short: flag for flag in parsed.definitions.values() if flag.short}
     rest = list(reversed(arguments))
@@ -101,7 +102,11 @@ def parse(flags: Iterable[Flag], arguments: Sequence[str]) -> ParsedFlags:
             parsed.args_before_dashes = len(parsed.arguments)
             parsed.arguments += reversed(rest)
             break
-        if argument.startswith("--"):
+        name = argument[2:].partition("=")[0] if argument.startswith("--") else argument[1:2]
+        is_known = name in parsed.definitions or name in shorts or (name in ("help", "h") and not parsed.arguments)
+        if keep_unknown and not is_known:
+            parsed.arguments.append(argument)
+        elif argument.startswith("--"):
             _parse_long_flag(parsed, argument, rest)
         elif argument.startswith("-") and argument != "-":
             _parse_short_flags(parsed, shorts, argument[1:], rest)

@@ -32,7 +32,7 @@ def usage(path: Sequence[Command]) -> str:
         words.append(command.arguments)
     text = f"Usage: {' '.join(words)}\n"
     if command.commands:
-        text += "\nCommands:\n" + _align_columns(
+        text += "\nCommands:\n" + align_columns(
             (child.name, child.help) for child in command.commands if not child.hidden
         )
     if own_flags:
@@ -41,7 +41,7 @@ def usage(path: Sequence[Command]) -> str:
 
 
 def format_flags(flags: Iterable[Flag]) -> str:
-    return _align_columns((_flag_signature(flag), _flag_description(flag)) for flag in sorted(flags))
+    return align_columns((_flag_signature(flag), _flag_description(flag)) for flag in sorted(flags))
 
 
 def _flag_signature(flag: Flag) -> str:
@@ -67,7 +67,7 @@ def _flag_description(flag: Flag) -> str:
     return f"{flag.help} (default {default})"
 
 
-def _align_columns(lines: Iterable[tuple[str, str]]) -> str:
+def align_columns(lines: Iterable[tuple[str, str]]) -> str:
     pairs = list(lines)
     width = max((len(left) for left, _ in pairs), default=0)
     return "".join(f"  {left:<{width}}  {right}\n" for left, right in pairs)

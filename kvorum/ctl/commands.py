@@ -459,6 +459,26 @@ ROOT: Final = Command(
                 number("watchers", "Watchers that each receive every event.", 10),
             ),
         ),
+        Command(
+            "loadtest",
+            "Run a locust scenario on temporary keys, or list the scenarios.",
+            "kvorum.ctl.subcommands.loadtest:loadtest",
+            "[SCENARIO | FILE.py] [OPTION…]",
+            (
+                number("users", "Number of concurrent users.", 20),
+                duration("duration", "Run time, in whole seconds; 0 means until Ctrl-C.", 10),
+                text("prefix", "Prefix of the temporary keys; each run appends a random ID.", "loadtest/"),
+                duration("max-p99", "Fail if the 99th percentile of a call's or event's latency exceeds this."),
+                text("html", "File for locust's report; the default is loadtest-SCENARIO-TIME.html."),
+                switch("web", "Serve locust's web UI on localhost, and start runs from there."),
+            ),
+            long_help=(
+                "Needs the extra `kvorum[loadtest]`. Other options go to the scenario, or to locust, such as "
+                "`--processes`. `kvorumctl loadtest SCENARIO --help` lists a scenario's options."
+            ),
+            formats=("simple",),
+            forwards_flags=True,
+        ),
         completion.completion_command("kvorumctl"),
         Command(
             "top",

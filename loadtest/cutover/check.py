@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby, pairwise, zip_longest
 from typing import Any, NamedTuple
 
-from loadtest.checks import LockCheck, RevisionFloor, Violation, ViolationKind
+from kvorum.locust.checks import LockCheck, RevisionFloor, Violation, ViolationKind
 
 Record = Mapping[str, Any]
 """A line of the journal; `loadtest/generators/realload/journal` defines the kinds and their fields."""

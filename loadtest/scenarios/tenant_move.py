@@ -4,103 +4,87 @@ One user alternates between --move-command and --return-command. The maximum lat
 """
 
 import itertools
-import os
 import random
 import shlex
-import tempfile
+import subprocess
 import time
-from argparse import Namespace
 from collections.abc import Mapping
 
+import gevent
 from locust import User, task
-from locust.argument_parser import LocustArgumentParser
 from locust.env import Environment
 
+from kvorum.locust.catalog import Option, Spec
+from kvorum.locust.hooks import define
+from kvorum.locust.report import CheckFailed
+from kvorum.locust.scenario import Scenario, ScenarioUser, filler, range_end
+from kvorum.locust.streams import WatchStream
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest
-from kvorum.ranges import end_of_prefix
-from loadtest.checks import AckedWrites, WatchCheck
-from loadtest.messages import stamped_value
-from loadtest.users.run import FaultError, Run, define
-from loadtest.users.streams import WatchStream
-from loadtest.users.user import EtcdUser
 
 _KEYS = 100
+_ALL = b""
 
 
-class TenantMove(Run):
-    rate = 10.0
+class TenantMove(Scenario):
+    spec = Spec(
+        "tenant_move",
+        "A keyspace moves between two clusters under load.",
+        (
+            Option("move-command", "", "moves the tenant to the other cluster"),
+            Option("return-command", "", "moves it back; without one, it moves once"),
+            Option("move-every", 2.0, "seconds before each move"),
+        ),
+        user_rate=10.0,
+    )
+    required = ("Put", "Watch event", "Move")
     streams_move = True
 
-    @staticmethod
-    def add_options(parser: LocustArgumentParser) -> None:
-        parser.add_argument("--move-command", default="", help="moves the tenant to the other cluster")
-        parser.add_argument("--return-command", default="", help="moves it back; without one, it moves once")
-        parser.add_argument("--move-every", type=float, default=2.0, help="seconds before each move")
-
-    @staticmethod
-    def fixed_users(options: Namespace) -> Mapping[type[User], int]:
+    def fixed_users(self) -> Mapping[type[User], int]:
         return {Mover: 1}
 
-    def __init__(self, environment: Environment) -> None:
-        super().__init__(environment)
-        self.acked = AckedWrites()
-        there, back = self.options.move_command, self.options.return_command
-        self.commands = itertools.cycle([there, back]) if back else iter([there])
 
-    def key(self) -> bytes:
-        return self.prefix + b"%d" % random.randrange(_KEYS)
-
-
-class Caller(EtcdUser):
+class Caller(ScenarioUser):
     """Writes and reads random keys, and watches all of them."""
 
-    load: TenantMove
     _is_watching = False
 
     @task
     def call(self) -> None:
-        load = self.load
         if not self._is_watching:
-            listed = self.client.list(load.prefix)
-            check = WatchCheck("tenant", listed.header.revision, listed.kvs, load.acked)
-            WatchStream(load, self.client.channel).watch("Watch event", load.prefix, end_of_prefix(load.prefix), check)
+            check = self.calls.list_for_watch(_ALL, _ALL)
+            WatchStream(self.load, self.client).watch("Watch event", _ALL, range_end(_ALL), check)
             self._is_watching = True
-        self.client.put(PutRequest(key=load.key(), value=stamped_value(time.time_ns(), 256)), acked=load.acked)
-        self.client.range(RangeRequest(key=load.key()))
+        self.calls.put(PutRequest(key=b"%d" % random.randrange(_KEYS), value=filler(256)), group=_ALL)
+        self.calls.range(RangeRequest(key=b"%d" % random.randrange(_KEYS)))
 
 
-class Mover(EtcdUser):
+class Mover(ScenarioUser):
     """Runs the commands."""
 
-    load: TenantMove
+    def __init__(self, environment: Environment) -> None:
+        super().__init__(environment)
+        move, back = self.load.options.move_command, self.load.options.return_command
+        self._commands = itertools.cycle([move, back]) if back else iter([move])
 
     @task
     def move(self) -> None:
         load = self.load
-        if load.stopped.wait(load.options.move_every) or (command := next(load.commands, None)) is None:
+        if load.stopped.wait(load.options.move_every) or (command := next(self._commands, None)) is None:
             return
-        if not command:
-            load.failed("command", "Move", 0.0, FaultError("--move-command is missing"))
-            return
-        began = time.perf_counter()
-        load.in_flight += 1
-        try:
-            status, output = _execute(shlex.split(command))
-        finally:
-            load.in_flight -= 1
-        if status:
-            load.failed("command", "Move", time.perf_counter() - began, FaultError(output[-500:]))
-        else:
-            load.done("command", "Move", time.perf_counter() - began)
+        moving = gevent.spawn(self._execute, command)  # a move outlives this user
+        load.track(moving)
+        moving.join()
 
-
-def _execute(command: list[str]) -> tuple[int, str]:
-    """A command's wait status and output. gevent's `subprocess` forks, and gRPC's threads can abort the child."""
-    with tempfile.TemporaryFile("w+", errors="replace") as output:
-        redirections = [(os.POSIX_SPAWN_DUP2, output.fileno(), descriptor) for descriptor in (1, 2)]
-        _, status = os.waitpid(os.posix_spawnp(command[0], command, os.environ, file_actions=redirections), 0)
-        output.seek(0)
-        return status, output.read()
+    def _execute(self, command: str) -> None:
+        started_at = time.perf_counter()
+        error: Exception | None = CheckFailed("--move-command is missing")
+        if command:
+            try:
+                result = subprocess.run(shlex.split(command), capture_output=True, errors="replace", check=False)
+                error = CheckFailed((result.stdout + result.stderr)[-500:]) if result.returncode else None
+            except (OSError, ValueError) as failure:
+                error = failure
+        self.load.reporter.record("command", "Move", time.perf_counter() - started_at, error=error)
 
 
 define(TenantMove)

@@ -20,7 +20,6 @@ from tests.servers import start_kvorum
 
 TIMEOUT_S = 120.0
 USERS = ("--headless", "--only-summary", "--users", "6", "--spawn-rate", "100", "--run-time", "3s")
-LOSSY = Path(__file__).with_name("lossy_fan_out.py")
 
 
 class Expected(NamedTuple):
@@ -31,6 +30,10 @@ class Expected(NamedTuple):
 
 
 EXPECTED = {
+    "fleet": Expected(
+        ("--storm-interval", "1", "--user-rate", "20", "--fail-on-retry"),
+        {"Join", "Rejoin", "Connect", "Reconnect", "LeaseKeepAlive", "Range (list)", "Put", "Watch event"},
+    ),
     "kubernetes_mix": Expected(
         ("--informers", "2", "--user-rate", "20"),
         {
@@ -102,14 +105,14 @@ def collect_result(process: subprocess.Popen[str], path: Path) -> LocustResult:
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, LocustResult]:
-    """Runs all scenarios, and the one with a planted fault, concurrently against one member."""
+    """Runs all scenarios concurrently against one member."""
     folder = tmp_path_factory.mktemp("locust")
-    scenarios = {name: run_scenario.SCENARIOS / f"{name}.py" for name in EXPECTED} | {LOSSY.stem: LOSSY}
+    scenarios = {name: run_scenario.SCENARIOS / f"{name}.py" for name in EXPECTED}
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(start_kvorum())
         started = {}
         for name, path in scenarios.items():
-            options = EXPECTED[name].options if name in EXPECTED else ()
+            options = EXPECTED[name].options
             started[name] = start_locust(path, server.address, folder / name, options)
             stack.callback(started[name].kill)  # when another one has failed; else it has ended
         return {name: collect_result(process, folder / name) for name, process in started.items()}
@@ -134,17 +137,11 @@ def test_a_scenario_reports_each_operation_and_finds_no_fault(name: str, runs: d
 
 
 @pytest.mark.full
-def test_lost_watch_event_makes_locust_exit_1(runs: dict[str, LocustResult]) -> None:
-    run = runs[LOSSY.stem]
-    assert run.status == 1, run.output
-    assert run.errors == ["check Watch event: FaultError('an event was lost')"], run.output
-
-
 def test_unreachable_cluster_makes_locust_exit_1(tmp_path: Path) -> None:
     process = start_locust(run_scenario.SCENARIOS / "watch_fan_out.py", "127.0.0.1:1", tmp_path / "figures", ())
     output = wait_for_output(process)
     assert process.returncode == 1, output
-    assert "the scenario cannot be prepared: UNAVAILABLE" in output
+    assert "connection refused" in output
 
 
 @pytest.mark.full

@@ -14,9 +14,13 @@ from kvorum.errors import Status
 from kvorum.pb import rpc_pb2 as rpc
 
 
+def new_lease_id() -> int:
+    return random.SystemRandom().getrandbits(62) + 1  # programs may seed the global generator alike
+
+
 async def grant(core: UnaryCore, ttl: int, id: int = 0, timeout: Timeout = ...) -> rpc.LeaseGrantResponse:
     """Grant a lease. The client chooses the ID, so that a retry finds the same lease."""
-    lease_id = id or random.SystemRandom().getrandbits(62) + 1  # programs may seed the global generator alike
+    lease_id = id or new_lease_id()
     request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id)
     reply: rpc.LeaseGrantResponse | None = await _call_at_most_once(
         core, api.LEASE_GRANT, request, errors.LEASE_EXIST, timeout

@@ -3,7 +3,6 @@
 The checks are pure: they take requests and responses, and return violations. Any violation fails a scenario.
 """
 
-from collections import deque
 from collections.abc import Iterable
 from enum import Enum
 from typing import NamedTuple, Protocol
@@ -172,9 +171,13 @@ class RevisionFloor:
         """The current floor, to pass to `end` for the same call."""
         return self._max_revision
 
+    def advance(self, revision: int) -> None:
+        """Another process has received this revision."""
+        self._max_revision = max(self._max_revision, revision)
+
     def end(self, name: str, floor: int, revision: int, *, wrote: bool) -> list[Violation]:
         """Checks a response's header revision; `wrote` means that the call created that revision."""
-        self._max_revision = max(self._max_revision, revision)
+        self.advance(revision)
         if revision < floor or (wrote and revision == floor):
             return [Violation(ViolationKind.STALE, f"{name}: revision {revision}, started after {floor} was returned")]
         return []
@@ -210,42 +213,40 @@ class LockCheck:
 
 
 class LeaseCheck:
+    """A check that every keep-alive gets a response, and that only a revoke ends a lease."""
+
     __slots__ = ("_keys", "_pending", "_revoked", "name")
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self._pending: dict[int, deque[float]] = {}
+        self._pending: dict[int, int] = {}  # the number of keep-alives without a response, by lease
         self._keys: dict[bytes, int] = {}
         self._revoked: set[int] = set()
 
     def on_granted(self, lease_id: int, key: bytes | None = None) -> None:
-        self._pending[lease_id] = deque()
+        self._pending[lease_id] = 0
         if key is not None:
             self._keys[key] = lease_id
 
-    def on_keep_alive_sent(self, lease_id: int, now: float) -> None:
-        self._pending[lease_id].append(now)
+    def on_keep_alive_sent(self, lease_id: int) -> None:
+        self._pending[lease_id] += 1
 
-    def on_keep_alive_response(
-        self, lease_id: int, ttl_s: int, granted_ttl_s: int
-    ) -> tuple[float | None, list[Violation]]:
-        """Checks a keep-alive response, in order per lease. Also returns the request's time, or None if unsolicited."""
-        sent_times = self._pending.get(lease_id)
-        if not sent_times:
-            return None, [Violation(ViolationKind.WRONG, f"{self.name}: unsolicited response for lease {lease_id:x}")]
+    def on_keep_alive_response(self, lease_id: int, ttl_s: int, granted_ttl_s: int) -> list[Violation]:
+        if not self._pending.get(lease_id):
+            return [Violation(ViolationKind.WRONG, f"{self.name}: unsolicited response for lease {lease_id:x}")]
         violations = []
         if not 0 < ttl_s <= granted_ttl_s and lease_id not in self._revoked:
             violations.append(Violation(ViolationKind.EXPIRED, f"{self.name}: lease {lease_id:x} has TTL {ttl_s}"))
-        sent_at = sent_times.popleft()
-        if not sent_times and lease_id in self._revoked:
+        self._pending[lease_id] -= 1
+        if not self._pending[lease_id] and lease_id in self._revoked:
             del self._pending[lease_id]
             self._revoked.discard(lease_id)
-        return sent_at, violations
+        return violations
 
-    def on_stream_broken(self) -> None:
-        """Drops the pending keep-alives of a stream whose failure was already reported."""
-        for sent_times in self._pending.values():
-            sent_times.clear()
+    @property
+    def pending_keep_alives(self) -> list[int]:
+        """The lease of each keep-alive without a response. A new stream must send them again."""
+        return [lease_id for lease_id, count in self._pending.items() for _ in range(count)]
 
     def on_revoking(self, lease_id: int, key: bytes) -> None:
         """Records an upcoming revoke: the key will be deleted, and keep-alives in flight may find no lease."""
@@ -259,17 +260,14 @@ class LeaseCheck:
         lease_id = self._keys.pop(key, None)
         if lease_id is None:
             return []
-        return [Violation(ViolationKind.EXPIRED, f"{self.name}: {key!r} of lease {lease_id:x} is gone")]
+        return [Violation(ViolationKind.EXPIRED, f"{self.name}: {key!r} of lease {lease_id:x} was deleted")]
 
     @property
     def is_complete(self) -> bool:
         return not any(self._pending.values())
 
     def finish(self) -> list[Violation]:
-        violations = [
+        return [
             Violation(ViolationKind.NO_RESPONSE, f"{self.name}: a keep-alive of lease {lease_id:x}")
-            for lease_id, sent_times in self._pending.items()
-            for _ in sent_times
+            for lease_id in self.pending_keep_alives
         ]
-        self.on_stream_broken()
-        return violations

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvorum.locust.checks import AckedWrites, LeaseCheck, LockCheck, RevisionFloor, Violation, ViolationKind, WatchCheck
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
-from loadtest.checks import AckedWrites, LeaseCheck, LockCheck, RevisionFloor, Violation, ViolationKind, WatchCheck
 
 DISORDERED, ENDED, LOST = ViolationKind.OUT_OF_ORDER, ViolationKind.EXPIRED, ViolationKind.LOST
 
@@ -294,6 +294,12 @@ def test_concurrent_calls_may_return_revisions_in_any_order() -> None:
     assert kinds(floor.end("Range", floor.begin(), 8, wrote=False)) == {ViolationKind.STALE}
 
 
+def test_response_older_than_another_workers_write_is_stale() -> None:
+    floor = RevisionFloor()
+    floor.advance(7)
+    assert kinds(floor.end("Range", floor.begin(), 6, wrote=False)) == {ViolationKind.STALE}
+
+
 # Locks.
 
 
@@ -321,14 +327,14 @@ def test_lock_check_detects_out_of_order_acquisition() -> None:
 # Leases.
 
 
-def test_lease_check_matches_keep_alive_responses_to_requests_in_order() -> None:
+def test_lease_check_matches_keep_alive_responses_to_requests() -> None:
     check = LeaseCheck("u")
     check.on_granted(1)
-    check.on_keep_alive_sent(1, 10.0)
-    check.on_keep_alive_sent(1, 11.0)
+    check.on_keep_alive_sent(1)
+    check.on_keep_alive_sent(1)
     assert not check.is_complete
-    assert check.on_keep_alive_response(1, 60, 60) == (10.0, [])
-    assert check.on_keep_alive_response(1, 59, 60) == (11.0, [])
+    assert check.on_keep_alive_response(1, 60, 60) == []
+    assert check.on_keep_alive_response(1, 59, 60) == []
     assert check.is_complete
     assert check.finish() == []
 
@@ -336,32 +342,32 @@ def test_lease_check_matches_keep_alive_responses_to_requests_in_order() -> None
 def test_lease_check_detects_keep_alive_without_response() -> None:
     check = LeaseCheck("u")
     check.on_granted(1)
-    check.on_keep_alive_sent(1, 10.0)
+    check.on_keep_alive_sent(1)
     assert kinds(check.finish()) == {ViolationKind.NO_RESPONSE}
 
 
-def test_lease_check_drops_pending_keep_alives_of_broken_stream() -> None:
+def test_lease_check_lists_pending_keep_alives_for_a_new_stream() -> None:
     check = LeaseCheck("u")
     check.on_granted(1)
-    check.on_keep_alive_sent(1, 10.0)
-    check.on_stream_broken()
-    assert check.is_complete
+    check.on_keep_alive_sent(1)
+    check.on_keep_alive_sent(1)
+    check.on_granted(2)
+    assert check.pending_keep_alives == [1, 1]
 
 
 @pytest.mark.parametrize("ttl_s", [0, -1, 61])
 def test_lease_check_detects_invalid_ttl_in_keep_alive_response(ttl_s: int) -> None:
     check = LeaseCheck("u")
     check.on_granted(1)
-    check.on_keep_alive_sent(1, 10.0)
-    assert kinds(check.on_keep_alive_response(1, ttl_s, 60)[1]) == {ENDED}
+    check.on_keep_alive_sent(1)
+    assert kinds(check.on_keep_alive_response(1, ttl_s, 60)) == {ENDED}
 
 
 def test_lease_check_detects_unsolicited_keep_alive_response() -> None:
     check = LeaseCheck("u")
     check.on_granted(1)
     for lease_id in (1, 2):
-        sent_at, faults = check.on_keep_alive_response(lease_id, 60, 60)
-        assert sent_at is None
+        faults = check.on_keep_alive_response(lease_id, 60, 60)
         assert kinds(faults) == {ViolationKind.WRONG}
 
 
@@ -374,8 +380,8 @@ def test_lease_check_detects_key_deleted_while_lease_is_alive() -> None:
 def test_lease_check_accepts_revoke_during_pending_keep_alive() -> None:
     check = LeaseCheck("u")
     check.on_granted(1, b"k")
-    check.on_keep_alive_sent(1, 10.0)
+    check.on_keep_alive_sent(1)
     check.on_revoking(1, b"k")
     assert check.on_key_deleted(b"k") == []
-    assert check.on_keep_alive_response(1, 0, 60) == (10.0, [])
+    assert check.on_keep_alive_response(1, 0, 60) == []
     assert check.is_complete

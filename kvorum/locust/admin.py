@@ -1,0 +1,55 @@
+"""The client for a run's access check and cleanup, which are not reported as load."""
+
+import time
+from typing import Final, TypeVar
+
+from google.protobuf.message import Message
+
+from kvorum.client.aio import AsyncClient, client_from_core
+from kvorum.client.api import Method
+from kvorum.client.core import Core
+from kvorum.client.exceptions import Busy, EtcdError
+from kvorum.client.factory import create_core
+from kvorum.client.interfaces import Timeout
+from kvorum.client.layers.base import CoreLayer
+from kvorum.client.retry import CALL_BACKOFF
+from kvorum.locust.settings import Target
+
+Q = TypeVar("Q", bound=Message)
+R = TypeVar("R", bound=Message)
+
+_TIMEOUT_S: Final = 10.0
+_GIVE_UP_S: Final = 20.0
+
+
+class _RetryingCore(CoreLayer):
+    """Retries rate-limited calls, and writes whose outcome is unknown: deletes and revokes are idempotent. It gives up
+    when no call has succeeded for `_GIVE_UP_S`."""
+
+    def __init__(self, wrapped: Core) -> None:
+        super().__init__(wrapped)
+        self._succeeded_at = 0.0
+
+    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+        started_at, backoff_s = time.monotonic(), 0.0
+        while True:
+            try:
+                reply = await super().call(method, request, endpoint=endpoint, timeout=timeout)
+            except EtcdError as error:
+                has_time = time.monotonic() < max(started_at, self._succeeded_at) + _GIVE_UP_S
+                if not has_time or not (isinstance(error, Busy) or error.maybe_applied):
+                    raise
+            else:
+                self._succeeded_at = time.monotonic()
+                return reply
+            backoff_s = CALL_BACKOFF.after(backoff_s)
+            await self.sleep_with_jitter(backoff_s)
+
+    async def close(self) -> None:
+        await self._wrapped.close()
+
+
+def admin_client(target: Target, authority: str) -> AsyncClient:
+    settings = target.settings.for_new_client()
+    settings.authority, settings.timeout_s = authority, _TIMEOUT_S
+    return client_from_core(_RetryingCore(create_core(settings)))

@@ -1,0 +1,195 @@
+"""The process that starts and ends a run: locust's master, or its only process.
+
+Each worker sends the master a `SYNC` message ten times a second, with its acknowledged writes and the phase that it has
+completed. The reply has the master's clock, the other workers' writes and the phase to enter. The master ends the run
+before locust stops the workers, so the result does not depend on the order of locust's stop events.
+"""
+
+import secrets
+import time
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import gevent
+from gevent.event import Event
+from locust.env import Environment
+from locust.rpc import Message
+from locust.runners import MasterRunner
+
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed
+from kvorum.client.exceptions import EtcdError, PermissionDenied
+from kvorum.ctl.session import to_command_error
+from kvorum.locust.catalog import EMPTY_PREFIX
+from kvorum.locust.report import log, unmet_requirements
+from kvorum.locust.run import POLL_S, Phase, Run, Write, options_of
+from kvorum.locust.settings import Target
+from kvorum.locust.timing import SharedClock
+
+SYNC: Final = "kvorum_sync"
+
+PEER_TIMEOUT_S: Final = 30.0
+"""How long the master and a worker wait for each other's messages."""
+INTERRUPTED_PEER_TIMEOUT_S: Final = 5.0
+
+
+@dataclass(slots=True)
+class _WorkerState:
+    seen_at: float
+    has_users: bool = False
+    completed: int = Phase.LOAD
+    saturation: float = 0.0
+    undelivered: list[Write] = field(default_factory=list)
+
+
+class Coordinator:
+    def __init__(self, environment: Environment, scenario: type[Run]) -> None:
+        self._environment = environment
+        self._options = options_of(environment)
+        self._scenario = scenario
+        self._initial_host = environment.host
+        self._clock = SharedClock(time.perf_counter)
+        self._master = environment.runner if isinstance(environment.runner, MasterRunner) else None
+        self._workers: dict[str, _WorkerState] = {}
+        self._phase = Phase.LOAD
+        self._preparing: gevent.Greenlet | None = None
+        self._ending: gevent.Greenlet | None = None
+        self._has_access = False
+        self.run: Run | None = None
+        self.has_started = False
+        """Whether users were started for the latest run."""
+        self.is_interrupted = False
+        self.saturation = 0.0
+        """That of the busiest process in the latest run."""
+        self.worker_interrupted = Event()
+        if self._master is not None:
+            self._master.register_message(SYNC, self._on_sync)
+
+    def current_run(self) -> Run | None:
+        return self.run if self.has_started else None
+
+    def prepare(self) -> None:
+        """Creates a run, unless one is prepared. Raises CommandFailed."""
+        if self.run is not None or self.is_interrupted:
+            return
+        options = self._options
+        options.run_id, self.has_started, self._has_access = "", False, False
+        try:
+            if not options.prefix:
+                raise ValueError(EMPTY_PREFIX)
+            self._scenario.spec.validate(vars(options))
+            target = Target(self._environment.host)
+            if target.has_secret and target.host != Target(self._initial_host).host:
+                raise ValueError("the web UI cannot change the host, which would receive the password")
+            self._environment.host = target.host
+            options.run_id = secrets.token_hex(6)  # locust sends the options to workers
+            self.run = run = self._scenario(self._environment, target, self._clock)
+        except ValueError as error:
+            raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS) from None
+        self._workers, self._phase, self._ending = {}, Phase.LOAD, None
+        self._preparing = gevent.spawn(self._prepare_cluster, run)
+        failure = self._preparing.get()
+        if isinstance(failure, CommandFailed):
+            self.end()
+            raise failure
+
+    def _prepare_cluster(self, run: Run) -> CommandFailed | None:
+        run.reporter.is_muted = True  # the initial data is not load, and must not count as something checked
+        try:
+            run.check_access()
+            self._has_access = True
+            log.warning(
+                "This run writes under %s and deletes its keys at the end. Their history counts toward the cluster's "
+                "quota until it is compacted.",
+                run.prefix_text,
+            )
+            run.prepare()
+        except PermissionDenied as error:
+            hint = f"The user must be allowed to read and write keys with the prefix {self._options.prefix} (--prefix)."
+            return CommandFailed(error.message, EXIT_FAILED, hint)
+        except EtcdError as error:
+            return to_command_error(error)
+        except Exception as error:  # of a user's own code; the run must still clean up
+            log.exception("the run cannot be prepared")
+            return CommandFailed(repr(error))
+        finally:
+            run.reporter.is_muted = False
+        return None
+
+    def start(self) -> None:
+        """Locust is about to start the users. Raises CommandFailed."""
+        self.prepare()
+        run = self.run
+        if run is None or self._ending is not None:
+            return
+        for user_class, count in run.fixed_users().items():
+            user_class.fixed_count = count
+        self._options.run_started_at = self._clock.now()
+        self.has_started = True
+        if self._master is None:
+            gevent.spawn(run.measure_saturation)
+
+    def interrupt(self) -> None:
+        self.is_interrupted = True
+        if self.run is not None:
+            self.run.is_interrupted = True
+        self.end()
+
+    def end(self) -> None:
+        """Stops, checks and cleans up the run. Every caller waits until that is done."""
+        if self.run is not None and self._ending is None:
+            self._ending = gevent.spawn(self._end, self.run)
+        if self._ending is not None:
+            self._ending.get()
+
+    def _end(self, run: Run) -> None:
+        assert self._preparing is not None
+        self._preparing.kill()
+        try:
+            for phase in (Phase.DRAIN, Phase.CHECK, Phase.CLOSE):
+                self._phase = phase
+                run.execute(phase)
+                while self.has_started and self._pending_workers(phase):
+                    gevent.sleep(POLL_S)
+            if self.has_started:
+                self._judge(run)
+        finally:
+            if self._has_access:
+                run.delete_keys()
+            run.runner.close()
+            self.run = None
+
+    def _judge(self, run: Run) -> None:
+        workers = self._workers.values()
+        self.saturation = max([run.saturation.fraction, *(worker.saturation for worker in workers)])
+        if any(worker.has_users and worker.completed < Phase.CLOSE for worker in workers):
+            run.reporter.fail("workers", "a worker was lost before it had completed its checks and its cleanup")
+        for name, text in list(unmet_requirements(self._environment.stats, run.required, self._options.max_p99)):
+            run.reporter.fail(name, text)
+
+    def _pending_workers(self, phase: Phase) -> bool:
+        if self._master is None:
+            return False
+        now = time.monotonic()
+        timeout_s = INTERRUPTED_PEER_TIMEOUT_S if self.is_interrupted else PEER_TIMEOUT_S
+        workers = [self._workers.setdefault(worker_id, _WorkerState(now)) for worker_id in self._master.clients]
+        return any(worker.completed < phase and now < worker.seen_at + timeout_s for worker in workers)
+
+    def _on_sync(self, msg: Message, **_: Any) -> None:
+        assert self._master is not None
+        data, run, now = msg.data, self.run, time.monotonic()
+        reply = {"sent_at": data["sent_at"], "master_time": self._clock.now(), "run_id": None}
+        if run is not None and self.has_started:
+            worker = self._workers.setdefault(msg.node_id, _WorkerState(now))
+            worker.seen_at = now
+            if data["run_id"] == run.id:
+                worker.has_users, worker.completed = data["has_users"], data["completed"]
+                worker.saturation = data["saturation"]
+                for other in self._workers.values():
+                    if other is not worker and now < other.seen_at + PEER_TIMEOUT_S:
+                        other.undelivered += data["writes"]
+                if data["is_interrupted"]:
+                    self.worker_interrupted.set()
+            reply |= {"run_id": run.id, "scenario": run.spec.name, "phase": int(self._phase)}
+            reply |= {"writes": worker.undelivered, "is_interrupted": self.is_interrupted}
+            worker.undelivered = []
+        self._master.send_message(SYNC, reply, client_id=msg.node_id)

@@ -1,0 +1,216 @@
+"""Connects runs to locust's command line, events and signals. Importing it registers the listeners."""
+
+import asyncio.sslproto
+import functools
+import json
+import logging
+import os
+import signal
+import sys
+import time
+from argparse import ArgumentTypeError
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+import gevent
+from gevent.event import AsyncResult
+from locust import argument_parser, events
+from locust.argument_parser import LocustArgumentParser
+from locust.env import Environment
+from locust.runners import MasterRunner, WorkerRunner
+
+from kvorum.cli.commands import CommandFailed, print_error
+from kvorum.durations import parse_duration_ns
+from kvorum.locust.catalog import DEFAULT_PREFIX, RESULT_OPTIONS
+from kvorum.locust.coordinator import INTERRUPTED_PEER_TIMEOUT_S, Coordinator
+from kvorum.locust.report import Reporter, log, results
+from kvorum.locust.run import POLL_S, Run, options_of
+from kvorum.locust.worker import Worker
+
+EXIT_INTERRUPTED: Final = 130
+SATURATION_WARNING: Final = 0.1
+"""The fraction of the run from which a saturated process dominates the upper percentiles."""
+_REPEATED_SIGNAL_S: Final = 1.0
+"""Signals within this time count as one: `timeout` and service managers signal a process and also its group."""
+_TLS_BUFFER_BYTES: Final = 32 * 1024
+
+_scenario: type[Run] = Run
+_process: Final = AsyncResult()
+
+
+def define(scenario: type[Run]) -> None:
+    """Selects the scenario. Its locustfile calls this once."""
+    global _scenario
+    if _scenario is not Run and _scenario.spec != scenario.spec:
+        sys.exit(f"Error: {_scenario.spec.name} and {scenario.spec.name} cannot be combined in one run")
+    _scenario = scenario
+
+
+def current_run() -> Run | None:
+    """The run that new users join; None if it has stopped or cannot start."""
+    run: Run | None = _process.get().node.current_run()
+    return None if run is None or run.stopped.is_set() else run
+
+
+def _milliseconds(text: str) -> float:
+    with suppress(ValueError):
+        if (duration_ns := parse_duration_ns(text)) >= 0:
+            return duration_ns / 1e6
+    raise ArgumentTypeError(f"{text!r} is not a duration, such as 50ms")
+
+
+def _add_options(parser: LocustArgumentParser, **_: Any) -> None:
+    add_fixed = functools.partial(parser.add_argument, include_in_web_ui=False)
+    add_fixed("--prefix", default=DEFAULT_PREFIX, help="prefix of the temporary keys; each run appends a random ID")
+    add_fixed("--max-p99", type=_milliseconds, default=0.0, help="fail if a call's or event's p99 exceeds this")
+    add_fixed("--fail-on-retry", action="store_true", help=RESULT_OPTIONS["fail-on-retry"])
+    add_fixed("--figures", help=RESULT_OPTIONS["figures"])
+    for option in _scenario.spec.options:
+        kind, default = type(option.default), option.default
+        parser.add_argument(f"--{option.name}", type=kind, default=default, choices=option.choices, help=option.help)
+
+
+def _on_init(environment: Environment, **_: Any) -> None:
+    """Runs after --processes has forked, so no process inherits an event loop or a connection."""
+    _tune_process()
+    process = _Process(environment)
+    _process.set(process)
+    process.initialize()
+
+
+def _tune_process() -> None:
+    # The client's warnings about connections are rows of the statistics instead.
+    logging.getLogger("kvorum").setLevel(logging.ERROR)
+    log.setLevel(logging.getLogger().level)
+    # asyncio allocates 256 KiB for each TLS connection.
+    asyncio.sslproto.SSLProtocol.max_size = _TLS_BUFFER_BYTES
+    # Before locust 2.48, a worker calls this for every option of every spawn message, which stalls its users.
+    argument_parser.default_args_dict = functools.cache(argument_parser.default_args_dict)
+    if sys.platform == "linux":
+        import resource
+
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
+
+class _Process:
+    """This process's listeners."""
+
+    def __init__(self, environment: Environment) -> None:
+        assert environment.runner is not None
+        self._environment = environment
+        self._runner = runner = environment.runner
+        self._options = options_of(environment)
+        self._signalled_at: float | None = None
+        self._user_counts: dict[str, int] = {}
+        self.node = (
+            Worker(environment, runner, _scenario)
+            if isinstance(runner, WorkerRunner)
+            else Coordinator(environment, _scenario)
+        )
+
+    def initialize(self) -> None:
+        hooks = self._environment.events
+        hooks.test_start.add_listener(self._on_start)
+        hooks.test_stopping.add_listener(self._on_stopping)
+        hooks.test_stop.add_listener(self._on_stop)
+        hooks.quitting.add_listener(self._on_quitting)
+        hooks.quit.add_listener(self._on_quit)
+        self._handle_signals()
+        if isinstance(self.node, Coordinator):
+            self.node.worker_interrupted.rawlink(lambda _: gevent.spawn(self._on_worker_interrupted))
+            if self._options.headless:  # the options are final, and preparing now keeps it out of the run time
+                try:
+                    self.node.prepare()
+                except CommandFailed as error:
+                    self._exit_before_start(print_error(f"{error.text}\n{error.hint}".rstrip(), error.code))
+        gevent.get_hub().loop.update_now()  # timers use the loop's cached time, which predates the imports
+
+    def _on_start(self, **_: Any) -> None:
+        self._handle_signals()  # locust has installed its own SIGTERM handler meanwhile
+        if isinstance(self.node, Coordinator):
+            try:
+                self.node.start()
+            except CommandFailed as error:
+                log.error("%s", f"{error.text} {error.hint}".rstrip())
+                Reporter(self._environment).fail("setup", error.text)
+                gevent.spawn(self._runner.stop)
+
+    def _on_stopping(self, **_: Any) -> None:
+        runner, caller = self._runner, gevent.getcurrent()
+        counts = runner.reported_user_classes_count if isinstance(runner, MasterRunner) else runner.user_classes_count
+        if any(counts.values()):
+            self._user_counts = dict(counts)
+        is_user = caller in runner.user_greenlets  # a task that stops the run must survive until it has done so
+        runner.user_greenlets.discard(caller)
+        self.node.end()
+        if is_user:
+            runner.user_greenlets.add(caller)
+
+    def _on_stop(self, **_: Any) -> None:
+        self._runner.final_user_classes_count = self._user_counts  # for the report; locust counted after the drain
+
+    def _on_quitting(self, **_: Any) -> None:
+        self.node.end()
+        if isinstance(self.node, Worker):
+            return
+        if self._options.figures:
+            Path(self._options.figures).write_text(json.dumps(results(self._environment.stats), indent=1))
+        if self.node.is_interrupted and self._options.headless and self._options.run_time:
+            self._environment.process_exit_code = EXIT_INTERRUPTED
+
+    def _on_quit(self, exit_code: int, **_: Any) -> None:
+        if isinstance(self.node, Worker) or not self.node.has_started:
+            return
+        lines = []
+        if self.node.saturation >= SATURATION_WARNING:
+            lines.append(
+                f"Warning: the load generator was the bottleneck: a process lacked CPU for {self.node.saturation:.0%} "
+                "of the run, and the latencies include its delays. Use more --processes or machines, or less load."
+            )
+        if self._options.html_file and Path(self._options.html_file).exists():
+            lines.append(f"Report: {self._options.html_file}")
+        has_failed = exit_code or self._runner.errors or self._runner.exceptions
+        result = "interrupted" if exit_code == EXIT_INTERRUPTED else "FAILED" if has_failed else "passed"
+        print(*lines, f"{_scenario.spec.name}: {result}", sep="\n", file=sys.stderr, flush=True)
+
+    # Signals. A KeyboardInterrupt would kill whichever greenlet runs, such as the event loop that cleanup needs.
+
+    def _handle_signals(self) -> None:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, self._on_signal)
+
+    def _on_signal(self, *_: object) -> None:
+        if self._signalled_at is None:
+            self._signalled_at = time.monotonic()
+            gevent.get_hub().loop.run_callback_threadsafe(gevent.spawn, self._interrupt)
+        elif time.monotonic() > self._signalled_at + _REPEATED_SIGNAL_S:
+            os._exit(EXIT_INTERRUPTED)
+
+    def _on_worker_interrupted(self) -> None:
+        if self._signalled_at is None:
+            self._on_signal()
+
+    def _interrupt(self) -> None:
+        if isinstance(self.node, Coordinator):
+            log.info("Interrupted: cleaning up. A second signal exits at once.")
+        self.node.interrupt()
+        if isinstance(self.node, Coordinator) and self._options.headless and not self.node.has_started:
+            self._exit_before_start(EXIT_INTERRUPTED)
+        self._runner.quit()
+        if self._environment.web_ui is not None:
+            self._environment.web_ui.stop()
+
+    def _exit_before_start(self, code: int) -> NoReturn:
+        """Forked workers that have not connected yet would outlive the master."""
+        runner, give_up_at = self._runner, time.monotonic() + INTERRUPTED_PEER_TIMEOUT_S
+        if isinstance(runner, MasterRunner) and self._options.processes:
+            while runner.worker_index_max < self._options.processes and time.monotonic() < give_up_at:
+                gevent.sleep(POLL_S)
+        runner.quit()
+        sys.exit(code)
+
+
+events.init_command_line_parser.add_listener(_add_options)
+events.init.add_listener(_on_init)

@@ -1,0 +1,102 @@
+"""Reports measurements to locust, and judges its statistics at the end of a run."""
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+from locust.env import Environment
+from locust.stats import RequestStats
+
+CALL: Final = "grpc"
+EVENT: Final = "event"
+CONNECTION: Final = "connect"
+RETRY: Final = "retry"
+CHECK: Final = "check"
+"""With the scenarios' own, the values of locust's column "Type"."""
+
+_PERCENTILES: Final = (0.5, 0.9, 0.95, 0.99, 0.999)
+_MAX_RETRY_ROWS: Final = 50
+"""A retry's row is named after its reason, which the server chooses."""
+
+log: Final = logging.getLogger("kvorum.locust")
+
+
+class CheckFailed(Exception):
+    """A violated invariant or limit. Locust groups failures by their text."""
+
+
+class Retried(Exception):
+    """A retry, with --fail-on-retry."""
+
+
+class Reporter:
+    def __init__(self, environment: Environment, *, fail_on_retry: bool = False) -> None:
+        self._fire: Callable[..., None] = environment.events.request.fire
+        self._fail_on_retry = fail_on_retry
+        self.is_muted = False
+        self._retry_rows: set[str] = set()
+
+    def record(
+        self, kind: str, name: str, seconds: float | None, size_bytes: int = 0, error: Exception | None = None
+    ) -> None:
+        """Reports a success, or a failure that makes the run fail. Without `seconds` it is only counted."""
+        if self.is_muted:
+            return
+        self._fire(
+            request_type=kind,
+            name=name,
+            response_time=None if seconds is None else seconds * 1000,
+            response_length=size_bytes,
+            exception=error,
+            context={},
+        )
+
+    def record_event(self, name: str, delay_s: float | None, size_bytes: int) -> None:
+        self.record(EVENT, f"{name} (unknown write)" if delay_s is None else name, delay_s, size_bytes)
+
+    def record_retry(self, name: str, reason: str, *, is_expected: bool = False) -> None:
+        row = f"{name}: {reason[:100]}"
+        if len(self._retry_rows) < _MAX_RETRY_ROWS:
+            self._retry_rows.add(row)
+        error = Retried(reason) if self._fail_on_retry and not is_expected else None
+        self.record(RETRY, row if row in self._retry_rows else name, None, error=error)
+
+    def fail(self, name: str, text: str) -> None:
+        self.record(CHECK, name, None, error=CheckFailed(text))
+
+
+def unmet_requirements(stats: RequestStats, required: Sequence[str], max_p99_ms: float) -> Iterator[tuple[str, str]]:
+    """The name and text of each failure that only the whole run shows. Each of `required` must match a row that has a
+    success, as a prefix of its name."""
+    succeeded = {key: entry for key, entry in stats.entries.items() if entry.num_requests > entry.num_failures}
+    names = [name for name, kind in succeeded if kind not in (CONNECTION, RETRY)]
+    for prefix in required:
+        if not any(name.startswith(prefix) for name in names):
+            yield (
+                "coverage",
+                f"no {prefix or 'call'} succeeded, so the run checked nothing: raise --users or its duration",
+            )
+    for (name, kind), entry in sorted(succeeded.items()):
+        p99_ms = entry.get_response_time_percentile(0.99)
+        if max_p99_ms and kind in (CALL, EVENT) and p99_ms > max_p99_ms:
+            yield "--max-p99", f"the p99 of {name} is {p99_ms} ms, above {max_p99_ms:g} ms"
+
+
+def results(stats: RequestStats) -> dict[str, Any]:
+    """Everything that was measured, times in ms, and every error. Locust's CSV files lack the last second."""
+    return {
+        "operations": [
+            {
+                "type": kind,
+                "name": name,
+                "count": entry.num_requests,
+                "failures": entry.num_failures,
+                "min": entry.min_response_time or 0,
+                "mean": entry.avg_response_time,
+                **{f"p{100 * part:g}": entry.get_response_time_percentile(part) for part in _PERCENTILES},
+                "max": entry.max_response_time,
+            }
+            for (name, kind), entry in sorted(stats.entries.items())
+        ],
+        "errors": [{"error": error.to_name(), "count": error.occurrences} for error in stats.errors.values()],
+    }

@@ -1,0 +1,277 @@
+"""One process's part of a run: its clients, the writes that it knows of, and the phases in which it stops."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import itertools
+import math
+import time
+from argparse import Namespace
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from enum import IntEnum
+from typing import Any, ClassVar, Final
+
+import gevent
+import locust
+from gevent.event import Event
+from locust.env import Environment
+
+from kvorum.client.aio import AsyncClient
+from kvorum.client.blocking.runner import Runner
+from kvorum.client.exceptions import EtcdError, LeaseNotFound
+from kvorum.ctl.subcommands.scratch import delete_in_batches
+from kvorum.locust.admin import admin_client
+from kvorum.locust.catalog import CUSTOM, Spec
+from kvorum.locust.client import Connection, ReportingClient
+from kvorum.locust.report import Reporter, log
+from kvorum.locust.settings import Target
+from kvorum.locust.timing import EventDelays, Saturation, SharedClock
+from kvorum.pb import mvcc_pb2 as mvcc
+
+SETTLE_S = 30.0
+"""After the load stops: how long to wait without progress for outstanding events and responses."""
+_INTERRUPTED_S: Final = 2.0
+"""The same after a signal, which the servers may have received too."""
+_CONCURRENT_REVOKES: Final = 64
+_TYPICAL_VALUE_BYTES: Final = 4096
+POLL_S: Final = 0.02
+
+Write = tuple[int, float, bytes | None]
+"""An acknowledged write: its revision, its send time on the shared clock, and the name of its watched range."""
+
+
+class Phase(IntEnum):
+    """No process enters a phase before all have completed the previous one."""
+
+    LOAD = 0
+    DRAIN = 1
+    """Stop the users, and wait for their writes."""
+    CHECK = 2
+    """All acknowledged writes are known: wait for their events."""
+    CLOSE = 3
+    """Close the clients, and revoke their leases. Afterwards the coordinator deletes the keys."""
+
+
+def options_of(environment: Environment) -> Namespace:
+    """The command-line options, including changes from the web UI and the master."""
+    options: Namespace | None = environment.parsed_options
+    assert options is not None, "kvorum.locust needs locust's command line"
+    return options
+
+
+class Run:
+    """The state that the users of one process share. Scenarios subclass it."""
+
+    spec: ClassVar[Spec] = CUSTOM
+    required: ClassVar[tuple[str, ...]] = ("",)
+    """The prefixes of rows in the statistics without which the run has checked nothing."""
+    streams_move: ClassVar[bool] = False
+    """Whether streams are expected to close with UNAVAILABLE. Any other retry is then a failure."""
+
+    def __init__(self, environment: Environment, target: Target, clock: SharedClock) -> None:
+        self.environment = environment
+        self.options = options_of(environment)
+        self.target = target
+        self.clock = clock
+        self.id: str = self.options.run_id
+        self.prefix_text: str = f"{self.options.prefix}{self.id}/"
+        self.prefix = self.prefix_text.encode()
+        """The namespace of all clients. The random ID keeps the run away from existing keys under --prefix."""
+        self.reporter = Reporter(environment, fail_on_retry=self.options.fail_on_retry or self.streams_move)
+        self.runner = Runner(self._close_admins, lambda: None)
+        self.stopped = Event()
+        self.is_interrupted = False
+        self.share_write: Callable[[Write], None] | None = None
+        self.live_leases: set[int] = set()
+        """The leases that users have granted, and not begun to revoke."""
+        self.saturation = Saturation()
+        self._delays = EventDelays(self.reporter.record_event)
+        self._clients: set[ReportingClient] = set()
+        self._shared_connections: defaultdict[str, list[Connection]] = defaultdict(list)
+        self._client_numbers = itertools.count()
+        self._admins: dict[str, AsyncClient] = {}
+        self._in_flight: set[object] = set()
+        self._progress = 0
+
+    # For scenarios to override.
+
+    def fixed_users(self) -> Mapping[type[locust.User], int]:
+        """The user classes with a fixed count, regardless of the total number of users."""
+        return {}
+
+    def authorities(self) -> Iterable[str]:
+        """The `:authority` of each tenant that has a namespace of its own; empty for the endpoint's address."""
+        return ("",)
+
+    def prepare(self) -> None:
+        """Writes the initial data: once per run, before any user starts. Raises EtcdError."""
+        from kvorum.locust.user import User  # it imports this module
+
+        classes = [user_class for user_class in self.environment.user_classes if issubclass(user_class, User)]
+        hooks = {inspect.getattr_static(each, "prepare"): each.prepare for each in classes}  # inherited ones run once
+        client = self.connect()
+        for prepare in hooks.values():
+            prepare(client)
+
+    def check(self) -> None:
+        """The phase CHECK, and closing the streams."""
+
+    def on_user_stopped(self, client: ReportingClient) -> None:
+        """Closes the client of a user that stops before the run does."""
+        with suppress(EtcdError):  # it stays in `_clients`, so the end of the run retries and reports it
+            self.runner.run(self._release([client]))
+
+    # During the load.
+
+    @property
+    def elapsed_s(self) -> float:
+        """The time since the first user started, which is the same on all workers."""
+        started_at: float = self.options.run_started_at
+        return self.clock.now() - started_at
+
+    def connect(self, authority: str = "") -> ReportingClient:
+        """A client for one user, on a connection of its own unless --connections is set."""
+        shared = self._shared_connections[authority]
+        if not self.options.connections:
+            connection = Connection(self, authority)
+        elif len(shared) < self.options.connections:
+            shared.append(connection := Connection(self, authority))
+        else:
+            connection = shared[next(self._client_numbers) % len(shared)]
+        client = ReportingClient(connection)
+        self._clients.add(client)
+        return client
+
+    def track(self, work: asyncio.Task[Any] | gevent.Greenlet) -> None:
+        """Makes the end of the run wait for a task or greenlet, which reports its own errors."""
+
+        def on_done(_: object) -> None:
+            self._in_flight.discard(work)
+            self._progress += 1
+            if isinstance(work, asyncio.Task) and not work.cancelled():
+                work.exception()  # its user may have stopped
+
+        self._in_flight.add(work)
+        if isinstance(work, asyncio.Task):
+            work.add_done_callback(on_done)
+        else:
+            work.link(on_done)
+
+    def on_own_write(self, revision: int, sent_at: float, group: bytes | None) -> None:
+        self.on_write(revision, sent_at, group)
+        if self.share_write is not None:
+            self.share_write((revision, sent_at, group))
+
+    def on_write(self, revision: int, sent_at: float, group: bytes | None) -> None:
+        """A write of any worker was acknowledged."""
+        self._delays.on_write(revision, sent_at)
+
+    def on_events(self, name: str, events: Iterable[mvcc.Event]) -> None:
+        now = self.clock.now()
+        for event in events:
+            self._progress += 1
+            self._delays.on_event(name, event.kv.mod_revision, now, len(event.kv.value))
+
+    def measure_saturation(self) -> None:
+        """Runs until the load stops."""
+        wall, cpu = time.perf_counter(), time.process_time()
+        while not self.stopped.wait(Saturation.INTERVAL_S):
+            previous_wall, previous_cpu = wall, cpu
+            wall, cpu = time.perf_counter(), time.process_time()
+            self.saturation.on_timer(wall - previous_wall, cpu - previous_cpu)
+
+    # The end.
+
+    def execute(self, phase: Phase) -> None:
+        if phase is Phase.DRAIN:
+            self._drain()
+        elif phase is Phase.CHECK:
+            self.check()
+        elif phase is Phase.CLOSE:
+            try:
+                self.runner.run(self._release(list(self._clients)))
+            except EtcdError as error:
+                count = sum(len(client.core.leases) for client in self._clients)
+                self._cleanup_failed(f"{count} leases were not revoked, and are left to expire: {error}")
+            self._delays.expire()
+
+    def wait(self, condition: Callable[[], bool]) -> None:
+        """Waits for the condition, or until nothing has arrived for `SETTLE_S`."""
+        progress, progress_at, give_up_at = self._progress, time.monotonic(), math.inf
+        while not condition():
+            now = time.monotonic()
+            if self._progress != progress:
+                progress, progress_at = self._progress, now
+            if self.is_interrupted:
+                give_up_at = min(give_up_at, now + _INTERRUPTED_S)
+            if now > min(give_up_at, progress_at + SETTLE_S):
+                return
+            gevent.sleep(POLL_S)
+
+    def _drain(self) -> None:
+        self.stopped.set()
+        runner = self.environment.runner
+        assert runner is not None
+        if runner.user_greenlets:
+            runner.stop_users(runner.user_classes_count)
+        self.wait(lambda: not self._in_flight)
+        if self._in_flight and not self.is_interrupted:
+            self.reporter.fail("calls", "a request got no response")
+
+    async def _release(self, clients: list[ReportingClient]) -> None:
+        """Closes clients and revokes their leases. Raises EtcdError."""
+        for client in clients:
+            await client.stop_renewals()
+        closes_connections = self.stopped.is_set() or not self.options.connections  # else other users share them
+        if not self.stopped.is_set():  # the end of a run has already waited for them
+            await self._finish_writes()
+        if closes_connections:
+            await asyncio.gather(*[connection.close() for connection in {client.core.connection for client in clients}])
+        leases = iter([(client.core, lease) for client in clients for lease in client.core.leases])
+
+        async def revoke() -> None:
+            for core, lease in leases:
+                with suppress(LeaseNotFound):
+                    await self._admin(core.connection.authority).revoke_lease(lease)
+                core.leases.discard(lease)
+
+        for result in await asyncio.gather(*[revoke() for _ in range(_CONCURRENT_REVOKES)], return_exceptions=True):
+            if result is not None:
+                raise result
+        if closes_connections:
+            self._clients.difference_update(clients)
+
+    async def _finish_writes(self) -> None:
+        if writes := [work for work in self._in_flight if isinstance(work, asyncio.Task)]:
+            await asyncio.wait(writes)
+
+    # Setup and cleanup, which are not reported as load.
+
+    def check_access(self) -> None:
+        """Raises EtcdError unless the run can read its range and delete it, which is still empty."""
+        timeout_s = self.target.setup_timeout_s
+        for authority in self.authorities():
+            self.runner.run(self._admin(authority).count(prefix=self.prefix, timeout=timeout_s))
+            self.runner.run(self._admin(authority).delete(prefix=self.prefix, timeout=timeout_s))
+
+    def delete_keys(self) -> None:
+        try:
+            for authority in self.authorities():
+                self.runner.run(delete_in_batches(self._admin(authority), self.prefix_text, _TYPICAL_VALUE_BYTES))
+        except EtcdError as error:
+            self._cleanup_failed(f"the keys were not deleted: {error}. Run: kvorumctl del --prefix {self.prefix_text}")
+
+    def _cleanup_failed(self, text: str) -> None:
+        log.error("%s", text)
+        self.reporter.fail("cleanup", text)
+
+    def _admin(self, authority: str) -> AsyncClient:
+        if authority not in self._admins:
+            self._admins[authority] = admin_client(self.target, authority)
+        return self._admins[authority]
+
+    async def _close_admins(self) -> None:
+        await asyncio.gather(*[admin.close() for admin in self._admins.values()])

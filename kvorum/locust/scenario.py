@@ -1,0 +1,163 @@
+"""The base classes of scenarios: runs whose responses and events are checked against invariants."""
+
+from __future__ import annotations
+
+import secrets
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from google.protobuf.message import Message
+from locust.env import Environment
+
+from kvorum.client import api
+from kvorum.client.calls.lease import new_lease_id
+from kvorum.errors import Code
+from kvorum.locust.checks import AckedWrites, Expectation, RevisionFloor, Violation, ViolationKind, WatchCheck
+from kvorum.locust.client import ReportingClient, created_revision
+from kvorum.locust.report import log
+from kvorum.locust.run import Run
+from kvorum.locust.settings import Target
+from kvorum.locust.timing import SharedClock
+from kvorum.locust.user import User
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.ranges import FROM_KEY, end_of_prefix
+
+if TYPE_CHECKING:
+    from kvorum.locust.streams import Stream
+
+Q = TypeVar("Q", bound=Message)
+R = TypeVar("R", bound=Message)
+
+_LOGGED_VIOLATIONS: Final = 20
+_MAX_TXN_PUTS: Final = 100
+_MAX_TXN_BYTES: Final = 512 * 1024
+
+
+def range_end(prefix: bytes) -> bytes:
+    return end_of_prefix(prefix) if prefix else FROM_KEY
+
+
+def filler(size_bytes: int) -> bytes:
+    return b"." * size_bytes
+
+
+class Scenario(Run):
+    def __init__(self, environment: Environment, target: Target, clock: SharedClock) -> None:
+        super().__init__(environment, target, clock)
+        self.floor = RevisionFloor()
+        self.acked: defaultdict[bytes, AckedWrites] = defaultdict(AckedWrites)
+        """The writes of all workers, by the name of their watched range."""
+        self.streams: defaultdict[ReportingClient, list[Stream]] = defaultdict(list)
+        self._violations = 0
+
+    def prepare(self) -> None:
+        """Scenarios start without data, unless they override this."""
+
+    def populate(self, keys: Sequence[bytes], value_bytes: int) -> None:
+        calls = Calls(self, self.connect())
+        count = max(1, min(_MAX_TXN_PUTS, _MAX_TXN_BYTES // (len(keys[0]) + value_bytes)))
+        for first in range(0, len(keys), count):
+            puts = [rpc.PutRequest(key=key, value=filler(value_bytes)) for key in keys[first : first + count]]
+            calls.txn(rpc.TxnRequest(success=[rpc.RequestOp(request_put=put) for put in puts]), "Txn (prepare)")
+
+    def on_write(self, revision: int, sent_at: float, group: bytes | None) -> None:
+        super().on_write(revision, sent_at, group)
+        self.floor.advance(revision)
+        if group is not None:
+            self.acked[group].add(revision)
+
+    def report(self, name: str, violations: Iterable[Violation]) -> None:
+        for violation in violations:
+            self._violations += 1
+            if self._violations <= _LOGGED_VIOLATIONS:
+                log.error("%s: %s: %s", name, violation.kind.value, violation.detail)
+            self.reporter.fail(name, violation.kind.value)
+
+    def violated(self, name: str, kind: ViolationKind, detail: str) -> None:
+        self.report(name, [Violation(kind, detail)])
+
+    def check(self) -> None:
+        streams = [stream for streams in self.streams.values() for stream in streams]
+        expectations: list[tuple[str, Expectation]] = [item for stream in streams for item in stream.expectations()]
+        self.wait(lambda: all(expectation.is_complete for _, expectation in expectations))
+        for name, expectation in expectations:
+            if not self.is_interrupted or expectation.is_complete:
+                self.report(name, expectation.finish())
+        for stream in streams:
+            stream.close()
+
+    def on_user_stopped(self, client: ReportingClient) -> None:
+        for stream in self.streams.pop(client, ()):
+            stream.close()
+        super().on_user_stopped(client)
+
+
+class Calls:
+    """A user's raw calls, under names of the scenario's choice. A failed call aborts the task.
+
+    A linearizable response must not be older than any response that this process knew of when the call began. A write's
+    `group` names the range whose watchers must receive it.
+    """
+
+    def __init__(self, run: Scenario, client: ReportingClient) -> None:
+        self._run = run
+        self._core = client.core
+        self.rejection: Code | None = None
+        """An expected error, which is counted separately, and is neither retried nor a failure."""
+
+    def put(self, request: rpc.PutRequest, name: str = "Put", group: bytes | None = None) -> rpc.PutResponse:
+        return self._call(name, api.PUT, request, group)
+
+    def range(self, request: rpc.RangeRequest, name: str = "Range") -> rpc.RangeResponse:
+        return self._call(name, api.RANGE, request, is_checked=not request.serializable)
+
+    def delete(self, key: bytes, group: bytes) -> None:
+        self._call("DeleteRange", api.DELETE_RANGE, rpc.DeleteRangeRequest(key=key), group)
+
+    def txn(self, request: rpc.TxnRequest, name: str, group: bytes | None = None) -> rpc.TxnResponse:
+        return self._call(name, api.TXN, request, group)
+
+    def grant(self, ttl_s: int) -> rpc.LeaseGrantResponse:
+        request = rpc.LeaseGrantRequest(TTL=ttl_s, ID=new_lease_id())
+        return self._call("LeaseGrant", api.LEASE_GRANT, request, is_checked=False)
+
+    def revoke(self, lease_id: int, group: bytes) -> None:
+        """Revokes a lease that has a key."""
+        self._call("LeaseRevoke", api.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=lease_id), group)
+
+    def list(self, prefix: bytes, name: str = "Range (list)") -> rpc.RangeResponse:
+        """All keys with `prefix`, at one revision."""
+        return self.range(rpc.RangeRequest(key=prefix, range_end=range_end(prefix)), name)
+
+    def list_for_watch(self, prefix: bytes, group: bytes, name: str = "Range (list)") -> WatchCheck:
+        """Lists a prefix, and returns the check for a watch that starts after the list."""
+        listed = self.list(prefix, name)
+        return WatchCheck(f"watch of {prefix!r}", listed.header.revision, listed.kvs, self._run.acked[group])
+
+    def _call(
+        self, name: str, method: api.Method[Q, R], request: Q, group: bytes | None = None, *, is_checked: bool = True
+    ) -> R:
+        run = self._run
+        floor = run.floor.begin()
+        reply: Any = run.runner.run(self._call_in_loop(name, method, request, group))
+        if is_checked:
+            wrote = created_revision(reply) or isinstance(reply, rpc.LeaseRevokeResponse)
+            run.report(name, run.floor.end(name, floor, reply.header.revision, wrote=wrote))
+        return reply  # type: ignore[no-any-return]
+
+    async def _call_in_loop(self, name: str, method: api.Method[Q, R], request: Q, group: bytes | None) -> R:
+        endpoint = None if self.rejection is None else self._core.current_endpoint  # such a call is not retried
+        return await self._core.call_as(name, method, request, endpoint=endpoint, group=group, rejection=self.rejection)
+
+
+class ScenarioUser(User):
+    abstract = True
+
+    load: Scenario
+
+    def __init__(self, environment: Environment) -> None:
+        super().__init__(environment)
+        self.calls = Calls(self.load, self.client)
+        self.name = secrets.token_hex(6).encode()
+        """Unique among the users of all workers."""

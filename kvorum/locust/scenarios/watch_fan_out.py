@@ -1,0 +1,53 @@
+"""Watch fan-out: every watcher of the range must receive every write, once and in order."""
+
+import random
+from collections.abc import Mapping
+
+from locust import User, task
+
+from kvorum.locust.catalog import WATCH_FAN_OUT
+from kvorum.locust.hooks import define
+from kvorum.locust.scenario import Scenario, ScenarioUser, filler, range_end
+from kvorum.locust.streams import WatchStream
+from kvorum.pb.rpc_pb2 import PutRequest
+
+_ALL = b""
+
+
+class FanOut(Scenario):
+    spec = WATCH_FAN_OUT
+    required = ("Put", "Watch event")
+
+    def fixed_users(self) -> Mapping[type[User], int]:
+        return {Writer: self.options.writers}
+
+    def prepare(self) -> None:
+        self.populate([b"%08d" % number for number in range(self.options.keys)], self.options.value_size)
+
+
+class Writer(ScenarioUser):
+    """Writes a random key."""
+
+    @task
+    def write(self) -> None:
+        options = self.load.options
+        key = b"%08d" % random.randrange(options.keys)
+        self.calls.put(PutRequest(key=key, value=filler(options.value_size)), group=_ALL)
+
+
+class Watcher(ScenarioUser):
+    """Lists the range, and then watches from that revision."""
+
+    _stream: WatchStream | None = None
+    _watches = 0
+
+    @task
+    def watch(self) -> None:
+        self._stream = self._stream or WatchStream(self.load, self.client)
+        while self._watches < self.load.options.watches:
+            self._stream.watch("Watch event", _ALL, range_end(_ALL), self.calls.list_for_watch(_ALL, _ALL))
+            self._watches += 1
+        self.load.stopped.wait()
+
+
+define(FanOut)

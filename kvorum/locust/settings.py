@@ -1,0 +1,37 @@
+"""A load test's connection settings, which each process reads from `kvorumctl`'s environment variables.
+
+Credentials are not locust options: locust sends its options to workers and shows them in the web UI.
+"""
+
+from typing import Final
+
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Command, CommandFailed, Invocation
+from kvorum.cli.flags import ParsedFlags
+from kvorum.client.settings import Settings
+from kvorum.ctl.commands import GLOBAL_FLAGS, ROOT
+from kvorum.ctl.session import Session, create_client
+
+CALL_TIMEOUT_S: Final = 30.0
+"""Without --command-timeout: an overloaded cluster should show as latency before it shows as failures."""
+
+
+class Target:
+    """The cluster under test. Raises CommandFailed for invalid settings."""
+
+    def __init__(self, host: str | None) -> None:
+        """`host` is locust's --host, which overrides the endpoints of the environment."""
+        session = Session(Invocation((ROOT, Command("loadtest", "")), ParsedFlags(GLOBAL_FLAGS)))
+        flags = session.flags
+        for name, password in (("user", flags["password"] or flags["auth-jwt-token"]), ("keyspace-user", "")):
+            if flags[name] and ":" not in flags[name] and not password:  # several processes cannot share a prompt
+                raise CommandFailed(f"the {name} {flags[name]} has no password: set NAME:PASSWORD", EXIT_BAD_ARGUMENTS)
+        if host:
+            session.endpoints = tuple(endpoint.strip() for endpoint in host.split(","))
+        self.host = ",".join(session.endpoints)
+        self.setup_timeout_s = session.timeout_s
+        """For the first calls, which detect a wrong endpoint."""
+        kwargs = dict(session.client_kwargs)
+        self.has_secret = any(kwargs[name] for name in ("password", "keyspace_password", "token"))
+        timeout_s = kwargs.pop("timeout")
+        kwargs["timeout_s"] = timeout_s if "command-timeout" in flags.changed else CALL_TIMEOUT_S
+        self.settings = create_client(Settings, kwargs)

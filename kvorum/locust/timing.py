@@ -1,0 +1,89 @@
+"""Pure cores of time measurement: the run's shared clock, the delay from write to event, and generator saturation."""
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+MAX_DRIFT: Final = 100e-6
+"""The assumed difference in rate between two clocks. Quartz oscillators are specified to about 50 ppm each."""
+
+
+class SharedClock:
+    """The master's monotonic clock, as a worker estimates it from round trips (Cristian's algorithm).
+
+    A sample is wrong by at most half its round trip, plus the drift since. The sample with the lowest bound is used.
+    """
+
+    def __init__(self, local_now: Callable[[], float]) -> None:
+        self.local_now = local_now
+        self._offset_s = 0.0
+        self._error_s = math.inf
+        self._sampled_at = 0.0
+
+    def now(self) -> float:
+        return self.local_now() + self._offset_s
+
+    def on_reply(self, sent_at: float, master_time: float) -> None:
+        """The master read `master_time` in response to a message that was sent at the local time `sent_at`."""
+        now = self.local_now()
+        error_s = (now - sent_at) / 2
+        if error_s <= self._error_s + (now - self._sampled_at) * MAX_DRIFT:
+            self._offset_s, self._error_s, self._sampled_at = master_time + error_s - now, error_s, now
+
+
+class EventDelays:
+    """Matches watch events with the send times of their writes, by revision. Either may become known first."""
+
+    MAX_WRITES: Final = 200_000
+    MAX_WAIT_S: Final = 30.0
+    """How long an event waits for its write, which another worker may have to report."""
+
+    def __init__(self, report: Callable[[str, float | None, int], None]) -> None:
+        """`report` receives each event's name, delay in seconds and size. The delay is None if the write is unknown,
+        as for an expired lease or another program's write."""
+        self._report = report
+        self._sent_at: OrderedDict[int, float] = OrderedDict()
+        self._waiting: OrderedDict[int, list[tuple[str, float, int]]] = OrderedDict()
+
+    def on_write(self, revision: int, sent_at: float) -> None:
+        self._sent_at[revision] = sent_at
+        if len(self._sent_at) > self.MAX_WRITES:
+            self._sent_at.popitem(last=False)
+        for name, arrived_at, size_bytes in self._waiting.pop(revision, ()):
+            self.on_event(name, revision, arrived_at, size_bytes)
+
+    def on_event(self, name: str, revision: int, now: float, size_bytes: int) -> None:
+        sent_at = self._sent_at.get(revision)
+        if sent_at is not None:
+            self._report(name, max(0.0, now - sent_at), size_bytes)  # the clock's error may exceed a short delay
+        else:
+            self.expire(now)
+            self._waiting.setdefault(revision, []).append((name, now, size_bytes))
+
+    def expire(self, now: float = math.inf) -> None:
+        """Reports the events that have waited too long; by default, all."""
+        while self._waiting and next(iter(self._waiting.values()))[0][1] + self.MAX_WAIT_S < now:
+            for name, _, size_bytes in self._waiting.popitem(last=False)[1]:
+                self._report(name, None, size_bytes)
+
+
+class Saturation:
+    """The fraction of time in which a generator process lacked CPU, from a periodic timer."""
+
+    INTERVAL_S: Final = 0.1
+    BUSY_CPU: Final = 0.9
+    LATE_S: Final = 0.02
+    """A timer this late shows a long event loop iteration, or other processes that occupy the cores."""
+
+    def __init__(self) -> None:
+        self._total_s = self._saturated_s = 0.0
+
+    def on_timer(self, elapsed_s: float, cpu_s: float) -> None:
+        self._total_s += elapsed_s
+        if cpu_s >= self.BUSY_CPU * elapsed_s or elapsed_s >= self.INTERVAL_S + self.LATE_S:
+            self._saturated_s += elapsed_s
+
+    @property
+    def fraction(self) -> float:
+        return self._saturated_s / self._total_s if self._total_s else 0.0

@@ -1,0 +1,170 @@
+"""A locust worker's side of a run. `coordinator.py` describes the protocol."""
+
+import sys
+import time
+from typing import Any, Final
+
+import gevent
+from gevent.event import Event
+from locust.env import Environment
+from locust.rpc import Message
+from locust.runners import WorkerRunner
+
+from kvorum.cli.commands import CommandFailed
+from kvorum.locust.coordinator import INTERRUPTED_PEER_TIMEOUT_S, SYNC
+from kvorum.locust.report import Reporter, log
+from kvorum.locust.run import POLL_S, Phase, Run, Write, options_of
+from kvorum.locust.settings import Target
+from kvorum.locust.timing import SharedClock
+
+_SYNC_INTERVAL_S: Final = 0.1
+_REPLY_TIMEOUT_S: Final = 1.0
+_FIRST_SAMPLES: Final = 5
+"""The round trips before users start: the first ones are slow, and therefore imprecise."""
+
+
+class Worker:
+    def __init__(self, environment: Environment, runner: WorkerRunner, scenario: type[Run]) -> None:
+        self._environment = environment
+        self._options = options_of(environment)
+        self._runner = runner
+        self._scenario = scenario
+        # A worker that --processes has forked inherits the master's --host, which the web UI may change later.
+        self._own_host: str | None = self._options.host if "--worker" in sys.argv else None
+        self._clock = SharedClock(time.perf_counter)
+        self._samples = 0
+        self._clock_ready = Event()
+        self._replied = Event()
+        self._replied_at = time.monotonic()
+        self._is_interrupted = False
+        self._master_has_run = False
+        self._run_id: str | None = None
+        """The master's latest run. `_run` is created for it when this worker gets a user."""
+        self._run: Run | None = None
+        self._phase = self._completed = Phase.LOAD
+        self._executing: gevent.Greenlet | None = None
+        self._unsent: list[Write] = []
+        runner.register_message(SYNC, self._on_reply)
+        runner.greenlet.spawn(self._sync_forever)
+
+    def current_run(self) -> Run | None:
+        """The run that the master's options name; None if it has stopped or cannot start."""
+        self._clock_ready.wait()
+        run_id = getattr(self._options, "run_id", "")
+        if not run_id:
+            return None
+        self._switch_to(run_id)
+        if self._run is None and self._phase is Phase.LOAD:
+            try:
+                target = Target(self._own_host or self._environment.host)
+            except CommandFailed as error:
+                self._withdraw(error.text)
+                return None
+            self._run = self._scenario(self._environment, target, self._clock)
+            self._run.share_write = self._unsent.append
+            gevent.spawn(self._run.measure_saturation)
+        return self._run
+
+    def interrupt(self) -> None:
+        """Asks the master to end the run, and waits for that. If it left earlier, locust would move its users."""
+        self._is_interrupted = True
+        while self._master_has_run and not self._is_master_lost:
+            gevent.sleep(POLL_S)
+        self.end()
+
+    def end(self) -> None:
+        """Locust stops this worker. Normally the master has already ended the run."""
+        run = self._run
+        if run is not None and self._phase < Phase.CLOSE:
+            run.is_interrupted = True
+            self._enter(Phase.CLOSE)
+        if self._executing is not None:
+            self._executing.get()
+
+    @property
+    def _is_master_lost(self) -> bool:
+        return time.monotonic() > self._replied_at + INTERRUPTED_PEER_TIMEOUT_S
+
+    def _switch_to(self, run_id: str) -> None:
+        if run_id != self._run_id:
+            self._run_id, self._run = run_id, None
+            self._phase = self._completed = Phase.LOAD
+            self._unsent.clear()
+
+    def _withdraw(self, reason: str) -> None:
+        log.error("%s", reason)
+        Reporter(self._environment).fail("workers", f"a worker cannot take part: {reason}")
+        self._enter(Phase.CLOSE)
+
+    def _enter(self, phase: Phase) -> None:
+        self._phase = max(self._phase, phase)
+        if self._completed < self._phase and not self._executing:
+            self._executing = gevent.spawn(self._execute_phases)
+
+    def _execute_phases(self) -> None:
+        while self._completed < self._phase:
+            phase, run = Phase(self._completed + 1), self._run
+            try:
+                if run is not None:
+                    run.execute(phase)
+            except Exception as error:  # the master must not wait forever
+                log.exception("the phase %s failed", phase.name)
+                Reporter(self._environment).fail("workers", repr(error))
+            if phase is Phase.CLOSE:
+                if run is not None:
+                    if self._is_master_lost:
+                        run.delete_keys()
+                    run.runner.close()
+                self._send_statistics()
+            self._completed = phase
+
+    def _send_statistics(self) -> None:
+        """The master judges the run before locust's last report would arrive."""
+        data: dict[str, Any] = {}
+        self._environment.events.report_to_master.fire(client_id=self._runner.client_id, data=data)
+        self._runner.send_message("stats", data)
+
+    def _sync_forever(self) -> None:
+        while True:
+            self._replied.clear()
+            self._sync()
+            self._replied.wait(_REPLY_TIMEOUT_S)
+            if self._clock_ready.is_set():
+                gevent.sleep(_SYNC_INTERVAL_S)
+
+    def _sync(self) -> None:
+        writes, self._unsent[:] = self._unsent[:], []
+        state = {
+            "run_id": self._run_id,
+            "has_users": self._run is not None,
+            "completed": int(self._completed),
+            "writes": writes,
+            "saturation": 0.0 if self._run is None else self._run.saturation.fraction,
+            "is_interrupted": self._is_interrupted,
+        }
+        self._runner.send_message(SYNC, state | {"sent_at": self._clock.local_now()})
+
+    def _on_reply(self, msg: Message, **_: Any) -> None:
+        data = msg.data
+        self._clock.on_reply(data["sent_at"], data["master_time"])
+        self._samples += 1
+        self._replied_at = time.monotonic()
+        self._replied.set()
+        if self._samples >= _FIRST_SAMPLES:
+            self._clock_ready.set()
+        self._master_has_run = data["run_id"] is not None
+        if not self._master_has_run:
+            return
+        self._switch_to(data["run_id"])
+        if data["scenario"] != self._scenario.spec.name and self._phase is Phase.LOAD and self._options_arrived:
+            self._withdraw(f"it runs {self._scenario.spec.name}, and the master runs {data['scenario']}")
+        if self._run is not None:
+            self._run.is_interrupted |= data["is_interrupted"]
+            for write in data["writes"]:
+                self._run.on_write(*write)
+        self._enter(Phase(data["phase"]))
+
+    @property
+    def _options_arrived(self) -> bool:
+        """Whether locust has started this run here. It discards earlier statistics, and with them any failure."""
+        return getattr(self._options, "run_id", "") == self._run_id

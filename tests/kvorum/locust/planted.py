@@ -1,0 +1,149 @@
+"""A locustfile that runs another until its statistics meet a condition, optionally with a planted fault.
+
+`runs.py` configures it through the environment. Tests never import it: locust would patch their process.
+"""
+
+import json
+import os
+import runpy
+import sys
+import time
+
+import gevent
+import locust.runners
+from locust import events
+from locust.rpc import Message
+
+from kvorum.locust import run as run_module
+from kvorum.locust.client import ReportingCore
+from kvorum.locust.streams import WatchStream
+from kvorum.pb import rpc_pb2 as rpc
+
+CONFIG = json.loads(os.environ["PLANTED"])
+locust.runners.WORKER_REPORT_INTERVAL = 0.2
+
+user_classes = {
+    name: value
+    for name, value in runpy.run_path(CONFIG["locustfile"]).items()
+    if isinstance(value, type) and issubclass(value, locust.User)
+}
+globals().update(user_classes)
+
+
+@events.test_start.add_listener
+def await_condition(environment, **_):
+    def count(name):
+        return sum(entry.num_requests for entry in environment.stats.entries.values() if entry.name == name)
+
+    def poll():
+        for stage in CONFIG["stages"]:
+            while any(count(name) < minimum for name, minimum in stage.items()):
+                gevent.sleep(0.05)
+            print("stage reached", file=sys.stderr, flush=True)
+        if CONFIG["quits"]:
+            environment.runner.quit()
+
+    if isinstance(environment.runner, locust.runners.WorkerRunner):
+        print(f"worker pid {os.getpid()}.", file=sys.stderr, flush=True)
+    else:
+        gevent.spawn(poll)
+
+
+def drop_events_without_writer(choose):
+    """On workers without a writer, `choose(earlier, message)` returns the event response to deliver, if any."""
+    on_reply, earlier = WatchStream.on_reply, {}
+
+    def faulty(stream, message):
+        if (
+            rpc.WatchResponse.FromString(message).events
+            and not stream.run.environment.runner.user_classes_count["Writer"]
+        ):
+            received = earlier.setdefault(stream, [])
+            messages = choose(received, message)
+            received.append(message)
+        else:
+            messages = [message]
+        for each in messages:
+            on_reply(stream, each)
+
+    WatchStream.on_reply = faulty
+
+
+def lose_first_event():
+    drop_events_without_writer(lambda earlier, message: [message] if earlier else [])
+
+
+def lose_last_event():
+    """Each response is held back until the next one arrives."""
+    run_module.SETTLE_S = 1.0
+    drop_events_without_writer(lambda earlier, message: earlier[-1:])
+
+
+def repeat_events():
+    drop_events_without_writer(lambda earlier, message: [message, message])
+
+
+def rewrite_ranges(rewrite):
+    call_as = ReportingCore.call_as
+
+    async def faulty(core, name, method, request, **options):
+        reply = await call_as(core, name, method, request, **options)
+        if isinstance(reply, rpc.RangeResponse):
+            rewrite(name, reply)
+        return reply
+
+    ReportingCore.call_as = faulty
+
+
+def ignore_lock_predecessors():
+    rewrite_ranges(lambda name, reply: name == "Range (who is before)" and reply.ClearField("kvs"))
+
+
+def read_stale_on_second_worker():
+    """That worker only reads, and always at its first revision. Only the other worker's writes reveal it."""
+    first = []
+
+    @events.test_start.add_listener
+    def plant(environment, **_):
+        if getattr(environment.runner, "worker_index", 0) == 1:
+            user_classes["Caller"].on_start = lambda user: setattr(
+                user.load, "options", type(user.load.options)(**vars(user.load.options) | {"read_ratio": 1})
+            )
+            rewrite_ranges(
+                lambda _, reply: (first.append(reply.header.revision), setattr(reply.header, "revision", first[0]))
+            )
+
+
+def offset_clocks():
+    """Each forked worker's clocks are an hour ahead of the previous one's."""
+    forks = []
+
+    def offset():
+        for name in ("time", "monotonic", "perf_counter"):
+            clock = getattr(time, name)
+            setattr(time, name, lambda clock=clock: clock() + 3600 * len(forks))
+        sys.modules["locust.user.wait_time"].perf_counter = time.perf_counter
+
+    os.register_at_fork(before=lambda: forks.append(None), after_in_child=offset)
+
+
+def log_messages():
+    serialize = Message.serialize
+
+    def logged(message):
+        print("message", message.type, message.data, file=sys.stderr, flush=True)
+        return serialize(message)
+
+    Message.serialize = logged
+
+
+def burn_cpu():
+    @events.request.add_listener
+    def burn(**_):
+        until = time.process_time() + 0.02
+        while time.process_time() < until:
+            pass
+
+
+for fault in CONFIG["faults"]:
+    globals()[fault]()

@@ -1,0 +1,115 @@
+"""`kvorumctl loadtest` up to the start of locust."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvorum.cli.main import run
+from kvorum.ctl.commands import ROOT
+from kvorum.ctl.subcommands import loadtest
+from kvorum.locust import catalog
+from tests.kvorum.locust.runs import EXAMPLE
+
+MANUAL = (EXAMPLE.parents[1] / "load-testing.md").read_text()
+
+
+class Executed(Exception):
+    pass
+
+
+@pytest.fixture
+def locust_start(monkeypatch):
+    """A function that returns locust's arguments and environment for a command line."""
+
+    def execve(_path, arguments, environment):
+        raise Executed(arguments, environment)
+
+    def start(line):
+        with pytest.raises(Executed) as executed:
+            run(ROOT, line.split())
+        return executed.value.args
+
+    monkeypatch.setattr(os, "execve", execve)
+    return start
+
+
+def test_listing_and_manual_name_every_scenario_in_the_package(capsys):
+    assert run(ROOT, ["loadtest"]) == 0
+    listed = re.findall(r"^  (\w+)", capsys.readouterr().out, re.MULTILINE)
+    assert listed == sorted(path.stem for path in Path(catalog.__file__).parent.glob("scenarios/[a-z]*.py"))
+    assert all(f"| `{name}` |" in MANUAL for name in listed)
+
+
+def test_manual_shows_the_example_that_the_tests_run():
+    assert f"```python\n{EXAMPLE.read_text()}```" in MANUAL
+
+
+def test_scenario_help_lists_its_options(capsys):
+    assert run(ROOT, ["loadtest", "fleet", "--help"]) == 0
+    assert {"--storm-interval", "--max-p99", "--fail-on-retry"} <= set(capsys.readouterr().out.split())
+
+
+def test_unknown_options_are_passed_to_locust_in_order(locust_start):
+    arguments, _ = locust_start("--endpoints=a:1 loadtest fleet --keys 3 --users 7 -r 2 --duration=1m --processes=2")
+    assert arguments[-5:] == ["--keys", "3", "-r", "2", "--processes=2"]
+    assert {"--host=a:1", "--users=7", "--run-time=60s", f"--prefix={catalog.DEFAULT_PREFIX}"} <= set(arguments)
+
+
+def test_credentials_reach_locust_only_in_the_environment(locust_start, monkeypatch):
+    monkeypatch.setenv("ETCDCTL_CACERT", "ca.pem")
+    arguments, environment = locust_start("--user=a:secret loadtest fleet --keyspace=k --keyspace-user b:secret2")
+    assert "secret" not in str(arguments)
+    assert {name: value for name, value in environment.items() if "CTL_" in name} == {
+        "KVORUMCTL_CACERT": "ca.pem",
+        "KVORUMCTL_USER": "a",
+        "KVORUMCTL_PASSWORD": "secret",
+        "KVORUMCTL_KEYSPACE": "k",
+        "KVORUMCTL_KEYSPACE_USER": "b:secret2",
+    }
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("nothing", 'unknown scenario "nothing"'),
+        ("missing.py", "missing.py: no such file"),
+        ("--processes 2 fleet", "the scenario must come before --processes"),
+        ("fleet --prefix=", "--prefix must not be empty"),
+        ("fleet --users=0", "--users must be at least 1"),
+        ("fleet --duration=500ms", "whole number of seconds"),
+        ("fleet --html=/does/not/exist/report.html", "cannot write the report"),
+        ("fleet --worker --users=5", "--users is an option of the master"),
+    ],
+)
+def test_invalid_arguments_are_rejected_before_locust_starts(line, error, capsys, locust_start):
+    assert run(ROOT, ["loadtest", *line.split()]) == 128
+    assert error in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("value", [-0.1, 1.5, float("nan")])
+def test_scenario_option_outside_its_limits_is_rejected(value):
+    values = {option.name.replace("-", "_"): option.default for option in catalog.MIXED_KV.options}
+    catalog.MIXED_KV.validate(values)
+    with pytest.raises(ValueError, match="--read-ratio must be at least 0 and at most 1"):
+        catalog.MIXED_KV.validate(values | {"read_ratio": value})
+
+
+def test_command_without_locust_names_the_extra(monkeypatch, capsys):
+    monkeypatch.setattr(loadtest, "find_spec", lambda _: None)
+    assert run(ROOT, ["loadtest", "fleet"]) == 1
+    assert "pip install 'kvorum[loadtest]'" in capsys.readouterr().err
+
+
+def test_other_commands_import_no_load_test_and_user_without_locust_names_the_extra():
+    program = (
+        "import sys, kvorum.ctl.command, kvorum.ctl.session\n"
+        "assert not [name for name in sys.modules if 'locust' in name or 'loadtest' in name]\n"
+        "sys.modules['locust'] = sys.modules['gevent'] = None\n"
+        "from kvorum.locust import User"
+    )
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert result.stderr.endswith("pip install 'kvorum[loadtest]'\n")

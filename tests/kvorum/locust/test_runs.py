@@ -1,0 +1,237 @@
+"""Whole runs of `kvorumctl loadtest`, each in processes of its own."""
+
+import contextlib
+import os
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+from kvorum import Client
+from loadtest.harness.launcher import Kind, Port
+from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
+from tests.kvorum.locust.runs import EXAMPLE, command, running
+from tests.servers import start_kvorum
+
+pytestmark = pytest.mark.real_exec
+
+OWN_KEYS = [b"loadtest/mine", b"other"]
+
+
+@contextlib.contextmanager
+def unchanged(db):
+    """Checks that the block leaves a user's keys, lease and history as they were, and nothing of its own."""
+    lease = db.grant_lease(3600)
+    first = min(db.put(key, "mine", lease=lease).revision for key in OWN_KEYS)
+    before = db.range(prefix="").items
+    yield
+    assert db.range(prefix="").items == before
+    assert db.leases() == (lease,)
+    assert db.get(OWN_KEYS[0], revision=first).value == b"mine"
+    db.revoke_lease(lease)
+
+
+@pytest.fixture
+def endpoints(kvorum_server):
+    with Client(kvorum_server.address, timeout=30) as db, unchanged(db):
+        yield f"--endpoints={kvorum_server.address}"
+
+
+def test_example_reports_calls_and_event_delays_and_writes_only_under_the_prefix(endpoints, kvorum_server, tmp_path):
+    with Client(kvorum_server.address, timeout=30) as db:
+        start = db.range(prefix="").revision
+        with running(tmp_path, EXAMPLE, endpoints, "--max-p99=1h", until={"Watch event": 10, "Range": 3}) as test:
+            test.expect_status(0)
+        end, keys = db.range(prefix="").revision, set()
+        with db.watch(prefix="", after=start) as watch:
+            while watch.revision < end:
+                keys |= {event.item.key for event in watch.next(30).events}
+    [prefix] = re.findall(r"writes under (loadtest/\w+/) .* counts toward the cluster's quota", test.output)
+    assert f"{prefix}config/mode".encode() in keys
+    assert all(key.startswith(prefix.encode()) for key in keys)
+    assert {"Connect", "LeaseGrant", "Put", "Range", "Watch create", "Watch event"} <= test.rows.keys()
+    assert test.rows["Watch event"]["min"] > 0
+    assert "Response time percentiles" in test.output
+    [report] = re.findall(r"Report: (.*)\nload test: passed\n$", test.output)
+    assert "Watch event" in (tmp_path / report).read_text()
+
+
+@pytest.mark.parametrize(
+    ("scenario", "fault", "error"),
+    [
+        ("watch_fan_out", "lose_last_event", "an event was lost"),
+        pytest.param("fleet", "lose_first_event", "an event was lost", marks=pytest.mark.full),
+        pytest.param("fleet", "repeat_events", "an event was duplicated", marks=pytest.mark.full),
+    ],
+)
+def test_planted_fault_on_worker_without_writer_fails_the_run(scenario, fault, error, endpoints, tmp_path):
+    options = (endpoints, "--processes=2", "--user-rate=20", "--keys=1000", "--value-size=1")
+    with running(tmp_path, scenario, *options, until={"Watch create": 3, "Watch event": 40}, faults=[fault]) as test:
+        test.expect_status(1)
+    assert error in test.errors
+    assert test.output.count(f"{scenario}: FAILED\n") == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("scenario", "fault", "row", "error"),
+    [
+        ("lock_contention", "ignore_lock_predecessors", "Range (holder)", "a lock had two holders"),
+        ("mixed_kv", "read_stale_on_second_worker", "Range", "a response was stale"),
+    ],
+)
+def test_violation_between_users_on_different_workers_fails_the_run(scenario, fault, row, error, endpoints, tmp_path):
+    options = (endpoints, "--processes=2", "--users=2", "--user-rate=50")
+    options += ("--hold=0.05",) if scenario == "lock_contention" else ("--read-ratio=0.5", "--keys=10")
+    with running(tmp_path, scenario, *options, until={row: 60}, faults=[fault]) as test:
+        test.expect_status(1)
+    assert error in test.errors
+
+
+@pytest.mark.full
+def test_event_delays_are_right_when_workers_clocks_differ_by_hours(endpoints, tmp_path):
+    options = (endpoints, "--processes=2", "--writers=2")  # a writer and a watcher on each
+    with running(tmp_path, "watch_fan_out", *options, until={"Watch event": 60}, faults=["offset_clocks"]) as test:
+        test.expect_status(0)
+    events = test.rows["Watch event"]
+    assert events["mean"] > 0
+    assert events["max"] < 1800 * 1000
+    assert "Watch event (unknown write)" not in test.rows
+
+
+@pytest.mark.parametrize(
+    ("number", "send", "options"),
+    [
+        pytest.param(signal.SIGINT, os.killpg, ("--processes=2",), id="ctrl-c-with-workers"),
+        pytest.param(signal.SIGINT, os.kill, (), id="ctrl-c", marks=pytest.mark.full),
+        pytest.param(signal.SIGTERM, os.kill, ("--processes=2",), id="sigterm-to-master", marks=pytest.mark.full),
+    ],
+)
+def test_signal_ends_the_run_with_cleanup_and_report(number, send, options, endpoints, tmp_path):
+    with running(tmp_path, "fleet", endpoints, *options, until={"Join": 3, "Watch event": 3}, quits=False) as test:
+        test.await_stage()
+        send(test.process.pid, number)
+        test.expect_status(130)
+    assert test.errors == ""
+    assert re.search(r"Report: .*\nfleet: interrupted\n", test.output)
+
+
+@pytest.mark.full
+def test_lost_worker_fails_the_run(endpoints, tmp_path):
+    until = {"Watch create": 3, "Watch event": 30}
+    with running(tmp_path, "watch_fan_out", endpoints, "--processes=2", until=until, quits=False) as test:
+        test.await_stage()
+        os.kill(int(re.findall(r"worker pid (\d+)\.", test.output)[0]), signal.SIGKILL)
+        test.process.terminate()
+        test.expect_status(130)
+    assert "a worker was lost" in test.errors
+
+
+@pytest.mark.full
+def test_run_without_watchers_fails_because_it_checked_nothing(endpoints, tmp_path):
+    with command(tmp_path, "watch_fan_out", endpoints, "--users=1", "--duration=1s") as test:
+        test.expect_status(1)
+    assert "no Watch event succeeded, so the run checked nothing" in test.output
+
+
+@pytest.mark.full
+def test_saturated_generator_is_reported_and_exceeded_p99_fails_the_run(endpoints, tmp_path):
+    with running(tmp_path, "mixed_kv", endpoints, "--max-p99=1ms", until={"Range": 20}, faults=["burn_cpu"]) as test:
+        test.expect_status(1)
+    assert "the p99 of Range is" in test.errors
+    assert "Warning: the load generator was the bottleneck" in test.output
+
+
+@pytest.mark.full
+def test_restart_of_the_member_is_reported_as_retries_and_reconnects(tmp_path):
+    locustfile = tmp_path / "reader.py"
+    locustfile.write_text(
+        "from locust import task\n"
+        "from kvorum.locust import User\n"
+        "class Reader(User):\n"
+        "    @task\n"
+        "    def read(self):\n"
+        "        self.client.get('key')\n"
+    )
+    until = [{"Range": 5}, {"Reconnect": 1}]
+    with (
+        start_kvorum() as server,
+        running(
+            tmp_path, locustfile, f"--endpoints={server.address}", "--users=1", "--user-rate=20", until=until
+        ) as test,
+    ):
+        test.await_stage()
+        server.kill()
+        server.start()
+        test.expect_status(0)
+    assert any(name.startswith("Connection: ") and row["type"] == "retry" for name, row in test.rows.items())
+    assert any(name.startswith("Range: ") and row["type"] == "retry" for name, row in test.rows.items())
+
+
+@pytest.mark.full
+def test_fleet_passes_against_etcd(etcd_server, tmp_path):
+    options = (f"--endpoints={etcd_server.address}", "--storm-interval=0.5", "--user-rate=20")
+    with (
+        Client(etcd_server.address, timeout=30) as db,
+        unchanged(db),
+        running(tmp_path, "fleet", *options, until={"Rejoin": 3, "Watch event": 20}) as test,
+    ):
+        test.expect_status(0)
+
+
+@pytest.fixture(scope="module")
+def secure():
+    """A member with mTLS and authentication, and the flags to connect to it."""
+    with disposable_cluster(Kind.KVORUM, {"bcrypt-cost": "4"}, size=1) as cluster:
+        cluster.enable_auth({"load": "loadtest/"})
+        flags = cluster.client_flags | {"endpoints": cluster.addresses[0]}
+        yield cluster, [f"--{name}={value}" for name, value in flags.items()]
+
+
+@pytest.mark.full
+def test_remote_worker_uses_its_own_credentials_and_the_password_appears_nowhere(secure, tmp_path):
+    cluster, flags = secure
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(unchanged(stack.enter_context(cluster.client(cluster.addresses))))
+        port = Port()
+        stack.callback(port.release)
+        login = f"--user=load:{PASSWORD}"
+        master_options = ("--master", "--master-bind-host=127.0.0.1", f"--master-bind-port={port.number}")
+        worker_options = (*(flag for flag in flags if "endpoints" not in flag), f"--master-port={port.number}")
+        master = stack.enter_context(
+            running(
+                tmp_path / "master",
+                *("fleet", *flags, login, *master_options, "--storm-interval=0.5", "--loglevel=DEBUG"),
+                until={"Rejoin": 3, "Login": 7, "Watch event": 3},
+                faults=["log_messages"],
+                quits=False,
+            )
+        )
+        worker = stack.enter_context(
+            running(tmp_path / "worker", "fleet", "--worker", login, *worker_options, faults=["log_messages"])
+        )
+        master.await_stage()
+        arguments = [Path(f"/proc/{test.process.pid}/cmdline").read_text() for test in (master, worker)]
+        worker.process.send_signal(signal.SIGINT)
+        master.expect_status(130)
+        worker.expect_status(0)
+    assert master.errors == ""
+    assert "message spawn" in master.output
+    [report] = master.folder.glob("*.html")
+    for text in (master.output, worker.output, report.read_text().partition("window.templateArgs =")[2], *arguments):
+        assert text and PASSWORD not in text
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("options", "status", "error"),
+    [
+        (("--user=load:wrong", "--processes=2"), 2, "authentication failed"),
+        ((f"--user=load:{PASSWORD}", "--prefix=other/"), 1, "read and write keys with the prefix other/"),
+    ],
+)
+def test_missing_access_fails_before_users_start(options, status, error, secure, tmp_path):
+    with command(tmp_path, "fleet", *secure[1], "--command-timeout=30s", *options) as test:
+        test.expect_status(status)
+    assert error in test.output
