@@ -75,7 +75,7 @@ class Backend:
             large_reads.non_holding = non_holding
             large_reads.call_with_slot = InvalidatingUpstream(non_holding, invalidator).call
         self.keep_alives = KeepAliveService(
-            transport, callers, now=time.monotonic, call_soon=loop.call_soon, call_later=loop.call_later
+            transport, callers, pools, now=time.monotonic, call_soon=loop.call_soon, call_later=loop.call_later
         )
         hub = WatchHub(transport, pools, loop.call_soon, loop.call_later, loop.time)
         self.watches = WatchService(hub, callers.resolve)

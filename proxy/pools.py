@@ -28,6 +28,8 @@ class Pools:
         self.upstream_lists = 0
         self.shared_lists = 0
         self.permission_checks = 0
+        self.upstream_renewals = 0
+        self.renewal_batches = 0
 
     def metrics(self) -> dict[str, int]:
         return {
@@ -37,4 +39,6 @@ class Pools:
             "kvorum_grpc_proxy_upstream_lists_total": self.upstream_lists,
             "kvorum_grpc_proxy_shared_lists_total": self.shared_lists,
             "kvorum_grpc_proxy_permission_checks_total": self.permission_checks,
+            "kvorum_grpc_proxy_upstream_renewals_total": self.upstream_renewals,
+            "kvorum_grpc_proxy_renewal_batches_total": self.renewal_batches,
         }

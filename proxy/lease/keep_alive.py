@@ -1,12 +1,15 @@
 """The proxy's LeaseKeepAlive service. Clients with the same metadata share one upstream stream.
 
+Clients with different tokens share one too, on which each renewal carries its token (`relayed_renewals.py`). If a
+member rejects that stream, as etcd does, each token gets its own.
+
 Clients see a member's behaviour: one response per request, in order (L7), TTL 0 for an unknown lease (L8), OK after a
 half-close (L10), and `no leader` if they require one (WP11). While the upstream is down, requests wait and are retried.
 """
 
 from __future__ import annotations
 
-from collections import deque
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -20,8 +23,10 @@ from kvorum.methods import KEEP_ALIVE, LEASE_REVOKE
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.lease.renewals import Renewals
+from kvorum.proxy.lease.renewals import LeaseKey, Renewals
+from kvorum.proxy.pools import Pools
 from kvorum.proxy.terms import HEAD_BYTES, TermTracker
+from kvorum.relayed_renewals import PER_RENEWAL_TOKEN, encode_renewal, error_of
 from kvorum.timers import CallLater, CallSoon, Timer
 from kvorum.wire import grpc
 from kvorum.wire.calls import ClientStream, Fields, UnaryDone
@@ -45,20 +50,58 @@ MIN_BACKOFF_S: Final = 0.05
 MAX_BACKOFF_S: Final = 1.0
 """Bounds of the exponential backoff between upstream streams that yield no response."""
 
+HOLD_S: Final = 0.25
+MIN_HOLD_STREAMS: Final = 100
+"""With this many client streams, periodic renewals wait for the next multiple of HOLD_S, so that the proxy and the
+member wake up once for all of them. The Go client repeats a request after 0.5 s."""
+
+MIN_PERIOD_S: Final = 1.0
+MIN_REMAINING_S: Final = 3.0
+"""A renewal is held only if it repeats its stream's previous one after at least MIN_PERIOD_S, and that one's TTL has at
+least MIN_REMAINING_S left."""
+
+MAX_RELAYED_TOKEN_BYTES: Final = 4096
+RELAY_RETRY_S: Final = 600.0
+"""For this long after a member has rejected relayed renewals, new streams do not try them."""
+
+_TOKEN_FIELDS: Final = (b"token", b"authorization")
+
 _TRANSPORT_CODES: Final = frozenset((Code.OK, Code.CANCELLED, Code.UNAVAILABLE, Code.INTERNAL, Code.RESOURCE_EXHAUSTED))
 """Status codes that indicate a transport failure, unless the message is an API error."""
 
 
 class KeepAliveStream:
-    def __init__(self, shared: _SharedUpstream, stream: ServerStream, stream_number: int) -> None:
+    __slots__ = (
+        "_caller",
+        "_first_token",
+        "_half_closed",
+        "_is_closed",
+        "_last_lease_id",
+        "_last_request_at",
+        "_last_ttl_s",
+        "_lease_ids",
+        "_responses",
+        "_shared",
+        "_stream",
+        "_stream_number",
+    )
+
+    def __init__(self, shared: _SharedUpstream, caller: Caller, stream: ServerStream, stream_number: int) -> None:
         self._shared = shared
+        self._caller = caller
         self._stream = stream
         self._stream_number = stream_number
         self._first_token = 0
-        self._lease_ids: deque[int] = deque()  # the leases, by token
-        self._responses: deque[bytes | None] = deque()
+        # By token. These are lists because two empty deques would take 1.2 KiB per client.
+        self._lease_ids: list[int] = []
+        self._responses: list[bytes | None] = []
         self._half_closed = False
         self._is_closed = False
+        self._last_lease_id = 0
+        self._last_request_at = 0.0
+        self._last_ttl_s = 0
+        """From the member's response to the last request; 0 if there is none."""
+        shared.add_client(self, stream_number)
 
     def on_message(self, message: bytes) -> None:
         if self._is_closed:
@@ -69,9 +112,14 @@ class KeepAliveStream:
             self.end(*unmarshal_error(error))
             return
         shared = self._shared
-        response = shared.renewals.on_keep_alive(
-            self._stream_number, self._first_token + len(self._lease_ids), lease_id, shared.service.now()
+        now = shared.service.now()
+        is_periodic = (
+            lease_id == self._last_lease_id
+            and MIN_PERIOD_S <= now - self._last_request_at <= self._last_ttl_s - MIN_REMAINING_S
         )
+        self._last_lease_id, self._last_request_at, self._last_ttl_s = lease_id, now, 0
+        token = self._first_token + len(self._lease_ids)
+        response = shared.renewals.on_keep_alive(self._stream_number, token, self._key_of(lease_id), now)
         self._lease_ids.append(lease_id)
         self._responses.append(response and shared.service.terms.with_latest_term(response))
         if len(self._responses) == MAX_PENDING:
@@ -80,9 +128,32 @@ class KeepAliveStream:
             shared.service.waiting += 1
             if shared.service.waiting > MAX_WAITING:
                 self.end(*errors.REQUEST_TOO_MANY_REQUESTS)
-            shared.schedule_flush()
+            if is_periodic and shared.service.holds_renewals:
+                shared.arm_timer(now)
+            else:
+                shared.schedule_flush()
         else:
             self._send_responses()
+
+    def _key_of(self, lease_id: int) -> LeaseKey:
+        return (lease_id, self._caller.token) if self._shared.is_relaying else lease_id
+
+    def _pending(self) -> dict[int, LeaseKey]:
+        """The requests without a response, by token."""
+        requests = enumerate(zip(self._lease_ids, self._responses, strict=True), self._first_token)
+        return {token: self._key_of(lease_id) for token, (lease_id, response) in requests if response is None}
+
+    def change_upstream(self) -> None:
+        """Moves to the upstream stream that now serves the caller, and repeats the pending requests there."""
+        service = self._shared.service
+        shared = self._shared = service.upstream_for(self._caller)
+        shared.add_client(self, self._stream_number)
+        for token, key in self._pending().items():
+            response = shared.renewals.on_keep_alive(self._stream_number, token, key, service.now())
+            if response is None:
+                shared.schedule_flush()
+            elif not self._is_closed:
+                self.reply(token, response, 0)
 
     def on_half_close(self) -> None:
         self._half_closed = True
@@ -90,18 +161,21 @@ class KeepAliveStream:
             self.end(0, "")
 
     def on_cancel(self, reason: CancelReason | None) -> None:
+        if self._is_closed:
+            return
         self._is_closed = True
-        pending_leases = [
-            lease_id for lease_id, response in zip(self._lease_ids, self._responses, strict=True) if response is None
-        ]
+        pending_leases = list(self._pending().values())
         self._shared.service.waiting -= len(pending_leases)
+        self._shared.service.client_streams -= 1
         self._shared.remove_client(self._stream_number, pending_leases)
 
     def on_writable(self) -> None:
         self._send_responses()
 
-    def reply(self, token: int, message: bytes) -> None:
+    def reply(self, token: int, message: bytes, ttl_s: int) -> None:
         self._shared.service.waiting -= 1
+        if token - self._first_token == len(self._responses) - 1:
+            self._last_ttl_s = ttl_s
         self._responses[token - self._first_token] = message
         self._send_responses()
 
@@ -114,10 +188,9 @@ class KeepAliveStream:
         responses = self._responses
         full = len(responses) >= MAX_PENDING
         while not self._is_closed and responses and (response := responses[0]) is not None and self._stream.writable:
-            self._stream.send(response)
-            responses.popleft()
-            self._lease_ids.popleft()
+            del responses[0], self._lease_ids[0]
             self._first_token += 1
+            self._stream.send(response)
         if full and len(responses) < MAX_PENDING and not self._is_closed:
             self._stream.resume_reading()
         if self._half_closed and not responses:
@@ -125,14 +198,17 @@ class KeepAliveStream:
 
 
 class _SharedUpstream:
-    """The upstream stream shared by callers with the same token and require-leader setting."""
+    """The upstream stream shared by callers with the same metadata, except for their tokens if `is_relaying`."""
 
-    def __init__(self, service: KeepAliveService, caller: Caller) -> None:
+    def __init__(
+        self, service: KeepAliveService, metadata: Fields, *, requires_leader: bool, is_relaying: bool
+    ) -> None:
+        self.is_relaying = is_relaying
         self.service = service
         self.renewals = Renewals()
         self.clients: dict[int, KeepAliveStream] = {}
-        self.metadata = caller.metadata
-        self._requires_leader = caller.hasleader
+        self.metadata = metadata
+        self._requires_leader = requires_leader
         self._stream: ClientStream | None = None
         self._flush_armed = False
         self._backoff_s = 0.0
@@ -146,10 +222,10 @@ class _SharedUpstream:
 
     def add_client(self, client: KeepAliveStream, stream_number: int) -> None:
         self.clients[stream_number] = client
-        if self._requires_leader:
+        if self._requires_leader and self._stream is None:
             self.schedule_flush()
 
-    def remove_client(self, stream_number: int, pending_leases: list[int]) -> None:
+    def remove_client(self, stream_number: int, pending_leases: list[LeaseKey]) -> None:
         self.clients.pop(stream_number, None)
         self.renewals.remove_stream(stream_number, pending_leases)
         if self.is_idle:
@@ -185,17 +261,20 @@ class _SharedUpstream:
         while renewals.has_queued and stream is self._stream and stream.writable:
             now = self.service.now()
             leases = renewals.take_due(now, SEND_LEASES)
-            stream.send_framed(
-                b"".join([grpc.frame(LeaseKeepAliveRequest(ID=lease_id).SerializeToString()) for lease_id in leases])
-            )
-        self._arm_timer()
+            self.service.pools.upstream_renewals += len(leases)
+            self.service.pools.renewal_batches += 1
+            stream.send_framed(b"".join([grpc.frame(_encode_renewal(key)) for key in leases]))
+        self.arm_timer()
 
-    def _arm_timer(self) -> None:
-        due_at = self.renewals.due_at
+    def arm_timer(self, flush_at: float = math.inf) -> None:
+        """Schedules the next tick, which also sends the queued renewals."""
         sent_at = self.renewals.oldest_sent_at
-        if sent_at is not None and (due_at is None or sent_at + STALL_TIMEOUT_S < due_at):
-            due_at = sent_at + STALL_TIMEOUT_S
-        if due_at is None or (self._timer is not None and self._timer_at <= due_at):
+        due_at = min(
+            flush_at, self.renewals.due_at or math.inf, math.inf if sent_at is None else sent_at + STALL_TIMEOUT_S
+        )
+        if due_at < math.inf and self.service.holds_renewals:
+            due_at = math.ceil(due_at / HOLD_S) * HOLD_S
+        if due_at == math.inf or (self._timer is not None and self._timer_at <= due_at):
             return
         if self._timer is not None:
             self._timer.cancel()
@@ -212,7 +291,7 @@ class _SharedUpstream:
         if self.is_idle:
             self.close()
             return
-        self._arm_timer()
+        self.arm_timer()
         if self.renewals.has_queued:
             self.schedule_flush()
 
@@ -222,25 +301,33 @@ class _SharedUpstream:
         if stream is None or stream is not self._stream:
             return
         try:
-            requests = self.renewals.on_response(LeaseKeepAliveResponse.FromString(message))
+            response = LeaseKeepAliveResponse.FromString(message)
+            error = error_of(response)
+            requests = self.renewals.on_response(response)
         except (DecodeError, ValueError):  # later responses cannot be matched to their requests
             stream.cancel()
             return
         self._backoff_s = 0.0
-        self.service.terms.head = message[:HEAD_BYTES]
+        if error is None:
+            self.service.terms.head = message[:HEAD_BYTES]
         clients = self.clients
         for stream_number, token in requests:
             client = clients.get(stream_number)
-            if client is not None:
-                client.reply(token, message)
+            if client is not None and error is not None:
+                client.end(*error)
+            elif client is not None:
+                client.reply(token, message, response.TTL)
         if self.renewals.has_queued:
             self.schedule_flush()
-        self._arm_timer()
+        self.arm_timer()
 
     def on_stream_end(self, stream: ClientStream | None, code: int, text: str) -> None:
         if stream is not self._stream:
             return
         self._stream = None
+        if self.is_relaying and code == Code.UNAUTHENTICATED:
+            self._stop_relaying()
+            return
         renewals = self.renewals
         if code == Code.UNAUTHENTICATED or (
             code == Code.UNAVAILABLE and text.startswith("etcdserver: ") and text != errors.STOPPED.message
@@ -260,9 +347,20 @@ class _SharedUpstream:
             if client is not None:
                 client.end(code, text)
 
+    def _stop_relaying(self) -> None:
+        self.service.relay_again_at = self.service.now() + RELAY_RETRY_S
+        clients, self.clients, self.renewals = self.clients, {}, Renewals()
+        self.close()
+        for client in clients.values():
+            client.change_upstream()
+
     def _resume(self) -> None:
         self._backoff_timer = None
         self.schedule_flush()
+
+
+def _encode_renewal(key: LeaseKey) -> bytes:
+    return LeaseKeepAliveRequest(ID=key).SerializeToString() if isinstance(key, int) else encode_renewal(*key)
 
 
 class _ResponseHandler:
@@ -291,6 +389,7 @@ class KeepAliveService:
         self,
         upstream: Transport,
         callers: Callers,
+        pools: Pools,
         *,
         now: Callable[[], float],
         call_soon: CallSoon,
@@ -301,10 +400,17 @@ class KeepAliveService:
         self.call_soon = call_soon
         self.call_later = call_later
         self.terms = TermTracker()
+        self.pools = pools
         self.waiting = 0
+        self.client_streams = 0
+        self.relay_again_at = -math.inf
         self._callers = callers
-        self._upstreams: dict[Fields, _SharedUpstream] = {}
+        self._upstreams: dict[tuple[Fields, bool], _SharedUpstream] = {}
         self._last_stream_number = 0
+
+    @property
+    def holds_renewals(self) -> bool:
+        return self.client_streams >= MIN_HOLD_STREAMS
 
     def unary(self) -> dict[str, UnaryHandler]:
         return calls.pass_through(self._revoke, self._callers, (LEASE_REVOKE,))
@@ -325,8 +431,23 @@ class KeepAliveService:
             shared.close()
 
     def remove_upstream(self, shared: _SharedUpstream) -> None:
-        if self._upstreams.get(shared.metadata) is shared:
-            del self._upstreams[shared.metadata]
+        key = (shared.metadata, shared.is_relaying)
+        if self._upstreams.get(key) is shared:
+            del self._upstreams[key]
+
+    def upstream_for(self, caller: Caller) -> _SharedUpstream:
+        metadata, token = caller.metadata, caller.token
+        is_relaying = (
+            0 < len(token) <= MAX_RELAYED_TOKEN_BYTES and token.isascii() and self.now() >= self.relay_again_at
+        )
+        if is_relaying:
+            others = (field for field in metadata if field[0] not in _TOKEN_FIELDS)
+            metadata = ((b"token", PER_RENEWAL_TOKEN.encode()), *others)
+        shared = self._upstreams.get((metadata, is_relaying))
+        if shared is None:
+            shared = _SharedUpstream(self, metadata, requires_leader=caller.hasleader, is_relaying=is_relaying)
+            self._upstreams[metadata, is_relaying] = shared
+        return shared
 
     def _open(self, stream: ServerStream, head: Head) -> StreamHandler | None:
         try:
@@ -334,13 +455,9 @@ class KeepAliveService:
         except ApiError as error:
             stream.end(*error.status)
             return None
-        shared = self._upstreams.get(caller.metadata)
-        if shared is None:
-            shared = self._upstreams[caller.metadata] = _SharedUpstream(self, caller)
         self._last_stream_number += 1
-        client = KeepAliveStream(shared, stream, self._last_stream_number)
-        shared.add_client(client, self._last_stream_number)
-        return client
+        self.client_streams += 1
+        return KeepAliveStream(self.upstream_for(caller), caller, stream, self._last_stream_number)
 
     def _revoke(self, path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> None:
         self.upstream.call(path, message, partial(self._on_revoked, message, done), metadata, timeout_s)

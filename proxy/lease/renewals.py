@@ -17,9 +17,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from heapq import heappop, heappush
+from itertools import islice
 from typing import Final
 
-from kvorum.pb.rpc_pb2 import LeaseKeepAliveResponse
+from kvorum.pb.rpc_pb2 import LeaseKeepAliveResponse, ResponseHeader
 
 REPEAT_S: Final = 0.1
 """Minimum interval between renewals forced by repeated requests."""
@@ -36,6 +37,13 @@ MAX_IN_FLIGHT: Final = 10_000
 
 KeepAliveRef = tuple[int, int]
 """A keep-alive request: (stream number, request token within the stream)."""
+
+LeaseKey = int | tuple[int, str]
+"""A lease ID; with the caller's token if the stream serves several, since a renewal is authorized for only one."""
+
+
+def id_of(key: LeaseKey) -> int:
+    return key if isinstance(key, int) else key[0]
 
 
 class _Lease:
@@ -89,11 +97,12 @@ class Renewals:
     """The renewal scheduler for one upstream stream. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._leases: dict[int, _Lease] = {}
-        self._queue: dict[int, None] = {}  # to be sent, in this order
-        self._in_flight: deque[tuple[int, _Lease]] = deque()  # responses arrive in this order (L7)
+        self._leases: dict[LeaseKey, _Lease] = {}
+        self._keys_by_id: dict[int, set[LeaseKey]] = {}  # only keys with a token
+        self._queue: dict[LeaseKey, None] = {}  # to be sent, in this order
+        self._in_flight: deque[tuple[LeaseKey, _Lease]] = deque()  # responses arrive in this order (L7)
         self._window = MAX_IN_FLIGHT
-        self._heap: list[tuple[float, int]] = []
+        self._heap: list[tuple[float, LeaseKey]] = []
         self.renewals = 0
 
     @property
@@ -116,96 +125,95 @@ class Renewals:
     def due_at(self) -> float | None:
         return self._heap[0][0] if self._heap else None
 
-    def on_keep_alive(self, stream: int, token: int, lease_id: int, now: float) -> bytes | None:
+    def on_keep_alive(self, stream: int, token: int, key: LeaseKey, now: float) -> bytes | None:
         """Handles a keep-alive. Returns an encoded response, or None if it must wait for a renewal."""
-        lease = self._leases.get(lease_id)
+        lease = self._leases.get(key)
         if lease is None:
-            lease = self._leases[lease_id] = _Lease()
-        if lease.ttl_s and lease.sent_at is None and lease_id not in self._queue:
+            lease = self._add(key, _Lease())
+        if lease.ttl_s and lease.sent_at is None and key not in self._queue:
             remaining_s = int(lease.renewed_at + lease.ttl_s - now)
             if remaining_s >= 1 and stream not in lease.served:
                 lease.served.add(stream)
                 lease.needs_renewal = True
                 lease.requested_at = now
-                # Encoded protobuf fields can be concatenated.
-                return lease.header + LeaseKeepAliveResponse(ID=lease_id, TTL=remaining_s).SerializeToString()
+                header = ResponseHeader.FromString(lease.header)
+                return LeaseKeepAliveResponse(header=header, ID=id_of(key), TTL=remaining_s).SerializeToString()
             if now < lease.renewed_at + REPEAT_S:
                 if not lease.waiting:
-                    self._schedule_check(lease_id, lease, lease.renewed_at + REPEAT_S)
+                    self._schedule_check(key, lease, lease.renewed_at + REPEAT_S)
                 lease.add_waiter(stream, [token])
                 return None
         lease.add_waiter(stream, [token])
         if lease.sent_at is None:
-            self._queue[lease_id] = None
+            self._queue[key] = None
         else:
             lease.requested_at = now
         return None
 
-    def remove_stream(self, stream: int, lease_ids: Iterable[int]) -> None:
+    def remove_stream(self, stream: int, keys: Iterable[LeaseKey]) -> None:
         """Drops a closed stream's pending requests, and renewals that no other stream needs."""
-        for lease_id in lease_ids:
-            lease = self._leases.get(lease_id)
+        for key in keys:
+            lease = self._leases.get(key)
             if lease is not None and lease.waiting.pop(stream, None) is not None:
-                self._drop_if_unneeded(lease_id, lease)
+                self._drop_if_unneeded(key, lease)
 
-    def take_due(self, now: float, limit: int) -> list[int]:
+    def take_due(self, now: float, limit: int) -> list[LeaseKey]:
         """The leases to be renewed now, at most `limit` of them, for the caller to send in this order."""
-        taken: list[int] = []
+        taken: list[LeaseKey] = []
         capacity = min(limit, self._window - len(self._in_flight))
-        while self._queue and len(taken) < capacity:
-            lease_id = next(iter(self._queue))
-            del self._queue[lease_id]
-            lease = self._leases[lease_id]
+        for key in list(islice(self._queue, max(0, capacity))):
+            del self._queue[key]
+            lease = self._leases[key]
             if not lease.waiting:
                 assert lease.needs_renewal and lease.ttl_s
                 if now >= lease.requested_at + lease.ttl_s:  # the upstream outage outlasted every promised TTL
-                    del self._leases[lease_id]
+                    self._remove(key)
                     continue
             lease.sent_at = now
-            self._in_flight.append((lease_id, lease))
-            taken.append(lease_id)
+            self._in_flight.append((key, lease))
+            taken.append(key)
         self.renewals += len(taken)
         return taken
 
     def on_response(self, reply: LeaseKeepAliveResponse) -> list[KeepAliveRef]:
         """Returns the requests that an upstream response completes. Raises ValueError if it is out of order."""
-        if not self._in_flight or self._in_flight[0][0] != reply.ID:
+        if not self._in_flight or id_of(self._in_flight[0][0]) != reply.ID:
             raise ValueError(f"out-of-order response for lease {reply.ID:016x}")
-        lease_id, lease = self._in_flight.popleft()
+        key, lease = self._in_flight.popleft()
         if not self._queue:
             self._window = MAX_IN_FLIGHT
         sent_at, lease.sent_at = lease.sent_at, None
         assert sent_at is not None
         requests = lease.waiting_requests()
-        if self._leases.get(lease_id) is not lease:  # revoked since it was sent
+        if self._leases.get(key) is not lease:  # revoked since it was sent
             return requests
         if reply.TTL <= 0 or len(self._leases) > MAX_LEASES:
-            del self._leases[lease_id]
+            self._remove(key)
             return requests
         lease.ttl_s = reply.TTL
-        lease.header = LeaseKeepAliveResponse(header=reply.header).SerializeToString()
+        lease.header = reply.header.SerializeToString()
         lease.renewed_at = sent_at
         lease.needs_renewal = lease.requested_at > sent_at  # a member would have renewed once more
         lease.served = set(lease.waiting)
         lease.waiting.clear()
-        self._schedule_check(lease_id, lease, sent_at + min(reply.TTL / 3, MAX_INTERVAL_S))
+        self._schedule_check(key, lease, sent_at + min(reply.TTL / 3, MAX_INTERVAL_S))
         return requests
 
     def on_stream_lost(self) -> None:
-        requeued: dict[int, None] = {}
+        requeued: dict[LeaseKey, None] = {}
         while self._in_flight:
-            lease_id, lease = self._in_flight.popleft()
+            key, lease = self._in_flight.popleft()
             lease.sent_at = None
-            tracked = self._leases.setdefault(lease_id, lease)
+            tracked = self._leases.get(key) or self._add(key, lease)
             if tracked is not lease:  # requested again after it was revoked
                 for stream, tokens in lease.waiting.items():
                     tracked.add_waiter(stream, tokens)
             if tracked.sent_at is None:
-                requeued[lease_id] = None
+                requeued[key] = None
         requeued.update(self._queue)
         self._queue = requeued
-        for lease_id in list(requeued):
-            self._drop_if_unneeded(lease_id, self._leases[lease_id])
+        for key in list(requeued):
+            self._drop_if_unneeded(key, self._leases[key])
 
     def on_rejected(self) -> list[KeepAliveRef]:
         """Handles an upstream error caused by one renewal in flight. Returns the requests to fail.
@@ -217,9 +225,9 @@ class Renewals:
                 self._window = 1
             self.on_stream_lost()
             return []
-        lease_id, lease = self._in_flight.popleft()
-        if self._leases.get(lease_id) is lease:
-            del self._leases[lease_id]
+        key, lease = self._in_flight.popleft()
+        if self._leases.get(key) is lease:
+            self._remove(key)
         if not self._queue:
             self._window = MAX_IN_FLIGHT
         return lease.waiting_requests()
@@ -229,52 +237,69 @@ class Renewals:
         self._window = MAX_IN_FLIGHT
         self.on_stream_lost()
         requests: list[KeepAliveRef] = []
-        for lease_id, lease in list(self._leases.items()):
+        for key, lease in list(self._leases.items()):
             if lease.waiting:
                 requests += lease.waiting_requests()
                 lease.waiting.clear()
-                self._drop_if_unneeded(lease_id, lease)
+                self._drop_if_unneeded(key, lease)
         return requests
 
     def discard(self, lease_id: int) -> None:
         """Drops a revoked lease's state. A response in flight may be stale too."""
-        lease = self._leases.pop(lease_id, None)
-        if lease is None:
-            return
-        self._queue.pop(lease_id, None)
+        for key in list(self._keys_by_id.get(lease_id, (lease_id,))):
+            if key in self._leases:
+                self._discard(key)
+
+    def _discard(self, key: LeaseKey) -> None:
+        lease = self._remove(key)
+        self._queue.pop(key, None)
         if lease.sent_at is None and lease.waiting:
-            fresh = self._leases[lease_id] = _Lease()
+            fresh = self._add(key, _Lease())
             fresh.waiting = lease.waiting
-            self._queue[lease_id] = None
+            self._queue[key] = None
 
     def tick(self, now: float) -> None:
         """Queues owed renewals that are due, and drops idle leases."""
         heap = self._heap
         while heap and heap[0][0] <= now:
-            check_at, lease_id = heappop(heap)
-            lease = self._leases.get(lease_id)
+            check_at, key = heappop(heap)
+            lease = self._leases.get(key)
             if lease is None or lease.heap_at != check_at:
                 continue
             lease.heap_at = -1.0
             if lease.due_at > check_at:
-                self._schedule_check(lease_id, lease, lease.due_at)
-            elif lease.sent_at is not None or lease_id in self._queue:
+                self._schedule_check(key, lease, lease.due_at)
+            elif lease.sent_at is not None or key in self._queue:
                 continue  # its response schedules the next check
             elif lease.waiting or lease.needs_renewal:
-                self._queue[lease_id] = None
+                self._queue[key] = None
             else:
-                del self._leases[lease_id]
+                self._remove(key)
 
-    def _drop_if_unneeded(self, lease_id: int, lease: _Lease) -> None:
+    def _add(self, key: LeaseKey, lease: _Lease) -> _Lease:
+        self._leases[key] = lease
+        if isinstance(key, tuple):
+            self._keys_by_id.setdefault(key[0], set()).add(key)
+        return lease
+
+    def _remove(self, key: LeaseKey) -> _Lease:
+        if isinstance(key, tuple):
+            keys = self._keys_by_id[key[0]]
+            keys.remove(key)
+            if not keys:
+                del self._keys_by_id[key[0]]
+        return self._leases.pop(key)
+
+    def _drop_if_unneeded(self, key: LeaseKey, lease: _Lease) -> None:
         if lease.waiting or lease.needs_renewal or lease.sent_at is not None:
             return
-        self._queue.pop(lease_id, None)
+        self._queue.pop(key, None)
         if not lease.ttl_s or lease.heap_at < 0:
-            del self._leases[lease_id]
+            self._remove(key)
 
-    def _schedule_check(self, lease_id: int, lease: _Lease, check_at: float) -> None:
+    def _schedule_check(self, key: LeaseKey, lease: _Lease, check_at: float) -> None:
         """Schedules a check of the lease. A later time is pushed only when the earlier heap entry is due."""
         lease.due_at = check_at
         if lease.heap_at < 0 or check_at < lease.heap_at:
             lease.heap_at = check_at
-            heappush(self._heap, (check_at, lease_id))
+            heappush(self._heap, (check_at, key))

@@ -10,10 +10,11 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors, methods
-from kvorum.errors import Status, unmarshal_error
+from kvorum.errors import Code, Status, unmarshal_error
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import (
     ANONYMOUS,
+    BEARER,
     KEEP_ALIVE,
     Caller,
     CallHeaders,
@@ -34,6 +35,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
 )
+from kvorum.relayed_renewals import PER_RENEWAL_TOKEN, encode_error, token_of
 from kvorum.timers import CallLater
 from kvorum.wire.routes import CancelReason, ReplyStream
 
@@ -49,6 +51,9 @@ HOLD_S: Final = 0.1
 MIN_HOLD_STREAMS: Final = 200
 """With this many streams, periodic renewals are held for up to `HOLD_S`. Sent singly, each would wake two processes
 with cold caches, which triples its cost."""
+
+CALLER_ERROR_CODES: Final = frozenset((Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED, Code.PERMISSION_DENIED))
+"""Errors that fail only one relayed renewal, and not the stream that other callers share."""
 
 MIN_PERIOD_S: Final = 1.0
 """A client that renews more often is not periodic, and may be waiting for the response."""
@@ -144,6 +149,8 @@ class KeepAliveStream:
     """One LeaseKeepAlive stream: one response per request, in request order (L7).
 
     Apply may delay a response while a revocation is in flight, so later ones are buffered here.
+
+    On a proxy's stream, each request carries the token of its caller (`relayed_renewals.py`).
     """
 
     def __init__(self, member: Member, stream: ReplyStream) -> None:
@@ -156,6 +163,8 @@ class KeepAliveStream:
         self._closed = False
         self._last_response = b""
         self._last_request_at = 0.0
+        self._relayed: dict[int, int] = {}
+        """The lease IDs of pending relayed renewals."""
         self.caller = ANONYMOUS
         member.streams[self] = None
 
@@ -163,7 +172,7 @@ class KeepAliveStream:
         if self._closed:
             return
         try:
-            lease_id = LeaseKeepAliveRequest.FromString(message).ID
+            parsed = LeaseKeepAliveRequest.FromString(message)
         except DecodeError as error:
             self._member.count_stream_failure(KEEP_ALIVE, CancelReason.BAD_MESSAGE)
             self._close(*unmarshal_error(error))
@@ -173,11 +182,17 @@ class KeepAliveStream:
         self._responses.append(None)
         if len(self._responses) == MAX_PENDING_KEEP_ALIVES:
             self._stream.pause_reading()
+        lease_id = parsed.ID
+        if self.caller.token == PER_RENEWAL_TOKEN:
+            self._relayed[token] = lease_id
+            caller = Caller(self.caller.needs_leader, token=token_of(parsed).removeprefix(BEARER))
+            self._renew(caller, token, LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
+            return
         request = strip_unknown_fields(LeaseKeepAliveRequest, message)
         if len(self._member.streams) >= MIN_HOLD_STREAMS and self._may_hold(lease_id):
-            self._member.hold_renewal(partial(self._renew, token, request))
+            self._member.hold_renewal(partial(self._renew, self.caller, token, request))
         else:
-            self._renew(token, request)
+            self._renew(self.caller, token, request)
 
     def _may_hold(self, lease_id: int) -> bool:
         """Whether this request repeats the previous one, whose renewal has at least half its TTL left."""
@@ -188,10 +203,10 @@ class KeepAliveStream:
         last = LeaseKeepAliveResponse.FromString(self._last_response)
         return last.ID == lease_id and period_s <= last.TTL / 2
 
-    def _renew(self, token: int, request: bytes) -> None:
+    def _renew(self, caller: Caller, token: int, request: bytes) -> None:
         query_leader = self._member.calls.leader_reads.query
         resolve_user(
-            self._member, self.caller, lambda user: query_leader(self, token, Op.LEASE_KEEP_ALIVE, request, 0, user)
+            self._member, caller, lambda user: query_leader(self, token, Op.LEASE_KEEP_ALIVE, request, 0, user)
         )
 
     def on_half_close(self) -> None:
@@ -214,11 +229,15 @@ class KeepAliveStream:
     def reply(self, token: int, message: bytes) -> None:
         if self._closed:
             return
+        self._relayed.pop(token, None)
         self._responses[token - self._first_token] = message
         self._send_ready_responses()
 
-    def fail(self, _token: int, code: int, text: str) -> None:
-        self._close(code, text)
+    def fail(self, token: int, code: int, text: str) -> None:
+        if token in self._relayed and code in CALLER_ERROR_CODES:
+            self.reply(token, encode_error(self._relayed[token], code, text))
+        else:
+            self._close(code, text)
 
     def _send_ready_responses(self) -> None:
         responses = self._responses

@@ -16,7 +16,17 @@ from kvorum.methods import LEASE_REVOKE
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.lease import keep_alive
-from kvorum.proxy.lease.keep_alive import MAX_BACKOFF_S, MAX_PENDING, MIN_BACKOFF_S, STALL_TIMEOUT_S, KeepAliveService
+from kvorum.proxy.lease.keep_alive import (
+    HOLD_S,
+    MAX_BACKOFF_S,
+    MAX_PENDING,
+    MIN_BACKOFF_S,
+    MIN_HOLD_STREAMS,
+    STALL_TIMEOUT_S,
+    KeepAliveService,
+)
+from kvorum.proxy.pools import Pools
+from kvorum.relayed_renewals import encode_error, token_of
 from kvorum.wire import grpc
 from kvorum.wire.calls import Fields
 from kvorum.wire.head import Head
@@ -48,6 +58,7 @@ class UpstreamStream:
         self.metadata = metadata
         self.writable = True
         self.requested_leases: list[int] = []
+        self.tokens: list[str] = []
         self.writes = 0
         self.cancelled = False
 
@@ -57,6 +68,7 @@ class UpstreamStream:
         reader.feed(framed)
         while (message := reader.next()) is not None:
             self.requested_leases.append(LeaseKeepAliveRequest.FromString(message).ID)
+            self.tokens.append(token_of(LeaseKeepAliveRequest.FromString(message)))
 
     def cancel(self) -> None:
         self.cancelled = True
@@ -85,6 +97,7 @@ class Proxy:
         self.service = KeepAliveService(
             cast(Upstream, self),
             cast(Callers, self),
+            Pools(),
             now=self.clock.time,
             call_soon=self.ready_callbacks.append,
             call_later=self.clock.call_later,
@@ -104,7 +117,13 @@ class Proxy:
     def resolve(self, _connection: Any, head: Head) -> Caller:
         if self.rejection is not None:
             raise ApiError(self.rejection)
-        return Caller("", "hasleader" in head.metadata, encode_metadata(head.metadata), None, None)
+        return Caller(
+            head.metadata.get("token", ("",))[0],
+            "hasleader" in head.metadata,
+            encode_metadata(head.metadata),
+            None,
+            None,
+        )
 
     def run_once(self) -> None:
         ready_callbacks = self.ready_callbacks[:]
@@ -170,15 +189,82 @@ def test_L7_L8_responses_are_in_request_order(proxy: Proxy) -> None:
     assert other_stream.responses == [(3, 9)]
 
 
-def test_each_auth_token_has_its_own_upstream_stream(proxy: Proxy) -> None:
-    for metadata in ({"token": "a"}, {"token": "b"}, {"token": "a"}, {}):
-        send_keep_alive(proxy.open_client_stream(**metadata)[0], 1)
-    proxy.run_once()
-    assert [(upstream.metadata, upstream.requested_leases) for upstream in proxy.upstreams] == [
-        (((b"token", b"a"),), [1]),
-        (((b"token", b"b"),), [1]),
-        ((), [1]),
+def test_tokens_share_a_stream_but_no_renewal(proxy: Proxy) -> None:
+    clients = [
+        proxy.open_client_stream(**metadata) for metadata in ({"token": "a"}, {"token": "b"}, {"token": "a"}, {})
     ]
+    for handler, _ in clients:
+        send_keep_alive(handler, 1)
+    proxy.run_once()
+    assert [(upstream.metadata, upstream.tokens) for upstream in proxy.upstreams] == [
+        (((b"token", b"per-renewal"),), ["a", "b"]),
+        ((), [""]),
+    ]
+    proxy.upstreams[0].respond((1, 9))
+    proxy.upstreams[0].handler.on_message(encode_error(1, *errors.PERMISSION_DENIED))
+    assert [(stream.responses, stream.end_status) for _, stream in clients[:3]] == [
+        ([(1, 9)], None),
+        ([], errors.PERMISSION_DENIED),
+        ([(1, 9)], None),
+    ]
+    late, late_stream = proxy.open_client_stream(token="c")
+    send_keep_alive(late, 1)
+    assert (late_stream.responses, proxy.service.waiting) == ([], 2)
+
+
+def test_each_token_gets_its_own_stream_if_the_member_rejects_relayed_renewals(proxy: Proxy) -> None:
+    clients = [proxy.open_client_stream(token=token) for token in "ab"]
+    for handler, _ in clients:
+        send_keep_alive(handler, 1, 2)
+    proxy.run_once()
+    proxy.upstream.end(*errors.INVALID_AUTH_TOKEN)
+    clients.append(proxy.open_client_stream(token="c"))
+    send_keep_alive(clients[2][0], 1, 2)
+    proxy.run_once()
+    assert [upstream.metadata for upstream in proxy.upstreams[1:]] == [((b"token", t),) for t in (b"a", b"b", b"c")]
+    for upstream in proxy.upstreams[1:]:
+        upstream.respond((1, 9), (2, 9))
+    assert all(stream.responses == [(1, 9), (2, 9)] for _, stream in clients)
+    assert proxy.service.waiting == 0
+
+
+def test_revoke_discards_the_cached_renewals_of_all_tokens(proxy: Proxy) -> None:
+    for token in "ab":
+        send_keep_alive(proxy.open_client_stream(token=token)[0], 1)
+    proxy.run_once()
+    proxy.upstream.respond((1, 9), (1, 9))
+    proxy.service.discard_lease(1)
+    for token in "ab":
+        send_keep_alive(proxy.open_client_stream(token=token)[0], 1)
+    proxy.run_once()
+    assert proxy.upstream.tokens == ["a", "b", "a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("streams", "ttl_s", "period_s", "is_held"),
+    [
+        (MIN_HOLD_STREAMS, 30, 10.0, True),
+        (MIN_HOLD_STREAMS - 1, 30, 10.0, False),
+        (MIN_HOLD_STREAMS, 30, 28.0, False),
+        (MIN_HOLD_STREAMS, 3, 1.0, False),
+        (MIN_HOLD_STREAMS, 30, 0.5, False),
+    ],
+)
+def test_periodic_renewals_of_many_streams_are_held_if_the_ttl_allows(
+    proxy: Proxy, streams: int, ttl_s: int, period_s: float, is_held: bool
+) -> None:
+    handlers = [proxy.open_client_stream(token=f"t{number}")[0] for number in range(streams)]
+    for lease, handler in enumerate(handlers):
+        send_keep_alive(handler, lease)
+    proxy.run_once()
+    proxy.upstream.respond(*[(lease, ttl_s) for lease in range(streams)])
+    proxy.advance(period_s + 0.01)
+    for lease in range(10):
+        send_keep_alive(handlers[lease], lease)
+        proxy.advance(0.01)
+    assert proxy.upstream.writes == (1 if is_held else 11)
+    proxy.advance(HOLD_S)
+    assert (proxy.upstream.writes, len(proxy.upstream.tokens)) == (2 if is_held else 11, streams + 10)
 
 
 def test_caller_without_tenant_is_rejected(proxy: Proxy) -> None:
