@@ -8,6 +8,7 @@ import socket
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum, auto
+from itertools import islice
 from select import EPOLLIN, EPOLLOUT
 from typing import Any, Final, cast
 
@@ -20,7 +21,9 @@ READS_PER_ITERATION: Final = 256
 READ_BYTES: Final = 256 * KIB
 
 CHUNK_BYTES: Final = 128 * KIB
-"""Output is joined and encrypted this much at a time, which bounds the private copy that a slow reader holds."""
+"""Output is encrypted this much at a time, which bounds the private copy that a slow reader holds."""
+
+_PIECES_PER_SEND: Final = 256  # below IOV_MAX
 
 Piece = bytes | memoryview
 
@@ -209,6 +212,21 @@ class SocketTransport(asyncio.Transport):
     def _encode(self, data: Piece) -> Piece:
         return data
 
+    def _advance_queue(self, queue: deque[Piece]) -> None:
+        """Removes the next output from the queue, and sends it or leaves it in `_unsent`."""
+        pieces = list(islice(queue, _PIECES_PER_SEND))
+        try:
+            sent = self._sock.sendmsg(pieces)
+        except BlockingIOError:
+            sent = 0
+        for piece in pieces:
+            queue.popleft()
+            self._queued_bytes -= len(piece)
+            if sent < len(piece):
+                self._unsent = memoryview(piece)[sent:]
+                return
+            sent -= len(piece)
+
     def _on_input(self, data: memoryview) -> None:
         self._protocol.data_received(data.tobytes())
 
@@ -231,8 +249,9 @@ class SocketTransport(asyncio.Transport):
         """Sends output until the socket is full."""
         try:
             while self._unsent or self._queue:
-                if not self._unsent:
-                    self._unsent = self._encode(self._take_chunk())
+                if self._queue and not self._unsent:
+                    self._advance_queue(self._queue)
+                    continue
                 sent = self._sock.send(self._unsent)
                 if sent < len(self._unsent):
                     self._unsent = memoryview(self._unsent)[sent:]
@@ -249,22 +268,6 @@ class SocketTransport(asyncio.Transport):
         except OSError as error:
             self._lose(error)
         self._on_output_change()
-
-    def _take_chunk(self) -> Piece:
-        queue = self._queue
-        assert queue is not None
-        pieces: list[Piece] = []
-        free_bytes = CHUNK_BYTES
-        while queue and free_bytes:
-            piece = queue.popleft()
-            if len(piece) > free_bytes:
-                view = memoryview(piece)
-                queue.appendleft(view[free_bytes:])
-                piece = view[:free_bytes]
-            pieces.append(piece)
-            free_bytes -= len(piece)
-        self._queued_bytes -= CHUNK_BYTES - free_bytes
-        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def _on_output_change(self) -> None:
         self._is_direct = self._state is State.OPEN and not self._unsent

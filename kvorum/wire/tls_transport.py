@@ -12,6 +12,7 @@ import contextlib
 import errno
 import socket
 import ssl
+from collections import deque
 from typing import Any, Final
 
 from kvorum.wire.socket_transport import CHUNK_BYTES, Piece, SocketTransport, State, Transports
@@ -117,6 +118,20 @@ class TlsTransport(SocketTransport):
         finally:
             encoded = self._outgoing.read()
         return encoded
+
+    def _advance_queue(self, queue: deque[Piece]) -> None:
+        pieces: list[Piece] = []
+        free_bytes = CHUNK_BYTES
+        while queue and free_bytes:
+            piece = queue.popleft()
+            if len(piece) > free_bytes:
+                view = memoryview(piece)
+                queue.appendleft(view[free_bytes:])
+                piece = view[:free_bytes]
+            pieces.append(piece)
+            free_bytes -= len(piece)
+        self._queued_bytes -= CHUNK_BYTES - free_bytes
+        self._unsent = self._encode(pieces[0] if len(pieces) == 1 else b"".join(pieces))
 
     def _on_input(self, data: memoryview) -> None:
         if not self._is_direct and self._state is State.CLOSING:

@@ -144,8 +144,8 @@ def test_slow_readers_share_a_body_and_get_all_output_before_the_close(contexts:
                 server.transport.writelines([b"%d" % number, memoryview(body)])
                 server.transport.write(b"end")
                 assert server.events == ["paused"]
-                assert server.transport._queue[0].obj is body
-                assert len(server.transport._unsent) < 2 * CHUNK_BYTES
+                held = [memoryview(piece) for piece in (server.transport._unsent, *server.transport._queue)]
+                assert sum(len(piece.obj) for piece in held if piece.obj is not body) < 2 * CHUNK_BYTES
             pairs[0][1].transport.close()
             reads = [asyncio.create_task(asyncio.to_thread(client.read_to_end)) for client, _ in pairs]
             await until(lambda: pairs[1][1].events == ["paused", "resumed"])
