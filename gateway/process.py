@@ -29,16 +29,13 @@ from kvorum.gateway.config import (
 )
 from kvorum.gateway.dial import EXHAUSTION_ERRNOS, Dialer, configure_socket
 from kvorum.gateway.relay import Relay
-from kvorum.net.listeners import bind_tcp, format_tcp_address, listen_error
+from kvorum.net.listeners import BACKLOG, bind_tcp, format_tcp_address, listen_error
 from kvorum.runtime.fd_limits import FdMonitor, raise_fd_limit
 from kvorum.runtime.systemd import notify_ready, notify_stopping
 from kvorum.telemetry.log import Logger
 
 if TYPE_CHECKING:
     from kvorum.gateway.probes import Prober
-
-BACKLOG: Final = 4096
-"""The listen backlog, which the kernel caps at net.core.somaxconn."""
 
 PIPES_MAX: Final = 64
 """Blocked directions that may each hold a 1 MiB pipe."""

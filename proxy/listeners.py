@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 from pathlib import Path
@@ -57,8 +58,13 @@ def bind_url(url: Url) -> BoundSocket:
 
 
 def unlink_socket(address: str) -> None:
+    """Removes the file of a closed Unix socket, unless a successor has started on it during the drain period."""
     if address.startswith("unix:"):
-        Path(address.removeprefix("unix:").removeprefix("//")).unlink(missing_ok=True)
+        path = address.removeprefix("unix:").removeprefix("//")
+        with socket.socket(socket.AF_UNIX) as probe:
+            probe.setblocking(False)
+            if probe.connect_ex(path) not in (0, errno.EAGAIN):
+                Path(path).unlink(missing_ok=True)
 
 
 def _bind_tcp(host: str, port: str, *, reuse_port: bool) -> BoundSocket:

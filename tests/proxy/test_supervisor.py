@@ -4,6 +4,7 @@ import os
 import signal
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -89,3 +90,14 @@ def test_closed_bound_socket_refuses_connections(bound_socket: BoundSocket) -> N
     bound_socket.close()
     with pytest.raises(ConnectionRefusedError), socket.create_connection(address):
         raise AssertionError("the socket should be closed")
+
+
+def test_exiting_proxy_keeps_the_unix_socket_of_its_successor(tmp_path: Path) -> None:
+    path = tmp_path / "proxy"
+    with socket.socket(socket.AF_UNIX) as successor:
+        successor.bind(str(path))
+        successor.listen()
+        listeners.unlink_socket(f"unix://{path}")
+        assert path.exists()
+    listeners.unlink_socket(f"unix://{path}")
+    assert not path.exists()

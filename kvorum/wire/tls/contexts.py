@@ -3,7 +3,6 @@
 import contextlib
 import os
 import ssl
-import sys
 from collections.abc import Sequence
 from os import PathLike
 from pathlib import Path
@@ -125,25 +124,31 @@ def server_context(
     # TLS 1.3 tickets cost OpenSSL 3.0 a third of a handshake. gRPC clients discard them, and they are valid only in the
     # process that issued them.
     context.num_tickets = 0
-    _pin_chain(context, key)
+    _pin_chain(context, certificate, key)
     return context
 
 
-def _pin_chain(context: ssl.SSLContext, key: Path) -> None:
+def _pin_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     """Loads the chain that the context sends as its certificate file.
 
     For a file with only a leaf, OpenSSL builds the chain from the CA bundle and verifies its signatures in every
     handshake. Python cannot turn that off, and loads certificates only from paths.
     """
     chain = _sent_chain(context)
-    if len(chain) < 2 or sys.platform != "linux":
+    if len(chain) < 2:
         return
-    with open(os.memfd_create("chain"), "w", encoding="ascii") as file:  # noqa: PTH123 - a descriptor
-        file.write("".join(chain))
-        file.flush()
-        path = Path(f"/proc/self/fd/{file.fileno()}")
-        if path.exists():  # /proc may not be mounted
-            load_pair(context, path, key)
+    text = "".join(chain).encode()
+    read_fd, write_fd = os.pipe()
+    try:
+        with os.fdopen(write_fd, "wb", buffering=0) as pipe:
+            os.set_blocking(write_fd, False)
+            written_bytes = pipe.write(text)
+        if written_bytes == len(text):
+            context.load_cert_chain(f"/proc/self/fd/{read_fd}", key, password="")
+    except OSError:  # there is no /proc, or the key has just been replaced
+        load_pair(context, certificate, key)
+    finally:
+        os.close(read_fd)
 
 
 def _sent_chain(context: ssl.SSLContext) -> list[str]:
