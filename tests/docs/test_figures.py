@@ -4,6 +4,7 @@ import re
 
 from kvorum import keyspaces, limits
 from kvorum.client.transport import standby, upstream
+from kvorum.net import listeners
 from kvorum.node.apply.machine import lessor, named
 from kvorum.node.apply.machine.auth import tokens
 from kvorum.node.apply.v2 import accounts, listing, window
@@ -17,6 +18,7 @@ from kvorum.node.links import v2
 from kvorum.proxy import namespaces_file
 from kvorum.proxy.keyspaces import held_calls
 from kvorum.proxy.tenants import service
+from kvorum.wire import acceptor
 from kvorum.wire.limits import ServerLimits
 from tests.docs.citations import ROOT
 
@@ -29,6 +31,9 @@ LIMITS = {
     "request: lease TTL": lessor.MAX_TTL_S,
     "request: user name; role name in a named keyspace": limits.MAX_NAME_BYTES,
     "request: new password": passwords.HASH_MAX_BYTES,
+    "member, proxy: descriptors that clients cannot use, per front or worker": acceptor.RESERVED_FDS,
+    "member, proxy: connections that wait to be accepted; `net.core.somaxconn` lowers it": listeners.BACKLOG,
+    "member, proxy: duration of a TLS handshake": acceptor.HANDSHAKE_TIMEOUT_S,
     "member: storage quota, `--quota-backend-bytes`": build.DEFAULT_QUOTA_BYTES,
     "member: writes in flight, per front": calls.MAX_PROPOSALS,
     "member: size of the writes in flight, per front": calls.MAX_PROPOSAL_BYTES,
