@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parent.parent
 SCENARIOS = Path(__file__).with_name("scenarios")
 TARGETS = ("member", "proxy", "gateway", "gateway+proxy")
 """The components that clients can connect to; the last is a gateway in front of a proxy."""
-INTERRUPT_TIMEOUT_S = 30.0
+INTERRUPT_TIMEOUT_S = 60.0
 """The time that locust has to exit after Ctrl-C."""
 NOISY_NEIGHBOUR = "noisy_neighbour"
 TENANT_MOVE = "tenant_move"

@@ -29,7 +29,7 @@ SYNC: Final = "kvorum_sync"
 
 PEER_TIMEOUT_S: Final = 30.0
 """How long the master and a worker wait for each other's messages."""
-INTERRUPTED_PEER_TIMEOUT_S: Final = 5.0
+INTERRUPTED_PEER_TIMEOUT_S: Final = 10.0
 
 
 @dataclass(slots=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import itertools
-import math
 import time
 from argparse import Namespace
 from collections import defaultdict
@@ -33,7 +32,7 @@ from kvorum.pb import mvcc_pb2 as mvcc
 
 SETTLE_S = 30.0
 """After the load stops: how long to wait without progress for outstanding events and responses."""
-_INTERRUPTED_S: Final = 2.0
+_INTERRUPTED_SETTLE_S: Final = 5.0
 """The same after a signal, which the servers may have received too."""
 _CONCURRENT_REVOKES: Final = 64
 _TYPICAL_VALUE_BYTES: Final = 4096
@@ -200,14 +199,12 @@ class Run:
 
     def wait(self, condition: Callable[[], bool]) -> None:
         """Waits for the condition, or until nothing has arrived for `SETTLE_S`."""
-        progress, progress_at, give_up_at = self._progress, time.monotonic(), math.inf
+        progress, progress_at = self._progress, time.monotonic()
         while not condition():
             now = time.monotonic()
             if self._progress != progress:
                 progress, progress_at = self._progress, now
-            if self.is_interrupted:
-                give_up_at = min(give_up_at, now + _INTERRUPTED_S)
-            if now > min(give_up_at, progress_at + SETTLE_S):
+            if now > progress_at + (_INTERRUPTED_SETTLE_S if self.is_interrupted else SETTLE_S):
                 return
             gevent.sleep(POLL_S)
 
@@ -218,7 +215,7 @@ class Run:
         if runner.user_greenlets:
             runner.stop_users(runner.user_classes_count)
         self.wait(lambda: not self._in_flight)
-        if self._in_flight and not self.is_interrupted:
+        if self._in_flight:
             self.reporter.fail("calls", "a request got no response")
 
     async def _release(self, clients: list[ReportingClient]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from google.protobuf.message import Message
 from locust.env import Environment
@@ -82,7 +82,9 @@ class Scenario(Run):
         expectations: list[tuple[str, Expectation]] = [item for stream in streams for item in stream.expectations()]
         self.wait(lambda: all(expectation.is_complete for _, expectation in expectations))
         for name, expectation in expectations:
-            if not self.is_interrupted or expectation.is_complete:
+            if self.is_interrupted and not expectation.is_complete:  # the signal may have stopped the servers too
+                self.reporter.fail(name, "the run was interrupted before all events and responses had arrived")
+            else:
                 self.report(name, expectation.finish())
         for stream in streams:
             stream.close()
@@ -154,10 +156,9 @@ class Calls:
 class ScenarioUser(User):
     abstract = True
 
-    load: Scenario
-
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
+        self.load = cast(Scenario, self._run)
         self.calls = Calls(self.load, self.client)
         self.name = secrets.token_hex(6).encode()
         """Unique among the users of all workers."""

@@ -32,9 +32,9 @@ class User(locust.User):
         run = current_run()
         while run is None:  # until locust stops, which kills the greenlet that spawns users
             Event().wait()
-        self.load: Run = run
+        self._run = run
         self._pace = pace(run.options.user_rate)
-        self.client = self._connect()
+        self.client = self._connect(run)
 
     @classmethod
     def prepare(cls, client: Client) -> None:
@@ -42,7 +42,7 @@ class User(locust.User):
 
     def reconnect(self) -> None:
         """Aborts the connection. The client connects and logs in again, and its watches and leases resume."""
-        self.load.runner.run(self.client.core.connection.drop())
+        self._run.runner.run(self.client.core.connection.drop())
 
     def wait_time(self) -> float:
         """Limits the user to --user-rate tasks per second."""
@@ -53,12 +53,12 @@ class User(locust.User):
         greenlet.link(self._on_exit)  # subclasses override `on_stop` without calling it
         return greenlet
 
-    def _connect(self) -> ReportingClient:
-        return self.load.connect()
+    def _connect(self, run: Run) -> ReportingClient:
+        return run.connect()
 
     def _on_exit(self, _: gevent.Greenlet) -> None:
-        if not self.load.stopped.is_set():
-            self.load.on_user_stopped(self.client)
+        if not self._run.stopped.is_set():
+            self._run.on_user_stopped(self.client)
 
 
 def pace(rate: float) -> Callable[[locust.User], float]:

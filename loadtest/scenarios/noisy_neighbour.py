@@ -19,6 +19,7 @@ from kvorum.locust.catalog import Option, Spec
 from kvorum.locust.checks import ViolationKind
 from kvorum.locust.client import ReportingClient
 from kvorum.locust.hooks import define
+from kvorum.locust.run import Run
 from kvorum.locust.scenario import Scenario, ScenarioUser, range_end
 from kvorum.locust.settings import Target
 from kvorum.locust.streams import Watch, WatchStream
@@ -98,10 +99,10 @@ class Quiet(ScenarioUser):
     load: Tenants
     _watch: Watch | None = None
 
-    def _connect(self) -> ReportingClient:
-        load = self.load
-        self._tenant = load.quiet_tenants[next(load.user_numbers) % len(load.quiet_tenants)]
-        return load.connect(load.authority(self._tenant))
+    def _connect(self, run: Run) -> ReportingClient:
+        assert isinstance(run, Tenants)
+        self._tenant = run.quiet_tenants[next(run.user_numbers) % len(run.quiet_tenants)]
+        return run.connect(run.authority(self._tenant))
 
     @task(4)
     def put(self) -> None:
@@ -143,8 +144,9 @@ class Noisy(ScenarioUser):
         self.calls.rejection = Code.RESOURCE_EXHAUSTED
         self._pace = pace(self.load.options.noise_rate)
 
-    def _connect(self) -> ReportingClient:
-        return self.load.connect(self.load.authority(_NOISY))
+    def _connect(self, run: Run) -> ReportingClient:
+        assert isinstance(run, Tenants)
+        return run.connect(run.authority(_NOISY))
 
     @task
     def call(self) -> None:

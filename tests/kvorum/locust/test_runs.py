@@ -1,17 +1,22 @@
 """Whole runs of `kvorumctl loadtest`, each in processes of its own."""
 
 import contextlib
+import json
 import os
 import re
 import signal
+import subprocess
 from pathlib import Path
+from urllib.parse import urlencode
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
 from kvorum import Client
-from loadtest.harness.launcher import Kind, Port
+from loadtest.harness.launcher import Kind, Port, wait_until
+from loadtest.harness.replicas import tool_path
 from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
-from tests.kvorum.locust.runs import EXAMPLE, command, running
+from tests.kvorum.locust.runs import EXAMPLE, TIMEOUT_S, command, running
 from tests.servers import start_kvorum
 
 pytestmark = pytest.mark.real_exec
@@ -235,3 +240,86 @@ def test_missing_access_fails_before_users_start(options, status, error, secure,
     with command(tmp_path, "fleet", *secure[1], "--command-timeout=30s", *options) as test:
         test.expect_status(status)
     assert error in test.output
+
+
+FAILING_USER = """
+from locust import task
+from kvorum import LeaseNotFound
+from kvorum.locust import User
+
+class Failing(User):
+    rounds = 0
+
+    @task
+    def fail(self):
+        self.rounds += 1
+        if self.rounds == 3:
+            self.environment.runner.quit()
+        with self.client.lock("lock"):
+            self.client.put("key", "value", lease=self.client.grant_lease(3600))
+        try:
+            self.client.revoke_lease(1)
+        except LeaseNotFound:
+            self.client.put("key", "value", lease=1)
+"""
+
+
+@pytest.mark.full
+def test_failed_calls_in_a_keyspace_are_reported_once_and_the_user_continues(secure, tmp_path):
+    cluster, flags = secure
+    root = (*flags, f"--user=root:{PASSWORD}", "--dial-timeout=30s", "--command-timeout=30s")
+    subprocess.run([tool_path("kvorumctl"), *root, "keyspace", "create", "app"], check=True, capture_output=True)
+    (tmp_path / "failing.py").write_text(FAILING_USER)
+    options = ("--keyspace=app", "--users=1", "--duration=0", "--figures=results.json")
+    with (
+        Client(cluster.addresses, tls=cluster.tls, user="root", password=PASSWORD, keyspace="app", timeout=30) as db,
+        unchanged(db),
+        command(tmp_path, "failing.py", *root, *options) as test,
+    ):
+        test.expect_status(1)
+    assert {name: row["failures"] for name, row in test.rows.items() if row["failures"]} == {"Put": 2, "LeaseRevoke": 2}
+
+
+@pytest.mark.full
+def test_web_ui_changes_users_and_repeats_runs_but_cannot_reveal_the_password(secure, tmp_path):
+    cluster, flags = secure
+    with contextlib.ExitStack() as stack:
+        db = stack.enter_context(cluster.client(cluster.addresses))
+        stack.enter_context(unchanged(db))
+        port = Port()
+        stack.callback(port.release)
+        options = (f"--user=load:{PASSWORD}", "--web", f"--web-port={port.number}", "--processes=1", "--user-rate=20")
+        test = stack.enter_context(running(tmp_path, "fleet", *flags, *options, until={"Watch event": 5}, quits=False))
+
+        def request(path, **form):
+            url, body = f"http://127.0.0.1:{port.number}{path}", urlencode(form).encode() or None
+            with build_opener(ProxyHandler({})).open(url, body, TIMEOUT_S) as response:
+                return response.read().decode()
+
+        def await_state(state):
+            def is_reached():
+                with contextlib.suppress(OSError):
+                    status = json.loads(request("/stats/requests"))
+                    return status["state"] == state and [worker["state"] for worker in status["workers"]] == ["ready"]
+
+            wait_until(is_reached, state, TIMEOUT_S)
+
+        def run_agents(agents):
+            request("/swarm", user_count=agents + 1, spawn_rate=100, host=cluster.addresses[0])
+            wait_until(lambda: len(db.leases()) == 1 + agents, "the agents' leases", TIMEOUT_S)
+
+        await_state("ready")
+        page = request("/").partition("window.templateArgs =")[2]
+        assert "storm_interval" in page and PASSWORD not in page.replace("is_secret", "")
+        for number in (1, 2):
+            run_agents(3)
+            test.await_stage(number)
+            run_agents(1)
+            request("/stop", now=1)
+            await_state("stopped")
+            assert json.loads(request("/stats/requests"))["errors"] == []
+            assert db.count(prefix="") == len(OWN_KEYS)
+        request("/swarm", user_count=2, spawn_rate=100, host=f"127.0.0.1:{port.number}")
+        wait_until(lambda: "cannot change the host" in test.output, "the rejection", TIMEOUT_S)
+        test.process.terminate()
+        test.expect_status(1)
