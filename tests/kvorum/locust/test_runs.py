@@ -7,6 +7,7 @@ import re
 import signal
 import subprocess
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, build_opener
 
@@ -159,7 +160,7 @@ def test_restart_of_the_member_is_reported_as_retries_and_reconnects(tmp_path):
         "    def read(self):\n"
         "        self.client.get('key')\n"
     )
-    until = [{"Range": 5}, {"Reconnect": 1}]
+    until = [{"Range": 5}, {"Range: connection error: connection refused": 1}, {"Reconnect": 1}]
     with (
         start_kvorum() as server,
         running(
@@ -168,10 +169,11 @@ def test_restart_of_the_member_is_reported_as_retries_and_reconnects(tmp_path):
     ):
         test.await_stage()
         server.kill()
+        test.await_stage(2)
         server.start()
         test.expect_status(0)
     assert any(name.startswith("Connection: ") and row["type"] == "retry" for name, row in test.rows.items())
-    assert any(name.startswith("Range: ") and row["type"] == "retry" for name, row in test.rows.items())
+    assert test.rows["Range"]["failures"] == 0
 
 
 @pytest.mark.full
@@ -315,7 +317,11 @@ def test_web_ui_changes_users_and_repeats_runs_but_cannot_reveal_the_password(se
             run_agents(3)
             test.await_stage(number)
             run_agents(1)
-            request("/stop", now=1)
+            try:
+                request("/stop", now=1)
+            except HTTPError as error:  # older releases of locust expect a GET
+                error.close()
+                request("/stop")
             await_state("stopped")
             assert json.loads(request("/stats/requests"))["errors"] == []
             assert db.count(prefix="") == len(OWN_KEYS)
