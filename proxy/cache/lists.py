@@ -8,7 +8,7 @@
 - Once several connections have requested a list, its response is retained. It serves a later list, with the check's
   header, if the range's shared watch reaches the check's revision without an event.
 
-Whenever sharing fails, the list is forwarded, so errors are the member's too.
+A list whose check is denied, or that cannot be shared, is forwarded, so errors are the member's too.
 """
 
 from __future__ import annotations
@@ -48,6 +48,9 @@ IDLE_S: Final = 10.0
 
 MAX_MISSES: Final = 2
 """After this many retained responses have turned out stale, a call waits for a read of its own."""
+
+_TRANSIENT_CODES: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
+"""A check that fails with these fails its calls: forwarding them all would overload the member."""
 
 
 def is_shareable(request: bytes) -> bool:
@@ -287,7 +290,7 @@ class SharedList:
         checked = None if code else _parse_result(reply)
         for waiter in _open(waiters):
             result = waiter.result
-            if code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED):  # the transport has already retried
+            if code in _TRANSIENT_CODES:
                 waiter.call.fail(code, text)
             elif checked is None:
                 waiter.call.forward()
@@ -334,8 +337,9 @@ class SharedLists:
 
     def __init__(self, hub: WatchHub) -> None:
         self._hub = hub
-        self._lists: dict[tuple[Hashable, bytes, bytes], SharedList] = {}
-        """By tenant, namespace and upstream request, the least recently used first."""
+        self._lists: dict[tuple[Hashable, bytes, bool, bytes], SharedList] = {}
+        """By tenant, namespace, require-leader and upstream request, the least recently used first. A call that
+        requires a leader must not wait behind one that waits for an election (WP10)."""
         self._timer: Timer | None = None
 
     def add(self, call: ListCall, request: bytes, connection: int) -> None:
@@ -344,7 +348,7 @@ class SharedLists:
             call.forward()
             return
         lists = self._lists
-        key = (call.caller.tenant, call.caller.prefix, request)
+        key = (call.caller.tenant, call.caller.prefix, call.caller.hasleader, request)
         shared = lists[key] = lists.pop(key) if key in lists else SharedList(self._hub, request, connection)
         if len(lists) > MAX_LISTS:
             lists.pop(next(iter(lists))).close()

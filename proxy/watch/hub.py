@@ -53,6 +53,8 @@ class WatchHub:
         self.version = MemberVersion(upstream, now)
         self.header = b""
         """The header from the last successful check; empty before the first."""
+        self.progress_revision = 0
+        """The highest revision that an upstream stream has reported since there was no upstream watch."""
         self.groups: dict[Spec, Group] = {}
         self.sessions: dict[Fields, WatchSession] = {}
         self.queues: dict[Fields, RequestQueue] = {}
@@ -105,8 +107,10 @@ class WatchHub:
             stream.end(*status)
 
     def on_restored(self, lost_revision: int) -> None:
-        """The cluster is below a revision that a group had reached. Only the first report has an effect."""
-        if any(group.position >= lost_revision for group in self.groups.values()):
+        """The cluster is below a revision that it had reached. Only the first report has an effect."""
+        if self.progress_revision >= lost_revision or any(
+            group.position >= lost_revision for group in self.groups.values()
+        ):
             self.stop(RESTORED)
 
     def stop(self, status: Status) -> None:
@@ -181,6 +185,8 @@ class WatchHub:
     def close_if_unused(self, session: WatchSession) -> None:
         if self.sessions.get(session.credentials) is session and not session.upstream_watches:
             del self.sessions[session.credentials]
+            if self.sessions.keys() <= {REQUIRE_LEADER}:
+                self.progress_revision = 0
             session.close()
 
     def _session(self, credentials: Fields) -> WatchSession:

@@ -112,7 +112,7 @@ class RequestQueue:
         ranges: dict[Range, None] = {}
         fallback_range: Range | None = None
         starts: list[int] = []
-        self._min_revision = 0
+        self._min_revision = self._hub.progress_revision
         for request in self._batch:
             if request.key_range is None or request.stream.is_closed:
                 continue
@@ -172,7 +172,7 @@ class RequestQueue:
             self._respond_to_batch()
 
     def _check_restored(self, key: bytes, min_revision: int) -> None:
-        """The member is behind what a group has seen. A linearizable read tells lag from a restore, after which the
+        """The member is behind what the proxy has seen. A linearizable read tells lag from a restore, after which the
         groups' positions would hide new events."""
         hub = self._hub
 

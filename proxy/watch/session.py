@@ -172,6 +172,7 @@ class WatchSession:
         if revision < self._progress_revision:
             return  # this member lags behind the previous one; another response will follow
         self._progress_revision = revision
+        self._hub.progress_revision = max(self._hub.progress_revision, revision)
         has_newer_waiter = False
         for waiter, (_, sent_before) in list(self._waiting.items()):
             if sent_before >= covered:

@@ -14,6 +14,7 @@ from kvorum.proxy.cache import lists
 from kvorum.proxy.cache.lists import IDLE_S, is_shareable
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.watch.hub import RESTORED
 from tests.proxy.cache.assembly import ListClient, ListWorld
 
 
@@ -113,6 +114,20 @@ def test_retained_list_is_dropped_when_its_watch_is_interrupted(world: ListWorld
     warm_up(world)
     getattr(world.upstream, fault)()
     assert (listed(world, "three").keys, world.upstream.reads) == ([b"k1"], 1)
+
+
+def test_restore_closes_the_watches_of_all_tokens_at_a_create_on_any_range(world: ListWorld) -> None:
+    old = world.open(metadata={"token": ("one",)})
+    old.create()
+    old.progress()
+    world.run()
+    world.store.revision -= 1
+    new = world.open(metadata={"token": ("two",)})
+    new.create(b"unrelated")
+    world.step_soon()
+    world.upstream.step_calls()
+    world.upstream.step_calls()
+    assert (old.status, new.status, world.hub.progress_revision) == (RESTORED, RESTORED, 0)
 
 
 def test_list_is_read_again_if_the_member_sends_no_progress(world: ListWorld) -> None:
