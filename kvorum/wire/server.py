@@ -338,9 +338,8 @@ class GrpcProtocol(asyncio.Protocol):
         )
         self.connection.write_direct = transport.write
         if server.limits.max_age_s is not None:
-            self.connection.retire_at = accepted_at + server.limits.max_age_s * (
-                1 + random.uniform(-1, 1) * _AGE_JITTER
-            )
+            jitter = random.uniform(1 - _AGE_JITTER, 1 + _AGE_JITTER)
+            self.connection.retire_at = accepted_at + server.limits.max_age_s * jitter
         if transport.get_extra_info("ssl_object") is not None:
             self.connection.grow_windows()  # G14
 

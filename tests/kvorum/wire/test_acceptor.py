@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import errno
-import os
 import resource
 import socket
 import ssl
@@ -228,9 +227,7 @@ def test_at_the_descriptor_limit_clients_are_served_and_new_connections_wait_or_
     async def test() -> None:
         async with listening(server_files, make_context, plain=True, port=port, has_siblings=has_siblings) as endpoint:
             with await endpoint.connect_tls(client(ca)) as established, socket.socket() as late:
-                lowest_free = os.dup(late.fileno())
-                os.close(lowest_free)
-                limit = lowest_free + 1  # the last descriptor is reserved
+                limit = 3
                 with monkeypatch.context() as patch:
                     patch.setattr(resource, "getrlimit", lambda _: (limit, limit))
                     late.connect(("127.0.0.1", port))
