@@ -82,7 +82,7 @@ class Group:
         self._oldest_catch_up: EventBuffer | None = None
         """The history of the catch-up that will extend the buffer furthest."""
         self._waiting: dict[CohortMember, None] = {}
-        """Streams with watches that are parked until then."""
+        """Streams with watches that are parked until then, or that must be checked again."""
         self.buffer = EventBuffer(hub.pools.events, 0)
         self.holds = 0
         """Pending and recent creates and parked cohorts, which need new events buffered."""
