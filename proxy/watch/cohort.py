@@ -37,10 +37,10 @@ class CohortMember(Protocol):
     def wire(self) -> Wire: ...
 
     def park(self, group: Group, ids: Ids, next_revision: int) -> None:
-        """Suspends watches that are in no other cohort, at the group's current epoch."""
+        """Suspends watches that are in no other cohort, at the group's current round."""
 
     def resume(self) -> None:
-        """Lets parked watches join their groups, after a permission check if the epoch has changed."""
+        """Lets parked watches join their groups, after a permission check if the round has changed."""
 
     def end(self, code: int, text: str) -> None:
         """Closes the stream, which removes its watches."""
@@ -132,7 +132,7 @@ class CohortPhase(Enum):
 class Cohort:
     """Watches with the same spec and next revision. That is `next`, or for a live cohort the group's position + 1."""
 
-    __slots__ = ("epoch", "group", "history", "members", "next", "phase", "size", "upstream")
+    __slots__ = ("auth_round", "group", "history", "members", "next", "phase", "size", "upstream")
 
     def __init__(self, group: Group, phase: CohortPhase, next_revision: int) -> None:
         self.group = group
@@ -143,8 +143,8 @@ class Cohort:
         self.upstream: UpstreamWatch | None = None
         self.history: EventBuffer | None = None
         """The events that a lagging cohort has received, which extend the group's buffer once it has caught up."""
-        self.epoch: int | None = group.epoch
-        """Of a parked cohort: the group's epoch for which it is authorized; None while a check is pending."""
+        self.auth_round: int | None = group.auth_round
+        """Of a parked cohort: the group's round for which it is authorized; None while a check is pending."""
 
     def add(self, stream: CohortMember, ids: Ids) -> None:
         members = self.members

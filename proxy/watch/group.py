@@ -6,8 +6,8 @@ through a separate upstream watch and then joins. The events of a catch-up exten
 
 Subscribers have any credentials, and each was authorized by a member. An upstream watch is created with those of the
 subscriber that needs it first. When it is interrupted, a direct client would have to be authorized again, so the
-group's *epoch* changes: subscribers with the watch's credentials are authorized by its re-creation, and all others are
-parked until their own check has passed.
+group's *authorization round* changes: subscribers with the watch's credentials are authorized by its re-creation,
+and all others are parked until their own check has passed.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ class Group:
         "_oldest_catch_up",
         "_starts",
         "_waiting",
+        "auth_round",
         "behind",
         "buffer",
-        "epoch",
         "future",
         "holds",
         "hub",
@@ -68,7 +68,7 @@ class Group:
 
     def __init__(self, hub: WatchHub, spec: Spec) -> None:
         self.hub = hub
-        self.epoch = 0
+        self.auth_round = 0
         self.spec = spec
         self.upstream: UpstreamWatch | None = None
         self.position = 0
@@ -399,7 +399,7 @@ class Group:
         self.release_users(1)
 
     def _park_others(self, upstream: UpstreamWatch) -> list[Cohort]:
-        """Starts an epoch, and parks the upstream watch's subscribers with other credentials. Returns its cohorts."""
+        """Starts a new round, and parks subscribers with other credentials. Returns the upstream watch's cohorts."""
         cohorts = [self.live, *self.future.values()] if upstream.cohort is None else [upstream.cohort]
         for cohort in cohorts:
             next_revision = self.position + 1 if cohort is self.live else cohort.next
@@ -409,7 +409,7 @@ class Group:
                     stream.park(self, ids, next_revision)
                     self._waiting[stream] = None
             self.drop_if_empty(cohort)
-        self.epoch += 1
+        self.auth_round += 1
         if self._waiting:
             self.hub.call_soon(self._resume_waiting)
         return cohorts

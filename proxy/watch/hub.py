@@ -126,7 +126,7 @@ class WatchHub:
         """Moves the upstream streams to the new active endpoint."""
         self.version.reset()
         for group in self.groups.values():
-            group.epoch += 1  # checks in flight go to the previous endpoint
+            group.auth_round += 1  # checks in flight go to the previous endpoint
         for session in list(self.sessions.values()):
             session.reconnect()
 

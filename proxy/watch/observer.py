@@ -38,7 +38,7 @@ class RangeObserver:
         self._wanted_revision = 0
         hub.subscribers[self] = None
         group = self._group = hub.acquire_group(spec)
-        self._epoch = group.epoch
+        self._auth_round = group.auth_round
         if not group.position:
             group.begin(revision)
         group.users += 1  # for the watch, which can end before `close`
@@ -47,7 +47,7 @@ class RangeObserver:
 
     @property
     def has_ended(self) -> bool:
-        return self._has_ended or self._group.epoch != self._epoch
+        return self._has_ended or self._group.auth_round != self._auth_round
 
     @property
     def unchanged_until(self) -> int:

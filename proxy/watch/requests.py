@@ -49,8 +49,8 @@ class RequestKind(Enum):
 
 class QueuedRequest:
     __slots__ = (
+        "auth_round",
         "cohort",
-        "epoch",
         "group",
         "id_field",
         "is_canceled",
@@ -71,8 +71,8 @@ class QueuedRequest:
         self.id_field = b""
         self.group: Group | None = None
         """Of a create or recheck, which counts as one of its users and holds its buffer."""
-        self.epoch = 0
-        """The group's epoch when the check was sent."""
+        self.auth_round = 0
+        """The group's round when the check was sent."""
         self.cohort: Cohort | None = None
         self.start = 0
         self.reason = ""
@@ -122,7 +122,7 @@ class RequestQueue:
             ranges[request.key_range] = None
             group = request.group
             if group is not None:
-                request.epoch = group.epoch
+                request.auth_round = group.auth_round
                 self._min_revision = max(self._min_revision, group.position)
                 if request.start:  # the member may never see this start, which can be its next revision
                     starts.append(min(request.start, group.position or max(request.start - 1, 1)))
@@ -198,7 +198,7 @@ class RequestQueue:
         if pending and not hub.header:
             self._fetch_header()
             return
-        if any(request.group is not None and request.group.epoch != request.epoch for request in pending):
+        if any(request.group is not None and request.group.auth_round != request.auth_round for request in pending):
             self._check_batch()  # the response may be from a member or cluster that is no longer in use
             return
         header = hub.terms.with_latest_term(hub.header)

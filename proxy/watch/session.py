@@ -218,7 +218,7 @@ class WatchSession:
         is_needed = upstream_stream.watches or (self.credentials == REQUIRE_LEADER and upstream_stream is self._live)
         if is_needed and not upstream_stream.is_open:
             for watch in upstream_stream.watches:
-                watch.group.epoch += 1
+                watch.group.auth_round += 1
             upstream_stream.open()
             if upstream_stream is self._behind or self._waiting:
                 self._restart_progress_requests()

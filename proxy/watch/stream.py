@@ -157,12 +157,12 @@ class WatchStream:
 
     def _resume_cohort(self, cohort: Cohort) -> None:
         group = cohort.group
-        if cohort.epoch == group.epoch:
+        if cohort.auth_round == group.auth_round:
             del self._parked[group.spec, cohort.next]
             group.join(self, cohort.members[self], cohort.next)
             group.release()
-        elif cohort.epoch is not None:
-            cohort.epoch = None
+        elif cohort.auth_round is not None:
+            cohort.auth_round = None
             queued = QueuedRequest(RequestKind.RECHECK, self, group.spec[:2], 0)
             queued.group, queued.cohort = self._hub.acquire_group(group.spec), cohort
             self._enqueue(queued)
@@ -172,7 +172,7 @@ class WatchStream:
         if self._parked.get((group.spec, cohort.next)) is not cohort:
             return  # its watches were canceled
         if denial is None:
-            cohort.epoch = group.epoch
+            cohort.auth_round = group.auth_round
             self._resume_cohort(cohort)
             self._repeat_progress_request()
         elif denial in LOGIN_ERRORS:
