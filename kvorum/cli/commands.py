@@ -47,6 +47,8 @@ class Command(NamedTuple):
     hidden: bool = False
     forwards_flags: bool = False
     """Unknown flags become arguments, for the program that the command runs."""
+    shortest_prefix: str = ""
+    """Shorter prefixes do not select this command, because they abbreviate an older one."""
 
 
 class Invocation(NamedTuple):
@@ -93,7 +95,11 @@ def find_command(root: Command, arguments: Sequence[str]) -> tuple[tuple[Command
 def find_subcommand(group: Command, word: str) -> Command | None:
     """The subcommand with that name, or the only one with that prefix."""
     exact = [command for command in group.commands if command.name == word]
-    similar = [command for command in group.commands if command.name.startswith(word) and not command.hidden]
+    similar = [
+        command
+        for command in group.commands
+        if command.name.startswith(word) and word.startswith(command.shortest_prefix) and not command.hidden
+    ]
     matches = exact or similar
     return matches[0] if len(matches) == 1 else None
 

@@ -478,6 +478,7 @@ ROOT: Final = Command(
             ),
             formats=("simple",),
             forwards_flags=True,
+            shortest_prefix="loa",
         ),
         completion.completion_command("kvorumctl"),
         Command(
