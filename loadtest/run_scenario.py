@@ -8,6 +8,7 @@ or out of order.
 import argparse
 import contextlib
 import json
+import os
 import shlex
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
 
+from kvorum.ctl.settings import PREFIXES
 from kvorum.durations import parse_duration_ns
 from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind
@@ -95,13 +97,18 @@ def locust_command(host: str, options: argparse.Namespace, stem: Path) -> list[s
     return command
 
 
+def environment() -> dict[str, str]:
+    """Without `kvorumctl`'s variables, whose TLS settings and credentials are for another cluster."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(PREFIXES)}
+
+
 def prepare_move(east: Sequence[str], west: Sequence[str], path: Path) -> list[str]:
     """Creates the keyspace and the namespaces file of `tenant_move`, and returns the scenario's options."""
 
     def command(endpoints: Sequence[str], *arguments: str) -> list[str]:
         return [tool_path("kvorumctl"), f"--endpoints={','.join(endpoints)}", "keyspace", *arguments]
 
-    subprocess.run(command(east, "create", "load"), check=True)
+    subprocess.run(command(east, "create", "load"), check=True, env=environment())
     clusters = [{"name": "east", "endpoints": east}, {"name": "west", "endpoints": west}]
     path.write_text(
         json.dumps({"clusters": clusters, "tenants": [{"name": "load", "keyspace": "load", "default": True}]})
@@ -136,7 +143,7 @@ def run(options: argparse.Namespace, locust_args: Sequence[str]) -> int:
         if "gateway" in options.target:
             addresses = [stack.enter_context(running_gateway(options.kind, addresses)).address]
         command = locust_command(",".join(addresses), options, stem)
-        with subprocess.Popen([*command, *locust_args], cwd=ROOT) as locust:
+        with subprocess.Popen([*command, *locust_args], cwd=ROOT, env=environment()) as locust:
             try:
                 status = locust.wait()
             except KeyboardInterrupt:  # locust got the signal too

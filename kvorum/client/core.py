@@ -96,7 +96,12 @@ class Core:
         return self._upstream
 
     def _new_upstream(self) -> Upstream:
-        return Upstream(Endpoints(self._settings.endpoints, random.choice), self._dial_options, PythonLog())
+        return Upstream(self._new_endpoints(), self._dial_options, PythonLog())
+
+    def _new_endpoints(self) -> Endpoints:
+        endpoints = Endpoints(self._settings.endpoints, random.choice)
+        endpoints.use(self._settings.first_endpoint or endpoints.current)
+        return endpoints
 
     async def close(self) -> None:
         """End all calls and connections. Closing again does nothing."""

@@ -5,7 +5,6 @@ Looking up the keyspace is part of the login, so it is repeated wherever a clien
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -87,7 +86,7 @@ class KeyspaceCore(Core):
         return super().should_fail_over(code, text)
 
     def _new_upstream(self) -> Upstream:
-        endpoints = Endpoints(self._settings.endpoints, random.choice)
+        endpoints = self._new_endpoints()
         return _RoutedUpstream(endpoints, self._dial_options, self._route, partial(self._credentials.set_token, None))
 
     async def _authenticate(self, deadline_at: float | None) -> None:

@@ -54,8 +54,9 @@ class Settings:
     """One client's settings. Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
 
     observer: Observer | None = None
+    first_endpoint: Endpoint | None = None
     authority = ""
-    """With `observer`, set by load tests. Only the event loop's core uses them."""
+    """With `observer` and `first_endpoint`, set by load tests. Only the event loop's core uses them."""
 
     def __init__(
         self,

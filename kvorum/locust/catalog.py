@@ -67,7 +67,7 @@ KUBERNETES_MIX: Final = Spec(
     "kubernetes_mix",
     "A Kubernetes control plane: paginated lists, watches and guarded transactions.",
     (
-        Option("informers", 3, "users that list and watch; the others are nodes", 1),
+        Option("informers", 3, "users that list and watch; the others are nodes; 0: half of the users"),
         Option("pods", 10, "approximate number of pods per node"),
         Option("object-size", 1024, "object size in bytes"),
         Option("page", 500, "objects per list page; 0: unlimited"),
@@ -80,7 +80,7 @@ LEASE_KEEP_ALIVE: Final = Spec(
     "Users renew leases, and replace some.",
     (
         Option("leases", 10, "leases per user", 1),
-        Option("ttl", 60, "lease TTL in seconds; the server may raise it", 1),
+        Option("ttl", 60, "lease TTL in seconds; the server may raise it"),
         Option("interval", 0.0, "seconds between keep-alives; 0: TTL / 3"),
         Option("turnover", 0.1, "fraction of renewals that replace the lease", 0, 1),
     ),
@@ -108,8 +108,8 @@ WATCH_FAN_OUT: Final = Spec(
     "watch_fan_out",
     "A few users write, and all others watch.",
     (
-        Option("writers", 1, "users that write; the others watch", 1),
-        Option("watches", 1, "watches per watching user, on one stream", 1),
+        Option("writers", 1, "users that write; the others watch; 0: half of the users"),
+        Option("watches", 1, "watches per watching user, on one stream; 0: only writes"),
         Option("keys", 10, "keys in the watched range", 1),
         Option("value-size", 256, "value size in bytes"),
     ),

@@ -39,17 +39,34 @@ class Expectation(Protocol):
         """Reports everything still outstanding as a violation."""
 
 
-class AckedWrites:
-    """The revisions of the acknowledged writes to a range, in acknowledgement order."""
-
-    __slots__ = ("max_revision", "revisions")
+class _Chunk:
+    __slots__ = ("next", "revisions")
 
     def __init__(self) -> None:
         self.revisions: list[int] = []
+        self.next: _Chunk | None = None
+
+
+class AckedWrites:
+    """The revisions of the acknowledged writes to a range, in acknowledgement order.
+
+    They form a linked list of chunks, so that a chunk is freed once every check has passed it.
+    """
+
+    __slots__ = ("_last", "max_revision", "recent")
+
+    CHUNK_WRITES = 10_000
+
+    def __init__(self) -> None:
+        self.recent = self._last = _Chunk()
+        """Where a new check begins: writes may have been acknowledged since the revision of its list."""
         self.max_revision = 0
 
     def add(self, revision: int) -> None:
-        self.revisions.append(revision)
+        if len(self._last.revisions) == self.CHUNK_WRITES:
+            self.recent = self._last
+            self._last = self.recent.next = _Chunk()
+        self._last.revisions.append(revision)
         self.max_revision = max(self.max_revision, revision)
 
 
@@ -68,7 +85,7 @@ class WatchCheck:
     lease expiry. Fragments are not supported: a revision must arrive in one response.
     """
 
-    __slots__ = ("_acked", "_compared", "_live_keys", "_pending", "_seen", "_start", "name", "position")
+    __slots__ = ("_acked", "_chunk", "_compared", "_live_keys", "_pending", "_seen", "_start", "name", "position")
 
     COMPARE_THRESHOLD = 1000
     """The number of revisions buffered before they are compared with the acknowledgements and dropped."""
@@ -80,7 +97,7 @@ class WatchCheck:
         self._start = revision
         self._live_keys = {kv.key: _KeyState(kv.create_revision, kv.version, kv.mod_revision) for kv in live_keys}
         self._acked = acked
-        self._compared = 0  # the number of acknowledgements compared
+        self._chunk, self._compared = acked.recent, 0  # the first acknowledgement that is not yet compared
         self._pending: list[int] = []  # acknowledged, above the position
         self._seen: set[int] = set()  # not yet compared
 
@@ -105,9 +122,11 @@ class WatchCheck:
         return violations
 
     def compare_with_acks(self) -> list[Violation]:
-        revisions = self._acked.revisions
-        pending = self._pending + revisions[self._compared :]
-        self._compared = len(revisions)
+        pending = self._pending + self._chunk.revisions[self._compared :]
+        while self._chunk.next is not None:
+            self._chunk = self._chunk.next
+            pending += self._chunk.revisions
+        self._compared = len(self._chunk.revisions)
         self._pending = []
         violations = []
         for revision in pending:

@@ -53,6 +53,7 @@ class Connection:
         self._was_lost = False
         settings = run.target.settings.for_new_client()
         settings.observer, settings.authority = self, authority
+        settings.first_endpoint = settings.endpoints[next(run.connection_numbers) % len(settings.endpoints)]
         self.core = create_core(settings)
 
     async def drop(self) -> None:
@@ -71,9 +72,9 @@ class Connection:
         self._was_lost = True
         self.on_retry("Connection", reason)
 
-    def on_retry(self, path: str, reason: str, *, is_expected: bool = False) -> None:
+    def on_retry(self, path: str, reason: str) -> None:
         if not self.is_closed:
-            self.run.reporter.record_retry(_method_name(path), reason, is_expected=is_expected or _DROPPED in reason)
+            self.run.reporter.record_retry(_method_name(path), reason, is_expected=_DROPPED in reason)
 
     def on_login(self, seconds: float, error: Exception | None) -> None:
         if not self.is_closed:
@@ -125,9 +126,10 @@ class _ReportedStream(ClientStream):
         if self.handler is not None and code != Code.CANCELLED and not owner.is_closed:
             if not code and self.method not in (methods.WATCH, methods.KEEP_ALIVE):
                 owner.run.reporter.record(CALL, name, time.perf_counter() - self.opened_at)
+            elif code == Code.UNAVAILABLE and owner.run.streams_move:
+                owner.run.reporter.record("stream", f"{name} reopened", None)
             elif code in (Code.OK, Code.UNAVAILABLE) or text in TOKEN_REJECTED:
-                is_expected = code == Code.UNAVAILABLE and owner.run.streams_move
-                owner.on_retry(name, text or "the server closed the stream", is_expected=is_expected)
+                owner.on_retry(name, text or "the server closed the stream")
             else:
                 owner.run.reporter.record("stream", name, None, error=error_from_status(code, text))
         super().finish(code, text, trailers)
@@ -173,11 +175,9 @@ class ReportingCore(PrefixedCore):
 
     async def call_as(self, name: str, method: Method[Q, R], request: Q, **options: Any) -> R:
         """A call that is reported under `name`; see `_call` for the options."""
-        call = self._call(name, method, request, **options)
-        if method.path in methods.IDEMPOTENT:
-            return await call
-        # A write outlives its stopped user: if cancelled, it could be applied after the run's cleanup.
-        task = asyncio.get_running_loop().create_task(call)
+        # A call outlives its stopped user. If cancelled, a write could be applied after the run's cleanup, and a read
+        # that hangs would never be reported.
+        task = asyncio.get_running_loop().create_task(self._call(name, method, request, **options))
         self.run.track(task)
         return await asyncio.shield(task)
 

@@ -19,6 +19,7 @@ from locust.runners import MasterRunner
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed
 from kvorum.client.exceptions import EtcdError, PermissionDenied
 from kvorum.ctl.session import to_command_error
+from kvorum.ctl.subcommands.loadtest import is_writable
 from kvorum.locust.catalog import EMPTY_PREFIX
 from kvorum.locust.report import log, unmet_requirements
 from kvorum.locust.run import POLL_S, Phase, Run, Write, options_of
@@ -76,12 +77,15 @@ class Coordinator:
         try:
             if not options.prefix:
                 raise ValueError(EMPTY_PREFIX)
+            if options.figures and not is_writable(options.figures):
+                raise ValueError(f"--figures: cannot write {options.figures}")
             self._scenario.spec.validate(vars(options))
             target = Target(self._environment.host)
             if target.has_secret and target.host != Target(self._initial_host).host:
                 raise ValueError("the web UI cannot change the host, which would receive the password")
             self._environment.host = target.host
-            options.run_id = secrets.token_hex(6)  # locust sends the options to workers
+            # Locust sends the options to workers.
+            options.run_id, options.run_keyspace = secrets.token_hex(6), target.keyspace
             self.run = run = self._scenario(self._environment, target, self._clock)
         except ValueError as error:
             raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS) from None

@@ -1,6 +1,7 @@
 """Connects runs to locust's command line, events and signals. Importing it registers the listeners."""
 
 import asyncio.sslproto
+import atexit
 import functools
 import json
 import logging
@@ -125,6 +126,7 @@ class _Process:
                     self.node.prepare()
                 except CommandFailed as error:
                     self._exit_before_start(print_error(f"{error.text}\n{error.hint}".rstrip(), error.code))
+                atexit.register(self.node.end)  # locust may exit without an event, as when its workers do not connect
         gevent.get_hub().loop.update_now()  # timers use the loop's cached time, which predates the imports
 
     def _on_start(self, **_: Any) -> None:
@@ -164,6 +166,12 @@ class _Process:
         if isinstance(self.node, Worker) or not self.node.has_started:
             return
         lines = []
+        started, users = sum(self._user_counts.values()), self._options.num_users or 0
+        if self._options.headless and self._environment.shape_class is None and started < users:
+            lines.append(
+                f"Warning: only {started} of {users} users were running at the end. All must start within the run's "
+                "duration: see --spawn-rate."
+            )
         if self.node.saturation >= SATURATION_WARNING:
             lines.append(
                 f"Warning: the load generator was the bottleneck: a process lacked CPU for {self.node.saturation:.0%} "

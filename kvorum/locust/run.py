@@ -47,7 +47,7 @@ class Phase(IntEnum):
 
     LOAD = 0
     DRAIN = 1
-    """Stop the users, and wait for their writes."""
+    """Stop the users, and wait for their calls."""
     CHECK = 2
     """All acknowledged writes are known: wait for their events."""
     CLOSE = 3
@@ -65,7 +65,7 @@ class Run:
     """The state that the users of one process share. Scenarios subclass it."""
 
     spec: ClassVar[Spec] = CUSTOM
-    required: ClassVar[tuple[str, ...]] = ("",)
+    required: tuple[str, ...] = ("",)
     """The prefixes of rows in the statistics without which the run has checked nothing."""
     streams_move: ClassVar[bool] = False
     """Whether streams are expected to close with UNAVAILABLE. Any other retry is then a failure."""
@@ -87,6 +87,8 @@ class Run:
         self.live_leases: set[int] = set()
         """The leases that users have granted, and not begun to revoke."""
         self.saturation = Saturation()
+        self.connection_numbers = itertools.count(getattr(environment.runner, "worker_index", 0))
+        """For spreading connections evenly over the endpoints."""
         self._delays = EventDelays(self.reporter.record_event)
         self._clients: set[ReportingClient] = set()
         self._shared_connections: defaultdict[str, list[Connection]] = defaultdict(list)
@@ -98,7 +100,8 @@ class Run:
     # For scenarios to override.
 
     def fixed_users(self) -> Mapping[type[locust.User], int]:
-        """The user classes with a fixed count, regardless of the total number of users."""
+        """The user classes with a fixed count, regardless of the total number of users. With a count of 0, locust
+        gives a class an equal share of the users."""
         return {}
 
     def authorities(self) -> Iterable[str]:
@@ -224,7 +227,7 @@ class Run:
             await client.stop_renewals()
         closes_connections = self.stopped.is_set() or not self.options.connections  # else other users share them
         if not self.stopped.is_set():  # the end of a run has already waited for them
-            await self._finish_writes()
+            await self._finish_calls()
         if closes_connections:
             await asyncio.gather(*[connection.close() for connection in {client.core.connection for client in clients}])
         leases = iter([(client.core, lease) for client in clients for lease in client.core.leases])
@@ -241,9 +244,9 @@ class Run:
         if closes_connections:
             self._clients.difference_update(clients)
 
-    async def _finish_writes(self) -> None:
-        if writes := [work for work in self._in_flight if isinstance(work, asyncio.Task)]:
-            await asyncio.wait(writes)
+    async def _finish_calls(self) -> None:
+        if calls := [work for work in self._in_flight if isinstance(work, asyncio.Task)]:
+            await asyncio.wait(calls)
 
     # Setup and cleanup, which are not reported as load.
 

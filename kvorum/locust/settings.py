@@ -18,8 +18,8 @@ CALL_TIMEOUT_S: Final = 30.0
 class Target:
     """The cluster under test. Raises CommandFailed for invalid settings."""
 
-    def __init__(self, host: str | None) -> None:
-        """`host` is locust's --host, which overrides the endpoints of the environment."""
+    def __init__(self, host: str | None, keyspace: str = "") -> None:
+        """`host` is locust's --host. It and `keyspace` override the environment, unless they are empty."""
         session = Session(Invocation((ROOT, Command("loadtest", "")), ParsedFlags(GLOBAL_FLAGS)))
         flags = session.flags
         for name, password in (("user", flags["password"] or flags["auth-jwt-token"]), ("keyspace-user", "")):
@@ -30,7 +30,8 @@ class Target:
         self.host = ",".join(session.endpoints)
         self.setup_timeout_s = session.timeout_s
         """For the first calls, which detect a wrong endpoint."""
-        kwargs = dict(session.client_kwargs)
+        self.keyspace = keyspace or session.keyspace or ""
+        kwargs = session.client_kwargs | {"keyspace": self.keyspace or None}
         self.has_secret = any(kwargs[name] for name in ("password", "keyspace_password", "token"))
         timeout_s = kwargs.pop("timeout")
         kwargs["timeout_s"] = timeout_s if "command-timeout" in flags.changed else CALL_TIMEOUT_S

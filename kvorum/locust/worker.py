@@ -56,7 +56,7 @@ class Worker:
         self._switch_to(run_id)
         if self._run is None and self._phase is Phase.LOAD:
             try:
-                target = Target(self._own_host or self._environment.host)
+                target = self._target()
             except CommandFailed as error:
                 self._withdraw(error.text)
                 return None
@@ -64,6 +64,12 @@ class Worker:
             self._run.share_write = self._unsent.append
             gevent.spawn(self._run.measure_saturation)
         return self._run
+
+    def _target(self) -> Target:
+        """The master's keyspace goes with its endpoints: in another one, this worker's keys would never be deleted."""
+        if self._own_host:
+            return Target(self._own_host)
+        return Target(self._environment.host, self._options.run_keyspace)
 
     def interrupt(self) -> None:
         """Asks the master to end the run, and waits for that. If it left earlier, locust would move its users."""

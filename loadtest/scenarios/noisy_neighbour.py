@@ -40,7 +40,7 @@ class Tenants(Scenario):
         (
             Option("tenants", 4, "quiet tenants, over which users are spread", 1),
             Option("tenancy", "prefix", "how tenants are identified", choices=("prefix", "authority")),
-            Option("noisy-users", 2, "how many of the users are noisy", 1),
+            Option("noisy-users", 2, "how many of the users are noisy; 0: half"),
             Option("noise-rate", 200.0, "calls/s per noisy user; 0: unlimited"),
             Option("quiet-for", 0.0, "seconds without noise; 0: half of the run"),
             Option("value-size", 256, "value size in bytes; 16x for the noisy tenant"),

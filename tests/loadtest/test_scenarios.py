@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -56,7 +57,7 @@ EXPECTED = {
         ("--serializable-ratio", "0.5", "--user-rate", "50"), {"Put", "Range", "Range (serializable)"}
     ),
     "noisy_neighbour": Expected(
-        ("--noisy-users", "2"),
+        ("--noisy-users", "0"),
         {
             f"{operation} ({phase})"
             for operation in ("Put", "Range", "Watch event")
@@ -201,7 +202,7 @@ class ScenarioRun(NamedTuple):
     "scenario_run",
     [
         ScenarioRun("watch_fan_out", "gateway+proxy", ("--watches", "2"), {"Put", "Watch create", "Watch event"}),
-        ScenarioRun("tenant_move", "proxy", ("--move-every", "0.5"), {"Put", "Watch event", "Move"}),
+        ScenarioRun("tenant_move", "proxy", ("--move-every", "0.5"), {"Put", "Watch event", "Move", "Watch reopened"}),
         ScenarioRun(
             "noisy_neighbour",
             "proxy",
@@ -221,6 +222,7 @@ def test_run_scenario_starts_servers_and_writes_reports(scenario_run: ScenarioRu
         text=True,
         timeout=TIMEOUT_S,
         cwd=run_scenario.ROOT,
+        env=os.environ | {"ETCDCTL_CACERT": "/another/cluster.pem"},  # must not apply to the temporary cluster
         check=False,
     )
     assert run.returncode == 0, run.stdout + run.stderr

@@ -105,7 +105,7 @@ def _run_options(session: Session, name: str, options: list[str]) -> list[str]:
         if is_invalid:
             raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
     report = flags["html"] or f"loadtest-{name}-{time.strftime('%Y%m%d-%H%M%S')}.html"
-    if not os.access(Path(report).parent, os.W_OK) or Path(report).is_dir():  # locust would fail only at the end
+    if not is_writable(report):
         raise CommandFailed(f"cannot write the report {report}: set --html", EXIT_BAD_ARGUMENTS)
     result = [f"--host={','.join(session.endpoints)}", f"--prefix={flags['prefix']}", f"--html={report}"]
     result += [f"--users={flags['users']}", f"--spawn-rate={min(flags['users'], _MAX_SPAWN_RATE)}"]
@@ -117,6 +117,14 @@ def _run_options(session: Session, name: str, options: list[str]) -> list[str]:
         port = _free_port()
         result += ["--master-bind-host=127.0.0.1", f"--master-bind-port={port}", f"--master-port={port}"]
     return result
+
+
+def is_writable(file: str) -> bool:
+    """Whether a result can be saved there. Otherwise a run would fail only at its end."""
+    path = Path(file)
+    if path.exists():
+        return not path.is_dir() and os.access(path, os.W_OK)
+    return path.parent.is_dir() and os.access(path.parent, os.W_OK)
 
 
 def _free_port() -> int:

@@ -4,11 +4,14 @@ import random
 from collections.abc import Mapping
 
 from locust import User, task
+from locust.env import Environment
 
 from kvorum.locust.catalog import WATCH_FAN_OUT
 from kvorum.locust.hooks import define
 from kvorum.locust.scenario import Scenario, ScenarioUser, filler, range_end
+from kvorum.locust.settings import Target
 from kvorum.locust.streams import WatchStream
+from kvorum.locust.timing import SharedClock
 from kvorum.pb.rpc_pb2 import PutRequest
 
 _ALL = b""
@@ -16,7 +19,10 @@ _ALL = b""
 
 class FanOut(Scenario):
     spec = WATCH_FAN_OUT
-    required = ("Put", "Watch event")
+
+    def __init__(self, environment: Environment, target: Target, clock: SharedClock) -> None:
+        super().__init__(environment, target, clock)
+        self.required = ("Put", "Watch event") if self.options.watches else ("Put",)
 
     def fixed_users(self) -> Mapping[type[User], int]:
         return {Writer: self.options.writers}

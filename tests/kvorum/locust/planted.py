@@ -3,6 +3,7 @@
 `runs.py` configures it through the environment. Tests never import it: locust would patch their process.
 """
 
+import asyncio
 import json
 import os
 import runpy
@@ -93,6 +94,19 @@ def rewrite_ranges(rewrite):
         return reply
 
     ReportingCore.call_as = faulty
+
+
+def hang_first_read():
+    run_module.SETTLE_S = 1.0
+    call, hung = ReportingCore._call, []
+
+    async def faulty(core, name, *arguments, **options):
+        if name == "Range" and not hung:
+            hung.append(asyncio.Event())
+            await hung[0].wait()
+        return await call(core, name, *arguments, **options)
+
+    ReportingCore._call = faulty
 
 
 def ignore_lock_predecessors():

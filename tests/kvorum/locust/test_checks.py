@@ -98,6 +98,36 @@ def test_watch_check_detects_dropped_event(history: History, dropped: int) -> No
     assert deliver(check, replies) == {LOST}
 
 
+@pytest.mark.parametrize("dropped", range(7))
+def test_watch_check_detects_dropped_event_in_any_chunk(dropped: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AckedWrites, "CHUNK_WRITES", 2)
+    monkeypatch.setattr(WatchCheck, "COMPARE_THRESHOLD", 2)
+    history = History()
+    check, faults = history.watch(), []
+    for number in range(7):
+        reply = history.write((b"%d" % number, True))
+        faults += check.check_response(reply) if number != dropped else []
+    assert [fault.kind for fault in faults + check.finish()] == [LOST]
+
+
+def test_watch_check_expects_writes_acknowledged_before_it_was_created(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AckedWrites, "CHUNK_WRITES", 2)
+    acked = AckedWrites()
+    for revision in range(1, 8):
+        acked.add(revision)
+    assert len(WatchCheck("w", 5, [], acked).finish()) == 2
+
+
+def test_acknowledgements_are_freed_once_compared(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AckedWrites, "CHUNK_WRITES", 10)
+    monkeypatch.setattr(WatchCheck, "COMPARE_THRESHOLD", 10)
+    history = History()
+    check = history.watch()
+    for _ in range(100):
+        assert check.check_response(history.write((b"a", True))) == []
+    assert min(check._chunk.revisions + history.acked.recent.revisions) > history.revision - 30
+
+
 def test_watch_check_detects_dropped_event_at_next_event_of_its_key(history: History) -> None:
     check = history.watch()
     history.write((b"a", True))

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.cli.commands import find_subcommand
 from kvorum.cli.main import run
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.subcommands import loadtest
@@ -42,6 +43,13 @@ def test_listing_and_manual_name_every_scenario_in_the_package(capsys):
     listed = re.findall(r"^  (\w+)", capsys.readouterr().out, re.MULTILINE)
     assert listed == sorted(path.stem for path in Path(catalog.__file__).parent.glob("scenarios/[a-z]*.py"))
     assert all(f"| `{name}` |" in MANUAL for name in listed)
+
+
+def test_command_leaves_the_abbreviations_of_other_commands_unchanged():
+    others = ROOT._replace(commands=tuple(command for command in ROOT.commands if command.name != "loadtest"))
+    for word in {command.name[:length] for command in others.commands for length in range(1, 20)}:
+        assert find_subcommand(ROOT, word) == find_subcommand(others, word)
+    assert [find_subcommand(ROOT, word).name for word in ("lo", "loa")] == ["lock", "loadtest"]
 
 
 def test_manual_shows_the_example_that_the_tests_run():
@@ -82,6 +90,7 @@ def test_credentials_reach_locust_only_in_the_environment(locust_start, monkeypa
         ("fleet --users=0", "--users must be at least 1"),
         ("fleet --duration=500ms", "whole number of seconds"),
         ("fleet --html=/does/not/exist/report.html", "cannot write the report"),
+        (f"fleet --html={EXAMPLE}/report.html", "cannot write the report"),
         ("fleet --worker --users=5", "--users is an option of the master"),
     ],
 )
@@ -96,6 +105,19 @@ def test_scenario_option_outside_its_limits_is_rejected(value):
     catalog.MIXED_KV.validate(values)
     with pytest.raises(ValueError, match="--read-ratio must be at least 0 and at most 1"):
         catalog.MIXED_KV.validate(values | {"read_ratio": value})
+
+
+@pytest.mark.parametrize(
+    ("spec", "name"),
+    [
+        (catalog.WATCH_FAN_OUT, "writers"),
+        (catalog.WATCH_FAN_OUT, "watches"),
+        (catalog.KUBERNETES_MIX, "informers"),
+        (catalog.LEASE_KEEP_ALIVE, "ttl"),
+    ],
+)
+def test_scenario_option_accepts_zero(spec, name):
+    spec.validate({option.name.replace("-", "_"): option.default for option in spec.options} | {name: 0})
 
 
 def test_command_without_locust_names_the_extra(monkeypatch, capsys):

@@ -18,7 +18,7 @@ from loadtest.harness.launcher import Kind, Port, wait_until
 from loadtest.harness.replicas import tool_path
 from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
 from tests.kvorum.locust.runs import EXAMPLE, TIMEOUT_S, command, running
-from tests.servers import start_kvorum
+from tests.servers import start_gateway, start_kvorum
 
 pytestmark = pytest.mark.real_exec
 
@@ -142,6 +142,58 @@ def test_run_without_watchers_fails_because_it_checked_nothing(endpoints, tmp_pa
 
 
 @pytest.mark.full
+def test_read_that_hangs_until_the_end_fails_the_run(endpoints, tmp_path):
+    options = (endpoints, "--keys=10", "--user-rate=50")
+    with running(tmp_path, "mixed_kv", *options, until={"Range": 5}, faults=["hang_first_read"]) as test:
+        test.expect_status(1)
+    assert "a request got no response" in test.errors
+
+
+@pytest.mark.full
+def test_run_without_watches_passes_and_warns_of_users_that_did_not_start(endpoints, tmp_path):
+    options = (endpoints, "--writers=0", "--watches=0", "--users=10000", "--spawn-rate=2")
+    with running(tmp_path, "watch_fan_out", *options, until={"Put": 3}) as test:
+        test.expect_status(0)
+    assert re.search(r"Warning: only [1-9]\d* of 10000 users were running", test.output)
+
+
+@pytest.mark.full
+def test_master_whose_workers_never_connect_deletes_its_keys(endpoints, tmp_path):
+    with contextlib.ExitStack() as stack:
+        port = Port()
+        stack.callback(port.release)
+        options = ("--master", "--master-bind-host=127.0.0.1", f"--master-bind-port={port.number}")
+        test = stack.enter_context(command(tmp_path, "fleet", endpoints, *options, "--expect-workers-max-wait=1"))
+        test.expect_status(1)
+    assert "Gave up waiting for workers" in test.output
+
+
+@pytest.mark.full
+def test_unwritable_results_file_is_rejected_before_the_run(endpoints, tmp_path):
+    with command(tmp_path, "fleet", endpoints, "--figures=missing/results.json") as test:
+        test.expect_status(128)
+    assert "--figures: cannot write missing/results.json" in test.output
+
+
+@pytest.mark.full
+def test_remote_worker_uses_the_keyspace_of_the_master(endpoints, kvorum_server, tmp_path):
+    create = [tool_path("kvorumctl"), endpoints, "--command-timeout=30s", "keyspace", "create", "remote"]
+    subprocess.run(create, check=True, capture_output=True)
+    with contextlib.ExitStack() as stack:
+        db = stack.enter_context(Client(kvorum_server.address, keyspace="remote", timeout=30))
+        stack.enter_context(unchanged(db))
+        port = Port()
+        stack.callback(port.release)
+        options = ("--keyspace=remote", "--master", "--master-bind-host=127.0.0.1", f"--master-bind-port={port.number}")
+        master = stack.enter_context(running(tmp_path / "master", "mixed_kv", endpoints, *options, until={"Range": 5}))
+        worker = stack.enter_context(
+            running(tmp_path / "worker", "mixed_kv", "--worker", f"--master-port={port.number}")
+        )
+        master.expect_status(0)
+        worker.expect_status(0)
+
+
+@pytest.mark.full
 def test_saturated_generator_is_reported_and_exceeded_p99_fails_the_run(endpoints, tmp_path):
     with running(tmp_path, "mixed_kv", endpoints, "--max-p99=1ms", until={"Range": 20}, faults=["burn_cpu"]) as test:
         test.expect_status(1)
@@ -174,6 +226,28 @@ def test_restart_of_the_member_is_reported_as_retries_and_reconnects(tmp_path):
         test.expect_status(0)
     assert any(name.startswith("Connection: ") and row["type"] == "retry" for name, row in test.rows.items())
     assert test.rows["Range"]["failures"] == 0
+
+
+@pytest.mark.full
+def test_users_are_spread_evenly_over_the_endpoints(kvorum_server, tmp_path):
+    locustfile = tmp_path / "spread.py"
+    locustfile.write_text(
+        "from locust import task\n"
+        "from kvorum.locust import User\n"
+        "class Reader(User):\n"
+        "    @task\n"
+        "    def read(self):\n"
+        "        self.client.get('key')\n"
+        "        self.environment.stats.log_request('endpoint', self.client.core.current_endpoint, 0, 0)\n"
+        "        self.environment.stats.log_request('user', 'Ready', 0, 0)\n"
+        "        self._run.stopped.wait()\n"
+    )
+    with start_gateway([kvorum_server.address]) as gateway:
+        addresses = (kvorum_server.address, gateway.address)
+        options = (f"--endpoints={','.join(addresses)}", "--users=40")
+        with running(tmp_path, locustfile, *options, until={"Ready": 40}) as test:
+            test.expect_status(0)
+    assert [test.rows[address]["count"] for address in addresses] == [20, 20]
 
 
 @pytest.mark.full
