@@ -156,9 +156,15 @@ class ReplyBudget:
         is_exempt = size_bytes <= EXEMPT_REPLY_BYTES and (client, connection) not in self._unsent
         return is_exempt or self._fits(client, connection)
 
-    def can_share(self, client: Hashable, sink: object, body: bytes) -> bool:
-        """`has_capacity` for a shared body. One that other calls are still sending takes no more memory."""
-        return len(body) <= LARGE_REPLY_BYTES or self._is_held(id(body)) or self.has_capacity(client, sink, len(body))
+    def can_share(self, client: Hashable, sink: object, stream_id: int, body: bytes) -> bool:
+        """`has_capacity` for a shared body. One that other calls are still sending takes no more memory, unless this
+        call needs its own copy."""
+        if len(body) <= LARGE_REPLY_BYTES:
+            return True
+        connection = connection_of(sink)
+        call = None if connection is None else connection.streams.get(stream_id)
+        takes_views = call is not None and not call.head.gzip
+        return (takes_views and self._is_held(id(body))) or self.has_capacity(client, sink, len(body))
 
     def send_shared(self, client: Hashable, sink: object, stream_id: int, prefix: bytes, body: bytes) -> None:
         """`reply_shared` and `track_reply` in one. The body counts once, until its last call has sent it."""

@@ -214,7 +214,7 @@ class _RangeCall(BudgetedCall):
         if tenant is not None and is_metered and (error := tenant.read_rate_error(RANGE)):
             self.fail(*error.status)
             return True
-        if not budget.can_share(client, self._connection, body):
+        if not budget.can_share(client, self._connection, self._stream_id, body):
             return False
         if tenant is not None and is_metered:
             tenant.read_rate.charge(len(header) + len(body))

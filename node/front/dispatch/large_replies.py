@@ -61,7 +61,7 @@ class LargeReplies:
             self._budget.release(client)
         elif not READ.unpack_from(record)[2] & DEFERRABLE:
             reply_shared(sink, token, header, body)
-        elif self._budget.can_share(client, sink, body):
+        elif self._budget.can_share(client, sink, token, body):
             self._budget.send_shared(client, sink, token, header, body)
         else:
             self.defer(sequence, call)

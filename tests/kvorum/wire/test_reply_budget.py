@@ -184,7 +184,7 @@ def unread_shared(harness: BudgetHarness, body: bytes) -> ServerPeer:
     """A client that has not read the shared body on stream 1."""
     peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started()
     peer.feed(peer.request(1))
-    assert harness.budget.can_share(peer.core, peer.core, body)
+    assert harness.budget.can_share(peer.core, peer.core, 1, body)
     harness.budget.send_shared(peer.core, peer.core, 1, b"head", body)
     peer.drain()
     return peer
@@ -216,6 +216,17 @@ def test_shared_body_counts_until_its_last_reader_has_finished(harness: BudgetHa
     bodies = [bytes(len(REPLY)) for _ in range(BUDGET_BYTES // CLIENT_BYTES)]
     readers = [[unread_shared(harness, body) for _ in range(3)] for body in bodies]
     for peer in readers[0]:
-        assert not harness.budget.can_share("other", None, bytes(CLIENT_BYTES))
+        assert not harness.budget.can_share("other", None, 1, bytes(CLIENT_BYTES))
         peer.core.on_connection_lost("closed")
-    assert harness.budget.can_share("other", None, bytes(CLIENT_BYTES))
+    assert harness.budget.can_share("other", None, 1, bytes(CLIENT_BYTES))
+
+
+def test_gzip_and_json_calls_need_capacity_for_their_copy_of_a_shared_body(harness: BudgetHarness) -> None:
+    body = bytes(2 * EXEMPT_REPLY_BYTES)
+    unread_shared(harness, body)
+    harness.fill()
+    peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started()
+    peer.feed(peer.request(1), peer.headers(3, request_fields(extra=[(b"grpc-encoding", b"gzip")])))
+    assert harness.budget.can_share(peer.core, peer.core, 1, body)
+    assert not harness.budget.can_share(peer.core, peer.core, 3, body)
+    assert not harness.budget.can_share("json", Sink(), 1, body)
