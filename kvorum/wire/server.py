@@ -31,6 +31,7 @@ CLOSED_FOR_VIOLATION = "closed a connection that violated HTTP/2 or a transport 
 _TICK_S = 1.0
 _TIMER_RESOLUTION_S = 0.001  # uvloop's timers may fire this much early
 _LINGER_S = 2.0  # for the peer to read the final frames before the socket closes
+_DRAINED_LINGER_S = 30.0  # the last responses of a drained connection may still be on their way to a slow client
 _GOAWAY_ACK_S = 0.5  # longer than a round trip; only clients that do not read take all of it
 _GOAWAY_POLL_S = 0.005
 _RETIRE_POLL_S = 0.02
@@ -437,7 +438,7 @@ class GrpcProtocol(asyncio.Protocol):
     def _close_with_linger(self) -> None:
         """Half-closes the connection, and lingers so that the peer can read the reason."""
         if self._close_by is None:
-            self._close_by = self._time() + _LINGER_S
+            self._close_by = self._time() + (_LINGER_S if self.connection.closed else _DRAINED_LINGER_S)
             self._server.unpark(self)
             violation = self.connection.violation
             if violation is not None and violation.code != frames.ErrorCode.NO_ERROR:

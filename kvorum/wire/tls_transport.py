@@ -10,9 +10,12 @@ in the session itself. Each use of a session below therefore empties them on eve
 import asyncio
 import contextlib
 import errno
+import fcntl
 import socket
 import ssl
+import termios
 from collections import deque
+from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.wire.socket_transport import CHUNK_BYTES, Piece, SocketTransport, State, Transports
@@ -107,7 +110,7 @@ class TlsTransport(SocketTransport):
 
     def close(self) -> None:
         if not self.is_closing():
-            self._abort_after(CLOSE_TIMEOUT_S)
+            self._set_close_timer(CLOSE_TIMEOUT_S, self.abort)
             super().close()
 
     def _encode(self, data: Piece) -> Piece:
@@ -193,12 +196,19 @@ class TlsTransport(SocketTransport):
             self._lose(None)
         else:
             self._sock.shutdown(socket.SHUT_WR)
-            self._abort_after(LINGER_S)
+            self._set_close_timer(LINGER_S, self._end_linger)
 
-    def _abort_after(self, delay_s: float) -> None:
+    def _end_linger(self) -> None:
+        has_unacknowledged_output = any(fcntl.ioctl(self._sock, termios.TIOCOUTQ, bytes(4)))  # tcp(7), SIOCOUTQ
+        if has_unacknowledged_output:
+            self._set_close_timer(CLOSE_TIMEOUT_S, self.abort)
+        else:
+            self.abort()
+
+    def _set_close_timer(self, delay_s: float, callback: Callable[[], None]) -> None:
         if self._close_timer is not None:
             self._close_timer.cancel()
-        self._close_timer = self._transports.loop.call_later(delay_s, self.abort)
+        self._close_timer = self._transports.loop.call_later(delay_s, callback)
 
     def _lose(self, error: OSError | None) -> None:
         if self._close_timer is not None:

@@ -1,5 +1,8 @@
 """Retired connections, whose clients must move their streams, and quiet ones, which are rarely ticked."""
 
+import socket
+import time
+
 import pytest
 
 from kvorum.errors import Code
@@ -9,7 +12,7 @@ from kvorum.wire.keepalive import QUIET_TICK_S
 from kvorum.wire.limits import ServerLimits
 from kvorum.wire.server_connection import RETIRE_GRACE_S
 from tests.kvorum.wire.peer import Frame, ServerPeer, request_fields
-from tests.kvorum.wire.serving import Echo
+from tests.kvorum.wire.serving import DEADLINE_S, Echo, Serving
 
 
 def watching(limits: ServerLimits | None = None) -> ServerPeer:
@@ -57,6 +60,28 @@ def test_snapshot_outlives_the_grace_period_of_a_retired_connection() -> None:
     assert retire(peer) == []
     assert {frame.stream_id for frame in tick(peer, RETIRE_GRACE_S)} == {1}
     assert list(peer.core.streams) == [3]
+
+
+def test_slow_client_of_a_retired_connection_gets_all_of_its_last_response() -> None:
+    reply = bytes(900_000) + b"end"
+    unary = {"/t.S/Echo": lambda connection, stream_id, *_: connection.reply(stream_id, reply)}
+    with Serving(unary=unary) as serving, socket.create_connection(("127.0.0.1", serving.port), DEADLINE_S) as sock:
+        sock.sendall(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0, b"\0\4" + (1 << 30).to_bytes(4)))
+        serving.wait(lambda: bool(serving.server._grpc_protocols()))
+        (protocol,) = serving.call(serving.server._grpc_protocols)
+        protocol._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+        sock.sendall(frames.window_update(0, 1 << 30) + ServerPeer().request(1))
+        serving.wait(lambda: serving.server.bytes_sent > len(reply))
+
+        def retire_and_wait() -> None:
+            protocol.retire()
+            for after_s in (1, 10):
+                protocol.tick(time.monotonic() + after_s)
+
+        serving.call(retire_and_wait)
+        received = b"".join(iter(lambda: sock.recv(1 << 20), b""))
+        assert len(received) > len(reply)
+        assert b"\0end" in received
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from kvorum.wire import tls_transport
 from kvorum.wire.socket_transport import CHUNK_BYTES, SocketTransport
 from kvorum.wire.tls import client_context, server_context
 from tests.kvorum.wire.serving import DEADLINE_S, accept, run
@@ -195,6 +196,28 @@ def test_reset_after_unread_data_is_reported_and_leaves_no_cycle(contexts: Conte
         run("uvloop", test)
     finally:
         gc.enable()
+
+
+def test_closed_tls_connection_lingers_while_the_kernel_holds_its_output(
+    contexts: Contexts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tls_transport, "LINGER_S", 0)
+
+    async def test() -> None:
+        async with listening(contexts) as port:
+            client, server = await port.connect()
+            transport, sent = server.transport, b""
+            while not transport.get_write_buffer_size():
+                transport.write(bytes(10_000))
+                sent += bytes(10_000)
+            transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
+            transport.close()
+            linger_timer = transport._close_timer
+            await until(lambda: transport._close_timer is not linger_timer)
+            client.sock.sendall(client.encode(b"a closed socket would respond with a reset"))
+            assert await asyncio.to_thread(client.read_to_end) == sent
+
+    run("uvloop", test)
 
 
 def test_interleaved_partial_and_corrupt_records_never_reach_another_session(contexts: Contexts) -> None:
