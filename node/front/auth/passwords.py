@@ -111,9 +111,13 @@ class PasswordQueue:
         else:
             self._enqueue(_Job(encoded, None), on_done)
 
-    def verify(self, password: str, hashed: bytes, on_done: ResultCallback) -> Callable[[], None] | None:
+    def verify(
+        self, password: str, hashed: bytes, on_done: ResultCallback, user: bytes = b""
+    ) -> Callable[[], None] | None:
         """Calls `on_done` with whether the password matches, or with an error Status. An empty hash (unknown user)
         takes as long to fail as any other.
+
+        Only checks for the same `user` share a job. All unknown users have the same hash, so sharing would reveal them.
 
         Returns a cancel function, or None if `on_done` was already called.
         """
@@ -121,7 +125,8 @@ class PasswordQueue:
             on_done(errors.REQUEST_TOO_MANY_REQUESTS)
             return None
         encoded = password.encode()[:HASH_MAX_BYTES]
-        digest = blake2b(bytes((len(encoded),)) + encoded + hashed, key=self._digest_key, digest_size=32).digest()
+        check = b"%d %d %b%b%b" % (len(encoded), len(hashed), encoded, hashed, user)
+        digest = blake2b(check, key=self._digest_key, digest_size=32).digest()
         job = self._jobs.setdefault(digest, _Job(encoded, hashed, digest))
         caller = self._enqueue(job, on_done)
         return partial(self._cancel, job, caller) if caller in job.callers else None

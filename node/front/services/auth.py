@@ -175,7 +175,7 @@ class LoginAttempt:
         elif not self._is_cancelled:
             self._revision, self._hash = int.from_bytes(result[:8], "little"), result[8:]
             self._cancel_check = self._authenticator.passwords.verify(
-                self._request.password, self._hash, self._on_checked
+                self._request.password, self._hash, self._on_checked, self._request.name.encode()
             )
 
     def cancel(self) -> None:

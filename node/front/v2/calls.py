@@ -37,6 +37,7 @@ class Credentials(NamedTuple):
     caller: bytes
     key: bytes = b""
     password: bytes = b""
+    user: bytes = b""
 
 
 GUEST: Final = Credentials(v2.GUEST)
@@ -68,7 +69,7 @@ class V2Calls:
             if name == b"authorization" and value:
                 key = blake2b(value, key=self._secret, digest_size=16).digest()
                 user, password = _parse_basic_auth(value)
-                return Credentials(v2.PASSWORD + self._verified.get(key, v2.NO_PROOF) + user, key, password)
+                return Credentials(v2.PASSWORD + self._verified.get(key, v2.NO_PROOF) + user, key, password, user)
         if self.member.client_cert_auth and (common_name := exchange.peer_common_name):
             user = common_name.encode()
             return Credentials(v2.CERTIFICATE + user) if len(user) <= MAX_NAME_BYTES else GUEST
@@ -130,7 +131,8 @@ class _Call:
             self.fail(0, *errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._calls.unverified_bytes += len(self._request.value) + len(self._request.previous)
-            self._calls.passwords.verify(v2.as_text(self._credentials.password), body, partial(self._on_checked, body))
+            password, user = v2.as_text(self._credentials.password), self._credentials.user
+            self._calls.passwords.verify(password, body, partial(self._on_checked, body), user)
 
     def fail(self, _token: int, code: int, text: str) -> None:
         if (code, text) == errors.NO_SPACE and not self._is_overwrite and self._request.action in _OVERWRITES:

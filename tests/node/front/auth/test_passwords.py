@@ -46,6 +46,12 @@ def test_identical_concurrent_checks_share_one_bcrypt_job(worker: Worker) -> Non
     assert results == [True] * 100
 
 
+def test_checks_for_different_unknown_users_do_not_share_a_job(worker: Worker) -> None:
+    for user in (b"nobody", b"nobody", b"other"):
+        worker.passwords.verify("guess", b"", lambda _: None, user)
+    assert len(worker.jobs) == 2
+
+
 def test_only_a_match_with_the_same_hash_is_remembered(worker: Worker) -> None:
     results: list[object] = []
     for password, is_right in (("secret", True), ("guess", False), ("guess", False)):

@@ -75,6 +75,14 @@ def test_a7_wrong_password_and_unknown_user_get_same_error(front: Front) -> None
     assert not front.apply.has_requests()
 
 
+def test_concurrent_logins_do_not_reveal_that_two_users_are_unknown(front: Front) -> None:
+    for token, name in enumerate(("nobody", "other")):
+        request = AuthenticateRequest(name=name, password="guess")
+        front.logins.authenticate(front.connection, token, ANONYMOUS, request.SerializeToString())
+        front.apply.reply(front.apply.read()[0], HASH[:8])
+    assert len(front.worker.jobs) == 2
+
+
 def test_login_errors_from_apply_worker_or_parsing_reach_client(front: Front) -> None:
     text = errors.AUTH_NOT_ENABLED.message
     front.apply.reply(front.begin(), text.encode(), errors.AUTH_NOT_ENABLED.code)

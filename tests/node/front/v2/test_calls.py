@@ -26,7 +26,7 @@ class Front:
         else:
             sink.reply(token, v2.REPLY.pack(v2.CHECK_PASSWORD, 0, 0) + self.hash)
 
-    def _check(self, password, hashed, done):
+    def _check(self, password, hashed, done, _user):
         self.checks.append(password)
         done(hashed == f"hash of {password}".encode())
 
@@ -78,7 +78,7 @@ def test_watches_are_limited_and_a_disconnect_frees_one(monkeypatch):
 def test_request_bytes_awaiting_password_check_are_limited(monkeypatch):
     monkeypatch.setattr(calls, "MAX_UNVERIFIED_BYTES", 1000)
     front, waiting = Front(), []
-    front.calls.passwords.verify = lambda _password, _hashed, done: waiting.append(done)
+    front.calls.passwords.verify = lambda _password, _hashed, done, _user: waiting.append(done)
 
     def send():
         request = v2.Request(v2.Action.GET, value=bytes(600))
