@@ -17,7 +17,8 @@ MAX_TENANT_TOKENS: Final = 300_000
 """About 100 MB. An agent on etcd's Go client logs in three times to join and twice to reconnect."""
 
 MAX_TOKENS: Final = 600_000
-"""Above this total, a tenant is limited to an equal share of it."""
+"""A tenant is limited to an equal share of this among the tenants that have at least as many tokens. Smaller ones do
+not reduce its share."""
 
 RESOLUTION_S: Final = 1.0
 """A token may outlive its TTL by this much, because fronts do not report every use."""
@@ -44,6 +45,8 @@ class SimpleTokens:
         self._ttl_s = (ttl_s if ttl_s > 0 else DEFAULT_TTL_S) + RESOLUTION_S
         self._tokens: OrderedDict[str, tuple[bytes, float, _Tenant]] = OrderedDict()
         self._tenants: dict[tuple[bytes, bytes], _Tenant] = {}
+        self._tenants_with_more_than: list[int] = []
+        """By number of tokens."""
 
     def __len__(self) -> int:
         return len(self._tokens)
@@ -58,10 +61,13 @@ class SimpleTokens:
         if tenant is None:
             tenant = self._tenants[name] = _Tenant()
             tenant.name = name
+        counts, held = self._tenants_with_more_than, len(tenant)
+        if held == len(counts):
+            counts.append(0)
+        counts[held] += 1
         tenant[token] = None
         self._tokens[token] = user, now + self._ttl_s, tenant
-        share = MAX_TOKENS if len(self._tokens) <= MAX_TOKENS else max(1, MAX_TOKENS // len(self._tenants))
-        if len(tenant) > min(share, MAX_TENANT_TOKENS):
+        if held and len(tenant) > min(MAX_TOKENS // counts[held], MAX_TENANT_TOKENS):
             self._remove(next(iter(tenant)))
 
     def find(self, token: str, now: float) -> bytes | None:
@@ -86,5 +92,6 @@ class SimpleTokens:
     def _remove(self, token: str) -> None:
         tenant = self._tokens.pop(token)[2]
         del tenant[token]
+        self._tenants_with_more_than[len(tenant)] -= 1
         if not tenant:
             del self._tenants[tenant.name]

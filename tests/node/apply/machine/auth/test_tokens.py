@@ -65,6 +65,20 @@ def test_logins_never_evict_tokens_of_another_tenant(monkeypatch, victim, floode
     assert (count_valid(cache, issued), count_valid(cache, flood), len(cache)) == (30, 20, 50)
 
 
+def test_small_tenants_do_not_reduce_the_share_of_a_fleet_in_a_flooded_table(monkeypatch):
+    monkeypatch.setattr(tokens, "MAX_TENANT_TOKENS", 300)
+    monkeypatch.setattr(tokens, "MAX_TOKENS", 600)
+    cache = SimpleTokens(60)
+    for number in range(200):
+        log_in(cache, f"small{number}", 1)
+    for flooder in ("bob", "carol"):
+        log_in(cache, flooder, 1000)
+    assert count_valid(cache, log_in(cache, "fleet", 250)) == 200
+    while len(cache):
+        cache.find("", 100.0)
+    assert not any(cache._tenants_with_more_than)
+
+
 def test_users_of_a_named_keyspace_share_one_limit(monkeypatch):
     monkeypatch.setattr(tokens, "MAX_TENANT_TOKENS", 10)
     cache = SimpleTokens(60)
