@@ -7,6 +7,7 @@ from kvorum.client.transport import standby, upstream
 from kvorum.net import listeners
 from kvorum.node.apply.machine import lessor, named
 from kvorum.node.apply.machine.auth import tokens
+from kvorum.node.apply.reads import shared_lists
 from kvorum.node.apply.v2 import accounts, listing, window
 from kvorum.node.flags import build, checks
 from kvorum.node.flags.table import FLAGS
@@ -15,7 +16,8 @@ from kvorum.node.front.dispatch import calls
 from kvorum.node.front.services import snapshots
 from kvorum.node.front.v2 import bodies, forms, watches
 from kvorum.node.links import v2
-from kvorum.proxy import namespaces_file
+from kvorum.proxy import namespaces_file, pools
+from kvorum.proxy.cache import lists
 from kvorum.proxy.keyspaces import held_calls
 from kvorum.proxy.tenants import service
 from kvorum.wire import acceptor
@@ -40,7 +42,13 @@ LIMITS = {
     "member: reads in flight, per front": calls.MAX_READS,
     "member: snapshots in flight, per front": snapshots.MAX_SNAPSHOTS,
     "member: streams per connection; `--max-concurrent-streams` lowers it": ServerLimits.streams_hard_limit,
-    "member: simple tokens": tokens.MAX_TOKENS,
+    "member: simple tokens of one tenant: a named keyspace, or a user of the default keyspace": (
+        tokens.MAX_TENANT_TOKENS
+    ),
+    "member: simple tokens of a tenant, times the number of tenants with at least as many": tokens.MAX_TOKENS,
+    "member: logins that wait for a password check, per front and keyspace": passwords.MAX_WAITING,
+    "member: lists that are retained for identical requests": shared_lists.MAX_LISTS,
+    "member: size of the retained lists": shared_lists.MAX_BYTES,
     "member: front processes": build.FRONT_WORKERS_MAX,
     "member: election timeout": checks.ELECTION_TIMEOUT_MAX_MS / 1000,
     "cluster: learners, `--max-learners`": int(FLAGS["max-learners"].default),
@@ -52,6 +60,9 @@ LIMITS = {
     "proxy: tenants": namespaces_file.MAX_TENANTS,
     "proxy: clusters": namespaces_file.MAX_CLUSTERS,
     "proxy: namespace of a tenant": namespaces_file.MAX_NAMESPACE_BYTES,
+    "proxy: response of a shared list": lists.MAX_RESPONSE_BYTES,
+    "proxy: size of the retained lists, per worker": pools.MAX_LIST_BYTES,
+    "proxy: size of the recent events, per worker": pools.MAX_EVENT_BYTES,
     "proxy: retry timeout": upstream.RETRY_TIMEOUT_S,
     "proxy: calls held for a standby cluster, per worker": standby.MAX_HELD_BYTES,
     "proxy: calls held for one keyspace, per worker": held_calls.KEYSPACE_BYTES,
