@@ -23,6 +23,7 @@ _WRITE_LOW = 8 * 1024
 _COALESCE_BYTES = 64 * 1024  # the most output coalesced into one write
 _PIPELINED_BYTES = 64 * 1024  # buffered during an exchange; beyond this, reading pauses
 _CLOSE_LINGER_S = 2.0  # for the client to read the response to a partly read request
+_CLOSE_TIMEOUT_S = 30.0  # the same, for a response that the socket has not accepted yet
 
 
 class Http1Handler(Protocol):
@@ -367,7 +368,8 @@ class Http1Connection(asyncio.Protocol):
             return
         self._flush()
         if self._transport.can_write_eof():
-            self._close_by = self._time() + _CLOSE_LINGER_S
+            has_output = self._transport.get_write_buffer_size() > 0
+            self._close_by = self._time() + (_CLOSE_TIMEOUT_S if has_output else _CLOSE_LINGER_S)
             if any(self._paused.values()):
                 self._paused = {"body": False, "pipeline": False}
                 self._transport.resume_reading()

@@ -17,13 +17,14 @@ class Recorder(asyncio.Transport):
     def __init__(self) -> None:
         super().__init__()
         self.writes: list[bytes] = []
-        self.has_eof = False
+        self.has_eof = self.is_aborted = False
+        self.buffered_bytes = 0
 
     def set_write_buffer_limits(self, high=None, low=None):
         pass
 
     def get_write_buffer_size(self):
-        return 0
+        return self.buffered_bytes
 
     def write(self, data):
         assert not self.has_eof
@@ -40,6 +41,9 @@ class Recorder(asyncio.Transport):
 
     def write_eof(self):
         self.has_eof = True
+
+    def abort(self):
+        self.is_aborted = True
 
 
 class Site:
@@ -106,3 +110,25 @@ def test_large_output_is_flushed_before_the_loop_iteration_ends() -> None:
 
     transport = asyncio.run(serve_requests(serve, GET))
     assert len(transport.writes) == 5
+
+
+@pytest.mark.parametrize("buffered_bytes", [0, 1 << 20])
+def test_retired_connection_waits_longer_for_a_client_with_an_unread_response(buffered_bytes: int) -> None:
+    async def test() -> None:
+        transport, exchanges = Recorder(), []
+        transport.buffered_bytes = buffered_bytes
+        site, limits = Site(exchanges.append), ServerLimits()
+        connection = Http1Connection(
+            transport, site, limits, accepted_at=0.0, peer="", peer_common_name=None, on_lost=lambda _: None
+        )
+        connection.data_received(GET)
+        connection.retire()
+        started_at = asyncio.get_running_loop().time()
+        exchanges[0].respond(200, TEXT, b"last")
+        connection.tick(started_at + 29)
+        assert transport.has_eof
+        assert transport.is_aborted == (not buffered_bytes)
+        connection.tick(asyncio.get_running_loop().time() + 31)
+        assert transport.is_aborted
+
+    asyncio.run(test())
