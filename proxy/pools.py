@@ -2,22 +2,49 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import Final
+from weakref import WeakValueDictionary
 
 MAX_EVENT_BYTES: Final = 64 << 20
 MAX_LIST_BYTES: Final = 64 << 20
 
 
 class Pool:
-    __slots__ = ("max_bytes", "size_bytes")
-
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
         self.size_bytes = 0
+        self._shares: WeakValueDictionary[Hashable, Share] = WeakValueDictionary()
 
     @property
     def free_bytes(self) -> int:
         return self.max_bytes - self.size_bytes
+
+    def count(self, size_bytes: int) -> None:
+        """Adds to the size; a negative number frees memory."""
+        self.size_bytes += size_bytes
+
+    def share_of(self, tenant: Hashable | None) -> Pool | Share:
+        """The part that a tenant may use; the whole pool if the proxy has no tenants."""
+        return self if tenant is None else self._shares.setdefault(tenant, Share(self))
+
+
+class Share:
+    """A tenant's part of a pool. It grows only while it leaves as much free as it holds, so that others find space."""
+
+    __slots__ = ("__weakref__", "_pool", "_size_bytes")
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+        self._size_bytes = 0
+
+    @property
+    def free_bytes(self) -> int:
+        return (self._pool.free_bytes - self._size_bytes) // 2
+
+    def count(self, size_bytes: int) -> None:
+        self._size_bytes += size_bytes
+        self._pool.count(size_bytes)
 
 
 class Pools:

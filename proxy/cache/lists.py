@@ -19,7 +19,7 @@ from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
 
-from kvorum.errors import Code
+from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
 from kvorum.methods import TXN
 from kvorum.pb.rpc_pb2 import RangeRequest, ResponseHeader
 from kvorum.pb.varint import read_varint
@@ -38,7 +38,10 @@ MAX_REQUEST_BYTES: Final = 1024
 """Larger lists are not shared."""
 
 MAX_LISTS: Final = 1024
-"""Distinct requests that are tracked. Beyond it the least recently used one is dropped."""
+"""Distinct requests that are tracked. Beyond it, the tenant that has the most loses its least recently used one."""
+
+OBSERVER_BYTES: Final = 8 << 10
+"""Counted for each retained response, which also bounds the upstream watches that lists need."""
 
 MAX_WAITING: Final = 100_000
 """Calls that wait for one read or check. Further ones are forwarded."""
@@ -50,7 +53,8 @@ MAX_MISSES: Final = 2
 """After this many retained responses have turned out stale, a call waits for a read of its own."""
 
 _TRANSIENT_CODES: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
-"""A check that fails with these fails its calls: forwarding them all would overload the member."""
+"""A check that fails with these fails its calls: forwarding them all would overload the member. After the first
+UNAVAILABLE they share a read instead, because the transport retries a read at another endpoint, but no transaction."""
 
 
 def is_shareable(request: bytes) -> bool:
@@ -102,12 +106,16 @@ class _Result:
         """Set while the response is retained."""
 
     @property
+    def retained_bytes(self) -> int:
+        return len(self.body) + OBSERVER_BYTES
+
+    @property
     def unchanged_until(self) -> int:
         return 0 if self.observer is None else self.observer.unchanged_until
 
 
 class _Waiter:
-    __slots__ = ("call", "has_failed", "header", "is_fresh", "misses", "result", "revision")
+    __slots__ = ("call", "has_failed", "header", "is_fresh", "is_retried", "misses", "result", "revision")
 
     result: _Result
     is_fresh: bool
@@ -119,6 +127,8 @@ class _Waiter:
     def __init__(self, call: ListCall) -> None:
         self.call = call
         self.misses = 0
+        self.is_retried = False
+        """Whether a check has failed for it with UNAVAILABLE."""
         self.has_failed = False
         """Whether another caller's read has failed for it."""
 
@@ -126,8 +136,9 @@ class _Waiter:
 class SharedList:
     """The calls of one tenant and namespace with the same request."""
 
-    def __init__(self, hub: WatchHub, request: bytes, connection: int) -> None:
+    def __init__(self, hub: WatchHub, tenant: Hashable | None, request: bytes, connection: int) -> None:
         self._hub = hub
+        self._pool = hub.pools.lists.share_of(tenant)
         self._request = request
         self._connection = connection
         self._is_popular = False
@@ -138,6 +149,8 @@ class SharedList:
         self._queue: list[_Waiter] = []
         self._reading: list[_Waiter] | None = None
         """The calls that share the read in flight, its sender first; empty while the member's version is queried."""
+        self._endpoint_changes = 0
+        """The hub's count when that read was sent."""
         self._checks: dict[Fields, list[_Waiter]] = {}
         """By the metadata of each check in flight, the calls that wait for the next one."""
         self._retained: _Result | None = None
@@ -186,6 +199,7 @@ class SharedList:
         waiters.sort(key=lambda waiter: not waiter.has_failed)
         can_share = version.has_ordered_progress and not self._is_too_large
         self._reading = waiters if can_share else waiters[:1]
+        self._endpoint_changes = self._hub.endpoint_changes
         self._hub.pools.upstream_lists += 1
         sender = waiters[0].call
         if self._is_popular and version.has_ordered_progress is None:
@@ -208,8 +222,8 @@ class SharedList:
         result = None
         if pieces and (others or self._is_popular) and not self._is_too_large:
             result = _parse_result(b"".join(pieces))
-        if result is not None:
-            self._retain(result, caller)
+        if result is not None and self._endpoint_changes == self._hub.endpoint_changes:
+            self._retain(result, caller)  # a watch at another endpoint may follow another history
         for waiter in others:
             if result is not None and waiter.call.caller.metadata == caller.metadata:
                 self._send(waiter, result, result.header, result.revision)
@@ -235,13 +249,13 @@ class SharedList:
             self._is_popular
             and not self._is_closed
             and hub.version.has_ordered_progress
-            and len(result.body) <= hub.pools.lists.free_bytes
+            and result.retained_bytes <= self._pool.free_bytes
             and (request.key < request.range_end or request.range_end == FROM_KEY)
         ):
             spec = Spec(request.key, request.range_end, 0, hub.namespace(caller.prefix))
             credentials = credentials_of(caller.metadata)
-            result.observer = RangeObserver(hub, spec, credentials, result.revision, self._on_watch)
-            hub.pools.lists.size_bytes += len(result.body)
+            result.observer = RangeObserver(hub, spec, caller.tenant, credentials, result.revision, self._on_watch)
+            self._pool.count(result.retained_bytes)
             self._retained = result
 
     def _release(self) -> None:
@@ -251,7 +265,7 @@ class SharedList:
         assert result.observer is not None
         result.observer.close()
         result.observer = None
-        self._hub.pools.lists.size_bytes -= len(result.body)
+        self._pool.count(-result.retained_bytes)
         if self._awaiting_watch:
             self._hub.call_soon(self._on_watch)
 
@@ -290,7 +304,12 @@ class SharedList:
         checked = None if code else _parse_result(reply)
         for waiter in _open(waiters):
             result = waiter.result
-            if code in _TRANSIENT_CODES:
+            if text == NOT_SUPPORTED_FOR_LEARNER.message:  # it serves serializable lists, but no transaction
+                waiter.call.forward()
+            elif code == Code.UNAVAILABLE and not waiter.is_retried and result is not _NO_RESULT:
+                waiter.is_retried, waiter.misses = True, MAX_MISSES
+                self._admit(waiter)
+            elif code in _TRANSIENT_CODES:
                 waiter.call.fail(code, text)
             elif checked is None:
                 waiter.call.forward()
@@ -337,9 +356,10 @@ class SharedLists:
 
     def __init__(self, hub: WatchHub) -> None:
         self._hub = hub
-        self._lists: dict[tuple[Hashable, bytes, bool, bytes], SharedList] = {}
-        """By tenant, namespace, require-leader and upstream request, the least recently used first. A call that
-        requires a leader must not wait behind one that waits for an election (WP10)."""
+        self._lists: dict[Hashable, dict[tuple[bytes, bool, bytes], SharedList]] = {}
+        """By tenant, and then by namespace, require-leader and upstream request, the least recently used first. A call
+        that requires a leader must not wait behind one that waits for an election (WP10)."""
+        self._count = 0
         self._timer: Timer | None = None
 
     def add(self, call: ListCall, request: bytes, connection: int) -> None:
@@ -347,11 +367,14 @@ class SharedLists:
         if self._hub.version.has_ordered_progress is False:
             call.forward()
             return
-        lists = self._lists
-        key = (call.caller.tenant, call.caller.prefix, call.caller.hasleader, request)
-        shared = lists[key] = lists.pop(key) if key in lists else SharedList(self._hub, request, connection)
-        if len(lists) > MAX_LISTS:
-            lists.pop(next(iter(lists))).close()
+        caller = call.caller
+        lists = self._lists.setdefault(caller.tenant, {})
+        key = (caller.prefix, caller.hasleader, request)
+        self._count += key not in lists
+        shared = lists[key] = lists.pop(key, None) or SharedList(self._hub, caller.tenant, request, connection)
+        if self._count > MAX_LISTS:
+            tenant, lists = max(self._lists.items(), key=lambda item: len(item[1]))
+            self._remove(tenant, next(iter(lists)))
         if self._timer is None:
             self._timer = self._hub.call_later(IDLE_S, self._sweep)
         shared.add(call, connection)
@@ -360,15 +383,24 @@ class SharedLists:
         """Releases the retained responses."""
         if self._timer is not None:
             self._timer.cancel()
-        lists, self._lists, self._timer = self._lists, {}, None
-        for shared in lists.values():
-            shared.close()
+        by_tenant, self._lists, self._count, self._timer = self._lists, {}, 0, None
+        for lists in by_tenant.values():
+            for shared in lists.values():
+                shared.close()
+
+    def _remove(self, tenant: Hashable, key: tuple[bytes, bool, bytes]) -> None:
+        shared = self._lists[tenant].pop(key)
+        self._count -= 1
+        if not self._lists[tenant]:
+            del self._lists[tenant]
+        shared.close()
 
     def _sweep(self) -> None:
-        for key, shared in list(self._lists.items()):
-            if not shared.is_recent:
-                self._lists.pop(key).close()
-            shared.is_recent = False
+        for tenant, lists in list(self._lists.items()):
+            for key, shared in list(lists.items()):
+                if not shared.is_recent:
+                    self._remove(tenant, key)
+                shared.is_recent = False
         self._timer = self._hub.call_later(IDLE_S, self._sweep) if self._lists else None
 
 

@@ -172,7 +172,8 @@ class CachedReads:
         call.invalidator, call.message, call.pieces, call.shared = invalidator, message, None, None
         call.min_revision = invalidator.cache.max_revision if serializable and self._ordered else 0
         if is_shareable(request):
-            self._lists.add(call, request, hash(connection.peer))
+            # Clients of a Unix socket have the same address.
+            self._lists.add(call, request, hash((connection.peer, id(connection_of(connection)))))
         else:
             call.send()
 

@@ -1,4 +1,4 @@
-"""The proxy's LeaseKeepAlive service. Clients with the same metadata share one upstream stream.
+"""The proxy's LeaseKeepAlive service. A tenant's clients with the same metadata share one upstream stream.
 
 Clients with different tokens share one too, on which each renewal carries its token (`relayed_renewals.py`). If a
 member rejects that stream, as etcd does, each token gets its own.
@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -20,13 +20,15 @@ from kvorum import errors
 from kvorum.client.transport.interfaces import Transport
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.methods import KEEP_ALIVE, LEASE_REVOKE
-from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest
+from kvorum.pb.relay_pb2 import RelayedRenewalRequest, RelayedRenewalResponse
+from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseRevokeRequest
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.lease.renewals import LeaseKey, Renewals
 from kvorum.proxy.pools import Pools
+from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.terms import HEAD_BYTES, TermTracker
-from kvorum.relayed_renewals import PER_RENEWAL_TOKEN, encode_renewal, error_of
+from kvorum.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN
 from kvorum.timers import CallLater, CallSoon, Timer
 from kvorum.wire import grpc
 from kvorum.wire.calls import ClientStream, Fields, UnaryDone
@@ -60,7 +62,6 @@ MIN_REMAINING_S: Final = 3.0
 """A renewal is held only if it repeats its stream's previous one after at least MIN_PERIOD_S, and that one's TTL has at
 least MIN_REMAINING_S left."""
 
-MAX_RELAYED_TOKEN_BYTES: Final = 4096
 RELAY_RETRY_S: Final = 600.0
 """For this long after a member has rejected relayed renewals, new streams do not try them."""
 
@@ -136,7 +137,7 @@ class KeepAliveStream:
             self._send_responses()
 
     def _key_of(self, lease_id: int) -> LeaseKey:
-        return (lease_id, self._caller.token) if self._shared.is_relaying else lease_id
+        return (lease_id, self._caller.token) if self._shared.key.is_relaying else lease_id
 
     def _pending(self) -> dict[int, LeaseKey]:
         """The requests without a response, by token."""
@@ -197,17 +198,21 @@ class KeepAliveStream:
             self.end(0, "")
 
 
-class _SharedUpstream:
-    """The upstream stream shared by callers with the same metadata, except for their tokens if `is_relaying`."""
+class _UpstreamKey(NamedTuple):
+    tenant: Tenant | None
+    """Responses are in order, so on a common stream one tenant's backlog would let the leases of others expire."""
+    metadata: Fields
+    is_relaying: bool
 
-    def __init__(
-        self, service: KeepAliveService, metadata: Fields, *, requires_leader: bool, is_relaying: bool
-    ) -> None:
-        self.is_relaying = is_relaying
+
+class _SharedUpstream:
+    """The upstream stream shared by callers with the same metadata, except for their tokens if it relays them."""
+
+    def __init__(self, service: KeepAliveService, key: _UpstreamKey, *, requires_leader: bool) -> None:
+        self.key = key
         self.service = service
         self.renewals = Renewals()
         self.clients: dict[int, KeepAliveStream] = {}
-        self.metadata = metadata
         self._requires_leader = requires_leader
         self._stream: ClientStream | None = None
         self._flush_armed = False
@@ -256,7 +261,7 @@ class _SharedUpstream:
             if not renewals.needs_stream and not (self._requires_leader and self.clients):
                 return
             handler = _ResponseHandler(self)
-            handler.stream = self._stream = self.service.upstream.open(KEEP_ALIVE, handler, self.metadata)
+            handler.stream = self._stream = self.service.upstream.open(KEEP_ALIVE, handler, self.key.metadata)
         stream = self._stream
         while renewals.has_queued and stream is self._stream and stream.writable:
             now = self.service.now()
@@ -301,20 +306,19 @@ class _SharedUpstream:
         if stream is None or stream is not self._stream:
             return
         try:
-            response = LeaseKeepAliveResponse.FromString(message)
-            error = error_of(response)
+            response = RelayedRenewalResponse.FromString(message)
             requests = self.renewals.on_response(response)
         except (DecodeError, ValueError):  # later responses cannot be matched to their requests
             stream.cancel()
             return
         self._backoff_s = 0.0
-        if error is None:
+        if not response.error_code:
             self.service.terms.head = message[:HEAD_BYTES]
         clients = self.clients
         for stream_number, token in requests:
             client = clients.get(stream_number)
-            if client is not None and error is not None:
-                client.end(*error)
+            if client is not None and response.error_code:
+                client.end(response.error_code, response.error_message)
             elif client is not None:
                 client.reply(token, message, response.TTL)
         if self.renewals.has_queued:
@@ -325,7 +329,7 @@ class _SharedUpstream:
         if stream is not self._stream:
             return
         self._stream = None
-        if self.is_relaying and code == Code.UNAUTHENTICATED:
+        if self.key.is_relaying and code == Code.UNAUTHENTICATED:
             self._stop_relaying()
             return
         renewals = self.renewals
@@ -360,7 +364,8 @@ class _SharedUpstream:
 
 
 def _encode_renewal(key: LeaseKey) -> bytes:
-    return LeaseKeepAliveRequest(ID=key).SerializeToString() if isinstance(key, int) else encode_renewal(*key)
+    lease_id, token = (key, "") if isinstance(key, int) else key
+    return RelayedRenewalRequest(ID=lease_id, token=token.encode()).SerializeToString()
 
 
 class _ResponseHandler:
@@ -405,7 +410,7 @@ class KeepAliveService:
         self.client_streams = 0
         self.relay_again_at = -math.inf
         self._callers = callers
-        self._upstreams: dict[tuple[Fields, bool], _SharedUpstream] = {}
+        self._upstreams: dict[_UpstreamKey, _SharedUpstream] = {}
         self._last_stream_number = 0
 
     @property
@@ -431,22 +436,19 @@ class KeepAliveService:
             shared.close()
 
     def remove_upstream(self, shared: _SharedUpstream) -> None:
-        key = (shared.metadata, shared.is_relaying)
-        if self._upstreams.get(key) is shared:
-            del self._upstreams[key]
+        if self._upstreams.get(shared.key) is shared:
+            del self._upstreams[shared.key]
 
     def upstream_for(self, caller: Caller) -> _SharedUpstream:
         metadata, token = caller.metadata, caller.token
-        is_relaying = (
-            0 < len(token) <= MAX_RELAYED_TOKEN_BYTES and token.isascii() and self.now() >= self.relay_again_at
-        )
+        is_relaying = 0 < len(token) <= MAX_TOKEN_BYTES and token.isascii() and self.now() >= self.relay_again_at
         if is_relaying:
             others = (field for field in metadata if field[0] not in _TOKEN_FIELDS)
             metadata = ((b"token", PER_RENEWAL_TOKEN.encode()), *others)
-        shared = self._upstreams.get((metadata, is_relaying))
+        key = _UpstreamKey(caller.tenant, metadata, is_relaying)
+        shared = self._upstreams.get(key)
         if shared is None:
-            shared = _SharedUpstream(self, metadata, requires_leader=caller.hasleader, is_relaying=is_relaying)
-            self._upstreams[metadata, is_relaying] = shared
+            shared = self._upstreams[key] = _SharedUpstream(self, key, requires_leader=caller.hasleader)
         return shared
 
     def _open(self, stream: ServerStream, head: Head) -> StreamHandler | None:

@@ -20,6 +20,7 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Final
 
+from kvorum.pb.relay_pb2 import RelayedRenewalResponse
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveResponse, ResponseHeader
 
 REPEAT_S: Final = 0.1
@@ -175,7 +176,7 @@ class Renewals:
         self.renewals += len(taken)
         return taken
 
-    def on_response(self, reply: LeaseKeepAliveResponse) -> list[KeepAliveRef]:
+    def on_response(self, reply: LeaseKeepAliveResponse | RelayedRenewalResponse) -> list[KeepAliveRef]:
         """Returns the requests that an upstream response completes. Raises ValueError if it is out of order."""
         if not self._in_flight or id_of(self._in_flight[0][0]) != reply.ID:
             raise ValueError(f"out-of-order response for lease {reply.ID:016x}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from kvorum.proxy.pools import Pool
+from kvorum.proxy.pools import Pool, Share
 from kvorum.proxy.watch.batch import Batch
 
 MAX_BUFFER_BYTES: Final = 4 << 20
@@ -17,7 +17,7 @@ class EventBuffer:
 
     __slots__ = ("_batches", "_pool", "_size_bytes", "floor")
 
-    def __init__(self, pool: Pool, floor: int) -> None:
+    def __init__(self, pool: Pool | Share, floor: int) -> None:
         self._pool = pool
         self._batches: deque[Batch] = deque()
         self._size_bytes = 0
@@ -70,4 +70,4 @@ class EventBuffer:
 
     def _count(self, size_bytes: int) -> None:
         self._size_bytes += size_bytes
-        self._pool.size_bytes += size_bytes
+        self._pool.count(size_bytes)

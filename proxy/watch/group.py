@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.errors import Status
 from kvorum.pb.rpc_pb2 import WatchResponse
+from kvorum.proxy.pools import Pool, Share
 from kvorum.proxy.watch.batch import Batch, batch_of
 from kvorum.proxy.watch.buffer import EventBuffer
 from kvorum.proxy.watch.cohort import (
@@ -50,6 +51,7 @@ class Group:
     __slots__ = (
         "__weakref__",
         "_oldest_catch_up",
+        "_pool",
         "_starts",
         "_waiting",
         "auth_round",
@@ -58,6 +60,7 @@ class Group:
         "future",
         "holds",
         "hub",
+        "last_sent",
         "live",
         "position",
         "progress_watches",
@@ -66,13 +69,16 @@ class Group:
         "users",
     )
 
-    def __init__(self, hub: WatchHub, spec: Spec) -> None:
+    def __init__(self, hub: WatchHub, spec: Spec, pool: Pool | Share) -> None:
         self.hub = hub
+        self._pool = pool
         self.auth_round = 0
         self.spec = spec
         self.upstream: UpstreamWatch | None = None
         self.position = 0
         """The revision up to which live watches are complete; 0 before the first one joins."""
+        self.last_sent = 0
+        """The highest revision of an event or progress notification that a subscriber may have received."""
         self.live = Cohort(self, CohortPhase.LIVE, 0)
         self.future: dict[int, Cohort] = {}
         self._starts: list[int] = []
@@ -83,7 +89,7 @@ class Group:
         """The history of the catch-up that will extend the buffer furthest."""
         self._waiting: dict[CohortMember, None] = {}
         """Streams with watches that are parked until then, or that must be checked again."""
-        self.buffer = EventBuffer(hub.pools.events, 0)
+        self.buffer = EventBuffer(pool, 0)
         self.holds = 0
         """Pending and recent creates and parked cohorts, which need new events buffered."""
         self.users = 0
@@ -114,7 +120,7 @@ class Group:
         if cohort is None:
             cohort = self.behind[next_revision] = Cohort(self, CohortPhase.BEHIND, next_revision)
             cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, stream.credentials, exact=True))
-            cohort.history = EventBuffer(self.hub.pools.events, next_revision - 1)
+            cohort.history = EventBuffer(self._pool, next_revision - 1)
             if self._oldest_catch_up is None or cohort.history.floor < self._oldest_catch_up.floor:
                 self._oldest_catch_up = cohort.history
         cohort.add(stream, ids)
@@ -265,7 +271,9 @@ class Group:
 
     def _batch_of(self, message: WatchResponse) -> Batch:
         self.hub.pools.upstream_events += len(message.events)
-        return batch_of(message, self.spec.namespace, fragment=self.spec.flags & FRAGMENT != 0)
+        batch = batch_of(message, self.spec.namespace, fragment=self.spec.flags & FRAGMENT != 0)
+        self.last_sent = max(self.last_sent, batch.last)
+        return batch
 
     def on_events(self, message: WatchResponse) -> None:
         batch = self._batch_of(message).since(self.position + 1)
@@ -323,6 +331,7 @@ class Group:
 
     def notify_progress(self, revision: int, header: bytes) -> None:
         """Sends a progress notification to the live watches that requested them (WP2, WP4)."""
+        self.last_sent = max(self.last_sent, revision)
         live = self.live
         for stream, fields in list(self.progress_watches.items()):
             for field, start in list(fields.items()):

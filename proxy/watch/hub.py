@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -55,6 +55,7 @@ class WatchHub:
         """The header from the last successful check; empty before the first."""
         self.progress_revision = 0
         """The highest revision that an upstream stream has reported since there was no upstream watch."""
+        self.endpoint_changes = 0
         self.groups: dict[Spec, Group] = {}
         self.sessions: dict[Fields, WatchSession] = {}
         self.queues: dict[Fields, RequestQueue] = {}
@@ -125,6 +126,7 @@ class WatchHub:
     def reconnect(self) -> None:
         """Moves the upstream streams to the new active endpoint."""
         self.version.reset()
+        self.endpoint_changes += 1
         for group in self.groups.values():
             group.auth_round += 1  # checks in flight go to the previous endpoint
         for session in list(self.sessions.values()):
@@ -132,11 +134,11 @@ class WatchHub:
 
     # Groups.
 
-    def acquire_group(self, spec: Spec) -> Group:
-        """Finds or creates the group for a spec, counts the caller as a user and holds the buffer."""
+    def acquire_group(self, spec: Spec, tenant: Hashable | None) -> Group:
+        """Finds or creates the group for a tenant's spec, counts the caller as a user and holds the buffer."""
         group = self.groups.get(spec)
         if group is None:
-            group = self.groups[spec] = Group(self, spec)
+            group = self.groups[spec] = Group(self, spec, self.pools.events.share_of(tenant))
         group.users += 1
         group.hold()
         return group

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import cast
 
 from kvorum.pb.rpc_pb2 import WatchResponse
@@ -25,7 +25,13 @@ class RangeObserver:
     is_catching_up = False
 
     def __init__(
-        self, hub: WatchHub, spec: Spec, credentials: Fields, revision: int, on_change: Callable[[], None]
+        self,
+        hub: WatchHub,
+        spec: Spec,
+        tenant: Hashable | None,
+        credentials: Fields,
+        revision: int,
+        on_change: Callable[[], None],
     ) -> None:
         self.credentials = credentials
         self.watches: dict[bytes, Cohort | None] = {}
@@ -37,7 +43,7 @@ class RangeObserver:
         """Where it waits for progress."""
         self._wanted_revision = 0
         hub.subscribers[self] = None
-        group = self._group = hub.acquire_group(spec)
+        group = self._group = hub.acquire_group(spec, tenant)
         self._auth_round = group.auth_round
         if not group.position:
             group.begin(revision)
@@ -118,12 +124,11 @@ class RangeObserver:
 
     # The `ProgressWaiter` interface.
 
-    def is_complete(self, revision: int) -> bool:
-        return self.unchanged_until >= self._wanted_revision or self.has_ended
-
-    def send_progress(self, header: bytes) -> None:
-        self._session = None
-        self._notify()
+    def on_progress(self, session: WatchSession, revision: int, header: bytes) -> None:
+        if self.unchanged_until >= self._wanted_revision or self.has_ended:
+            session.remove_waiter(self)
+            self._session = None
+            self._notify()
 
     def on_progress_timeout(self) -> None:
         self._session = None

@@ -163,7 +163,7 @@ class RequestQueue:
                 self._backoff_s = min(self._backoff_s * 2, RETRY_MAX_S)
                 return
         elif len(ranges) > 1:
-            for item in ranges:  # one is denied, or there are too many for a transaction
+            for item in ranges:  # one is denied, or they are too many or too large for a transaction
                 self._check([item], revision)
         else:
             self._checked[ranges[0]] = Status(code, text)
@@ -238,7 +238,7 @@ class RequestQueue:
     def _create(self, request: QueuedRequest, header: bytes, revision: int, not_compacted: int) -> None:
         stream, group, start = request.stream, request.group, request.start
         assert group is not None
-        stream.send_created(request, header)
+        stream.send_created(request, header, revision)
         if request.is_canceled or stream.is_closed:
             return
         if not group.position:

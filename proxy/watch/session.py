@@ -48,16 +48,19 @@ PERMANENT_CODES: Final = frozenset(
 
 def is_permanent_error(code: int, text: str) -> bool:
     """Whether a retry would fail too. A learner's rejection is retried, because the endpoint will change."""
+    if code == Code.RESOURCE_EXHAUSTED:
+        return "larger than max" in text
     return code in PERMANENT_CODES and text != errors.NOT_SUPPORTED_FOR_LEARNER.message
 
 
 class ProgressWaiter(Protocol):
+    credentials: Fields
+
     @property
     def is_catching_up(self) -> bool: ...
 
-    def is_complete(self, revision: int) -> bool: ...
-
-    def send_progress(self, header: bytes) -> None: ...
+    def on_progress(self, session: WatchSession, revision: int, header: bytes) -> None:
+        """The response to a request that was sent after it began to wait. It waits on until it removes itself."""
 
     def on_progress_timeout(self) -> None: ...
 
@@ -152,6 +155,8 @@ class WatchSession:
         version = self._hub.version
         if version.has_ordered_progress is None:
             version.fetch(self.credentials, self._on_version)
+            if self._waiting:  # the session's own token may have expired
+                version.fetch(next(reversed(self._waiting)).credentials, self._on_version)
         return bool(version.has_ordered_progress)
 
     def _on_version(self) -> None:
@@ -177,9 +182,8 @@ class WatchSession:
         for waiter, (_, sent_before) in list(self._waiting.items()):
             if sent_before >= covered:
                 has_newer_waiter = True
-            elif waiter in self._waiting and waiter.is_complete(revision):
-                del self._waiting[waiter]
-                waiter.send_progress(header)
+            elif waiter in self._waiting:
+                waiter.on_progress(self, revision, header)
         if has_newer_waiter:
             self._restart_progress_requests()  # the others wait for the timer: they are behind
 
@@ -226,9 +230,10 @@ class WatchSession:
     def reconnect(self) -> None:
         """Moves the upstream streams to the new active endpoint."""
         for upstream_stream in (self._live, self._behind):
-            if upstream_stream.is_open:
-                upstream_stream.close()
-                self._interrupt(upstream_stream)
+            was_open = upstream_stream.is_open
+            upstream_stream.close()
+            self._interrupt(upstream_stream)  # also between retries: the previous endpoint authorized those who joined
+            if was_open:
                 self._reopen(upstream_stream)
 
     def _set_timer(self, name: str, delay_s: float, callback: Callable[[], None]) -> None:

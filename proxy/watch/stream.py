@@ -48,6 +48,7 @@ class WatchStream:
         "_delayed",
         "_hub",
         "_last_start",
+        "_min_progress",
         "_next_id",
         "_parked",
         "_pending",
@@ -80,8 +81,10 @@ class WatchStream:
         self._tenant = tenant
         if tenant is not None:
             tenant.streams[self] = self._end_for_tenant
-        self._sessions: tuple[WatchSession, ...] = ()
-        """Where it waits for progress."""
+        self._sessions: dict[WatchSession, tuple[int, bytes] | None] = {}
+        """Where it waits for progress, with the revision and header of each one's latest response."""
+        self._min_progress = 0
+        """The highest revision of a `created` or progress response that it has sent."""
         self.wire = wire
         self.namespace = namespace
         self.is_closed = False
@@ -164,7 +167,7 @@ class WatchStream:
         elif cohort.auth_round is not None:
             cohort.auth_round = None
             queued = QueuedRequest(RequestKind.RECHECK, self, group.spec[:2], 0)
-            queued.group, queued.cohort = self._hub.acquire_group(group.spec), cohort
+            queued.group, queued.cohort = self._hub.acquire_group(group.spec, self._tenant), cohort
             self._enqueue(queued)
 
     def on_rechecked(self, cohort: Cohort, header: bytes, denial: Status | None) -> None:
@@ -210,7 +213,7 @@ class WatchStream:
             namespace = self.namespace
             if namespace is not None:
                 key, range_end = namespace.watch_interval(key, range_end)
-            group = self._hub.acquire_group(Spec(key, range_end, flags_of(request), namespace))
+            group = self._hub.acquire_group(Spec(key, range_end, flags_of(request), namespace), self._tenant)
             queued = QueuedRequest(RequestKind.CREATE, self, group.spec[:2], size_bytes)
             queued.id_field = id_field
             queued.group = group
@@ -307,7 +310,8 @@ class WatchStream:
 
     # Responses.
 
-    def send_created(self, queued: QueuedRequest, header: bytes) -> None:
+    def send_created(self, queued: QueuedRequest, header: bytes, revision: int) -> None:
+        self._min_progress = max(self._min_progress, revision)
         self.wire.send(header + queued.id_field + CREATED)
         if not queued.is_canceled:
             self.pending_creates.pop(queued.id_field, None)
@@ -333,22 +337,27 @@ class WatchStream:
         self._stop_waiting()
         groups = {cohort.group: None for cohort in self.watches.values() if cohort is not None}
         sessions = {self._hub.sessions[item.upstream.credentials]: None for item in groups if item.upstream is not None}
-        self._sessions = tuple(sessions)
+        self._sessions = dict(sessions)
         for session in sessions:
             session.await_progress(self)
         if not sessions:
             self.on_progress_timeout()
 
     def _stop_waiting(self) -> None:
-        sessions, self._sessions = self._sessions, ()
+        sessions, self._sessions = self._sessions, {}
         for session in sessions:
             session.remove_waiter(self)
 
-    def send_progress(self, header: bytes) -> None:
-        """Reports that all watches are complete up to the header's revision (WP6)."""
-        self._stop_waiting()
-        # Sent even if the stream is full: its requests are then not read, which bounds these responses (WP9).
-        self.wire.send(header + watch_id_field(NO_WATCH))
+    def on_progress(self, session: WatchSession, revision: int, header: bytes) -> None:
+        """Reports a revision up to which all watches are complete (WP6). While keys are written, each upstream stream
+        responds with another revision, and only the lowest holds for all."""
+        self._sessions[session] = (revision, header)
+        revision, header = min(filter(None, self._sessions.values()))
+        if self._is_complete(revision):
+            self._stop_waiting()
+            self._min_progress = max(self._min_progress, revision)
+            # Sent even if the stream is full: its requests are then not read, which bounds these responses (WP9).
+            self.wire.send(header + watch_id_field(NO_WATCH))
 
     @property
     def is_catching_up(self) -> bool:
@@ -359,15 +368,19 @@ class WatchStream:
         self._stop_waiting()
         self._progress_pending = bool(self._parked)
 
-    def is_complete(self, revision: int) -> bool:
-        """Whether all watches are live and at exactly this revision, and none starts just after it (WP4). If a watch is
-        further ahead, the revision is from an earlier progress request."""
+    def _is_complete(self, revision: int) -> bool:
+        """Whether all watches are live and have reached this revision, and none starts just after it (WP4). A watch may
+        be further ahead only if the client cannot know that: it would resume from this revision."""
         if not self.watches or revision + 1 == self._last_start:
             return False
-        return all(
-            cohort is not None and cohort.phase is CohortPhase.LIVE and cohort.group.position == revision
-            for cohort in set(self.watches.values())
-        )
+        known = max(self._min_progress, self._last_start)
+        for cohort in set(self.watches.values()):
+            if cohort is None or cohort.phase is not CohortPhase.LIVE:
+                return False
+            group = cohort.group
+            if group.position != revision and not max(known, group.last_sent) <= revision < group.position:
+                return False
+        return True
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
         header = header_field(reply.header) if reply.HasField("header") else b""

@@ -27,6 +27,7 @@ from kvorum.node.front.member import (
 )
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.requests import LINEARIZABLE, Op
+from kvorum.pb.relay_pb2 import RelayedRenewalRequest
 from kvorum.pb.rpc_pb2 import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
@@ -35,7 +36,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
 )
-from kvorum.relayed_renewals import PER_RENEWAL_TOKEN, encode_error, token_of
+from kvorum.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN, encode_error
 from kvorum.timers import CallLater
 from kvorum.wire.routes import CancelReason, ReplyStream
 
@@ -172,7 +173,7 @@ class KeepAliveStream:
         if self._closed:
             return
         try:
-            parsed = LeaseKeepAliveRequest.FromString(message)
+            parsed = RelayedRenewalRequest.FromString(message)
         except DecodeError as error:
             self._member.count_stream_failure(KEEP_ALIVE, CancelReason.BAD_MESSAGE)
             self._close(*unmarshal_error(error))
@@ -184,15 +185,21 @@ class KeepAliveStream:
             self._stream.pause_reading()
         lease_id = parsed.ID
         if self.caller.token == PER_RENEWAL_TOKEN:
-            self._relayed[token] = lease_id
-            caller = Caller(self.caller.needs_leader, token=token_of(parsed).removeprefix(BEARER))
-            self._renew(caller, token, LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
+            self._renew_relayed(token, lease_id, parsed.token)
             return
         request = strip_unknown_fields(LeaseKeepAliveRequest, message)
         if len(self._member.streams) >= MIN_HOLD_STREAMS and self._may_hold(lease_id):
             self._member.hold_renewal(partial(self._renew, self.caller, token, request))
         else:
             self._renew(self.caller, token, request)
+
+    def _renew_relayed(self, token: int, lease_id: int, auth_token: bytes) -> None:
+        self._relayed[token] = lease_id
+        if len(auth_token) > MAX_TOKEN_BYTES:  # no header limit applies, and a lookup would retain it
+            self.fail(token, *errors.INVALID_AUTH_TOKEN)
+        else:
+            caller = Caller(self.caller.needs_leader, token=auth_token.decode("latin-1").removeprefix(BEARER))
+            self._renew(caller, token, LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
 
     def _may_hold(self, lease_id: int) -> bool:
         """Whether this request repeats the previous one, whose renewal has at least half its TTL left."""

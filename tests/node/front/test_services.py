@@ -12,6 +12,7 @@ from kvorum.node.front.member import (
     RECEIVE,
     SEND,
     WATCH,
+    Caller,
     Limits,
     Member,
     UnaryHandler,
@@ -21,6 +22,7 @@ from kvorum.node.front.services.lease import MAX_PENDING_KEEP_ALIVES, KeepAliveS
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, READ, RECORD, Op, iter_batches
 from kvorum.node.links.state import StateQueries
 from kvorum.pb.health_pb2 import HealthCheckRequest
+from kvorum.pb.relay_pb2 import RelayedRenewalRequest
 from kvorum.pb.rpc_pb2 import (
     CompactionRequest,
     LeaseGrantRequest,
@@ -32,6 +34,7 @@ from kvorum.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from kvorum.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN, encode_error
 from kvorum.wire.routes import CancelReason
 from tests.fakes import Clock, Head, Sink, Stream
 from tests.node.front.calls import make_calls
@@ -174,6 +177,17 @@ def test_periodic_renewals_of_a_fleet_are_held_and_sent_together(streams, previo
     assert queried == handlers * (1 if is_held else 2)
     clock.advance(lease.HOLD_S)
     assert queried == handlers * 2
+
+
+def test_relayed_renewal_with_oversized_token_fails_without_a_lookup() -> None:
+    front, lookups = Front(), []
+    front.member.calls.auth_enabled = True
+    front.member.tokens.resolve = lambda token, _on_done: lookups.append(len(token))
+    handler, stream = keep_alive(front)
+    handler.caller = Caller(token=PER_RENEWAL_TOKEN)
+    for size_bytes in (MAX_TOKEN_BYTES + 1, MAX_TOKEN_BYTES):
+        handler.on_message(RelayedRenewalRequest(ID=7, token=b"t" * size_bytes).SerializeToString())
+    assert (stream.sent, lookups) == ([encode_error(7, *errors.INVALID_AUTH_TOKEN)], [MAX_TOKEN_BYTES])
 
 
 def test_l7_l9_keep_alive_responses_keep_request_order() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code, Status
-from kvorum.methods import RANGE
+from kvorum.methods import RANGE, TXN
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.cache import lists
 from kvorum.proxy.cache.lists import IDLE_S, is_shareable
@@ -116,6 +116,37 @@ def test_retained_list_is_dropped_when_its_watch_is_interrupted(world: ListWorld
     assert (listed(world, "three").keys, world.upstream.reads) == ([b"k1"], 1)
 
 
+def test_response_from_the_previous_endpoint_is_not_retained(world: ListWorld) -> None:
+    warm_up(world)
+    world.put(b"k2")
+    world.run()
+    client = world.list("three")
+    world.upstream.execute()
+    world.upstream.switch_endpoint()
+    world.hub.version.fetch((), lambda: None)
+    world.upstream.execute()
+    world.upstream.deliver(1)
+    world.run()
+    assert (client.keys, world.pools.lists.size_bytes) == ([b"k1", b"k2"], 0)
+
+
+def test_lists_whose_checks_are_lost_in_a_failover_share_reads(world: ListWorld) -> None:
+    warm_up(world)
+    clients = [world.list(token) for token in "abcdef"]
+    assert {call.path for call in world.upstream.calls} == {TXN}
+    world.upstream.disconnect()
+    world.run()
+    assert ([client.keys for client in clients], world.upstream.reads) == ([[b"k1"]] * 6, 2)
+
+
+def test_serializable_list_is_forwarded_if_a_learner_rejects_its_check(world: ListWorld) -> None:
+    warm_up(world, serializable=True)
+    client = world.list("three", serializable=True)
+    world.upstream.calls.popleft().done(Code.UNAVAILABLE, errors.NOT_SUPPORTED_FOR_LEARNER.message, b"")
+    world.run()
+    assert client.keys == [b"k1"]
+
+
 def test_restore_closes_the_watches_of_all_tokens_at_a_create_on_any_range(world: ListWorld) -> None:
     old = world.open(metadata={"token": ("one",)})
     old.create()
@@ -155,6 +186,19 @@ def test_tenants_share_nothing_and_pay_for_shared_lists(world: ListWorld) -> Non
     charged_bytes = a.read_rate.total_bytes
     assert [listed(world, "one", tenant).keys for tenant in (a, b)] == [[b"k1"], [b"k2"]]
     assert (world.upstream.reads, a.read_rate.total_bytes) == (1, charged_bytes * 3 // 2)
+
+
+def test_tenant_cannot_displace_the_lists_of_another(world: ListWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lists, "MAX_LISTS", 12)
+    world.pools.lists.max_bytes = 10 * lists.OBSERVER_BYTES
+    a, b = (Tenant(TenantEntry(name=name, namespace=name.encode(), limits=Limits()), world.clock.time) for name in "ab")
+    world.txn((b"ak1", b"v"), (b"bk2", b"v"))
+    for limit in range(1, 11):
+        warm_up(world, a, limit=limit)
+    warm_up(world, b)
+    for limit in range(11, 30):
+        warm_up(world, a, limit=limit)
+    assert (listed(world, "three", b).keys, world.upstream.reads) == ([b"k2"], 0)
 
 
 @pytest.mark.parametrize("limit", ["pool", "response"])

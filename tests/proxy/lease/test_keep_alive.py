@@ -13,6 +13,7 @@ from kvorum.client.transport.upstream import Upstream, encode_metadata
 from kvorum.errors import ApiError, Code
 from kvorum.methods import KEEP_ALIVE as PATH
 from kvorum.methods import LEASE_REVOKE
+from kvorum.pb.relay_pb2 import RelayedRenewalRequest
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.lease import keep_alive
@@ -25,8 +26,10 @@ from kvorum.proxy.lease.keep_alive import (
     STALL_TIMEOUT_S,
     KeepAliveService,
 )
+from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.pools import Pools
-from kvorum.relayed_renewals import encode_error, token_of
+from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.relayed_renewals import encode_error
 from kvorum.wire import grpc
 from kvorum.wire.calls import Fields
 from kvorum.wire.head import Head
@@ -68,7 +71,7 @@ class UpstreamStream:
         reader.feed(framed)
         while (message := reader.next()) is not None:
             self.requested_leases.append(LeaseKeepAliveRequest.FromString(message).ID)
-            self.tokens.append(token_of(LeaseKeepAliveRequest.FromString(message)))
+            self.tokens.append(RelayedRenewalRequest.FromString(message).token.decode())
 
     def cancel(self) -> None:
         self.cancelled = True
@@ -92,6 +95,7 @@ class Proxy:
         self.clock.after_each = self.run_once
         self.upstreams: list[UpstreamStream] = []
         self.ready_callbacks: list[Callable[[], None]] = []
+        self.tenant: Any = None
         self.rejection: errors.Status | None = None
         self.calls: list[tuple[str, bytes, Any]] = []
         self.service = KeepAliveService(
@@ -122,7 +126,7 @@ class Proxy:
             "hasleader" in head.metadata,
             encode_metadata(head.metadata),
             None,
-            None,
+            self.tenant,
         )
 
     def run_once(self) -> None:
@@ -210,6 +214,17 @@ def test_tokens_share_a_stream_but_no_renewal(proxy: Proxy) -> None:
     late, late_stream = proxy.open_client_stream(token="c")
     send_keep_alive(late, 1)
     assert (late_stream.responses, proxy.service.waiting) == ([], 2)
+
+
+@pytest.mark.parametrize("metadata", [{}, {"token": "t"}])
+def test_renewal_does_not_wait_behind_those_of_another_tenant(proxy: Proxy, metadata: dict[str, str]) -> None:
+    for lease, name in enumerate("ab"):
+        proxy.tenant = Tenant(TenantEntry(name=name, namespace=name.encode(), limits=Limits()), proxy.clock.time)
+        handler, stream = proxy.open_client_stream(**metadata)
+        send_keep_alive(handler, lease)
+    proxy.run_once()
+    proxy.upstream.respond((1, 9))
+    assert stream.responses == [(1, 9)]
 
 
 def test_each_token_gets_its_own_stream_if_the_member_rejects_relayed_renewals(proxy: Proxy) -> None:

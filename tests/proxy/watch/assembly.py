@@ -126,6 +126,7 @@ class FakeUpstream:
         self.version = "3.7.0"
         self.status_code = 0
         self.max_txn_ranges = 128
+        self.max_message_bytes = 2 << 20
         self.checks = 0
         self.opened = 0
         self.failing_streams: deque[FakeUpstreamStream] = deque()
@@ -163,7 +164,8 @@ class FakeUpstream:
                 call.done(Code.UNAVAILABLE, "connection error: refused", b"")
             elif call.path.endswith("/Status"):
                 status = StatusResponse(version=self.version, header=self._header())
-                call.done(self.status_code, "", b"" if self.status_code else status.SerializeToString())
+                code, text = self.rejections.get(call.fields, (self.status_code, ""))
+                call.done(code, text, b"" if code else status.SerializeToString())
             else:
                 self._txn(call)
         while self.failing_streams:
@@ -183,7 +185,9 @@ class FakeUpstream:
             false_compare.VERSION,
             0,
         )
-        if len(ranges) > self.max_txn_ranges:
+        if len(call.message) > self.max_message_bytes:
+            call.done(Code.RESOURCE_EXHAUSTED, "grpc: received message larger than max", b"")
+        elif len(ranges) > self.max_txn_ranges:
             call.done(Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request", b"")
         elif {false_compare.key, *[range_request.key for range_request in ranges]} & self.denied:
             call.done(*DENIED, b"")

@@ -9,6 +9,8 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import CompactionResponse, ResponseHeader
+from kvorum.proxy.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch import buffer
 from kvorum.proxy.watch.group import CATCH_UP_WAIT_S
 from kvorum.proxy.watch.hub import RETAIN_S
@@ -163,6 +165,73 @@ def test_progress_request_covers_watches_that_other_tokens_opened(world: ProxyWo
     client.progress()
     world.pass_time(2)
     assert [(reply.watch_id, reply.header.revision) for reply in client.take()[1:]] == [(-1, put_revision)]
+
+
+@pytest.mark.parametrize("written", [b"other", b"b"])
+def test_progress_is_the_lowest_revision_of_the_upstream_streams_unless_a_later_event_was_sent(
+    world: ProxyWorld, written: bytes
+) -> None:
+    watch(world, "one", key=b"a")
+    client = watch(world, "two", key=b"a")
+    client.create(b"b")
+    client.progress()
+    world.pass_time(1)
+    client.take()
+    lowest = world.put(b"other")
+    client.progress()
+    world.step_soon()
+    for stream in world.upstream.streams:
+        stream.step_requests()
+        world.member.run_member_only()
+        if world.store.revision == lowest:
+            world.put(written)
+            world.member.run_member_only()
+    for stream in reversed(world.upstream.streams):
+        stream.step_replies()
+    progress = [reply.header.revision for reply in client.take() if reply.watch_id == -1]
+    assert progress == ([lowest] if written == b"other" else [])
+
+
+def test_progress_request_is_served_after_the_token_of_the_upstream_watch_expired(world: ProxyWorld) -> None:
+    opener, client = watch(world, "opener"), watch(world, "other")
+    leave(opener)
+    reject(world, "opener", errors.INVALID_AUTH_TOKEN)
+    client.progress()
+    world.pass_time(2)
+    assert [reply.watch_id for reply in client.take()] == [-1]
+
+
+def test_endpoint_change_between_retries_authorizes_subscribers_again(world: ProxyWorld) -> None:
+    first, second = watch(world, "first"), watch(world, "second")
+    world.upstream.disconnect()
+    world.settle()
+    reject(world, "second", errors.PERMISSION_DENIED)
+    world.upstream.switch_endpoint()
+    put_revision = world.put()
+    world.pass_time(1)
+    assert (revisions(first.take()), [reply.canceled for reply in second.take()]) == ([put_revision], [True])
+
+
+def test_create_above_the_message_limit_does_not_block_other_callers(world: ProxyWorld) -> None:
+    world.upstream.max_message_bytes = 1000
+    large, small = create(world, "", key=b"k" * 600), create(world, "")
+    world.run()
+    assert ["larger than max" in reply.cancel_reason for reply in large.take()] == [True]
+    assert [(reply.created, reply.canceled) for reply in small.take()] == [(True, False)]
+
+
+def test_slow_tenant_leaves_buffer_space_for_others(world: ProxyWorld) -> None:
+    world.pools.events.max_bytes = 10_000
+    sizes = []
+    for name in (b"a", b"b"):
+        world.prefix = name
+        world.tenant = Tenant(TenantEntry(name=name.decode(), namespace=name, limits=Limits()), world.clock.time)
+        watch(world, "", mark_bytes=100, key=b"k")
+        for _ in range(30):
+            world.put(name + b"k", b"v" * 200)
+            world.settle()
+        sizes.append(world.pools.events.size_bytes)
+    assert 4000 < sizes[0] <= 5000 and sizes[0] + 2000 < sizes[1] < 8000
 
 
 @pytest.mark.parametrize("is_burst", [False, True])

@@ -9,6 +9,7 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
+from kvorum.proxy.pools import Pool
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.session import REFRESH_S
@@ -238,7 +239,7 @@ def test_WP5_progress_response_does_not_advance_watch_created_after_request() ->
     owner = RecordingOwner()
     upstream_stream = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, NullStream()))
     upstream_stream.open()
-    group = RecordingGroup(ProxyWorld().hub, Spec(b"k", b"", 0, None))
+    group = RecordingGroup(ProxyWorld().hub, Spec(b"k", b"", 0, None), Pool(0))
     group.advanced = 0
     cohort = Cohort(group, CohortPhase.BEHIND, 3)
     created = WatchResponse(header=ResponseHeader(revision=9), created=True, watch_id=1).SerializeToString()
