@@ -371,7 +371,9 @@ class SharedLists:
         lists = self._lists.setdefault(caller.tenant, {})
         key = (caller.prefix, caller.hasleader, request)
         self._count += key not in lists
-        shared = lists[key] = lists.pop(key, None) or SharedList(self._hub, caller.tenant, request, connection)
+        shared = lists[key] = (
+            lists.pop(key) if key in lists else SharedList(self._hub, caller.tenant, request, connection)
+        )
         if self._count > MAX_LISTS:
             tenant, lists = max(self._lists.items(), key=lambda item: len(item[1]))
             self._remove(tenant, next(iter(lists)))

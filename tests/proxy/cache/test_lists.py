@@ -60,6 +60,13 @@ def test_single_client_gets_no_extra_round_trip_or_watch(world: ListWorld) -> No
     assert (world.upstream.checks, world.upstream.opened) == (0, 0)
 
 
+def test_connections_to_a_unix_socket_count_as_several(world: ListWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ListClient, "grpc_connection", property(lambda self: self), raising=False)
+    monkeypatch.setattr(ListClient, "streams", (1,), raising=False)
+    clients = [listed(world, "same address") for _ in range(3)]
+    assert ([client.keys for client in clients], world.upstream.reads) == ([[b"k1"]] * 3, 2)
+
+
 def test_list_does_not_share_a_read_that_was_sent_before_it_arrived(world: ListWorld) -> None:
     first = world.list("one")
     world.upstream.execute()
