@@ -126,8 +126,10 @@ def test_retained_list_is_dropped_when_its_watch_is_interrupted(world: ListWorld
 def test_response_from_the_previous_endpoint_is_not_retained(world: ListWorld) -> None:
     warm_up(world)
     world.put(b"k2")
+    world.hub.version.fetch((), lambda: None)
     world.run()
     client = world.list("three")
+    assert [call.path for call in world.upstream.calls] == [RANGE]
     world.upstream.execute()
     world.upstream.switch_endpoint()
     world.hub.version.fetch((), lambda: None)
