@@ -57,9 +57,7 @@ def run_fleet(kind: Kind, fleet: Fleet) -> Iterator[tuple[str, Measured]]:
             tls = deployment.tls(USER)
             proxy_flags["namespaces-file"] = str(deployment.file)
         flags: dict[str, object] = {"cacert": tls.ca, "cert": tls.certificate, "key": tls.key}
-        flags |= {"keys": fleet.keys, "ttl": fleet.ttl_s}
-        if fleet.agents > AGENTS_PER_PROCESS:  # the generators would need more memory than the servers
-            flags["buffer"] = 2048
+        flags |= {"keys": fleet.keys, "ttl": fleet.ttl_s, "lean": fleet.agents > AGENTS_PER_PROCESS}
         if fleet.passwords:
             cluster.enable_auth({USER: "/"})
             flags |= {"user": USER, "password": PASSWORD}

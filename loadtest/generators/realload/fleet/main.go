@@ -15,6 +15,7 @@ package main
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -22,12 +23,14 @@ import (
 	"math/rand"
 	"net"
 	"os"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	v3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
@@ -53,15 +56,16 @@ var (
 	keys      = flag.Int("keys", 200, "objects under the prefix")
 	size      = flag.Int("size", 1000, "bytes of an object")
 	ttl       = flag.Int64("ttl", 30, "TTL of each agent's lease, in seconds")
-	buffer    = flag.Int("buffer", 32<<10, "bytes of each connection's read and write buffer")
+	lean      = flag.Bool("lean", false, "use less CPU and memory per agent, for fleets that would saturate the machine")
 	deadline  = flag.Duration("deadline", 2*time.Minute, "limit of await")
 
-	ctx     = context.Background()
-	seen    []atomic.Int64 // by agent: the number of the last write that it has seen
-	sockets []atomic.Pointer[net.Conn]
-	written int64
-	probing atomic.Bool
-	prober  sync.WaitGroup
+	ctx       = context.Background()
+	seen      []atomic.Int64 // by agent: the number of the last write that it has seen
+	sockets   []atomic.Pointer[net.Conn]
+	tlsConfig *tls.Config
+	written   int64
+	probing   atomic.Bool
+	prober    sync.WaitGroup
 
 	wrongEvents, relists, lostLeases, failedCalls atomic.Int64
 
@@ -70,14 +74,28 @@ var (
 	slowestPut time.Duration
 )
 
-func connect(addresses []string, options ...grpc.DialOption) *v3.Client {
-	tls, err := transport.TLSInfo{CertFile: *certFile, KeyFile: *keyFile, TrustedCAFile: *caFile}.ClientConfig()
+func loadTLS() *tls.Config {
+	config, err := transport.TLSInfo{CertFile: *certFile, KeyFile: *keyFile, TrustedCAFile: *caFile}.ClientConfig()
 	if err != nil {
 		log.Fatal(err)
 	}
+	if *lean { // otherwise each handshake reads the files again
+		certificate, err := config.GetClientCertificate(nil)
+		if err != nil {
+			log.Fatal(err)
+		}
+		config.Certificates, config.GetClientCertificate = []tls.Certificate{*certificate}, nil
+	}
+	return config
+}
+
+func connect(addresses []string, options ...grpc.DialOption) *v3.Client {
+	if *lean {
+		options = append(options, grpc.WithReadBufferSize(2048), grpc.WithWriteBufferSize(2048))
+	}
 	config := v3.Config{
-		Endpoints: addresses, TLS: tls, Username: *user, Password: *password, DialTimeout: callTimeout, Logger: zap.NewNop(),
-		DialOptions: append(options, grpc.WithReadBufferSize(*buffer), grpc.WithWriteBufferSize(*buffer)),
+		Endpoints: addresses, TLS: tlsConfig, Username: *user, Password: *password, DialTimeout: callTimeout,
+		Logger: zap.NewNop(), DialOptions: options,
 	}
 	return retry(func(context.Context) (*v3.Client, error) { return v3.New(config) })
 }
@@ -129,12 +147,29 @@ func register(db *v3.Client, key string) {
 		return response, err
 	})
 	go func() {
-		if renewals, err := db.KeepAlive(ctx, id); err == nil {
+		if *lean {
+			renewUntilLost(db, id)
+		} else if renewals, err := db.KeepAlive(ctx, id); err == nil {
 			for range renewals {
 			}
 		}
 		lostLeases.Add(1)
 	}()
+}
+
+// renewUntilLost sends what the client's KeepAlive sends, without its timers, which wake three times a second.
+func renewUntilLost(db *v3.Client, id v3.LeaseID) {
+	for ; ; time.Sleep(500 * time.Millisecond) {
+		stream, err := pb.NewLeaseClient(db.ActiveConnection()).LeaseKeepAlive(ctx, grpc.WaitForReady(true))
+		for delay := time.Duration(0); err == nil; delay = time.Duration(*ttl) * time.Second / 3 {
+			timer := time.AfterFunc(delay, func() { stream.Send(&pb.LeaseKeepAliveRequest{ID: int64(id)}) }) // Recv reports its error
+			var response *pb.LeaseKeepAliveResponse
+			if response, err = stream.Recv(); err == nil && response.TTL <= 0 {
+				return
+			}
+			timer.Stop()
+		}
+	}
 }
 
 // listAndWatch checks that every write arrives once and in order. It returns when the watch is cancelled.
@@ -250,6 +285,10 @@ func execute(writer *v3.Client, line string) map[string]float64 {
 
 func main() {
 	flag.Parse()
+	tlsConfig = loadTLS()
+	if *lean {
+		debug.SetGCPercent(200)
+	}
 	seen, sockets = make([]atomic.Int64, *count), make([]atomic.Pointer[net.Conn], *count)
 	var writer *v3.Client
 	if *writerAt != "" {
