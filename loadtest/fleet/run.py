@@ -7,12 +7,13 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
+from kvorum import Client
 from kvorum.telemetry.scrape import http_context, read_metrics, sum_series
 from loadtest.fleet.agents import AGENTS_PER_PROCESS, Agents, running_agents
 from loadtest.generators.go_load import LoadFailed
 from loadtest.harness import processes
 from loadtest.harness.deployment import Deployment, tenant
-from loadtest.harness.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server, wait_until
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
 from loadtest.suite.loads import Measured
 
@@ -61,12 +62,14 @@ def run_fleet(kind: Kind, fleet: Fleet) -> Iterator[tuple[str, Measured]]:
         if fleet.passwords:
             cluster.enable_auth({USER: "/"})
             flags |= {"user": USER, "password": PASSWORD}
-        proxies = [stack.enter_context(cluster.proxy(proxy_flags)) for _ in range(fleet.proxies)]
+        # Only a proxy maps a client to its keyspace, so the writer then gets one of its own.
+        proxies = [stack.enter_context(cluster.proxy(proxy_flags)) for _ in range(fleet.proxies + fleet.keyspace)]
         for proxy in proxies:
             stack.callback(proxy.kill)
-        targets = proxies or cluster.members
-        # Only a proxy maps a client to its keyspace.
-        writer_targets = proxies if fleet.keyspace else cluster.members
+        targets, writer_targets = (
+            proxies[: fleet.proxies] or cluster.members,
+            proxies[fleet.proxies :] or cluster.members,
+        )
         agents = stack.enter_context(running_agents(fleet.agents, _urls(targets), _urls(writer_targets), flags))
         yield from _Steps(fleet, cluster, proxies, agents).run()
 
@@ -115,13 +118,15 @@ class _Steps:
 
     def _measure(self, step: Callable[[], None]) -> Measured:
         """A server that starts during the step counts with its start."""
+        leader = self._find_leader() if self._fleet.failover else None
         counted, before = self._member_counters(), self._cpu_s()
         began = time.perf_counter()
         with ThreadPoolExecutor(1) as pool:
-            failover = pool.submit(self._kill_leader) if self._fleet.failover else None
+            failover = pool.submit(self._kill_soon, leader) if leader is not None else None
             step()
             self._agents.await_writes()
-        leader = failover.result() if failover else None
+        if failover is not None:
+            failover.result()
         elapsed_s = time.perf_counter() - began
         used = {server: cpu_s - before.get(server, 0.0) for server, cpu_s in self._cpu_s().items()}
         measured = {"time": elapsed_s, "CPU": sum(used.values()), "MiB": self._pss_mib()}
@@ -136,12 +141,16 @@ class _Steps:
             measured |= {name: value - counted.get(name, 0.0) for name, value in self._member_counters().items()}
         return measured
 
-    def _kill_leader(self) -> Server:
-        leader = self._cluster.wait_for_leader()
+    def _find_leader(self) -> Server:
+        with Client(self._cluster.addresses, tls=self._cluster.tls, timeout=30) as client:
+            by_id = {client.status(member.address).member_id: member for member in self._cluster.members}
+            wait_until(lambda: client.status().leader in by_id, "a leader", 30)
+            return by_id[client.status().leader]
+
+    def _kill_soon(self, member: Server) -> None:
         time.sleep(FAILOVER_DELAY_S)
-        self._killed_cpu_s[leader] = processes.cpu_s(leader.pid)
-        leader.kill()
-        return leader
+        self._killed_cpu_s[member] = processes.cpu_s(member.pid)
+        member.kill()
 
     def _cpu_s(self) -> dict[Server, float]:
         return {server: processes.cpu_s(server.pid) for server in self._servers if server.running} | self._killed_cpu_s
