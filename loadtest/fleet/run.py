@@ -107,7 +107,9 @@ class _Steps:
         agents.report()
         empty_mib = self._pss_mib()
         joined = self._measure(join)
-        yield "join", joined | {"KiB per agent": (joined["MiB"] - empty_mib) * 1024 / fleet.agents}
+        if not fleet.failover:  # otherwise a member's memory is missing
+            joined["KiB per agent"] = (joined["MiB"] - empty_mib) * 1024 / fleet.agents
+        yield "join", joined
         yield "idle", self._measure(lambda: time.sleep(fleet.idle_s))
         yield "steady", self._measure(lambda: agents.write(fleet.steady_writes, interval_s))
         yield "burst", self._measure(lambda: agents.write(fleet.burst_writes, 0))
