@@ -23,7 +23,6 @@ def parse_arguments() -> tuple[Kind, Fleet]:
         ("keys", "keys", 1, "objects of 1,000 bytes that each agent lists"),
         ("ttl", "ttl_s", 1, "TTL of each agent's lease, in seconds"),
         ("join-rate", "join_rate", 0, "agents that join per second; with 0, all at once"),
-        ("write-interval", "write_interval_s", 1, "seconds between writes"),
         ("idle", "idle_s", 0, "seconds of the idle step"),
         ("steady-writes", "steady_writes", 1, "writes of the steady step"),
         ("burst-writes", "burst_writes", 1, "writes of the burst"),
@@ -32,6 +31,9 @@ def parse_arguments() -> tuple[Kind, Fleet]:
         parser.add_argument(
             f"--{flag}", dest=field, metavar="N", type=bounded_int(lowest), default=default, help=f"{text} ({default})"
         )
+    parser.add_argument(
+        "--write-interval", dest="write_interval_s", metavar="S", type=float, default=0.5, help="between writes (0.5)"
+    )
     variant = parser.add_mutually_exclusive_group()
     variant.add_argument("--passwords", action="store_true", help="agents log in with a password")
     variant.add_argument("--keyspace", action="store_true", help="agents are a tenant with a keyspace")
@@ -39,6 +41,8 @@ def parse_arguments() -> tuple[Kind, Fleet]:
     parser.add_argument("--etcd", metavar="BINARY", help="measure this etcd and its proxy instead")
     options = vars(parser.parse_args())
     etcd, fleet = options.pop("etcd"), Fleet(**options)
+    if not 0.001 <= fleet.write_interval_s <= 3600:
+        parser.error("--write-interval must be between 0.001 and 3600")
     if not fleet.proxies and (fleet.keyspace or fleet.failover or fleet.workers > 1):
         parser.error("--keyspace, --failover and --workers need a proxy")
     if not etcd:
@@ -59,7 +63,7 @@ def main() -> None:
     try:
         for step, measured in run_fleet(kind, fleet):
             print(format_step(step, measured), flush=True)
-            lost_leases += measured["lost_leases"]
+            lost_leases = max(lost_leases, measured["lost_leases"])
     except LoadFailed as error:
         sys.exit(str(error))
     if lost_leases:

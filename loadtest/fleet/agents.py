@@ -48,6 +48,10 @@ class Agents:
         if behind := sum(result["behind"] for result in _execute(self._generators, f"await {self._written}")):
             raise go_load.LoadFailed(f"{behind:.0f} agents lack writes after {DEADLINE_S} s")
 
+    def count_registered(self) -> float:
+        """The number of agents whose key, and thus lease, exists."""
+        return _execute([self._writer], "count")[0]["registered"]
+
     def report(self) -> dict[str, float]:
         """The `COUNTS` and `TIMINGS` since the last report; a timing is that of the slowest process."""
         results = _execute([self._writer, *self._generators], "report")

@@ -21,6 +21,8 @@ USER: Final = "agent"
 FAILOVER_DELAY_S: Final = 0.2
 """The leader is killed this long after a step begins."""
 
+EXPIRY_MARGIN_S: Final = 2.0
+
 MEMBER_COUNTERS: Final = {"ranges": "etcd_mvcc_range_total", "events": "etcd_debugging_mvcc_events_total"}
 
 
@@ -74,6 +76,14 @@ def run_fleet(kind: Kind, fleet: Fleet) -> Iterator[tuple[str, Measured]]:
         yield from _Steps(fleet, cluster, proxies, agents).run()
 
 
+def check_events(kind: Kind, measured: Measured) -> None:
+    """Raises LoadFailed. Nothing is compacted, so no watch should be cancelled, but etcd's proxy does under load."""
+    if measured["wrong_events"]:
+        raise LoadFailed(f"{measured['wrong_events']:.0f} events were out of sequence")
+    if measured["relists"] and kind is Kind.KVORUM:
+        raise LoadFailed(f"{measured['relists']:.0f} watches were cancelled, and their agents skipped events")
+
+
 def _urls(servers: Sequence[Server]) -> list[str]:
     return [f"https://{server.address}" for server in servers]
 
@@ -117,6 +127,8 @@ class _Steps:
             yield "storm", self._measure(storm)
         self._servers[0].kill()
         yield "rejoin", self._measure(rejoin)
+        time.sleep(fleet.ttl_s + EXPIRY_MARGIN_S)  # only now has a lease expired that was not renewed since
+        yield "leases", {"lost_leases": fleet.agents - agents.count_registered()}
 
     def _measure(self, step: Callable[[], None]) -> Measured:
         """A server that starts during the step counts with its start."""
@@ -134,8 +146,7 @@ class _Steps:
         measured = {"time": elapsed_s, "CPU": sum(used.values()), "MiB": self._pss_mib()}
         measured["member CPU"] = sum(used[member] for member in self._cluster.members)
         measured |= self._agents.report()
-        if measured["wrong_events"]:
-            raise LoadFailed(f"{measured['wrong_events']:.0f} events were out of sequence")
+        check_events(self._cluster.kind, measured)
         if leader is not None:
             self._killed_cpu_s.clear()
             leader.start()

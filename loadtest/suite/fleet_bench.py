@@ -8,7 +8,7 @@ from loadtest.harness.launcher import Kind
 from loadtest.suite.loads import Measured
 from loadtest.suite.report import format_step
 
-QUICK_FLEET = Fleet(agents=50, write_interval_s=0.05, idle_s=0.5, steady_writes=4, burst_writes=10)
+QUICK_FLEET = Fleet(agents=50, ttl_s=5, write_interval_s=0.05, idle_s=0.5, steady_writes=4, burst_writes=10)
 
 
 class FleetBench(NamedTuple):
@@ -23,9 +23,8 @@ class FleetBench(NamedTuple):
 
 
 def _measure(kind: Kind, fleet: Fleet) -> Measured:
-    results = {"total lost_leases": 0.0}
+    results: Measured = {}
     for step, measured in run_fleet(kind, fleet):
         print(f"  {kind.name.lower():6}", format_step(step, measured), file=sys.stderr)
         results |= {f"{step} {name}": value for name, value in measured.items()}
-        results["total lost_leases"] += measured["lost_leases"]
     return results

@@ -18,7 +18,8 @@ def format_number(value: float) -> str:
 
 def format_step(step: str, measured: Mapping[str, float]) -> str:
     """One line with the results that are not zero."""
-    return f"  {step:10}" + "  ".join(f"{name} {format_number(value)}" for name, value in measured.items() if value)
+    cells = [f"{name} {format_number(value)}" for name, value in measured.items() if value]
+    return f"  {step:10}" + ("  ".join(cells) or "ok")
 
 
 def format_bound(result: Result, value: float | None) -> str:

@@ -118,7 +118,7 @@ _FLEET: Final[tuple[tuple[str, str, Against, Bounds], ...]] = (
     ("join KiB per agent", "KiB", Against.ABSOLUTE, (64, 40)),
     ("join failed_calls", "calls", Against.ABSOLUTE, (0, None)),
     ("storm slowest_put_ms", "ms", Against.ABSOLUTE, (500, 100)),
-    ("total lost_leases", "leases", Against.ABSOLUTE, (0, None)),
+    ("leases lost_leases", "leases", Against.ABSOLUTE, (0, None)),
 )
 
 METRICS: Final = (

@@ -7,6 +7,7 @@
 //	disconnect        closes the agents' sockets
 //	probe             puts a key outside the prefix every 10 ms, until the next report
 //	await NUMBER      waits until every agent has seen the write with this number, or for the deadline
+//	count             counts the agents' keys, which their leases hold
 //	report            prints and resets the counters
 //
 // Several processes can share a fleet, but only one may write.
@@ -275,6 +276,11 @@ func execute(writer *v3.Client, line string) map[string]float64 {
 			time.Sleep(20 * time.Millisecond)
 		}
 		return map[string]float64{"behind": float64(behind(int64(number)))}
+	case "count":
+		response := retry(func(c context.Context) (*v3.GetResponse, error) {
+			return writer.Get(c, "/agents/", v3.WithPrefix(), v3.WithCountOnly())
+		})
+		return map[string]float64{"registered": float64(response.Count)}
 	case "report":
 		return report()
 	default:
