@@ -13,8 +13,8 @@ FULL_ONLY = os.environ.get("KVORUM_FULL_ONLY") == "1"
 
 
 def rounds(full: int, variable: str = "", *, in_make_test: int = 0) -> int:
-    """The number of random cases: that of the environment variable, else `full`; in `make test`, a fifth."""
-    return int(os.environ.get(variable, full if FULL else in_make_test or (full + 4) // 5))
+    """The number of random cases: that of the environment variable, else `full`; in `make test`, an eighth."""
+    return int(os.environ.get(variable, full if FULL else in_make_test or (full + 7) // 8))
 
 
 def seed(variable: str, fixed: int = 1) -> int:

@@ -141,7 +141,7 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("fault", ["kill", "suspend"])
+@pytest.mark.parametrize("fault", ["kill", pytest.param("suspend", marks=pytest.mark.full)])
 def test_watchers_miss_no_revision_when_members_fail(cluster: Cluster, fault: str) -> None:
     """Every member fails in turn during writes, so the current endpoint does too."""
     with start_proxy(cluster.addresses) as proxy, Api(proxy.address) as api:

@@ -104,6 +104,7 @@ def test_keyspace_is_created_used_updated_and_deleted_with_quota_enforced(cluste
             db.get("k")
 
 
+@pytest.mark.full
 def test_keyspace_move_under_writes_and_compactions_keeps_keys_leases_and_auth(clusters):
     east, west = clusters
     ctl(east, "keyspace create moving --quota=1GB")
