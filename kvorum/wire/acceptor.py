@@ -5,7 +5,6 @@ descriptors in reserve.
 """
 
 import asyncio
-import contextlib
 import errno
 import os
 import resource
@@ -236,12 +235,13 @@ class Acceptor:
                 limit=_descriptor_limit(),
                 connections=len(self._transports.open),
             )
+        was_listening = self._resume_timer is None
         self._resume_timer = self._loop.call_later(ACCEPT_PAUSE_S, self._resume)
         self._update_accepting()
-        if self._has_siblings:
+        if self._has_siblings and was_listening:
             # The socket stays bound, but stops listening. Clients in its queue are reset, and reconnect to a sibling.
-            with contextlib.suppress(OSError):  # it has stopped before
-                self._sock.shutdown(socket.SHUT_RD)
+            # A second shutdown would fail, yet set a flag that makes every later connection read an end of file.
+            self._sock.shutdown(socket.SHUT_RD)
 
     def _resume(self) -> None:
         try:

@@ -227,11 +227,14 @@ def test_at_the_descriptor_limit_clients_are_served_and_new_connections_wait_or_
     async def test() -> None:
         async with listening(server_files, make_context, plain=True, port=port, has_siblings=has_siblings) as endpoint:
             with await endpoint.connect_tls(client(ca)) as established, socket.socket() as late:
-                limit = 3
+                limit, checks = 3, []
                 with monkeypatch.context() as patch:
-                    patch.setattr(resource, "getrlimit", lambda _: (limit, limit))
+                    patch.setattr(resource, "getrlimit", lambda kind: checks.append(kind) or (limit, limit))
                     late.connect(("127.0.0.1", port))
                     while not endpoint.lines:
+                        await asyncio.sleep(0.002)
+                    checks.clear()
+                    while len(checks) < 2:  # the limit outlasts a pause
                         await asyncio.sleep(0.002)
                     assert await asyncio.to_thread(send_hello, established) == b"tls:hello"
                     if has_siblings:
