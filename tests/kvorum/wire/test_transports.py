@@ -160,6 +160,25 @@ def test_slow_readers_share_a_body_and_get_all_output_before_the_close(contexts:
 
 
 @both
+def test_remainder_of_a_partial_direct_write_is_sent_before_later_output(contexts: Contexts, is_secure: bool) -> None:
+    async def test() -> None:
+        async with listening(contexts if is_secure else None) as port:
+            client, server = await port.connect()
+            transport, sent = server.transport, []
+            transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
+            while not transport.get_write_buffer_size():
+                sent.append(b"%05d" % len(sent) * 3_000)
+                transport.write(sent[-1])
+            transport.write(b"end")
+            transport.close()
+            assert await asyncio.to_thread(client.read_to_end) == b"".join(sent) + b"end"
+            client.sock.close()
+            await until(lambda: server.events[-1:] == ["closed"])
+
+    run("uvloop", test)
+
+
+@both
 def test_paused_protocol_gets_no_data_not_even_from_the_handshake_segment(contexts: Contexts, is_secure: bool) -> None:
     async def test() -> None:
         async with listening(contexts if is_secure else None, starts_paused=True) as port:
