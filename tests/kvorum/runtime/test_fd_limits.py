@@ -97,8 +97,12 @@ def test_servers_raise_fd_limit_to_hard_limit_and_warn_at_80_percent(server: Ser
     assert WARNING not in server.log_path.read_text()
     for pid in pids:
         resource.prlimit(pid, resource.RLIMIT_NOFILE, (100, hard))
+    host, port = server.address.split(":")
     with ExitStack() as stack:
-        for _ in range(200):
-            host, port = server.address.split(":")
-            stack.enter_context(socket.create_connection((host, int(port))))
+        try:
+            for _ in range(200):
+                stack.enter_context(socket.create_connection((host, int(port))))
+        except ConnectionError:  # a full worker stops listening, and two workers have fewer than 200 descriptors
+            assert "paused accepting connections" in server.log_path.read_text()
+            assert '"workers":2' in server.log_path.read_text()
         wait_until(lambda: WARNING in server.log_path.read_text(), "the warning")
