@@ -49,14 +49,16 @@ class CatalogEntry(_message.Message):
     def __init__(self, id: _Optional[int] = ..., lineage: _Optional[int] = ..., state: _Optional[_Union[CatalogEntry.State, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., replicator: _Optional[str] = ..., progress: _Optional[_Union[Progress, _Mapping[str, object]]] = ..., name: _Optional[str] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., imported_row: _Optional[bytes] = ...) -> None: ...
 
 class Settings(_message.Message):
-    __slots__ = ("quota_bytes", "retention_seconds", "retention_revisions")
+    __slots__ = ("quota_bytes", "retention_seconds", "retention_revisions", "weight")
     QUOTA_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
     RETENTION_REVISIONS_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
     quota_bytes: int
     retention_seconds: int
     retention_revisions: int
-    def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ...) -> None: ...
+    weight: int
+    def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ..., weight: _Optional[int] = ...) -> None: ...
 
 class ListRequest(_message.Message):
     __slots__ = ("names", "after_id", "known_digest", "usage")
@@ -163,7 +165,7 @@ class DescribeRequest(_message.Message):
     def __init__(self, leases: _Optional[bool] = ..., users: _Optional[bool] = ..., v2: _Optional[bool] = ...) -> None: ...
 
 class Description(_message.Message):
-    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads", "v2")
+    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads", "v2", "busy_seconds", "parked_requests")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENTRY_FIELD_NUMBER: _ClassVar[int]
     COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -179,6 +181,8 @@ class Description(_message.Message):
     WRITES_FIELD_NUMBER: _ClassVar[int]
     READS_FIELD_NUMBER: _ClassVar[int]
     V2_FIELD_NUMBER: _ClassVar[int]
+    BUSY_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    PARKED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     entry: CatalogEntry
     compact_revision: int
@@ -194,7 +198,9 @@ class Description(_message.Message):
     writes: int
     reads: int
     v2: V2Summary
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., v2: _Optional[_Union[V2Summary, _Mapping[str, object]]] = ...) -> None: ...
+    busy_seconds: float
+    parked_requests: int
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., v2: _Optional[_Union[V2Summary, _Mapping[str, object]]] = ..., busy_seconds: _Optional[float] = ..., parked_requests: _Optional[int] = ...) -> None: ...
 
 class V2Summary(_message.Message):
     __slots__ = ("nodes", "more", "accounts", "auth_enabled", "all_members_stop")

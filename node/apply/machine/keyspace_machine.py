@@ -78,6 +78,9 @@ class KeyspaceMachine:
 
     address = b""
     is_deleted = False
+    weight = 1
+    busy_s = 0.0
+    parked_requests = 0
 
     def __init__(self, shared: SharedState, store: Store, lessor: Lessor, alarms: Alarms, users: AuthStore) -> None:
         self._shared = shared
@@ -118,7 +121,15 @@ class KeyspaceMachine:
 
     def usage(self, quota_bytes: int, /) -> Description:
         """The size and quota. `quota_bytes` is the member's, which applies to the default keyspace."""
-        return Description(used_bytes=self.store.sizes()[1], quota_bytes=quota_bytes)
+        return self._describe_usage(self.store.sizes()[1], quota_bytes)
+
+    def _describe_usage(self, used_bytes: int, quota_bytes: int) -> Description:
+        return Description(
+            used_bytes=used_bytes,
+            quota_bytes=quota_bytes,
+            busy_seconds=self.busy_s,
+            parked_requests=self.parked_requests,
+        )
 
     def token_key(self, token: str) -> str:
         """A token's key in the member's table, which binds it to this keyspace and epoch."""

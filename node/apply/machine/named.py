@@ -96,9 +96,9 @@ class NamedKeyspace(KeyspaceMachine):
         return self.store.sizes()[1] - EMPTY_BYTES + len(self.lessor) * LEASE_BYTES
 
     def usage(self, _quota_bytes: int = 0, /) -> Description:
-        return Description(
-            used_bytes=self.used_bytes, quota_bytes=self.quota_bytes, writes=self.writes, reads=self.reads
-        )
+        usage = self._describe_usage(self.used_bytes, self.quota_bytes)
+        usage.writes, usage.reads = self.writes, self.reads
+        return usage
 
     def execute(self, user: bytes, op: int, body: bytes) -> bytes:
         handler = self._handlers.get(op)
@@ -326,6 +326,7 @@ class NamedKeyspaces:
         entry = keyspace.replica.entry
         keyspace.address = ADDRESS.pack(entry.id, entry.epoch)
         keyspace.quota_bytes = entry.settings.quota_bytes
+        keyspace.weight = entry.settings.weight or 1
         identity = b"%d %d %d %d" % (entry.id, entry.version, entry.state, entry.epoch)
         keyspace.digest = int.from_bytes(blake2b(identity, digest_size=8).digest())
         self._digest ^= keyspace.digest
