@@ -49,16 +49,90 @@ class CatalogEntry(_message.Message):
     def __init__(self, id: _Optional[int] = ..., lineage: _Optional[int] = ..., state: _Optional[_Union[CatalogEntry.State, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., replicator: _Optional[str] = ..., progress: _Optional[_Union[Progress, _Mapping[str, object]]] = ..., name: _Optional[str] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., imported_row: _Optional[bytes] = ...) -> None: ...
 
 class Settings(_message.Message):
-    __slots__ = ("quota_bytes", "retention_seconds", "retention_revisions", "weight")
+    __slots__ = ("quota_bytes", "retention_seconds", "retention_revisions", "weight", "common_names", "authorities", "revoked_certificates", "requests_per_second", "write_bytes_per_second", "read_bytes_per_second", "watches")
     QUOTA_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
     RETENTION_REVISIONS_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    COMMON_NAMES_FIELD_NUMBER: _ClassVar[int]
+    AUTHORITIES_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
+    REQUESTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    WRITE_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    READ_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    WATCHES_FIELD_NUMBER: _ClassVar[int]
     quota_bytes: int
     retention_seconds: int
     retention_revisions: int
     weight: int
-    def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ..., weight: _Optional[int] = ...) -> None: ...
+    common_names: _containers.RepeatedScalarFieldContainer[str]
+    authorities: _containers.RepeatedScalarFieldContainer[str]
+    revoked_certificates: _containers.RepeatedCompositeFieldContainer[RevokedCertificate]
+    requests_per_second: float
+    write_bytes_per_second: int
+    read_bytes_per_second: int
+    watches: int
+    def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ..., weight: _Optional[int] = ..., common_names: _Optional[_Iterable[str]] = ..., authorities: _Optional[_Iterable[str]] = ..., revoked_certificates: _Optional[_Iterable[_Union[RevokedCertificate, _Mapping[str, object]]]] = ..., requests_per_second: _Optional[float] = ..., write_bytes_per_second: _Optional[int] = ..., read_bytes_per_second: _Optional[int] = ..., watches: _Optional[int] = ...) -> None: ...
+
+class RevokedCertificate(_message.Message):
+    __slots__ = ("digest", "serial_number")
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    SERIAL_NUMBER_FIELD_NUMBER: _ClassVar[int]
+    digest: bytes
+    serial_number: str
+    def __init__(self, digest: _Optional[bytes] = ..., serial_number: _Optional[str] = ...) -> None: ...
+
+class RateReport(_message.Message):
+    __slots__ = ("keyspace_id", "rate", "used", "demand", "rejected_calls")
+    class Rate(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        REQUESTS: _ClassVar[RateReport.Rate]
+        WRITE_BYTES: _ClassVar[RateReport.Rate]
+        READ_BYTES: _ClassVar[RateReport.Rate]
+        NEW_WATCHES: _ClassVar[RateReport.Rate]
+    REQUESTS: RateReport.Rate
+    WRITE_BYTES: RateReport.Rate
+    READ_BYTES: RateReport.Rate
+    NEW_WATCHES: RateReport.Rate
+    KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    RATE_FIELD_NUMBER: _ClassVar[int]
+    USED_FIELD_NUMBER: _ClassVar[int]
+    DEMAND_FIELD_NUMBER: _ClassVar[int]
+    REJECTED_CALLS_FIELD_NUMBER: _ClassVar[int]
+    keyspace_id: int
+    rate: RateReport.Rate
+    used: int
+    demand: float
+    rejected_calls: int
+    def __init__(self, keyspace_id: _Optional[int] = ..., rate: _Optional[_Union[RateReport.Rate, str]] = ..., used: _Optional[int] = ..., demand: _Optional[float] = ..., rejected_calls: _Optional[int] = ...) -> None: ...
+
+class ShareRequest(_message.Message):
+    __slots__ = ("worker_id", "reports", "keyspace_ids")
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    REPORTS_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_IDS_FIELD_NUMBER: _ClassVar[int]
+    worker_id: int
+    reports: _containers.RepeatedCompositeFieldContainer[RateReport]
+    keyspace_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, worker_id: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[RateReport, _Mapping[str, object]]]] = ..., keyspace_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class RateShare(_message.Message):
+    __slots__ = ("per_second", "wait_seconds")
+    PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    per_second: float
+    wait_seconds: float
+    def __init__(self, per_second: _Optional[float] = ..., wait_seconds: _Optional[float] = ...) -> None: ...
+
+class ShareResponse(_message.Message):
+    __slots__ = ("workers", "shares", "rejected_calls")
+    WORKERS_FIELD_NUMBER: _ClassVar[int]
+    SHARES_FIELD_NUMBER: _ClassVar[int]
+    REJECTED_CALLS_FIELD_NUMBER: _ClassVar[int]
+    workers: int
+    shares: _containers.RepeatedCompositeFieldContainer[RateShare]
+    rejected_calls: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, workers: _Optional[int] = ..., shares: _Optional[_Iterable[_Union[RateShare, _Mapping[str, object]]]] = ..., rejected_calls: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ListRequest(_message.Message):
     __slots__ = ("names", "after_id", "known_digest", "usage")
