@@ -135,30 +135,38 @@ class ShareResponse(_message.Message):
     def __init__(self, workers: _Optional[int] = ..., shares: _Optional[_Iterable[_Union[RateShare, _Mapping[str, object]]]] = ..., rejected_calls: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ListRequest(_message.Message):
-    __slots__ = ("names", "after_id", "known_digest", "usage")
+    __slots__ = ("names", "after_id", "known_digest", "usage", "changed_since")
     NAMES_FIELD_NUMBER: _ClassVar[int]
     AFTER_ID_FIELD_NUMBER: _ClassVar[int]
     KNOWN_DIGEST_FIELD_NUMBER: _ClassVar[int]
     USAGE_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_SINCE_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
     after_id: int
     known_digest: int
     usage: bool
-    def __init__(self, names: _Optional[_Iterable[str]] = ..., after_id: _Optional[int] = ..., known_digest: _Optional[int] = ..., usage: _Optional[bool] = ...) -> None: ...
+    changed_since: int
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., after_id: _Optional[int] = ..., known_digest: _Optional[int] = ..., usage: _Optional[bool] = ..., changed_since: _Optional[int] = ...) -> None: ...
 
 class Catalog(_message.Message):
-    __slots__ = ("header", "digest", "keyspaces", "more", "free_bytes")
+    __slots__ = ("header", "digest", "keyspaces", "more", "free_bytes", "index", "partial", "total")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     KEYSPACES_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    PARTIAL_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     digest: int
     keyspaces: _containers.RepeatedCompositeFieldContainer[Description]
     more: bool
     free_bytes: int
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., digest: _Optional[int] = ..., keyspaces: _Optional[_Iterable[_Union[Description, _Mapping[str, object]]]] = ..., more: _Optional[bool] = ..., free_bytes: _Optional[int] = ...) -> None: ...
+    index: int
+    partial: bool
+    total: int
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., digest: _Optional[int] = ..., keyspaces: _Optional[_Iterable[_Union[Description, _Mapping[str, object]]]] = ..., more: _Optional[bool] = ..., free_bytes: _Optional[int] = ..., index: _Optional[int] = ..., partial: _Optional[bool] = ..., total: _Optional[int] = ...) -> None: ...
 
 class CreateRequest(_message.Message):
     __slots__ = ("name", "nonce", "lineage", "settings", "importing", "replaces")
@@ -207,7 +215,7 @@ class Attempt(_message.Message):
     def __init__(self, id: _Optional[int] = ..., phase: _Optional[_Union[Attempt.Phase, str]] = ..., source_cluster_id: _Optional[int] = ..., source_id: _Optional[int] = ..., source_version: _Optional[int] = ..., target_id: _Optional[int] = ..., source_endpoints: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("reported_ms", "source_revision", "caught_up_ms", "verified_ms", "verified_revision", "verified_compact_revision", "verified_hash", "error", "source_cluster_id")
+    __slots__ = ("reported_ms", "source_revision", "caught_up_ms", "verified_ms", "verified_revision", "verified_compact_revision", "verified_hash", "error", "source_cluster_id", "shared_caught_up_ms", "source_id", "source_fingerprint", "source_index", "source_quota_bytes", "source_moved")
     REPORTED_MS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_REVISION_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_MS_FIELD_NUMBER: _ClassVar[int]
@@ -217,6 +225,12 @@ class Progress(_message.Message):
     VERIFIED_HASH_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     SOURCE_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    SHARED_CAUGHT_UP_MS_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_ID_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_INDEX_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_QUOTA_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_MOVED_FIELD_NUMBER: _ClassVar[int]
     reported_ms: int
     source_revision: int
     caught_up_ms: int
@@ -226,7 +240,13 @@ class Progress(_message.Message):
     verified_hash: int
     error: str
     source_cluster_id: int
-    def __init__(self, reported_ms: _Optional[int] = ..., source_revision: _Optional[int] = ..., caught_up_ms: _Optional[int] = ..., verified_ms: _Optional[int] = ..., verified_revision: _Optional[int] = ..., verified_compact_revision: _Optional[int] = ..., verified_hash: _Optional[int] = ..., error: _Optional[str] = ..., source_cluster_id: _Optional[int] = ...) -> None: ...
+    shared_caught_up_ms: int
+    source_id: int
+    source_fingerprint: int
+    source_index: int
+    source_quota_bytes: int
+    source_moved: bool
+    def __init__(self, reported_ms: _Optional[int] = ..., source_revision: _Optional[int] = ..., caught_up_ms: _Optional[int] = ..., verified_ms: _Optional[int] = ..., verified_revision: _Optional[int] = ..., verified_compact_revision: _Optional[int] = ..., verified_hash: _Optional[int] = ..., error: _Optional[str] = ..., source_cluster_id: _Optional[int] = ..., shared_caught_up_ms: _Optional[int] = ..., source_id: _Optional[int] = ..., source_fingerprint: _Optional[int] = ..., source_index: _Optional[int] = ..., source_quota_bytes: _Optional[int] = ..., source_moved: _Optional[bool] = ...) -> None: ...
 
 class DescribeRequest(_message.Message):
     __slots__ = ("leases", "users", "v2")

@@ -12,6 +12,7 @@ from kvorum.node.apply.machine.named import NamedKeyspace
 from kvorum.node.links.stats import MetricValues
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.pb.rpc_pb2 import AlarmType
+from kvorum.shared_reports import current_progress, shared_reports
 
 MAX_SELECTED: Final = 100
 """The number of fullest keyspaces, and the number of busiest ones."""
@@ -61,8 +62,10 @@ class KeyspaceMetrics:
         keyspaces = self._keyspaces.values()
         entries = [keyspace.replica.entry for keyspace in keyspaces]
         self._states = Counter(entry.state for entry in entries)
-        replicas = (entry.progress.caught_up_ms for entry in entries if entry.state == CatalogEntry.REPLICA)
-        self._oldest_replica_ms = min(replicas, default=0)
+        replicas = [entry for entry in entries if entry.state == CatalogEntry.REPLICA]
+        shared = shared_reports(replicas)
+        times = (current_progress(entry, shared).caught_up_ms for entry in replicas if not entry.progress.source_moved)
+        self._oldest_replica_ms = min(times, default=0)
         before = self._requests
         self._requests = {keyspace.id: keyspace.writes + keyspace.reads for keyspace in keyspaces}
         busiest = nlargest(MAX_SELECTED, self._requests, key=lambda key: self._requests[key] - before.get(key, 0))

@@ -83,6 +83,7 @@ class NamedKeyspace(KeyspaceMachine):
         self.quota_bytes = 0
         self.digest = 0
         self.writes = self.reads = 0
+        self.changed_index = 0
         self._compaction_waiters: list[tuple[int, int, bytes]] = []
         self._owner = owner
 
@@ -211,6 +212,10 @@ class NamedKeyspaces:
         """Since the last call: the keyspaces that were loaded, created or deleted or whose entry has changed, and
         those that have executed a request."""
         updates = self._changed, self._touched
+        index = self.shared.applied_index
+        for updated in updates:
+            for keyspace in updated:
+                keyspace.changed_index = index
         self._changed, self._touched, self.has_updates = {}, {}, False
         return updates
 
@@ -292,11 +297,15 @@ class NamedKeyspaces:
 
     def list_page(self, body: bytes, free_bytes: int) -> bytes:
         request = ListRequest.FromString(body)
-        response = Catalog(digest=self._digest, free_bytes=free_bytes)
+        response = Catalog(digest=self._digest, free_bytes=free_bytes, index=self.shared.applied_index)
+        response.total = len(self.by_id)
         if not request.HasField("known_digest") or request.known_digest != self._digest:
             ids = self._ids
             if request.names:
                 ids = SortedList({copy.id for name in request.names for copy in self._by_name.get(name, ())})
+            elif 0 < (since := request.changed_since) <= response.index:
+                response.partial = True
+                ids = SortedList(copy.id for copy in self.by_id.values() if copy.changed_index >= since)
             page = list(islice(ids.irange(request.after_id + 1), PAGE_ENTRIES + 1))
             response.more = len(page) > PAGE_ENTRIES
             for keyspace in map(self.by_id.__getitem__, page[:PAGE_ENTRIES]):

@@ -232,6 +232,21 @@ def test_keyspace_list_is_paginated_and_empty_if_digest_is_unchanged(member, mon
     assert listed(known_digest=page.digest, names=["c", "x"], usage=True)[1] == "c"
 
 
+def test_keyspace_list_since_an_index_omits_unchanged_keyspaces(member):
+    _, written, deleted = (member.create(name) for name in "abc")
+
+    def listed(since):
+        page = Catalog.FromString(member.read(b"", Op.KEYSPACE_LIST, ListRequest(changed_since=since)))
+        return page.index, (page.partial, page.total, "".join(keyspace.entry.name for keyspace in page.keyspaces))
+
+    index, found = listed(0)
+    assert found == listed(index + 1)[1] == (False, 3, "abc")
+    member.write(written, rpc.PutRequest(key=b"k"))
+    member.change(deleted, "DELETE")
+    member.create("d")
+    assert listed(index)[1] == (True, 3, "bd")
+
+
 def test_keyspace_metrics_cover_only_fullest_and_busiest(member, monkeypatch):
     monkeypatch.setattr(metrics, "MAX_SELECTED", 1)
     _, full, busy = (member.create(name) for name in ("idle", "full", "busy"))
