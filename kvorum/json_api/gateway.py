@@ -175,6 +175,7 @@ class JsonCall:
     def start(self) -> None:
         if self._head.timeout_s is not None:
             self._timer = self._settings.call_later(self._head.timeout_s, self._on_deadline)
+        self._request.exchange.on_disconnect = self._on_disconnect
         self._request.exchange.stream_body(self._on_body, self._on_body_end)
 
     def _on_body(self, chunk: bytes) -> None:
@@ -226,16 +227,19 @@ class JsonCall:
             respond_with_error(self._request, code, text)
 
     def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
-        self._on_cancel = on_cancel
-        self._request.exchange.on_disconnect = self._on_disconnect
+        if self._responded:  # it has expired or disconnected
+            on_cancel()
+        else:
+            self._on_cancel = on_cancel
 
     def _on_disconnect(self) -> None:
         if not self._responded:
             on_cancel = self._on_cancel
             self._mark_responded()
-            self._grpc_route.count_failed(Code.CANCELLED)
-            assert on_cancel is not None
-            on_cancel()
+            if self._handler_called:
+                self._grpc_route.count_failed(Code.CANCELLED)
+            if on_cancel is not None:
+                on_cancel()
 
     def _respond(self, body: bytes) -> None:
         self._request.respond(200, REPLY_HEADERS, body)

@@ -204,7 +204,7 @@ class ServerConnection(KeepaliveConnection):
         return True
 
     def on_abandon(self, stream_id: int, on_cancel: Callable[[], None]) -> None:
-        """Calls `on_cancel()` if this newly received unary call is cancelled, expires or is lost before its
+        """Calls `on_cancel()` if this open unary call is cancelled, expires or is lost before its
         response."""
         self.streams[stream_id].on_cancel = on_cancel
 

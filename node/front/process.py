@@ -383,7 +383,7 @@ class FrontProcess:
         oldest_s = self.calls.oldest_proposal_s
         if oldest_s is not None and time.monotonic() - oldest_s > self.member.limits.request_timeout_s / 2:
             self.states.query({Process.RAFT}, self._on_raft_state)
-        self.calls.expire()
+        self.calls.tick()
         self._publisher.advance()
         self._flush()
 
@@ -507,6 +507,7 @@ class FrontProcess:
         deliveries = [self.deliveries, *(scope.deliveries for scope in self._scopes.by_number.values())]
         metrics: MetricValues = {
             **self._http_routes.metrics(),
+            **self.calls.admission.metrics(),
             **client_request_metrics(self.member.requests_by_version),
             **stream_failure_metrics(self.member.stream_failures),
             "etcd_server_request_duration_seconds": self.calls.request_s.snapshot(),

@@ -27,6 +27,7 @@ class StateQueries:
         self._send_control = send_control
         self._call_later = call_later
         self._next_request_id = 1
+        self._next_shared: dict[frozenset[int], list[Callable[[States], None]]] = {}
         self._pending: dict[int, tuple[set[int], States, Callable[[States], None], Any]] = {}
 
     def query(self, processes: set[int], on_done: Callable[[States], None]) -> None:
@@ -37,6 +38,24 @@ class StateQueries:
         self._pending[request_id] = (set(processes), {}, on_done, timer)
         for process in processes:
             self._send_control(process, Kind.STATE_REQUEST, STATE_REQUEST.pack(request_id))
+
+    def query_shared(self, processes: set[int], on_done: Callable[[States], None]) -> None:
+        """As `query`, for clients: those that arrive during a query share the next one, so a flood costs little."""
+        key = frozenset(processes)
+        if key in self._next_shared:
+            self._next_shared[key].append(on_done)
+        else:
+            self._start_shared(key, [on_done])
+
+    def _start_shared(self, processes: frozenset[int], callers: list[Callable[[States], None]]) -> None:
+        def on_states(states: States) -> None:
+            if waiting := self._next_shared.pop(processes):
+                self._start_shared(processes, waiting)
+            for on_done in callers:
+                on_done(states)
+
+        self._next_shared[processes] = []
+        self.query(set(processes), on_states)
 
     def on_state(self, frame: Frame) -> None:
         (request_id,) = STATE_REQUEST.unpack_from(frame.data, HEADER_BYTES)

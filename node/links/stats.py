@@ -225,6 +225,11 @@ _FRONT: Final = (
     ),
     gauge("etcd_server_proposals_pending", "Proposals (writes) in flight."),
     counter("etcd_server_proposals_failed_total", "Proposals (writes) that were rejected or timed out."),
+    counter(
+        "kvorum_keyspace_rejected_requests_total",
+        "Requests rejected at a keyspace's admission queue. The default keyspace has an empty name.",
+        "keyspace",
+    ),
     counter("etcd_server_client_requests_total", "Client requests by API version.", "client_api_version", "type"),
     counter("etcd_server_health_success", "Successful /health checks."),
     counter("etcd_server_health_failures", "Failed /health checks."),

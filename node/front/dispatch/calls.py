@@ -14,6 +14,7 @@ from typing import Final, Protocol
 
 from kvorum import errors
 from kvorum.errors import Status
+from kvorum.node.front.dispatch.admission import Admission
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, MIN_PIPELINED_READS, Batcher
 from kvorum.node.front.dispatch.large_replies import Call, LargeReplies
 from kvorum.node.front.dispatch.lease_forwarding import LeaseForwarder
@@ -54,7 +55,7 @@ from kvorum.node.links.requests import (
 from kvorum.node.links.stats import Histograms
 from kvorum.node.slow_log import MAX_LINES_PER_S, SlowLog
 from kvorum.timers import CallLater, CallSoon
-from kvorum.wire.reply_budget import LARGE_REPLY_BYTES, ReplyBudget
+from kvorum.wire.reply_budget import LARGE_REPLY_BYTES, ReplyBudget, is_call_closed
 from kvorum.wire.routes import RequestContext
 
 PUT: Final = Op.PUT
@@ -141,6 +142,9 @@ class PendingCalls:
         """Receives the ACCESS and ADDRESS of a named keyspace."""
         self.on_v2_event: Callable[[bytes], None] = lambda _event: None
         self._auth_reported = False
+        self.has_tenants = False
+        """Whether named keyspaces exist. The default keyspace is then a tenant like them."""
+        self.admission = Admission(self)
         self.leader_reads = LeaseForwarder(
             self,
             member_id=member,
@@ -166,7 +170,7 @@ class PendingCalls:
         )
         self._proposals_at = self._reads_at = 0.0  # arrival time of each pending batch's first request
         self._in_flight: dict[int, Call] = {}  # the oldest first
-        self._large_replies = LargeReplies(ReplyBudget(call_later, now), self._resend)
+        self._large_replies = LargeReplies(ReplyBudget(call_later, now), self._resend, lambda: self.has_tenants)
         self._next_slow_check_at = 0.0  # no call in flight can be slow before this time
         self._records: list[bytes] = []
         self._records_bytes = 0
@@ -183,6 +187,8 @@ class PendingCalls:
         self._sent_reads: deque[tuple[float, int, int]] = deque()
         # Proposal batches overtaken by a later one; raft may have lost them.
         self._overtaken: deque[tuple[float, int, int]] = deque()
+        self._last_parked = 0  # the highest sequence of a proposal that apply has accepted without a response
+        self._parked: dict[int, Call] = {}  # such proposals, once their batches are no longer tracked
         self._sent_bytes = 0
         self.failed = 0
 
@@ -192,8 +198,9 @@ class PendingCalls:
 
     @property
     def pending_proposals(self) -> int:
-        """The number of proposals sent after the last completed one, for metrics."""
-        return self._next_proposal - self._sent_proposals[0][1] if self._sent_proposals else len(self._records)
+        """The number of proposals that are parked or were sent after the last completed one, for metrics."""
+        sent = self._sent_proposals
+        return len(self._parked) + (self._next_proposal - sent[0][1] if sent else len(self._records))
 
     def propose(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> None:
         """Proposes a validated request for `user` (`pack_user`; empty: anonymous). The sink gets the response."""
@@ -205,6 +212,10 @@ class PendingCalls:
         if len(in_flight) >= MAX_PROPOSALS or self._sent_bytes + batch_bytes >= MAX_PROPOSAL_BYTES:
             self.failed += 1
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+            return
+        if self.has_tenants and not self.admission.admit(
+            self._next_proposal + len(self._records), sink, token, op, body, None, user, address
+        ):
             return
         batcher = self._proposal_batcher
         if not batcher.is_scheduled:
@@ -267,10 +278,12 @@ class PendingCalls:
         if len(self._in_flight) >= MAX_READS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
+        sequence = self._next_read + len(self._reads)
+        if self.has_tenants and not self.admission.admit(sequence, sink, token, op, body, flags, user, address):
+            return
         batcher = self._read_batcher
         if not batcher.is_scheduled:
             self._reads_at = self.now()
-        sequence = self._next_read + len(self._reads)
         if user or address:
             if address:
                 flags, user = flags | IN_KEYSPACE, address + user
@@ -300,7 +313,7 @@ class PendingCalls:
         return sequence
 
     def credit_stream(self, sequence: int, *, keep_going: bool) -> None:
-        """Lets a RangeStream send one more message, or cancels it. Unlike a client's read, this is never rejected."""
+        """Lets a RangeStream send one more message, or cancels any read. This is never rejected."""
         if sequence in self._in_flight:
             self._send_read(
                 pack_read(Op.STREAM_CREDIT, self.next_read_sequence, STREAM_CREDIT.pack(sequence, keep_going))
@@ -372,6 +385,7 @@ class PendingCalls:
         offset = HEADER_BYTES
         end = len(data)
         last_proposal = last_read = 0
+        finished: list[int] | None = [] if self.has_tenants or self._parked else None
         while offset < end:
             sequence, length, code = unpack(data, offset)
             offset += header_bytes
@@ -395,8 +409,13 @@ class PendingCalls:
                     self._set_access(*ACCESS.unpack(body))
                 elif sequence == V2_EVENTS_SEQUENCE:
                     self.on_v2_event(body)
-                elif call is not None and not body:  # applied; the response may take long (C7)
-                    in_flight[sequence] = (call[0], call[1], False, *call[3:])
+                elif not body:  # accepted; the response may take long (C7)
+                    if call is not None:
+                        self._on_accepted(sequence, call)
+                    if sequence < FIRST_CHANGE_SEQUENCE:
+                        last_proposal = self._last_parked = max(sequence, last_proposal, self._last_parked)
+                    elif sequence >= FIRST_READ_SEQUENCE:
+                        last_read = max(sequence, last_read)
                 elif call is not None:
                     call[0].partial_reply(call[1], body)  # the sink of a streamed read has this method
                 continue
@@ -409,11 +428,16 @@ class PendingCalls:
                 elif call is not None and code == SHARED_REPLY:
                     self._large_replies.on_shared_reply(sequence, call, body)
                 elif call is not None:
+                    self._large_replies.discard_pieces(sequence)
                     call[0].fail(call[1], code, body.decode())
+            if finished is not None:
+                finished.append(sequence)
             if sequence < FIRST_CHANGE_SEQUENCE:
-                last_proposal = sequence
+                if sequence > last_proposal:
+                    last_proposal = sequence
             elif sequence >= FIRST_READ_SEQUENCE:
-                last_read = sequence
+                if sequence > last_read:
+                    last_read = sequence
             else:
                 self._changes.pop(sequence, None)
         if not in_flight:  # respond before the bookkeeping below
@@ -425,8 +449,12 @@ class PendingCalls:
                 sent_at, first, end_sequence, size, non_put_ops = sent.popleft()
                 self._sent_bytes -= size
                 count += end_sequence - first
+                if first <= self._last_parked:
+                    self._split_off_parked(now, sent_at, range(first, end_sequence), non_put_ops)
                 # The capability gate may split a batch that holds more than puts.
-                if first in in_flight or (non_put_ops and not in_flight.keys().isdisjoint(range(first, end_sequence))):
+                elif first in in_flight or (
+                    non_put_ops and not in_flight.keys().isdisjoint(range(first, end_sequence))
+                ):
                     self._overtaken.append((sent_at, first, end_sequence))
                 else:
                     self._observe_latency(now - sent_at, end_sequence - first, non_put_ops)
@@ -442,8 +470,42 @@ class PendingCalls:
                 self._read_batcher.on_response(now, count, len(self._reads))
             if self._large_replies.admitted:
                 self._large_replies.release_completed(in_flight)
+        if finished:
+            self._on_finished(finished, now)
         if slow:
             self._log_completed(slow, data, now)
+
+    def _on_accepted(self, sequence: int, call: Call) -> None:
+        """Lifts a call's timeout. Only now a read is worth cancelling, so other calls do not pay for that."""
+        sink, token = call[:2]
+        self._in_flight[sequence] = (sink, token, False, *call[3:])
+        if sequence >= FIRST_READ_SEQUENCE and hasattr(sink, "on_abandon"):
+            cancel = partial(self.credit_stream, sequence, keep_going=False)
+            if is_call_closed(sink, token):
+                cancel()
+            else:
+                sink.on_abandon(token, cancel)
+
+    def _split_off_parked(self, now: float, sent_at: float, batch: range, non_put_ops: list[int]) -> None:
+        """Completes a batch except for its parked proposals, which are counted and timed singly from now on."""
+        calls = {sequence: self._in_flight[sequence] for sequence in self._in_flight.keys() & batch}
+        parked = {sequence: call for sequence, call in calls.items() if not call[2]}
+        self._parked |= parked
+        for _, _, _, record, _ in parked.values():
+            self._sent_bytes += len(record)
+            if record[OP_OFFSET] in non_put_ops:
+                non_put_ops.remove(record[OP_OFFSET])
+        if len(parked) < len(calls):
+            self._overtaken.append((sent_at, batch.start, batch.stop))
+        else:
+            self._observe_latency(now - sent_at, len(batch) - len(parked), non_put_ops)
+
+    def _on_finished(self, sequences: list[int], now: float) -> None:
+        for sequence in self._parked.keys() & sequences if self._parked else ():
+            _, _, _, record, arrived_at = self._parked.pop(sequence)
+            self._sent_bytes -= len(record)
+            self._observe_latency(now - arrived_at, 1, [] if record[OP_OFFSET] == PUT else [record[OP_OFFSET]])
+        self.admission.release(sequences)
 
     def on_leadership(self, *, single_voter: bool) -> None:
         """With other voters, each batch of reads costs a ReadIndex round, so large batches pay, above all while CPU is
@@ -471,13 +533,15 @@ class PendingCalls:
         piece = memoryview(data)[HEADER_BYTES + PIECE.size :]
         if not offset:  # the reply has started, so the timeout no longer applies
             self._in_flight[sequence] = (call[0], call[1], False, *call[3:])
-        if offset + len(piece) == size:
+        is_last, now = offset + len(piece) == size, self.now()
+        if is_last:
             del self._in_flight[sequence]
-            now = self.now()
             if now - call[4] > self.slow_calls.limit_s:
                 self._log_slow_call(sequence, call, bytes(piece), now, size)
         self._large_replies.on_piece(call[0], call[1], sequence, size, offset, piece)
         self._large_replies.release_completed(self._in_flight)
+        if is_last:
+            self._on_finished([sequence], now)
 
     def _observe_latency(self, took_s: float, count: int, non_put_ops: list[int]) -> None:
         """Records the latency of proposals that completed together, whatever their results."""
@@ -528,9 +592,14 @@ class PendingCalls:
             stats = partial(call_stats, record[OP_OFFSET], body, reply, size_bytes)
             self.slow_calls.on_call_finished(sink, method, now - started, stats)
 
+    def tick(self) -> None:
+        self.expire()
+        self.admission.tick(self._next_proposal - 1 + self._next_read - FIRST_READ_SEQUENCE)
+
     def expire(self) -> None:
         """Fails the calls that exceeded the request timeout; their outcome is unknown (P12)."""
         cutoff = self.now() - self._timeout_s
+        self.admission.reject_queued(cutoff)
         while self._sent_proposals and self._is_overdue(self._sent_proposals[0][0], cutoff):
             sent_at, first, end_sequence, size, _ = self._sent_proposals.popleft()
             self._sent_bytes -= size
@@ -563,6 +632,7 @@ class PendingCalls:
 
     def fail_all(self, status: Status = errors.STOPPED) -> None:
         self._changes.clear()
+        self.admission.reject_queued(inf, status)
         self._large_replies.fail_deferred(status)
         self.leader_reads.fail_all(status)
         self._fail(list(self._in_flight), status)
@@ -577,6 +647,7 @@ class PendingCalls:
                 self._log_slow_call(sequence, call, b"", now)
                 if sequence < FIRST_CHANGE_SEQUENCE and call[3][OP_OFFSET] in REQUEST_TYPES:
                     self.request_s.labels(REQUEST_TYPES[call[3][OP_OFFSET]], "false").observe(now - call[4])
+        self._on_finished(sequences, now)
 
 
 def _fail_with_token_error(sink: Sink, token: int, user: bytes) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, READ, SHARED_ID
+from kvorum.node.links.requests import ADDRESS, DEFERRABLE, FIRST_READ_SEQUENCE, IN_KEYSPACE, READ, SHARED_ID
 from kvorum.wire.calls import CANCELLED_TEXT
 from kvorum.wire.reply_budget import ReplyBudget, connection_of, is_call_closed, reply_shared
 from kvorum.wire.server_connection import ServerConnection
@@ -23,22 +23,32 @@ Call = tuple[Any, int, bool, bytes, float]
 class LargeReplies:
     """The front's large reads. `resend(call)` resubmits a read as non-deferrable and returns its new sequence."""
 
-    def __init__(self, budget: ReplyBudget, resend: Callable[[Call], int]) -> None:
+    def __init__(self, budget: ReplyBudget, resend: Callable[[Call], int], has_tenants: Callable[[], bool]) -> None:
+        self._has_tenants = has_tenants
         self._budget = budget
         self._resend = resend
         self._buffered: dict[int, list[memoryview]] = {}
         self._deferred: dict[int, Call] = {}
         self._shared_bodies: dict[int, bytes] = {}
-        self.admitted: dict[int, Call] = {}
+        self.admitted: dict[int, tuple[Call, Hashable]] = {}
+        """With the client whose slot each holds."""
+
+    def _client_of(self, call: Call) -> Hashable:
+        """Whose share of the budget a read uses: its keyspace's, since a proxy has one connection for all of them."""
+        sink, _, _, record, _ = call
+        if READ.unpack_from(record)[2] & IN_KEYSPACE:
+            keyspace_id: int = ADDRESS.unpack_from(record, READ.size)[0]
+            return keyspace_id
+        return 0 if self._has_tenants() else connection_of(sink) or sink
 
     def on_reply(self, sequence: int, call: Call, reply: bytes) -> None:
         sink, token, _, record, _ = call
         is_deferrable = sequence >= FIRST_READ_SEQUENCE and READ.unpack_from(record)[2] & DEFERRABLE
         if not is_deferrable:
             sink.reply(token, reply)
-        elif self._budget.has_capacity(_budget_key(sink), sink, len(reply)):
+        elif self._budget.has_capacity(self._client_of(call), sink, len(reply)):
             sink.reply(token, reply)
-            self._budget.track_reply(_budget_key(sink), sink, token)
+            self._budget.track_reply(self._client_of(call), sink, token)
         else:
             self.defer(sequence, call)
 
@@ -54,11 +64,11 @@ class LargeReplies:
 
     def on_shared_reply(self, sequence: int, call: Call, reply: bytes) -> None:
         sink, token, _, record, _ = call
-        client, (header, body) = _budget_key(sink), self.resolve(reply)
+        client, (header, body) = self._client_of(call), self.resolve(reply)
         assert body, "apply has not sent a shared body"
-        if self.admitted.pop(sequence, None) is not None:
-            self._budget.send_shared(client, sink, token, header, body)
-            self._budget.release(client)
+        if (admitted := self.admitted.pop(sequence, None)) is not None:
+            self._budget.send_shared(admitted[1], sink, token, header, body)
+            self._budget.release(admitted[1])
         elif not READ.unpack_from(record)[2] & DEFERRABLE:
             reply_shared(sink, token, header, body)
         elif self._budget.can_share(client, sink, token, body):
@@ -68,25 +78,26 @@ class LargeReplies:
 
     def defer(self, sequence: int, call: Call) -> None:
         self._deferred[sequence] = call
-        if not self._budget.add_waiter(_budget_key(call[0]), call[0], partial(self._start, sequence)):
+        client = self._client_of(call)
+        if not self._budget.add_waiter(client, call[0], partial(self._start, sequence, client)):
             del self._deferred[sequence]
             call[0].fail(call[1], *errors.REQUEST_TOO_MANY_REQUESTS)
 
-    def _start(self, sequence: int) -> bool:
+    def _start(self, sequence: int, client: Hashable) -> bool:
         call = self._deferred.pop(sequence, None)
         if call is None:
             return False
         if is_call_closed(call[0], call[1]):
             call[0].fail(call[1], errors.Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
             return False
-        self.admitted[self._resend(call)] = call
+        self.admitted[self._resend(call)] = (call, client)
         return True
 
     def release_completed(self, in_flight: Container[int]) -> None:
         for sequence in [admitted for admitted in self.admitted if admitted not in in_flight]:
-            sink, token, *_ = self.admitted.pop(sequence)
-            self._budget.track_reply(_budget_key(sink), sink, token)
-            self._budget.release(_budget_key(sink))
+            (sink, token, *_), client = self.admitted.pop(sequence)
+            self._budget.track_reply(client, sink, token)
+            self._budget.release(client)
 
     def fail_deferred(self, status: Status) -> None:
         deferred, self._deferred = self._deferred, {}
@@ -109,6 +120,5 @@ class LargeReplies:
             del self._buffered[sequence]
             sink.reply(token, b"".join(buffered))
 
-
-def _budget_key(sink: Hashable) -> Hashable:
-    return connection_of(sink) or sink
+    def discard_pieces(self, sequence: int) -> None:
+        self._buffered.pop(sequence, None)

@@ -7,6 +7,7 @@ renewals are idempotent.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Final
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from kvorum.node.front.dispatch.calls import PendingCalls, Sink
 
 MAX_REQUESTS: Final = 20_000
+"""Among tenants, each may use only as many as it leaves free."""
 
 NO_MEMBER: Final = 0
 
@@ -28,7 +30,7 @@ RETRY_S: Final = 1.0
 
 
 class _PendingQuery:
-    __slots__ = ("body", "deadline", "flags", "op", "sent_at", "sent_to", "sink", "token", "user")
+    __slots__ = ("address", "body", "deadline", "flags", "op", "sent_at", "sent_to", "sink", "token", "user")
 
     def __init__(self, sink: Sink, token: int, op: int, body: bytes, flags: int, user: bytes, deadline: float) -> None:
         self.sink = sink
@@ -38,6 +40,7 @@ class _PendingQuery:
         self.flags = flags
         self.user = user
         self.deadline = deadline
+        self.address = b""
         self.sent_to = NO_MEMBER
         self.sent_at = 0.0
 
@@ -61,6 +64,7 @@ class LeaseForwarder:
     def __post_init__(self) -> None:
         self._leader = 0
         self._pending: dict[int, _PendingQuery] = {}  # oldest first, so ordered by deadline
+        self._by_address = Counter[bytes]()
         self._next_request_id = 0
         self._records: list[bytes] = []
 
@@ -74,7 +78,7 @@ class LeaseForwarder:
 
         A timeout fails with `request timed out`, or `no leader` if there was none (L12).
         """
-        if len(self._pending) >= MAX_REQUESTS:
+        if len(self._pending) + (self._by_address[address] if self.calls.has_tenants else 0) >= MAX_REQUESTS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
         if address:
@@ -83,6 +87,8 @@ class LeaseForwarder:
         self._next_request_id += 1
         now = self.now()
         pending = self._pending[request_id] = _PendingQuery(sink, token, op, body, flags, user, now + self.timeout_s)
+        pending.address = address
+        self._by_address[address] += 1
         self._send_to_leader(request_id, pending, now)
 
     def on_leader(self, leader: int) -> None:
@@ -111,9 +117,7 @@ class LeaseForwarder:
         self._fail_requests(list(self._pending), status)
 
     def reply(self, request_id: int, message: bytes) -> None:
-        query = self._pending.pop(request_id, None)
-        if query is not None:
-            self.calls.cancel_expected(FIRST_FORWARD_SEQUENCE + request_id)
+        if (query := self._remove(request_id)) is not None:
             query.sink.reply(query.token, message)
             self._log_if_slow(query)
 
@@ -144,11 +148,18 @@ class LeaseForwarder:
 
     def _fail_requests(self, request_ids: list[int], status: Status) -> None:
         for request_id in request_ids:
-            query = self._pending.pop(request_id, None)
-            if query is not None:
-                self.calls.cancel_expected(FIRST_FORWARD_SEQUENCE + request_id)
+            if (query := self._remove(request_id)) is not None:
                 query.sink.fail(query.token, *status)
                 self._log_if_slow(query)
+
+    def _remove(self, request_id: int) -> _PendingQuery | None:
+        query = self._pending.pop(request_id, None)
+        if query is not None:
+            self.calls.cancel_expected(FIRST_FORWARD_SEQUENCE + request_id)
+            self._by_address[query.address] -= 1
+            if not self._by_address[query.address]:
+                del self._by_address[query.address]
+        return query
 
     def _log_if_slow(self, query: _PendingQuery) -> None:
         """Times a completed request. Keep-alives belong to a stream and are not timed."""

@@ -86,6 +86,7 @@ class Scopes:
         number = self._last_number = self._last_number + 1
         scope = Scope(self._shared, *address, number, partial(self._send_to_watch, number, address[0].to_bytes(8)))
         scope.set_access(auth_enabled, state)
+        self._shared.calls.has_tenants = True
         self.by_number[number] = self._by_address[address] = scope
         self._paths[scope] = []
         scope.deliveries.max_retained_bytes = MAX_RETAINED_BYTES // len(self.by_number)

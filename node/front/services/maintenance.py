@@ -84,7 +84,7 @@ def unary_handlers(member: Member, states: StateQueries, *, in_keyspace: bool = 
             else:
                 sink.reply(token, response)
 
-        query_states = partial(states.query, {Process.RAFT, Process.APPLY}, on_done)
+        query_states = partial(states.query_shared, {Process.RAFT, Process.APPLY}, on_done)
         authorize_unary(member, caller, Op.IS_USER, sink, token, query_states)
 
     def move_leader(sink: Sink, token: int, caller: Caller, message: bytes, _request: MoveLeaderRequest) -> None:

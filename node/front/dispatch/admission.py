@@ -1,0 +1,205 @@
+"""Admission control in the front: each keyspace has a window of writes and one of reads, with a queue before each.
+
+Apply decides the keyspaces' shares of its time among the requests in flight. The windows keep one keyspace from filling
+the log, the links and the front's limits ahead of the others. A rejected request has not been proposed.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from kvorum import errors
+from kvorum.call_window import CallWindow, QueueMemory
+from kvorum.errors import Code, Status
+from kvorum.keyspaces import ANY_EPOCH
+from kvorum.node.links import ops
+from kvorum.node.links.requests import ADDRESS, INTERNAL_USER, Op
+from kvorum.node.links.stats import MetricValues
+from kvorum.pb.operator_pb2 import Catalog, Description, ListRequest
+from kvorum.wire.calls import CANCELLED_TEXT
+from kvorum.wire.reply_budget import is_call_closed
+
+if TYPE_CHECKING:
+    from kvorum.node.front.dispatch.calls import PendingCalls, Sink
+
+WINDOW_CALLS: Final = 256
+WINDOW_BYTES: Final = 1 << 20
+"""In flight per unit of weight: a few milliseconds of each process."""
+
+MAX_WINDOW_WEIGHT: Final = 4
+"""A larger window would delay other keyspaces. Higher weights still count in apply."""
+
+REFRESH_S: Final = 1.0
+"""How often a front with calls checks for named keyspaces, and reads the weight of a keyspace whose calls wait."""
+
+MAX_SERIES: Final = 100
+"""The keyspaces with the most recent rejections have a series."""
+
+PRIORITY_OPS: Final = frozenset(
+    {
+        *(Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE),  # `LeaseForwarder` bounds them
+        *(Op.TOKEN, Op.MAY_READ, Op.IS_ROOT, Op.IS_USER, Op.ACCESS),  # keep-alives and other keyspaces need them
+        *(Op.PUBLISH, Op.DOWNGRADE, Op.DOWNGRADE_VALIDATE, Op.DEFRAGMENT, Op.LEADER_BARRIER),
+        Op.RANGE_STREAM,  # it lasts as long as its client likes
+        *(op for op, rpc in ops.UNARY_RPCS.items() if rpc.startswith("/kvorum.Operator/")),
+    }
+)
+"""These bypass the windows, as do the requests of the member and of a named keyspace's operator."""
+
+_COUNT_KEYSPACES: Final = ListRequest(after_id=(1 << 64) - 1).SerializeToString()
+_DEFAULT: Final = 0
+_FIND_KEYSPACES: Final = -1
+
+
+class _Tenant:
+    def __init__(self, keyspace_id: int, memory: QueueMemory) -> None:
+        self.writes = CallWindow(WINDOW_CALLS, WINDOW_BYTES, memory)
+        self.reads = CallWindow(WINDOW_CALLS, WINDOW_BYTES, memory)
+        self.name = "" if keyspace_id == _DEFAULT else None
+        self.describe_at = inf if keyspace_id == _DEFAULT else 0.0
+        self.unreported_rejections = 0
+        self.was_used = True
+
+
+class Admission:
+    """It is enabled once a named keyspace exists. As a Sink it receives a keyspace's Description, by ID."""
+
+    def __init__(self, calls: PendingCalls) -> None:
+        self._calls = calls
+        self._memory = QueueMemory()
+        self._tenants: dict[int, _Tenant] = {}
+        self._admitted: dict[int, tuple[CallWindow, int]] = {}  # by sequence, with the request's size
+        self._is_resuming = False
+        self._rejections: OrderedDict[str, int] = OrderedDict()
+        self._find_at = 0.0
+        self._found_after_calls = 0
+
+    def admit(
+        self,
+        sequence: int,
+        sink: Sink,
+        token: int,
+        op: int,
+        body: bytes,
+        flags: int | None,
+        user: bytes,
+        address: bytes,
+    ) -> bool:
+        """Whether a request may be sent now, with this sequence. Otherwise it is queued or rejected.
+
+        `flags` is None for a write.
+        """
+        is_resuming, self._is_resuming = self._is_resuming, False
+        if op in PRIORITY_OPS or user == INTERNAL_USER:
+            return True
+        keyspace_id = ADDRESS.unpack(address)[0] if address else _DEFAULT
+        tenant = self._tenants.get(keyspace_id)
+        if tenant is None:
+            tenant = self._tenants[keyspace_id] = _Tenant(keyspace_id, self._memory)
+        tenant.was_used = True
+        window = tenant.writes if flags is None else tenant.reads
+        if is_resuming or (not window.queue and window.has_capacity):
+            window.enter(len(body))
+            self._admitted[sequence] = (window, len(body))
+            return True
+        now = self._calls.now()
+        if not window.enqueue(partial(self._resume, sink, token, op, body, flags, user, address), len(body), now):
+            tenant.unreported_rejections += 1
+            self._resume(sink, token, op, body, flags, user, address, errors.REQUEST_TOO_MANY_REQUESTS)
+        if now >= tenant.describe_at:
+            tenant.describe_at = inf
+            operator = ADDRESS.pack(keyspace_id, ANY_EPOCH)
+            self._calls.read(self, keyspace_id, Op.DESCRIBE, b"", 0, INTERNAL_USER, operator)
+        return False
+
+    def _resume(
+        self,
+        sink: Sink,
+        token: int,
+        op: int,
+        body: bytes,
+        flags: int | None,
+        user: bytes,
+        address: bytes,
+        error: Status | None,
+    ) -> None:
+        if error is not None:
+            self._calls.failed += flags is None
+            sink.fail(token, *error)
+        elif is_call_closed(sink, token):
+            sink.fail(token, Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
+        else:
+            self._is_resuming = True
+            if flags is None:
+                self._calls.propose(sink, token, op, body, user, address)
+            else:
+                self._calls.read(sink, token, op, body, flags, user, address)
+            self._is_resuming = False
+
+    def release(self, sequences: Iterable[int]) -> None:
+        """These requests have finished."""
+        waiting: dict[CallWindow, None] = {}
+        for sequence in sequences:
+            if (admitted := self._admitted.pop(sequence, None)) is not None:
+                window, size_bytes = admitted
+                window.leave(size_bytes)
+                if window.queue:
+                    waiting[window] = None
+        for window in waiting:
+            window.resume_queued()
+
+    def reject_queued(self, before: float, status: Status = errors.REQUEST_TOO_MANY_REQUESTS) -> None:
+        """Fails the requests that were queued before this time."""
+        for tenant in list(self._tenants.values()):
+            for window in (tenant.writes, tenant.reads):
+                tenant.unreported_rejections += window.reject_queued(before, status)
+
+    def tick(self, calls_so_far: int) -> None:
+        """Forgets idle keyspaces, and looks for named ones if `calls_so_far` shows that the front is in use."""
+        self._report_rejections()
+        for keyspace_id, tenant in list(self._tenants.items()):
+            was_used, tenant.was_used = tenant.was_used, bool(tenant.writes.calls or tenant.reads.calls)
+            if not was_used and not tenant.was_used:
+                del self._tenants[keyspace_id]
+        now = self._calls.now()
+        if not self._calls.has_tenants and calls_so_far > self._found_after_calls and now >= self._find_at:
+            self._find_at, self._found_after_calls = inf, calls_so_far + 1
+            self._calls.read(self, _FIND_KEYSPACES, Op.KEYSPACE_LIST, _COUNT_KEYSPACES, 0, INTERNAL_USER)
+
+    def metrics(self) -> MetricValues:
+        self._report_rejections()
+        return {"kvorum_keyspace_rejected_requests_total": [[[name], n] for name, n in self._rejections.items()]}
+
+    def _report_rejections(self) -> None:
+        for tenant in self._tenants.values():
+            if tenant.unreported_rejections and tenant.name is not None:
+                self._rejections[tenant.name] = self._rejections.pop(tenant.name, 0) + tenant.unreported_rejections
+                tenant.unreported_rejections = 0
+                if len(self._rejections) > MAX_SERIES:
+                    self._rejections.popitem(last=False)
+
+    def reply(self, keyspace_id: int, message: bytes) -> None:
+        if keyspace_id == _FIND_KEYSPACES:
+            self._calls.has_tenants |= Catalog.FromString(message).total > 0
+        elif (tenant := self._tenants.get(keyspace_id)) is not None:
+            entry = Description.FromString(message).entry
+            tenant.name = entry.name
+            for window in (tenant.writes, tenant.reads):
+                window.weight = min(entry.settings.weight or 1, MAX_WINDOW_WEIGHT)
+                window.resume_queued()
+        self._schedule_refresh(keyspace_id)
+
+    def fail(self, keyspace_id: int, _code: int, _text: str) -> None:
+        """The keyspace was deleted or apply is overloaded. The last weight stays until the next attempt."""
+        self._schedule_refresh(keyspace_id)
+
+    def _schedule_refresh(self, keyspace_id: int) -> None:
+        due_at = self._calls.now() + REFRESH_S
+        if keyspace_id == _FIND_KEYSPACES:
+            self._find_at = due_at
+        elif (tenant := self._tenants.get(keyspace_id)) is not None:
+            tenant.describe_at = due_at

@@ -1,0 +1,200 @@
+"""Admission control among keyspaces, and requests that apply has parked."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from kvorum import call_window, errors
+from kvorum.errors import Code
+from kvorum.node.front.dispatch import admission, lease_forwarding
+from kvorum.node.front.dispatch.admission import WINDOW_BYTES
+from kvorum.node.links.frames import Kind, Process, pack_frame
+from kvorum.node.links.requests import (
+    ADDRESS,
+    DEFERRABLE,
+    DEFERRED,
+    INTERNAL_USER,
+    MORE,
+    PIECE,
+    READ,
+    RECORD,
+    REPLY,
+    STREAM_CREDIT,
+    Op,
+    iter_batches,
+    iter_records,
+)
+from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, Settings
+from tests.node.front.calls import make_calls
+
+NOISY, QUIET = ADDRESS.pack(1, 1), ADDRESS.pack(2, 1)
+WINDOW = 4
+
+
+class Front:
+    """It is the sink of all calls. `sent` has the sequences by request body, and `results` the outcomes by token."""
+
+    def __init__(self, has_tenants=True):
+        self.sent, self.ops, self.results, self.soon, self.time = {}, {}, {}, [], 0.0
+        self.calls = make_calls(
+            send=self._on_frame,
+            call_soon=self.soon.append,
+            call_later=lambda _delay_s, _callback: SimpleNamespace(cancel=lambda: None),
+            now=lambda: self.time,
+        )
+        self.calls.has_tenants = has_tenants
+        self.calls.on_leadership(single_voter=False)
+        self.calls._read_batcher.is_enabled = False
+
+    def _on_frame(self, _process, kind, data):
+        if kind == Kind.PROPOSALS:
+            (batch,) = iter_batches(data)
+            for sequence, record in enumerate(iter_records(data, batch), batch.first_sequence):
+                self.sent[record[RECORD.size + RECORD.unpack_from(record)[3] :]] = sequence
+        while kind == Kind.READS and data:
+            length, op, _, user_bytes, sequence = READ.unpack_from(data)
+            self.sent[data[READ.size + user_bytes : READ.size + length]] = self.ops[op] = sequence
+            data = data[READ.size + length :]
+
+    def reply(self, token, message):
+        self.results[token] = message
+
+    def fail(self, token, code, text):
+        self.results[token] = (code, text)
+
+    def run(self):
+        while self.soon:
+            self.soon.pop(0)()
+
+    def put(self, tokens, address=NOISY, user=b""):
+        for token in tokens:
+            self.calls.propose(self, token, Op.PUT, b"%d" % token, user, address)
+        self.run()
+
+    def respond(self, *sequences, code=0, body=b""):
+        replies = b"".join(REPLY.pack(sequence, len(body), code) + body for sequence in sequences)
+        self.calls.on_replies(pack_frame(Process.APPLY, Kind.REPLIES, 0, replies))
+        self.run()
+
+    @property
+    def sent_tokens(self):
+        return [int(body) for body in self.sent if body.isdigit()]
+
+
+@pytest.fixture(autouse=True)
+def small_window(monkeypatch):
+    monkeypatch.setattr(admission, "WINDOW_CALLS", WINDOW)
+
+
+@pytest.mark.parametrize("address", [NOISY, b""])
+def test_writes_beyond_window_wait_in_order_while_neighbour_proceeds(address):
+    front = Front()
+    front.put(range(8), address)
+    front.put([100], QUIET)
+    assert front.sent_tokens == [0, 1, 2, 3, 100]
+    front.respond(front.sent[b"2"], front.sent[b"0"])
+    front.put([8], address)
+    assert front.sent_tokens == [0, 1, 2, 3, 100, 4, 5]
+
+
+def test_large_write_fills_window():
+    front = Front()
+    front.calls.propose(front, 0, Op.PUT, bytes(WINDOW_BYTES), b"", NOISY)
+    front.put([1])
+    assert not front.sent_tokens
+    front.respond(1, code=Code.NOT_FOUND)
+    assert front.sent_tokens == [1]
+
+
+def test_full_queue_rejects_and_counts_only_its_keyspace(monkeypatch):
+    monkeypatch.setattr(call_window, "MAX_QUEUED_BYTES", 10 * call_window.CALL_OVERHEAD_BYTES)
+    front = Front()
+    front.put(range(10))
+    front.put(range(100, 100 + WINDOW + 2), QUIET)
+    assert front.results == dict.fromkeys((7, 8, 9), errors.REQUEST_TOO_MANY_REQUESTS)
+    described = Description(entry=CatalogEntry(name="noisy", settings=Settings(weight=2)))
+    front.respond(front.ops[Op.DESCRIBE] - 1, body=described.SerializeToString())
+    assert front.sent_tokens[-3:] == [4, 5, 6]  # the weight has doubled the window
+    assert front.calls.admission.metrics() == {"kvorum_keyspace_rejected_requests_total": [[["noisy"], 3]]}
+
+
+def test_keep_alives_and_operator_bypass_full_window():
+    front = Front()
+    for token in range(WINDOW + 1):
+        front.calls.read(front, token, Op.RANGE, b"%d" % token, 0, b"", NOISY)
+    front.calls.read(front, 10, Op.LEASE_KEEP_ALIVE, b"10", 0, b"", NOISY)
+    front.calls.read(front, 11, Op.HASH_KV, b"11", 0, INTERNAL_USER, NOISY)
+    front.run()
+    assert front.sent_tokens == [0, 1, 2, 3, 10, 11]
+
+
+def test_queued_write_is_rejected_after_timeout_and_never_proposed():
+    front = Front()
+    front.put(range(WINDOW + 1))
+    front.time = 9
+    front.calls.tick()
+    front.run()
+    assert (front.results[0], front.results[WINDOW]) == (errors.TIMEOUT, errors.REQUEST_TOO_MANY_REQUESTS)
+    front.put([10])
+    assert front.sent_tokens == [0, 1, 2, 3, 10]
+
+
+def test_default_keyspace_is_limited_once_a_named_one_exists():
+    front = Front(has_tenants=False)
+    front.calls.tick()
+    assert not front.sent  # an idle front does not look
+    front.put(range(8), b"")
+    front.calls.tick()
+    front.run()
+    front.respond(front.ops[Op.KEYSPACE_LIST], body=Catalog(total=1).SerializeToString())
+    front.put(range(8, 16), b"")
+    assert front.sent_tokens == list(range(8 + WINDOW))
+
+
+def test_parked_write_outlives_timeout_and_is_timed_once():
+    front = Front(has_tenants=False)
+    front.calls.read(front, 9, Op.RANGE, b"9")  # so that the puts share a batch
+    front.put(range(3), b"")
+    front.respond(2, code=MORE)
+    front.respond(3, 1)
+    assert (front.calls.pending_proposals, front.calls.oldest_proposal_s) == (1, None)
+    front.time = 60
+    front.calls.expire()
+    assert 1 not in front.results
+    for offset in (0, 2):
+        front.calls.on_piece(pack_frame(Process.APPLY, Kind.PIECES, 0, PIECE.pack(2, 4, offset) + b"ab"))
+    assert (front.results[1], front.calls.pending_proposals, front.calls._sent_bytes) == (b"abab", 0, 0)
+    ((_, histogram),) = front.calls.request_s.snapshot()
+    assert (histogram["count"], histogram["sum"]) == (3, 60)
+
+
+@pytest.mark.parametrize("leaves_first", [True, False])
+def test_queued_read_is_cancelled_when_its_client_leaves(leaves_first):
+    front, callbacks = Front(), []
+    front.grpc_connection = SimpleNamespace(streams=[] if leaves_first else [1])
+    front.on_abandon = lambda _token, callback: callbacks.append(callback)
+    front.calls.read(front, 1, Op.HASH_KV, b"1", 0, b"", NOISY)
+    front.respond(front.sent[b"1"], code=MORE)
+    assert (Op.STREAM_CREDIT in front.ops) == leaves_first
+    for callback in callbacks:
+        callback()
+    front.run()
+    assert STREAM_CREDIT.pack(front.sent[b"1"], False) in front.sent
+
+
+def test_keyspace_holds_one_slot_of_reply_budget():
+    front = Front()
+    for token, address in enumerate((NOISY, NOISY, NOISY, QUIET)):
+        front.calls.read(front, token, Op.RANGE, b"%d" % token, DEFERRABLE, b"", address)
+    front.run()
+    first = dict(front.sent)
+    front.respond(*first.values(), code=DEFERRED)
+    assert [body for body in first if front.sent[body] != first[body]] == [b"0", b"3"]
+
+
+def test_keyspace_leaves_half_of_lease_queries_to_others(monkeypatch):
+    monkeypatch.setattr(lease_forwarding, "MAX_REQUESTS", 8)
+    front = Front()
+    for token in range(7):
+        front.calls.leader_reads.query(front, token, Op.LEASE_KEEP_ALIVE, b"", 0, b"", NOISY if token < 6 else QUIET)
+    assert front.results == dict.fromkeys((4, 5), errors.REQUEST_TOO_MANY_REQUESTS)
