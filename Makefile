@@ -10,7 +10,7 @@ PARALLEL = --numprocesses=$(or $(JOBS),5) --dist=loadfile --no-loadscope-reorder
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast lint types types-portable compiled-tests proto bench neighbours fleet soak loadtest crash damage restarts cutover sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast lint types types-portable compiled-tests proto bench neighbours fleet soak loadtest crash damage restarts cutover standby sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -115,6 +115,9 @@ cutover: $(VENV)/installed-test  ## moves Go clients to a replica and checks tha
 
 moves: $(VENV)/installed-test  ## moves a tenant's Go clients between clusters, with kills and a stale proxy (needs Go)
 	$(BIN)/python -m loadtest.keyspaces.moves $(ARGS)
+
+standby: $(VENV)/installed-test  ## one replicator and one cutover for 1,000 keyspaces, under load: ARGS='--keyspaces 100 --busy 10'
+	$(BIN)/python -m loadtest.keyspaces.standby $(ARGS)
 
 sim: $(VENV)/installed-test  ## simulated clusters, raft cores and cutovers: SEEDS=1000 by default, or one SEED of a cluster with its trace
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000)) $(ARGS)

@@ -31,7 +31,11 @@ SETTINGS: Final = (
     ),
 )
 IMPORT_RATE: Final = text("import-rate", "Maximum bytes per second for importing a snapshot into a keyspace.", "64MiB")
-SEED: Final = (switch("reseed", "Replace the replica of --keyspace from a new snapshot."), IMPORT_RATE, *SETTINGS)
+SEED: Final = (
+    switch("reseed", "Replace the replica of --keyspace, or those of --all-keyspaces that cannot follow."),
+    IMPORT_RATE,
+    *SETTINGS,
+)
 FREEZE_TIMEOUT: Final = duration("freeze-timeout", "Abort if the final copy from a kvorum source takes longer.", 2)
 YES: Final = switch("yes", "Do not ask for confirmation.")
 _SNAPSHOT_FILE_FLAGS: Final = (
@@ -83,8 +87,9 @@ KEYSPACE: Final = Command(
         _keyspace(
             "move",
             "Move a keyspace to another cluster while it serves, or finish an interrupted move.",
-            "NAME",
+            "[NAME]",
             *TARGET_FLAGS,
+            switch("all", "Move every named keyspace that the cluster serves, instead of NAME."),
             IMPORT_RATE,
             FREEZE_TIMEOUT,
             switch("keep-source", "Keep the retired copy at the source."),

@@ -13,6 +13,10 @@ OTHER_CLUSTER: Final = (*SOURCE, *TARGET_FLAGS)
 """Like the global flags, these have environment variables."""
 
 
+def _all_keyspaces(verb: str) -> Flag:
+    return switch("all-keyspaces", f"{verb} every named keyspace, and the default keyspace if it is a replica.")
+
+
 def _replica(name: str, help: str, *flags: Flag, json: bool = False) -> Command:
     formats = ("simple", "json") if json else ("simple",)
     return Command(name, help, f"kvorum.ctl.subcommands.replica:{name}", flags=flags, formats=formats)
@@ -26,14 +30,21 @@ REPLICA: Final = Command(
             "follow",
             "Copy every revision of the source until stopped or promoted.",
             *SOURCE,
+            _all_keyspaces("Follow"),
             text("listen-metrics", "HOST:PORT on which to serve Prometheus metrics."),
             *SEED,
         ),
-        _replica("status", "Print the state, epoch, revisions, lag and last verified hash.", json=True),
+        _replica(
+            "status",
+            "Print the state, epoch, revisions, lag and last verified hash.",
+            switch("all-keyspaces", "Print a line for every keyspace, and the largest lag."),
+            json=True,
+        ),
         _replica(
             "cutover",
             "Freeze the source and promote the replica, without losing a write.",
             *SOURCE,
+            _all_keyspaces("Cut over"),
             text("stop-source", "Shell command that stops every etcd member for good; the default is to prompt."),
             FREEZE_TIMEOUT,
             switch("leave-behind", "Cut over although v2 keys, or keyspaces without a replica, stay at the source."),
@@ -44,12 +55,14 @@ REPLICA: Final = Command(
             "abort",
             "Return an interrupted cutover to the source.",
             *SOURCE,
+            _all_keyspaces("Abort the cutover of"),
             switch("force", "Thaw the source although the replica is lost. Fence the replica first."),
             YES,
         ),
         _replica(
             "promote",
             "Fail over to a replica whose source is lost, or activate a retired cluster.",
+            _all_keyspaces("Promote the replica of"),
             switch("force", "Accept the loss of unreplicated writes (required)."),
             number("bump-revision", "Amount added to the revision; it must exceed the lost revisions.", 1_000_000_000),
             switch("keep-leases", "Keep the leases of a retired cluster, although a lock could be held twice."),

@@ -16,8 +16,11 @@ BATCH_BYTES: Final = 65_000
 """Fits a member's HTTP/2 stream window, so that an upload needs no round trip."""
 BATCH_EVENTS: Final = 1000
 """A member applies a batch in one step. Only a single revision exceeds these limits."""
+KEYSPACE_BATCH_EVENTS: Final = 250
+"""For a named keyspace, whose neighbours wait for that step."""
 
 _EVENTS_TAG: Final = 11 << 3 | 2
+_PAST_REPLICA: Final = "past the replica"
 
 
 class Batch(NamedTuple):
@@ -50,16 +53,16 @@ class RawWatchResponse:
         self.first = self._revision_at(0) if self.count else 0
         self.last = self._revision_at(self.count - 1) if self.count > 1 else self.first
 
-    def batches(self, after: int, max_bytes: int) -> Iterator[Batch]:
+    def batches(self, after: int, max_bytes: int, max_events: int = BATCH_EVENTS) -> Iterator[Batch]:
         """The revisions above `after`."""
         offsets = self._offsets
-        if self.first > after and self.size <= max_bytes and self.count <= BATCH_EVENTS:
+        if self.first > after and self.size <= max_bytes and self.count <= max_events:
             yield Batch(self.first, self.last, self.count, self.response[offsets[0] : offsets[-1]])
             return
         start = self._index_after(after)
         while start < self.count:
             first = self._revision_at(start)
-            end = min(start + BATCH_EVENTS, bisect_right(offsets, offsets[start] + max_bytes) - 1)
+            end = min(start + max_events, bisect_right(offsets, offsets[start] + max_bytes) - 1)
             if end < self.count:
                 end = self._index_after(max(first, self._revision_at(end) - 1), end)
             yield Batch(first, self._revision_at(end - 1), end - start, self.response[offsets[start] : offsets[end]])
@@ -81,7 +84,12 @@ class RawWatchResponse:
 
 class SourceCompacted(Diverged):
     def __init__(self, compact_revision: int) -> None:
-        super().__init__(f"the source has compacted its history up to revision {compact_revision}, past the replica")
+        super().__init__(f"the source has compacted its history up to revision {compact_revision}, {_PAST_REPLICA}")
+
+    @staticmethod
+    def is_cause_of(error: str) -> bool:
+        """Whether it has led to this error text in a replica's progress."""
+        return error.endswith(_PAST_REPLICA)
 
 
 async def watch_all(connection: Connection, path: str, start: int) -> AsyncGenerator[RawWatchResponse]:
@@ -92,6 +100,7 @@ async def watch_all(connection: Connection, path: str, start: int) -> AsyncGener
             events = RawWatchResponse(response)
             if events.count:
                 yield events
+                del response, events  # a process may hold thousands of idle watches
             elif events.head.compact_revision:
                 raise SourceCompacted(events.head.compact_revision)
             elif events.head.canceled:

@@ -25,7 +25,8 @@ from kvorum.replication.operator_client import OperatorClient
 
 FOLLOW: Final = "follow"
 CUTOVER: Final = "cutover"
-"""The first word of an entry's `replicator`."""
+FOLLOW_ALL: Final = f"{FOLLOW} --all-keyspaces"
+"""The start of an entry's `replicator`."""
 
 HEARTBEAT_S: Final = 0.5
 TAKEOVER_S: Final = 3.0
@@ -45,6 +46,10 @@ async def is_replicator_alive(target: OperatorClient, entry: CatalogEntry) -> bo
         if current != entry:
             return bool(current.replicator)
     return False
+
+
+def replicator_name(command: str, host: Host) -> str:
+    return f"{command} on {host.name}, run {host.new_id() & 0xFFFFFFFF:08x}"
 
 
 def already_running(entry: CatalogEntry) -> ReplicationError:
@@ -79,7 +84,13 @@ class Claim:
             origin = (
                 await source.change(origin, ChangeRequest.LINK, lambda current: bool(current.lineage), **ids)
             ).entry
-        name = f"{command} on {host.name}, run {host.new_id() & 0xFFFFFFFF:08x}"
+        return await cls.acquire_as(replicator_name(command, host), origin, target, pair, host)
+
+    @classmethod
+    async def acquire_as(
+        cls, name: str, origin: CatalogEntry, target: OperatorClient, pair: CheckedPair, host: Host
+    ) -> Claim:
+        """Claims the replica of the linked source `origin`."""
         claimed = await target.change(
             pair.replica.entry,
             ChangeRequest.CLAIM,
@@ -89,7 +100,10 @@ class Claim:
             epoch=origin.epoch,
         )
         claim = cls(target, claimed, pair.replica.max_request_bytes, host)
-        claim.progress.source_cluster_id = pair.source.header.cluster_id
+        progress, cluster_id = claim.progress, pair.source.header.cluster_id
+        if (progress.source_cluster_id, progress.source_id) != (cluster_id, origin.id):
+            progress.source_id = progress.source_fingerprint = progress.source_index = 0
+        progress.source_cluster_id, progress.shared_caught_up_ms, progress.source_moved = cluster_id, 0, False
         return claim
 
     async def change(

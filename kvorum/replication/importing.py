@@ -9,7 +9,16 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from kvorum import errors
-from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ChangeRequest, Changes, CreateRequest, Description, Settings
+from kvorum.pb.operator_pb2 import (
+    Catalog,
+    CatalogEntry,
+    ChangeRequest,
+    Changes,
+    CreateRequest,
+    Description,
+    Progress,
+    Settings,
+)
 from kvorum.replication.catalog import CREATE, SERVING, CatalogClient, already_exists
 from kvorum.replication.claim import TAKEOVER_S, Claim
 from kvorum.replication.cutover import LEASES_PER_WRITE
@@ -42,6 +51,8 @@ class Importer(NamedTuple):
     rate_bytes: int
     meter: Callable[[str, int], AbstractContextManager[ProgressMeter]]
     host: Host
+    origin: Progress | None = None
+    """Stored first, so that a replicator also recognizes a copy whose seeding was interrupted."""
 
     async def prepare(self, size_bytes: int, *, as_replica: bool) -> None:
         """Checks the name and the disk space, and deletes what an interrupted import has left."""
@@ -74,6 +85,26 @@ class Importer(NamedTuple):
         created = await self.target.create(self.name, settings, lineage, importing=True)
         action = ChangeRequest.FINISH_SEED if as_replica else ChangeRequest.FINISH_IMPORT
         return await self._fill_or_delete(created, file, action, bump_revision=bump_revision)
+
+    async def create_empty_replica(self, settings: Settings, lineage: int) -> CatalogEntry:
+        """A replica at revision 1, for a source that still has its whole history."""
+        created = await self.target.create(self.name, settings, lineage, importing=True)
+        claim = await self._open(created.entry)
+        await claim.change(
+            ChangeRequest.FINISH_SEED,
+            lambda current: current.state == CatalogEntry.REPLICA,
+            revision=1,
+            compact_revision=-1,
+        )
+        return claim.entry
+
+    async def _open(self, entry: CatalogEntry) -> Claim:
+        keyspace = self.target.open(entry)
+        created = await keyspace.describe()
+        claim = Claim(keyspace, created, created.max_request_bytes, self.host)
+        if self.origin is not None:
+            await claim.send(Changes(progress=self.origin))
+        return claim
 
     async def restore(self, file: SnapshotFile, old: CatalogEntry) -> Description:
         """Imports a copy beside the active one, which serves until that copy replaces it."""
@@ -127,9 +158,7 @@ class Importer(NamedTuple):
         bump_revision: int = 0,
         replaces: int = 0,
     ) -> Description:
-        keyspace = self.target.open(entry)
-        created = await keyspace.describe()
-        claim = Claim(keyspace, created, created.max_request_bytes, self.host)
+        claim = await self._open(entry)
         revision = max(1, file.compact_revision)
         with self.meter("importing", file.size_bytes) as meter:
             revision = max(
@@ -150,7 +179,7 @@ class Importer(NamedTuple):
         await claim.change(
             action, lambda current: current.state != CatalogEntry.IMPORTING, replaces=replaces, **numbers
         )
-        return await keyspace.describe()
+        return await claim.target.describe()
 
     async def _write_rows(self, claim: Claim, rows: Iterator[tuple[bytes, bytes]]) -> int:
         """Writes the rows at the configured rate. Returns the last one's revision, or 0."""

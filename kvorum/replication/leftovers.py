@@ -26,7 +26,10 @@ class Leftover(NamedTuple):
 
 
 def format_names(entries: Iterable[CatalogEntry]) -> str:
-    names = sorted({entry.name for entry in entries})
+    return list_names(sorted({entry.name for entry in entries}))
+
+
+def list_names(names: list[str]) -> str:
     more = f" and {len(names) - LISTED_NAMES} more" if len(names) > LISTED_NAMES else ""
     return ", ".join(names[:LISTED_NAMES]) + more
 
@@ -86,14 +89,14 @@ class LeftoverChecker:
             if source_state.entry.settings == replica.entry.settings:
                 return []
             return [Leftover("The quota or auto-compaction, which differ at the target: see `keyspace status`")]
-        leftovers = await self._v2_leftovers(source)
+        leftovers = await self.v2_leftovers(source)
         source_entries = await named_entries(self._source) if isinstance(source, OperatorClient) else []
         # If the source has the replica, both sides are one cluster.
         if source_entries and all(entry.id != replica.entry.id for entry in source_entries):
             leftovers += stranded_keyspaces(source_entries, await named_entries(self._target))
         return leftovers
 
-    async def _v2_leftovers(self, source: Source) -> list[Leftover]:
+    async def v2_leftovers(self, source: Source) -> list[Leftover]:
         if isinstance(source, EtcdSource):
             return await self._v2_leftovers_from_listing("") if await source.may_have_v2() else []
         described = await source.describe(v2=True)
@@ -128,16 +131,16 @@ class LeftoverChecker:
 
     async def check(self, source: Source, source_state: Description, replica: Description) -> None:
         """Reports what stays behind, and raises unless the cutover may leave it."""
-        self._require_consent(await self.find(source, source_state, replica))
+        self.require_consent(await self.find(source, source_state, replica))
 
     async def recheck(self, source: Source, final: Description) -> None:
         """Like `check`, for the v2 keys of the frozen source, which clients may have written since."""
         if not final.entry.name:
-            self._require_consent(
-                [item for item in await self._v2_leftovers(source) if item.problem or not self._consent]
+            self.require_consent(
+                [item for item in await self.v2_leftovers(source) if item.problem or not self._consent]
             )
 
-    def _require_consent(self, leftovers: list[Leftover]) -> None:
+    def require_consent(self, leftovers: list[Leftover]) -> None:
         self.report(leftovers)
         if problem := next((item.problem for item in leftovers if item.problem), ""):
             raise ReplicationError(problem)

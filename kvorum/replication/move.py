@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvorum.pb.operator_pb2 import Attempt, Catalog, CatalogEntry, ChangeRequest, Description, Settings
+from kvorum.pb.operator_pb2 import Attempt, Catalog, CatalogEntry, Description
 from kvorum.replication import recovery
 from kvorum.replication.catalog import SERVING, CatalogClient, already_exists
 from kvorum.replication.cutover import Cutover, CutoverOptions
@@ -16,6 +16,7 @@ from kvorum.replication.interfaces import Diverged, Fenced, ReplicationError, ca
 from kvorum.replication.operator_client import state_name
 from kvorum.replication.recovery import frozen_notice
 from kvorum.replication.seed import seed_replica, wait_until_verified
+from kvorum.replication.settings import remove_quota, without_quota
 
 
 class Move:
@@ -110,7 +111,7 @@ class Move:
         for replica in await self._target.copies(self._name, CatalogEntry.REPLICA):
             if replica.lineage != origin.lineage:
                 raise already_exists(self._name)
-            await self._remove_quota(replica)
+            await remove_quota(await self._source.find(self._name), self._target.open(replica))
             try:
                 return await self._cut_over(origin, replica)
             except Diverged as error:
@@ -118,22 +119,10 @@ class Move:
                 await self._discard(origin, replica)
         return None
 
-    async def _remove_quota(self, replica: CatalogEntry) -> None:
-        """Removes a quota that would keep the replica from catching up. The cutover sets the source's."""
-        target = self._target.open(replica)
-        at_source, at_target = await self._source.find(self._name), await target.describe()
-        entry, quota = at_target.entry, at_target.quota_bytes
-        is_full = quota and (at_target.alarms or quota <= max(at_source.used_bytes, at_target.used_bytes))
-        if is_full and entry.state == CatalogEntry.REPLICA and entry.attempt.phase != Attempt.SEALED:
-            settings = _without_quota(entry.settings)
-            await target.change(
-                entry, ChangeRequest.UPDATE, lambda current: current.settings == settings, settings=settings
-            )
-
     async def _start(self, origin: CatalogEntry) -> Description:
         _require_unfrozen(await self._source_entry())
         source = self._source.connection.in_keyspace(origin.id)
-        async with seed_replica(source, self._importer, _without_quota(origin.settings)) as (replica, follower):
+        async with seed_replica(source, self._importer, without_quota(origin.settings)) as (replica, follower):
             try:
                 return await self._follow_and_cut_over(origin, replica, follower)
             except (ReplicationError, asyncio.CancelledError):
@@ -177,14 +166,6 @@ class Move:
         if current.state != entry.state:
             raise ReplicationError(f"the copy at the target has become {state_name(current)}")
         await self._target.delete(current)
-
-
-def _without_quota(settings: Settings) -> Settings:
-    """The source may exceed its quota, and a replica that did would reject its events."""
-    unlimited = Settings()
-    unlimited.CopyFrom(settings)
-    unlimited.quota_bytes = 0
-    return unlimited
 
 
 def _require_unfrozen(origin: CatalogEntry) -> None:

@@ -126,6 +126,7 @@ class ClusterConnection:
             await stream.send(WatchRequest(create_request=request).SerializeToString())
             while (response := await stream.read()) is not None:
                 yield response
+                del response  # a process may hold thousands of idle watches
         except RpcError as error:
             raise self._classify_error(error_from_status(error.code, error.text), stream.address) from None
         finally:

@@ -7,33 +7,67 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import aclosing
 from functools import partial
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
-from kvorum.replication.batches import BATCH_BYTES, BATCH_EVENTS, Batch, RawWatchResponse
+from kvorum.replication.batches import BATCH_BYTES, BATCH_EVENTS, KEYSPACE_BATCH_EVENTS, Batch, RawWatchResponse
 from kvorum.replication.claim import Claim
 from kvorum.replication.etcd import Source
-from kvorum.replication.interfaces import Diverged
+from kvorum.replication.interfaces import Diverged, TransientError
 from kvorum.replication.ordered_writes import OrderedWrites
 from kvorum.replication.spool import Spool
 
-BUFFER_BYTES: Final = 16 << 20
 _RESPONSE_OVERHEAD_BYTES: Final = 1024
 """The memory of a buffered response, apart from its data."""
-MAX_IN_FLIGHT: Final = 32
-"""Concurrent writes; fewer if they exceed BATCH_BYTES."""
-LINGER_S: Final = 0.01
-"""The pause after the buffer runs empty. Each write costs the replica a WAL sync."""
+
+BACKLOG_BYTES: Final = 128 << 20
+"""For all pipelines that share a process."""
+SHARED_WINDOW_BYTES: Final = 512 << 10
+"""The HTTP/2 stream window of their watches."""
+_TRANSPORT_BYTES: Final = 2 << 20
+"""What a pipeline with a backlog holds besides its buffer: that window, an unread response and its writes."""
+
+
+class _Pace(NamedTuple):
+    buffer_bytes: int
+    max_in_flight: int
+    """Concurrent writes; fewer if they exceed BATCH_BYTES."""
+    linger_s: float
+    """The pause after the buffer runs empty. Each write costs the replica a WAL sync."""
+
+
+_EXCLUSIVE: Final = _Pace(16 << 20, 32, 0.01)
+_SHARED: Final = _Pace(512 << 10, 4, 0.1)
+
+
+class Backlog:
+    """Bounds the memory of the pipelines that share a process. Each may buffer one batch regardless."""
+
+    def __init__(self) -> None:
+        self.pipelines: set[Pipeline] = set()
+
+    @property
+    def size_bytes(self) -> int:
+        self.pipelines = {pipeline for pipeline in self.pipelines if pipeline.buffered_bytes >= BATCH_BYTES}
+        return sum(pipeline.buffered_bytes + _TRANSPORT_BYTES for pipeline in self.pipelines)
+
+    def admit(self, pipeline: Pipeline) -> None:
+        """Raises TransientError, which closes the watch: the source's history then holds the backlog."""
+        if pipeline not in self.pipelines and self.size_bytes >= BACKLOG_BYTES:
+            raise TransientError("too many keyspaces have a backlog: the target does not keep up")
+        self.pipelines.add(pipeline)
 
 
 class Pipeline:
     """`read` may start before the replica is claimed, so that a takeover leaves no gap for a compaction."""
 
-    def __init__(self, source: Source | Spool, after: int) -> None:
+    def __init__(self, source: Source | Spool, after: int, backlog: Backlog | None = None) -> None:
         self._source = source
+        self._backlog = backlog
+        self._pace = _EXCLUSIVE if backlog is None else _SHARED
         self.received_revision = after
         """The last revision that the watch has delivered."""
         self._buffer: deque[RawWatchResponse] = deque()
-        self._buffered_bytes = 0
+        self.buffered_bytes = 0
         self._changed = asyncio.Event()
 
     async def wait_until(self, condition: Callable[[], object]) -> None:
@@ -43,6 +77,13 @@ class Pipeline:
             await self._changed.wait()
 
     async def read(self) -> NoReturn:
+        try:
+            await self._read()
+        finally:
+            if self._backlog is not None:
+                self._backlog.pipelines.discard(self)
+
+    async def _read(self) -> NoReturn:
         async with aclosing(self._source.watch(self.received_revision + 1)) as responses:
             while True:
                 events = await anext(responses)
@@ -52,10 +93,13 @@ class Pipeline:
                     )
                 self.received_revision = max(self.received_revision, events.last)
                 self._buffer.append(events)
-                self._buffered_bytes += events.size + _RESPONSE_OVERHEAD_BYTES
+                self.buffered_bytes += events.size + _RESPONSE_OVERHEAD_BYTES
                 self._changed.set()
-                if self._buffered_bytes >= BUFFER_BYTES:
-                    await self.wait_until(lambda: self._buffered_bytes < BUFFER_BYTES)
+                del events  # or an idle keyspace would retain its last response
+                if self._backlog is not None and self.buffered_bytes >= BATCH_BYTES:
+                    self._backlog.admit(self)
+                if self.buffered_bytes >= self._pace.buffer_bytes:
+                    await self.wait_until(lambda: self.buffered_bytes < self._pace.buffer_bytes)
 
     async def write(self, claim: Claim) -> NoReturn:
         after = claim.revision
@@ -63,31 +107,31 @@ class Pipeline:
             while True:
                 await self.wait_until(lambda: self._buffer)
                 after = await self._drain(claim, writes, after)
-                while writes and self._buffered_bytes < BATCH_BYTES:
+                while writes and self.buffered_bytes < BATCH_BYTES:
                     await writes.finish_oldest()
-                if self._buffered_bytes < BATCH_BYTES:
-                    await asyncio.sleep(LINGER_S)
+                if self.buffered_bytes < BATCH_BYTES:
+                    await asyncio.sleep(self._pace.linger_s)
 
     async def _drain(self, claim: Claim, writes: OrderedWrites, after: int) -> int:
         group: list[Batch] = []
         size = count = 0
         limit = min(BATCH_BYTES, claim.max_bytes)
+        max_events = KEYSPACE_BATCH_EVENTS if claim.entry.name else BATCH_EVENTS
         while self._buffer:
             events = self._buffer.popleft()
-            for batch in events.batches(after, limit):
-                if group and (size + len(batch.data) > limit or count + batch.events > BATCH_EVENTS):
-                    await _start_write(claim, writes, group)
+            for batch in events.batches(after, limit, max_events):
+                if group and (size + len(batch.data) > limit or count + batch.events > max_events):
+                    await self._start_write(claim, writes, group)
                     group, size, count = [], 0, 0
                 group.append(batch)
                 size, count, after = size + len(batch.data), count + batch.events, batch.last
-            self._buffered_bytes -= events.size + _RESPONSE_OVERHEAD_BYTES
+            self.buffered_bytes -= events.size + _RESPONSE_OVERHEAD_BYTES
             self._changed.set()
         if group:
-            await _start_write(claim, writes, group)
+            await self._start_write(claim, writes, group)
         return after
 
-
-async def _start_write(claim: Claim, writes: OrderedWrites, group: list[Batch]) -> None:
-    data = b"".join([batch.data for batch in group])
-    max_in_flight = max(2, MAX_IN_FLIGHT * BATCH_BYTES // max(BATCH_BYTES, len(data)))
-    await writes.start(partial(claim.write, data, group[-1].last), len(data), max_in_flight)
+    async def _start_write(self, claim: Claim, writes: OrderedWrites, group: list[Batch]) -> None:
+        data = b"".join([batch.data for batch in group])
+        max_in_flight = max(2, self._pace.max_in_flight * BATCH_BYTES // max(BATCH_BYTES, len(data)))
+        await writes.start(partial(claim.write, data, group[-1].last), len(data), max_in_flight)

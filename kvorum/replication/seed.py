@@ -15,7 +15,7 @@ from kvorum.replication.follow import Follower
 from kvorum.replication.importing import Importer
 from kvorum.replication.interfaces import RETRY_DELAY_S, Connection, ReplicationError, WrongRole, run_with_background
 from kvorum.replication.operator_client import state_name
-from kvorum.replication.spool import spooling
+from kvorum.replication.spool import Spool, spooling
 
 
 @asynccontextmanager
@@ -23,6 +23,15 @@ async def seed_replica(
     connection: Connection, importer: Importer, settings: Settings
 ) -> AsyncIterator[tuple[CatalogEntry, Follower]]:
     """Imports a new snapshot. Yields the replica, and the follower that must run to apply the events since."""
+    async with import_snapshot(connection, importer, settings) as (replica, spool):
+        yield replica, Follower(connection, importer.target.open(replica), importer.host, spool)
+
+
+@asynccontextmanager
+async def import_snapshot(
+    connection: Connection, importer: Importer, settings: Settings
+) -> AsyncIterator[tuple[CatalogEntry, Spool]]:
+    """Yields a new replica, and the events since its snapshot."""
     host = importer.host
     source = await open_source(connection)
     source_state = await source.describe()
@@ -39,7 +48,7 @@ async def seed_replica(
             host.log("Importing the snapshot")
             lineage = host.new_id() if isinstance(source, EtcdSource) else source_state.entry.lineage
             replica = await importer.load(file, settings, lineage, as_replica=True)
-        yield replica.entry, Follower(connection, importer.target.open(replica.entry), host, spool)
+        yield replica.entry, spool
 
 
 async def wait_until_verified(follower: Follower) -> None:

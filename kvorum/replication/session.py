@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Coroutine
-from typing import Any, Final, NoReturn, TypeVar
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 from kvorum.pb.operator_pb2 import Changes, Description, Progress
 from kvorum.replication.checks import CheckedPair, auth_version, compare_hashes, require_source
@@ -32,10 +33,30 @@ VERIFY_BACKOFF_FACTOR: Final = 4
 """After a verification, the next waits this many times as long as it took, however often the source compacts."""
 
 
+class SharedPolls(Protocol):
+    """Stands in for a session's own polls where one process follows many keyspaces."""
+
+    async def next_position(self, unless: Description | None) -> tuple[Description, int]:
+        """The source's description and its time, from a poll that starts after this call and differs from `unless`."""
+
+    def hashing(self) -> AbstractAsyncContextManager[object]:
+        """Limits the concurrent verifications."""
+
+
 class ReplicationSession:
     """Ends with its watch. The next session checks the source again, which may have been restored in between."""
 
-    def __init__(self, source: Source, claim: Claim, pipeline: Pipeline, pair: CheckedPair, host: Host) -> None:
+    def __init__(
+        self,
+        source: Source,
+        claim: Claim,
+        pipeline: Pipeline,
+        pair: CheckedPair,
+        host: Host,
+        polls: SharedPolls | None = None,
+    ) -> None:
+        self._polls = polls
+        self._polled = asyncio.Event()
         self._source = source
         self._claim = claim
         self._pipeline = pipeline
@@ -63,37 +84,61 @@ class ReplicationSession:
         interval_s = ETCD_VERIFY_S if isinstance(self._source, EtcdSource) else 0.0
         while True:
             await self.compact(self._latest.compact_revision)
-            due = not self._intact_revision or claim.compact_revision > claim.progress.verified_compact_revision
+            due = self._is_unverified()
             if self.is_intact(self._latest) and self._now() < self._verified_at + interval_s:
                 due = False
             # The scan would slow down the catch-up.
-            if due and claim.revision >= self._initial.header.revision and (started_at := self._now()) >= not_before:
-                await self._try_verify()
+            if due and claim.revision >= self._initial.header.revision and self._now() >= not_before:
+                async with nullcontext() if self._polls is None else self._polls.hashing():
+                    started_at = self._now()
+                    await self._try_verify()
                 not_before = self._now() + (self._now() - started_at) * VERIFY_BACKOFF_FACTOR
             await asyncio.sleep(POLL_S)
+            await self._wait_for_polls(
+                lambda: self._is_unverified() or self._latest.compact_revision > claim.compact_revision
+            )
+
+    def _is_unverified(self) -> bool:
+        claim = self._claim
+        return not self._intact_revision or claim.compact_revision > claim.progress.verified_compact_revision
+
+    async def _wait_for_polls(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            self._polled.clear()
+            await self._polled.wait()
 
     async def _follow_users(self) -> NoReturn:
         while True:
             if isinstance(self._source, EtcdSource):
                 await self.copy_users(Description(users=await self._source.auth_status()))
                 await asyncio.sleep(ETCD_USERS_POLL_S)
-            else:
-                await self.copy_users(await self._source.describe())
+            else:  # its polls show the auth revision
+                await self._wait_for_polls(lambda: auth_version(self._latest.users) > self._auth_version)
+                await self.copy_users(self._latest)
                 await asyncio.sleep(USERS_POLL_S)
 
     async def _track_source(self) -> NoReturn:
         revision, advanced_at = 0, self._now()
         while True:
-            await self._poll()
-            if revision != self._claim.revision or revision >= self._latest.header.revision:
+            was_caught_up = self._claim.revision >= self._latest.header.revision
+            if self._polls is None:
+                await self._poll()
+            else:
+                received = self._pipeline.received_revision
+                self._observe(received, *await self._polls.next_position(self._latest if was_caught_up else None))
+            if was_caught_up or revision != self._claim.revision or revision >= self._latest.header.revision:
                 revision, advanced_at = self._claim.revision, self._now()
             elif self._now() - advanced_at > STALLED_S:
                 raise TransientError(f"replication has stalled at revision {revision}")
-            await asyncio.sleep(POLL_S)
+            if self._polls is None:
+                await asyncio.sleep(POLL_S)
 
     async def _poll(self) -> Description:
         received, polled_at_ms = self._pipeline.received_revision, self._host.now_ms()
-        position = await self._source.position()
+        return self._observe(received, await self._source.position(), polled_at_ms)
+
+    def _observe(self, received: int, position: Description, polled_at_ms: int) -> Description:
+        """`received` is the watch's revision before the poll."""
         require_source(position.entry)
         is_same_source = (position.header.cluster_id, position.entry.epoch) == (
             self._initial.header.cluster_id,
@@ -104,6 +149,7 @@ class ReplicationSession:
         if self.is_intact(position):
             self._intact_revision = max(self._intact_revision, received)
         self._latest = position
+        self._polled.set()
         self._claim.progress.source_revision = position.header.revision
         self._samples.append((position.header.revision, polled_at_ms))
         self._update_lag()
@@ -111,7 +157,9 @@ class ReplicationSession:
 
     def _update_lag(self) -> None:
         while self._samples and self._samples[0][0] <= self._claim.revision:
-            self._claim.progress.caught_up_ms = self._samples.popleft()[1]
+            polled_at_ms, progress = self._samples.popleft()[1], self._claim.progress
+            # With shared polls, others advance it too.
+            progress.caught_up_ms = polled_at_ms if self._polls is None else max(progress.caught_up_ms, polled_at_ms)
 
     def is_intact(self, source: Description) -> bool:
         """Whether no event can have been lost since the last verification. A watch can omit events of the compact

@@ -11,6 +11,7 @@ from typing import Any, Final
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.ctl.operator_commands import SETTINGS
+from kvorum.ctl.subcommands import replica_all
 from kvorum.ctl.subcommands.operator import OperatorContext, operator_command, validate_name
 from kvorum.ctl.subcommands.replica_shell import command_line
 from kvorum.ctl.text.replica_status import format_status, status_of
@@ -22,6 +23,7 @@ from kvorum.replication.catalog import SERVING, CatalogClient
 from kvorum.replication.move import Move
 from kvorum.replication.operator_client import state_name
 from kvorum.replication.snapshot_file import SnapshotFile, snapshot_errors
+from kvorum.replication.standby.switch import with_shared_progress
 
 MAX_BUMP: Final = 1 << 61
 
@@ -77,7 +79,7 @@ async def create(context: OperatorContext) -> None:
 
 @operator_command
 async def list_(context: OperatorContext) -> None:
-    keyspaces = [_fields(context, keyspace) for keyspace in (await context.keyspaces.catalog()).keyspaces]
+    keyspaces = [_fields(context, keyspace) for keyspace in await with_shared_progress(context.keyspaces, None)]
     if context.session.format == "json":
         context.show("", {"keyspaces": keyspaces})
         return
@@ -87,7 +89,8 @@ async def list_(context: OperatorContext) -> None:
 
 @operator_command
 async def status(context: OperatorContext) -> None:
-    fields = _fields(context, await context.keyspaces.find(_name_argument(context)))
+    found = await context.keyspaces.find(_name_argument(context))
+    fields = _fields(context, *await with_shared_progress(context.keyspaces, [found]))
     context.show(format_status(_humanize(fields)), fields)
 
 
@@ -192,6 +195,11 @@ async def restore(context: OperatorContext) -> None:
 
 @operator_command
 async def move(context: OperatorContext) -> None:
+    if context.flags["all"] == bool(context.flags.arguments):
+        raise CommandFailed("keyspace move takes either NAME or --all", EXIT_BAD_ARGUMENTS)
+    if context.flags["all"]:
+        await replica_all.move(context)
+        return
     name = _name_argument(context)
     importer = context.importer(CatalogClient(context.other_cluster("to", "target"), context.host), name)
     mover = Move(

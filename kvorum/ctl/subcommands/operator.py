@@ -40,6 +40,7 @@ from kvorum.replication.interfaces import (
 )
 from kvorum.replication.network import ClusterConnection
 from kvorum.replication.operator_client import OperatorClient
+from kvorum.replication.pipeline import SHARED_WINDOW_BYTES
 
 EXIT_RESEED: Final = 6
 """Tells a service manager that a restart will not help."""
@@ -144,6 +145,8 @@ class OperatorContext:
 
     def _connect(self, role: str, settings: dict[str, Any]) -> ClusterConnection:
         limits = self.session.limits_with(stream_window_bytes=WATCH_WINDOW_BYTES)
+        if "all-keyspaces" in self.flags.changed and self.flags["all-keyspaces"]:  # it has a stream for each
+            limits = self.session.limits_with(stream_window_bytes=SHARED_WINDOW_BYTES, max_stream_window_bytes=0)
         cluster = create_client(ClusterConnection, {**settings, "role": role, "limits": limits})
         self.stack.push_async_exit(aclosing(cluster))
         return cluster
@@ -177,7 +180,8 @@ def operator_command(body: Callable[[OperatorContext], Coroutine[Any, Any, None]
 
     def command(invocation: Invocation) -> None:
         group, expected_arguments = invocation.path[-2].name, invocation.command.arguments
-        if len(invocation.flags.arguments) != len(expected_arguments.split()):
+        max_count = len(expected_arguments.split())
+        if not max_count - expected_arguments.count("[") <= len(invocation.flags.arguments) <= max_count:
             raise CommandFailed(
                 f"{group} {invocation.command.name} takes {expected_arguments or 'no arguments'}", EXIT_BAD_ARGUMENTS
             )

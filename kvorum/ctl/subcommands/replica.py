@@ -11,6 +11,7 @@ from functools import partial
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, format_os_error
 from kvorum.ctl.operator_commands import SEED
+from kvorum.ctl.subcommands import replica_all
 from kvorum.ctl.subcommands.operator import OperatorContext, log, operator_command, prompt_yes_no, show_progress
 from kvorum.ctl.subcommands.replica_shell import command_line, run_stop_command, stop_command_problem
 from kvorum.ctl.text.replica_status import forced_promotion_warning, format_status, retirement_warning, status_of
@@ -31,21 +32,28 @@ from kvorum.replication.interfaces import (
 from kvorum.replication.leftovers import LeftoverChecker, named_entries
 from kvorum.replication.operator_client import OperatorClient, state_name
 from kvorum.replication.seed import follow_named
+from kvorum.replication.standby.follow import ClusterFollower
+from kvorum.replication.standby.switch import with_shared_progress
 from kvorum.urls import split_host_port
 
 
 @operator_command
 async def status(context: OperatorContext) -> None:
-    fields = status_of(await (await context.target()).describe(), context.host.now_ms())
+    if replica_all.is_selected(context):
+        await replica_all.status(context)
+        return
+    (described,) = await with_shared_progress(context.keyspaces, [await (await context.target()).describe()])
+    fields = status_of(described, context.host.now_ms())
     context.show(format_status(fields), fields)
 
 
 @operator_command
 async def follow(context: OperatorContext) -> None:
     name, address = context.session.keyspace, context.flags["listen-metrics"]
-    if not name and (unused := [flag.name for flag in SEED if flag.name in context.flags.changed]):
+    follows_all = replica_all.is_selected(context)
+    if not name and not follows_all and (unused := [flag.name for flag in SEED if flag.name in context.flags.changed]):
         raise CommandFailed(f"--{unused[0]} requires --keyspace", EXIT_BAD_ARGUMENTS)
-    current: list[Follower] = []
+    current: list[Follower | ClusterFollower] = []
     if address:
         from kvorum.replication.metrics import serve_metrics
 
@@ -75,6 +83,11 @@ async def follow(context: OperatorContext) -> None:
         await asyncio.Future()
 
     try:
+        if follows_all:
+            cluster_follower, source_catalog = replica_all.new_follower(context)
+            current.append(cluster_follower)
+            await replica_all.follow(context, cluster_follower, source_catalog)
+            return
         source = await context.source()
         leftovers = _leftover_checker(context, source, consent=True)
         if name:
@@ -88,6 +101,9 @@ async def follow(context: OperatorContext) -> None:
 
 @operator_command
 async def cutover(context: OperatorContext) -> None:
+    if replica_all.is_selected(context):
+        await replica_all.cutover(context)
+        return
     stop_command, timeout_s = context.flags["stop-source"], context.freeze_timeout_s
     can_prompt = sys.stdin.isatty() or not stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode)  # not /dev/null
     stop = partial(run_stop_command, stop_command) if stop_command else _prompt_for_stop if can_prompt else None
@@ -140,6 +156,9 @@ async def _prompt_for_stop(endpoints: Sequence[str]) -> None:
 
 @operator_command
 async def abort(context: OperatorContext) -> None:
+    if replica_all.is_selected(context):
+        await replica_all.abort(context)
+        return
     connection = await context.source()
     if context.flags["force"]:
         source = await open_source(connection)
@@ -185,8 +204,12 @@ async def promote(context: OperatorContext) -> None:
         raise CommandFailed("promote can lose writes, and requires --force", EXIT_BAD_ARGUMENTS, hint)
     if bump <= 0:
         raise CommandFailed("--bump-revision must be positive", EXIT_BAD_ARGUMENTS)
+    if replica_all.is_selected(context):
+        await replica_all.promote(context, bump)
+        return
     target = await context.target()
     before = await target.describe(v2=not context.session.keyspace)
+    (before,) = await with_shared_progress(context.keyspaces, [before])
     if before.entry.state == CatalogEntry.ACTIVE:
         raise CommandFailed(f"the {_subject(context)} is already active")
     if keep_leases and before.entry.state != CatalogEntry.RETIRED:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description
 from kvorum.replication.catalog import SERVING
-from kvorum.replication.leftovers import format_names
+from kvorum.replication.leftovers import format_names, list_names
 from kvorum.replication.operator_client import state_name
+from kvorum.replication.standby.results import DEFAULT
 
 
 def status_of(description: Description, now_ms: int) -> dict[str, Any]:
@@ -42,6 +43,47 @@ def format_status(status: dict[str, Any]) -> str:
     known = {f"{name.replace('_', ' ')}:": value for name, value in status.items() if value is not None}
     width = max(map(len, known))
     return "".join(f"{name:<{width}} {value}\n" for name, value in known.items())
+
+
+def format_cluster_status(rows: Sequence[dict[str, Any]], summary: dict[str, Any]) -> str:
+    """A line for each copy, from its `name`, `source_moved` and the fields of `status_of`, and then the summary."""
+    columns = ("name", "state", "epoch", "revision", "lag_revisions", "lag_seconds", "cutover")
+    table = [[*(column.replace("_", " ").upper() for column in columns), "NOTE"]]
+    for row in rows:
+        note = row["error"] or "moved to another cluster" * row["source_moved"]
+        table.append([*("-" if row[column] is None else str(row[column]) for column in columns), note])
+    widths = [max(map(len, cells)) for cells in zip(*table, strict=True)]
+    lines = ["  ".join(map(str.ljust, cells, widths)).rstrip() for cells in table]
+    lag = "unknown" if summary["lag_seconds"] is None else f"{summary['lag_seconds']:.1f} s"
+    total = f"Replicas: {summary['replicas']}, of which {summary['failed']} have failed. The largest lag is {lag}"
+    return "\n".join([*lines, total if summary["replicas"] else "The cluster has no replica", ""])
+
+
+def cluster_promotion_warning(replicas: Sequence[Description], bump_revision: int) -> str:
+    """The consequences of the forced promotion of all these replicas."""
+
+    def names(condition: Callable[[CatalogEntry], object]) -> str:
+        return list_names([copy.entry.name or DEFAULT for copy in replicas if condition(copy.entry)])
+
+    progresses = [copy.entry.progress for copy in replicas]
+    points = [f"{len(replicas)} replicas become active, and writes that they lack are lost: {names(lambda _: True)}."]
+    if times := [progress.caught_up_ms for progress in progresses if progress.caught_up_ms]:
+        points.append(f"They have all writes up to {_format_time(min(times))}.")
+    if len(sources := {f"{one.source_cluster_id:x}" for one in progresses if one.source_cluster_id}) > 1:
+        points.append(f"They follow several clusters, all of which must be lost: {list_names(sorted(sources))}.")
+    for text, listed in (
+        ("These have never caught up, and may be incomplete", names(lambda entry: not entry.progress.caught_up_ms)),
+        ("Replication of these had failed", names(lambda entry: entry.progress.error)),
+        ("`replica cutover` can finish these without loss", names(lambda entry: entry.attempt.phase == Attempt.SEALED)),
+    ):
+        points += [f"{text}: {listed}."] * bool(listed)
+    points += [
+        "The source's v2 keys, and its keyspaces without a replica here, stay at the source.",
+        f"All leases are revoked, and their {sum(copy.leased_keys for copy in replicas)} keys are deleted.",
+        f"Revisions rise by {bump_revision} and all history is compacted, so watchers must list again.",
+        "Two clusters will accept writes, unless the other one is stopped or cut off from all clients.",
+    ]
+    return "A forced promotion has these effects:\n" + "\n".join(f"- {point}" for point in points)
 
 
 def forced_promotion_warning(

@@ -77,7 +77,8 @@ class Cluster(Member):
         if isinstance(outcome, Status):
             raise ApiError(outcome)
         response = response_type(request).FromString(outcome)
-        response.header.cluster_id = self.id
+        for message in (response, *getattr(response, "keyspaces", ())):
+            message.header.cluster_id = self.id
         return response
 
     def events(self, address, start):
