@@ -98,6 +98,9 @@ OPERATOR_HASH_KV: Final = _rpc("/kvorum.Operator/HashKV", forwarded=False)
 OPERATOR_SNAPSHOT: Final = _rpc("/kvorum.Operator/Snapshot", streaming=True, forwarded=False)
 OPERATOR_LIST: Final = _rpc("/kvorum.Operator/List", idempotent=True, forwarded=False)
 OPERATOR_CREATE: Final = _rpc("/kvorum.Operator/Create", forwarded=False)
+OPERATOR_PROVISION: Final = _rpc("/kvorum.Operator/Provision", forwarded=False)
+OPERATOR_CONFIGURE: Final = _rpc("/kvorum.Operator/Configure", forwarded=False)
+OPERATOR_SHARE_RATES: Final = _rpc("/kvorum.Operator/ShareRates", forwarded=False)
 
 AT_MOST_ONCE: Final = frozenset(UNARY) - IDEMPOTENT - {LOCK, CAMPAIGN}
 """RPCs that a retry could apply twice. A repeated Lock or Campaign finds its key, and a failed one deletes it."""

@@ -42,13 +42,14 @@ KEYSPACES: Final = _capability("keyspaces", IN_KEYSPACE, store_format=5)
 V2: Final = _capability("v2", store_format=6)
 V2_OVERWRITE: Final = _capability("v2-overwrite")
 KEYSPACE_RESTORE: Final = _capability("keyspace-restore")
+TENANTS: Final = _capability("tenants")
 
 V2_STATES: Final = _capability("v2-states")
 """The member serves v2 keys only while the default keyspace is active. That changes responses, but no stored data."""
 
 CAPABILITIES: Final = (
     *(AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES),
-    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE),
+    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS),
 )
 
 

@@ -15,21 +15,19 @@ FILE = """\
 clusters:
   - {{name: east, endpoints: ["{east}"]}}
   - {{name: west, endpoints: ["{west}"]}}
-tenants:
-  - {{name: alpha, keyspace: alpha, authorities: [127.0.0.1]}}
-  - {{name: beta, keyspace: beta, authorities: [localhost]}}
 """
 
 GUIDE = """\
 east   http://{east}/console/
 west   http://{west}/console/
-proxy  tenant alpha at 127.0.0.1:{port}, tenant beta at localhost:{port}; its file is {file}
+proxy  tenant alpha at 127.0.0.1:{port}, tenant beta at localhost:{port}; {file} lists the clusters
 
     {tool} --endpoints=127.0.0.1:{port} put greeting hello
     {tool} --endpoints=localhost:{port} get greeting --count-only --write-out=fields
     {tool} --endpoints={east} keyspace move alpha --to={west}
     {tool} --endpoints={west} keyspace list
     {tool} --endpoints=127.0.0.1:{port} get greeting
+    {tool} --endpoints={west} keyspace update alpha --requests-per-second=500 --weight=2
 
 Ctrl-C stops the servers and deletes their data.
 """
@@ -39,13 +37,14 @@ def run(port: int) -> int:
     """Runs until the proxy exits, and returns its status."""
     tool = client_tool()
     with Server() as east, Server() as west, tempfile.TemporaryDirectory(prefix="kvorum-tenants-") as directory:
-        for name in ("alpha", "beta"):
-            subprocess.run([tool, f"--endpoints={east.address}", "keyspace", "create", name], check=True)
+        for name, authority in (("alpha", "127.0.0.1"), ("beta", "localhost")):
+            create = ["keyspace", "create", name, f"--authority={authority}"]
+            subprocess.run([tool, f"--endpoints={east.address}", *create], check=True)
         file = Path(directory, "tenants.yaml")
         file.write_text(FILE.format(east=east.address, west=west.address))
         command = [sys.executable, "-m", "kvorum.proxy", "start", f"--endpoints={east.address}"]
         command += [f"--{flag}=127.0.0.1:{port}" for flag in ("listen-addr", "advertise-client-url")]
-        with subprocess.Popen([*command, f"--namespaces-file={file}"]) as proxy:
+        with subprocess.Popen([*command, "--serve-keyspaces", f"--namespaces-file={file}"]) as proxy:
             try:
                 print(GUIDE.format(east=east.address, west=west.address, port=port, file=file, tool=tool), flush=True)
                 return proxy.wait()

@@ -8,11 +8,12 @@ from functools import partial
 from typing import Final
 
 from kvorum.client.transport.upstream import encode_metadata
-from kvorum.errors import ApiError, Code, Status
+from kvorum.errors import ApiError, Status
+from kvorum.methods import AUTHENTICATE
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
-from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Tenant
-from kvorum.proxy.tenants.tenants import Tenants
+from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Peer, Tenant
+from kvorum.proxy.tenants.tenants import REASSIGNED, Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens, jwt_username, strip_bearer
 from kvorum.wire import grpc
 from kvorum.wire.calls import Fields
@@ -28,17 +29,20 @@ _BLANKS: Final = " \t\v\f"
 
 MAX_CALLERS: Final = 4096
 
-NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to this caller")
-REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has changed")
-
 
 class Caller:
     """A client identity. Calls with equal identities may share upstream calls."""
 
-    __slots__ = ("hasleader", "is_unscoped", "keyspace", "metadata", "namespace", "tenant", "token")
+    __slots__ = ("hasleader", "is_unscoped", "keyspace", "metadata", "namespace", "peer", "tenant", "token")
 
     def __init__(
-        self, token: str, hasleader: bool, metadata: Fields, namespace: Namespace | None, tenant: Tenant | None
+        self,
+        token: str,
+        hasleader: bool,
+        metadata: Fields,
+        namespace: Namespace | None,
+        tenant: Tenant | None,
+        peer: Peer | None = None,
     ) -> None:
         self.token = token
         self.hasleader = hasleader
@@ -46,6 +50,8 @@ class Caller:
         """For the upstream: token, hasleader, version."""
         self.namespace = namespace
         self.tenant = tenant
+        self.peer = peer
+        """Only in a keyspace."""
         self.keyspace = "" if tenant is None else tenant.keyspace
         self.is_unscoped = namespace is None and tenant is None
         """Whether calls can skip `admit`, because it would change nothing."""
@@ -134,10 +140,11 @@ class Callers:
         token = next((forwarded[name][0] for name in FORWARDED_METADATA[:2] if name in forwarded), "")
         hasleader = "true" in forwarded.get("hasleader", ())
         if self._tenants is not None:
-            owner = self._tenants.find(None, connection.peer_common_name, head.authority)
-            if owner is not None and owner.keyspace:  # its users and tokens mean nothing in the default keyspace
-                return Caller(token, hasleader, fields, None, owner)
-            if head.path in PUBLIC_METHODS:
+            peer = Peer(connection.peer_common_name, connection.peer_certificate, head.authority)
+            owner = self._tenants.find_keyspace_tenant(peer)
+            if owner is not None:  # its users and tokens mean nothing in the default keyspace
+                return Caller(token, hasleader, fields, None, owner, peer)
+            if head.path in PUBLIC_METHODS and (head.path != AUTHENTICATE or self._tenants.serves_default_keyspace):
                 return Caller(token, hasleader, fields, None, None)
         key = (fields, head.authority, connection.peer_common_name)
         caller = self._callers.get(key)
@@ -166,7 +173,7 @@ class Callers:
                 raise AdmissionPending(partial(tokens.verify_user, bare_token, claimed_user, fields))
         tenant = tenants.find(user, connection.peer_common_name, head.authority)
         if tenant is None:
-            raise ApiError(NO_TENANT)
+            raise ApiError(tenants.unknown_caller_error)
         return tenant
 
 

@@ -159,7 +159,7 @@ class Relay:
             pending.enqueue(partial(self._retry_admission, message), len(message))
         else:
             if self._caller.tenant is not None:
-                self._caller.tenant.streams[self] = self.end
+                self._caller.tenant.streams[self] = self.end, self._caller.peer
             connection = self.stream.connection
             if self._budget is None:
                 self._open_upstream()

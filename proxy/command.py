@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from typing import Final, NoReturn
@@ -31,6 +32,9 @@ DEFAULT_RECV_BYTES: Final = 2**31 - 1
 DEFAULT_DIAL_TIMEOUT_S: Final = 20.0
 """The Go client's defaults for values of 0 or less. Go's server treats 0 streams as unlimited."""
 
+USER_VARIABLE: Final = "KVORUM_OPERATOR_USER"
+PASSWORD_VARIABLE: Final = "KVORUM_OPERATOR_PASSWORD"
+
 FLAGS: Final = (
     Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated client endpoints of the members."),
     duration("endpoints-auto-sync-interval", "Interval for updating the endpoints from the member list; 0 disables."),
@@ -42,6 +46,12 @@ FLAGS: Final = (
     text("metrics-addr", "URL of an additional listener for /metrics and /health: http://host:port."),
     text("namespace", "Prefix added to every key and hidden from clients."),
     text("namespaces-file", "YAML file that maps users, certificates or :authority headers to tenants and limits."),
+    switch("serve-keyspaces", "Serve each keyspace to the identities in its catalog entry, within its limits."),
+    text(
+        "operator-user",
+        f"Root user for keyspaces, as NAME:PASSWORD, or NAME with {PASSWORD_VARIABLE} set; default ${USER_VARIABLE}.",
+    ),
+    switch("validate-only", "Check the flags, the TLS files and --namespaces-file, and exit without serving."),
     text("advertise-client-url", "Proxy address to register and advertise to clients.", "127.0.0.1:23790"),
     text("resolver-prefix", "Key prefix under which the proxies of a cluster register."),
     number("resolver-ttl", "Lease TTL of the proxy's registration, in seconds."),
@@ -89,8 +99,12 @@ def start(call: Invocation) -> int:
     try:
         config = read_config(flags)
         check_config(config)
-        from kvorum.proxy.supervisor import serve  # a slow import, so the flags are validated first
+        from kvorum.proxy.supervisor import check_files, serve  # a slow import, so the flags are validated first
 
+        if flags["validate-only"]:
+            check_files(config)
+            sys.stdout.write(f"{config.namespaces_file or 'the configuration'} is valid\n")
+            return 0
         logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
         if flags["enable-pprof"]:
             logger.warn("flag has no effect in kvorum and is ignored", flag="--enable-pprof")
@@ -103,6 +117,7 @@ def start(call: Invocation) -> int:
 def read_config(flags: ParsedFlags) -> ProxyConfig:
     """Convert flags to a configuration. Raises StartFailed."""
     dial_s, dial_timeout_s = flags["dial-keepalive-time"] / 1e9, flags["dial-keepalive-timeout"] / 1e9
+    operator_user, operator_password = _operator_login(flags)
     return ProxyConfig(
         endpoints=() if flags["discovery-srv"] else read_endpoints(strip_items(flags["endpoints"])),
         endpoints_auto_sync_interval_s=flags["endpoints-auto-sync-interval"] / 1e9,
@@ -116,6 +131,9 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
         resolver_ttl_s=flags["resolver-ttl"],
         namespace=flags["namespace"],
         namespaces_file=flags["namespaces-file"],
+        serve_keyspaces=flags["serve-keyspaces"],
+        operator_user=operator_user,
+        operator_password=operator_password,
         data_dir=flags["data-dir"],
         upstream_tls=UpstreamTls(
             cert_file=flags["cert"],
@@ -146,6 +164,18 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
         log_calls=flags["experimental-enable-grpc-logging"],
         debug=flags["debug"],
     )
+
+
+def _operator_login(flags: ParsedFlags) -> tuple[str, str]:
+    has_tenants = flags["serve-keyspaces"] or flags["namespaces-file"]
+    login = flags["operator-user"] or (os.environ.get(USER_VARIABLE, "") if has_tenants else "")
+    user, colon, password = login.partition(":")
+    password = password if colon else os.environ.get(PASSWORD_VARIABLE, "")
+    if login and not (user and password):
+        raise StartFailed(f"--operator-user needs NAME:PASSWORD, or NAME and the variable {PASSWORD_VARIABLE}")
+    if (user + password).encode(errors="replace").decode() != user + password:
+        raise StartFailed("the operator's name and password must be valid UTF-8")
+    return (user, password) if login else ("", "")
 
 
 def _listen_tls(flags: ParsedFlags) -> ListenTls | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvorum.client.transport.endpoints import Endpoint, parse_endpoint
 from kvorum.runtime.exit import StartFailed
@@ -64,6 +64,9 @@ class ProxyConfig:
     namespace: str
     """Encode this and the other prefixes with `os.fsencode`, which restores non-UTF-8 bytes."""
     namespaces_file: str
+    serve_keyspaces: bool
+    operator_user: str
+    operator_password: str = field(repr=False)
     data_dir: str
     upstream_tls: UpstreamTls
     listen_tls: ListenTls | None
@@ -117,6 +120,7 @@ def check_config(config: ProxyConfig) -> None:
         raise StartFailed('invalid advertise-client-url "" with --namespaces-file')
     if config.leasing_prefix and config.namespaces_file:
         raise StartFailed("--experimental-leasing-prefix and --namespaces-file cannot be used together")
+    _check_keyspace_flags(config)
     if config.drain_period_s < 0:
         raise StartFailed("--drain-period must not be negative")
     if config.max_connection_age_s != 0 and config.max_connection_age_s < 1:
@@ -125,6 +129,17 @@ def check_config(config: ProxyConfig) -> None:
         raise StartFailed(f"invalid workers {config.workers}")
     if config.workers > 1 and (_has_port_zero(config.listen_addr) or config.listen_addr.startswith("unix:")):
         raise StartFailed(f"--workers={config.workers} needs a --listen-addr with a port")
+
+
+def _check_keyspace_flags(config: ProxyConfig) -> None:
+    if config.serve_keyspaces:
+        if config.namespace or config.leasing_prefix:
+            flag = "--namespace" if config.namespace else "--experimental-leasing-prefix"
+            raise StartFailed(f"{flag} and --serve-keyspaces cannot be used together")
+        if not config.advertise_client_url:
+            raise StartFailed('invalid advertise-client-url "" with --serve-keyspaces')
+    elif config.operator_user and not config.namespaces_file:
+        raise StartFailed("--operator-user needs --serve-keyspaces or --namespaces-file")
 
 
 def _has_port_zero(address: str) -> bool:

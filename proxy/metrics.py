@@ -61,6 +61,11 @@ _TABLE: Final = (
         "tenant",
     ),
     gauge("kvorum_grpc_proxy_cluster_up", "Workers whose last poll of a cluster's catalog succeeded", "cluster"),
+    gauge(
+        "kvorum_grpc_proxy_identity_conflicts",
+        "Identities of a keyspace that are not served because several clusters claim them",
+        "keyspace",
+    ),
     gauge("kvorum_grpc_proxy_keyspace_held_bytes", "Bytes of calls that wait for the active copy of a keyspace"),
     counter("kvorum_grpc_proxy_keyspace_route_changes_total", "Changes of the route to a keyspace, in each worker"),
     counter("grpc_server_started_total", "Total number of RPCs started on the server.", *_METHOD_LABELS),

@@ -95,7 +95,7 @@ class NamespacesFile:
     operator: Account | None = None
 
 
-def parse_namespaces_file(text: str | bytes, path: str) -> NamespacesFile:
+def parse_namespaces_file(text: str | bytes, path: str, *, needs_tenants: bool = True) -> NamespacesFile:
     """Parse and validate the file. `path` is used in errors. Raises NamespacesFileError."""
     try:
         root = yaml.compose(text, Loader=yaml.SafeLoader)
@@ -111,7 +111,7 @@ def parse_namespaces_file(text: str | bytes, path: str) -> NamespacesFile:
         raise NamespacesFileError(f"{path}: invalid YAML: nested too deeply") from None
     if root is None:
         raise NamespacesFileError(f"{path}: the file is empty")
-    return _FileParser(path).read(root)
+    return _FileParser(path).read(root, needs_tenants)
 
 
 def _describe_node(node: yaml.Node) -> str:
@@ -132,11 +132,12 @@ class _FileParser:
     def __init__(self, path: str) -> None:
         self._path = path
 
-    def read(self, root: yaml.Node) -> NamespacesFile:
-        fields = self._fields(root, "", required=("tenants",), optional=("reader", "operator", "clusters"))
+    def read(self, root: yaml.Node, needs_tenants: bool) -> NamespacesFile:
+        names = ("tenants", "reader", "operator", "clusters")
+        fields = self._fields(root, "", required=names[:needs_tenants], optional=names[needs_tenants:])
         reader = self._account(fields.get("reader"), "reader")
-        nodes = self._items(fields["tenants"], "tenants")
-        if not nodes:
+        nodes = self._items(fields["tenants"], "tenants") if "tenants" in fields else []
+        if needs_tenants and not nodes:
             raise self._error(fields["tenants"], "tenants", "has no tenant")
         if len(nodes) > MAX_TENANTS:
             raise self._error(fields["tenants"], "tenants", f"has {len(nodes)} tenants; the maximum is {MAX_TENANTS}")

@@ -97,6 +97,8 @@ class Proxy:
         worker = self._worker
         self.services.start()
         await self._worker_metrics.open()
+        if self.services.keyspaces is not None:
+            await self.services.keyspaces.catalog.wait_for_first_polls()
         self._serve_socket(self.server, worker.clients, self._listen_tls)
         if worker.metrics is not None:
             url = worker.config.metrics_addr
@@ -163,7 +165,7 @@ class Proxy:
             message_bytes=limits.message_bytes,
         )
         usage = UsageEndpoint(services.callers, services.unary[RANGE], self._worker_metrics.metrics, self.spawn, now)
-        return ConsoleHttp(pages, self._gateway, usage, has_tenants=bool(self._config.namespaces_file))
+        return ConsoleHttp(pages, self._gateway, usage, has_tenants=self._worker.namespaces is not None)
 
     def _serve_socket(self, server: Server, bound: BoundSocket, contexts: Reloadable[ssl.SSLContext] | None) -> None:
         is_client_port = server is self.server

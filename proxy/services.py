@@ -53,7 +53,10 @@ class Services:
         if worker.namespaces is not None:
             if worker.run_dir is not None:
                 self._shared_usage = SharedUsage(f"{worker.run_dir}/tenants", worker.index, config.workers)
-            tenants, tokens = Tenants(loop.time, self._shared_usage), Tokens(upstream)
+            tenants, tokens = (
+                Tenants(loop.time, self._shared_usage, serves_catalog=config.serve_keyspaces),
+                Tokens(upstream),
+            )
         self.callers = Callers(os.fsencode(config.namespace), tenants, tokens)
 
         # Layers in front of the upstream.
@@ -99,7 +102,9 @@ class Services:
         self.keyspaces: KeyspaceService | None = None
         if tenants is not None and tokens is not None and pool is not None:
             assert worker.namespaces is not None
-            keyspaces = self.keyspaces = KeyspaceService(worker, self.callers, pool, pools, spawn, logger, member_list)
+            keyspaces = self.keyspaces = KeyspaceService(
+                worker, self.callers, pool, pools, spawn, logger, member_list, tenants
+            )
             tracker = UsageTracker(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
             upstream.add_change_listener(tracker.reconnect)
             tenancy = TenantService(

@@ -24,7 +24,7 @@ from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.namespaces_file import NamespacesFile
 from kvorum.proxy.process import DRAIN_S, run
 from kvorum.proxy.tls import listen_context, upstream_context
-from kvorum.proxy.worker_context import WorkerContext, load_namespaces_file
+from kvorum.proxy.worker_context import WorkerContext, load_namespaces_file, requires_client_cert
 from kvorum.runtime.children import Children
 from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.fd_limits import FdMonitor, raise_fd_limit
@@ -54,17 +54,18 @@ RESTART_WAIT_S: Final = 0.2
 
 def serve(config: ProxyConfig, logger: Logger) -> int:
     """Serve until a signal or failure. Returns an exit code or a negated signal number. Raises StartFailed."""
-    if config.upstream_tls.is_enabled:
-        _check_tls_files(lambda: upstream_context(config.upstream_tls))
-    namespaces = load_namespaces_file(config)
+    namespaces = check_files(config)
     config = _with_endpoints(config, logger)
     if config.auto_tls:
         _provide_certificate(config, logger)
     listen_tls = config.listen_tls
     if listen_tls is not None:
-        _check_tls_files(lambda: listen_context(listen_tls))
+        if config.auto_tls:
+            _check_tls_files(lambda: listen_context(listen_tls))
         if listen_tls.crl_file and not listen_tls.trusted_ca_file:
             logger.warn("the CRL has no effect: client certificates are not required", crl_file=listen_tls.crl_file)
+    if config.serve_keyspaces and not requires_client_cert(config):
+        logger.warn("common names and revoked certificates have no effect: client certificates are not required")
     raise_fd_limit()
     sockets = listeners.bind_clients(config.listen_addr, config.workers)
     metrics = listeners.bind_url(config.metrics_addr) if config.metrics_addr is not None else None
@@ -79,6 +80,16 @@ def serve(config: ProxyConfig, logger: Logger) -> int:
         listeners.unlink_socket(config.listen_addr)
         if config.metrics_addr is not None and config.metrics_addr.is_unix:
             listeners.unlink_socket(f"unix:{config.metrics_addr.socket_path}")
+
+
+def check_files(config: ProxyConfig) -> NamespacesFile | None:
+    """Reads the TLS files and the namespaces file, and returns the latter. Raises StartFailed."""
+    if config.upstream_tls.is_enabled:
+        _check_tls_files(lambda: upstream_context(config.upstream_tls))
+    namespaces = load_namespaces_file(config)
+    if (listen_tls := config.listen_tls) is not None and not config.auto_tls:
+        _check_tls_files(lambda: listen_context(listen_tls))
+    return namespaces
 
 
 def _check_tls_files(load: Callable[[], object]) -> None:

@@ -28,10 +28,14 @@ def requires_client_cert(config: ProxyConfig) -> bool:
 
 
 def load_namespaces_file(config: ProxyConfig) -> NamespacesFile | None:
-    """Loads `--namespaces-file`. Raises StartFailed."""
+    """Loads `--namespaces-file`. None for a proxy without tenants. Raises StartFailed."""
     if not config.namespaces_file:
-        return None
+        return NamespacesFile(()) if config.serve_keyspaces else None
     try:
-        return read_namespaces_file(config.namespaces_file, requires_client_cert=requires_client_cert(config))
+        return read_namespaces_file(
+            config.namespaces_file,
+            requires_client_cert=requires_client_cert(config),
+            needs_tenants=not config.serve_keyspaces,
+        )
     except NamespacesFileError as error:
         raise StartFailed(str(error)) from None

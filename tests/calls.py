@@ -35,7 +35,8 @@ def _methods() -> tuple[Methods, Methods]:
                 request, reply = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
                 if not method.client_streaming:
                     table = streaming if method.server_streaming else unary
-                    table[request] = (f"/{service.full_name}/{method.name}", reply)
+                    if method.name not in ("Provision", "Configure"):  # they take the requests of Create and Change
+                        table[request] = (f"/{service.full_name}/{method.name}", reply)
     return unary, streaming
 
 

@@ -23,6 +23,7 @@ class FakeExchange:
         self.target = target
         self.peer = "192.0.2.1:4711"
         self.peer_common_name: str | None = None
+        self.peer_certificate: bytes | None = None
         self.headers = [(name.lower().encode(), value.encode()) for name, value in (headers or {}).items()]
         self.writable = True
         self.on_disconnect: Callable[[], None] | None = None

@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvorum.cli.commands import Command
-from kvorum.cli.flags import STRINGS, UINT, Flag, duration, switch, text
+from kvorum.cli.flags import REPEATED, STRINGS, UINT, Flag, duration, switch, text
 
 
 def cluster_flags(flag: str, role: str, endpoints: str = "gRPC endpoints") -> tuple[Flag, ...]:
@@ -29,6 +29,23 @@ SETTINGS: Final = (
         "periodic",
         values=("periodic", "revision"),
     ),
+)
+TENANT_SETTINGS: Final = (
+    text("weight", "Share of a busy cluster's time, relative to other keyspaces: 1 to 1000. A new keyspace gets 1."),
+    Flag("common-name", REPEATED, (), "Add a client certificate's common name (CN) to the identities; repeatable."),
+    Flag("authority", STRINGS, (), "Add a HOST or HOST:PORT at which clients reach the proxies to the identities."),
+    Flag("revoke-certificate", REPEATED, (), "Reject the client certificate in this file at all proxies; repeatable."),
+    text("requests-per-second", "Rate limit on calls, for all proxies together; 0 means none."),
+    text(
+        "write-bytes-per-second", "Rate limit on written bytes, such as 1MiB, for all proxies together; 0 means none."
+    ),
+    text("read-bytes-per-second", "Rate limit on read bytes, such as 20MiB, for all proxies together; 0 means none."),
+    text("watches", "Maximum open watches at each proxy; 0 means no limit."),
+)
+REMOVALS: Final = (
+    Flag("remove-common-name", REPEATED, (), "Remove a common name from the identities; repeatable."),
+    Flag("remove-authority", STRINGS, (), "Remove an authority from the identities."),
+    Flag("unrevoke-certificate", REPEATED, (), "Undo the revocation with this serial number; repeatable."),
 )
 IMPORT_RATE: Final = text("import-rate", "Maximum bytes per second for importing a snapshot into a keyspace.", "64MiB")
 SEED: Final = (
@@ -56,10 +73,17 @@ KEYSPACE: Final = Command(
     "keyspace",
     "Manage named keyspaces, each with its own revisions, leases, users and quota.",
     commands=(
-        _keyspace("create", "Create an empty keyspace.", "NAME", *SETTINGS),
+        _keyspace("create", "Create an empty keyspace.", "NAME", *SETTINGS, *TENANT_SETTINGS),
         _keyspace("list", "List the keyspaces with their state and size.", "", formats=("simple", "json", "table")),
         _keyspace("status", "Print a keyspace's state, size and settings.", "NAME"),
-        _keyspace("update", "Change a keyspace's quota or auto-compaction.", "NAME", *SETTINGS),
+        _keyspace(
+            "update",
+            "Change a keyspace's quota, auto-compaction, weight, identities or limits.",
+            "NAME",
+            *SETTINGS,
+            *TENANT_SETTINGS,
+            *REMOVALS,
+        ),
         _keyspace(
             "delete",
             "Delete a keyspace with all its data.",
@@ -73,6 +97,7 @@ KEYSPACE: Final = Command(
             "Create a keyspace from an etcd snapshot file.",
             "NAME FILE",
             *SETTINGS,
+            *TENANT_SETTINGS,
             *_SNAPSHOT_FILE_FLAGS,
             Flag("bump-revision", UINT, 0, "Amount to add to the revision, so clients never see it decrease."),
             switch("mark-compacted", "Compact the history before the new revision; required by --bump-revision."),

@@ -96,6 +96,7 @@ class JsonSocket(asyncio.Protocol):
         self.target = handshake.target
         self.peer = handshake.peer
         self.peer_common_name = handshake.peer_common_name
+        self.peer_certificate = handshake.peer_certificate
         self.headers = call_headers(handshake.headers)
         self.on_disconnect: Callable[[], None] | None = None
         self.on_writable: Callable[[], None] | None = None

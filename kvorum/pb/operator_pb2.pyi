@@ -83,7 +83,7 @@ class RevokedCertificate(_message.Message):
     def __init__(self, digest: _Optional[bytes] = ..., serial_number: _Optional[str] = ...) -> None: ...
 
 class RateReport(_message.Message):
-    __slots__ = ("keyspace_id", "rate", "used", "demand", "rejected_calls")
+    __slots__ = ("keyspace_id", "rate", "used", "demand", "rejected_calls", "current_share")
     class Rate(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         REQUESTS: _ClassVar[RateReport.Rate]
@@ -99,12 +99,14 @@ class RateReport(_message.Message):
     USED_FIELD_NUMBER: _ClassVar[int]
     DEMAND_FIELD_NUMBER: _ClassVar[int]
     REJECTED_CALLS_FIELD_NUMBER: _ClassVar[int]
+    CURRENT_SHARE_FIELD_NUMBER: _ClassVar[int]
     keyspace_id: int
     rate: RateReport.Rate
     used: int
     demand: float
     rejected_calls: int
-    def __init__(self, keyspace_id: _Optional[int] = ..., rate: _Optional[_Union[RateReport.Rate, str]] = ..., used: _Optional[int] = ..., demand: _Optional[float] = ..., rejected_calls: _Optional[int] = ...) -> None: ...
+    current_share: float
+    def __init__(self, keyspace_id: _Optional[int] = ..., rate: _Optional[_Union[RateReport.Rate, str]] = ..., used: _Optional[int] = ..., demand: _Optional[float] = ..., rejected_calls: _Optional[int] = ..., current_share: _Optional[float] = ...) -> None: ...
 
 class ShareRequest(_message.Message):
     __slots__ = ("worker_id", "reports", "keyspace_ids")
@@ -135,26 +137,29 @@ class ShareResponse(_message.Message):
     def __init__(self, workers: _Optional[int] = ..., shares: _Optional[_Iterable[_Union[RateShare, _Mapping[str, object]]]] = ..., rejected_calls: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ListRequest(_message.Message):
-    __slots__ = ("names", "after_id", "known_digest", "usage", "changed_since")
+    __slots__ = ("names", "after_id", "known_digest", "usage", "changes_only", "changed_since")
     NAMES_FIELD_NUMBER: _ClassVar[int]
     AFTER_ID_FIELD_NUMBER: _ClassVar[int]
     KNOWN_DIGEST_FIELD_NUMBER: _ClassVar[int]
     USAGE_FIELD_NUMBER: _ClassVar[int]
+    CHANGES_ONLY_FIELD_NUMBER: _ClassVar[int]
     CHANGED_SINCE_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
     after_id: int
     known_digest: int
     usage: bool
+    changes_only: bool
     changed_since: int
-    def __init__(self, names: _Optional[_Iterable[str]] = ..., after_id: _Optional[int] = ..., known_digest: _Optional[int] = ..., usage: _Optional[bool] = ..., changed_since: _Optional[int] = ...) -> None: ...
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., after_id: _Optional[int] = ..., known_digest: _Optional[int] = ..., usage: _Optional[bool] = ..., changes_only: _Optional[bool] = ..., changed_since: _Optional[int] = ...) -> None: ...
 
 class Catalog(_message.Message):
-    __slots__ = ("header", "digest", "keyspaces", "more", "free_bytes", "index", "partial", "total")
+    __slots__ = ("header", "digest", "keyspaces", "more", "free_bytes", "changed_names", "index", "partial", "total")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     KEYSPACES_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_NAMES_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
@@ -163,10 +168,11 @@ class Catalog(_message.Message):
     keyspaces: _containers.RepeatedCompositeFieldContainer[Description]
     more: bool
     free_bytes: int
+    changed_names: _containers.RepeatedScalarFieldContainer[str]
     index: int
     partial: bool
     total: int
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., digest: _Optional[int] = ..., keyspaces: _Optional[_Iterable[_Union[Description, _Mapping[str, object]]]] = ..., more: _Optional[bool] = ..., free_bytes: _Optional[int] = ..., index: _Optional[int] = ..., partial: _Optional[bool] = ..., total: _Optional[int] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., digest: _Optional[int] = ..., keyspaces: _Optional[_Iterable[_Union[Description, _Mapping[str, object]]]] = ..., more: _Optional[bool] = ..., free_bytes: _Optional[int] = ..., changed_names: _Optional[_Iterable[str]] = ..., index: _Optional[int] = ..., partial: _Optional[bool] = ..., total: _Optional[int] = ...) -> None: ...
 
 class CreateRequest(_message.Message):
     __slots__ = ("name", "nonce", "lineage", "settings", "importing", "replaces")

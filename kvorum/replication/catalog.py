@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum import errors, keyspaces, methods
+from kvorum import errors, keyspaces, methods, tenant_settings
 from kvorum.client.api import Method
 from kvorum.client.keyspace import LIST
 from kvorum.pb.operator_pb2 import (
@@ -21,6 +21,7 @@ from kvorum.replication.interfaces import Connection, Host, ReplicationError, Wr
 from kvorum.replication.operator_client import OperatorClient
 
 CREATE: Final = Method(methods.OPERATOR_CREATE, CreateRequest, Description)
+PROVISION: Final = Method(methods.OPERATOR_PROVISION, CreateRequest, Description)
 
 SERVING: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
 _PREFERRED: Final = (*SERVING, CatalogEntry.REPLICA, CatalogEntry.RETIRED, CatalogEntry.IMPORTING)
@@ -69,9 +70,12 @@ class CatalogClient:
         """Creates a copy exactly once, although the request may be repeated."""
         nonce = self._host.new_id() >> 32
         request = CreateRequest(name=name, nonce=nonce, lineage=lineage, settings=settings, importing=importing)
+        method = PROVISION if tenant_settings.has_tenant_settings(settings) else CREATE
         try:
-            return await with_retries(lambda: self.connection.call(CREATE, request))
+            return await with_retries(lambda: self.connection.call(method, request))
         except ReplicationError as error:
+            if method is PROVISION and is_unimplemented(error):
+                raise WrongRole(tenant_settings.UNSUPPORTED) from None
             if error.status == errors.NO_SPACE:
                 raise ReplicationError("the cluster has a NOSPACE alarm: free disk space, and disarm it") from None
             if error.status != errors.KEYSPACE_EXISTS:

@@ -19,9 +19,11 @@ from kvorum.pb.operator_pb2 import (
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from kvorum.replication.batches import RawWatchResponse, watch_all
 from kvorum.replication.interfaces import Connection, Fenced, ReplicationError, with_retries
+from kvorum.tenant_settings import UNSUPPORTED, has_tenant_settings
 
 DESCRIBE: Final = Method(methods.OPERATOR_DESCRIBE, DescribeRequest, Description)
 CHANGE: Final = Method(methods.OPERATOR_CHANGE, ChangeRequest, Description)
+CONFIGURE: Final = Method(methods.OPERATOR_CONFIGURE, ChangeRequest, Description)
 REPLICATE: Final = Method(methods.OPERATOR_REPLICATE, ReplicateRequest, Description)
 HASH_KV: Final = Method(methods.OPERATOR_HASH_KV, HashKVRequest, HashKVResponse)
 
@@ -55,9 +57,12 @@ class OperatorClient:
         A retry after a lost response also finds it out of date, so `is_applied` must recognize the change's result.
         """
         request = ChangeRequest(action=action, id=entry.id, version=entry.version, **fields)
+        method = CONFIGURE if has_tenant_settings(request.settings) else CHANGE
         try:
-            return await with_retries(lambda: self._connection.call(CHANGE, request))
+            return await with_retries(lambda: self._connection.call(method, request))
         except ReplicationError as error:
+            if method is CONFIGURE and error.status and error.status.code == errors.Code.UNIMPLEMENTED:
+                raise ReplicationError(UNSUPPORTED, error.status) from None
             if error.status != errors.ENTRY_CHANGED:
                 raise
         current = await self.describe()

@@ -36,6 +36,10 @@ class Exchange(Protocol):
         """The common name of the client certificate, if one was required."""
 
     @property
+    def peer_certificate(self) -> bytes | None:
+        """The digest of that certificate."""
+
+    @property
     def ended(self) -> bool:
         """Whether the response is finished or aborted."""
 

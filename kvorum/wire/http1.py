@@ -73,6 +73,7 @@ class Http1Connection(asyncio.Protocol):
         self.congested = False
         self.peer = peer
         self.peer_common_name = peer_common_name
+        self.peer_certificate: bytes | None = None
         transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)
 
     # From the transport.

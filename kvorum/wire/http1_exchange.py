@@ -55,6 +55,10 @@ class Http1Exchange:
         return self._connection.peer_common_name if self._connection is not None else None
 
     @property
+    def peer_certificate(self) -> bytes | None:
+        return self._connection.peer_certificate if self._connection is not None else None
+
+    @property
     def writable(self) -> bool:
         return self._connection is not None and not self._connection.congested
 

@@ -93,6 +93,10 @@ class Http2Exchange(Stream):
         return self._connection.peer_common_name
 
     @property
+    def peer_certificate(self) -> bytes | None:
+        return self._connection.peer_certificate
+
+    @property
     def writable(self) -> bool:
         """False above the high-water mark or while the socket is full; `on_writable` is then called later."""
         if self.ended or self.throttled:

@@ -288,6 +288,7 @@ class AcceptedProtocol(asyncio.Protocol):
                 peer_common_name=common_name(transport),
                 on_lost=server.remove,
             )
+            protocol.peer_certificate = certificate_digest(transport)
         else:
             transport.abort()
             return
@@ -337,6 +338,7 @@ class GrpcProtocol(asyncio.Protocol):
         self.connection = ServerConnection(
             server.shared, partial(server.wake, self), accepted_at, peer_name(transport), common_name(transport)
         )
+        self.connection.peer_certificate = certificate_digest(transport)
         self.connection.write_direct = transport.write
         if server.limits.max_age_s is not None:
             jitter = random.uniform(1 - _AGE_JITTER, 1 + _AGE_JITTER)
@@ -461,3 +463,10 @@ def common_name(transport: asyncio.BaseTransport) -> str | None:
     """CN of the verified certificate of the other end; None without one."""
     session: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     return guard.common_name(session.getpeercert() or {}) if session is not None else None
+
+
+def certificate_digest(transport: asyncio.BaseTransport) -> bytes | None:
+    """Identifies the certificate of the other end; None without one."""
+    session: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
+    der = session.getpeercert(binary_form=True) if session is not None else None
+    return guard.certificate_digest(der) if der else None

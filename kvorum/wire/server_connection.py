@@ -69,6 +69,7 @@ class ServerConnection(KeepaliveConnection):
         "direct_write_flush_count",
         "max_streams",
         "peer",
+        "peer_certificate",
         "peer_common_name",
         "shared",
         "write_direct",
@@ -85,6 +86,7 @@ class ServerConnection(KeepaliveConnection):
         self.shared = shared
         self.peer = peer
         self.peer_common_name = peer_common_name
+        self.peer_certificate: bytes | None = None
         self.context: Any = None
         """The handlers' per-connection state."""
         self.write_direct: Callable[[bytes], None] | None = None

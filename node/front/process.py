@@ -21,6 +21,7 @@ from kvorum.node.corruption import PeerHash
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK, PRIORITY_REQUEST
 from kvorum.node.front.auth.passwords import PasswordProcess, PasswordQueue
 from kvorum.node.front.auth.providers import token_providers
+from kvorum.node.front.console.keyspace_api import KeyspaceApi
 from kvorum.node.front.console.service import ConsoleService
 from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, corrupt_alarm_raiser, repeat_on_leader
 from kvorum.node.front.dispatch.calls import PendingCalls
@@ -34,7 +35,7 @@ from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
 from kvorum.node.front.keyspaces import router
 from kvorum.node.front.keyspaces.audit import AuditLog
 from kvorum.node.front.keyspaces.corruption import KeyspaceChecker
-from kvorum.node.front.keyspaces.operators import OperatorAuth
+from kvorum.node.front.keyspaces.operators import OperatorAuth, may_list_keyspaces
 from kvorum.node.front.keyspaces.scope import SharedServices
 from kvorum.node.front.keyspaces.scopes import Scopes
 from kvorum.node.front.leader_history import LeaderHistory
@@ -152,6 +153,8 @@ class FrontProcess:
             **health.unary_handlers(self._health),
         }
         operator_auth = OperatorAuth(member, loop.call_later)
+        audit = AuditLog(operator_auth, logger)
+        unary.update(audit.wrap_creation(self.calls, unary))
         shared = SharedServices(
             member,
             self.calls,
@@ -161,7 +164,7 @@ class FrontProcess:
             new_tokens,
             new_deliveries,
             self._random_lease_id,
-            AuditLog(operator_auth, logger),
+            audit,
         )
         self._scopes = Scopes(shared, links.send, loop.call_soon, loop.call_later)
         named = router.KeyspaceRouter(member, self._scopes, operator_auth)
@@ -190,7 +193,7 @@ class FrontProcess:
             named_unary, named_streams = self._traces.wrap_unary(named_unary), self._traces.wrap_streams(named_streams)
         self._view = LocalMemberView(child, member, self.states)
         checks = HealthChecks(self._view, loop.call_later, limits.request_timeout_s)
-        self._http_routes = HttpRoutes(self._view, checks, self._side_thread.run)
+        self._http_routes = HttpRoutes(self._view, checks, self._side_thread.run, partial(may_list_keyspaces, member))
         console = None
         if config.enable_console and config.enable_grpc_gateway:
             console = ConsoleService(config, member, self._view, loop.call_later)
@@ -205,14 +208,16 @@ class FrontProcess:
             self.calls.on_v2_event = self._v2.watches.on_event
         self._gateway = gateway = None
         if config.enable_grpc_gateway:
-            self._gateway = gateway = JsonGateway(
-                unary=unary,
-                streams=streams,
+            new_gateway = partial(
+                JsonGateway,
                 call_later=loop.call_later,
                 run_in_thread=self._side_thread.run,
                 message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
                 uses_cert_auth=lambda: member.client_cert_auth and self.calls.auth_enabled,
             )
+            self._gateway = gateway = new_gateway(unary=unary, streams=streams)
+            if console is not None:
+                console.pages.keyspace_api = KeyspaceApi(new_gateway, named.handle_unary, named.open_stream).serve
         unary = unary | {ROUTES + path: handler for path, handler in named_unary.items()}
         streams = streams | {ROUTES + path: handler for path, handler in named_streams.items()}
         self._servers: dict[tuple[ListenerKind, bool], Server] = {}

@@ -25,6 +25,7 @@ FORWARDABLE: Final = 1 << 9  # a read that other members may forward to the lead
 CLUSTER_ONLY: Final = 1 << 10  # a read that named keyspaces do not have
 MONITORING: Final = 1 << 11  # an operator's read that is not counted as the keyspace's
 NO_TIMEOUT: Final = 1 << 12  # exempt from the request timeout: the client's deadline or its own timer bounds it (MA25)
+CHANGES_CATALOG: Final = 1 << 13  # changes an entry of the catalog
 
 
 class OpSpec(NamedTuple):
@@ -95,6 +96,9 @@ class Op(IntEnum):
     # bodies: a CreateRequest with `replaces`; an ADDRESS, then a ChangeRequest with that action
     KEYSPACE_STAGE = OpSpec(48, ANY_STATE, methods.OPERATOR_CREATE, capability="keyspace-restore")
     KEYSPACE_REPLACE = OpSpec(49, ANY_STATE, methods.OPERATOR_CHANGE, capability="keyspace-restore")
+    # with tenant settings; bodies: a CreateRequest; an ADDRESS, then a ChangeRequest with the action UPDATE
+    KEYSPACE_PROVISION = OpSpec(50, ANY_STATE | CHANGES_CATALOG, methods.OPERATOR_PROVISION, capability="tenants")
+    KEYSPACE_CONFIGURE = OpSpec(51, ANY_STATE | CHANGES_CATALOG, methods.OPERATOR_CONFIGURE, capability="tenants")
 
     # served by apply, never logged
     RANGE = OpSpec(64, NO_TIMEOUT, methods.RANGE, "Range")
@@ -127,6 +131,7 @@ class Op(IntEnum):
     # reply: a JSON list of [hash, previous compact revision, revision], the newest last
     COMPACTION_HASHES = OpSpec(95, ANY_STATE | MONITORING)
     V2_READ = OpSpec(96, CLUSTER_ONLY | NO_TIMEOUT)
+    SHARE_RATES = OpSpec(100, ANY_STATE | CLUSTER_ONLY | FORWARDABLE)
 
 
 def having(traits: int) -> frozenset[Op]:

@@ -169,6 +169,23 @@ groups:
           summary: '{{ $labels.cluster }}: the replica of a keyspace is more than 2 minutes behind its source'
           description: Find it with `kvorumctl keyspace list`, and check that its replicator runs.
 
+      - alert: KvorumKeyspacesUnmonitored
+        expr: >-
+          max by (cluster) (kvorum_keyspaces{job="etcd", state="active"}) > 0
+          unless on (cluster) kvorum_keyspace_used_bytes{job="etcd"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: the scraper does not get the metrics of keyspaces'
+          description: Scrape a plain HTTP `--listen-metrics-urls`, or use the certificate of a user with the root role.
+
+      - alert: KvorumIdentityConflict
+        expr: max by (keyspace) (kvorum_grpc_proxy_identity_conflicts{job="kvorum-proxy"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'keyspace {{ $labels.keyspace }} has an identity that another cluster also claims'
+          description: Its clients are rejected. The proxy's log names it; remove it with `kvorumctl keyspace update`.
+
       - alert: KvorumProxyCutOff
         expr: kvorum_grpc_proxy_endpoint_serving{job="kvorum-proxy"} == 0
         for: 1m

@@ -4,12 +4,13 @@ rule_files: [alerts.yml]
 
 scrape_configs:
   # etcd's dashboards and alerts select jobs with "etcd" in their name. With TLS add `scheme: https` and
-  # `tls_config`, or give members a plain HTTP `--listen-metrics-urls`.
+  # `tls_config`, or give members a plain HTTP `--listen-metrics-urls`, which also serves keyspaces' metrics.
   - job_name: etcd
     static_configs:
       - targets: ["10.0.0.10:2379", "10.0.0.11:2379", "10.0.0.12:2379"]
         labels: {cluster: main}
 
+  # A proxy that serves keyspaces has metrics only at its --metrics-addr.
   - job_name: kvorum-proxy
     metrics_path: /proxy/metrics
     static_configs:

@@ -20,7 +20,7 @@ STREAM_ID: Final = 0
 class JsonConnection:
     """A stand-in connection for one JSON call. `sink` receives a unary response."""
 
-    __slots__ = ("_sink", "context", "now", "peer", "peer_common_name")
+    __slots__ = ("_sink", "context", "now", "peer", "peer_certificate", "peer_common_name")
 
     streams: Collection[int] = (STREAM_ID,)
     """Disconnects are not detected: a briefly queued call is executed regardless."""
@@ -31,6 +31,7 @@ class JsonConnection:
         self.now = now
         self.peer = exchange.peer
         self.peer_common_name = exchange.peer_common_name
+        self.peer_certificate = exchange.peer_certificate
 
     def reply(self, stream_id: int, message: bytes) -> None:
         self._sink.reply(stream_id, message)

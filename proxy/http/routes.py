@@ -67,6 +67,8 @@ class HttpRoutes:
             exchange.respond(
                 403, (TEXT, NO_SNIFF), b"with keyspace tenants, metrics are served only at --metrics-addr\n"
             )
+        elif keyspaces is not None and path.endswith("/metrics") and keyspaces.catalog.is_tenant(exchange):
+            exchange.respond(403, (TEXT, NO_SNIFF), b"metrics are not served to a tenant's certificate\n")
         elif path == "/health":
             health.check_get(self._upstream, lambda reason: _send_health(exchange, reason))
         elif path == "/proxy/health":

@@ -1,10 +1,11 @@
-"""The proxy's connection to one cluster with keyspaces: logs in as an operator and polls the catalog."""
+"""The proxy's connection to one cluster with keyspaces: logs in as an operator, polls the catalog, shares rates."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import random
+import secrets
 from collections.abc import Callable, Collection
 from typing import Final
 
@@ -17,13 +18,15 @@ from kvorum.client.transport.endpoints import Endpoints
 from kvorum.client.transport.health import HealthProber
 from kvorum.client.transport.upstream import PendingCall, Upstream, encode_metadata
 from kvorum.errors import Code
-from kvorum.pb.operator_pb2 import Catalog, ListRequest
+from kvorum.pb.operator_pb2 import Catalog, ListRequest, ShareResponse
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.keyspaces.routing import Copy, Route
 from kvorum.proxy.namespaces_file import ClusterEntry
+from kvorum.proxy.tenants.shares import URGENT_REPORT_S, SharePool
 from kvorum.telemetry.log import Logger
+from kvorum.tenant_settings import has_rate_limit
 from kvorum.wire.calls import Fields, RpcError
 from kvorum.wire.reply_budget import ReplyBudget
 
@@ -72,6 +75,7 @@ class Cluster:
         """By name. They stay while the cluster is unreachable."""
         self.error: str | None = None
         """Of the last poll; empty after a success, and None before the first."""
+        self.has_been_read = False
         self.operator_metadata: Fields = ()
         """The metadata that admits a call to a keyspace."""
         self._token: Fields = ()
@@ -80,6 +84,10 @@ class Cluster:
         self._polled_at: dict[str, float] = {}  # the names polled since then
         self._urgent: set[str] = set()
         self._wake = asyncio.Event()
+        self._serves_catalog = config.serve_keyspaces
+        self._has_rate_limits = asyncio.Event()
+        self._share_wake = asyncio.Event()
+        self.shares = SharePool(secrets.randbits(63) + 1, loop.time, self._share_wake.set)
         self._helpers: list[HealthProber | EndpointSync] = [HealthProber(self.upstream)]
         if config.endpoints_auto_sync_interval_s > 0:
             self._helpers.append(EndpointSync(self.upstream, config.endpoints_auto_sync_interval_s, logger))
@@ -95,29 +103,64 @@ class Cluster:
 
     async def run(self) -> None:
         """Polls until cancelled, and then disconnects."""
-        due_at, backoff_s = 0.0, URGENT_POLL_S
         try:
-            while True:
-                names, self._urgent = self._urgent, set()
-                self._wake.clear()
-                if not names or self._loop.time() >= due_at:
-                    names, due_at = set(), self._loop.time() + POLL_S
-                started_at = self._loop.time()
-                error = await self._poll(names)
-                if names:
-                    self._polled_at |= dict.fromkeys(names, started_at)
-                else:
-                    self._all_polled_at, self._polled_at = started_at, {}
-                self._set_error(error)
-                backoff_s = min(2 * backoff_s, POLL_S) if self.error else URGENT_POLL_S
-                await asyncio.sleep(backoff_s)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout_at(due_at):
-                        await self._wake.wait()
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._poll_forever())
+                tasks.create_task(self._share_forever())
         finally:
             for helper in self._helpers:
                 helper.close()
             await self.upstream.close()
+
+    async def _poll_forever(self) -> None:
+        due_at, backoff_s = 0.0, URGENT_POLL_S
+        while True:
+            names, self._urgent = self._urgent, set()
+            self._wake.clear()
+            if not names or self._loop.time() >= due_at:
+                names, due_at = set(), self._loop.time() + POLL_S
+            started_at = self._loop.time()
+            error = await self._poll(names)
+            if names:
+                self._polled_at |= dict.fromkeys(names, started_at)
+            else:
+                self._all_polled_at, self._polled_at = started_at, {}
+            self._set_error(error)
+            backoff_s = min(2 * backoff_s, POLL_S) if self.error else URGENT_POLL_S
+            await asyncio.sleep(backoff_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(due_at):
+                    await self._wake.wait()
+
+    async def _share_forever(self) -> None:
+        """Runs beside the polls, so that an election delays neither."""
+        await self._has_rate_limits.wait()
+        due_at, last_error = 0.0, ""
+        while True:
+            self._share_wake.clear()
+            only_urgent = self._loop.time() < due_at
+            if not only_urgent:
+                due_at = self._loop.time() + POLL_S
+            error = await self._share_rates(only_urgent)
+            if error and error != last_error and not self.error:
+                self._logger.warn("cannot share rate limits with other proxies", cluster=self.entry.name, error=error)
+            last_error = error
+            await asyncio.sleep(URGENT_REPORT_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(due_at):
+                    await self._share_wake.wait()
+
+    async def _share_rates(self, only_urgent: bool) -> str:
+        """Returns the error, if any."""
+        try:
+            for request, rates in self.shares.take_requests(only_urgent=only_urgent):
+                reply = await self._call(methods.OPERATOR_SHARE_RATES, request)
+                self.shares.on_response(rates, ShareResponse.FromString(reply))
+        except RpcError as error:
+            return error.text or Code(error.code).name
+        except (DecodeError, ValueError) as error:
+            return f"malformed response: {error}"
+        return ""
 
     async def _poll(self, names: set[str]) -> str:
         """Returns the error, if any."""
@@ -128,7 +171,7 @@ class Cluster:
                 if error.code not in _LOGIN_ERRORS:
                     raise
                 if self.entry.operator is None:
-                    return f"{error.text}; the namespaces file has no operator login for this cluster"
+                    return f"{error.text}; no operator login is set by --operator-user or the namespaces file"
                 await self._log_in(self.entry.operator.user, self.entry.operator.password)
                 await self._read_catalog(names)
         except RpcError as error:
@@ -155,15 +198,19 @@ class Cluster:
 
     async def _read_catalog(self, names: set[str]) -> None:
         """Reads the entries with these names, or all."""
-        request = ListRequest(names=names) if names else ListRequest(known_digest=self._digest)
+        request = ListRequest(names=names) if names else ListRequest(known_digest=self._digest, changes_only=True)
         page = first = Catalog.FromString(await self._call(methods.OPERATOR_LIST, request))
         if not names and first.digest == self._digest:
             return
+        is_complete, names = not names, names or set(first.changed_names)
         copies_by_name: dict[str, list[Copy]] = {}
         while True:
             for entry in (item.entry for item in page.keyspaces):
                 route = Route(self.entry.name, page.header.cluster_id, entry.id, entry.lineage, entry.epoch)
-                copies_by_name.setdefault(entry.name, []).append(Copy(route, entry.state, entry.version))
+                copy = Copy(route, entry.state, entry.version, entry.settings.SerializeToString())
+                copies_by_name.setdefault(entry.name, []).append(copy)
+                if self._serves_catalog and has_rate_limit(entry.settings):
+                    self._has_rate_limits.set()
             if not (page.more and page.keyspaces):
                 break
             request = ListRequest(names=names, after_id=page.keyspaces[-1].entry.id)
@@ -178,8 +225,9 @@ class Cluster:
                 self.copies[name] = copies_by_name[name]
             else:
                 del self.copies[name]
-        if not names:
-            self._digest = first.digest
+        if is_complete:
+            # Later pages may be newer. Changes since the first could undo them without a change of the digest.
+            self._digest, self.has_been_read = first.digest if page.digest == first.digest else None, True
         elif changed:
             self._digest = None
         self._on_change(changed)

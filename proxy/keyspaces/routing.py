@@ -23,6 +23,8 @@ class Copy(NamedTuple):
     route: Route
     state: int
     version: int
+    settings: bytes = b""
+    """Serialized, because a message would keep its whole page in memory."""
 
 
 def choose_route(name: str, copies: Sequence[Copy], previous: Route | None, *, all_responded: bool) -> Route | Status:

@@ -20,15 +20,17 @@ from kvorum.proxy.cache.shared import KEYSPACE_SLOTS, open_shared, remove_unmapp
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.config import UpstreamTls
 from kvorum.proxy.dialing import dial_options
+from kvorum.proxy.keyspaces.catalog import CatalogTenants
 from kvorum.proxy.keyspaces.cluster import POLL_S, Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls, HeldTotal
 from kvorum.proxy.keyspaces.routing import Route, choose_route
 from kvorum.proxy.keyspaces.survey import EndpointSurvey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
-from kvorum.proxy.namespaces_file import ClusterEntry, NamespacesFile
+from kvorum.proxy.namespaces_file import Account, ClusterEntry, NamespacesFile
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.registration import MemberList
+from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.worker_context import WorkerContext
 from kvorum.telemetry.log import Logger
 from kvorum.telemetry.series import MetricValues, sum_metrics
@@ -72,7 +74,7 @@ class _Keyspace:
 
 
 class KeyspaceService:
-    """One worker's clusters and keyspaces. It connects to nothing unless a tenant has a keyspace."""
+    """One worker's clusters and keyspaces. It connects to nothing unless a tenant may have a keyspace."""
 
     def __init__(
         self,
@@ -82,7 +84,8 @@ class KeyspaceService:
         pools: Pools,
         spawn: Spawn,
         logger: Logger,
-        member_list: MemberList | None = None,
+        member_list: MemberList | None,
+        tenants: Tenants,
     ) -> None:
         self._member_list = member_list
         self._worker = worker
@@ -106,10 +109,15 @@ class KeyspaceService:
         self._dropped_backends = 0
         self._counts = Counter[str]()
         """Includes the counters of dropped backends and caches."""
-
-    @property
-    def is_used(self) -> bool:
-        return bool(self._owners)
+        self.is_used = False
+        self.catalog = CatalogTenants(
+            tenants,
+            self._clusters,
+            logger,
+            is_first_worker=worker.index == 0,
+            on_change=callers.invalidate,
+            on_removed=self._on_deleted,
+        )
 
     @property
     def is_serving(self) -> bool:
@@ -120,14 +128,15 @@ class KeyspaceService:
         config = self._worker.config
         previous_owners = self._owners
         self._owners = {item.keyspace: item.name for item in file.tenants if item.keyspace}
-        for name in [name for name in self._keyspaces if self._owners.get(name) != previous_owners[name]]:
-            keyspace = self._keyspaces.pop(name)
-            self._disconnect(keyspace, ROUTE_CHANGED)
-            self._drop_cache(keyspace)
-            keyspace.held.release(ROUTE_CHANGED)
+        for name in [name for name in self._keyspaces if self._owners.get(name) != previous_owners.get(name)]:
+            self._drop(name)
+        self.is_used = bool(self._owners) or config.serve_keyspaces
+        operator = file.operator or (
+            Account(config.operator_user, config.operator_password) if config.operator_user else None
+        )
         entries = file.clusters or (ClusterEntry("default", tuple(config.endpoints)),)
         self._entries = {
-            item.name: replace(item, operator=item.operator or file.operator) for item in entries if self._owners
+            item.name: replace(item, operator=item.operator or operator) for item in entries if self.is_used
         }
         survey_keys = {(item.endpoints, item.tls) for item in self._entries.values()}
         for key in self._surveys.keys() - survey_keys:
@@ -140,6 +149,16 @@ class KeyspaceService:
             self._missing_check.cancel()
         if self._owners and self._worker.index == 0:
             self._warn_missing_keyspaces(self._loop.time())
+
+    def _drop(self, name: str) -> None:
+        keyspace = self._keyspaces.pop(name)
+        self._disconnect(keyspace, ROUTE_CHANGED)
+        self._drop_cache(keyspace)
+        keyspace.held.release(ROUTE_CHANGED)
+
+    def _on_deleted(self, name: str) -> None:
+        if name in self._keyspaces and name not in self._owners:
+            self._drop(name)
 
     def _connect(self) -> None:
         """Connects to each entry's cluster, or to each of them if its endpoints belong to several."""
@@ -167,7 +186,7 @@ class KeyspaceService:
             self._first_poll_until = self._loop.time() + FIRST_POLL_S
             self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
         for name in desired.keys() - self._clusters.keys():
-            cluster = self._clusters[name] = Cluster(desired[name], self._worker.config, self._logger, self._route_all)
+            cluster = self._clusters[name] = Cluster(desired[name], self._worker.config, self._logger, self._on_polled)
             for keyspace, copies in polled:  # or an older or unrelated copy would win until the first poll
                 route = copies[0].route
                 if route.cluster == name or route.cluster_id == ids.get(name):
@@ -176,7 +195,14 @@ class KeyspaceService:
                     ]
             cluster.upstream.add_change_listener(partial(self._move_watches, name))
             self._pollers[name] = self._spawn(cluster.run())
-        self._route_all()
+        self.catalog.on_clusters_changed()
+        self._on_polled(None)
+
+    def _on_polled(self, names: Collection[str] | None) -> None:
+        """Tenants change before routes, so that no client reaches a copy whose entry does not admit it."""
+        self.catalog.update(names or ())
+        self.catalog.set_progress(knows_all_clusters=all(survey.has_run for survey, _ in self._surveys.values()))
+        self._route_all(names)
 
     @property
     def _knows_all_catalogs(self) -> bool:
@@ -212,7 +238,7 @@ class KeyspaceService:
         }
         caches = [item.cache.metrics() for item in self._keyspaces.values() if item.cache is not None]
         watches = [item.backend.watches.metrics() for item in self._keyspaces.values() if item.backend is not None]
-        return sum_metrics([base, dict(self._counts), *caches, *watches])
+        return sum_metrics([base, dict(self._counts), self.catalog.metrics(), *caches, *watches])
 
     # Dispatch.
 
@@ -222,7 +248,7 @@ class KeyspaceService:
         def handle(
             connection: ServerConnection, stream_id: int, head: Head, message: bytes, held_since: float = 0
         ) -> None:
-            keyspace = self._find(connection, head) if self._owners else None
+            keyspace = self._find(connection, head) if self.is_used else None
             if keyspace is None:
                 default(connection, stream_id, head, message)
             elif keyspace.backend is not None:
@@ -250,7 +276,7 @@ class KeyspaceService:
     def stream(self, path: str, default: StreamOpen) -> StreamOpen:
 
         def open_stream(stream: ServerStream, head: Head) -> StreamHandler | None:
-            keyspace = self._find(stream.connection, head) if self._owners else None
+            keyspace = self._find(stream.connection, head) if self.is_used else None
             if keyspace is None:
                 return default(stream, head)
             if keyspace.backend is not None:

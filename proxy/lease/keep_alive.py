@@ -103,6 +103,8 @@ class KeepAliveStream:
         self._last_ttl_s = 0
         """From the member's response to the last request; 0 if there is none."""
         shared.add_client(self, stream_number)
+        if caller.tenant is not None:
+            caller.tenant.streams[self] = self._end_for_tenant, caller.peer
 
     def on_message(self, message: bytes) -> None:
         if self._is_closed:
@@ -165,6 +167,8 @@ class KeepAliveStream:
         if self._is_closed:
             return
         self._is_closed = True
+        if self._caller.tenant is not None:
+            del self._caller.tenant.streams[self]
         pending_leases = list(self._pending().values())
         self._shared.service.waiting -= len(pending_leases)
         self._shared.service.client_streams -= 1
@@ -184,6 +188,9 @@ class KeepAliveStream:
         if not self._is_closed:
             self.on_cancel(None)
             self._stream.end(code, text)
+
+    def _end_for_tenant(self, status: Status) -> None:
+        self.end(*status)
 
     def _send_responses(self) -> None:
         responses = self._responses

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.proxy.tenants.shared_usage import Column
+from kvorum.proxy.tenants.shares import SharedRate
 from kvorum.timers import CallLater
 
 _SECOND_NS: Final = 10**9
@@ -88,8 +89,8 @@ class ByteRate:
 class Pacer:
     """A request rate that delays instead of rejecting. Waiting clients get one request each, round-robin."""
 
-    def __init__(self, paid_at: Column, now: Callable[[], float]) -> None:
-        self._rate = ByteRate(paid_at, now)
+    def __init__(self, rate: ByteRate | SharedRate) -> None:
+        self._rate = rate
         self.set_limit = self._rate.set_limit
         self._waiting: dict[object, Callable[[], None]] = {}
         self._has_timer = False

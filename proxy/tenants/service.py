@@ -40,7 +40,7 @@ from kvorum.wire.tls import UnusableFile
 MAX_FILE_BYTES: Final = 16 << 20
 
 
-def read_namespaces_file(path: str, *, requires_client_cert: bool) -> NamespacesFile:
+def read_namespaces_file(path: str, *, requires_client_cert: bool, needs_tenants: bool = True) -> NamespacesFile:
     """Raises NamespacesFileError. `requires_client_cert` means that clients must present a certificate."""
     try:
         with Path(path).open("rb") as opened:
@@ -49,7 +49,7 @@ def read_namespaces_file(path: str, *, requires_client_cert: bool) -> Namespaces
         raise NamespacesFileError(f"{path}: {error.strerror}") from None
     if len(text) > MAX_FILE_BYTES:
         raise NamespacesFileError(f"{path}: larger than {MAX_FILE_BYTES} bytes")
-    file = parse_namespaces_file(text, path)
+    file = parse_namespaces_file(text, path, needs_tenants=needs_tenants)
     for index, tenant in enumerate(file.tenants):
         if tenant.common_names and not requires_client_cert:
             raise NamespacesFileError(f"{path}: tenants[{index}].common_names: needs --trusted-ca-file")
@@ -103,8 +103,14 @@ class TenantService:
 
     def reload(self) -> None:
         """Reload the file. An invalid file leaves the configuration unchanged."""
+        if not self._path:
+            return
         try:
-            file = read_namespaces_file(self._path, requires_client_cert=self._requires_client_cert)
+            file = read_namespaces_file(
+                self._path,
+                requires_client_cert=self._requires_client_cert,
+                needs_tenants=not self._tenants.serves_catalog,
+            )
         except NamespacesFileError as error:
             self._logger.error(
                 "cannot reload the namespaces file; keeping the previous configuration", error=str(error)
@@ -181,6 +187,7 @@ class TenantService:
 
     def _authenticate(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
         try:
+            self._callers.resolve(connection, head)
             user = AuthenticateRequest.FromString(message).name
             tenant = self._tenants.for_user(user)
             if tenant is not None:

@@ -122,7 +122,8 @@ class SharedUsage:
         self._map.close()
         os.close(self._fd)
 
-    def row(self, name: str) -> SharedRow:
+    def row(self, name: str) -> SharedRow | None:
+        """None if the table is full: the tenant's limits per proxy then apply to each worker."""
         tag = (
             int.from_bytes(
                 hashlib.sha256(name.encode("utf-8", "surrogatepass")).digest()[:_TAG_BYTES], "little", signed=True
@@ -139,7 +140,7 @@ class SharedUsage:
                     return SharedRow(words, offset + 1, self._index, self._count)
         finally:
             fcntl.flock(self._fd, fcntl.LOCK_UN)
-        raise AssertionError("more tenants than rows")
+        return None
 
 
 class SharedRow:

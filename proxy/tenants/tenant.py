@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -14,6 +14,7 @@ from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.methods import ALARM
 from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse, ProclaimRequest
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse
+from kvorum.pb.operator_pb2 import RateReport
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     CompactionResponse,
@@ -34,6 +35,7 @@ from kvorum.proxy.namespaces_file import LIMIT_NAMES, TenantEntry
 from kvorum.proxy.tenants.leases import TenantLeases
 from kvorum.proxy.tenants.rate import ByteRate, Pacer, TokenBucket
 from kvorum.proxy.tenants.shared_usage import Field, LocalRow, UsageRow
+from kvorum.proxy.tenants.shares import SharedRate
 from kvorum.proxy.tenants.usage import NOT_APPLIED_CODES, Growth, Usage
 
 PUBLIC_METHODS: Final = frozenset({paths.HEALTH_CHECK, paths.HEALTH_WATCH, paths.AUTHENTICATE})
@@ -132,7 +134,7 @@ def _written_bytes(request: Any, usage: Usage | None) -> int:
     return size_bytes
 
 
-def _strip_and_charge(rate: ByteRate, strip: StripReply, namespace: Namespace, reply: bytes) -> bytes:
+def _strip_and_charge(rate: ByteRate | SharedRate, strip: StripReply, namespace: Namespace, reply: bytes) -> bytes:
     reply = strip(namespace, reply)
     rate.charge(len(reply))
     return reply
@@ -145,10 +147,27 @@ def _strip_and_report_lease(
     return strip(namespace, reply)
 
 
-class Tenant:
-    """One worker's state for a tenant. `now` returns monotonic seconds."""
+class Peer(NamedTuple):
+    """The credentials that map a client to a keyspace tenant."""
 
-    def __init__(self, entry: TenantEntry, now: Callable[[], float], usage_row: UsageRow | None = None) -> None:
+    common_name: str | None
+    certificate: bytes | None
+    authority: str
+
+
+class Tenant:
+    """One worker's state for a tenant. `now` returns monotonic seconds.
+
+    A tenant from the catalog has `shared_rates`, by `RateReport.Rate`. Otherwise its rates are per proxy.
+    """
+
+    def __init__(
+        self,
+        entry: TenantEntry,
+        now: Callable[[], float],
+        usage_row: UsageRow | None = None,
+        shared_rates: Mapping[int, SharedRate] | None = None,
+    ) -> None:
         self._now = now
         self._usage_row: UsageRow = LocalRow() if usage_row is None else usage_row
         self.name: Final = entry.name
@@ -159,15 +178,18 @@ class Tenant:
         self.usage: Usage | None = None
         """Tracked only if keys, bytes or the write rate are limited."""
         self._bucket: TokenBucket | None = None
-        self.write_rate = ByteRate(self._usage_row.column(Field.WRITES_PAID_AT), now)
-        self.read_rate = ByteRate(self._usage_row.column(Field.READS_PAID_AT), now)
-        self.create_pacer = Pacer(self._usage_row.column(Field.CREATES_PAID_AT), now)
+        shared = self.shared_rates = shared_rates or {}
+        self._request_rate = shared.get(RateReport.REQUESTS)
+        column = self._usage_row.column
+        self.write_rate = shared.get(RateReport.WRITE_BYTES) or ByteRate(column(Field.WRITES_PAID_AT), now)
+        self.read_rate = shared.get(RateReport.READ_BYTES) or ByteRate(column(Field.READS_PAID_AT), now)
+        self.create_pacer = Pacer(shared.get(RateReport.NEW_WATCHES) or ByteRate(column(Field.CREATES_PAID_AT), now))
         """New watches have an allowance of their own: after a reconnect, they would use up that of all calls."""
         self.leases = TenantLeases(self._usage_row, now)
         self.watches = 0
         """Open now, in this worker."""
-        self.streams: dict[object, Callable[[Status], None]] = {}
-        """Open streams, with callbacks that close them if the tenant is removed or changed."""
+        self.streams: dict[object, tuple[Callable[[Status], None], Peer | None]] = {}
+        """Open streams, with callbacks that close them if the tenant is removed or changed, and their clients."""
         self.requests = 0
         self.rejections = dict.fromkeys(LIMIT_NAMES, 0)
         """Rejected calls, by limit name."""
@@ -185,7 +207,9 @@ class Tenant:
         self.read_rate.set_limit(entry.limits.read_bytes_per_second)
         rate = entry.limits.requests_per_second
         self.create_pacer.set_limit(rate)
-        if rate is None:
+        if self._request_rate is not None:
+            self._request_rate.set_limit(rate)
+        elif rate is None:
             self._bucket = None
         elif self._bucket is None:
             self._bucket = TokenBucket(rate, self._now())
@@ -249,7 +273,7 @@ class Tenant:
 
     def read_rate_error(self, path: str) -> ApiError | None:
         """Rejects a call that returns keys while the tenant is over its rate. A queued call is checked again."""
-        if self.read_rate.is_exceeded and path in READS:
+        if path in READS and self.read_rate.is_exceeded:
             return self._limit_error("read_bytes_per_second", self.read_rate.limit)
         return None
 
@@ -289,18 +313,23 @@ class Tenant:
 
     def take_token(self, path: str = "") -> None:
         """Charges one request to the rate limit. Raises ApiError if it is exceeded."""
-        bucket = self._bucket
-        if bucket is None:
-            return
-        usage_row = self._usage_row
-        others = usage_row.take_other_requests()
-        if others:
-            bucket.spend(others)
-        if not bucket.take(self._now()):
-            # Clients log in before they reopen a stream, and give up its watches unless the error is UNAVAILABLE.
-            code = Code.UNAVAILABLE if path == paths.AUTHENTICATE else Code.RESOURCE_EXHAUSTED
-            raise self._limit_error("requests_per_second", f"{bucket.rate:g}", code)
-        usage_row.add_request()
+        bucket, shared = self._bucket, self._request_rate
+        if bucket is not None:
+            others = self._usage_row.take_other_requests()
+            if others:
+                bucket.spend(others)
+            if not bucket.take(self._now()):
+                raise self._request_rate_error(path)
+            self._usage_row.add_request()
+        elif shared is not None and shared.limit is not None:
+            if shared.is_exceeded:
+                raise self._request_rate_error(path)
+            shared.charge(1)
+
+    def _request_rate_error(self, path: str) -> ApiError:
+        # Clients log in before they reopen a stream, and give up its watches unless the error is UNAVAILABLE.
+        code = Code.UNAVAILABLE if path == paths.AUTHENTICATE else Code.RESOURCE_EXHAUSTED
+        return self._limit_error("requests_per_second", f"{self.limits.requests_per_second:g}", code)
 
     def _limit_error(self, limit: str, maximum: object, code: Code = Code.RESOURCE_EXHAUSTED) -> ApiError:
         self.rejections[limit] += 1
@@ -323,7 +352,7 @@ class Tenant:
         self._usage_row.add_watches(-count)
 
     def end_streams(self, status: Status) -> None:
-        for end in list(self.streams.values()):
+        for end, _ in list(self.streams.values()):
             end(status)
 
     # Keys and bytes.
@@ -373,7 +402,7 @@ class Tenant:
 class ReadMeter(ResponseFilter):
     __slots__ = ("_rate",)
 
-    def __init__(self, rate: ByteRate) -> None:
+    def __init__(self, rate: ByteRate | SharedRate) -> None:
         self._rate = rate
 
     def reply(self, message: bytes) -> bytes:

@@ -1,25 +1,62 @@
-"""Maps proxy clients to tenants by user, certificate or :authority header."""
+"""Maps proxy clients to tenants by user, certificate or :authority header: those of the file, then of the catalogs."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from itertools import chain
+from typing import Final
 
-from kvorum.errors import Code, Status
-from kvorum.proxy.namespaces_file import Account, NamespacesFile
+from kvorum.errors import ApiError, Code, Status
+from kvorum.pb.operator_pb2 import RateReport
+from kvorum.proxy.keyspaces.directory import Directory, Listing
+from kvorum.proxy.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
 from kvorum.proxy.tenants.shared_usage import SharedUsage
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.shares import SharedRate, SharePool
+from kvorum.proxy.tenants.tenant import Peer, Tenant
+from kvorum.tenant_settings import AUTHORITY, COMMON_NAME, Identity, host_of, rate_limit
+
+NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to this caller")
+REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has changed")
+REVOKED: Final = Status(Code.PERMISSION_DENIED, "kvorum: the client certificate is revoked")
+NOT_LOADED: Final = Status(
+    Code.UNAVAILABLE, "kvorum: the caller is unknown, and the proxy has not read the catalog of every cluster"
+)
+
+_RATES: Final = (RateReport.REQUESTS, RateReport.WRITE_BYTES, RateReport.READ_BYTES, RateReport.NEW_WATCHES)
+
+
+def _entry_of(name: str, listing: Listing) -> TenantEntry:
+    settings = listing.settings
+    limits = Limits(
+        requests_per_second=rate_limit(settings, RateReport.REQUESTS),
+        watches=max(settings.watches, 0) or None,
+        write_bytes_per_second=max(settings.write_bytes_per_second, 0) or None,
+        read_bytes_per_second=max(settings.read_bytes_per_second, 0) or None,
+    )
+    return TenantEntry(name=name, keyspace=name, limits=limits)
 
 
 class Tenants:
-    def __init__(self, now: Callable[[], float], shared_usage: SharedUsage | None = None) -> None:
+    def __init__(
+        self, now: Callable[[], float], shared_usage: SharedUsage | None = None, *, serves_catalog: bool = False
+    ) -> None:
         """`shared_usage` holds the other workers' usage; None with a single worker."""
         self._now = now
         self._shared_usage = shared_usage
+        self.serves_catalog: Final = serves_catalog
+        self.directory = Directory()
+        """Its revocations also apply to the file's tenants, and without `serves_catalog`."""
+        self.share_pools: Mapping[str, SharePool] = {}
+        """By cluster."""
+        self.is_loaded = not serves_catalog
+        """Until all catalogs have been read, an unknown client may be a tenant's, and must not get the default."""
         self._by_name: dict[str, Tenant] = {}
+        self._by_keyspace: dict[str, Tenant] = {}
         self._by_user: dict[str, Tenant] = {}
         self._by_common_name: dict[str, Tenant] = {}
         self._by_authority: dict[str, Tenant] = {}
         self._default: Tenant | None = None
+        self._from_catalog: dict[str, Tenant] = {}  # those that have had a client
         self.reader: Account | None = None
 
     def apply(self, file: NamespacesFile) -> None:
@@ -31,9 +68,7 @@ class Tenants:
         for entry in file.tenants:
             tenant = previous.get(entry.name)
             if tenant is None:
-                tenant = Tenant(
-                    entry, self._now, None if self._shared_usage is None else self._shared_usage.row(entry.name)
-                )
+                tenant = self._new_tenant(entry)
             else:
                 tenant.update(entry)
             self._by_name[entry.name] = tenant
@@ -42,19 +77,50 @@ class Tenants:
             self._by_authority.update(dict.fromkeys(entry.authorities, tenant))
             if entry.default:
                 self._default = tenant
+        self._by_keyspace = {tenant.keyspace: tenant for tenant in self._by_name.values() if tenant.keyspace}
         for name, tenant in previous.items():
             if name not in self._by_name:
                 status = Status(Code.PERMISSION_DENIED, f'tenant "{name}" is no longer served')
                 tenant.fail_waiting(status)
+                self._check_streams(tenant, status)
                 tenant.end_streams(status)
+        self.on_listings_changed([*self._by_keyspace, *self._from_catalog])
+
+    def on_listings_changed(self, names: Iterable[str]) -> None:
+        """Applies the directory's entries of these keyspaces, and closes the streams that they no longer admit."""
+        for name in names:
+            listing = self.directory.listings.get(name)
+            if (tenant := self._from_catalog.get(name)) is not None:
+                if listing is None or self.is_overridden(name):
+                    del self._from_catalog[name]
+                elif (pool := self.share_pools.get(listing.route.cluster)) is not None:
+                    tenant.update(_entry_of(name, listing))
+                    for rate in tenant.shared_rates.values():
+                        rate.pool, rate.keyspace_id = pool, listing.route.id
+                self._check_streams(tenant)
+            if name in self._by_keyspace:
+                self._check_streams(self._by_keyspace[name])
+
+    def is_overridden(self, keyspace: str) -> bool:
+        """Whether the file has a tenant with this keyspace or name."""
+        return keyspace in self._by_keyspace or keyspace in self._by_name
 
     @property
     def all(self) -> Iterable[Tenant]:
-        return self._by_name.values()
+        return chain(self._by_name.values(), self._from_catalog.values())
 
     @property
     def has_user_tenants(self) -> bool:
         return bool(self._by_user)
+
+    @property
+    def serves_default_keyspace(self) -> bool:
+        """Whether a client without a keyspace may log in."""
+        return not self.serves_catalog or len(self._by_name) > len(self._by_keyspace)
+
+    @property
+    def unknown_caller_error(self) -> Status:
+        return NO_TENANT if self.is_loaded else NOT_LOADED
 
     @property
     def users(self) -> Iterable[str]:
@@ -64,18 +130,70 @@ class Tenants:
         """The tenant that lists this user, ignoring the default tenant."""
         return self._by_user.get(user)
 
+    def is_tenant_certificate(self, common_name: str) -> bool:
+        return common_name in self._by_common_name or bool(self.directory.owners(Identity(COMMON_NAME, common_name)))
+
+    def find_keyspace_tenant(self, peer: Peer) -> Tenant | None:
+        """The client's tenant, if that has a keyspace. Raises ApiError if the client must not be served at all."""
+        tenant = self.find(None, peer.common_name, peer.authority)
+        if tenant is None or not tenant.keyspace:
+            return None
+        listing = self.directory.listings.get(tenant.keyspace)
+        if listing is not None and peer.certificate in listing.revoked:
+            raise ApiError(REVOKED)
+        return tenant
+
     def find(self, user: str | None, common_name: str | None, authority: str) -> Tenant | None:
-        """Matches by user, then certificate common name, then authority, then falls back to the default tenant."""
+        """Matches by user, then certificate common name, then authority, then falls back to the default tenant.
+
+        Raises ApiError for an identity in the catalogs that cannot be served.
+        """
         tenant = None
         if user is not None:
             tenant = self._by_user.get(user)
         if tenant is None and common_name is not None:
-            tenant = self._by_common_name.get(common_name)
-        if tenant is None and self._by_authority:
+            tenant = self._by_common_name.get(common_name) or self._find_in_catalog(COMMON_NAME, common_name)
+        if tenant is None:
             lowered = authority.lower()
-            tenant = self._by_authority.get(lowered)
-            if tenant is None:
-                host, colon, port = lowered.rpartition(":")
-                if colon and port.isdigit():
-                    tenant = self._by_authority.get(host)
-        return tenant if tenant is not None else self._default
+            tenant = self._by_authority.get(lowered) or self._by_authority.get(host_of(lowered) or "")
+            tenant = tenant or self._find_in_catalog(AUTHORITY, lowered)
+        return tenant or (self._default if self.is_loaded else None)
+
+    def _find_in_catalog(self, kind: str, value: str) -> Tenant | None:
+        identity = Identity(kind, value)
+        if not self.serves_catalog or not (names := self.directory.owners(identity)):
+            return None
+        name = names[0]
+        listing = self.directory.listings[name]
+        if len(names) > 1 or listing.is_ambiguous:
+            raise ApiError(Status(Code.FAILED_PRECONDITION, f"kvorum: several clusters claim the {identity}"))
+        if self.is_overridden(name):
+            raise ApiError(NO_TENANT)  # and not the default tenant, which its owner does not expect
+        if name not in self._from_catalog:
+            pool = self.share_pools.get(listing.route.cluster)
+            if pool is None:  # its cluster has just been removed
+                raise ApiError(REASSIGNED)
+            rates = {int(rate): SharedRate(rate, pool, listing.route.id) for rate in _RATES}
+            self._from_catalog[name] = self._new_tenant(_entry_of(name, listing), rates)
+        return self._from_catalog[name]
+
+    def _new_tenant(self, entry: TenantEntry, rates: Mapping[int, SharedRate] | None = None) -> Tenant:
+        row = None if self._shared_usage is None else self._shared_usage.row(entry.name)
+        return Tenant(entry, self._now, row, rates)
+
+    def _check_streams(self, tenant: Tenant, unknown: Status | None = None) -> None:
+        """`unknown` is the error for a client that has no keyspace now."""
+        errors: dict[Peer, Status | None] = {}
+        for end, peer in list(tenant.streams.values()):
+            if peer is None:
+                continue
+            if peer not in errors:
+                try:
+                    owner = self.find_keyspace_tenant(peer)
+                    errors[peer] = (
+                        None if owner is tenant else REASSIGNED if owner else unknown or self.unknown_caller_error
+                    )
+                except ApiError as error:
+                    errors[peer] = error.status
+            if (status := errors[peer]) is not None:
+                end(status)

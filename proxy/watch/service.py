@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from kvorum.errors import ApiError, Status
 from kvorum.methods import WATCH
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.tenant import Peer, Tenant
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.wire.calls import Fields
@@ -24,6 +24,9 @@ class WatchCaller(Protocol):
 
     @property
     def tenant(self) -> Tenant | None: ...
+
+    @property
+    def peer(self) -> Peer | None: ...
 
 
 class WatchService:
@@ -43,7 +46,9 @@ class WatchService:
         except ApiError as error:
             wire.end(*error.status)
             return None
-        stream = WatchStream(self.hub, wire, caller.metadata, self.hub.namespace(caller.prefix), caller.tenant)
+        tenant = caller.tenant
+        peer = None if tenant is None else caller.peer
+        stream = WatchStream(self.hub, wire, caller.metadata, self.hub.namespace(caller.prefix), tenant, peer)
         if next(iter(head.metadata.get("hasleader", ())), "") == "true":  # only the first value counts (WP13)
             self.hub.require_leader(stream)
         return stream

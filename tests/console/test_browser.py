@@ -9,8 +9,9 @@ from kvorum.client.exceptions import TOKEN_REJECTED
 from kvorum.pb.operator_pb2 import Changes, DescribeRequest, Progress, ReplicateRequest
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from loadtest.harness.cluster import running_cluster
-from loadtest.harness.launcher import Kind
+from loadtest.harness.launcher import Kind, wait_until
 from loadtest.harness.replicas import running_replica
+from tests.auth import enable_auth
 from tests.calls import Api
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.keyspaces import create_keyspace
@@ -119,6 +120,54 @@ def test_keyspaces_are_listed_sorted_and_filtered(page):
         page.set_viewport_size({"width": 375, "height": 700})
         assert page.evaluate("document.documentElement.scrollWidth") <= 375
         page.goto("about:blank")
+
+
+@pytest.mark.full
+def test_operator_switches_into_a_keyspace_with_a_login_of_its_own(page):
+    page.allowed += ["400", "401"]
+
+    def log_in(password):
+        page.get_by_label("User", exact=True).fill("root")
+        page.get_by_label("Password").fill(password)
+        page.get_by_role("button", name="Log in").click()
+
+    with start_kvorum() as member, member.client(keyspace="alpha") as db, member.client() as default:
+        create_keyspace(member, "alpha", settings={"weight": 3})
+        db.put("inside", "v")
+        default.put("outside", "v")
+        enable_auth(db, "tenant")
+        enable_auth(default, "operator")
+        page.goto(f"http://{member.address}/console/#/catalog")
+        log_in("operator")
+        page.get_by_role("row").filter(has_text="weight 3").filter(has_text="%").wait_for()
+        page.get_by_role("button", name="alpha").click()
+        page.get_by_role("heading", name="Log in to keyspace alpha").wait_for()
+        log_in("tenant")
+        page.get_by_role("link", name="inside").wait_for()
+        assert page.get_by_role("link", name="outside").count() == 0
+        page.goto(f"http://{member.address}/console/#/live")
+        with member.client(
+            keyspace="alpha", user="root", password="operator", keyspace_user="root", keyspace_password="tenant"
+        ) as db:
+            wait_until(lambda: db.put("event", "v") and page.get_by_role("link", name="event").count(), "an event")
+        page.get_by_role("button", name="Leave").click()
+        page.get_by_role("heading", name="Keyspaces").wait_for()
+        page.get_by_role("link", name="Keys", exact=True).click()
+        page.get_by_role("link", name="outside").wait_for()
+        page.goto("about:blank")
+
+
+@pytest.mark.full
+def test_keyspace_tenant_sees_its_leases_and_users(page):
+    with start_kvorum() as member, member.client(keyspace="alpha") as db:
+        create_keyspace(member, "alpha", settings={"authorities": ["127.0.0.1"]})
+        db.add_user("alice", "secret")
+        with db.lease(ttl=600) as lease, start_proxy([member.address], {"serve-keyspaces": "true"}) as proxy:
+            page.goto(f"http://{proxy.address}/console/#/leases")
+            page.get_by_role("rowheader", name=f"{lease.id:x}").wait_for()
+            page.get_by_role("link", name="Users").click()
+            page.get_by_role("heading", name="alice").wait_for()
+            page.goto("about:blank")
 
 
 @pytest.mark.full

@@ -2,7 +2,7 @@
 
 import re
 
-from kvorum import keyspaces, limits
+from kvorum import keyspaces, limits, tenant_settings
 from kvorum.client.transport import standby, upstream
 from kvorum.net import listeners
 from kvorum.node.apply.machine import lessor, named
@@ -54,6 +54,10 @@ LIMITS = {
     "cluster: learners, `--max-learners`": int(FLAGS["max-learners"].default),
     "cluster: named keyspaces": named.MAX_KEYSPACES,
     "keyspace: name": max(length for length in range(1000) if keyspaces.is_valid_name("a" * length)),
+    "keyspace: common names; authorities": tenant_settings.MAX_IDENTITIES,
+    "keyspace: common name or authority": tenant_settings.MAX_IDENTITY_BYTES,
+    "keyspace: revoked certificates": tenant_settings.MAX_REVOKED,
+    "keyspace: weight": tenant_settings.MAX_WEIGHT,
     "keyspace: users and roles": named.MAX_USERS_BYTES,
     "keyspace: snapshots in flight, per front": snapshots.MAX_PER_KEYSPACE,
     "proxy: size of the namespaces file": service.MAX_FILE_BYTES,

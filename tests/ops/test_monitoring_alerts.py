@@ -216,6 +216,24 @@ CASES = (
         "c: the replica of a keyspace is more than 2 minutes behind its source",
     ),
     Case(
+        "KvorumKeyspacesUnmonitored",
+        {
+            'kvorum_keyspaces{job="etcd",cluster="c",instance="a",state="active"}': "1x20",
+            'kvorum_keyspaces{job="etcd",cluster="seen",instance="b",state="active"}': "1x20",
+            'kvorum_keyspace_used_bytes{job="etcd",cluster="seen",instance="b",keyspace="k"}': "1x20",
+        },
+        *(9, 10),
+        {"cluster": "c"},
+        "c: the scraper does not get the metrics of keyspaces",
+    ),
+    Case(
+        "KvorumIdentityConflict",
+        {'kvorum_grpc_proxy_identity_conflicts{job="kvorum-proxy",cluster="c",instance="a",keyspace="k"}': "_x4 1x4"},
+        *(3, 5),
+        {"keyspace": "k"},
+        "keyspace k has an identity that another cluster also claims",
+    ),
+    Case(
         "KvorumProxyCutOff",
         {'kvorum_grpc_proxy_endpoint_serving{job="kvorum-proxy",cluster="c",instance="a"}': "2 1 0x9"},
         *(2, 3),

@@ -103,6 +103,9 @@ def test_rolling_upgrade_keeps_data_and_gates_new_operations_until_last_member(c
                 if member is last:
                     for rejected in (ctl(first, restore), ctl(last, restore)):
                         assert 'capability "keyspace-restore" requires an upgrade' in rejected
+                    for line in ("keyspace create gamma --common-name=cn", "keyspace update beta --weight=2"):
+                        assert 'capability "tenants" requires an upgrade' in ctl(first, line)
+                        assert "require members of release 0.11.0" in ctl(last, line)
                     cause = renew_under_nospace()
                     assert errors.NO_SPACE.message in cause and 'capability "v2-overwrite"' in cause
                     assert f"({last.name}, release 0.7.0)" in cause and not describe().v2.all_members_stop

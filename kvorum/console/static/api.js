@@ -2,8 +2,8 @@
 
 import { after, fromBase64, toBase64 } from "/console/bytes.js";
 
-const TOKEN = "kvorum-token";
-const USER = "kvorum-user";
+const OPERATOR_TOKEN = "kvorum-token";
+const KEYSPACE = "kvorum-keyspace";
 const MOST_TRIES = 6;
 const NEEDS_LOGIN = /user name is empty|invalid auth token|revision (of auth store|in header) is old|operator's valid token|no namespace is served/;
 
@@ -17,7 +17,29 @@ export class ApiError extends Error {
 /** Set by the app. Called when the server requires a login, with the reason why the previous one is invalid. */
 export const on = { login: () => {} };
 
-export const user = () => sessionStorage.getItem(USER);
+/** The keyspace that an operator has switched into, as {name, prefix}; null for the default one. */
+export const keyspace = () => JSON.parse(sessionStorage.getItem(KEYSPACE));
+
+// A keyspace has a login of its own, beside the operator's.
+const tokenKey = () => (keyspace() ? "kvorum-keyspace-token" : OPERATOR_TOKEN);
+const userKey = () => (keyspace() ? "kvorum-keyspace-user" : "kvorum-user");
+
+export const user = () => sessionStorage.getItem(userKey());
+
+export function enterKeyspace({ name, id, epoch }) {
+  leaveKeyspace();
+  sessionStorage.setItem(KEYSPACE, JSON.stringify({ name, prefix: `/ks/${id}.${epoch}` }));
+}
+
+export function leaveKeyspace() {
+  if (keyspace()) signOut();
+  sessionStorage.removeItem(KEYSPACE);
+}
+
+/** Whether the pages show a whole keyspace. A prefix tenant cannot list leases or users. */
+export async function hasOwnKeyspace(signal) {
+  return document.documentElement.dataset.served !== "tenants" || !!(await get("use", signal)).keyspace;
+}
 
 /** The error of a rejected call that was made with `token`. */
 async function refused(reply, token) {
@@ -35,7 +57,11 @@ async function refused(reply, token) {
 
 /** Returns the error, and shows the login form if it means that `token` is missing or no longer valid. */
 function checkLogin(error, token) {
-  if (NEEDS_LOGIN.test(error.message) && token === sessionStorage.getItem(TOKEN)) {
+  if (keyspace() && /operator's valid token/.test(error.message)) {
+    leaveKeyspace();
+    token = sessionStorage.getItem(OPERATOR_TOKEN);
+  }
+  if (NEEDS_LOGIN.test(error.message) && token === sessionStorage.getItem(tokenKey())) {
     const before = user();
     signOut();
     on.login(before ? `${before}: ${error.message}` : "");
@@ -45,8 +71,14 @@ function checkLogin(error, token) {
 
 /** Returns a successful response, or throws an ApiError. */
 async function ask(path, options) {
-  const token = sessionStorage.getItem(TOKEN);
+  const token = sessionStorage.getItem(tokenKey());
   const headers = { "Content-Type": "application/json", ...(token && { Authorization: token }) };
+  if (keyspace()) {
+    const operatorToken = sessionStorage.getItem(OPERATOR_TOKEN);
+    path = `/console/api/keyspace${path}`;
+    headers["Grpc-Metadata-Kvorum-Keyspace"] = keyspace().prefix;
+    if (operatorToken) headers["Grpc-Metadata-Kvorum-Operator-Token"] = operatorToken;
+  }
   for (let tries = 1; ; tries++) {
     let reply;
     try {
@@ -85,13 +117,13 @@ export async function get(path, signal = undefined) {
 
 export async function signIn(name, password) {
   const { token } = await call("auth/authenticate", { name, password });
-  sessionStorage.setItem(TOKEN, token);
-  sessionStorage.setItem(USER, name);
+  sessionStorage.setItem(tokenKey(), token);
+  sessionStorage.setItem(userKey(), name);
 }
 
 export function signOut() {
-  sessionStorage.removeItem(TOKEN);
-  sessionStorage.removeItem(USER);
+  sessionStorage.removeItem(tokenKey());
+  sessionStorage.removeItem(userKey());
 }
 
 function keyValue(kv) {
@@ -161,7 +193,7 @@ async function guarded(key, modified, operation) {
 export async function watch(key, end, start, signal) {
   const create = { key: toBase64(key || "\0"), prev_kv: true, ...(start && { start_revision: start }) };
   if (end) create.range_end = toBase64(end);
-  const token = sessionStorage.getItem(TOKEN);
+  const token = sessionStorage.getItem(tokenKey());
   const reply = await send("watch", { create_request: create }, signal);
   const reader = reply.body.pipeThrough(new TextDecoderStream()).getReader();
   const parts = [];

@@ -11,22 +11,50 @@ const KEYS = [
 const PAGES = {
   member: [["cluster", "Cluster"], ...KEYS, ["users", "Users"], ["catalog", "Keyspaces"]],
   proxy: [["use", "Proxy"], ...KEYS, ["users", "Users"]],
-  tenants: [["use", "Usage"], ...KEYS], // tenants cannot manage users
+  tenants: [["use", "Usage"], ...KEYS],
 }[document.documentElement.dataset.served];
+const IN_KEYSPACE = [...KEYS, ["users", "Users"]];
 
 const main = document.getElementById("main");
 const tabs = document.getElementById("tabs");
 const who = document.getElementById("who");
+const scope = document.getElementById("scope");
 let leaving = new AbortController();
+let pages = PAGES;
+let knowsTenant = document.documentElement.dataset.served !== "tenants";
+
+/** Only a tenant with a keyspace has users of its own. One that must log in first is checked again afterwards. */
+async function addUsersPage(signal) {
+  try {
+    if (await api.hasOwnKeyspace(signal)) pages = [...PAGES, ["users", "Users"]];
+    knowsTenant = true;
+  } catch {
+    // the page's own calls fail too, and it shows the error
+  }
+}
+
+function showScope() {
+  const leave = () => {
+    api.leaveKeyspace();
+    if (location.hash === "#/catalog") route();
+    else location.hash = "#/catalog";
+  };
+  fill(scope, api.keyspace() && [h("span", {}, "Keyspace ", h("strong", {}, api.keyspace().name)), h("button", { type: "button", onclick: leave }, "Leave")]);
+}
 
 async function route() {
   const [name = "", query = ""] = location.hash.replace(/^#\/?/, "").split("?");
-  const page = PAGES.find(([one]) => one === name) ?? PAGES[0];
   leaving.abort();
   const { signal } = (leaving = new AbortController());
+  if (!knowsTenant) await addUsersPage(signal);
+  if (signal.aborted) return;
+  if (name === "cluster" || name === "catalog") api.leaveKeyspace();
+  const offered = api.keyspace() ? IN_KEYSPACE : pages;
+  const page = offered.find(([one]) => one === name) ?? offered[0];
+  showScope();
   document.title = `${page[1]} · kvorum`;
   const [wasInTabs, wasInMain] = [tabs, main].map((place) => place.contains(document.activeElement));
-  fill(tabs, PAGES.map(([one, title]) => h("li", {}, h("a", { href: `#/${one}`, "aria-current": one === page[0] ? "page" : null }, title))));
+  fill(tabs, offered.map(([one, title]) => h("li", {}, h("a", { href: `#/${one}`, "aria-current": one === page[0] ? "page" : null }, title))));
   if (wasInTabs) tabs.querySelector("[aria-current]").focus();
   fill(who, api.user() && [h("span", { title: api.user() }, api.user()), h("button", { type: "button", onclick: () => (api.signOut(), signIn()) }, "Log out")]);
   const shown = h("div", { className: "page" });
@@ -68,13 +96,14 @@ function signIn(reason = "") {
         }
       },
     },
-    h("h1", {}, "Log in"),
+    h("h1", {}, "Log in", api.keyspace() && ` to keyspace ${api.keyspace().name}`),
     h("p", { className: "field" }, h("label", { htmlFor: "name" }, "User"), h("input", { id: "name", name: "name", autocomplete: "username", required: true, autocapitalize: "off" })),
     h("p", { className: "field" }, h("label", { htmlFor: "password" }, "Password"), h("input", { id: "password", name: "password", type: "password", autocomplete: "current-password", required: true })),
     problem,
     h("p", { className: "buttons" }, h("button", { type: "submit", name: "go", className: "primary" }, "Log in")),
   );
   fill(who);
+  showScope();
   fill(main, form);
   form.elements.name.focus();
 }

@@ -1,4 +1,4 @@
-// The Keyspaces page: size, request rate and state of each named keyspace.
+// The Keyspaces page: size, request rate, share of time, throttling and state of each named keyspace.
 
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
@@ -9,16 +9,20 @@ const EVERY_MS = 5000;
 const FIRST_MS = 1000; // a rate needs two samples
 const MAX_ROWS = 200;
 
+const THROTTLING = { parked: "parked", rejected: "rejected by this member", rate_limited: "over a rate limit" };
+
 const ORDERS = {
   name: (one, other) => one.name.localeCompare(other.name, "en", { numeric: true }),
   size: (one, other) => other.used_bytes - one.used_bytes,
   rate: (one, other) => other.writeRate + other.readRate - one.writeRate - one.readRate,
+  time: (one, other) => other.busy - one.busy,
+  throttling: (one, other) => other.throttled - one.throttled,
 };
 
 export async function open(main, signal) {
   let keyspaces = null;
   const place = h("div", {}, h("p", { className: "notice" }, "Querying the member …"));
-  const filter = h("input", { type: "search", placeholder: "Name, state or alarm", "aria-label": "Filter", oninput: draw });
+  const filter = h("input", { type: "search", placeholder: "Name, identity, state or alarm", "aria-label": "Filter", oninput: draw });
   const order = h("select", { "aria-label": "Order", onchange: draw }, Object.keys(ORDERS).map((one) => h("option", { value: one }, `Sort by ${one}`)));
   main.append(h("h1", {}, "Keyspaces"), h("p", { className: "toolbar" }, filter, order), place);
 
@@ -29,11 +33,12 @@ export async function open(main, signal) {
       return;
     }
     const wanted = filter.value.trim().toLowerCase();
-    const found = [...keyspaces.values()].filter((one) => `${one.name} ${one.state} ${one.alarms}`.toLowerCase().includes(wanted));
+    const found = [...keyspaces.values()].filter((one) => `${one.name} ${one.identities} ${one.state} ${one.alarms}`.toLowerCase().includes(wanted));
     const shown = found.sort(ORDERS[order.value]).slice(0, MAX_ROWS);
-    const list = table(["Name", "State", "Size", "Quota", "Keys", "Revision", "Writes/s", "Reads/s"], shown.map(row));
+    const busy = [...keyspaces.values()].reduce((sum, one) => sum + one.busy, 0);
+    const list = table(["Name", "State", "Size", "Quota", "Keys", "Revision", "Writes/s", "Reads/s", "Share of time", "Throttled/s"], shown.map((one) => row(one, busy)));
     list.classList.remove("narrow");
-    fill(place, list, h("p", { className: "empty" }, `Showing ${count(shown.length)} of ${count(keyspaces.size)}. Reads are counted on this member only.`));
+    fill(place, list, h("p", { className: "empty" }, `Showing ${count(shown.length)} of ${count(keyspaces.size)}. Reads, time and parked requests are those of this member. A share is of the time spent on all named keyspaces, which is ${percent(busy)} of this member's. Select a name to switch into the keyspace.`));
   }
 
   while (!signal.aborted) {
@@ -60,23 +65,29 @@ async function load(before, signal) {
     for (const one of page.keyspaces) {
       const old = before?.get(one.id);
       // A restart resets the counters.
-      const [writeRate, readRate] = ["writes", "reads"].map((name) => (old && one[name] >= old[name] ? (one[name] - old[name]) / (page.at - old.at) : null));
-      all.set(one.id, { ...one, at: page.at, writeRate, readRate });
+      const rateOf = (name) => (old && old[name] !== null && one[name] >= old[name] ? (one[name] - old[name]) / (page.at - old.at) : null);
+      const throttling = Object.keys(THROTTLING).map((name) => [name, rateOf(name)]).filter(([, value]) => value);
+      const throttled = throttling.reduce((sum, [, value]) => sum + value, 0);
+      all.set(one.id, { ...one, at: page.at, writeRate: rateOf("writes"), readRate: rateOf("reads"), busy: rateOf("busy_seconds"), throttling, throttled });
     }
   }
   return all;
 }
 
-function row(one) {
+const percent = (part) => `${(100 * part).toFixed(part > 0 && part < 0.1 ? 1 : 0)} %`;
+
+function row(one, busy) {
   const number = (...content) => h("td", { className: "number" }, content);
   return h(
     "tr",
     {},
-    h("th", { scope: "row" }, one.name),
+    h("th", { scope: "row", title: one.identities.join(", ") }, one.state === "active" ? h("button", { type: "button", className: "link", onclick: () => (api.enterKeyspace(one), (location.hash = "#/keys")) }, one.name) : one.name),
     h("td", {}, one.state, one.alarms.map((alarm) => h("strong", { className: "problem" }, ` ${alarm}`)), h("small", { className: "id" }, `epoch ${one.epoch}`)),
     number(size(one.used_bytes)),
     number(one.quota_bytes ? [size(one.quota_bytes), gauge(one.name, one.used_bytes, one.quota_bytes)] : "none"),
     [one.keys, one.revision].map((value) => number(count(value))),
     [one.writeRate, one.readRate].map((value) => number(value === null ? "" : rate(value))),
+    number(one.busy !== null && percent(busy ? one.busy / busy : 0), h("small", { className: "id" }, `weight ${one.weight}`)),
+    number(one.busy !== null && rate(one.throttled), one.throttling.map(([name, value]) => h("small", { className: "id" }, `${rate(value)} ${THROTTLING[name]}`))),
   );
 }

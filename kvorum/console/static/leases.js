@@ -17,7 +17,7 @@ const OUT_OF_RANGE = 11; // also the code for a compacted revision
 const hex = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
 
 export async function open(main, signal, parameters) {
-  const isTenant = document.documentElement.dataset.served === "tenants"; // tenants cannot list the cluster's leases
+  const isTenant = !(await api.hasOwnKeyspace(signal)); // a prefix tenant cannot list the cluster's leases
   main.append(h("h1", {}, "Leases"));
   const chosen = parameters.get("id");
   const all = new Set(chosen ? [chosen] : []);
@@ -187,9 +187,9 @@ async function heldSince(name, holder, now, signal) {
   return { revision: since, isEarlier };
 }
 
-/** The members' samples of time and revision for the last 30 minutes. Proxies have none. */
+/** The members' samples of time and revision for the last 30 minutes. Proxies and named keyspaces have none. */
 async function sampled(signal) {
-  if (document.documentElement.dataset.served !== "member") return [];
+  if (document.documentElement.dataset.served !== "member" || api.keyspace()) return [];
   const { members } = await api.get("cluster?since=0", signal);
   return members.flatMap((one) => one.samples.filter((sample) => sample.revision)).sort((one, other) => one.at - other.at);
 }

@@ -32,7 +32,7 @@ export async function explained(error, page) {
         h("ul", { className: "rights" }, rights.map((right) => h("li", {}, `${kindOf(right)} `, linked(right, page)))),
       );
     } catch {
-      // A multi-tenant proxy rejects role queries.
+      // A proxy rejects a prefix tenant's role queries.
     }
   }
   return inactive(error) ?? h("p", { className: "alarm" }, error.message);

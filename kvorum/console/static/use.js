@@ -94,7 +94,7 @@ function ofTenant({ keyspace, watches, keys, bytes, leases, limits, refused }, r
       limits.read_bytes_per_second !== null && line("Read per second", read, limits.read_bytes_per_second, refused.read_bytes_per_second, wholeBytes),
       limits.leases !== null && line("Leases", leases, limits.leases, refused.leases, count),
     ),
-    h("p", { className: "empty" }, "Requests over a limit are rejected. Requests and watches are counted on this proxy, rejections since it started."),
+    h("p", { className: "empty" }, "Requests over a limit are rejected. Requests and watches are counted on this proxy, rejections since it started. A rate limit may be shared with other proxies."),
   ];
 }
 

@@ -10,14 +10,15 @@ from typing import Any, Final
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.cli.progress_bar import ProgressBar
-from kvorum.ctl.operator_commands import SETTINGS
+from kvorum.ctl.keyspace_commands import REMOVALS, SETTINGS, TENANT_SETTINGS
 from kvorum.ctl.subcommands import replica_all
 from kvorum.ctl.subcommands.operator import OperatorContext, operator_command, validate_name
 from kvorum.ctl.subcommands.replica_shell import command_line
+from kvorum.ctl.subcommands.tenant_flags import LIMITS, settings_from_flags, tenant_fields
 from kvorum.ctl.text.replica_status import format_status, status_of
 from kvorum.durations import format_duration
 from kvorum.etcd_files import checksum
-from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description
+from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description, Settings
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.replication.catalog import SERVING, CatalogClient
 from kvorum.replication.move import Move
@@ -46,6 +47,7 @@ def _fields(context: OperatorContext, keyspace: Description) -> dict[str, Any]:
         "quota_bytes": entry.settings.quota_bytes,
         "retention_seconds": entry.settings.retention_seconds,
         "retention_revisions": entry.settings.retention_revisions,
+        **tenant_fields(entry.settings),
         "auth_enabled": keyspace.users.enabled,
         "alarms": sorted({AlarmType.Name(item.alarm) for item in keyspace.alarms if item.alarm in AlarmType.values()}),
     }
@@ -61,6 +63,11 @@ def _humanize(fields: dict[str, Any]) -> dict[str, Any]:
     readable["auto-compaction"] = (
         f"{revisions} revisions" if revisions else format_duration(seconds * 10**9) if seconds else "off"
     )
+    for name in ("common_names", "authorities", "revoked_certificates"):
+        readable[name] = ", ".join(fields[name]) or "none"
+    for name in LIMITS:
+        limit = fields[name]
+        readable[name] = "unlimited" if not limit else _format_size(limit) if "bytes" in name else f"{limit:.12g}"
     readable["authentication"] = "enabled" if readable.pop("auth_enabled") else "disabled"
     readable["alarms"] = " ".join(fields["alarms"]) or "none"
     return readable
@@ -73,7 +80,9 @@ def _format_size(size_bytes: int) -> str:
 
 @operator_command
 async def create(context: OperatorContext) -> None:
-    created = await context.keyspaces.create(_name_argument(context), context.settings(), context.host.new_id())
+    created = await context.keyspaces.create(
+        _name_argument(context), settings_from_flags(context), context.host.new_id()
+    )
     context.show(f"Keyspace {created.entry.name} created\n", _fields(context, created))
 
 
@@ -101,11 +110,11 @@ def _require_unfrozen(entry: CatalogEntry) -> None:
 
 @operator_command
 async def update(context: OperatorContext) -> None:
-    if not any(flag.name in context.flags.changed for flag in SETTINGS):
-        raise CommandFailed("specify --quota or --auto-compaction-retention", EXIT_BAD_ARGUMENTS)
+    if not any(flag.name in context.flags.changed for flag in (*SETTINGS, *TENANT_SETTINGS, *REMOVALS)):
+        raise CommandFailed("specify --quota or another setting to change", EXIT_BAD_ARGUMENTS)
     entry = (await context.keyspaces.find(_name_argument(context))).entry
     _require_unfrozen(entry)
-    keyspace, settings = context.keyspaces.open(entry), context.settings(entry.settings)
+    keyspace, settings = context.keyspaces.open(entry), settings_from_flags(context, entry.settings)
     await keyspace.change(entry, ChangeRequest.UPDATE, lambda current: current.settings == settings, settings=settings)
     context.show(f"Keyspace {entry.name} updated\n", _fields(context, await keyspace.describe()))
 
@@ -151,14 +160,18 @@ def _open_snapshot(context: OperatorContext) -> Iterator[SnapshotFile]:
 @operator_command
 async def import_(context: OperatorContext) -> None:
     importer = context.importer(context.keyspaces, _name_argument(context))
-    settings, bump = context.settings(), context.flags["bump-revision"]
+    settings, bump = settings_from_flags(context), context.flags["bump-revision"]
     if (bump > 0) != context.flags["mark-compacted"]:
         raise CommandFailed("--mark-compacted and --bump-revision must be set together", EXIT_BAD_ARGUMENTS)
     if bump >= MAX_BUMP:
         raise CommandFailed(f"--bump-revision must be below {MAX_BUMP}", EXIT_BAD_ARGUMENTS)
     with _open_snapshot(context) as file:
         if file.entry is not None:
-            settings = context.settings(file.entry.settings)
+            inherited = Settings()
+            inherited.CopyFrom(file.entry.settings)
+            if file.entry.name != importer.name:  # a clone must not claim the original's clients
+                del inherited.common_names[:], inherited.authorities[:]
+            settings = settings_from_flags(context, inherited)
         await importer.prepare(file.size_bytes, as_replica=False)
         result = await importer.load(file, settings, context.host.new_id(), as_replica=False, bump_revision=bump)
     if not bump:

@@ -99,7 +99,7 @@ class OperatorContext:
         return self._connect(role, client_kwargs(endpoints, tls, user, session.timeout_s, session.limits))
 
     def importer(self, target: CatalogClient, name: str) -> Importer:
-        rate_bytes = self._size_flag("import-rate")
+        rate_bytes = self.size_flag("import-rate")
         if rate_bytes < MIN_RATE_BYTES:
             raise CommandFailed("--import-rate must be at least 1MiB", EXIT_BAD_ARGUMENTS)
         return Importer(target, name, rate_bytes, ProgressBar, self.host)
@@ -110,7 +110,7 @@ class OperatorContext:
         if base is not None:
             settings.CopyFrom(base)
         if "quota" in flags.changed:
-            settings.quota_bytes = self._size_flag("quota")
+            settings.quota_bytes = self.size_flag("quota")
         mode, retention = flags["auto-compaction-mode"], flags["auto-compaction-retention"]
         if {"auto-compaction-mode", "auto-compaction-retention"} & set(flags.changed):
             settings.retention_seconds = settings.retention_revisions = 0
@@ -134,7 +134,7 @@ class OperatorContext:
             raise CommandFailed("--freeze-timeout must be positive", EXIT_BAD_ARGUMENTS)
         return timeout_ns / 1e9
 
-    def _size_flag(self, flag: str) -> int:
+    def size_flag(self, flag: str) -> int:
         match = re.fullmatch(r"([0-9]{1,18}(?:\.[0-9]+)?) ?(?:([kmgt])(i?))?b?", self.flags[flag].lower())
         unit = match and (1024 if match[3] else 1000) ** " kmgt".index(match[2] or " ")
         if not match or not unit or float(match[1]) * unit >= 1 << 62:

@@ -1,5 +1,6 @@
 """Checks a CA-verified peer certificate against the allowed common names and hostnames, and against the CRL."""
 
+import hashlib
 import ipaddress
 from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
@@ -47,6 +48,21 @@ def common_name(certificate: Certificate) -> str | None:
         value for relative_name in certificate.get("subject", ()) for key, value in relative_name if key == "commonName"
     ]
     return str(names[-1]) if names else None
+
+
+def certificate_digest(der: bytes) -> bytes:
+    """SHA-256 of a valid certificate's signed part, the first element of its outer sequence (RFC 5280, section 4.1)."""
+    start, _ = _der_contents(der, 0)
+    return hashlib.sha256(der[start : _der_contents(der, start)[1]]).digest()
+
+
+def _der_contents(der: bytes, offset: int) -> tuple[int, int]:
+    """The start and end of the contents of the element at `offset`."""
+    start, length = offset + 2, der[offset + 1]
+    if length & 0x80:
+        start += length & 0x7F
+        length = int.from_bytes(der[offset + 2 : start])
+    return start, start + length
 
 
 def alternative_names(certificate: Certificate, kind: str) -> list[str]:

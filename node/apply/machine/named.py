@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from functools import cached_property
 from hashlib import blake2b
@@ -18,14 +19,24 @@ from kvorum.node.apply.machine import alarms, catalog, lessor
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.catalog import require
+from kvorum.node.apply.machine.identities import IdentityIndex
 from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, Handlers, KeyspaceMachine, SharedState
 from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Database
 from kvorum.node.apply.mvcc.store import CACHE_BYTES, EMPTY_BYTES, NamedStore
 from kvorum.node.links import ops
 from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, INTERNAL_USER, MAX_NAME_BYTES, Op
-from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ChangeRequest, CreateRequest, Description, ListRequest
+from kvorum.pb.operator_pb2 import (
+    Catalog,
+    CatalogEntry,
+    ChangeRequest,
+    CreateRequest,
+    Description,
+    ListRequest,
+    Settings,
+)
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, AuthRoleAddRequest
+from kvorum.tenant_settings import MAX_WEIGHT
 
 TABLE: Final = b"G"
 """Rows: TABLE + 8 bytes of ID -> LIVE, or PURGING until a deleted keyspace's rows are gone."""
@@ -44,7 +55,10 @@ LEASE_BYTES: Final = 256
 """Each lease counts this much toward the quota: about its size in memory."""
 
 PAGE_ENTRIES: Final = 250
+PAGE_BYTES: Final = 256 << 10
 """A few milliseconds of work."""
+RECENT_CHANGES: Final = 250
+"""A proxy that has missed more changes reads the whole catalog."""
 
 _ADDRESS_BYTES: Final = ADDRESS.size
 _KEEP_ALIVE: Final = int(Op.LEASE_KEEP_ALIVE)
@@ -89,7 +103,13 @@ class NamedKeyspace(KeyspaceMachine):
 
     @cached_property
     def _handlers(self) -> Handlers:
-        return self._make_handlers({Op.CATALOG_CHANGE: self._change_catalog, Op.KEYSPACE_REPLACE: self._replace})
+        return self._make_handlers(
+            {
+                Op.CATALOG_CHANGE: self._change_catalog,
+                Op.KEYSPACE_REPLACE: self._replace,
+                Op.KEYSPACE_CONFIGURE: self._configure,
+            }
+        )
 
     @property
     def used_bytes(self) -> int:
@@ -144,6 +164,13 @@ class NamedKeyspace(KeyspaceMachine):
                     self._add_rows(self.alarms.execute(disarm)[1])
             self._notify_access_change()
         return reply
+
+    def _configure(self, body: bytes) -> bytes:
+        request = ChangeRequest.FromString(body)
+        require(request.action == ChangeRequest.UPDATE, "only an update has settings")
+        catalog.check_version(self.replica.entry, request.id, request.version)
+        self._owner.identities.check(self.name, request.settings)
+        return self._change_catalog(body)
 
     def _replace(self, body: bytes) -> bytes:
         request = ChangeRequest.FromString(body)
@@ -204,6 +231,8 @@ class NamedKeyspaces:
         self._active: dict[bytes, NamedKeyspace] = {}  # by address
         self._dirty: dict[NamedKeyspace, None] = {}
         self._digest = 0
+        self._recent_changes: deque[tuple[int, str]] = deque(maxlen=RECENT_CHANGES)  # the digest before, and the name
+        self.identities = IdentityIndex()
         if self._database.format >= KEYSPACES_FORMAT:
             for keyspace_id in stored_ids(self._database):
                 self._add(NamedKeyspace(self, keyspace_id))
@@ -254,6 +283,16 @@ class NamedKeyspaces:
         """Executes KEYSPACE_REPLACE. With the flag IN_KEYSPACE, release 0.7.0 would skip it instead of stopping."""
         return self.execute(body[:_ADDRESS_BYTES] + INTERNAL_USER, Op.KEYSPACE_REPLACE, body[_ADDRESS_BYTES:])
 
+    def configure(self, body: bytes) -> bytes:
+        """Executes KEYSPACE_CONFIGURE, which is addressed like KEYSPACE_REPLACE."""
+        return self.execute(body[:_ADDRESS_BYTES] + INTERNAL_USER, Op.KEYSPACE_CONFIGURE, body[_ADDRESS_BYTES:])
+
+    def provision(self, body: bytes) -> bytes:
+        """As `create`, which must accept any tenant settings, because earlier releases do."""
+        request = CreateRequest.FromString(body)
+        self.identities.check(request.name, request.settings)
+        return self.create(body, is_staged=bool(request.replaces))
+
     def create(self, body: bytes, is_staged: bool = False) -> bytes:
         """CreateRequest to Description. A copy that `is_staged` is imported beside the one that it will replace."""
         request = CreateRequest.FromString(body)
@@ -300,22 +339,40 @@ class NamedKeyspaces:
         response = Catalog(digest=self._digest, free_bytes=free_bytes, index=self.shared.applied_index)
         response.total = len(self.by_id)
         if not request.HasField("known_digest") or request.known_digest != self._digest:
-            ids = self._ids
-            if request.names:
-                ids = SortedList({copy.id for name in request.names for copy in self._by_name.get(name, ())})
+            if request.changes_only and request.HasField("known_digest") and not request.names:
+                response.changed_names.extend(self._names_changed_since(request.known_digest))
+            ids, size_bytes = self._ids, 0
+            if names := request.names or response.changed_names:
+                ids = SortedList({copy.id for name in names for copy in self._by_name.get(name, ())})
             elif 0 < (since := request.changed_since) <= response.index:
                 response.partial = True
                 ids = SortedList(copy.id for copy in self.by_id.values() if copy.changed_index >= since)
             page = list(islice(ids.irange(request.after_id + 1), PAGE_ENTRIES + 1))
-            response.more = len(page) > PAGE_ENTRIES
             for keyspace in map(self.by_id.__getitem__, page[:PAGE_ENTRIES]):
                 if request.usage:
                     response.keyspaces.add().MergeFromString(keyspace.replica.describe(b"", keyspace.usage()))
                 else:
                     response.keyspaces.add(entry=keyspace.replica.entry)
+                size_bytes += keyspace.replica.entry.ByteSize()
+                if size_bytes >= PAGE_BYTES:
+                    break
+            response.more = len(page) > len(response.keyspaces)
         return self.default.store.header() + response.SerializeToString()
 
+    def _names_changed_since(self, digest: int) -> list[str]:
+        """Empty if the digest is not a recent one."""
+        names = set()
+        for digest_before, name in reversed(self._recent_changes):
+            names.add(name)
+            if digest_before == digest:
+                return sorted(names)
+        return []
+
     # the catalog
+
+    def settings_of(self, keyspace_id: int) -> Settings | None:
+        keyspace = self.by_id.get(keyspace_id)
+        return None if keyspace is None else keyspace.replica.entry.settings
 
     def serving_copies(self, name: str) -> Iterator[NamedKeyspace]:
         """The copy of this name that is active or frozen, if any."""
@@ -335,7 +392,8 @@ class NamedKeyspaces:
         entry = keyspace.replica.entry
         keyspace.address = ADDRESS.pack(entry.id, entry.epoch)
         keyspace.quota_bytes = entry.settings.quota_bytes
-        keyspace.weight = entry.settings.weight or 1
+        keyspace.weight = min(entry.settings.weight, MAX_WEIGHT) or 1
+        self.identities.add(entry.id, entry.name, entry.settings)
         identity = b"%d %d %d %d" % (entry.id, entry.version, entry.state, entry.epoch)
         keyspace.digest = int.from_bytes(blake2b(identity, digest_size=8).digest())
         self._digest ^= keyspace.digest
@@ -362,6 +420,8 @@ class NamedKeyspaces:
 
     def _unindex(self, keyspace: NamedKeyspace) -> None:
         self._active.pop(keyspace.address, None)
+        self.identities.remove(keyspace.id)
+        self._recent_changes.append((self._digest, keyspace.name))
         self._digest ^= keyspace.digest
         self._changed[keyspace] = None
         self.has_updates = True

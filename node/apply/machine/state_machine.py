@@ -146,6 +146,8 @@ class StateMachine(KeyspaceMachine):
                 Op.KEYSPACE_CREATE: self.named.create,
                 Op.KEYSPACE_STAGE: partial(self.named.create, is_staged=True),
                 Op.KEYSPACE_REPLACE: self.named.replace,
+                Op.KEYSPACE_PROVISION: self.named.provision,
+                Op.KEYSPACE_CONFIGURE: self.named.configure,
                 Op.V2_WRITE: self._v2_write,
                 Op.V2_OVERWRITE: partial(self._v2_write, may_overwrite=True),
             }

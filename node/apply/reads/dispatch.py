@@ -17,6 +17,7 @@ from kvorum import errors
 from kvorum.errors import ApiError, Code, Status
 from kvorum.keyspaces import ANY_EPOCH
 from kvorum.node.apply.host.host import Job
+from kvorum.node.apply.keyspaces.rate_shares import RateShares
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.auth.tokens import SimpleTokens
 from kvorum.node.apply.machine.catalog import IMPORTING
@@ -34,6 +35,7 @@ from kvorum.node.apply.reads.queries import QUERIES, Query
 from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES, SharedList
 from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
+from kvorum.node.capabilities import TENANTS, release_of
 from kvorum.node.check import check_range
 from kvorum.node.links import ops
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Frame, Process
@@ -51,12 +53,13 @@ from kvorum.node.links.requests import (
     pack_read,
 )
 from kvorum.node.slow_log import MAX_LINES_PER_S
-from kvorum.pb.operator_pb2 import DescribeRequest
+from kvorum.pb.operator_pb2 import DescribeRequest, ShareRequest
 from kvorum.pb.rpc_pb2 import (
     DowngradeRequest,
     MemberListResponse,
     RangeRequest,
 )
+from kvorum.tenant_settings import UNSUPPORTED
 
 TIME_BUDGET_S: Final = 0.004
 """Time budget per front and loop iteration; remaining reads wait for the next."""
@@ -113,12 +116,14 @@ class ReadDispatcher(SlicedReads):
         self._forwards: deque[tuple[bytes, QueuedFrame]] = deque()
         self._reply_bytes = 0
         self._quota_bytes = quota_bytes
+        self._rate_shares = RateShares(machine.named.settings_of)
         self._handlers: dict[int, Query] = {
             **QUERIES,
             Op.MEMBER_LIST: self._member_list,
             Op.DOWNGRADE_VALIDATE: self._downgrade_validate,
             Op.DESCRIBE: self._describe,
             Op.LEADER_BARRIER: self._leader_barrier,
+            Op.SHARE_RATES: self._share_rates,
             Op.KEYSPACE_LIST: lambda _keyspace, body: machine.named.list_page(body, free_bytes()),
         }
 
@@ -436,6 +441,13 @@ class ReadDispatcher(SlicedReads):
         if not self._leadership.is_leader:
             raise ApiError(Status(NOT_LEADER, ""))
         return b""
+
+    def _share_rates(self, keyspace: KeyspaceMachine, body: bytes) -> bytes:
+        leader = release_of(self._machine.membership.version_of(self._leadership.leader))
+        if leader is not None and TENANTS.name not in leader.capabilities:
+            raise ApiError(Status(Code.FAILED_PRECONDITION, UNSUPPORTED))
+        self._leader_barrier(keyspace, body)
+        return self._rate_shares.exchange(ShareRequest.FromString(body), self._now()).SerializeToString()
 
     def _member_list(self, _keyspace: KeyspaceMachine, _body: bytes) -> bytes:
         members = self._machine.membership.members()

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from functools import partial
+from itertools import zip_longest
+from typing import Any
+
 import orjson
 
 from kvorum.console.files import NO_STORE, SECURITY_HEADERS
 from kvorum.errors import Status
 from kvorum.json_api.call import respond_with_error
 from kvorum.node.front.auth.tokens import CallbackSink
+from kvorum.node.front.http.interfaces import MemberView, States
 from kvorum.node.front.member import ANONYMOUS, BEARER, Caller, Member, resolve_user
+from kvorum.node.front.services.operator import share_rates
 from kvorum.node.links.requests import Op
-from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, ListRequest
+from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, ListRequest, ShareRequest, ShareResponse
 from kvorum.pb.rpc_pb2 import AlarmType
+from kvorum.tenant_settings import has_rate_limit, identities_of
 from kvorum.wire.exchange import JSON, Request
 
 
-def serve_keyspaces(member: Member, request: Request) -> None:
+def serve_keyspaces(member: Member, view: MemberView, request: Request) -> None:
     """Serves the page after the hexadecimal ID `after`. Apply requires the root role."""
     try:
         body = ListRequest(after_id=int(request.query.get("after", ["0"])[0], 16), usage=True).SerializeToString()
@@ -23,26 +31,44 @@ def serve_keyspaces(member: Member, request: Request) -> None:
         request.text(400, "after must be a keyspace ID\n")
         return
 
-    def respond(reply: bytes | Status) -> None:
+    def on_catalog(user: bytes, reply: bytes | Status) -> None:
         if isinstance(reply, Status):
             respond_with_error(request, *reply)
             return
         catalog = Catalog.FromString(reply)
-        page = {
-            "at": member.calls.now(),
-            "more": catalog.more,
-            "keyspaces": list(map(_keyspace_json, catalog.keyspaces)),
-        }
-        request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), orjson.dumps(page))
+        rows = {keyspace.entry.id: _keyspace_json(keyspace) for keyspace in catalog.keyspaces}
+        page = {"at": member.calls.now(), "more": catalog.more, "keyspaces": list(rows.values())}
+        limited = [keyspace.entry.id for keyspace in catalog.keyspaces if has_rate_limit(keyspace.entry.settings)]
+
+        def on_rate_limited(shares: bytes | Status = b"") -> None:
+            counts = () if isinstance(shares, Status) else ShareResponse.FromString(shares).rejected_calls
+            for keyspace_id, count in zip_longest(limited, counts):
+                rows[keyspace_id]["rate_limited"] = count
+            view.gather_states(send)
+
+        def send(states: States) -> None:
+            rejected = Counter[str]()
+            for state in states.values():
+                for (name,), count in state["metrics"].get("kvorum_keyspace_rejected_requests_total", ()):
+                    rejected[name] += count
+            for row in rows.values():
+                row["rejected"] = rejected[row["name"]]
+            request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), orjson.dumps(page))
+
+        if limited and member.leader:
+            query = ShareRequest(keyspace_ids=limited).SerializeToString()
+            share_rates(member.calls, CallbackSink(on_rate_limited), 0, query, user)
+        else:
+            on_rate_limited()
+
+    def list_as(user: bytes) -> None:
+        member.calls.read(CallbackSink(partial(on_catalog, user)), 0, Op.KEYSPACE_LIST, body, user=user)
 
     token = request.header(b"authorization")
-    caller = Caller(token=token.removeprefix(BEARER)) if token else ANONYMOUS
-    resolve_user(
-        member, caller, lambda user: member.calls.read(CallbackSink(respond), 0, Op.KEYSPACE_LIST, body, user=user)
-    )
+    resolve_user(member, Caller(token=token.removeprefix(BEARER)) if token else ANONYMOUS, list_as)
 
 
-def _keyspace_json(keyspace: Description) -> dict[str, object]:
+def _keyspace_json(keyspace: Description) -> dict[str, Any]:
     entry = keyspace.entry
     return {
         "id": f"{entry.id:x}",
@@ -54,4 +80,9 @@ def _keyspace_json(keyspace: Description) -> dict[str, object]:
             {AlarmType.Name(alarm.alarm) for alarm in keyspace.alarms if alarm.alarm in AlarmType.values()}
         ),
         **{name: getattr(keyspace, name) for name in ("keys", "used_bytes", "quota_bytes", "writes", "reads")},
+        "weight": entry.settings.weight or 1,
+        "identities": [identity.value for identity in identities_of(entry.settings)],
+        "busy_seconds": keyspace.busy_seconds,
+        "parked": keyspace.parked_requests,
+        "rate_limited": 0,
     }

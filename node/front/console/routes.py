@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from kvorum.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, send_file
 from kvorum.json_api.call import respond_with_error
+from kvorum.node.front.console import keyspace_api
 from kvorum.node.front.console.cluster import ClusterView
 from kvorum.wire.exchange import JSON, Request
 
@@ -19,11 +20,14 @@ class Console:
         self._serve_keyspaces = serve_keyspaces
         self._cluster = cluster
         self._authorize = authorize
+        self.keyspace_api: Callable[[Request], None] = Request.not_found
 
     def serve(self, request: Request) -> None:
-        if not request.require_method("GET"):
-            return
-        if request.path == f"{ROOT}/api/cluster":
+        if request.path.startswith(keyspace_api.PATH):
+            self.keyspace_api(request)
+        elif not request.require_method("GET"):
+            pass
+        elif request.path == f"{ROOT}/api/cluster":
             self._serve_cluster(request)
         elif request.path == f"{ROOT}/api/keyspaces":
             self._serve_keyspaces(request)

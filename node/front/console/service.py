@@ -48,7 +48,7 @@ class ConsoleService:
                 member.member_id, self._list_members, self._reporter.report, self, member.calls.now, call_later
             ),
             self._authorize,
-            lambda request: serve_keyspaces(member, request),
+            lambda request: serve_keyspaces(member, view, request),
         )
         self.unary: dict[str, UnaryHandler] = {
             REPORT: with_admission(member, self._on_report, learner_serves=lambda _message: True)

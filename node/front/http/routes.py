@@ -22,7 +22,7 @@ from kvorum.node.front.console.routes import Console
 from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import LIVEZ, READYZ, Check, HealthChecks, Outcome
 from kvorum.node.front.http.interfaces import MemberView, States
-from kvorum.node.front.http.scrapes import ScrapeQueue
+from kvorum.node.front.http.scrapes import MayListKeyspaces, ScrapeQueue, allow_all
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import MetricValues
 from kvorum.runtime.lazy_imports import LOAD_ERRORS
@@ -36,7 +36,13 @@ HEALTHY: Final = b'{"health":"true","reason":""}'
 
 
 class HttpRoutes:
-    def __init__(self, member: MemberView, checks: HealthChecks, run_in_thread: RunInThread) -> None:
+    def __init__(
+        self,
+        member: MemberView,
+        checks: HealthChecks,
+        run_in_thread: RunInThread,
+        may_list_keyspaces: MayListKeyspaces = allow_all,
+    ) -> None:
         self._member = member
         self._checks = checks
         self._run_in_thread = run_in_thread
@@ -47,7 +53,7 @@ class HttpRoutes:
         self._last_results: dict[tuple[str, str], int] = {}  # (name, type) -> 1 when it passed
         self._health_routes: dict[str, Callable[[Request], None]] = {
             "/health": self._serve_health,
-            "/metrics": self._scrapes.add,
+            "/metrics": partial(self._scrapes.add, may_list_keyspaces=may_list_keyspaces),
             "/livez": lambda request: self._serve_checks(request, "livez", LIVEZ),
             "/readyz": lambda request: self._serve_checks(request, "readyz", READYZ),
         }
@@ -72,6 +78,8 @@ class HttpRoutes:
         handler = (self._health_routes if metrics_listener else self._routes).get(request.path)
         if handler is None:
             request.not_found()
+        elif metrics_listener and request.path == "/metrics" and request.exchange.peer_certificate is None:
+            self._scrapes.add(request)  # only the network protects such a listener
         else:
             handler(request)
 

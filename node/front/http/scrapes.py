@@ -5,7 +5,8 @@ from __future__ import annotations
 import gzip
 import re
 from collections.abc import Callable
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 from kvorum import API_VERSION
 from kvorum.node.front.http.interfaces import MemberView, States
@@ -20,6 +21,19 @@ CONTENT_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4; charset=utf
 GZIP_LEVEL: Final = 1  # 120 KiB shrink to 6 KiB in 0.3 ms; level 9 takes ten times as long and saves 1 KiB
 
 _ZERO_WEIGHT: Final = re.compile(r"q\s*=\s*0(\.0*)?")
+_KEYSPACE_SAMPLE: Final = re.compile(rb'^[a-z_]+\{(?:[^\n]*,)?keyspace="[^\n]*\n', re.MULTILINE)
+
+MayListKeyspaces = Callable[[Request, Callable[[bool], None]], None]
+"""Decides whether a scraper gets the samples of named keyspaces, now or later."""
+
+
+class _Page(NamedTuple):
+    plain: bytes
+    compressed: bytes
+
+
+def allow_all(_request: Request, on_done: Callable[[bool], None]) -> None:
+    on_done(True)
 
 
 class ScrapeQueue:
@@ -36,11 +50,11 @@ class ScrapeQueue:
         self._member = member
         self._local_metrics = local_metrics
         self._run_in_thread = run_in_thread
-        self._waiting: list[Request] = []
+        self._waiting: list[tuple[Request, MayListKeyspaces]] = []
         self._busy = False
 
-    def add(self, request: Request) -> None:
-        self._waiting.append(request)
+    def add(self, request: Request, may_list_keyspaces: MayListKeyspaces = allow_all) -> None:
+        self._waiting.append((request, may_list_keyspaces))
         if not self._busy:
             self._start_scrape()
 
@@ -49,7 +63,7 @@ class ScrapeQueue:
         requests, self._waiting = self._waiting, []
         self._member.gather_states(lambda states: self._on_states(requests, states))
 
-    def _on_states(self, requests: list[Request], states: States) -> None:
+    def _on_states(self, requests: list[tuple[Request, MayListKeyspaces]], states: States) -> None:
         member = self._member
         cluster = member.cluster_version()
         metrics = {
@@ -61,9 +75,12 @@ class ScrapeQueue:
             **self._local_metrics(),
         }
         by_process = {process: state["metrics"] for process, state in states.items()}
-        accepts_gzip_flags = [accepts_gzip(request.header(b"accept-encoding") or "") for request in requests]
+        compresses = any(_wants_gzip(request) for request, _ in requests)
 
-        def work() -> tuple[bytes, bytes] | str:
+        def encode(page: bytes) -> _Page:
+            return _Page(page, gzip.compress(page, GZIP_LEVEL, mtime=0) if compresses else b"")
+
+        def work() -> tuple[_Page, _Page | None] | str:
             try:
                 # Imported lazily: see exporter.py.
                 from kvorum.node.front.http.exporter import render
@@ -72,24 +89,37 @@ class ScrapeQueue:
                 page = render(by_process, member.processes(), {**metrics, **process_metrics_of(member.pids())})
             except LOAD_ERRORS as error:
                 return f"cannot render the metrics: {error}\n"
-            return page, gzip.compress(page, GZIP_LEVEL, mtime=0) if any(accepts_gzip_flags) else b""
+            public, removed = _KEYSPACE_SAMPLE.subn(b"", page) if b'keyspace="' in page else (page, 0)
+            return encode(public), encode(page) if removed else None
 
-        self._run_in_thread(work, lambda pages: self._respond(requests, accepts_gzip_flags, pages))
+        self._run_in_thread(work, lambda pages: self._respond(requests, pages))
 
     def _respond(
-        self, requests: list[Request], accepts_gzip_flags: list[bool], pages: tuple[bytes, bytes] | str
+        self, requests: list[tuple[Request, MayListKeyspaces]], pages: tuple[_Page, _Page | None] | str
     ) -> None:
-        """`pages` is the plain and the compressed page, or an error."""
-        for request, wants_gzip in zip(requests, accepts_gzip_flags, strict=True):
+        """`pages` is the public page and the one with keyspaces, if there are any; or an error."""
+        for request, may_list_keyspaces in requests:
             if isinstance(pages, str):
                 request.text(503, pages)
-            elif wants_gzip:
-                request.respond(200, ((b"Content-Encoding", b"gzip"), CONTENT_TYPE), pages[1])
+            elif pages[1] is None:
+                _send(request, *pages, False)
             else:
-                request.respond(200, (CONTENT_TYPE,), pages[0])
+                may_list_keyspaces(request, partial(_send, request, *pages))
         self._busy = False
         if self._waiting:
             self._start_scrape()
+
+
+def _send(request: Request, public: _Page, full: _Page | None, may_list_keyspaces: bool) -> None:
+    page = full if may_list_keyspaces and full is not None else public
+    if _wants_gzip(request):
+        request.respond(200, ((b"Content-Encoding", b"gzip"), CONTENT_TYPE), page.compressed)
+    else:
+        request.respond(200, (CONTENT_TYPE,), page.plain)
+
+
+def _wants_gzip(request: Request) -> bool:
+    return accepts_gzip(request.header(b"accept-encoding") or "")
 
 
 def accepts_gzip(accept_encoding: str) -> bool:

@@ -1,8 +1,8 @@
-"""Logs the operator's requests that read out, replace or delete a tenant's data, or change a tenant's password."""
+"""Logs the operator's requests that create, change, move, read out or delete a keyspace, or reset a password."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -14,14 +14,26 @@ from kvorum.node.front.auth.tokens import read_with_retry
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.front.keyspaces.operators import GrpcPeer, OperatorAuth, credential_of
 from kvorum.node.links.requests import MAX_NAME_BYTES, Op
-from kvorum.pb.operator_pb2 import ChangeRequest, Description
+from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, Description, Settings
 from kvorum.pb.rpc_pb2 import AuthUserChangePasswordRequest
 from kvorum.telemetry.log import Logger
+from kvorum.tenant_settings import settings_error
 from kvorum.wire.head import Head
 from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
 
-_ACTIONS: Final = {ChangeRequest.DELETE: "delete", ChangeRequest.REPLACE: "restore", ChangeRequest.FORCE: "promote"}
+_MESSAGE: Final = "operator request for a keyspace"
+
+_ACTIONS: Final = {
+    ChangeRequest.FREEZE: "move out",
+    ChangeRequest.PROMOTE: "move in",
+    ChangeRequest.THAW: "abort move",
+    ChangeRequest.RETIRE: "retire",
+    ChangeRequest.DELETE: "delete",
+    ChangeRequest.REPLACE: "restore",
+    ChangeRequest.FORCE: "promote",
+}
+_AUDITED_UNARY: Final = (methods.OPERATOR_CHANGE, methods.OPERATOR_CONFIGURE, methods.USER_CHANGE_PASSWORD)
 
 
 class AuditLog:
@@ -31,6 +43,31 @@ class AuditLog:
         self._operators = operators
         self._logger = logger
 
+    def wrap_creation(
+        self, calls: Calls, handlers: Mapping[str, Callable[..., None]]
+    ) -> dict[str, Callable[..., None]]:
+        """Wraps the two methods among the default keyspace's that create a keyspace."""
+
+        def create(
+            handler: Callable[..., None], sink: ServerConnection, token: int, head: Head, message: bytes
+        ) -> None:
+            credential = credential_of(sink, head, is_operator=True)
+
+            def on_checked(status: Status | None) -> None:
+                if status is not None:
+                    sink.fail(token, *status)
+                    return
+                if fields := _creation_fields(message):
+                    self._logger.info(_MESSAGE, operator=self._operators.name_of(credential), **fields)
+                handler(sink, token, head, message)
+
+            if calls.auth_enabled:
+                self._operators.check(credential, on_checked)
+            else:
+                on_checked(None)
+
+        return {path: partial(create, handlers[path]) for path in (methods.OPERATOR_CREATE, methods.OPERATOR_PROVISION)}
+
     def wrap(self, calls: Calls, keyspace_id: int, method: str, handler: Callable[..., Any]) -> Callable[..., Any]:
 
         def log(sink: GrpcPeer, head: Head, fields: dict[str, str], proceed: Callable[[], None] = lambda: None) -> None:
@@ -38,9 +75,7 @@ class AuditLog:
 
             def on_described(reply: bytes | Status) -> None:
                 name = "" if isinstance(reply, Status) else Description.FromString(reply).entry.name
-                self._logger.info(
-                    "operator request for a keyspace", keyspace=name, id=f"{keyspace_id:x}", operator=operator, **fields
-                )
+                self._logger.info(_MESSAGE, keyspace=name, id=f"{keyspace_id:x}", operator=operator, **fields)
                 proceed()
 
             read_with_retry(calls, Op.DESCRIBE, b"", 0, on_described)
@@ -57,7 +92,7 @@ class AuditLog:
 
         if method == methods.OPERATOR_SNAPSHOT:
             return stream
-        return unary if method in (methods.OPERATOR_CHANGE, methods.USER_CHANGE_PASSWORD) else handler
+        return unary if method in _AUDITED_UNARY else handler
 
 
 def _audit_fields(method: str, message: bytes) -> dict[str, str]:
@@ -66,7 +101,32 @@ def _audit_fields(method: str, message: bytes) -> dict[str, str]:
         if method == methods.USER_CHANGE_PASSWORD:
             user = AuthUserChangePasswordRequest.FromString(message).name
             return {"request": "change password", "user": user[:MAX_NAME_BYTES]}
-        action = _ACTIONS.get(ChangeRequest.FromString(message).action)
+        change = ChangeRequest.FromString(message)
     except DecodeError:
         return {}  # the handler rejects it
-    return {"request": action} if action else {}
+    if change.action == ChangeRequest.UPDATE:
+        return {"request": "update", "settings": _settings_text(change.settings)}
+    return {"request": _ACTIONS[change.action]} if change.action in _ACTIONS else {}
+
+
+def _creation_fields(message: bytes) -> dict[str, str]:
+    try:
+        create = CreateRequest.FromString(message)
+    except DecodeError:
+        return {}
+    return {
+        "keyspace": create.name[:MAX_NAME_BYTES],
+        "request": "import" if create.importing else "create",
+        "settings": _settings_text(create.settings),
+    }
+
+
+def _settings_text(settings: Settings) -> str:
+    if (error := settings_error(settings)) is not None:  # which bounds the size
+        return f"invalid: {error}"
+    values = {field.name: value for field, value in settings.ListFields()}
+    if settings.revoked_certificates:
+        values["revoked_certificates"] = [revoked.serial_number for revoked in settings.revoked_certificates]
+    return " ".join(
+        f"{name}={value if isinstance(value, int | float) else ','.join(value)}" for name, value in values.items()
+    )

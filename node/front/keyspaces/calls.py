@@ -6,7 +6,7 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.keyspaces import ANY_EPOCH
 from kvorum.node.front.dispatch.calls import PendingCalls, Sink
-from kvorum.node.links.requests import ADDRESS, INTERNAL_USER, Op
+from kvorum.node.links.requests import ADDRESS, INTERNAL_USER
 
 
 class KeyspaceCalls:
@@ -35,9 +35,9 @@ class KeyspaceCalls:
     def propose_urgently(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
         self._calls.propose_urgently(sink, token, op, body, self._user or user, self._address)
 
-    def propose_replace(self, sink: Sink, token: int, message: bytes) -> None:
+    def propose_addressed(self, sink: Sink, token: int, op: int, message: bytes) -> None:
         """For the operator. See `NamedKeyspaces.replace`."""
-        self._calls.propose(sink, token, Op.KEYSPACE_REPLACE, self._address + message, self._user)
+        self._calls.propose(sink, token, op, self._address + message, self._user)
 
     def read(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
         self._calls.read(sink, token, op, body, flags, self._user or user, self._address)

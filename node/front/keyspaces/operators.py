@@ -7,9 +7,11 @@ from typing import Final
 
 from kvorum import keyspaces
 from kvorum.errors import Status
+from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import BEARER, Caller, Member, authorize, resolve_user
 from kvorum.node.links.requests import USER, Op
 from kvorum.timers import CallLater
+from kvorum.wire.exchange import Request
 from kvorum.wire.head import Head
 from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
@@ -21,7 +23,7 @@ Credential = tuple[tuple[str | bytes, ...] | None, str | None]
 """The values of the token's metadata field, and the certificate's common name."""
 
 GrpcPeer = ServerConnection | ServerStream
-"""The source of a unary or streaming call. Keyspaces have no JSON API."""
+"""The source of a unary or streaming call."""
 
 CheckCallback = Callable[[Status | None], None]
 
@@ -45,8 +47,8 @@ class OperatorAuth:
         return credential in self._older
 
     def name_of(self, credential: Credential) -> str:
-        """The user of a credential that was just found valid; empty without authentication."""
-        return self._recent.get(credential) or self._older.get(credential, "")
+        """The user of a credential that was just found valid. Without authentication, its common name if any."""
+        return self._recent.get(credential) or self._older.get(credential) or credential[1] or ""
 
     def check(self, credential: Credential, on_done: CheckCallback) -> None:
         """Gives `on_done` the error, or None; possibly synchronously."""
@@ -94,4 +96,17 @@ def credential_of(sink: GrpcPeer, head: Head, is_operator: bool) -> Credential:
         if is_operator
         else metadata.get(keyspaces.OPERATOR_TOKEN)
     )
-    return token, sink.peer_common_name
+    return token, getattr(sink, "peer_common_name", None)  # the JSON gateway uses only tokens (A55)
+
+
+def may_list_keyspaces(member: Member, request: Request, on_done: Callable[[bool], None]) -> None:
+    """Whether a scraper is an operator. The check is local, because metrics matter most without a quorum."""
+    if not member.calls.auth_enabled:
+        on_done(request.exchange.peer_certificate is None)  # nothing distinguishes a tenant's certificate
+        return
+    token = request.header(b"authorization")
+    caller = (
+        Caller(token=token.removeprefix(BEARER)) if token else Caller(common_name=request.exchange.peer_common_name)
+    )
+    sink = CallbackSink(lambda reply: on_done(not isinstance(reply, Status)))
+    resolve_user(member, caller, lambda user: member.calls.read(sink, 0, Op.IS_ROOT, b"", 0, user))

@@ -27,6 +27,7 @@ from kvorum.node.links.state import StateQueries
 OPERATOR_UNARY: Final = (
     methods.OPERATOR_DESCRIBE,
     methods.OPERATOR_CHANGE,
+    methods.OPERATOR_CONFIGURE,
     methods.OPERATOR_REPLICATE,
     methods.OPERATOR_HASH_KV,
     methods.USER_CHANGE_PASSWORD,
@@ -116,7 +117,7 @@ _SERVICES: Final[dict[str, _HandlerBuilder]] = {
     "Lease": lambda scope, path: lease.unary_handlers(scope.member, scope._shared.random_id)[path],
     "Auth": lambda scope, path: auth.unary_handlers(scope.member, scope._passwords)[path],
     "Maintenance": lambda s, path: maintenance.unary_handlers(s.member, s._shared.states, in_keyspace=True)[path],
-    "Operator": lambda scope, path: operator.unary_handlers(scope.member, scope._calls.propose_replace)[path],
+    "Operator": lambda scope, path: operator.unary_handlers(scope.member, scope._calls.propose_addressed)[path],
     **dict.fromkeys(("Lock", "Election"), lambda scope, path: scope._locks.unary_handlers()[path]),
 }
 

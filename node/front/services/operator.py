@@ -10,25 +10,32 @@ from kvorum import errors, methods
 from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.front.member import Caller, Member, UnaryHandler, is_too_large, with_admission
 from kvorum.node.front.services.kv import parse_error
-from kvorum.node.links.requests import LINEARIZABLE, Op
-from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, DescribeRequest, ListRequest, ReplicateRequest
+from kvorum.node.links.requests import LINEARIZABLE, NOT_LEADER, Op
+from kvorum.pb.operator_pb2 import (
+    ChangeRequest,
+    CreateRequest,
+    DescribeRequest,
+    ListRequest,
+    ReplicateRequest,
+    ShareRequest,
+)
 from kvorum.pb.rpc_pb2 import HashKVRequest
+from kvorum.tenant_settings import has_tenant_settings
 
 
 def unary_handlers(
-    member: Member, replace: Callable[[Sink, int, bytes], None] | None = None
+    member: Member, propose_addressed: Callable[[Sink, int, int, bytes], None] | None = None
 ) -> dict[str, UnaryHandler]:
-    """The unary methods of kvorum.Operator by path. In a named keyspace, `replace` proposes a REPLACE."""
+    """The unary methods of kvorum.Operator by path. A named keyspace has `propose_addressed`."""
     calls = member.calls
 
     def propose(op: Op, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        # The requests of a restore have operations of their own, because earlier releases would ignore their fields.
-        if op == Op.KEYSPACE_CREATE and CreateRequest.FromString(message).replaces:
-            calls.propose(sink, token, Op.KEYSPACE_STAGE, message, caller.user)
-        elif replace and op == Op.CATALOG_CHANGE and ChangeRequest.FromString(message).action == ChangeRequest.REPLACE:
-            replace(sink, token, message)
+        op = _logged_op(op, message, is_named=propose_addressed is not None)
+        if propose_addressed and op in (Op.KEYSPACE_REPLACE, Op.KEYSPACE_CONFIGURE):
+            propose_addressed(sink, token, op, message)
         else:
             calls.propose(sink, token, op, message, caller.user)
 
@@ -45,6 +52,8 @@ def unary_handlers(
             sink.fail(token, *errors.REQUEST_TOO_LARGE)
         elif op < Op.RANGE:
             propose(op, sink, token, caller, message)
+        elif op == Op.SHARE_RATES:
+            share_rates(calls, sink, token, message, caller.user)
         elif op == Op.DESCRIBE and DescribeRequest.FromString(message).leases:
             calls.leader_reads.query(CallbackSink(read), 0, Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
         else:
@@ -57,5 +66,50 @@ def unary_handlers(
         methods.OPERATOR_HASH_KV: (HashKVRequest, Op.HASH_KV),
         methods.OPERATOR_LIST: (ListRequest, Op.KEYSPACE_LIST),
         methods.OPERATOR_CREATE: (CreateRequest, Op.KEYSPACE_CREATE),
+        methods.OPERATOR_PROVISION: (CreateRequest, Op.KEYSPACE_CREATE),
+        methods.OPERATOR_CONFIGURE: (ChangeRequest, Op.CATALOG_CHANGE),
+        methods.OPERATOR_SHARE_RATES: (ShareRequest, Op.SHARE_RATES),
     }
     return {path: with_admission(member, partial(handle, *row)) for path, row in table.items()}
+
+
+def share_rates(calls: Calls, sink: Sink, token: int, message: bytes, user: bytes) -> None:
+    """The local apply first checks the leader's release: an earlier one drops the whole frame, with keep-alives."""
+    calls.read(
+        _ForwardingSink(sink, partial(calls.leader_reads.query, sink, token, Op.SHARE_RATES, message, 0, user)),
+        token,
+        Op.SHARE_RATES,
+        message,
+        0,
+        user,
+    )
+
+
+class _ForwardingSink:
+    def __init__(self, sink: Sink, forward: Callable[[], None]) -> None:
+        self._sink = sink
+        self._forward = forward
+
+    def reply(self, token: int, message: bytes) -> None:
+        self._sink.reply(token, message)
+
+    def fail(self, token: int, code: int, text: str) -> None:
+        if code == NOT_LEADER:
+            self._forward()
+        else:
+            self._sink.fail(token, code, text)
+
+
+def _logged_op(op: Op, message: bytes, *, is_named: bool) -> Op:
+    """A restore and tenant settings have operations of their own, because earlier releases would ignore the fields."""
+    if op == Op.KEYSPACE_CREATE:
+        create = CreateRequest.FromString(message)
+        if has_tenant_settings(create.settings):
+            return Op.KEYSPACE_PROVISION
+        return Op.KEYSPACE_STAGE if create.replaces else op
+    if op == Op.CATALOG_CHANGE and is_named:
+        change = ChangeRequest.FromString(message)
+        if change.action == ChangeRequest.UPDATE and has_tenant_settings(change.settings):
+            return Op.KEYSPACE_CONFIGURE
+        return Op.KEYSPACE_REPLACE if change.action == ChangeRequest.REPLACE else op
+    return op

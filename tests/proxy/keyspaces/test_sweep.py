@@ -30,7 +30,7 @@ def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_pa
         config = SimpleNamespace(workers=2, serializable_ordering=False)
         worker = SimpleNamespace(config=config, index=0, run_dir=str(tmp_path))
         callers = Mock(resolve_or_wait=lambda *_: SimpleNamespace(keyspace="a"))
-        keyspaces = service.KeyspaceService(worker, callers, CachePool(1 << 20), Pools(), Mock(), Mock())
+        keyspaces = service.KeyspaceService(worker, callers, CachePool(1 << 20), Pools(), Mock(), Mock(), None, Mock())
         cluster = keyspaces._clusters["c"] = SimpleNamespace(error="", copies={}, budget=None)
         keyspaces._find(None, None)
         for lineage in range(1, service.SWEEP_BACKENDS + 11):

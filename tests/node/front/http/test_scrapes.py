@@ -10,6 +10,7 @@ import pytest
 from kvorum.node.front.http.interfaces import States
 from kvorum.node.front.http.scrapes import ScrapeQueue
 from kvorum.node.links.frames import Process
+from kvorum.node.links.stats import SERIES
 from kvorum.wire.exchange import Request
 from tests.http_fake import FakeExchange, ManualThread
 from tests.node.front.http.fakes import FakeMember
@@ -106,3 +107,17 @@ def test_disconnected_scraper_does_not_block_others(world: World) -> None:
     world.member.complete(puts=2)
     world.thread.run_next()
     assert (disconnected.status, puts(other)) == (None, 2)
+
+
+def test_only_permitted_scrapers_get_samples_of_named_keyspaces(world: World) -> None:
+    world.scrape()  # the next two share a collection
+    tenant, operator = FakeExchange("GET", "/metrics"), FakeExchange("GET", "/metrics")
+    world.scrapes.add(Request(tenant), lambda _request, on_done: on_done(False))
+    world.scrapes.add(Request(operator), lambda _request, on_done: on_done(True))
+    named = {name: series for name, series in SERIES.items() if "keyspace" in series.labels}
+    metrics = {name: [[["alpha"] * len(series.labels), 1]] for name, series in named.items()}
+    for _ in range(2):
+        world.member.gathering.pop(0)({Process.APPLY: {"metrics": {"etcd_mvcc_put_total": 3, **metrics}}})
+        world.thread.run_next()
+    assert (puts(tenant), puts(operator)) == (3, 3) and b"alpha" not in tenant.reply
+    assert operator.reply.count(b'keyspace="alpha"') == len(named) > 0

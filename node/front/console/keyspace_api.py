@@ -1,0 +1,61 @@
+"""The JSON API of a named keyspace, for the console's pages after an operator has switched into it.
+
+Calls pass the router like those of a proxy: they need an operator's token, and a login in the keyspace if it has users.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, Final
+
+from kvorum import keyspaces, methods
+from kvorum.console.files import ROOT
+from kvorum.errors import Code
+from kvorum.json_api.call import JsonHead, respond_with_error
+from kvorum.json_api.gateway import JsonGateway
+from kvorum.wire.exchange import Request
+
+PATH: Final = f"{ROOT}/api/keyspace/"
+"""Followed by a path of the JSON API."""
+
+HEADER: Final = b"grpc-metadata-kvorum-keyspace"
+"""The keyspace's path prefix."""
+
+
+def _routed(head: JsonHead) -> JsonHead:
+    return head._replace(path=f"{head.metadata['kvorum-keyspace'][0]!s}{head.path}")
+
+
+class KeyspaceApi:
+    """`new_gateway` takes `unary` and `streams`. The other two are the router's handlers."""
+
+    def __init__(
+        self,
+        new_gateway: Callable[..., JsonGateway],
+        handle_unary: Callable[..., None],
+        open_stream: Callable[..., Any],
+    ) -> None:
+        self._new_gateway = new_gateway
+        self._handle_unary = handle_unary
+        self._open_stream = open_stream
+
+    @cached_property
+    def _gateway(self) -> JsonGateway:
+        def handle(sink: object, token: int, head: JsonHead, message: bytes) -> None:
+            self._handle_unary(sink, token, _routed(head), message)
+
+        return self._new_gateway(
+            unary=dict.fromkeys(methods.UNARY, handle),
+            streams={methods.WATCH: lambda stream, head: self._open_stream(stream, _routed(head))},
+        )
+
+    def serve(self, request: Request) -> None:
+        parts = keyspaces.split_path(f"{request.header(HEADER)}/")
+        if not request.require_method("POST"):
+            return
+        if parts is None or parts[1] == keyspaces.ANY_EPOCH or parts[2] != "/":
+            respond_with_error(request, Code.INVALID_ARGUMENT, f"{HEADER.decode()} must be /ks/ID.EPOCH")
+        else:
+            request.path = request.path[len(PATH) - 1 :]
+            self._gateway.handle(request)

@@ -1,0 +1,125 @@
+"""Feeds the polled catalogs to a worker's tenants, and reports the identities that are not served."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from typing import Final
+
+from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.proxy.keyspaces.cluster import Cluster
+from kvorum.proxy.keyspaces.routing import Copy
+from kvorum.proxy.tenants.tenants import Tenants
+from kvorum.telemetry.log import Logger
+from kvorum.telemetry.series import MetricValues
+from kvorum.wire.exchange import Exchange
+
+FIRST_POLLS_S: Final = 2.0
+"""A starting worker leaves new connections in the accept queue this long, unless it knows its tenants earlier."""
+RECHECK_S: Final = 0.25
+
+
+class CatalogTenants:
+    """`on_change` is called when a client may have another tenant. `on_removed` gets a deleted keyspace's name."""
+
+    def __init__(
+        self,
+        tenants: Tenants,
+        clusters: Mapping[str, Cluster],
+        logger: Logger,
+        *,
+        is_first_worker: bool,
+        on_change: Callable[[], None],
+        on_removed: Callable[[str], None],
+    ) -> None:
+        self._tenants = tenants
+        self._directory = tenants.directory
+        self._clusters = clusters
+        self._logger = logger
+        self._reports = is_first_worker and tenants.serves_catalog
+        self._on_change = on_change
+        self._on_removed = on_removed
+        self._loop = asyncio.get_running_loop()
+        self._missing_since: dict[str, float] = {}
+        self._has_timer = False
+        self._warnings: dict[str, tuple[str, str]] = {}
+        self._polled = asyncio.Event()
+
+    async def wait_for_first_polls(self) -> None:
+        if self._tenants.serves_catalog:
+            timer = self._loop.call_later(FIRST_POLLS_S, self._polled.set)
+            await self._polled.wait()
+            timer.cancel()
+
+    def is_tenant(self, exchange: Exchange) -> bool:
+        return self._tenants.is_tenant_certificate(exchange.peer_common_name or "")
+
+    def metrics(self) -> MetricValues:
+        conflicts = self._directory.conflicts if self._reports else {}
+        return {"kvorum_grpc_proxy_identity_conflicts": [[[name], len(found)] for name, found in conflicts.items()]}
+
+    def on_clusters_changed(self) -> None:
+        self._tenants.share_pools = {name: cluster.shares for name, cluster in self._clusters.items()}
+        names = {name for cluster in self._clusters.values() for name in cluster.copies} | set(self._directory.listings)
+        self.update(names)
+        self._apply(names)
+
+    def set_progress(self, *, knows_all_clusters: bool) -> None:
+        clusters = self._clusters.values()
+        is_loaded = knows_all_clusters and all(cluster.has_been_read for cluster in clusters)
+        if self._tenants.serves_catalog and is_loaded != self._tenants.is_loaded:
+            self._tenants.is_loaded = is_loaded
+            self._on_change()
+        if knows_all_clusters and all(cluster.error is not None for cluster in clusters):
+            self._polled.set()
+
+    def update(self, names: Collection[str]) -> None:
+        affected = set()
+        for name in names:
+            copies = [copy for cluster in self._clusters.values() for copy in cluster.copies.get(name, ())]
+            if copies:
+                self._missing_since.pop(name, None)
+            elif (listing := self._directory.listings.get(name)) is not None:
+                # It may have moved to a cluster that was polled earlier. A denial would be final for its watches.
+                copies = [Copy(listing.route, CatalogEntry.RETIRED, 0, listing.settings.SerializeToString())]
+                self._missing_since.setdefault(name, self._loop.time())
+            affected |= self._directory.update(name, copies)
+        self._apply(affected)
+        self._arm_timer()
+
+    def _arm_timer(self) -> None:
+        if self._missing_since and not self._has_timer:
+            self._has_timer = True
+            self._loop.call_later(RECHECK_S, self._remove_missing)
+
+    def _remove_missing(self) -> None:
+        """Removes the keyspaces that a later poll of each cluster has not found either."""
+        self._has_timer = False
+        affected = set()
+        for name, since in list(self._missing_since.items()):
+            if not any(item.error is None or item.is_outdated(name, since) for item in self._clusters.values()):
+                del self._missing_since[name]
+                affected |= self._directory.update(name, ())
+                self._on_removed(name)
+        self._apply(affected)
+        self._arm_timer()
+
+    def _apply(self, names: Collection[str]) -> None:
+        if names:
+            self._on_change()
+            self._tenants.on_listings_changed(names)
+        if self._reports:
+            for name in names:
+                self._warn(name)
+
+    def _warn(self, name: str) -> None:
+        previous, listing = self._warnings.pop(name, None), self._directory.listings.get(name)
+        if listing is not None and listing.identities and self._tenants.is_overridden(name):
+            message, identities = "the namespaces file overrides a keyspace's identities", sorted(listing.identities)
+        elif name in self._directory.conflicts:
+            message, identities = "several clusters claim an identity", self._directory.conflicts[name]
+        else:
+            return
+        warning = self._warnings[name] = message, ", ".join(map(str, identities))
+        if warning != previous:
+            self._logger.warn(message, keyspace=name, identities=warning[1])

@@ -1,0 +1,147 @@
+"""Maps clients to the tenants of several catalogs and the file, without I/O."""
+
+from hashlib import sha256
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from kvorum.errors import ApiError
+from kvorum.pb.operator_pb2 import CatalogEntry, Settings
+from kvorum.proxy.keyspaces.routing import Copy, Route
+from kvorum.proxy.namespaces_file import parse_namespaces_file
+from kvorum.proxy.tenants.shares import SharePool
+from kvorum.proxy.tenants.tenant import Peer
+from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, REASSIGNED, REVOKED, Tenants
+from kvorum.wire.tls.guard import certificate_digest
+from tests.node.raft.peers.certificates import Authority
+
+DEFAULT = "{name: rest, keyspace: rest, default: true}"
+OLD = {"digest": b"old", "serial_number": "1"}
+
+
+def copy(cluster="east", state="ACTIVE", epoch=1, lineage=1, **settings):
+    route = Route(cluster, len(cluster) + ord(cluster[0]), 7, lineage, epoch)
+    return Copy(route, CatalogEntry.State.Value(state), 1, Settings(**settings).SerializeToString())
+
+
+class Proxy:
+    def __init__(self, serves_catalog=True):
+        self.tenants = Tenants(lambda: 0.0, serves_catalog=serves_catalog)
+        self.tenants.share_pools = {name: SharePool(1, lambda: 0.0, lambda: None) for name in ("east", "west")}
+        self.tenants.is_loaded = True
+
+    def load(self, *entries):
+        self.tenants.apply(parse_namespaces_file(f"tenants: [{', '.join(entries)}]", "file", needs_tenants=False))
+
+    def poll(self, name, *copies):
+        self.tenants.on_listings_changed(self.tenants.directory.update(name, copies))
+
+    def find(self, common_name=None, authority="proxy:1", certificate=b"new"):
+        try:
+            tenant = self.tenants.find_keyspace_tenant(Peer(common_name, certificate, authority))
+        except ApiError as error:
+            return error.status.message
+        return tenant and tenant.keyspace
+
+    def open(self, common_name=None, authority="proxy:1", certificate=b"new"):
+        """Returns a list that gets the status with which the stream is closed."""
+        peer, closed = Peer(common_name, certificate, authority), []
+        streams = self.tenants.find_keyspace_tenant(peer).streams
+        key = object()
+        streams[key] = lambda status: (closed.append(status), streams.pop(key)), peer
+        return closed
+
+
+@pytest.fixture
+def proxy():
+    return Proxy()
+
+
+def test_only_streams_of_a_revoked_certificate_or_removed_identity_are_closed(proxy):
+    proxy.poll("a", copy(common_names=["one", "two"], authorities=["a.test"]))
+    streams = [
+        proxy.open("one"),
+        proxy.open("one", certificate=b"old"),
+        proxy.open("two"),
+        proxy.open(None, "A.test:9"),
+    ]
+    proxy.poll("a", copy(common_names=["one"], authorities=["a.test"], revoked_certificates=[OLD], watches=5))
+    assert streams == [[], [REVOKED], [NO_TENANT], []]
+    assert proxy.find("other", "a.test", b"old") == REVOKED.message
+    proxy.poll("a")
+    assert streams == [[NO_TENANT], [REVOKED], [NO_TENANT], [NO_TENANT]] and not list(proxy.tenants.all)
+
+
+def test_keyspace_without_an_identity_is_not_served(proxy):
+    proxy.poll("a", copy())
+    assert proxy.find("a", "a") is None
+
+
+@pytest.mark.parametrize("name, claim", [("b", "a.test"), ("b", "a.test:1"), ("a", "a.test")])
+def test_identity_claimed_by_two_clusters_is_served_by_neither(proxy, name, claim):
+    proxy.load(DEFAULT)
+    first = copy(authorities=["a.test"], common_names=["own"])
+    proxy.poll("a", first)
+    stream, rest = proxy.open(None, "a.test:1"), [first] * (name == "a")
+    proxy.poll(name, *rest, copy("west", lineage=2, authorities=[claim]))
+    assert "several clusters claim" in proxy.find(None, "a.test:1") and "several clusters" in stream[0].message
+    assert set(proxy.tenants.directory.conflicts) == {"a", name}
+    assert name == "a" or proxy.find("own") == "a"
+    proxy.poll(name, *rest)
+    assert proxy.find(None, "a.test:1") == "a" and not proxy.tenants.directory.conflicts
+
+
+def test_moving_keyspace_keeps_its_streams_and_takes_its_limits_along(proxy):
+    settings = {"common_names": ["cn"], "requests_per_second": 5}
+    proxy.poll("a", copy(**settings))
+    stream = proxy.open("cn")
+    for source, target, epoch in [("FROZEN", "REPLICA", 1), ("RETIRED", "REPLICA", 1), ("FROZEN", "ACTIVE", 2)]:
+        proxy.poll("a", copy(state=source, **settings), copy("west", target, epoch, **settings))
+    (tenant,) = proxy.tenants.all
+    assert not stream and not proxy.tenants.directory.conflicts
+    assert tenant.write_rate.pool is proxy.tenants.share_pools["west"] and tenant.limits.requests_per_second == 5
+
+
+def test_outdated_standby_neither_admits_clients_nor_conflicts(proxy):
+    proxy.poll("a", copy("west", "REPLICA", common_names=["cn", "removed"]), copy(common_names=["cn"]))
+    proxy.poll("old", copy("west", "RETIRED", common_names=["cn"]))
+    assert (proxy.find("cn"), proxy.find("removed"), proxy.tenants.directory.conflicts) == ("a", None, {})
+
+
+def test_file_takes_precedence_for_identities_and_keyspaces(proxy):
+    proxy.poll("a", copy(common_names=["taken", "own"]))
+    proxy.poll("b", copy(common_names=["ignored"], requests_per_second=1, revoked_certificates=[OLD]))
+    taken, own = proxy.open("taken"), proxy.open("own")
+    proxy.load(DEFAULT, "{name: filed, keyspace: b, common_names: [taken]}")
+    assert (proxy.find("taken"), proxy.find("ignored"), taken, own) == ("b", NO_TENANT.message, [REASSIGNED], [])
+    assert proxy.tenants.find(None, "taken", "").limits.requests_per_second is None
+    assert proxy.find("taken", certificate=b"old") == REVOKED.message
+    filed = proxy.open("taken")
+    proxy.load()
+    assert filed == [REASSIGNED] and proxy.find("ignored") == "b"
+
+
+def test_default_tenant_gets_no_client_before_all_catalogs_are_read(proxy):
+    proxy.load(DEFAULT)
+    proxy.tenants.is_loaded = False
+    assert (proxy.find("cn"), proxy.tenants.unknown_caller_error) == (None, NOT_LOADED)
+    proxy.tenants.is_loaded = True
+    assert proxy.find("cn") == "rest"
+
+
+def test_without_the_flag_only_revocations_in_the_catalog_apply():
+    proxy = Proxy(serves_catalog=False)
+    proxy.load("{name: b, keyspace: b, common_names: [filed]}")
+    stream = proxy.open("filed", certificate=b"old")
+    proxy.poll("a", copy(common_names=["cn"]))
+    proxy.poll("b", copy(revoked_certificates=[OLD]))
+    assert proxy.find("cn") is None and stream == [REVOKED]
+
+
+def test_certificate_digest_covers_only_the_signed_part(tmp_path):
+    path = Authority(tmp_path, "ca").certificate("client").certificate
+    certificate = x509.load_pem_x509_certificate(path.read_bytes())
+    der = certificate.public_bytes(Encoding.DER)
+    expected = sha256(certificate.tbs_certificate_bytes).digest()
+    assert certificate_digest(der) == certificate_digest(der[:-1] + bytes([der[-1] ^ 1])) == expected

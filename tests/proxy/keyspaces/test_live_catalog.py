@@ -1,0 +1,327 @@
+"""Tenants that exist only in the catalog, over two clusters with mTLS and authentication."""
+
+import json
+import ssl
+import time
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+
+import grpc
+import pytest
+
+from kvorum import EtcdError, errors, methods
+from kvorum.cli.daemon import run
+from kvorum.client.keyspace import LIST
+from kvorum.embed.ports import Port
+from kvorum.errors import Code
+from kvorum.keyspaces import ANY_EPOCH, OPERATOR_TOKEN, path_prefix
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.lock_pb2 import LockRequest
+from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, ListRequest, ShareRequest
+from kvorum.proxy.command import ROOT
+from kvorum.replication.catalog import PROVISION
+from loadtest.harness.deployment import running_deployment
+from loadtest.harness.launcher import wait_until
+from loadtest.harness.secure_cluster import PASSWORD
+from tests.calls import Stream, status_of
+
+SERVE = {"serve-keyspaces": "true"}
+
+
+@pytest.fixture(scope="module")
+def deployment():
+    with running_deployment(2, flags={"bcrypt-cost": "4"}) as deployment:
+        deployment.write_file([])
+        yield deployment
+
+
+@pytest.fixture(scope="module")
+def proxy(deployment):
+    with deployment.proxy(SERVE) as proxy:
+        yield proxy
+
+
+@pytest.fixture(scope="module")
+def root(deployment):
+    east = deployment.clusters[0]
+    with east.client(east.addresses) as db:
+        yield db
+
+
+def provision(root, name, **settings):
+    request = CreateRequest(name=name, nonce=1, lineage=1, settings={"common_names": [name], **settings})
+    return root.call(PROVISION, request).entry
+
+
+def channel(address, tls):
+    files = [Path(path).read_bytes() for path in (tls.ca, tls.key, tls.certificate)]
+    return grpc.secure_channel(address, grpc.ssl_channel_credentials(*files), [("grpc.use_local_subchannel_pool", 1)])
+
+
+def call(channel, path, request=None, metadata=()):
+    """The response's bytes, or the status."""
+    try:
+        return channel.unary_unary(path)(request.SerializeToString() if request else b"", metadata=metadata, timeout=30)
+    except grpc.RpcError as error:
+        return status_of(error)
+
+
+def get(channel):
+    outcome = call(channel, methods.RANGE, rpc.RangeRequest(key=b"k", serializable=True))
+    return outcome.message if isinstance(outcome, errors.Status) else "OK"
+
+
+def http(url, tls, body=None, headers=None):
+    context = ssl.create_default_context(cafile=tls.ca)
+    context.load_cert_chain(tls.certificate, tls.key)
+    try:
+        response = urlopen(Request(url, body, headers or {}), timeout=30, context=context)
+    except HTTPError as error:
+        response = error
+    with response:
+        return response.status, response.read().decode()
+
+
+@contextmanager
+def open_streams(channel):
+    """A watch, a keep-alive stream and a waiting lock."""
+    holder, waiter = (
+        rpc.LeaseGrantResponse.FromString(call(channel, methods.LEASE_GRANT, rpc.LeaseGrantRequest(TTL=600))).ID
+        for _ in "ab"
+    )
+    name = b"%d" % holder
+    call(channel, methods.LOCK, LockRequest(name=name, lease=holder))
+    requests = {
+        methods.WATCH: rpc.WatchRequest(create_request={"key": b"%s/%x" % (name, waiter), "start_revision": 1}),
+        methods.KEEP_ALIVE: rpc.LeaseKeepAliveRequest(ID=holder),
+        methods.LOCK: LockRequest(name=name, lease=waiter),
+    }
+    with ExitStack() as stack:
+        streams = [stack.enter_context(Stream(channel.stream_stream(path))) for path in requests]
+        for stream, request in zip(streams, requests.values(), strict=True):
+            stream.send(request.SerializeToString())
+        streams[0].wait(lambda replies: len(replies) == 2)
+        streams[1].wait(len)
+        yield streams
+
+
+def test_revoked_certificate_and_removed_identity_lose_streams_and_connections(deployment, proxy):
+    old, new = deployment.tls("old"), deployment.tls("new")
+    deployment.run(0, "create", "alpha", "--common-name=old", "--common-name=new", "--weight=3", "--watches=9")
+    with channel(proxy.address, old) as revoked, channel(proxy.address, new) as kept:
+        wait_until(lambda: get(revoked) == "OK", "the tenant")
+        with open_streams(revoked) as lost, open_streams(kept) as others:
+            status = json.loads(
+                deployment.run(0, "update", "alpha", f"--revoke-certificate={old.certificate}", "-wjson")
+            )
+            assert (status["weight"], status["watches"], len(status["revoked_certificates"])) == (3, 9, 1)
+            assert all("certificate is revoked" in stream.wait_closed().message for stream in lost)
+            login = call(revoked, methods.AUTHENTICATE, rpc.AuthenticateRequest(name="root", password=PASSWORD))
+            assert "revoked" in get(revoked) and "revoked" in login.message
+            assert http(f"https://{proxy.address}/v3/kv/range", old, b'{"key": "aw=="}')[0] == 403
+            assert get(kept) == "OK" and not any(stream.status for stream in others)
+
+            serial_number = status["revoked_certificates"][0]
+            deployment.run(0, "update", "alpha", "--remove-common-name=new", f"--unrevoke-certificate={serial_number}")
+            assert {stream.wait_closed().code for stream in others} == {Code.PERMISSION_DENIED}
+            login = call(kept, methods.AUTHENTICATE, rpc.AuthenticateRequest(name="root", password=PASSWORD))
+            assert get(kept) == login.message == "no namespace is served to this caller" and get(revoked) == "OK"
+    lines = deployment.clusters[0].members[0].log_records("operator request for a keyspace")
+    logged = [(line["request"], line["operator"], line["settings"]) for line in lines if line["keyspace"] == "alpha"]
+    assert [line[:2] for line in logged] == [("create", "root"), ("update", "root"), ("update", "root")]
+    assert f"revoked_certificates={serial_number}" in logged[1][2]
+
+
+@pytest.mark.full
+def test_invalid_flag_gets_a_clear_error_and_changes_nothing(deployment, root):
+    provision(root, "owner")
+    before = provision(root, "strict")
+    for flag, error in [
+        ("--common-name=owner", 'keyspace "owner" has the common name "owner"'),
+        ("--authority=https://a", "must be HOST or HOST:PORT"),
+        ("--authority=", "must not be empty"),
+        ("--remove-common-name=typo", "does not have the common name"),
+        ("--weight=0", "between 1 and 1000"),
+        ("--weight=1001", "between 1 and 1000"),
+        ("--requests-per-second=nan", "must be a number"),
+        ("--read-bytes-per-second=-1", "must be a size"),
+        ("--revoke-certificate=/missing.pem", "No such file"),
+        (f"--revoke-certificate={deployment.tls('old').key}", "is not a certificate"),
+        (f"--revoke-certificate={deployment.tls('old').ca}", "not a CA's"),
+        ("--unrevoke-certificate=1", "no revoked certificate"),
+    ]:
+        with pytest.raises(RuntimeError, match=error):
+            deployment.run(0, "update", "strict", "--quota=1MB", flag)
+    assert root.call(LIST, ListRequest(names=["strict"])).keyspaces[0].entry == before
+
+
+@pytest.mark.full
+def test_identities_move_with_the_keyspace_and_a_conflict_is_reported(deployment):
+    with (
+        Port() as port,
+        deployment.proxy(SERVE | {"metrics-addr": f"https://127.0.0.1:{port.number}", "workers": "2"}) as proxy,
+    ):
+        tls, url = deployment.tls("mover"), f"https://127.0.0.1:{port.number}/proxy/metrics"
+        deployment.run(0, "create", "mover", "--common-name=mover", "--requests-per-second=1000")
+        with channel(proxy.address, tls) as probe:
+            wait_until(lambda: get(probe) == "OK", "the tenant")
+            with deployment.client(proxy, "mover") as db:
+
+                def served():
+                    try:
+                        return db.get("k") is None
+                    except EtcdError:  # by the other worker
+                        return False
+
+                wait_until(served, "the tenant")
+                with db.watch("k") as changes:
+                    deployment.run(0, "move", "mover", "--freeze-timeout=30s", to=1)
+                    db.put("k", "moved")
+                    assert next(changes).events[0].value == b"moved"
+            deployment.run(0, "create", "rival", "--common-name=mover")
+            wait_until(lambda: "several clusters claim" in get(probe), "the conflict")
+            conflict = 'kvorum_grpc_proxy_identity_conflicts{keyspace="rival"} 1'
+            wait_until(lambda: conflict in http(url, deployment.clusters[0].tls)[1], "the metric")
+            assert http(url, tls)[0] == 403 and proxy.log_records("several clusters claim an identity")
+            deployment.run(0, "delete", "rival", "--yes")
+            wait_until(lambda: get(probe) == "OK", "the end of the conflict")
+    requests = [
+        [line["request"] for line in cluster.members[0].log_records("operator request") if line["keyspace"] == "mover"]
+        for cluster in deployment.clusters
+    ]
+    assert requests[0] == ["create", "snapshot", "move out", "retire", "delete"]
+    assert (requests[1][0], requests[1][-1]) == ("import", "move in")
+
+
+@pytest.mark.full
+def test_rate_limit_holds_across_proxies_at_different_members():
+    limit, seconds = 20, 10
+    with running_deployment(1, size=3, flags={"bcrypt-cost": "4"}) as deployment, ExitStack() as stack:
+        (cluster,) = deployment.clusters
+        deployment.run(0, "create", "busy", "--common-name=busy", f"--requests-per-second={limit}")
+        flags = SERVE | {"operator-user": f"root:{PASSWORD}"}
+        proxies = [stack.enter_context(cluster.proxy(flags | {"endpoints": address})) for address in cluster.addresses]
+        channels = [stack.enter_context(channel(proxy.address, deployment.tls("busy"))) for proxy in proxies]
+        admitted = [0] * len(channels)
+        started_at = time.monotonic()
+        while sum(admitted) < limit * seconds or min(admitted) < limit:
+            assert time.monotonic() < started_at + 120
+            for index, one in enumerate(channels):
+                admitted[index] += get(one) == "OK"
+            time.sleep(0.02)  # paces the load
+        # A slow machine only lowers the rate. The simulation checks both bounds.
+        assert sum(admitted) <= 1.2 * limit * (time.monotonic() - started_at) + limit
+        for member in cluster.members:
+            token = login(channel(member.address, cluster.tls), "root")
+            page = http(f"https://{member.address}/console/api/keyspaces", cluster.tls, None, {"Authorization": token})
+            assert json.loads(page[1])["keyspaces"][0]["rate_limited"] > 0
+
+
+def login(channel, user):
+    with channel:
+        reply = call(channel, methods.AUTHENTICATE, rpc.AuthenticateRequest(name=user, password=PASSWORD))
+    return rpc.AuthenticateResponse.FromString(reply).token
+
+
+def test_member_serves_keyspace_metrics_only_to_operators(deployment, root):
+    provision(root, "secretive")
+    east = deployment.clusters[0]
+    url, token = f"https://{east.addresses[0]}/metrics", login(channel(east.addresses[0], east.tls), "root")
+    for tls, headers, sees_keyspaces in [
+        (deployment.tls("root"), {}, True),
+        (east.tls, {"Authorization": f"Bearer {token}"}, True),
+        (deployment.tls("secretive"), {}, False),
+        (east.tls, {}, False),
+        (deployment.tls("secretive"), {"Authorization": "invalid"}, False),
+    ]:
+        status, page = http(url, tls, None, headers)
+        assert status == 200 and "etcd_server_has_leader 1" in page and ("secretive" in page) == sees_keyspaces
+
+
+def test_no_operator_rpc_serves_a_tenant_or_a_user_without_the_root_role(deployment, proxy, root):
+    entry, east, tls = provision(root, "walker"), deployment.clusters[0], deployment.tls("walker")
+    root.add_user("plain", PASSWORD)
+    root_token, plain_token = (login(channel(east.addresses[0], east.tls), user) for user in ("root", "plain"))
+    with ExitStack() as stack:
+        tenant, direct = (stack.enter_context(channel(address, tls)) for address in (proxy.address, east.addresses[0]))
+        wait_until(lambda: get(tenant) == "OK", "the tenant")
+        with deployment.client(proxy, "walker") as db:
+            db.add_user("root", PASSWORD)
+            db.grant_role("root", "root")
+            db.enable_auth()
+        own_token = login(channel(proxy.address, tls), "root")
+        change = ChangeRequest(action="UPDATE", id=entry.id, version=entry.version, settings={"weight": 1000})
+        create = CreateRequest(name="walked", nonce=2, lineage=2, settings={"weight": 1000})
+        requests = {
+            **dict.fromkeys(methods.BY_SERVICE["Operator"]),
+            **dict.fromkeys((methods.OPERATOR_CHANGE, methods.OPERATOR_CONFIGURE), change),
+            **dict.fromkeys((methods.OPERATOR_CREATE, methods.OPERATOR_PROVISION), create),
+            methods.OPERATOR_SHARE_RATES: ShareRequest(worker_id=1, keyspace_ids=[entry.id]),
+            methods.OPERATOR_WATCH: rpc.WatchRequest(create_request={"key": b"k"}),
+        }
+        prefixes = ("", path_prefix(entry.id, ANY_EPOCH), path_prefix(entry.id, entry.epoch))
+        logins = [(), *((("token", token), (OPERATOR_TOKEN, token)) for token in (own_token, plain_token))]
+        before = root.call(LIST, ListRequest()).digest
+        for path, request in [(prefix + path, request) for prefix in prefixes for path, request in requests.items()]:
+            assert call(tenant, path, request, (("token", root_token),)).code == Code.UNIMPLEMENTED, path
+            for metadata in logins:
+                if path == methods.OPERATOR_WATCH:  # it rejects each create, and stays open
+                    replies = direct.stream_stream(path)(
+                        iter([request.SerializeToString()]), metadata=metadata, timeout=30
+                    )
+                    assert rpc.WatchResponse.FromString(next(replies)).canceled
+                    replies.cancel()
+                    continue
+                denied = (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED)
+                status = call(direct, path, request, metadata)
+                assert status.code in denied or status == errors.USER_NOT_FOUND, (path, metadata)
+        assert root.call(LIST, ListRequest()).digest == before
+        for path in (
+            methods.OPERATOR_PROVISION,
+            prefixes[1] + methods.OPERATOR_CONFIGURE,
+            methods.OPERATOR_SHARE_RATES,
+        ):
+            request = requests[path.removeprefix(prefixes[1])]
+            assert isinstance(call(direct, path, request, (("token", root_token),)), bytes), path
+
+    url, body = f"https://{east.addresses[0]}/console/api/keyspace/v3/kv/range", b'{"key": "aw=="}'
+    for operator, user, is_served in [
+        (root_token, own_token, True),
+        (plain_token, own_token, False),
+        (own_token, own_token, False),
+        (root_token, root_token, False),
+    ]:
+        headers = {"Grpc-Metadata-Kvorum-Keyspace": prefixes[2], f"Grpc-Metadata-{OPERATOR_TOKEN}": operator}
+        assert (http(url, east.tls, body, headers | {"Authorization": user})[0] == 200) == is_served
+
+
+@pytest.mark.full
+def test_operator_login_comes_from_the_environment(deployment, root):
+    provision(root, "early")
+    east = deployment.clusters[0]
+    with east.proxy(SERVE) as proxy, channel(proxy.address, deployment.tls("early")) as client:
+        assert "has not read the catalog" in get(client)
+        wait_until(lambda: proxy.log_records("cannot read the catalog"), "the warning")
+        assert "--operator-user" in proxy.log_records("cannot read the catalog")[-1]["error"]
+        proxy.stop()
+        proxy.environment = {"KVORUM_OPERATOR_USER": "root", "KVORUM_OPERATOR_PASSWORD": PASSWORD}
+        proxy.start()
+        wait_until(lambda: get(client) == "OK", "the tenant")
+
+
+@pytest.mark.parametrize(
+    ("text", "flags", "error"),
+    [
+        ("clusters: [{name: a, endpoints: ['127.0.0.1:1']}]", ["--serve-keyspaces"], ""),
+        ("clusters: [{name: a, endpoints: ['127.0.0.1:1']}]", [], 'the field "tenants" is missing'),
+        ("tenants: [{name: a, keyspace: a, default: true, limits: {watches: x}}]", [], "tenants[0].limits.watches"),
+    ],
+)
+def test_validate_only_reports_the_file_and_exits(tmp_path, capsys, text, flags, error):
+    (path := tmp_path / "file").write_text(text)
+    arguments = ["start", "--validate-only", f"--namespaces-file={path}", "--listen-addr=127.0.0.1:0", *flags]
+    assert run(ROOT, arguments, "proxy") == bool(error)
+    output = capsys.readouterr()
+    assert error in output.err and ("is valid" in output.out) == (not error)
