@@ -36,7 +36,7 @@ class _Pace(NamedTuple):
 
 
 _EXCLUSIVE: Final = _Pace(16 << 20, 32, 0.01)
-_SHARED: Final = _Pace(512 << 10, 4, 0.1)
+_SHARED: Final = _Pace(512 << 10, 4, 0.2)
 
 
 class Backlog:

@@ -33,6 +33,7 @@ TIMEOUT_S = 30.0
 SEED_TIMEOUT_S = 1800.0
 SAMPLE_S = 0.2
 IDLE_S = 3.0
+WARM_UP_S = 2.0
 INITIAL_KEYS = 10
 VALUE = bytes(256)
 
@@ -171,10 +172,11 @@ async def measure(deployment: Deployment, proxy: str, busy: Sequence[str], args:
             *(one.run(interval_s, n * interval_s / len(busy), stop) for n, one in enumerate(writers))
         )
         try:
-            before_s = cpu_s(replicator.pid)
+            await asyncio.sleep(WARM_UP_S)
+            before_s, before_puts = cpu_s(replicator.pid), sum(len(one.revisions) for one in writers)
             lags = await sample_lag(target, writers, args.seconds)
             share, puts = (cpu_s(replicator.pid) - before_s) / args.seconds, sum(len(one.revisions) for one in writers)
-            print(f"busy: {puts / args.seconds:.0f} puts/s; the replicator uses {share:.0%} of a core")
+            print(f"busy: {(puts - before_puts) / args.seconds:.0f} puts/s; the replicator uses {share:.0%} of a core")
             print(f"lag of the slowest keyspace: median {lags[len(lags) // 2]:.2f} s, maximum {lags[-1]:.2f} s")
             print(f"lag in `replica status`: {(await run_json(command('status')))['lag_seconds']:.2f} s", flush=True)
 

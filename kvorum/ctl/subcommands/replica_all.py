@@ -56,7 +56,7 @@ def _importers(context: OperatorContext, target: CatalogClient) -> Callable[[str
 
 
 async def status(context: OperatorContext) -> None:
-    inventory, now_ms = await Inventory.read(context.keyspaces), context.host.now_ms()
+    now_ms, inventory = context.host.now_ms(), await Inventory.read(context.keyspaces)
     rows = [
         {"name": name, **status_of(copy, now_ms), "source_moved": copy.entry.progress.source_moved}
         for name in (DEFAULT, *inventory.named)

@@ -172,10 +172,15 @@ class ClusterFollower:
         times, lag_revisions = [self._source.polled_ms], 0
         for copy in self._served_at_source():
             follower, tracked = self._followers[copy.entry.name], latest.get(copy.entry.id)
+            if tracked is not None and tracked.claim is not None:
+                follower.caught_up_ms = tracked.progress.caught_up_ms or follower.caught_up_ms
+                lag_revisions += max(0, copy.header.revision - tracked.claim.revision)
+            else:  # another command may be following it
+                for replica in self._target.copies(copy.entry.name):
+                    if replica.entry.lineage == copy.entry.lineage:
+                        follower.caught_up_ms = max(follower.caught_up_ms, replica.entry.progress.caught_up_ms)
             if follower.activity != Activity.IDLE:
-                times.append((tracked and tracked.progress.caught_up_ms) or follower.started_ms)
-                if tracked is not None and tracked.claim is not None:
-                    lag_revisions += max(0, copy.header.revision - tracked.claim.revision)
+                times.append(follower.caught_up_ms)
         retries = self._standby.retries + self._reporter.failures + self._source.failures + self._target.failures
         if self._default is not None and self._target.default.entry.state == CatalogEntry.REPLICA:
             claim, retries = self._default.claim, retries + self._default.interruptions

@@ -33,9 +33,9 @@ from kvorum.replication.standby.view import CatalogView, describe_default, finge
 
 SMALL_BYTES: Final = 4 << 20
 """Smaller keyspaces are seeded beside the large ones, and from their history if that is complete."""
-SMALL_SEEDS: Final = 4
+SMALL_SEEDS: Final = 8
 LARGE_SEEDS: Final = 2
-CHECKS: Final = 8
+CHECKS: Final = 16
 CHECK_SLOT_S: Final = 1.0
 """Checks and hashes start this many at a time. A slow one gives up its slot after that time, and continues."""
 RETRY_S: Final = 1.0
@@ -111,7 +111,8 @@ class KeyspaceFollower:
         self._failures = 0
         self._problem = ""
         self.activity = Activity.WAITING
-        self.started_ms = standby.host.now_ms()
+        self.caught_up_ms = standby.host.now_ms()
+        """For the summary. Until the replica has caught up, its lag counts from the discovery of the name."""
 
     def notify(self) -> None:
         """One of the name's copies has changed."""

@@ -18,7 +18,7 @@ from kvorum.replication.interfaces import Host, ReplicationError, cancel_and_wai
 from kvorum.replication.standby.view import CatalogView
 from kvorum.shared_reports import is_shared
 
-MAX_SHARED_LAG_MS: Final = 1250
+MAX_SHARED_LAG_MS: Final = 1000
 """A replica that is further behind the source's last poll would hold back the time of the others."""
 REPORT_S: Final = 1.0
 """The least interval between a replica's own reports."""
@@ -36,8 +36,8 @@ class Tracked:
     origin_id: int = 0
     written_at: float = -inf
     """Infinite while a write is in flight."""
-    is_sharing: bool = False
-    """Whether the last write was a shared report."""
+    may_share: bool = False
+    """Whether the last write may have left it marked as sharing the report."""
 
 
 class Reporter:
@@ -84,9 +84,11 @@ class Reporter:
                 if tracked.claim is None and tracked.tracked_at < target_polled_at:
                     del self.tracked[replica_id]
                 continue
-            keeps_up, was_shared = self._update(tracked), is_shared(entry)
+            keeps_up = self._update(tracked)
+            is_polled = tracked.written_at < target_polled_at
+            was_shared = is_shared(entry) if is_polled else tracked.may_share
             caught_up_ms = tracked.progress.caught_up_ms
-            if keeps_up or was_shared or (tracked.is_sharing and tracked.written_at >= target_polled_at):
+            if keeps_up or was_shared:
                 oldest_ms = min(oldest_ms, caught_up_ms)
             shares = keeps_up and caught_up_ms >= self._shared_ms
             is_lagging = tracked.claim is not None and not shares
@@ -123,12 +125,13 @@ class Reporter:
         progress.reported_ms, progress.shared_caught_up_ms = self._host.now_ms(), self._shared_ms if shares else 0
         version = max(entry.version, 0 if tracked.claim is None else tracked.claim.entry.version)
         request = ReplicateRequest(id=entry.id, version=version, data=changes.SerializeToString())
-        tracked.written_at, tracked.is_sharing = inf, shares
+        tracked.written_at, tracked.may_share = inf, shares or tracked.may_share or is_shared(entry)
 
         async def write() -> None:
             try:
                 async with slots:
                     await self._target.cluster.open(entry).replicate(request)
+                tracked.may_share = shares
             except ReplicationError:
                 self.failures += 1  # the target's next poll shows what is missing, or logs the outage
             finally:

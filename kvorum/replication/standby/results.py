@@ -17,7 +17,7 @@ FAILED: Final = "failed"
 SKIPPED: Final = "skipped"
 """The outcomes after which the command is unfinished."""
 
-MAX_UNAVAILABLE: Final = 8
+MAX_UNAVAILABLE: Final = 16
 """After this many temporary failures in a row, a cluster is probably down."""
 
 

@@ -24,7 +24,7 @@ from kvorum.replication.standby.results import DEFAULT, FAILED, SKIPPED, Result,
 from kvorum.replication.standby.view import describe_default, require_two_clusters
 from kvorum.shared_reports import current_progress, shared_reports
 
-CONCURRENCY: Final = 8
+CONCURRENCY: Final = 16
 """More cutovers at once would lengthen each one's pause."""
 CONCURRENT_MOVES: Final = 4
 
