@@ -93,6 +93,8 @@ class Tenants:
             if (tenant := self._from_catalog.get(name)) is not None:
                 if listing is None or self.is_overridden(name):
                     del self._from_catalog[name]
+                    for rate in tenant.shared_rates.values():
+                        rate.set_limit(None)  # so that its pool forgets it
                 elif (pool := self.share_pools.get(listing.route.cluster)) is not None:
                     tenant.update(_entry_of(name, listing))
                     for rate in tenant.shared_rates.values():
