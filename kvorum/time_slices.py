@@ -59,11 +59,19 @@ class TimeShare:
         """Whether work must go through `run`. Otherwise a short piece may run directly, followed by `charge`."""
         return self._is_active or self._used_s >= SLICE_S
 
+    @property
+    def is_exhausted(self) -> bool:
+        return self._used_s >= SLICE_S
+
     def charge(self, started: float) -> None:
-        """Counts the time since `started`."""
-        now = self._now()
+        """Counts the time since `started`, unless it is counted already."""
+        now, started = self._now(), max(started, self._charged_at)
         self._used_s = max(0.0, self._used_s - (started - self._charged_at) * QUIET_SHARE) + now - started
         self._charged_at = now
+
+    def call(self, callback: Callable[[], None]) -> None:
+        """`run` for a single step."""
+        self.run(_one_step(callback))
 
     def run(self, steps: Steps, size_bytes: int = 0) -> None:
         """Runs the steps after the tenant's earlier ones. `size_bytes` counts in `queued_bytes` until they finish."""
@@ -71,7 +79,15 @@ class TimeShare:
         self.queued_bytes += size_bytes
         if not self._is_active:
             self._is_active = True
+            self.charge(self._now())  # an idle period has paid for earlier work
             self._run_steps()
+
+    def defer(self, callback: Callable[[], None]) -> None:
+        """As `call`, but never within this call."""
+        self._queue.append((_one_step(callback), 0))
+        if not self._is_active:
+            self._is_active = True
+            self._slices.schedule(self)
 
     def run_slice(self) -> None:
         self._used_s = 0.0
@@ -90,3 +106,8 @@ class TimeShare:
                 self._slices.schedule(self)
             else:
                 self._is_active = False
+
+
+def _one_step(callback: Callable[[], None]) -> Steps:
+    callback()
+    yield from ()

@@ -5,7 +5,7 @@ raises `ApiError` (P7, R1, R2, RS2, PU1, T1 to T9, T28, T29).
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable, Iterator
 
 from kvorum import errors
 from kvorum.errors import ApiError, Code, Status
@@ -67,13 +67,19 @@ def check_txn(request: TxnRequest, max_ops: int) -> None:
 
     `max_ops` bounds each of the three lists; a nested transaction gets what its parent's longest list leaves (T3).
     """
-    _check_operations(request, max_ops)
+    for _ in check_txn_steps(request, max_ops):
+        pass
+
+
+def check_txn_steps(request: TxnRequest, max_ops: int) -> Iterator[None]:
+    """`check_txn`, which yields after each nested transaction: together they can have 100,000 operations."""
+    yield from _check_operations(request, max_ops)
     for branch in (request.success, request.failure):
         if len(branch) > 1 or (branch and branch[0].WhichOneof("request") == "request_txn"):
-            _check_duplicates(branch)
+            yield from _check_duplicates(branch)
 
 
-def _check_operations(request: TxnRequest, max_ops: int) -> None:
+def _check_operations(request: TxnRequest, max_ops: int) -> Iterator[None]:
     longest = max(len(request.compare), len(request.success), len(request.failure))
     if longest > max_ops:
         raise ApiError(errors.TOO_MANY_OPS)
@@ -90,7 +96,8 @@ def _check_operations(request: TxnRequest, max_ops: int) -> None:
                 case "request_delete_range":
                     check_delete_range(operation.request_delete_range)
                 case "request_txn":
-                    _check_operations(operation.request_txn, max_ops - longest)
+                    yield from _check_operations(operation.request_txn, max_ops - longest)
+                    yield
                 case None:
                     raise ApiError(errors.KEY_NOT_FOUND)
 
@@ -129,7 +136,7 @@ class _Intervals:
         return position >= 0 and key < self._ends[position]
 
 
-def _check_duplicates(operations: Iterable[RequestOp]) -> tuple[set[bytes], _Intervals]:
+def _check_duplicates(operations: Iterable[RequestOp]) -> Generator[None, None, tuple[set[bytes], _Intervals]]:
     """Raises DuplicateKey if one list puts a key twice, or both puts and deletes it (T6 to T8).
 
     Returns the put keys and deleted ranges, including nested ones, for the parent list. A nested transaction's deletes
@@ -150,14 +157,15 @@ def _check_duplicates(operations: Iterable[RequestOp]) -> tuple[set[bytes], _Int
             case "request_txn":
                 children.append(operation.request_txn)
     for child in children:
-        then_puts, then_deletes = _check_duplicates(child.success)
-        else_puts, else_deletes = _check_duplicates(child.failure)
+        then_puts, then_deletes = yield from _check_duplicates(child.success)
+        else_puts, else_deletes = yield from _check_duplicates(child.failure)
         child_puts = then_puts | else_puts
         if not puts.isdisjoint(child_puts) or any(map(deletes.covers, child_puts)):
             raise ApiError(errors.DUPLICATE_KEY)
         puts |= child_puts
         deletes.update(then_deletes)
         deletes.update(else_deletes)
+        yield
     for key in own_puts:
         if key in puts or deletes.covers(key):
             raise ApiError(errors.DUPLICATE_KEY)

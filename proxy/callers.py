@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from kvorum.client.transport.upstream import encode_metadata
 from kvorum.errors import ApiError, Status
@@ -120,6 +121,18 @@ class Callers:
         if caller.tenant is not None or self._tenants is None:  # otherwise it is valid only for public methods
             connection.context = _CachedCaller(head.metadata, head.authority, self.generation, caller)
         return caller
+
+    def tenant_of(self, connection: ServerConnection) -> Hashable:
+        """The tenant of a connection's last call, or else of its certificate; otherwise its common name."""
+        tenants, name = self._tenants, connection.peer_common_name
+        if connection.context is not None and (tenant := connection.context.caller.tenant) is not None:
+            return cast(Tenant, tenant)
+        if tenants is not None and name is not None:
+            with suppress(ApiError):  # its calls will fail with that
+                owner = tenants.find(None, name, "")
+                if owner is not None and owner is not tenants.find(None, None, ""):
+                    return owner
+        return name or ""
 
     def for_keyspace(self, keyspace: str) -> Callers:
         """A view that admits only the callers of this keyspace; "" is the default one."""

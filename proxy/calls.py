@@ -14,7 +14,7 @@ from kvorum.client.transport.interfaces import Call, Transport
 from kvorum.client.transport.standby import DEADLINE_MARGIN_S
 from kvorum.client.transport.upstream import RETRY_TIMEOUT_S
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, ApiError, Code, Status
-from kvorum.methods import CAMPAIGN, HEALTH_WATCH, LOCK, OBSERVE, RANGE_STREAM, SNAPSHOT
+from kvorum.methods import CAMPAIGN, HASH, HASH_KV, HEALTH_WATCH, LOCK, OBSERVE, RANGE_STREAM, SNAPSHOT
 from kvorum.pb.election_pb2 import CampaignRequest
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.proxy.callers import Caller, Callers
@@ -53,6 +53,12 @@ def respond_filtered(
     respond(connection, stream_id, *response_filter.filter_unary(code, text, message))
 
 
+def abandon(sent: object) -> None:
+    """Cancels a read at the member. `sent` is the result of the transport's `call`; key leasing returns none."""
+    if hasattr(sent, "abandon"):
+        sent.abandon()
+
+
 def pass_through(call: Call, callers: Callers, paths: Iterable[str]) -> dict[str, UnaryHandler]:
     """Unary handlers that forward through `call`. Messages are parsed only if the namespace requires it."""
     return {path: _forwarding_handler(call, callers, path) for path in paths}
@@ -60,6 +66,7 @@ def pass_through(call: Call, callers: Callers, paths: Iterable[str]) -> dict[str
 
 def _forwarding_handler(call: Call, callers: Callers, path: str) -> UnaryHandler:
     resolve = callers.resolve_or_wait
+    is_long_read = path in (HASH, HASH_KV)
 
     def handle(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
         try:
@@ -73,7 +80,9 @@ def _forwarding_handler(call: Call, callers: Callers, path: str) -> UnaryHandler
             done = partial(respond, connection, stream_id)
             if response_filter is not None:
                 done = partial(respond_filtered, response_filter, connection, stream_id)
-            call(path, request, done, caller.metadata, head.timeout_s)
+            sent = call(path, request, done, caller.metadata, head.timeout_s)
+            if is_long_read:
+                connection.on_abandon(stream_id, partial(abandon, sent))
 
     return handle
 

@@ -12,6 +12,8 @@ from collections.abc import Hashable
 from functools import partial
 from typing import ClassVar, Final, Protocol
 
+from google.protobuf.message import DecodeError
+
 from kvorum import errors
 from kvorum.client.transport.interfaces import Call, Transport
 from kvorum.errors import ApiError, Code, Status
@@ -19,6 +21,7 @@ from kvorum.methods import DELETE_RANGE, TXN
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
+from kvorum.proxy.namespaces.kv import is_deeply_nested
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, Retry
 from kvorum.wire.calls import CANCELLED_TEXT, PIECEWISE_BYTES
 from kvorum.wire.head import Head
@@ -80,6 +83,8 @@ class LargeReads:
             )
         else:
             call = call_type(self, connection, stream_id, head, caller, request, response_filter)
+            if call_type is _Txn:
+                call.cancel_if_abandoned()
             if response_filter is not None and caller.tenant is not None and call.may_return_many_keys():
                 call.defer()
             else:
@@ -98,6 +103,7 @@ class BudgetedCall:
         "_reads",
         "_request",
         "_response_filter",
+        "_sent",
         "_stream_id",
     )
 
@@ -122,6 +128,15 @@ class BudgetedCall:
         self._response_filter = response_filter
         self._has_slot = False
         self._held_since = 0.0  # of its first rejection
+        self._sent: object = None
+
+    def cancel_if_abandoned(self) -> None:
+        """For a call that may be a long read."""
+        self._connection.on_abandon(self._stream_id, self._on_abandoned)
+
+    def _on_abandoned(self) -> None:
+        if self._is_idempotent():
+            calls.abandon(self._sent)
 
     def send(self) -> None:
         """Forwards the request, now or in the client's turn."""
@@ -130,9 +145,10 @@ class BudgetedCall:
             self.defer()
         else:
             call = reads.call_with_slot if self._has_slot else reads.call
-            call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
+            self._sent = call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
+        self._sent = None  # it holds the response
         if len(reply) <= LARGE_REPLY_BYTES and not self._has_slot:
             self._respond(code, text, reply)
             return
@@ -215,10 +231,14 @@ class _Txn(BudgetedCall):
     path = TXN
 
     def may_return_many_keys(self) -> bool:
-        return _max_keys_of_txn(TxnRequest.FromString(self._request)) >= MANY_KEYS
+        request = TxnRequest.FromString(self._request)
+        return is_deeply_nested(request, len(self._request)) or _max_keys_of_txn(request) >= MANY_KEYS
 
     def _is_idempotent(self) -> bool:
-        request = TxnRequest.FromString(self._request)
+        try:
+            request = TxnRequest.FromString(self._request)
+        except DecodeError:
+            return False  # the member rejects it
         return all(operation.HasField("request_range") for operation in (*request.success, *request.failure))
 
 

@@ -67,6 +67,7 @@ _TABLE: Final = (
         "keyspace",
     ),
     gauge("kvorum_grpc_proxy_keyspace_held_bytes", "Bytes of calls that wait for the active copy of a keyspace"),
+    counter("kvorum_grpc_proxy_keyspace_rejected_requests_total", "Calls rejected at a keyspace's queue", "keyspace"),
     counter("kvorum_grpc_proxy_keyspace_route_changes_total", "Changes of the route to a keyspace, in each worker"),
     counter("grpc_server_started_total", "Total number of RPCs started on the server.", *_METHOD_LABELS),
     counter(

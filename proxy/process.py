@@ -7,8 +7,9 @@ import gc
 import random
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from functools import partial
+from math import inf
 from typing import Any, Final, Protocol
 
 import uvloop
@@ -27,6 +28,7 @@ from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.services import Services
+from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.tls import reloading_listen_context, reloading_upstream_context
 from kvorum.proxy.worker_context import WorkerContext
 from kvorum.proxy.worker_metrics import WorkerMetrics
@@ -35,13 +37,18 @@ from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
 from kvorum.telemetry.log_output import dropped_lines
 from kvorum.telemetry.series import MetricValues, sum_metrics
-from kvorum.wire.acceptor import Acceptor, RejectionLog, Tls
+from kvorum.time_slices import TimeSlices
+from kvorum.wire.acceptor import Acceptor, RejectionLog, Tls, descriptor_limit
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.server import CLOSED_FOR_VIOLATION, Server
+from kvorum.wire.tenant_input import TenantInput
 from kvorum.wire.tls import HTTP1_ALPN, Reloadable
 
 DRAIN_S: Final = 5.0
 """How long shutdown waits for calls in flight."""
+
+MAX_TENANT_CONNECTIONS: Final = 10_000
+"""Of a tenant with a keyspace, per worker. It also leaves half of the descriptors to others."""
 
 
 class Proxy:
@@ -89,6 +96,9 @@ class Proxy:
             http2=http if self._listen_tls is not None else None,
             on_violation=RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic).report,
         )
+        if worker.namespaces is not None:
+            slices = TimeSlices(self._loop.call_soon, time.monotonic)
+            self.server.tenant_input = TenantInput(slices, self.services.callers.tenant_of, max_connections)
         self._metrics_server = Server(unary={}, streams={}, limits=limits, http1=operator_pages, http2=operator_pages)
 
     # Lifecycle.
@@ -176,6 +186,7 @@ class Proxy:
             tls=None if contexts is None else Tls(contexts, server.protocol_factory, self._rejection_log),
             is_for_monitoring=not is_client_port,
             has_siblings=is_client_port and self._config.workers > 1,
+            has_tenants=lambda: self.services.keyspaces is not None and self.services.keyspaces.is_used,
         )
         self._listeners[server] = acceptor
 
@@ -215,6 +226,11 @@ def _render(values: MetricValues) -> bytes:
     from kvorum.proxy.http.exporter import render  # imports a large library
 
     return render(values)
+
+
+def max_connections(tenant: Hashable) -> float:
+    has_keyspace = isinstance(tenant, Tenant) and tenant.keyspace
+    return min(MAX_TENANT_CONNECTIONS, descriptor_limit() // 2) if has_keyspace else inf
 
 
 def server_limits(config: ProxyConfig) -> ServerLimits:

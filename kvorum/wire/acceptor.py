@@ -28,6 +28,9 @@ HANDSHAKE_SLICE_S: Final = 0.01
 """The time for accepting and handshakes in each loop iteration. In a storm, the first calls of that many new
 connections then form a batch."""
 
+SHARED_HANDSHAKE_SLICE_S: Final = 0.002
+"""That time at a listener of tenants, where one's storm must not delay the calls of another."""
+
 HANDSHAKES_MAX: Final = 256
 """Concurrent handshakes per listener: a quarter of a second of CPU. At the limit, new connections wait in the accept
 queue."""
@@ -123,6 +126,7 @@ class Acceptor:
         tls: Tls | None = None,
         is_for_monitoring: bool = False,
         has_siblings: bool = False,
+        has_tenants: Callable[[], bool] = lambda: False,
     ) -> None:
         """Takes ownership of the bound `sock`, and listens on it. Without `plain`, plaintext connections are rejected.
 
@@ -143,6 +147,7 @@ class Acceptor:
         self._is_tcp = sock.family in TCP_FAMILIES
         self._is_for_monitoring = is_for_monitoring
         self._has_siblings = has_siblings
+        self._has_tenants = has_tenants
         self._loop = asyncio.get_running_loop()
         self._transports = Transports()
         self._bios = SharedBios()
@@ -180,8 +185,9 @@ class Acceptor:
             transport.abort()
 
     def _run_slice(self) -> None:
-        until = time.monotonic() + HANDSHAKE_SLICE_S
-        while self._poller.dispatch(_STEPS_PER_POLL) and time.monotonic() < until:
+        slice_s, steps = (SHARED_HANDSHAKE_SLICE_S, 1) if self._has_tenants() else (HANDSHAKE_SLICE_S, _STEPS_PER_POLL)
+        until = time.monotonic() + slice_s
+        while self._poller.dispatch(steps) and time.monotonic() < until:
             pass
 
     # Accepting.
@@ -218,7 +224,7 @@ class Acceptor:
 
     def _check_descriptors(self) -> None:
         """Raises OSError if the next connection would get a reserved descriptor: the kernel takes the lowest one."""
-        limit = _descriptor_limit()
+        limit = descriptor_limit()
         reserved = min(RESERVED_FDS, limit // 8) // (2 if self._is_for_monitoring else 1)
         lowest_free = os.dup(self._sock.fileno())
         os.close(lowest_free)
@@ -232,7 +238,7 @@ class Acceptor:
             self._log.warn(
                 "paused accepting connections",
                 reason=(error.strerror or str(error)).lower(),
-                limit=_descriptor_limit(),
+                limit=descriptor_limit(),
                 connections=len(self._transports.open),
             )
         was_listening = self._resume_timer is None
@@ -326,5 +332,5 @@ def _started_before(arrivals: dict[_Arrival, float], moment: float) -> list[_Arr
     return [arrival for arrival, started_at in arrivals.items() if started_at <= moment]
 
 
-def _descriptor_limit() -> int:
+def descriptor_limit() -> int:
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]

@@ -220,6 +220,12 @@ class Connection(ReceiveWindows):
             self.out.append(frames.window_update(0, self.limits.connection_window_bytes - self._recv_window))
             self._recv_window = self.limits.connection_window_bytes
 
+    @property
+    def missing_frame_bytes(self) -> int:
+        """The input that would complete a partly received frame."""
+        unparsed = self._unparsed
+        return max(0, 9 + int.from_bytes(unparsed[:3], "big") - len(unparsed)) if len(unparsed) >= 9 else 0
+
     def on_connection_lost(self, text: str) -> None:
         self.closed = True
         for stream in list(self.streams.values()):

@@ -24,9 +24,12 @@ from kvorum.wire.limits import ServerLimits
 from kvorum.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
 from kvorum.wire.sockets import set_tcp_options
+from kvorum.wire.tenant_input import STEP_BYTES, InputShare, TenantInput
 from kvorum.wire.tls import guard
 
 CLOSED_FOR_VIOLATION = "closed a connection that violated HTTP/2 or a transport limit"
+
+TOO_MANY_CONNECTIONS = "the tenant has too many connections"
 
 _TICK_S = 1.0
 _TIMER_RESOLUTION_S = 0.001  # uvloop's timers may fire this much early
@@ -38,6 +41,7 @@ _RETIRE_POLL_S = 0.02
 _AGE_JITTER = 0.1  # as in gRPC's MAX_CONNECTION_AGE
 _WRITE_HIGH = 256 * 1024
 _WRITE_LOW = 64 * 1024
+_MAX_TENANT_GZIP_BYTES = 256 * 1024  # compressing more would delay other tenants by over a slice
 _LARGE_PIECE_BYTES = 4096  # output whose pieces average more is not joined: they may be views of a shared body
 _RESPONSE_HEADER_BYTES = 128  # headers and errors bypass flow control, so they accumulate while a client is paused
 
@@ -61,6 +65,8 @@ class Server:
         connection is closed for a protocol error or an exceeded limit."""
         self.on_violation = on_violation
         self.http1 = http1
+        self.tenant_input: TenantInput | None = None
+        """Set it to share the time for HTTP/2 input among tenants."""
         self.limits = limits if limits is not None else ServerLimits()
         self._loop = asyncio.get_running_loop()
         self._shared = ServerShared(
@@ -318,6 +324,8 @@ class AcceptedProtocol(asyncio.Protocol):
 class GrpcProtocol(asyncio.Protocol):
     __slots__ = (
         "_close_by",
+        "_has_unread_input",
+        "_input_share",
         "_paused_reading",
         "_server",
         "_time",
@@ -331,6 +339,9 @@ class GrpcProtocol(asyncio.Protocol):
         self._transport = transport
         self._time = time.monotonic
         self._paused_reading = False
+        self._input_share: InputShare | None = None
+        self._has_unread_input = False
+        """Input waits for its tenant's turn, and the socket is not read meanwhile."""
         self._close_by: float | None = None
         self.parked_until = 0
         """The second of the next tick, or 0 if it is ticked each second."""
@@ -347,6 +358,43 @@ class GrpcProtocol(asyncio.Protocol):
             self.connection.grow_windows()  # G14
 
     def data_received(self, data: bytes) -> None:
+        tenants = self._server.tenant_input
+        if tenants is None or (share := self._find_input_share(tenants)) is None:
+            self._receive(data)
+        elif len(data) <= STEP_BYTES and not share.time.must_wait:
+            started = self._time()
+            self._receive(data)
+            share.time.charge(started)
+        else:
+            self._has_unread_input = True
+            share.time.call(partial(self._receive_step, share, data, 0))
+            if self._has_unread_input:
+                self._transport.pause_reading()
+
+    def _find_input_share(self, tenants: TenantInput) -> InputShare | None:
+        tenant, share = tenants.tenant_of(self.connection), self._input_share
+        if tenant != (None if share is None else share.tenant):
+            if share is not None:
+                tenants.leave(share)
+            share = self._input_share = None if tenant is None else tenants.join(tenant)
+            self.connection.max_gzip_bytes = _MAX_TENANT_GZIP_BYTES
+            if tenant is not None and share is None:
+                self.connection.reject(TOO_MANY_CONNECTIONS)
+        return share
+
+    def _receive_step(self, share: InputShare, data: bytes, offset: int) -> None:
+        if self._transport.is_closing():
+            return
+        end = offset + self.connection.missing_frame_bytes + STEP_BYTES
+        self._receive(data[offset:end])
+        if end < len(data):
+            share.time.call(partial(self._receive_step, share, data, end))  # behind the tenant's other connections
+        else:
+            self._has_unread_input = False
+            if not self._paused_reading:
+                self._transport.resume_reading()
+
+    def _receive(self, data: bytes) -> None:
         server = self._server
         connection = self.connection
         server.bytes_received += len(data)
@@ -367,12 +415,15 @@ class GrpcProtocol(asyncio.Protocol):
     def resume_writing(self) -> None:
         if self._paused_reading:
             self._paused_reading = False
-            self._transport.resume_reading()
+            if not self._has_unread_input:
+                self._transport.resume_reading()
         self.connection.set_congested(False)
         self.write()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._server.remove(self)
+        if self._input_share is not None and self._server.tenant_input is not None:
+            self._server.tenant_input.leave(self._input_share)
         self.connection.on_connection_lost("connection lost" if exc is None else str(exc))
         self._server.flush()
 

@@ -5,6 +5,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvorum.errors import Code
+from kvorum.keyspaces import split_path
 from kvorum.wire import frames, grpc
 from kvorum.wire.flow import Stream
 from kvorum.wire.head import Head
@@ -79,7 +80,8 @@ class UnaryCall(Stream):
             return
         if end_stream and size_bytes is not None:
             if self.route.is_write and size_bytes > SMALL_MESSAGE_BYTES:
-                connection.admission.submit(self, size_bytes, partial(self._deliver, connection, reader))
+                keyspace = (split_path(self.head.path) or (0,))[0]
+                connection.admission.submit(self, size_bytes, partial(self._deliver, connection, reader), keyspace)
             else:
                 self.reader = None
                 self._deliver(connection, reader)
@@ -157,7 +159,8 @@ class ServerStream(Stream):
 
     def send(self, message: bytes) -> None:
         """Sends a message, or drops it if the stream is closed."""
-        self.send_framed(self._framing(message), 1)
+        framing = self._framing if len(message) <= self.connection.max_gzip_bytes else grpc.frame
+        self.send_framed(framing(message), 1)
 
     def send_framed(self, framed: bytes, messages: int = 1) -> None:
         """Sends concatenated length-prefixed messages; `messages` is their number, for metrics."""

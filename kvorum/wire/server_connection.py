@@ -67,6 +67,8 @@ class ServerConnection(KeepaliveConnection):
         "_trailers",
         "context",
         "direct_write_flush_count",
+        "is_trusted",
+        "max_gzip_bytes",
         "max_streams",
         "peer",
         "peer_certificate",
@@ -89,6 +91,10 @@ class ServerConnection(KeepaliveConnection):
         self.peer_certificate: bytes | None = None
         self.context: Any = None
         """The handlers' per-connection state."""
+        self.is_trusted = False
+        """Whether the peer is an operator's proxy, which relays the calls of many tenants."""
+        self.max_gzip_bytes = frames.MAX_WINDOW
+        """A larger message is sent uncompressed, which gRPC allows for any message."""
         self.write_direct: Callable[[bytes], None] | None = None
         """The transport's `write`, for frames that bypass `out`; None once the connection is closed."""
         self.direct_write_flush_count = 0
@@ -124,6 +130,13 @@ class ServerConnection(KeepaliveConnection):
     def grpc_connection(self) -> "ServerConnection":
         """Itself, also when it is reached through a wrapper that forwards attributes."""
         return self
+
+    def trust(self) -> None:
+        self.is_trusted = True
+
+    def reject(self, text: str) -> None:
+        """Closes the connection for exceeding a limit."""
+        self._fail(ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, text))
 
     def reply(self, stream_id: int, message: bytes) -> bool:
         """Completes a unary call with OK and this message; False if the call is already closed."""
@@ -170,7 +183,7 @@ class ServerConnection(KeepaliveConnection):
         call = self.streams.get(stream_id)
         if call is None or call.tail is not None:
             return True
-        if call.head.gzip:
+        if call.head.gzip and size <= self.max_gzip_bytes:
             return False
         self._on_finished(call)
         call.route.ok += 1
@@ -349,6 +362,10 @@ class ServerConnection(KeepaliveConnection):
         super().on_connection_lost(text)
         self.write_direct = None
         self._largest_reply = None  # its `on_cancel` may refer to this connection, and servers do not collect cycles
+
+    def _is_premature_reset(self, stream: Any) -> bool:
+        """A proxy relays its clients' resets: one tenant must not be able to close its connection."""
+        return not self.is_trusted and super()._is_premature_reset(stream)
 
     def _initial_settings(self) -> dict[int, int]:
         settings = super()._initial_settings()

@@ -12,6 +12,7 @@ from kvorum import errors
 from kvorum.node.front.dispatch.calls import ClientSink, Sink
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_rejected_user, pack_user
+from kvorum.time_slices import TimeShare
 from kvorum.wire.routes import CancelReason, ReplyStream
 
 
@@ -134,6 +135,8 @@ class Member:
     """Whether a client certificate's CN authenticates a user (A55)."""
     hold_renewal: Callable[[Callable[[], None]], None] = operator.call
     """Runs a lease renewal shortly, together with others: see `RenewalBatch`."""
+    time_share: TimeShare | None = None
+    """The keyspace's share of the front's time for long work; None while it is the only keyspace."""
     streams: dict[Stoppable, None] = field(default_factory=dict)
     """Open streams to close at shutdown. The Watch service tracks its own."""
     leader_streams: dict[Stoppable, None] = field(default_factory=dict)

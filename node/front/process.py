@@ -9,7 +9,7 @@ import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from math import ceil
+from math import ceil, inf
 from typing import Any, Final
 
 from kvorum import API_VERSION, errors, methods
@@ -60,10 +60,12 @@ from kvorum.runtime.cpu_pressure import CpuPressure
 from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
 from kvorum.telemetry.series import MetricValues, add_metric_values
+from kvorum.time_slices import TimeShare, TimeSlices
 from kvorum.wire.acceptor import Acceptor, RejectionLog, Tls
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.routes import RequestContext, Route
 from kvorum.wire.server import CLOSED_FOR_VIOLATION, Server
+from kvorum.wire.tenant_input import TenantInput
 
 DRAIN_S: Final = 5.0
 
@@ -108,6 +110,7 @@ class FrontProcess:
             yield_cpu=os.sched_yield,
             is_cpu_short=CpuPressure(time.monotonic).is_high,
         )
+        self._time_slices = TimeSlices(loop.call_soon, time.monotonic)
         self.states = StateQueries(links.send_control, loop.call_later)
         self.member = Member(child.member_id, child.cluster_id, limits, self.calls)
         member = self.member
@@ -164,6 +167,7 @@ class FrontProcess:
             new_tokens,
             new_deliveries,
             self._random_lease_id,
+            self._time_slices,
             audit,
         )
         self._scopes = Scopes(shared, links.send, loop.call_soon, loop.call_later)
@@ -389,8 +393,18 @@ class FrontProcess:
         if oldest_s is not None and time.monotonic() - oldest_s > self.member.limits.request_timeout_s / 2:
             self.states.query({Process.RAFT}, self._on_raft_state)
         self.calls.tick()
+        if self.calls.has_tenants and self.member.time_share is None:
+            self._limit_default_keyspace()
         self._publisher.advance()
         self._flush()
+
+    def _limit_default_keyspace(self) -> None:
+        """Makes the clients that connect directly one tenant. Proxies bound their tenants themselves."""
+        self.member.time_share = TimeShare(self._time_slices)
+        for server in self._servers.values():
+            server.tenant_input = TenantInput(
+                self._time_slices, lambda connection: None if connection.is_trusted else "", lambda _tenant: inf
+            )
 
     def _on_raft_state(self, states: States) -> None:
         connected = states.get(Process.RAFT, {}).get("connected_since")
@@ -466,6 +480,7 @@ class FrontProcess:
             plain=factories.get(False),
             tls=tls,
             is_for_monitoring=listeners[0].serves is ListenerKind.METRICS,
+            has_tenants=lambda: self.calls.has_tenants,
         )
 
     def _on_listening(self, before_ready: bool, task: asyncio.Task[None]) -> None:

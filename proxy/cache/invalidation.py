@@ -26,6 +26,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.cache.range_cache import RangeCache
+from kvorum.proxy.namespaces.kv import is_deeply_nested
 from kvorum.proxy.terms import HEAD_BYTES, TermTracker
 
 SERIALIZABLE: Final = b"8\x01"
@@ -33,6 +34,9 @@ SERIALIZABLE: Final = b"8\x01"
 
 MAX_PARSED_BYTES: Final = 4096
 """Larger responses are not parsed for revisions: that would cost more than it saves."""
+
+MAX_VISITED_BYTES: Final = 256 << 10
+"""A larger watch response invalidates all keys: visiting each of its events would delay other tenants."""
 
 
 def header_revision(reply: bytes) -> int:
@@ -151,6 +155,10 @@ class Invalidator:
         if not cache.needs_keys:
             cache.observe_revision(header_revision(message))
             return
+        if len(message) > MAX_VISITED_BYTES:
+            cache.observe_range(b"\0", b"\0", header_revision(message))
+            cache.observe_revision(header_revision(message))
+            return
         for event in WatchResponse.FromString(message).events:
             cache.observe_key(event.kv.key, event.kv.mod_revision)
             cache.observe_revision(event.kv.mod_revision)
@@ -203,7 +211,11 @@ class Invalidator:
         self.cache.observe_range(parsed_request.key, parsed_request.range_end, revision)
 
     def after_txn(self, request: bytes, reply: bytes, revision: int) -> None:
-        self._invalidate_txn(TxnRequest.FromString(request), TxnResponse.FromString(reply), revision)
+        parsed_request = TxnRequest.FromString(request)
+        if is_deeply_nested(parsed_request, len(request)):
+            self.cache.observe_range(b"\0", b"\0", revision)
+        else:
+            self._invalidate_txn(parsed_request, TxnResponse.FromString(reply), revision)
 
     def _invalidate_txn(self, request: TxnRequest, reply: TxnResponse, revision: int) -> None:
         operations = request.success if reply.succeeded else request.failure

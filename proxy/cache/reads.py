@@ -41,10 +41,10 @@ class InvalidatingUpstream:
         done: UnaryDone,
         metadata: Fields | None = None,
         timeout_s: float | None = None,
-    ) -> None:
+    ) -> object:
         if path in ON_SUCCESS:
             done = partial(self._on_response, path, message, done)
-        self._upstream.call(path, message, done, metadata, timeout_s)
+        return self._upstream.call(path, message, done, metadata, timeout_s)
 
     def open(
         self,
@@ -172,6 +172,7 @@ class CachedReads:
         call.invalidator, call.message, call.pieces, call.shared = invalidator, message, None, None
         call.min_revision = invalidator.cache.max_revision if serializable and self._ordered else 0
         if is_shareable(request):
+            call.cancel_if_abandoned()
             # Clients of a Unix socket have the same address.
             self._lists.add(call, request, hash((connection.peer, id(connection_of(connection)))))
         else:
@@ -256,6 +257,7 @@ class _RangeCall(BudgetedCall):
             raise grpc.MessageError(Code(error.status.code), error.status.message) from None
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
+        self._sent = None  # it holds the response
         if self.pieces is not None:
             pieces, self.pieces = self.pieces, None
             if not self._has_slot:

@@ -23,7 +23,7 @@ class JsonConnection:
     __slots__ = ("_sink", "context", "now", "peer", "peer_certificate", "peer_common_name")
 
     streams: Collection[int] = (STREAM_ID,)
-    """Disconnects are not detected: a briefly queued call is executed regardless."""
+    """A briefly queued call is executed even if its client has disconnected."""
 
     def __init__(self, exchange: Exchange, now: float, sink: Any = None) -> None:
         self._sink = sink
@@ -38,6 +38,10 @@ class JsonConnection:
 
     def fail(self, stream_id: int, code: int, text: str) -> None:
         self._sink.fail(stream_id, code, text)
+
+    def on_abandon(self, stream_id: int, on_cancel: Callable[[], None]) -> None:
+        if isinstance(self._sink, JsonCall):  # otherwise the proxy itself is the client
+            self._sink.on_abandon(stream_id, on_cancel)
 
 
 class JsonStream:

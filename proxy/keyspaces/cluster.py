@@ -6,12 +6,14 @@ import asyncio
 import contextlib
 import random
 import secrets
+import time
 from collections.abc import Callable, Collection
 from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 
 from kvorum import keyspaces, methods
+from kvorum.call_window import QueueMemory
 from kvorum.client.exceptions import NOT_ACTIVE
 from kvorum.client.transport.endpoint_sync import EndpointSync
 from kvorum.client.transport.endpoints import Endpoints
@@ -27,6 +29,7 @@ from kvorum.proxy.namespaces_file import ClusterEntry
 from kvorum.proxy.tenants.shares import URGENT_REPORT_S, SharePool
 from kvorum.telemetry.log import Logger
 from kvorum.tenant_settings import has_rate_limit
+from kvorum.time_slices import TimeSlices
 from kvorum.wire.calls import Fields, RpcError
 from kvorum.wire.reply_budget import ReplyBudget
 
@@ -71,6 +74,8 @@ class Cluster:
         self.upstream = _ClusterUpstream(endpoints, dial_options(config, logger, entry.tls), logger)
         self.budget = ReplyBudget(loop.call_later, loop.time)
         """Per cluster, because a read from a hung cluster keeps its slot."""
+        self.queue_memory = QueueMemory()
+        self.time_slices = TimeSlices(loop.call_soon, time.monotonic)
         self.copies: dict[str, list[Copy]] = {}
         """By name. They stay while the cluster is unreachable."""
         self.error: str | None = None

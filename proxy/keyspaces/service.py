@@ -234,6 +234,11 @@ class KeyspaceService:
         base: MetricValues = {
             "kvorum_grpc_proxy_keyspace_held_bytes": self._held.size_bytes,
             "kvorum_grpc_proxy_keyspace_route_changes_total": 0,
+            "kvorum_grpc_proxy_keyspace_rejected_requests_total": [
+                [[name], item.transport.rejected_calls]
+                for name, item in self._keyspaces.items()
+                if item.transport is not None and item.transport.rejected_calls
+            ],
             "kvorum_grpc_proxy_cluster_up": [[[name], int(item.error == "")] for name, item in self._clusters.items()],
         }
         caches = [item.cache.metrics() for item in self._keyspaces.values() if item.cache is not None]

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from kvorum import errors, keyspaces, methods
@@ -18,8 +20,9 @@ from kvorum.proxy.keyspaces.cluster import Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls
 from kvorum.proxy.keyspaces.routing import Route
 from kvorum.proxy.namespaces.response_filter import Retry
+from kvorum.proxy.upstream_share import MAX_BLOCKING_STREAMS, MAX_STREAMS, UpstreamShare, WindowCall
 from kvorum.wire import grpc
-from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
+from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone, ignore
 
 REJECTIONS: Final = NOT_ACTIVE | {errors.OPERATOR_REQUIRED.message}
 
@@ -52,11 +55,18 @@ class KeyspaceTransport:
         self.held = held
         self.loop = asyncio.get_running_loop()
         self.cluster: Cluster | None = None
+        self.share: UpstreamShare
+        """Set while it has a cluster."""
+        self.rejected_calls = 0
         self.paths = _Paths("")
         self.streams: dict[_StreamObserver, ClientStream] = {}
 
     def connect(self, cluster: Cluster, route: Route) -> None:
         self.cluster, self.paths = cluster, _Paths(keyspaces.path_prefix(route.id, route.epoch))
+        self.share = UpstreamShare(cluster.upstream, cluster.queue_memory, cluster.time_slices, self._count_rejection)
+
+    def _count_rejection(self) -> None:
+        self.rejected_calls += 1
 
     def disconnect(self) -> None:
         """Holds further calls. Streams end as rejected: at a frozen copy, a Lock would wait for ever."""
@@ -69,8 +79,10 @@ class KeyspaceTransport:
 
     def call(
         self, path: str, message: bytes, done: UnaryDone, metadata: Fields | None = None, timeout_s: float | None = None
-    ) -> None:
-        _Call(self, path, message, done, metadata or (), timeout_s).send(timeout_s)
+    ) -> _Call:
+        call = _Call(self, path, message, done, metadata or (), timeout_s)
+        call.send(timeout_s)
+        return call
 
     def open(
         self, path: str, handler: CallHandler, metadata: Fields | None = None, timeout_s: float | None = None
@@ -78,14 +90,23 @@ class KeyspaceTransport:
         cluster = self.cluster
         if cluster is None:
             self.held.refresh()
-            stream = ClientStream(path, (), None, handler)
-            self.loop.call_soon(stream.finish, *errors.NO_KEYSPACE, grpc.NO_METADATA)
-            return stream
+            return self._failed_stream(path, handler, errors.NO_KEYSPACE)
+        is_shared = path in (methods.WATCH, methods.KEEP_ALIVE)
+        if len(self.streams) >= (MAX_STREAMS if is_shared else MAX_BLOCKING_STREAMS):
+            self._count_rejection()
+            return self._failed_stream(path, handler, errors.REQUEST_TOO_MANY_REQUESTS)
         observer = _StreamObserver(self, handler)
         stream = cluster.upstream.open(
             self.paths[path], observer, (metadata or ()) + cluster.operator_metadata, timeout_s
         )
+        if is_shared:
+            observer.on_message = partial(self.share.deliver, stream, handler.on_message)
         self.streams[observer] = stream
+        return stream
+
+    def _failed_stream(self, path: str, handler: CallHandler, error: Status) -> ClientStream:
+        stream = ClientStream(path, (), None, handler)
+        self.loop.call_soon(stream.finish, *error, grpc.NO_METADATA)
         return stream
 
 
@@ -99,14 +120,13 @@ class NonHoldingTransport:
 
     def call(
         self, path: str, message: bytes, done: UnaryDone, metadata: Fields | None = None, timeout_s: float | None = None
-    ) -> None:
+    ) -> WindowCall | None:
         transport, cluster = self._transport, self._transport.cluster
         if cluster is None:
             transport.loop.call_soon(done, *errors.NO_KEYSPACE, b"")
-        else:
-            cluster.upstream.call(
-                transport.paths[path], message, done, (metadata or ()) + cluster.operator_metadata, timeout_s
-            )
+            return None
+        metadata = (metadata or ()) + cluster.operator_metadata
+        return transport.share.call(transport.paths[path], message, done, metadata, timeout_s)
 
     def hold(self, retry: Retry, size_bytes: int, held_since: float, timeout_s: float | None, text: str) -> bool:
         if text in REJECTIONS:
@@ -119,7 +139,17 @@ class NonHoldingTransport:
 class _Call:
     """A unary call; the upstream calls it with the outcome."""
 
-    __slots__ = ("_done", "_message", "_metadata", "_path", "_paths", "_started_at", "_timeout_s", "_transport")
+    __slots__ = (
+        "_done",
+        "_message",
+        "_metadata",
+        "_path",
+        "_paths",
+        "_sent",
+        "_started_at",
+        "_timeout_s",
+        "_transport",
+    )
 
     def __init__(
         self,
@@ -133,10 +163,15 @@ class _Call:
         self._transport = transport
         self._path = path
         self._message = message
-        self._done = done
+        self._done: UnaryDone = done
         self._metadata = metadata
         self._timeout_s = timeout_s
         self._started_at = time.monotonic()
+        self._sent: WindowCall | None = None
+
+    def abandon(self) -> None:
+        if self._sent is not None:
+            self._sent.abandon()
 
     @property
     def receive_pieces(self) -> Any:
@@ -149,17 +184,21 @@ class _Call:
             self._hold(errors.NO_KEYSPACE.message)
         else:
             paths = self._paths = self._transport.paths
-            cluster.upstream.call(
+            self._sent = self._transport.share.call(
                 paths[self._path], self._message, self, self._metadata + cluster.operator_metadata, timeout_s
             )
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
         if not code or text not in REJECTIONS:
-            self._done(code, text, reply)
+            self._finish(code, text, reply)
         elif self._paths is self._transport.paths:
             self._hold(text)
         else:
             self._retry(None)
+
+    def _finish(self, code: int, text: str, reply: bytes) -> None:
+        done, self._done = self._done, ignore  # it may refer to this call, and workers do not collect cycles
+        done(code, text, reply)
 
     def _hold(self, text: str) -> None:
         deadline = self._started_at + hold_timeout_s(self._timeout_s)
@@ -167,7 +206,7 @@ class _Call:
 
     def _retry(self, error: Status | None) -> None:
         if error is not None:
-            self._done(*error, b"")
+            self._finish(*error, b"")
         else:
             elapsed_s = time.monotonic() - self._started_at
             self.send(None if self._timeout_s is None else self._timeout_s - elapsed_s)
@@ -179,7 +218,7 @@ class _StreamObserver:
     def __init__(self, transport: KeyspaceTransport, handler: CallHandler) -> None:
         self._transport = transport
         self._handler = handler
-        self.on_message = handler.on_message
+        self.on_message: Callable[..., None] = handler.on_message
         self.on_writable = handler.on_writable
 
     def on_end(self, code: int, text: str, trailers: grpc.Metadata) -> None:

@@ -102,6 +102,14 @@ def _strip_operation(namespace: Namespace, operation: ResponseOp) -> None:
             strip_txn(namespace, operation.response_txn)
 
 
+def is_deeply_nested(request: TxnRequest, size_bytes: int) -> bool:
+    """Whether a transaction may have so many operations that visiting them would delay other tenants."""
+    if size_bytes <= 16 << 10:
+        return False
+    branches = (request.success, request.failure)
+    return any(len(branch) > 1024 or any(item.HasField("request_txn") for item in branch) for branch in branches)
+
+
 def may_return_keys(request: TxnRequest) -> bool:
     for branch in (request.success, request.failure):
         for operation in branch:

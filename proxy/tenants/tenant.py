@@ -264,6 +264,13 @@ class Tenant:
         if metering is None:
             return None
         request = parse_request(metering[0], message)
+        if (
+            path == paths.TXN
+            and self.read_rate.limit is self.write_rate.limit is None
+            and kv.is_deeply_nested(request, len(message))
+        ):
+            self.write_rate.charge(len(message))  # without a limit, an estimate will do
+            return ReadMeter(self.read_rate)
         may_return_keys = metering[1](request)
         if may_return_keys and (error := self.read_rate_error(path)):
             raise error

@@ -203,8 +203,11 @@ class RequestQueue:
             return
         header = hub.terms.with_latest_term(hub.header)
         batch, self._batch = self._batch, []
+        # A stream's progress request replaces its previous one, and costs a visit of all its watches.
+        last_progress = {request.stream: request for request in batch if request.kind is RequestKind.PROGRESS}
         for request in batch:
-            if not request.stream.is_closed:
+            is_replaced = request.kind is RequestKind.PROGRESS and last_progress[request.stream] is not request
+            if not request.stream.is_closed and not is_replaced:
                 self._respond(request, header)
             if request.group is not None:
                 request.group.release()

@@ -37,6 +37,12 @@ LOG_REPEAT_INTERVAL_S: Final = 10.0
 RETIRE_GRACE_S: Final = 5.0
 """How long calls may go on at an endpoint that has left the cluster."""
 
+RESET_INTERVAL_S: Final = 0.01
+RESET_BURST_S: Final = 5.0
+AGED_CALL_S: Final = 2.0
+"""A member closes a connection that resets too many young calls. Abandoned calls are reset at this pace, with bursts of
+so many seconds' worth, and beyond that only once they are old enough not to count."""
+
 
 class DialOptions(NamedTuple):
     limits: ClientLimits
@@ -61,6 +67,21 @@ class PendingCall(HoldableCall):
             return
         if code != Code.UNAVAILABLE or self.done is None or not self.upstream.retry_if_safe(self, text):
             super().finish(code, text, trailers)
+
+    def abandon(self) -> None:
+        """The caller needs no response: cancels the call at the member, so that it stops working on it."""
+        upstream = self.upstream
+        now = upstream.now()
+        paid_at = max(upstream.resets_paid_at, now) + RESET_INTERVAL_S
+        if paid_at <= now + RESET_BURST_S:
+            upstream.resets_paid_at = paid_at
+            self._cancel_if_sent()
+        else:
+            upstream.loop.call_later(AGED_CALL_S, self._cancel_if_sent)
+
+    def _cancel_if_sent(self) -> None:
+        if self.connection is not None and self.connection.streams.get(self.id) is self:
+            self.channel.cancel(self)
 
 
 class AwaitableCall(PendingCall):
@@ -186,6 +207,7 @@ class Upstream:
         """Each unreachable endpoint's error, and when it was logged."""
         self._closed = False
         self.endpoint_changes = 0
+        self.resets_paid_at = 0.0
         self._channel = self.channel(endpoints.current)
         self.search = ActiveClusterSearch(self)
 

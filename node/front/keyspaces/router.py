@@ -39,6 +39,7 @@ class KeyspaceRouter:
     def handle_unary(self, sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
         handler = self._cached_handler(sink, head)
         if handler is not None:
+            sink.trust()
             handler(sink, token, head, message)
             return
         abandoned: list[bool] = []
@@ -55,6 +56,7 @@ class KeyspaceRouter:
     def open_stream(self, stream: ServerStream, head: Head) -> Any:
         handler = self._cached_handler(stream, head)
         if handler is not None:
+            stream.connection.trust()
             return handler(stream, head)
         held = HeldStream(stream, head)
         self._resolve(stream, head, 0, held.release)

@@ -23,6 +23,7 @@ from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.requests import INTERNAL_USER, REJECTIONS
 from kvorum.node.links.state import StateQueries
+from kvorum.time_slices import TimeShare, TimeSlices
 
 OPERATOR_UNARY: Final = (
     methods.OPERATOR_DESCRIBE,
@@ -46,6 +47,7 @@ class SharedServices(NamedTuple):
     new_tokens: Callable[[Calls, str], Tokens]
     new_deliveries: Callable[..., Deliveries]
     random_id: Callable[[], int]
+    time_slices: TimeSlices
     audit: AuditLog | None = None
 
 
@@ -77,6 +79,7 @@ class Scope:
         self.member = replace(
             shared.member, calls=calls, tokens=resolver, client_cert_auth=False, streams={}, metadata_cache={}
         )
+        self.time_share = self.member.time_share = TimeShare(shared.time_slices)
         self.deliveries = shared.new_deliveries(self.member, send=lambda _to, _kind, payload: send(payload))
         self.watches = WatchService(self.deliveries)
 

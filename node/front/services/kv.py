@@ -9,6 +9,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors, methods
+from kvorum.call_window import CALL_OVERHEAD_BYTES
 from kvorum.errors import ApiError, Status, unmarshal_error
 from kvorum.node import check
 from kvorum.node.front.dispatch.calls import Sink
@@ -27,11 +28,15 @@ from kvorum.node.front.member import (
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, Op
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvorum.time_slices import Steps
 from kvorum.wire.routes import ReplyStream
 
 # Looking up a member of an enumeration is slow in Python 3.11.
 RANGE: Final = Op.RANGE
 TXN: Final = Op.TXN
+
+MAX_UNCHECKED_BYTES: Final = 64 << 20
+"""A keyspace's transactions that wait for their validation."""
 
 
 class RangeStreamCall:
@@ -130,10 +135,18 @@ def handlers(member: Member) -> dict[str, Handler]:
     def txn(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         if parse_guarded_put(message) and limits.max_txn_ops > 0 and not is_too_large(limits, message):
             calls.propose(sink, token, TXN, message, caller.user)
-            return
+        elif (share := member.time_share) is None:
+            for _ in check_and_send_txn(sink, token, caller, message):
+                pass
+        elif share.queued_bytes >= MAX_UNCHECKED_BYTES:
+            sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+        else:
+            share.run(check_and_send_txn(sink, token, caller, message), len(message) + CALL_OVERHEAD_BYTES)
+
+    def check_and_send_txn(sink: Sink, token: int, caller: Caller, message: bytes) -> Steps:
         try:
             request = TxnRequest.FromString(message)
-            check.check_txn(request, limits.max_txn_ops)
+            yield from check.check_txn_steps(request, limits.max_txn_ops)
         except DecodeError as error:
             sink.fail(token, *unmarshal_error(error))
         except ApiError as error:

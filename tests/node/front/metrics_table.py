@@ -187,6 +187,7 @@ KVORUM_SERIES: Final = {
     "kvorum_replica_failed",
     *("kvorum_keyspaces", "kvorum_keyspaces_caught_up_timestamp_seconds", "kvorum_keyspace_no_space"),
     *(f"kvorum_keyspace_{name}" for name in ("used_bytes", "quota_bytes", "keys", "writes_total", "reads_total")),
+    "kvorum_keyspace_rejected_requests_total",
     "kvorum_version",
     "process_cpu_seconds_total",
     "process_max_fds",

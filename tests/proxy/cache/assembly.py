@@ -120,6 +120,9 @@ class ListClient:
     def fail(self, _stream_id: int, code: int, text: str) -> None:
         self._complete(Status(code, text))
 
+    def on_abandon(self, _stream_id: int, _on_cancel: object) -> None:
+        """This client never leaves."""
+
     def _complete(self, outcome: RangeResponse | Status) -> None:
         assert self.outcome is None, "two responses"
         self.outcome = outcome

@@ -31,7 +31,7 @@ def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_pa
         worker = SimpleNamespace(config=config, index=0, run_dir=str(tmp_path))
         callers = Mock(resolve_or_wait=lambda *_: SimpleNamespace(keyspace="a"))
         keyspaces = service.KeyspaceService(worker, callers, CachePool(1 << 20), Pools(), Mock(), Mock(), None, Mock())
-        cluster = keyspaces._clusters["c"] = SimpleNamespace(error="", copies={}, budget=None)
+        cluster = keyspaces._clusters["c"] = Mock(error="", copies={}, budget=None)
         keyspaces._find(None, None)
         for lineage in range(1, service.SWEEP_BACKENDS + 11):
             cluster.copies["a"] = [Copy(Route("c", 1, lineage, lineage, 1), CatalogEntry.ACTIVE, 1)]

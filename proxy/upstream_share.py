@@ -1,0 +1,125 @@
+"""One keyspace's share of the proxy's connection to a cluster, which all keyspaces use.
+
+Its calls in flight are bounded, so that its requests cannot fill the connection, nor its responses the event loop. Its
+streams deliver their messages in time slices.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvorum import errors
+from kvorum.call_window import CallWindow, QueueMemory
+from kvorum.client.transport.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream
+from kvorum.errors import Code, Status
+from kvorum.time_slices import TimeShare, TimeSlices
+from kvorum.wire.calls import CANCELLED_TEXT, ClientStream, Fields, UnaryDone, ignore
+
+WINDOW_CALLS: Final = 512
+WINDOW_BYTES: Final = 2 << 20
+"""Twice a member's window at weight 1, so that the member always has the next request."""
+
+MAX_BLOCKING_STREAMS: Final = 10_000
+MAX_STREAMS: Final = 25_000
+"""Of one keyspace; a member accepts 100,000 on the connection. The first limit applies to locks, elections, snapshots
+and range streams, and so leaves the rest to watches and keep-alives."""
+
+SWEEP_INTERVAL_S: Final = 0.5
+
+
+class UpstreamShare:
+    """`on_rejected` is called for each call that finds the queue full or waits in it for too long."""
+
+    def __init__(
+        self, upstream: Upstream, memory: QueueMemory, slices: TimeSlices, on_rejected: Callable[[], None]
+    ) -> None:
+        self.upstream = upstream
+        self.window = CallWindow(WINDOW_CALLS, WINDOW_BYTES, memory)
+        self.on_rejected = on_rejected
+        self._loop = asyncio.get_running_loop()
+        self._time = TimeShare(slices)
+        self._is_sweeping = False
+
+    def call(self, path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> WindowCall:
+        """See `Upstream.call`."""
+        call, window = WindowCall(self, done, len(message)), self.window
+        if not window.queue and window.has_capacity:
+            call.send(path, message, metadata, timeout_s)
+            return call
+        queued_at = time.monotonic()
+
+        def resume(error: Status | None) -> None:
+            remaining_s = None if timeout_s is None else timeout_s - (time.monotonic() - queued_at)
+            if call.is_abandoned:
+                call.finish(Code.CANCELLED, CANCELLED_TEXT, b"")
+            elif error is None and (remaining_s is None or remaining_s > 0):
+                call.send(path, message, metadata, remaining_s)
+            else:
+                self.on_rejected()
+                call.finish(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
+
+        if not window.enqueue(resume, len(message), queued_at):
+            self._loop.call_soon(resume, errors.REQUEST_TOO_MANY_REQUESTS)
+        elif not self._is_sweeping:
+            self._is_sweeping = True
+            self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
+        return call
+
+    def _sweep(self) -> None:
+        self.window.reject_queued(time.monotonic() - RETRY_TIMEOUT_S)
+        self._is_sweeping = bool(self.window.queue)
+        if self._is_sweeping:
+            self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
+
+    def deliver(self, stream: ClientStream, on_message: Callable[[bytes], None], message: bytes) -> None:
+        """Handles a stream's message. Once the keyspace has used its slice, the next ones wait in the stream's window.
+
+        Only for handlers that do not pause the stream themselves.
+        """
+        share, started = self._time, time.monotonic()
+        on_message(message)
+        share.charge(started)
+        if share.is_exhausted:
+            stream.pause_reading()
+            share.defer(stream.resume_reading)
+
+
+class WindowCall:
+    """A unary call; the upstream calls it with the outcome."""
+
+    __slots__ = ("_done", "_sent", "_share", "_size_bytes", "is_abandoned")
+
+    def __init__(self, share: UpstreamShare, done: UnaryDone, size_bytes: int) -> None:
+        self._share = share
+        self._done: UnaryDone = done
+        self._size_bytes = size_bytes
+        self._sent: PendingCall | None = None
+        self.is_abandoned = False
+
+    @property
+    def receive_pieces(self) -> Any:
+        """See PIECEWISE_BYTES."""
+        return getattr(self._done, "receive_pieces", None)
+
+    def send(self, path: str, message: bytes, metadata: Fields, timeout_s: float | None) -> None:
+        self._share.window.enter(self._size_bytes)
+        self._sent = self._share.upstream.call(path, message, self, metadata, timeout_s)
+
+    def abandon(self) -> None:
+        self.is_abandoned = True
+        if self._sent is not None:
+            self._sent.abandon()
+
+    def finish(self, code: int, text: str, reply: bytes) -> None:
+        done, self._done = self._done, ignore  # it may refer to this call, and workers do not collect cycles
+        done(code, text, reply)
+
+    def __call__(self, code: int, text: str, reply: bytes) -> None:
+        window = self._share.window
+        window.leave(self._size_bytes)
+        self.finish(code, text, reply)
+        if window.queue:
+            window.resume_queued()
