@@ -30,6 +30,7 @@ from kvorum.node.apply.maintenance.store_health import StoreHealth
 from kvorum.node.apply.maintenance.v2_warning import OpenV2Warning
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.compaction import Compaction
+from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.reads.dispatch import ReadDispatcher
@@ -115,7 +116,9 @@ class ApplyComponents:
             quota_bytes=config.quota_backend_bytes or 0,
             on_defragment=self._report_defragmenting,
         )
-        self.feed = EventFeed(self.store.history_steps, lambda: machine.users.enabled)
+        self.feed = EventFeed(
+            self.store.history_steps, lambda: machine.users.enabled, lambda: HistoryView(machine.store.database)
+        )
         self.feeds = KeyspaceFeeds(machine.named.by_id, self.links, host.now)
         self.keyspace_metrics = KeyspaceMetrics(machine.named.by_id)
 

@@ -3,19 +3,26 @@
 Revisions between the end of the stream and the store's revision are announced as a gap, which watch fills from history.
 Gaps arise when events are withheld for lack of credit, were executed with no watchers, or lack previous values that are
 now needed. So an event can be delayed, but never lost.
+
+A large revision is sent in parts, one per loop iteration, and later revisions and requests wait behind it. It is sent
+from memory, so a compaction cannot take it from the synced watchers.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Final, Protocol
+from itertools import takewhile
+from typing import Final, NamedTuple, Protocol
 
 from kvorum.errors import COMPACTED, ApiError
+from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.errors import ReadFailed
-from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges
+from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, load_previous
+from kvorum.node.apply.mvcc.pointers import kv_size
 from kvorum.node.apply.mvcc.state import Event, key_interval
 from kvorum.node.links.events import (
+    Change,
     HistoryRequest,
     MarkerRequest,
     RevisionChanges,
@@ -24,11 +31,50 @@ from kvorum.node.links.events import (
     encode_history,
     encode_history_error,
     encode_marker,
+    encode_part,
     encode_revision,
 )
 
 MAX_REQUESTS: Final = 2
 """Watch has at most one marker request and one history request in flight."""
+
+PART_EVENTS: Final = 1024
+PART_BYTES: Final = 512 << 10
+"""Encoded per loop iteration, in about a millisecond. A revision above either is large."""
+
+MAX_BACKLOG_BYTES: Final = 64 << 20
+EVENT_BYTES: Final = 256
+"""Revisions that wait behind the first, at this overhead per event. Further ones become a gap."""
+
+
+class _Queued(NamedTuple):
+    """A revision that is not sent yet. `view` loads its previous values, if they are wanted."""
+
+    revision: int
+    chunks: deque[list[Change]]
+    size_bytes: int
+    view: HistoryView | None
+
+
+def _size_of(changes: list[Change], with_prev: bool) -> int:
+    return sum([len(kv) + (kv_size(prev) if prev and with_prev else 0) for _, _, kv, prev in changes])
+
+
+def _is_large(changes: list[Change], with_prev: bool) -> bool:
+    return len(changes) > PART_EVENTS or _size_of(changes, with_prev) > PART_BYTES
+
+
+def _split(changes: list[Change]) -> deque[list[Change]]:
+    """As the chunks are sent, their events are freed: all at once would take as long as encoding them."""
+    return deque([changes[start : start + PART_EVENTS] for start in range(0, len(changes) or 1, PART_EVENTS)])
+
+
+def _take_part(chunks: deque[list[Change]], with_prev: bool) -> list[Change]:
+    changes = chunks.popleft()
+    while len(changes) > 1 and _is_large(changes, with_prev):
+        chunks.appendleft(changes[len(changes) // 2 :])
+        changes = changes[: len(changes) // 2]
+    return changes
 
 
 class ReadHistory(Protocol):
@@ -49,9 +95,20 @@ class ReadHistory(Protocol):
 
 
 class EventFeed:
-    """The sender of the EVENTS stream. `wants_events` and `wants_prev` select what the store reports."""
+    """The sender of the EVENTS stream. `wants_events` and `wants_prev` select what the store reports.
 
-    def __init__(self, history: ReadHistory, auth_enabled: Callable[[], bool] = lambda: False) -> None:
+    `new_view` is needed for previous values that are pointers.
+    """
+
+    def __init__(
+        self,
+        history: ReadHistory,
+        auth_enabled: Callable[[], bool] = lambda: False,
+        new_view: Callable[[], HistoryView | None] = lambda: None,
+    ) -> None:
+        self._new_view = new_view
+        self._backlog: deque[_Queued] = deque()
+        self._backlog_bytes = 0
         self._history = history
         self._auth_enabled = auth_enabled
         self.wants_events = False
@@ -69,13 +126,17 @@ class EventFeed:
 
     def on_revisions(self, revisions: list[RevisionChanges], with_prev: bool) -> None:
         """Adds the events of executed revisions, in order. `with_prev`: all include their previous values."""
-        if not self.wants_events or not self._has_credit or (self.wants_prev and not with_prev):
+        if not self.wants_events or not (self._has_credit or self._backlog) or (self.wants_prev and not with_prev):
             return
         items = self._items
         wants_prev = self.wants_prev
         last = self._encoded_revision
         size = 0
+        backlog = self._backlog
         for revision, changes in revisions:
+            if backlog or (len(changes) > 1 and _is_large(changes, wants_prev)):
+                self._enqueue(revision, changes)
+                continue
             if revision != last + 1:
                 items.append(encode_gap(last, revision - 1))
                 self.gaps += 1
@@ -86,14 +147,50 @@ class EventFeed:
         self._encoded_revision = last
         self.pending_bytes += size
 
-    def on_executed(self, events: list[Event], load_previous: Callable[[list[Event]], None]) -> None:
-        """`on_revisions` for the store's events, whose previous values may be pointers."""
-        if self.sends_prev:
+    def on_executed(self, events: list[Event], load_inline: Callable[[list[Event]], None]) -> None:
+        """`on_revisions` for the store's events, whose previous values may be pointers.
+
+        `load_inline` replaces them in the revisions that are encoded at once.
+        """
+        if self.sends_prev and not self._backlog:
             try:
-                load_previous(events)
+                load_inline(list(takewhile(lambda event: len(event[1]) < 2 or not _is_large(event[1], True), events)))
             except ReadFailed:
                 return  # health reports it; watch reads the gap from history, which fails the watches concerned
         self.on_revisions(events, with_prev=True)
+
+    def _enqueue(self, revision: int, changes: list[Change]) -> None:
+        if not self._backlog or self._backlog_bytes - self._backlog[0].size_bytes < MAX_BACKLOG_BYTES:
+            size_bytes = len(changes) * EVENT_BYTES + (_size_of(changes, False) if len(changes) <= PART_EVENTS else 0)
+            view = self._new_view() if self.wants_prev else None
+            self._backlog.append(_Queued(revision, _split(changes), size_bytes, view))
+            self._backlog_bytes += size_bytes
+
+    def _encode_backlog(self) -> None:
+        """Encodes a part's worth of queued events."""
+        items, backlog = self._items, self._backlog
+        events = size_bytes = 0
+        while backlog and events < PART_EVENTS and size_bytes < PART_BYTES:
+            revision, chunks, _, view = backlog[0]
+            changes = _take_part(chunks, self.wants_prev)
+            try:
+                if view is not None:
+                    deque(load_previous([(revision, changes)], view), maxlen=0)
+            except ReadFailed:  # as in `on_executed`; the gap also discards the earlier parts
+                self._backlog_bytes -= backlog.popleft().size_bytes
+                continue
+            if revision != self._encoded_revision + 1:
+                items.append(encode_gap(self._encoded_revision, revision - 1))
+                self.gaps += 1
+                self._encoded_revision = revision - 1
+            if chunks:
+                items.append(encode_part(revision, changes, self.wants_prev, is_history=False))
+            else:
+                items.append(encode_revision(revision, changes, self.wants_prev))
+                self._encoded_revision = revision
+                self._backlog_bytes -= backlog.popleft().size_bytes
+            events += len(changes) + 1
+            size_bytes += len(items[-1])
 
     def on_request(self, data: bytes, offset: int) -> None:
         """Queues the WATCH_REQUEST payload at `offset`; `take_payload` responds to it."""
@@ -102,8 +199,8 @@ class EventFeed:
 
     @property
     def has_request(self) -> bool:
-        """Whether `take_payload` can serve a request now, so the event loop must not sleep."""
-        return self._has_credit and bool(self._requests)
+        """Whether `take_payload` has more to send now, so the event loop must not sleep."""
+        return self._has_credit and bool(self._requests or self._backlog)
 
     @property
     def sends_prev(self) -> bool:
@@ -127,12 +224,16 @@ class EventFeed:
             self.pending_bytes = 0
             items.clear()
             return None
-        if self.wants_events and self._encoded_revision < revision:
+        if self._backlog:
+            self._encode_backlog()
+        if self._backlog:
+            revision = self._encoded_revision
+        elif self.wants_events and self._encoded_revision < revision:
             items.append(encode_gap(self._encoded_revision, revision))
             self.gaps += 1
         self.revision = self._encoded_revision = revision
         requests = self._requests
-        while requests:
+        while requests and not self._backlog:
             request = requests.popleft()
             if isinstance(request, MarkerRequest):
                 self.wants_events = request.want_events
@@ -155,7 +256,8 @@ class EventFeed:
         return payload
 
     def close(self) -> None:
-        """Releases the view of the database that an unfinished slice holds."""
+        """Releases the view of the database that an unfinished slice or revision holds."""
+        self._backlog.clear()
         self._history_read = None
 
     def _read_history_slice(self, request: HistoryRequest, compacted: int) -> Iterator[bytes | None]:
@@ -175,6 +277,13 @@ class EventFeed:
                 raise
             yield encode_history(request.request_id, request.start, 0, compacted, None, request.want_prev)
         else:
+            large = {revision: _split(changes) for revision, changes in revisions if _is_large(changes, True)}
+            revisions = [(revision, [] if revision in large else changes) for revision, changes in revisions]
+            for revision, chunks in large.items():
+                while chunks:
+                    part = encode_part(revision, _take_part(chunks, True), request.want_prev, is_history=True)
+                    self._items.append(part)
+                    yield None
             yield encode_history(
                 request.request_id, request.start, last_revision, compacted, revisions, request.want_prev
             )

@@ -71,6 +71,8 @@ DRAIN_S: Final = 5.0
 
 CLOSE_STREAMS_S: Final = 0.1
 
+_DELIVERIES: Final = int(Kind.DELIVERIES)
+
 
 class FrontProcess:
     def __init__(
@@ -370,7 +372,8 @@ class FrontProcess:
             if not self.calls.in_flight:  # a client that waits may have been woken on this core: see `Batcher`
                 os.sched_yield()
             for frame in frames:
-                links.consume(frame.sender, frame.kind, frame.end - frame.start)
+                if frame.kind != _DELIVERIES:
+                    links.consume(frame.sender, frame.kind, frame.end - frame.start)
         return links.has_more_data
 
     def _on_frame(self, frame: Frame, is_only_frame: bool) -> None:
@@ -382,7 +385,8 @@ class FrontProcess:
             self._scopes.on_deliveries(frame.data, is_only_frame=is_only_frame)
         else:
             assert frame.kind == Kind.DELIVERIES, f"a front got a frame of kind {frame.kind}"
-            self.deliveries.on_deliveries(frame.data, is_only_frame=is_only_frame)
+            consume = partial(self.links.consume, frame.sender, frame.kind, frame.end - frame.start)
+            self.deliveries.on_shared_deliveries(frame.data, HEADER_BYTES, is_only_frame, consume)
 
     def _flush(self) -> None:
         for server in self._servers.values():

@@ -6,6 +6,7 @@ An EVENTS frame holds items in revision order:
     MARKER     response to a marker request: the receiver is now exactly at the store's revision
     HISTORY    response to a history request: all past events of the revisions [from, to]
     GAP        (from, to] were withheld for lack of credit, or because there were no watchers
+    PART       the next events of a large revision; the REVISION or HISTORY item that follows has the rest
 
 An item is a header (`_ITEM`) and a body. Integers are little-endian.
 """
@@ -28,6 +29,7 @@ class Item(IntEnum):
     MARKER = 2
     HISTORY = 3
     GAP = 4
+    PART = 5
 
 
 class Revision(NamedTuple):
@@ -35,6 +37,15 @@ class Revision(NamedTuple):
 
     revision: int
     has_prev: bool
+    changes: list[Change]
+    size_bytes: int
+
+
+class Part(NamedTuple):
+    """Some events of a revision. The parts of a history slice may alternate with those of a new revision."""
+
+    revision: int
+    is_history: bool
     changes: list[Change]
     size_bytes: int
 
@@ -83,6 +94,7 @@ _HAS_PREV: Final = 1
 _COMPACTED: Final = 2
 _AUTH_ENABLED: Final = 4
 _FAILED: Final = 8
+_IS_HISTORY: Final = 16
 
 
 def encode_revision(revision: int, changes: list[Change], with_prev: bool) -> bytes:
@@ -104,6 +116,11 @@ def encode_revision(revision: int, changes: list[Change], with_prev: bool) -> by
         )
     parts = _encode_changes(changes, with_prev)
     return b"".join((_ITEM.pack(Item.REVISION, _HAS_PREV if with_prev else 0, sum(map(len, parts)), revision), *parts))
+
+
+def encode_part(revision: int, changes: list[Change], with_prev: bool, *, is_history: bool) -> bytes:
+    parts = _encode_changes(changes, with_prev)
+    return b"".join((_ITEM.pack(Item.PART, _IS_HISTORY if is_history else 0, sum(map(len, parts)), revision), *parts))
 
 
 def encode_marker(request_id: int, revision: int, compacted: int, auth_enabled: bool = False) -> bytes:
@@ -160,7 +177,10 @@ def _decode_changes(data: bytes, offset: int, end: int) -> list[Change]:
     return changes
 
 
-def decode_items(data: bytes, offset: int = 0) -> Iterator[Revision | Marker | History | Gap]:
+DecodedItem = Revision | Part | Marker | History | Gap
+
+
+def decode_items(data: bytes, offset: int = 0) -> Iterator[DecodedItem]:
     total = len(data)
     unpack = _ITEM.unpack_from
     while offset < total:
@@ -169,6 +189,8 @@ def decode_items(data: bytes, offset: int = 0) -> Iterator[Revision | Marker | H
         end = offset + size
         if kind == 1:
             yield Revision(revision, flags == 1, _decode_changes(data, offset, end), size)
+        elif kind == Item.PART:
+            yield Part(revision, flags == _IS_HISTORY, _decode_changes(data, offset, end), size)
         elif kind == Item.MARKER:
             request_id, compacted = _MARKER.unpack_from(data, offset)
             yield Marker(request_id, revision, compacted, flags == _AUTH_ENABLED)

@@ -121,6 +121,13 @@ FORWARD: Final = struct.Struct("<QQQ")  # FORWARDS and FORWARD_REPLIES: originat
 ENTRY_HEADER: Final = struct.Struct("<QQBxxxI")  # per entry: index, term, type, data length
 SECTION: Final = struct.Struct("<QI")  # a keyspace's ID or a front's scope, and the length of its payload
 
+PAUSE: Final = b"\x01"
+RESUME: Final = b"\x00"
+"""Section payloads with which a receiver stops and restarts one keyspace's events. The link's credit would stop all."""
+
+PAUSE_BYTES: Final = 16 << 20
+"""The unprocessed events of one keyspace at which a receiver pauses it."""
+
 
 def iter_sections(data: bytes, offset: int = HEADER_BYTES) -> Iterator[tuple[int, bytes]]:
     while offset < len(data):

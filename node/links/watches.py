@@ -13,6 +13,7 @@ request. DELIVERIES items are in revision order:
     BEHIND     all groups are dissolved, and each registration catches up from its position
     COMPACTED  a registration is cancelled: its next revision is compacted
     FAILED     a registration is cancelled: the store cannot read its next revision
+    PART       the next encoded events of a large EVENTS or CAUGHT_UP item, which follows with the rest
 
 COMPLETED, LIVE and CAUGHT_UP carry the revision up to which all live groups are served; EVENTS implies the previous
 revision.
@@ -46,6 +47,7 @@ class WatchDelivery(IntEnum):
     BEHIND = 5
     COMPACTED = 6
     FAILED = 7
+    PART = 8
 
 
 class Create(NamedTuple):
@@ -136,6 +138,10 @@ def encode_caught_up(served: int, current: int, handles: list[int], event_count:
             *events,
         )
     )
+
+
+def encode_events_part(events: bytes) -> bytes:
+    return ITEM.pack(WatchDelivery.PART, 0, 0, len(events), 0) + events
 
 
 def encode_behind() -> bytes:

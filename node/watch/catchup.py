@@ -16,7 +16,7 @@ from sortedcontainers import SortedDict
 
 from kvorum.node.links.events import Change, RevisionChanges
 from kvorum.node.links.watches import NODELETE, NOPUT, PREV, encode_caught_up
-from kvorum.node.watch.large import LargeRevision, Steps
+from kvorum.node.watch.large import LargeRevision, Steps, is_large
 from kvorum.node.watch.ranges import Range, RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Phase, Watcher, encode_event_field
 
@@ -90,6 +90,9 @@ class Lane:
     def ranges(self, max_ranges: int) -> tuple[Range, ...] | None:
         return self._index.ranges() if len(self._index) <= max_ranges else None
 
+    def is_large(self, changes: list[Change]) -> bool:
+        return is_large(changes, self._index)
+
     def next_revision(self) -> int:
         """The scan's next revision. The lane must not be empty."""
         buckets = self._buckets
@@ -118,13 +121,16 @@ class Lane:
 
         `revisions` must be complete for that interval and all ranges in the lane. Compacted previous values are
         omitted, even if the ring still has them (WE10). Returns the last revision served (below `end` if the slice hit
-        a limit) and the watchers whose fronts had no credit. Those are removed with their position unchanged; the
-        others advance.
+        a limit or a large revision) and the watchers whose fronts had no credit. Those are removed with their position
+        unchanged; the others advance.
         """
         hits: dict[int, tuple[dict[Watcher, None], list[tuple[int, Change]]]] = {}
         count = matched_revisions = 0
         match = self._index.match
         for revision, changes in revisions:
+            if len(changes) > 1 and self.is_large(changes):
+                end = revision - 1
+                break
             before = count
             for change in changes:
                 for members in match(change[1]):

@@ -6,6 +6,7 @@ from typing import Final
 
 from kvorum.node.links.events import Change
 from kvorum.node.links.watches import encode_events
+from kvorum.node.watch.large import is_large
 from kvorum.node.watch.ranges import RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher, encode_event_field
 
@@ -17,6 +18,11 @@ class Groups:
         self._index: RangeIndex[dict[int, Group]] = RangeIndex()
         self._next = 1
         self.watchers = 0
+        self.matches = 0
+        """Grows with the work of matching an event to several groups."""
+
+    def is_large(self, changes: list[Change]) -> bool:
+        return is_large(changes, self._index)
 
     def join(self, watcher: Watcher) -> Group:
         """Makes a watcher live; returns its group, which may be new."""
@@ -92,6 +98,7 @@ class Groups:
                 outbox.push(encode_events(revision, [group.number], 1, encode_event_field(change, group.wants_prev)))
                 group.last_served_revision = revision
             return []
+        self.matches += len(matched)
         has_prev = change[3] is not None
         # (front, with previous value) -> the groups that get the same bytes
         by_reply: dict[int, tuple[FrontWatches, list[Group]]] = {}
@@ -137,6 +144,7 @@ class Groups:
         # Groups of one front with the same events share the bytes; most match all events or one.
         by_reply: dict[tuple[int, bool, tuple[int, ...]], tuple[FrontWatches, list[Group]]] = {}
         for group, chosen_indexes in matched_by_group.values():
+            self.matches += len(chosen_indexes)
             shared = (group.front.number, group.wants_prev, tuple(chosen_indexes))
             entry = by_reply.get(shared)
             if entry is None:

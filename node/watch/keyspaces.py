@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-from kvorum.node.links.frames import SECTION, Frame, Kind, Process, iter_sections
+from kvorum.node.links.frames import PAUSE, PAUSE_BYTES, RESUME, SECTION, Frame, Kind, Process, iter_sections
 from kvorum.node.links.link import Streams
 from kvorum.node.watch.outbox import FRAME_BYTES
 from kvorum.node.watch.registry import Registry
@@ -28,12 +28,15 @@ class _FrontLink:
     def __init__(self, front: int, links: Streams) -> None:
         self.outlet = links.outlet(front, Kind.KEYSPACE_DELIVERIES)
         self.scopes: dict[int, int] = {}  # to keyspace IDs
+        self.paused_scopes: set[int] = set()
         self.blocked: dict[int, None] = {}
         self._send = partial(links.send, front, Kind.KEYSPACE_DELIVERIES)
         self._parts: list[bytes] = []
         self._size_bytes = 0
 
-    def has_credit(self, keyspace_id: int) -> bool:
+    def has_credit(self, keyspace_id: int, scope: int) -> bool:
+        if scope in self.paused_scopes:
+            return False  # its registry runs again at the front's RESUME
         if self.outlet.has_credit():
             return True
         self.blocked[keyspace_id] = None
@@ -60,18 +63,21 @@ class KeyspaceRegistries:
         self._fronts = {front: _FrontLink(front, links) for front in fronts}
         self.registries: dict[int, Registry] = {}
         self._due: dict[int, None] = {}
-        self._backlogs: set[int] = set()
+        self._backlogs: dict[int, int] = {}  # bytes received since the registry last had no backlog
         self._requests: list[bytes] = []
-        self._unconsumed_bytes = 0
         self._ring_bytes = RING_BYTES
         self._sweep_at = 0.0
 
     def on_events(self, frame: Frame) -> None:
-        self._unconsumed_bytes += frame.end - frame.start
+        self._links.consume(Process.APPLY, Kind.KEYSPACE_EVENTS, frame.end - frame.start)
         for keyspace_id, payload in iter_sections(frame.data):
             if payload:
                 self.registries[keyspace_id].on_events(payload, 0)
                 self._due[keyspace_id] = None
+                before = self._backlogs.get(keyspace_id, 0)
+                self._backlogs[keyspace_id] = before + len(payload)
+                if before < PAUSE_BYTES <= before + len(payload):
+                    self._send_request(keyspace_id, PAUSE)
             elif keyspace_id in self.registries:  # deleted: apply has notified the fronts
                 self._drop(keyspace_id)
 
@@ -79,18 +85,21 @@ class KeyspaceRegistries:
         link = self._fronts[frame.sender]
         for scope, payload in iter_sections(frame.data):
             number = scope << 8 | frame.sender
-            if payload and scope not in link.scopes:
+            if len(payload) > len(PAUSE) and scope not in link.scopes:
                 keyspace_id = link.scopes[scope] = int.from_bytes(payload[:8])
                 self._registry(keyspace_id).add_front(
-                    number, partial(link.has_credit, keyspace_id), partial(link.add, scope)
+                    number, partial(link.has_credit, keyspace_id, scope), partial(link.add, scope)
                 )
             elif scope not in link.scopes:
                 continue
             registry = self.registries[link.scopes[scope]]
             self._due[link.scopes[scope]] = None
-            if payload:
+            if payload in (PAUSE, RESUME):
+                (link.paused_scopes.add if payload == PAUSE else link.paused_scopes.discard)(scope)
+            elif payload:
                 registry.on_watches(number, payload, 8)
             else:
+                link.paused_scopes.discard(scope)
                 registry.remove_front(number)
                 del link.scopes[scope]
 
@@ -107,7 +116,8 @@ class KeyspaceRegistries:
             if (registry := self.registries.get(keyspace_id)) is not None:
                 if registry.run_once(now_s):
                     self._due[keyspace_id] = None
-                (self._backlogs.add if registry.has_backlog else self._backlogs.discard)(keyspace_id)
+                if not registry.has_backlog and self._backlogs.pop(keyspace_id, 0) >= PAUSE_BYTES:
+                    self._send_request(keyspace_id, RESUME)
                 if registry.is_unused:
                     self._drop(keyspace_id)
         for link in self._fronts.values():
@@ -115,9 +125,6 @@ class KeyspaceRegistries:
         if self._requests:
             self._links.send_control(Process.APPLY, Kind.KEYSPACE_WATCH_REQUEST, b"".join(self._requests))
             self._requests.clear()
-        if self._unconsumed_bytes and not self._backlogs:  # credit bounds the backlogs
-            self._links.consume(Process.APPLY, Kind.KEYSPACE_EVENTS, self._unconsumed_bytes)
-            self._unconsumed_bytes = 0
         return bool(self._due)
 
     def _registry(self, keyspace_id: int) -> Registry:
@@ -134,8 +141,9 @@ class KeyspaceRegistries:
         if not registry.is_unused:
             for link in self._fronts.values():
                 link.scopes = {scope: other for scope, other in link.scopes.items() if other != keyspace_id}
+                link.paused_scopes &= link.scopes.keys()
         registry.close()
-        self._backlogs.discard(keyspace_id)
+        self._backlogs.pop(keyspace_id, None)
         self._resize_rings()
 
     def _resize_rings(self) -> None:

@@ -8,16 +8,21 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
+from itertools import accumulate
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvorum.node.links.events import Change
-from kvorum.node.links.watches import NODELETE, NOPUT, PREV
+from kvorum.node.links.watches import NODELETE, NOPUT, PREV, encode_events_part
+from kvorum.node.watch.ranges import RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Group, Watcher, encode_event_field
 from kvorum.ranges import FROM_KEY
 
 SLICE_EVENTS: Final = 2048
 """Events or recipients per slice, a few milliseconds. A revision with more events is large."""
+
+SLICE_BYTES: Final = 1 << 20
+SLICE_MATCHES: Final = 8192
 
 Steps = Iterator[bool]
 """Yields after each slice: True to continue immediately, False while it waits for credit from a front."""
@@ -25,8 +30,13 @@ Steps = Iterator[bool]
 R = TypeVar("R", Group, Watcher)
 
 
-def is_large(changes: list[Change]) -> bool:
-    return len(changes) > SLICE_EVENTS
+def is_large(changes: list[Change], index: RangeIndex[Any]) -> bool:
+    """Whether a revision has too many events for one slice, or they match too many of these ranges."""
+    if len(changes) > SLICE_EVENTS:
+        return True
+    if len(changes) < 2 or len(changes) * len(index) <= SLICE_MATCHES:
+        return False
+    return any(total > SLICE_MATCHES for total in accumulate(len(index.match(change[1])) for change in changes))
 
 
 class LargeRevision:
@@ -35,23 +45,26 @@ class LargeRevision:
     def __init__(self, revision: int, changes: list[Change], *, has_prev: bool) -> None:
         self.revision = revision
         self.has_prev = has_prev
-        self._changes = changes
-        self._keys: list[bytes] = list(map(itemgetter(1), changes))
-        self._by_key = sorted(range(len(changes)), key=self._keys.__getitem__)  # a few sorted runs: linear time
-        self._keys.sort()
+        self._count = len(changes)
+        self._unindexed = changes  # the ring may share this list
+        self._changes: list[Change] = []
+        self._keys: list[bytes] = []  # sorted
+        self._by_key: list[int] = []  # the positions of those keys; empty if the events are in key order
         self._fields: dict[bool, list[bytes]] = {}  # encoded events, without and with previous values
 
     def __len__(self) -> int:
-        return len(self._changes)
+        return self._count
 
     def deliver(
         self, recipients: Iterable[R], encode: Callable[[list[R], int, bytes], bytes], *, with_prev: bool = True
     ) -> Steps:
-        """Pushes `encode(recipients, count, events)` for those of a front that want the same events.
+        """Pushes `encode(recipients, count, events)` for those of a front that want the same events, after its parts.
 
         It waits for credit, which a front grants regardless of its clients' speed, because falling behind would mean
         reading the revision again. Recipients may be cancelled between slices.
         """
+        if self._unindexed:
+            yield from self._index()
         filters = NOPUT | NODELETE | (PREV if with_prev else 0)
         by_reply: dict[tuple[FrontWatches, int, int, int], list[R]] = {}
         for number, recipient in enumerate(recipients, 1):
@@ -64,27 +77,61 @@ class LargeRevision:
                 yield True
         work = 0
         for (front, first, last, flags), sharing in by_reply.items():
-            yield from self._encode(bool(flags & PREV))
-            while not front.outbox.has_capacity():
-                yield False
-            active = [recipient for recipient in sharing if recipient.is_active]
-            if active and (fields := self._select(first, last, flags)):
-                front.outbox.push(encode(active, len(fields), b"".join(fields)))
-            work += last - first
+            if not any(recipient.is_active for recipient in sharing):
+                continue
+            count = 0
+            for fields, is_last in self._select(first, last, flags):
+                count += len(fields)
+                while not front.outbox.has_capacity():
+                    yield False
+                if not is_last:
+                    if fields:
+                        front.outbox.push(encode_events_part(b"".join(fields)))
+                    yield True
+                elif count:  # even without recipients, since it ends the parts
+                    front.outbox.push(encode([item for item in sharing if item.is_active], count, b"".join(fields)))
+                    work += sum(map(len, fields)) * SLICE_EVENTS // SLICE_BYTES
+            work += last - first + len(sharing)
             if work >= SLICE_EVENTS:
                 work = 0
                 yield True
 
-    def _encode(self, with_prev: bool) -> Steps:
-        fields = self._fields.setdefault(with_prev, [])
-        while changes := self._changes[len(fields) : len(fields) + SLICE_EVENTS]:
-            fields += [encode_event_field(change, with_prev) for change in changes]
-            yield True
+    def release(self) -> bool:
+        """Frees a slice of the events, after the last delivery. Returns whether any remain."""
+        lists: list[list[Any]] = [self._changes, self._keys, self._by_key, *self._fields.values()]
+        for items in lists:
+            del items[-SLICE_EVENTS:]
+        return any(lists)
 
-    def _select(self, first: int, last: int, flags: int) -> list[bytes]:
-        positions = sorted(self._by_key[first:last])
-        if flags & (NOPUT | NODELETE):
-            positions = [
-                position for position in positions if not flags & (NODELETE if self._changes[position][0] else NOPUT)
-            ]
-        return list(map(self._fields[bool(flags & PREV)].__getitem__, positions))
+    def _index(self) -> Steps:
+        """A range delete is in key order already. Anything else has a few sorted runs, or not so many events."""
+        keys, is_sorted = self._keys, True
+        while changes := self._unindexed[len(keys) : len(keys) + 2 * SLICE_EVENTS]:
+            self._changes += changes
+            keys += map(itemgetter(1), changes)
+            latest = keys[-len(changes) - 1 :]
+            is_sorted = is_sorted and latest == sorted(latest)
+            yield True
+        self._unindexed = []
+        if not is_sorted:
+            self._by_key = sorted(range(len(keys)), key=keys.__getitem__)
+            keys.sort()
+
+    def _select(self, first: int, last: int, flags: int) -> Iterator[tuple[list[bytes], bool]]:
+        """Yields the encoded events of these sorted keys in slices, each with whether it is the last."""
+        with_prev, skips = bool(flags & PREV), (flags & NOPUT, flags & NODELETE)
+        if with_prev not in self._fields:
+            self._fields[with_prev] = [b""] * self._count
+        changes, encoded = self._changes, self._fields[with_prev]
+        fields: list[bytes] = []
+        budget_bytes = SLICE_BYTES
+        for position in sorted(self._by_key[first:last]) if self._by_key else range(first, last):
+            if budget_bytes <= 0:
+                yield fields, False
+                fields, budget_bytes = [], SLICE_BYTES
+            budget_bytes -= SLICE_BYTES // SLICE_EVENTS
+            if not skips[changes[position][0]]:
+                field = encoded[position] = encoded[position] or encode_event_field(changes[position], with_prev)
+                fields.append(field)
+                budget_bytes -= len(field)
+        yield fields, True

@@ -12,7 +12,7 @@ undelivered revision, by which `_assign_phase` files it:
 When a front has no credit or the event stream has a gap, live registrations fall behind.
 
 A large revision takes several loop iterations. Meanwhile later events wait, and registrations can be cancelled but do
-not move.
+not move. Other events are processed for one slice per iteration, so that the registries of keyspaces alternate.
 """
 
 from __future__ import annotations
@@ -24,11 +24,14 @@ from typing import Final
 from sortedcontainers import SortedDict
 
 from kvorum.node.links.events import (
+    Change,
+    DecodedItem,
     Gap,
     History,
     HistoryRequest,
     Marker,
     MarkerRequest,
+    Part,
     Revision,
     RevisionChanges,
     decode_items,
@@ -46,13 +49,16 @@ from kvorum.node.links.watches import (
 )
 from kvorum.node.watch.catchup import MAX_REVISIONS, SLICE_BYTES, Lane
 from kvorum.node.watch.groups import Groups
-from kvorum.node.watch.large import LargeRevision, Steps, is_large
+from kvorum.node.watch.large import SLICE_EVENTS, LargeRevision, Steps
 from kvorum.node.watch.outbox import Outbox
 from kvorum.node.watch.ring import RING_BYTES, Ring
 from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
 
 MAX_RANGES: Final = 16
 """With more unsynced ranges than this, history is requested for all keys."""
+
+MARKER_REQUESTS: Final = 1024
+"""Creates and other requests that one marker completes: a few milliseconds, here and in the front."""
 
 LINGER_S: Final = 10.0
 """Events and previous values are still requested for this long after their last watcher is cancelled."""
@@ -82,7 +88,12 @@ class Registry:
         self._awaiting_request: list[tuple[FrontWatches, Watcher | None]] = []
         self._awaiting_marker: list[tuple[FrontWatches, Watcher | None]] = []
         self._large_delivery: Steps | None = None  # the delivery of a large revision
-        self._items: deque[Iterator[Revision | Marker | History | Gap]] = deque()  # frames that wait behind it
+        self._items: deque[Iterator[DecodedItem]] = deque()  # frames that wait behind it, or for the next slice
+        self._slice_ends_at = SLICE_EVENTS  # compared with `events` and the groups' matches
+        self._parts: list[Change] = []  # of the next revision
+        self._parts_bytes = 0
+        self._history_parts: dict[int, list[Change]] = {}  # by revision
+        self._released: deque[LargeRevision] = deque()  # they are freed in slices
         self._large: LargeRevision | None = None  # the last live one, for watchers whose streams it has filled
         self._large_until_s = 0.0
         self.pending_events = 0
@@ -182,10 +193,13 @@ class Registry:
         self._process_items()
 
     def _process_items(self) -> None:
-        while self._items and self._large_delivery is None:
+        groups = self._groups
+        while self._items and self._large_delivery is None and self.events + groups.matches < self._slice_ends_at:
             for item in self._items[0]:
                 if type(item) is Revision:
                     self._on_revision(item)
+                elif type(item) is Part:
+                    self._on_part(item)
                 elif type(item) is Marker:
                     self._on_marker(item)
                 elif type(item) is History:
@@ -193,17 +207,30 @@ class Registry:
                 else:
                     assert type(item) is Gap
                     self._on_gap(item)
-                if self._large_delivery is not None:
+                if self._large_delivery is not None or self.events + groups.matches >= self._slice_ends_at:
                     return
             self._items.popleft()
+
+    def _on_part(self, part: Part) -> None:
+        self._slice_ends_at -= len(part.changes)
+        if part.is_history:
+            self._history_parts.setdefault(part.revision, []).extend(part.changes)
+        else:
+            self._parts += part.changes
+            self._parts_bytes += part.size_bytes
 
     def _on_revision(self, item: Revision) -> None:
         revision, has_prev, changes, size_bytes = item
         assert revision == self.revision + 1, f"the events of revision {self.revision + 1} did not come"
+        if self._parts:
+            self._parts += changes
+            changes, size_bytes = self._parts, size_bytes + self._parts_bytes
+            self._parts, self._parts_bytes = [], 0
         if self._future and self._future.keys()[0] <= revision:
             self._activate_future(revision)
         self._ring.append((revision, changes), size_bytes, has_prev)
-        if len(changes) > 1 and is_large(changes):
+        if len(changes) > 1 and (size_bytes > SLICE_BYTES or self._groups.is_large(changes)):
+            self._release_large()
             self._large = LargeRevision(revision, changes, has_prev=has_prev)
             self._large_delivery = self._deliver_large(self._large)
             return
@@ -223,6 +250,11 @@ class Registry:
         self.revision = large.revision
         self.events += len(large)
 
+    def _release_large(self) -> None:
+        if self._large is not None:
+            self._released.append(self._large)
+            self._large = None
+
     def _activate_future(self, revision: int) -> None:
         future = self._future
         while future and future.keys()[0] <= revision:
@@ -238,6 +270,7 @@ class Registry:
 
     def _on_gap(self, gap: Gap) -> None:
         assert gap.start == self.revision, f"a gap begins at {gap.start}, this is {self.revision}"
+        self._parts, self._parts_bytes = [], 0
         unsynced: list[Watcher] = []
         for front in self._fronts.values():
             if front.groups:
@@ -285,6 +318,7 @@ class Registry:
     def _on_history(self, history: History) -> None:
         assert history.request_id == self._history_request
         self._history_request = 0
+        parts, self._history_parts = self._history_parts, {}
         self.compacted = max(self.compacted, history.compacted)
         lane = self._history_lane
         if history.is_compacted:
@@ -295,7 +329,8 @@ class Registry:
                 self._cancel(watcher, encode_failed(watcher.handle, history.error))
         elif lane:
             assert history.end <= self.revision, "history is ahead of the events"
-            self._catch_up(lane, history.start, history.end, history.revisions)
+            revisions = [(revision, parts.get(revision, changes)) for revision, changes in history.revisions]
+            self._catch_up(lane, history.start, history.end, revisions)
         if self._large_delivery is None:
             self._assign_queued()
 
@@ -307,18 +342,19 @@ class Registry:
 
     def _catch_up(self, lane: Lane, start: int, end: int, revisions: list[RevisionChanges]) -> None:
         """Serves a lane from the revisions of [start, end], up to and including the first large one."""
-        first_large = next((index for index, (_, changes) in enumerate(revisions) if is_large(changes)), None)
-        small_end = end if first_large is None else revisions[first_large][0] - 1
-        served, blocked = lane.deliver(start, small_end, revisions[:first_large], self.revision, self.compacted)
+        served, blocked = lane.deliver(start, end, revisions, self.revision, self.compacted)
         self._mark_stalled(blocked)
-        if first_large is not None and served == small_end:
-            self._large_delivery = self._catch_up_large(lane, LargeRevision(*revisions[first_large], has_prev=True))
+        following = next((item for item in revisions if item[0] == served + 1), None) if served < end else None
+        if following is not None and lane.is_large(following[1]):
+            self._large_delivery = self._catch_up_large(lane, LargeRevision(*following, has_prev=True))
         else:
             self._reassign_caught_up(lane, served)
 
     def _catch_up_large(self, lane: Lane, large: LargeRevision) -> Steps:
         self.pending_events = len(large)
         yield from lane.deliver_large(large, self.revision, self.compacted)
+        if large is not self._large:
+            self._released.append(large)
         self._reassign_caught_up(lane, large.revision)
         self._assign_queued()
 
@@ -354,6 +390,8 @@ class Registry:
     def run_once(self, now_s: float) -> bool:
         """Finishes this iteration's work and sends the output. Returns whether more work is pending."""
         can_continue = True
+        if self._items:
+            self._process_items()
         if self._large_delivery is not None:
             can_continue = self._step_large_delivery(self._large_delivery, now_s)
         if self._large_delivery is None:
@@ -361,7 +399,12 @@ class Registry:
         self._request_marker(now_s)
         for front in self._fronts.values():
             front.outbox.flush()
-        return bool(self._ring_lane) if self._large_delivery is None else can_continue
+        self._slice_ends_at = self.events + self._groups.matches + SLICE_EVENTS
+        if self._released and not self._released[0].release():
+            self._released.popleft()
+        if self._large_delivery is not None:
+            return can_continue
+        return bool(self._ring_lane or self._items or self._released)
 
     def _step_large_delivery(self, work: Steps, now_s: float) -> bool:
         """Runs a slice of a large revision; False while it waits for credit."""
@@ -370,12 +413,13 @@ class Registry:
         if can_continue is None:
             self._large_delivery = None
             self.pending_events = 0
+            self._slice_ends_at = self.events + self._groups.matches + SLICE_EVENTS
             self._process_items()
         return can_continue is not False
 
     def _serve_lanes(self, now_s: float) -> None:
-        if now_s >= self._large_until_s:
-            self._large = None
+        if self._large is not None and now_s >= self._large_until_s:
+            self._release_large()
         for front in self._fronts.values():
             if front.stalled and front.outbox.has_capacity():
                 stalled, front.stalled = front.stalled, {}
@@ -438,7 +482,8 @@ class Registry:
         if not self._awaiting_request and (want_events, want_prev) == (self._wants_events, self._wants_prev):
             return
         self._wants_events, self._wants_prev = want_events, want_prev
-        self._awaiting_marker, self._awaiting_request = self._awaiting_request, []
+        self._awaiting_marker = self._awaiting_request[:MARKER_REQUESTS]
+        del self._awaiting_request[:MARKER_REQUESTS]
         self._marker_request = self._next_request_id
         self._next_request_id += 1
         self._send_request(encode_request(MarkerRequest(self._marker_request, want_events, want_prev)))

@@ -8,8 +8,9 @@ from typing import Final
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.machine.named import NamedKeyspace
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
+from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.state import Event
-from kvorum.node.links.frames import SECTION, Kind, Process, iter_sections
+from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, iter_sections
 from kvorum.node.links.link import Streams
 
 FRAME_BYTES: Final = 4 << 20
@@ -25,6 +26,7 @@ class KeyspaceFeeds(BackgroundJob):
         self._links = links
         self._now = now
         self._feeds: dict[int, EventFeed] = {}
+        self._paused: set[int] = set()
         self.pending: dict[int, None] = {}
         """The keyspaces that have something to send, in round-robin order."""
 
@@ -34,13 +36,22 @@ class KeyspaceFeeds(BackgroundJob):
 
     def on_requests(self, data: bytes) -> None:
         for keyspace_id, payload in iter_sections(data):
+            if payload in (PAUSE, RESUME):
+                if keyspace_id in self._feeds:
+                    (self._paused.add if payload == PAUSE else self._paused.discard)(keyspace_id)
+                    self.pending[keyspace_id] = None
+                continue
             self.pending[keyspace_id] = None
             if keyspace_id in self._keyspaces:
                 self._feed_of(self._keyspaces[keyspace_id]).on_request(payload, 0)
 
     def _feed_of(self, keyspace: NamedKeyspace) -> EventFeed:
         if keyspace.id not in self._feeds:
-            self._feeds[keyspace.id] = EventFeed(keyspace.store.history_steps, lambda: keyspace.users.enabled)
+            self._feeds[keyspace.id] = EventFeed(
+                keyspace.store.history_steps,
+                lambda: keyspace.users.enabled,
+                lambda: HistoryView(keyspace.store.database),
+            )
         return self._feeds[keyspace.id]
 
     def on_events(self, keyspace: NamedKeyspace, events: list[Event]) -> None:
@@ -53,6 +64,7 @@ class KeyspaceFeeds(BackgroundJob):
     def on_keyspace_deleted(self, keyspace: NamedKeyspace) -> None:
         if (feed := self._feeds.pop(keyspace.id, None)) is not None:
             feed.close()
+            self._paused.discard(keyspace.id)
             self.pending[keyspace.id] = None
 
     def send(self) -> None:
@@ -79,11 +91,12 @@ class KeyspaceFeeds(BackgroundJob):
         if feed is None:
             return b""
         store = self._keyspaces[keyspace_id].store
-        payload = feed.take_payload(True, store.revision, store.compacted_revision)
+        payload = feed.take_payload(keyspace_id not in self._paused, store.revision, store.compacted_revision)
         if feed.has_request:
             self.pending[keyspace_id] = None
         elif feed.is_idle:
             del self._feeds[keyspace_id]
+            self._paused.discard(keyspace_id)
         return payload
 
     def close(self) -> None:

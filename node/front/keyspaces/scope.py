@@ -72,6 +72,9 @@ class Scope:
         self.keyspace_id, self.epoch, self.number = keyspace_id, epoch, number
         self.is_operator = epoch == keyspaces.ANY_EPOCH
         self.was_used = True
+        self.undelivered_bytes = 0
+        self.is_paused = False
+        """Whether the watch process withholds its events, because so many wait for the keyspace's time."""
         self._shared = shared
         calls = self._calls = KeyspaceCalls(shared.calls, keyspace_id, epoch)
         self._tokens = shared.new_tokens(calls, f"{keyspace_id:x}.{epoch}")
@@ -79,7 +82,7 @@ class Scope:
         self.member = replace(
             shared.member, calls=calls, tokens=resolver, client_cert_auth=False, streams={}, metadata_cache={}
         )
-        self.time_share = self.member.time_share = TimeShare(shared.time_slices)
+        self.member.time_share = TimeShare(shared.time_slices)
         self.deliveries = shared.new_deliveries(self.member, send=lambda _to, _kind, payload: send(payload))
         self.watches = WatchService(self.deliveries)
 

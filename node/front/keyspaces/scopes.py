@@ -14,7 +14,7 @@ from kvorum.node.front.dispatch.calls import Send
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.keyspaces.scope import Scope, SharedServices
 from kvorum.node.front.watch.deliveries import MAX_RETAINED_BYTES
-from kvorum.node.links.frames import SECTION, Kind, Process, iter_sections
+from kvorum.node.links.frames import PAUSE, PAUSE_BYTES, RESUME, SECTION, Kind, Process, iter_sections
 from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, LINEARIZABLE, REJECTIONS, Op
 from kvorum.timers import CallLater, CallSoon
 
@@ -133,7 +133,18 @@ class Scopes:
         parts = list(iter_sections(data))
         for number, payload in parts:
             if (scope := self.by_number.get(number)) is not None:
-                scope.deliveries.on_deliveries(payload, is_only_frame=is_only_frame and len(parts) == 1, offset=0)
+                scope.undelivered_bytes += len(payload)
+                if scope.undelivered_bytes >= PAUSE_BYTES and not scope.is_paused:
+                    scope.is_paused = True
+                    self._send_to_watch(number, b"", PAUSE)
+                on_done = partial(self._on_delivered, scope, len(payload))
+                scope.deliveries.on_shared_deliveries(payload, 0, is_only_frame and len(parts) == 1, on_done)
+
+    def _on_delivered(self, scope: Scope, size_bytes: int) -> None:
+        scope.undelivered_bytes -= size_bytes
+        if scope.is_paused and scope.undelivered_bytes < PAUSE_BYTES // 2:
+            scope.is_paused = False
+            self._send_to_watch(scope.number, b"", RESUME)
 
     def _send_to_watch(self, number: int, keyspace_id: bytes, payload: bytes) -> None:
         if not self._sections:

@@ -24,6 +24,7 @@ from kvorum.node.links.watches import (
     encode_cancel,
     encode_create,
 )
+from kvorum.time_slices import Steps
 from kvorum.timers import Timer
 from kvorum.watch_replies import HeaderEncoder, Reply, ReplySequence, split_events
 from kvorum.wire.routes import ReplyStream
@@ -44,6 +45,9 @@ READ_AHEAD_STREAMS: Final = 4
 and a pause discards the next slice, which is already being read."""
 
 MIN_STALE_TICKS: Final = 64
+
+STEP_BYTES: Final = 2048
+"""The deliveries in one step of a tenant's time share: a few dozen items."""
 
 MAX_ID_FIELD_BYTES: Final = 11
 """A watch id's field at its longest (a negative id)."""
@@ -97,6 +101,8 @@ class Deliveries:
         self._groups: dict[int, SharedWatch] = {}
         self._pending_markers: deque[tuple[MarkerCallback, Any]] = deque()
         self._items: list[bytes] = []
+        self._parts: list[bytes] = []  # the first events of the next large item
+        self._is_closed = False
         self._reading_ahead: set[ServerStream] = set()
         self._flush_armed = False
         self._ticks: list[tuple[float, int, Any]] = []
@@ -166,6 +172,8 @@ class Deliveries:
 
     def close(self) -> None:
         """Drops the pending requests and timers, after all streams were closed."""
+        self._is_closed = True
+        self._parts.clear()
         self._items.clear()
         self._pending_markers.clear()
         self._pacer.clear()
@@ -182,6 +190,28 @@ class Deliveries:
             self._pacer.hold(data[offset:], streams)
         else:
             self._on_items(data, offset, is_only_frame)
+
+    def on_shared_deliveries(self, data: bytes, offset: int, is_only_frame: bool, on_done: Callable[[], None]) -> None:
+        """`on_deliveries` within the keyspace's share of time, if it has one. Then calls `on_done`."""
+        share = self.member.time_share
+        if share is not None and (share.must_wait or len(data) > STEP_BYTES):
+            share.run(self._delivery_steps(data, offset, on_done))
+            return
+        started = self.member.calls.now()
+        self.on_deliveries(data, is_only_frame=is_only_frame, offset=offset)
+        if share is not None:
+            share.charge(started)
+        on_done()
+
+    def _delivery_steps(self, data: bytes, offset: int, on_done: Callable[[], None]) -> Steps:
+        while offset < len(data) and not self._is_closed:
+            end = offset
+            while end < min(len(data), offset + STEP_BYTES):
+                end += ITEM_BYTES + ITEM.unpack_from(data, end)[3]
+            self.on_deliveries(data[offset:end], is_only_frame=False, offset=0)
+            offset = end
+            yield
+        on_done()
 
     def _streams_of_item(self, data: bytes, offset: int) -> int:
         item, count, _, _, _ = ITEM.unpack_from(data, offset)
@@ -213,6 +243,8 @@ class Deliveries:
                 self._on_live(handle, group_number, revision)
             elif item == WatchDelivery.CAUGHT_UP:
                 self._on_caught_up(data, offset, end, count, events, revision)
+            elif item == WatchDelivery.PART:
+                self._parts.append(data[offset:end])
             elif item == WatchDelivery.BEHIND:
                 self._on_behind()
             elif item == WatchDelivery.FAILED:
@@ -233,7 +265,7 @@ class Deliveries:
         self.delivered_revision = revision - 1
         body_at = offset + 8 * count
         numbers = struct.unpack_from(f"<{count}Q", data, offset)
-        events = data[body_at:end]
+        events = self._join_parts(data[body_at:end]) if self._parts else data[body_at:end]
         header = self.header(revision)
         unfragmented: Reply | None = None
         fragmented: Reply | None = None
@@ -250,12 +282,18 @@ class Deliveries:
             for stream, split in blocked:
                 stream.pause(split)
 
+    def _join_parts(self, rest: bytes) -> bytes:
+        parts, self._parts = self._parts, []
+        return b"".join((*parts, rest))
+
     def _on_event_run(self, data: bytes, offset: int) -> int:
         """Sends consecutive revisions for one large group with one call per stream. Returns where they end in `data`,
         or 0 if the group does not qualify."""
         number = data[offset + ITEM_BYTES : offset + ITEM_BYTES + 8]
         group = self._groups.get(int.from_bytes(number, "little"))
         if group is None or len(group.by_stream) < pacing.MIN_STREAMS or group.multi_watch or group.is_fragmented:
+            return 0
+        if self._parts:
             return 0
         replies: list[Reply] = []
         limit = min(len(data), offset + pacing.MAX_HELD_BYTES)
@@ -282,7 +320,7 @@ class Deliveries:
         """Past events for `count` registrations; the header's revision is the store's (WE2)."""
         current, *handles = struct.unpack_from(f"<{count + 1}Q", data, offset)
         self.delivered_revision = current
-        events = data[offset + 8 + 8 * count : end]
+        events = self._join_parts(data[offset + 8 + 8 * count : end])
         header = self.header(current)
         replies: list[Reply | None] = [None, None]
         for handle in handles:

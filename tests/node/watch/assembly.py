@@ -280,7 +280,10 @@ class World:
     def _has_work(self) -> bool:
         return bool(
             self.pending
-            or ((self.feed_requests or self.feed._requests) and self.events_link.outlet.has_credit())
+            or (
+                (self.feed_requests or self.feed._requests or self.feed._backlog)
+                and self.events_link.outlet.has_credit()
+            )
             or self.busy
             or self.events_link.frames
             or any(front.deliveries_link.frames or front.soon or front.watches_sent for front in self.fronts)

@@ -7,6 +7,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges
 from kvorum.node.links.events import Change, RevisionChanges
 from kvorum.node.watch.large import is_large
+from kvorum.node.watch.ranges import RangeIndex
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 
@@ -62,7 +63,7 @@ class Store:
         rows = size_bytes = 0
         for revision, changes in self.revisions[max(0, from_revision - 2) :]:
             rows += len(changes)
-            if is_large(changes):
+            if is_large(changes, RangeIndex()):
                 yield
             visible = revision - 1 >= self.compacted
             matching = [

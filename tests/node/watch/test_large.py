@@ -1,9 +1,19 @@
 """A revision with very many events is delivered over many short iterations."""
 
+from types import SimpleNamespace
+
+import pytest
+
+from kvorum.node.apply import event_feed
 from kvorum.node.links.events import decode_request, encode_marker, encode_revision
+from kvorum.node.links.frames import HEADER_BYTES, PAUSE, RESUME, SECTION, Kind, Process, iter_sections
+from kvorum.node.links.link import UNBOUNDED, Outlet
 from kvorum.node.links.watches import Create, encode_create
+from kvorum.node.watch import keyspaces
 from kvorum.node.watch.large import SLICE_EVENTS
 from kvorum.node.watch.registry import Registry
+from kvorum.time_slices import TimeShare, TimeSlices
+from tests.node.watch.assembly import World, revisions
 
 
 def test_large_revision_is_delivered_in_slices_before_later_revisions():
@@ -25,3 +35,91 @@ def test_large_revision_is_delivered_in_slices_before_later_revisions():
     before, _, after = b"".join(sent).partition(b"<later>")
     assert (before.count(b"<gone>"), after) == (sum(count - number for number in range(21)), b"")
     assert (registry.revision, registry.pending_events, registry.has_backlog) == (3, 0, False)
+
+
+@pytest.mark.parametrize("is_synced", [True, False])
+def test_large_revision_crosses_each_link_in_small_frames(is_synced):
+    world = World(ring_bytes=1000)
+    client = world.fronts[0].open(mark_bytes=1 << 30)
+    if is_synced:
+        client.create(b"\0", b"\0")
+        world.run()
+    keys = [b"%05d" % number for number in range(3 * SLICE_EVENTS)]
+    revision = world.txn(*[(key, bytes(500)) for key in reversed(keys)])
+    world.put(b"later")
+    if is_synced:
+        world.compact(world.put(b"latest"))
+    else:
+        client.create(b"\0", b"\0", start_revision=revision)
+    largest_bytes = 0
+    while world._has_work():
+        world.step_apply()
+        largest_bytes = max([largest_bytes, *map(len, world.events_link.frames)])
+        world.step_watch()
+        largest_bytes = max([largest_bytes, *map(len, world.fronts[0].deliveries_link.frames)])
+        world.step_front()
+    _, large, *later = client.take()
+    assert [event.kv.key for event in large.events][: len(keys)] == keys[::-1]
+    assert revisions([large, *later])[len(keys) :] == list(range(revision + 1, world.store.revision + 1))
+    assert largest_bytes <= 2 * event_feed.PART_BYTES
+
+
+def test_revision_that_matches_many_ranges_is_delivered_in_slices():
+    world = World()
+    client = world.fronts[0].open(mark_bytes=1 << 30)
+    for number in range(200):
+        client.create(b"%03d" % number, b"\0")
+    world.run()
+    client.take()
+    world.txn(*[(b"%03d" % number, b"") for number in range(100, 200)])
+    world.step_apply()
+    world.step_watch()
+    assert world.registry.pending_events == 100
+    world.run()
+    assert sorted(len(reply.events) for reply in client.take()) == [*range(1, 100), *[100] * 101]
+
+
+def test_front_delivers_tenants_burst_over_several_iterations():
+    world, soon, done, ticks = World(), [], [], iter(range(10**6))
+    front = world.fronts[0]
+    client = front.open()
+    client.create()
+    world.run()
+    client.take()
+    front.member.time_share = TimeShare(TimeSlices(soon.append, lambda: next(ticks) / 2000))
+    expected = [world.put() for _ in range(500)]
+    world.step_apply()
+    world.step_watch()
+    front.deliveries.on_shared_deliveries(front.deliveries_link.receive(), 0, True, lambda: done.append(True))
+    assert len(client.buffer) < 250 and not done
+    while soon:
+        soon.pop()()
+    assert (revisions(client.take()), done) == (expected, [True])
+
+
+def test_keyspace_that_its_front_has_paused_pauses_its_feed_but_takes_no_credit(monkeypatch):
+    monkeypatch.setattr(keyspaces, "PAUSE_BYTES", 1000)
+    requests, delivered, consumed = [], [], []
+    links = SimpleNamespace(
+        outlet=lambda *_: Outlet(UNBOUNDED),
+        send=lambda _to, _kind, payload: delivered.append(payload),
+        send_control=lambda _to, _kind, payload: requests.extend(item for _, item in iter_sections(payload, 0)),
+        consume=lambda _sender, _kind, size_bytes: consumed.append(size_bytes),
+    )
+    named = keyspaces.KeyspaceRegistries([Process.FRONT], links)
+
+    def receive(kind, payload):
+        data = bytes(HEADER_BYTES) + SECTION.pack(7, len(payload)) + payload
+        frame = SimpleNamespace(sender=Process.FRONT, data=data, start=0, end=len(data))
+        (named.on_events if kind == Kind.KEYSPACE_EVENTS else named.on_watches)(frame)
+        while named.run_once(0):
+            pass
+
+    receive(Kind.KEYSPACE_WATCHES, (7).to_bytes(8) + encode_create(Create(1, b"\0", b"\0", 0, 0)))
+    receive(Kind.KEYSPACE_EVENTS, encode_marker(decode_request(requests.pop()).request_id, 1, -1))
+    receive(Kind.KEYSPACE_WATCHES, PAUSE)
+    changes = [(True, b"%06d" % number, b"<gone>", None) for number in range(SLICE_EVENTS + 1)]
+    receive(Kind.KEYSPACE_EVENTS, encode_revision(2, changes, False))
+    assert (requests, len(consumed), b"".join(delivered).count(b"<gone>")) == ([PAUSE], 2, 0)
+    receive(Kind.KEYSPACE_WATCHES, RESUME)
+    assert (requests, b"".join(delivered).count(b"<gone>")) == ([PAUSE, RESUME], len(changes))

@@ -116,6 +116,9 @@ def test_long_random_schedules_match_watch_oracle(
     seed: int, slice_events: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(large, "SLICE_EVENTS", slice_events)
+    monkeypatch.setattr("kvorum.node.watch.registry.SLICE_EVENTS", slice_events)
+    monkeypatch.setattr("kvorum.node.watch.registry.MARKER_REQUESTS", slice_events)
+    monkeypatch.setattr("kvorum.node.apply.event_feed.PART_EVENTS", slice_events)
     for number in range(seed, seed + rounds(25)):
         random = Random(number)
         script = Script(*random.choice(SIZES))

@@ -128,6 +128,9 @@ class Connection(Sink):
     now = 0.0
     peer = "client"
 
+    def on_abandon(self, _stream_id: int, _on_cancel: object) -> None:
+        """This client never leaves."""
+
 
 class Proxy:
     def __init__(self, *, ordered: bool = False) -> None:
