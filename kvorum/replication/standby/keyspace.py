@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description, Progress, Settings
 from kvorum.replication.checks import CheckedPair, auth_version, check_pair
@@ -87,6 +87,14 @@ class Standby:
             release()
 
 
+class _Rejection(NamedTuple):
+    """Settings that the target has rejected, and their next attempt."""
+
+    settings: Settings | None
+    retry_at: float
+    delay_s: float
+
+
 def prefixed(host: Host, name: str) -> Host:
     return host._replace(log=lambda text: host.log(f"{name}: {text}"))
 
@@ -110,6 +118,7 @@ class KeyspaceFollower:
         self._origin_id = 0
         self._failures = 0
         self._problem = ""
+        self._rejected = _Rejection(None, 0.0, 0.0)
         self.activity = Activity.WAITING
         self.caught_up_ms = standby.host.now_ms()
         """For the summary. Until the replica has caught up, its lag counts from the discovery of the name."""
@@ -318,6 +327,9 @@ class KeyspaceFollower:
         wanted = origin.entry.settings
         if is_full(wanted.quota_bytes, origin, replica):
             wanted = without_quota(wanted)
+        now, rejected = asyncio.get_running_loop().time(), self._rejected
+        if wanted == rejected.settings and now < rejected.retry_at:
+            return False
         # The second attempt releases this replica's former identities, for which another replica may be waiting.
         for is_complete in (True, False):
             try:
@@ -327,6 +339,8 @@ class KeyspaceFollower:
             except ReplicationError as error:
                 if is_complete:
                     self._report(f"Cannot copy all settings yet: {error}")
+                    delay_s = min(2 * rejected.delay_s, BACKOFF_MAX_S) if wanted == rejected.settings else RETRY_DELAY_S
+                    self._rejected = _Rejection(wanted, now + delay_s, delay_s)
             else:
                 if is_complete and not self._failures:
                     self._report("")

@@ -104,11 +104,20 @@ def test_new_cluster_follows_named_keyspaces_and_serves_them_after_a_failover():
     with running_deployment(2) as deployment, start_etcd() as etcd:
         source, target = deployment.clusters
         assert "require members of release" in run([*for_all(target, "follow"), f"--source={etcd.address}"], 6)
-        deployment.run(0, "create", "alpha")
-        deployment.write_file([tenant("alpha")])
-        with deployment.proxy() as proxy, deployment.client(proxy, "alpha") as db, following(target, source) as process:
+        deployment.run(0, "create", "alpha", "--common-name=alpha")
+        deployment.write_file([])
+        with (
+            deployment.proxy({"serve-keyspaces": "true"}) as proxy,
+            deployment.client(proxy, "alpha") as db,
+            following(target, source) as process,
+        ):
             db.put("k", "v")
             wait_for_replicas(target, {"alpha": 2})
+            wait_until(
+                lambda: "alpha" in json.loads(deployment.run(1, "status", "alpha", "-w=json"))["common_names"],
+                "the identity",
+                120,
+            )
             source.members[0].kill()
             assert "not confirmed" in run(for_all(target, "promote", "--force"), 1)
             for expected in ("promoted", "already active"):

@@ -213,7 +213,22 @@ async def test_identities_swapped_between_two_polls_reach_the_replicas(clusters,
     else:
         await asyncio.sleep(SETTLE_S)
         await operator.stop()
+        assert any("Cannot copy all settings yet" in line for line in operator.log)
     assert [world.target.entries(one)[0].settings.common_names for one in "ab"] == [["y"], ["x"]]
+
+
+@simulated
+async def test_identity_of_a_foreign_keyspace_is_left_out_and_retried_rarely(clusters):
+    world = StandbyWorld(clusters, "")
+    world.create("foreign", world.target, Settings(common_names=["x"]))
+    world.create("a", settings=Settings(common_names=["x"], watches=5))
+    operator = await following(world, 12)
+    assert world.target.entries("a")[0].settings == Settings(watches=5) and world.lag_s("a") < 2
+    assert [name for _, name, _ in operator.calls].count("Configure") < 10
+    world.change("foreign", "DELETE", world.target)
+    await asyncio.sleep(keyspace.BACKOFF_MAX_S + 1)
+    world.assert_replicated("a")
+    await operator.stop()
 
 
 @simulated
