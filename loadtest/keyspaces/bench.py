@@ -17,7 +17,7 @@ import uvloop
 from kvorum.client import api
 from kvorum.pb.operator_pb2 import CreateRequest, Settings
 from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
-from kvorum.replication.catalog import CREATE
+from kvorum.replication.catalog import CREATE, PROVISION
 from kvorum.wire.tls import client_context
 from loadtest.generators.go_load import bounded_int
 from loadtest.harness.deployment import Deployment, running_deployment, tenant
@@ -31,12 +31,17 @@ CALLS = 12_000
 IDLE_S = 8.0
 
 
-def create_keyspaces(deployment: Deployment, cluster_index: int, numbers: Iterable[int]) -> list[str]:
-    """Creates keyspaces with hourly auto-compaction, and returns their names."""
+def create_keyspaces(
+    deployment: Deployment, cluster_index: int, numbers: Iterable[int], *, identified: bool = False
+) -> list[str]:
+    """Creates keyspaces with hourly auto-compaction, and returns their names, which may be common names too."""
     settings = Settings(quota_bytes=4 << 30, retention_seconds=3600)
     requests = [CreateRequest(name=f"t{n}", nonce=n + 1, lineage=n + 1, settings=settings) for n in numbers]
+    for request in requests if identified else ():
+        request.settings.common_names.append(request.name)
     with root_client(deployment.clusters[cluster_index]) as client, ThreadPoolExecutor(8) as pool:
-        return [created.entry.name for created in pool.map(partial(client.call, CREATE), requests)]
+        create = partial(client.call, PROVISION if identified else CREATE)
+        return [created.entry.name for created in pool.map(create, requests)]
 
 
 def tls_context(deployment: Deployment, name: str) -> ssl.SSLContext:

@@ -22,7 +22,7 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Catalog, Description, ListRequest
 from kvorum.wire.client import Channel, RpcError
 from loadtest.generators.go_load import bounded_int
-from loadtest.harness.deployment import Deployment, running_deployment, tenant
+from loadtest.harness.deployment import Deployment, running_deployment
 from loadtest.harness.launcher import server_environment
 from loadtest.harness.processes import cpu_s, peak_rss_bytes
 from loadtest.harness.replicas import replica_command, running_replica
@@ -226,10 +226,10 @@ def main() -> None:
         target = stack.enter_context(running_replica(source, args.members))
         assert isinstance(target, SecureCluster)
         deployment = Deployment([source, target])
-        names = create_keyspaces(deployment, 0, range(args.keyspaces))
+        names = create_keyspaces(deployment, 0, range(args.keyspaces), identified=True)
         busy = names[:: args.keyspaces // args.busy][: args.busy]
-        deployment.write_file([tenant(name) for name in busy])
-        proxy = stack.enter_context(deployment.proxy())
+        deployment.write_file([])
+        proxy = stack.enter_context(deployment.proxy({"serve-keyspaces": "true"}))
         violations = uvloop.run(measure(deployment, proxy.address, busy, args))
     if violations:
         sys.exit("\n".join([f"{len(violations)} violations:", *violations[:20]]))
