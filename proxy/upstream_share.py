@@ -18,9 +18,9 @@ from kvorum.errors import Code, Status
 from kvorum.time_slices import TimeShare, TimeSlices
 from kvorum.wire.calls import CANCELLED_TEXT, ClientStream, Fields, UnaryDone, ignore
 
-WINDOW_CALLS: Final = 512
+WINDOW_CALLS: Final = 384
 WINDOW_BYTES: Final = 2 << 20
-"""Twice a member's window at weight 1, so that the member always has the next request."""
+"""Above a member's windows at weight 1, so that the member always has the next request."""
 
 MAX_BLOCKING_STREAMS: Final = 10_000
 MAX_STREAMS: Final = 25_000

@@ -201,11 +201,12 @@ class Group:
         self.drop_if_empty(cohort)
         self.release_users(1)
 
-    def remove_stream(self, cohort: Cohort, stream: CohortMember) -> None:
+    def remove_stream(self, cohort: Cohort, stream: CohortMember) -> int:
+        """Returns the number of its watches, for `release_users`."""
         count = cohort.remove_stream(stream)
         self.progress_watches.pop(stream, None)
         self.drop_if_empty(cohort)
-        self.release_users(count)
+        return count
 
     def drop_if_empty(self, cohort: Cohort) -> None:
         if cohort.size:

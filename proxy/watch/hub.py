@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 RETAIN_S: Final = 15.0
 """A group buffers its events for once to twice this time after a create, because creates come in storms."""
 
+RELEASE_GROUPS: Final = 128
+"""Groups that a closed stream gives up per event loop iteration: each may cancel its upstream watch."""
+
 RESTORED: Final = Status(Code.UNAVAILABLE, "the cluster was restored to an earlier revision; open a new stream")
 
 
@@ -142,6 +145,14 @@ class WatchHub:
         group.users += 1
         group.hold()
         return group
+
+    def release_users(self, counts: list[tuple[Group, int]]) -> None:
+        """`Group.release_users` for each, in slices."""
+        for _ in range(min(len(counts), RELEASE_GROUPS)):
+            group, count = counts.pop()
+            group.release_users(count)
+        if counts:
+            self.call_soon(partial(self.release_users, counts))
 
     def drop(self, group: Group) -> None:
         if self.groups.get(group.spec) is group:

@@ -418,11 +418,13 @@ class WatchStream:
         if self._tenant is not None:
             del self._tenant.streams[self]
             self._tenant.create_pacer.cancel(self)
+        users: list[tuple[Group, int]] = []
         for cohort in set(self.watches.values()):
             if cohort is not None:
-                cohort.group.remove_stream(cohort, self)
+                users.append((cohort.group, cohort.group.remove_stream(cohort, self)))
                 if cohort.phase is CohortPhase.PARKED:
                     cohort.group.release()
+        self._hub.release_users(users)
         for queued in self.pending_creates.values():
             assert queued.group is not None
             queued.group.progress_watches.pop(self, None)

@@ -26,7 +26,7 @@ from kvorum.wire.reply_budget import is_call_closed
 if TYPE_CHECKING:
     from kvorum.node.front.dispatch.calls import PendingCalls, Sink
 
-WINDOW_CALLS: Final = 256
+WINDOW_CALLS: Final = 128
 WINDOW_BYTES: Final = 1 << 20
 """In flight per unit of weight: a few milliseconds of each process."""
 
