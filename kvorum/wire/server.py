@@ -41,7 +41,6 @@ _RETIRE_POLL_S = 0.02
 _AGE_JITTER = 0.1  # as in gRPC's MAX_CONNECTION_AGE
 _WRITE_HIGH = 256 * 1024
 _WRITE_LOW = 64 * 1024
-_MAX_TENANT_GZIP_BYTES = 256 * 1024  # compressing more would delay other tenants by over a slice
 _LARGE_PIECE_BYTES = 4096  # output whose pieces average more is not joined: they may be views of a shared body
 _RESPONSE_HEADER_BYTES = 128  # headers and errors bypass flow control, so they accumulate while a client is paused
 
@@ -377,7 +376,7 @@ class GrpcProtocol(asyncio.Protocol):
             if share is not None:
                 tenants.leave(share)
             share = self._input_share = None if tenant is None else tenants.join(tenant)
-            self.connection.max_gzip_bytes = _MAX_TENANT_GZIP_BYTES
+            self.connection.time_share = None if share is None else share.time
             if tenant is not None and share is None:
                 self.connection.reject(TOO_MANY_CONNECTIONS)
         return share

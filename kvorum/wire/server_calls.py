@@ -15,6 +15,9 @@ from kvorum.wire.routes import CancelReason, Route, StreamHandler, UnaryRoute
 if TYPE_CHECKING:
     from kvorum.wire.server_connection import ServerConnection
 
+_MESSAGES_PER_STEP = 128
+"""A frame or a paused stream's window can hold thousands. A tenant's further ones wait for its next time slice."""
+
 
 class UnaryCall(Stream):
     """A unary call between its headers and its reply."""
@@ -113,7 +116,6 @@ class UnaryCall(Stream):
 
 class ServerStream(Stream):
     __slots__ = (
-        "_framing",
         "_half_close_due",
         "connection",
         "handler",
@@ -132,7 +134,6 @@ class ServerStream(Stream):
         self.slot = 0
         self.handler: StreamHandler | None = None
         self.reader = grpc.MessageReader(connection.limits.message_bytes, gzip=head.gzip)
-        self._framing = grpc.frame_gzip if head.gzip else grpc.frame
         self._half_close_due = False
         self.response_started = False
         """Whether the response headers are sent or queued."""
@@ -159,8 +160,8 @@ class ServerStream(Stream):
 
     def send(self, message: bytes) -> None:
         """Sends a message, or drops it if the stream is closed."""
-        framing = self._framing if len(message) <= self.connection.max_gzip_bytes else grpc.frame
-        self.send_framed(framing(message), 1)
+        is_compressed = self.head.gzip and self.connection.may_compress(len(message))
+        self.send_framed(grpc.frame_gzip(message) if is_compressed else grpc.frame(message), 1)
 
     def send_framed(self, framed: bytes, messages: int = 1) -> None:
         """Sends concatenated length-prefixed messages; `messages` is their number, for metrics."""
@@ -262,7 +263,12 @@ class ServerStream(Stream):
         connection = self.connection
         reader = self.reader
         self._half_close_due = half_close
+        last_message = self.route.received + _MESSAGES_PER_STEP
         while self.reading and self.handler is not None:
+            if self.route.received >= last_message and connection.time_share is not None:
+                self.reading = False
+                connection.time_share.defer(self.resume_reading)
+                return
             held_before = reader.held_bytes
             try:
                 message = reader.next()

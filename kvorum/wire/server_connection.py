@@ -5,6 +5,7 @@ from struct import Struct
 from typing import Any, Final
 
 from kvorum.errors import TIMEOUT, Code
+from kvorum.time_slices import TimeShare
 from kvorum.wire import frames, grpc, hpack
 from kvorum.wire.admission import WriteAdmission
 from kvorum.wire.connection import ProtocolViolation
@@ -49,6 +50,9 @@ _MESSAGE_OFFSET: Final = frames.HEADER_SIZE + grpc.PREFIX_SIZE
 _MAX_COPIED_BYTES: Final = 256 << 10
 """A larger reply is not copied behind its prefix, which gets a frame of its own."""
 
+_MAX_TENANT_GZIP_BYTES: Final = 256 << 10
+"""Compressing more would delay other tenants by over a slice."""
+
 RETIRE_GRACE_S: Final = 5.0
 """How long the endless streams of a retired connection wait for its other calls."""
 
@@ -68,12 +72,12 @@ class ServerConnection(KeepaliveConnection):
         "context",
         "direct_write_flush_count",
         "is_trusted",
-        "max_gzip_bytes",
         "max_streams",
         "peer",
         "peer_certificate",
         "peer_common_name",
         "shared",
+        "time_share",
         "write_direct",
     )
 
@@ -93,8 +97,8 @@ class ServerConnection(KeepaliveConnection):
         """The handlers' per-connection state."""
         self.is_trusted = False
         """Whether the peer is an operator's proxy, which relays the calls of many tenants."""
-        self.max_gzip_bytes = frames.MAX_WINDOW
-        """A larger message is sent uncompressed, which gRPC allows for any message."""
+        self.time_share: TimeShare | None = None
+        """Its tenant's, if the server has tenants."""
         self.write_direct: Callable[[bytes], None] | None = None
         """The transport's `write`, for frames that bypass `out`; None once the connection is closed."""
         self.direct_write_flush_count = 0
@@ -133,6 +137,10 @@ class ServerConnection(KeepaliveConnection):
 
     def trust(self) -> None:
         self.is_trusted = True
+
+    def may_compress(self, size_bytes: int) -> bool:
+        """gRPC lets any message of a gzip call go uncompressed."""
+        return size_bytes <= _MAX_TENANT_GZIP_BYTES or self.time_share is None
 
     def reject(self, text: str) -> None:
         """Closes the connection for exceeding a limit."""
@@ -183,7 +191,7 @@ class ServerConnection(KeepaliveConnection):
         call = self.streams.get(stream_id)
         if call is None or call.tail is not None:
             return True
-        if call.head.gzip and size <= self.max_gzip_bytes:
+        if call.head.gzip and self.may_compress(size):
             return False
         self._on_finished(call)
         call.route.ok += 1

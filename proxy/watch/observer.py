@@ -85,7 +85,7 @@ class RangeObserver:
     def _leave(self) -> None:
         cohort = self.watches.pop(b"", None)
         if cohort is not None:
-            self._group.remove_stream(cohort, self)
+            self._group.release_users(self._group.remove_stream(cohort, self))
 
     def _end(self) -> None:
         self._has_ended = True

@@ -2,7 +2,7 @@
 
 import re
 
-from kvorum import keyspaces, limits, tenant_settings
+from kvorum import call_window, keyspaces, limits, tenant_settings
 from kvorum.client.transport import standby, upstream
 from kvorum.net import listeners
 from kvorum.node.apply.machine import lessor, named
@@ -12,11 +12,11 @@ from kvorum.node.apply.v2 import accounts, listing, window
 from kvorum.node.flags import build, checks
 from kvorum.node.flags.table import FLAGS
 from kvorum.node.front.auth import passwords
-from kvorum.node.front.dispatch import calls
+from kvorum.node.front.dispatch import admission, calls, lease_forwarding
 from kvorum.node.front.services import snapshots
 from kvorum.node.front.v2 import bodies, forms, watches
 from kvorum.node.links import v2
-from kvorum.proxy import namespaces_file, pools
+from kvorum.proxy import namespaces_file, pools, process, upstream_share
 from kvorum.proxy.cache import lists
 from kvorum.proxy.keyspaces import held_calls
 from kvorum.proxy.tenants import service
@@ -60,6 +60,18 @@ LIMITS = {
     "keyspace: weight": tenant_settings.MAX_WEIGHT,
     "keyspace: users and roles": named.MAX_USERS_BYTES,
     "keyspace: snapshots in flight, per front": snapshots.MAX_PER_KEYSPACE,
+    "keyspace: writes in flight, and reads in flight, per front; times its weight, up to 4": admission.WINDOW_CALLS,
+    "keyspace: size of those writes, and of those reads; times the same weight": admission.WINDOW_BYTES,
+    "keyspace: calls in flight, per proxy worker": upstream_share.WINDOW_CALLS,
+    "keyspace: size of those calls": upstream_share.WINDOW_BYTES,
+    "keyspace: each queue of waiting calls, at 2 KiB per call plus its request; less while others wait": (
+        call_window.MAX_QUEUED_BYTES // 3
+    ),
+    "keyspace: keep-alives and TTL queries in flight, per front": lease_forwarding.MAX_REQUESTS // 2,
+    "keyspace: connections, per proxy worker; at most half of its descriptors": process.MAX_TENANT_CONNECTIONS,
+    "keyspace: waiting locks and campaigns, observers, snapshots and range streams, per proxy worker": (
+        upstream_share.MAX_BLOCKING_STREAMS
+    ),
     "proxy: size of the namespaces file": service.MAX_FILE_BYTES,
     "proxy: tenants": namespaces_file.MAX_TENANTS,
     "proxy: clusters": namespaces_file.MAX_CLUSTERS,

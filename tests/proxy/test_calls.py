@@ -213,3 +213,17 @@ async def test_forwarded_calls_create_no_cyclic_garbage(
             assert gc.collect() == 0
         finally:
             gc.enable()
+
+
+@with_members(1)
+async def test_burst_of_abandoned_reads_is_cancelled_without_losing_the_connection(
+    upstream: Upstream, member: FakeMember
+) -> None:
+    member.on_call = member.hold
+    calls = [upstream.call(RANGE, b"", lambda *_: None) for _ in range(3000)]
+    await poll_until(lambda: len(member.held_calls) == len(calls))
+    connection = member.held_calls[0][0]
+    for call in calls:
+        call.abandon()
+    await poll_until(lambda: not connection.streams)
+    assert not connection.closed

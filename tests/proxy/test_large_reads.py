@@ -13,6 +13,7 @@ from kvorum.proxy.calls import Relays
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.wire import frames
 from kvorum.wire.reply_budget import CLIENT_BYTES, STREAM_BYTES, ReplyBudget
 from tests.fakes import Clock
 from tests.kvorum.wire.peer import ServerPeer
@@ -71,3 +72,13 @@ def test_range_streams_wait_for_reply_budget() -> None:
         return burst(RANGE_STREAM, RangeRequest(**ALL))[0].open.call_count
 
     assert asyncio.run(opened()) == CLIENT_BYTES // STREAM_BYTES < CALLS
+
+
+@pytest.mark.parametrize(("operation", "is_cancelled"), [({"request_range": ALL}, True), (PUT, False)])
+def test_only_a_read_is_cancelled_upstream_when_its_client_leaves(operation: dict, is_cancelled: bool) -> None:
+    upstream = Mock()
+    callers = Mock(resolve_or_wait=lambda *_: Caller("", False, (), None, None))
+    peer = ServerPeer(unary=LargeReads(upstream.call, callers, Mock()).unary()).started()
+    peer.feed(peer.request(1, TxnRequest(success=[operation]).SerializeToString(), TXN))
+    peer.feed(frames.rst_stream(1, frames.ErrorCode.CANCEL))
+    assert upstream.call.return_value.abandon.called == is_cancelled

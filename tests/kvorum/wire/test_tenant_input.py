@@ -7,13 +7,13 @@ from types import SimpleNamespace
 from kvorum.time_slices import SLICE_S, TimeSlices
 from kvorum.wire import frames, grpc
 from kvorum.wire.admission import EXECUTING_BYTES, WriteAdmission
-from kvorum.wire.calls import UnaryClientCall
+from kvorum.wire.calls import ClientStream, UnaryClientCall
 from kvorum.wire.client_connection import ClientConnection
 from kvorum.wire.limits import ClientLimits
 from kvorum.wire.server import TOO_MANY_CONNECTIONS, GrpcProtocol, Server
 from kvorum.wire.tenant_input import TenantInput
 
-PATH = "/test.Service/Method"
+PATH, STREAM = "/test.Service/Method", "/test.Service/Stream"
 
 
 class Peer:
@@ -63,8 +63,15 @@ def serve(check, respond=lambda message: message):
         if (reply := respond(message)) is not None:
             connection.reply(stream_id, reply)
 
+    def open_stream(_stream, _head):
+        return SimpleNamespace(on_message=state.handled.append, on_half_close=lambda: state.handled.append("end"))
+
     async def run():
-        server = Server(unary={PATH: handle}, streams={}, on_violation=lambda _, text: state.violations.append(text))
+        server = Server(
+            unary={PATH: handle},
+            streams={STREAM: open_stream},
+            on_violation=lambda _, text: state.violations.append(text),
+        )
         server.tenant_input = TenantInput(
             TimeSlices(state.soon.append, lambda: state.time), lambda connection: connection.context, lambda _: 2
         )
@@ -86,6 +93,23 @@ def test_flood_is_processed_in_slices_between_other_connections():
             state.soon.pop(0)()
         assert state.handled.index(b"sibling") < 200 and not noisy.is_paused
         assert [reply for _, _, reply in noisy.replies] == [*flood[:250], bytes(16_000), *flood[250:]]
+
+    serve(check)
+
+
+def test_stream_messages_of_one_frame_are_delivered_in_steps():
+    def check(server, state):
+        peer, messages = Peer(server, "a"), [b"%d" % number for number in range(1000)]
+        stream = ClientStream(STREAM, (), None, SimpleNamespace(on_writable=lambda: None))
+        stream.send_framed(b"".join(map(grpc.frame, messages)))
+        stream.half_close()
+        peer.client.start(stream, 0.0)
+        server.tenant_input._shares["a"].time._now = lambda: len(state.handled) * SLICE_S / 100
+        peer.send()
+        assert 0 < len(state.handled) < 500
+        while state.soon:
+            state.soon.pop(0)()
+        assert state.handled == [*messages, "end"]
 
     serve(check)
 

@@ -1,6 +1,7 @@
 """Admission control among keyspaces, and requests that apply has parked."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -24,6 +25,7 @@ from kvorum.node.links.requests import (
     iter_batches,
     iter_records,
 )
+from kvorum.node.links.state import StateQueries
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, Settings
 from tests.node.front.calls import make_calls
 
@@ -198,3 +200,15 @@ def test_keyspace_leaves_half_of_lease_queries_to_others(monkeypatch):
     for token in range(7):
         front.calls.leader_reads.query(front, token, Op.LEASE_KEEP_ALIVE, b"", 0, b"", NOISY if token < 6 else QUIET)
     assert front.results == dict.fromkeys((4, 5), errors.REQUEST_TOO_MANY_REQUESTS)
+
+
+def test_status_calls_that_arrive_during_a_query_share_the_next():
+    requests, results = [], []
+    states = StateQueries(lambda _to, _kind, payload: requests.append(payload), lambda *_: Mock())
+    for _ in range(100):
+        states.query_shared({Process.APPLY}, lambda reports: results.append(reports[Process.APPLY]))
+    for number in range(2):
+        assert len(requests) == number + 1
+        data = pack_frame(Process.APPLY, Kind.STATE, 0, requests[number] + b"%d" % number)
+        states.on_state(SimpleNamespace(sender=Process.APPLY, data=data))
+    assert (results, len(requests)) == ([0] + [1] * 99, 2)
