@@ -47,9 +47,12 @@ TENANTS: Final = _capability("tenants")
 V2_STATES: Final = _capability("v2-states")
 """The member serves v2 keys only while the default keyspace is active. That changes responses, but no stored data."""
 
+PARKING: Final = _capability("parking", store_format=7)
+"""No request needs it: a member parks requests only while every member could open its snapshots."""
+
 CAPABILITIES: Final = (
     *(AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES),
-    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS),
+    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING),
 )
 
 

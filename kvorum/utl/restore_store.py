@@ -87,8 +87,8 @@ def _unapplied_entries(source: Source, cursor: Cursor, log: Logger) -> list[Entr
 
 @contextmanager
 def _store_with_entries_applied(store: Database, entries: list[Entry], member: NewMember) -> Iterator[Database]:
-    """The store after these entries: a temporary copy, because the original must not change."""
-    if not entries:
+    """The store after its parked requests and these entries: a temporary copy, because the original must not change."""
+    if not entries and not store.has_parked:
         yield store
         return
     with tempfile.TemporaryDirectory(dir=f"{member.data_dir}/member") as path:
@@ -98,6 +98,7 @@ def _store_with_entries_applied(store: Database, entries: list[Entry], member: N
                 copy.write_unbatched(batch)
         with closing(Database(path)) as copy:  # reopened to load the copied cursor
             machine = OfflineStore(copy).new_machine()
+            execute_entries(machine, b"")  # completes the parked requests
             for term, index, type_, data in entries:
                 execute_entries(machine, ENTRY_HEADER.pack(index, term, type_, len(data)) + data)
             yield copy

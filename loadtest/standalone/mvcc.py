@@ -19,6 +19,8 @@ _VALUE = os.urandom(256)
 
 
 class NoLeases:
+    attached_keys = 0
+
     def exists(self, lease_id: int) -> bool:
         return False
 

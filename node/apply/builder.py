@@ -92,6 +92,7 @@ class ApplyComponents:
             on_login=lambda token, user, keyspace: self._tokens.add(token, user, host.now(), keyspace),
             timed=self.timer.timed,
             fronts=self.fronts,
+            now=host.now,
         )
         self.leadership = Leadership(child.member_id, leases, child.config.election_timeout_s)
 

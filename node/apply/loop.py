@@ -1,7 +1,8 @@
 """The apply process: owns the database, applies committed entries and serves reads.
 
 Each event loop iteration (`run_once`) receives frames, applies entries and responds (`writes/pipeline.py`), serves
-reads and sends events. The store commit and the background jobs (`maintenance/scheduler.py`) run only when due.
+reads, sends events, and gives a turn to parked requests and long reads (`backlog.py`). The store commit and the
+background jobs (`maintenance/scheduler.py`) run only when due.
 """
 
 from __future__ import annotations
@@ -39,9 +40,6 @@ from kvorum.node.links.frames import (
 from kvorum.node.links.link_zmq import Arrivals
 from kvorum.node.links.state import state_response
 
-LONG_READS_BUDGET_S: Final = 0.001
-"""Time per loop iteration for sliced reads. A write that arrives meanwhile has to wait."""
-
 EXPIRY_INTERVAL_S: Final = 0.05
 
 MAX_KEEP_ALIVE_WAIT_S: Final = 1.0
@@ -66,6 +64,7 @@ class Apply:
         self._membership, self._named = machine.membership, machine.named
         self._leadership, self._metrics, self._outbox = components.leadership, components.metrics, components.outbox
         self._reads, self._read_index = components.reads, components.reads.read_index
+        self._backlog, self._shares, self._queues = components.reads.backlog, machine.shares, machine.parking.queues
         self._feed, self._feeds, self._tracker = components.feed, components.feeds, components.tracker
         self._flusher, self._space = components.flusher, components.space
         self._writes = WritePipeline(
@@ -82,7 +81,8 @@ class Apply:
         self._reported_member_changes = 0  # the membership's change count when last reported
         self._has_unreported_progress = False  # not yet reported to raft
         self._requests_committed = 0
-        self._more_reads = self._more_tasks = False
+        self._more_reads = False
+        self._more_tasks = bool(self._queues)
         self._progress_at = self._background_at = self._next_expiry_at = self._last_expiry_check_at = 0.0
 
     def start(self) -> None:
@@ -101,13 +101,20 @@ class Apply:
         deadline = writes.due_at
         if writes.state is AWAITING_WAL_SYNC:
             return min(TICK_S, max(0.0, deadline - self._now()))
-        if self._more_reads or self._feed.has_request or (self._feeds.pending and self._feeds.can_send):
+        if (
+            self._more_reads
+            or self._more_tasks
+            or self._feed.has_request
+            or (self._feeds.pending and self._feeds.can_send)
+        ):
             return 0
         if self._background_at < deadline:
             deadline = self._background_at
         if self._read_index.waiting and (due_at := self._read_index.due_at) is not None and due_at < deadline:
             deadline = due_at
         remaining_s = deadline - self._now()
+        if self._backlog.reads and remaining_s > TASK_TIMEOUT_S:
+            return TASK_TIMEOUT_S
         return remaining_s if remaining_s > 0 else 0
 
     def run_once(self, arrivals: Arrivals) -> None:
@@ -157,15 +164,26 @@ class Apply:
             self._send_events()
         if self._feeds.pending:
             self._feeds.send()
+        if self._queues or self._backlog.reads or self._more_tasks or self._shares.charged:
+            now = self._run_backlog()
         if now >= writes.commit_at:
             writes.commit(now)
-        if (
-            now >= self._background_at
-            or now >= self._next_expiry_at
-            or self._lessor.stale_checkpoints
-            or reads.long_reads
-        ):
+        if now >= self._background_at or now >= self._next_expiry_at or self._lessor.stale_checkpoints:
             self._run_background(self._now())
+
+    def _run_backlog(self) -> float:
+        """Returns the current time."""
+        backlog, writes = self._backlog, self._writes
+        has_parked = bool(self._queues)
+        backlog.run(writes)
+        now = self._after_execution() if has_parked else self._now()
+        self._outbox.flush()
+        if now >= writes.commit_at:  # before the round ends, because keyspaces are charged for it
+            writes.commit(now)
+        # After a parked request, the next iteration sends its events.
+        self._more_tasks = bool(backlog.busy) or has_parked
+        self._shares.end_round(backlog.busy, has_unread_requests=writes.has_entries or self._more_reads)
+        return now
 
     def _is_only_work(self, arrivals: Arrivals) -> bool:
         return len(arrivals.data) == 1 and not (arrivals.control or self._more_reads or self._more_tasks)
@@ -174,6 +192,8 @@ class Apply:
         """Returns the current time. New leases start from it, so slow execution never shortens them."""
         now = self._now()
         self._reads.leases.retry_waiting()
+        while self._machine.large_replies:
+            self._reads.send_large_reply(*self._machine.large_replies.pop())
         if (
             (self._named.has_updates and self._tracker.after_execution(now))
             or self._reported_member_changes != self._membership.changes
@@ -184,7 +204,7 @@ class Apply:
         return now
 
     def _run_background(self, now: float) -> None:
-        """Lease expiry, long reads and the scheduler's jobs. Sets when it is due again."""
+        """Lease expiry and the scheduler's jobs. Sets when it is due again."""
         components = self._components
         if (now >= self._next_expiry_at or self._lessor.stale_checkpoints) and (
             not self._more_reads or now - self._last_expiry_check_at > MAX_KEEP_ALIVE_WAIT_S
@@ -193,24 +213,22 @@ class Apply:
             self._next_expiry_at = now + EXPIRY_INTERVAL_S
             if self._leadership.is_serving:
                 components.lease_expiry.expire(now)
-        if self._reads.long_reads or components.checkpoints.is_busy or components.backups.is_busy:
-            self._writes.commit(now)  # hashes and snapshots see only what is committed
-        self._more_tasks = self._reads.long_reads > 0 and self._reads.run_slices(self._now() + LONG_READS_BUDGET_S)
+        if components.checkpoints.is_busy or components.backups.is_busy:
+            self._writes.commit(now)  # snapshots see only what is committed
         deadline = components.scheduler.run(now)
         if self._has_unreported_progress and now >= self._progress_at:
             self._report_progress(now)
         self._outbox.flush()
-        if self._reads.long_reads:
-            deadline = min(deadline, now + TASK_TIMEOUT_S)
         if self._has_unreported_progress:
             deadline = min(deadline, self._progress_at)
-        self._background_at = now if self._more_tasks else deadline
+        self._background_at = deadline
 
     def _has_commit_waiters(self) -> bool:
         return not (
             self._feed.is_idle
             and self._leadership.is_caught_up
             and self._reads.is_idle
+            and not self._queues
             and self._store.compaction.is_idle
             and self._reported_member_changes == self._membership.changes
             and not self._lessor.has_backlog

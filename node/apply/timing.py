@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.node.apply.machine.keyspace_machine import Handler
 from kvorum.node.apply.metrics import ApplyMetrics
+from kvorum.node.apply.mvcc.steps import Reply, Steps, advance
 from kvorum.node.links import ops
 from kvorum.node.links.ops import REQUEST_TYPES
 from kvorum.node.links.request_text import format_serialized_request, range_count, request_type
@@ -71,20 +72,37 @@ class ApplyTimer:
         now = self._now
         histogram = self._apply_s.labels(VERSION, REQUEST_TYPES[op], SUCCESS[True]) if op in REQUEST_TYPES else None
 
-        def execute(body: bytes) -> bytes:
-            started = now()
-            reply = handler(body)
-            took_s = now() - started
+        def observe(body: bytes, took_s: float, reply_bytes: int) -> None:
             self._timed_count += 1
-            self._timed_s += took_s
             if histogram is not None:
                 histogram.observe(took_s)
             if took_s > self._limit_s:
                 self._metrics.slow_applies += 1
                 self._log_slow_request(
-                    took_s, lambda: {"request": _format_request(op, body), "response": f"size:{len(reply)}"}
+                    took_s, lambda: {"request": _format_request(op, body), "response": f"size:{reply_bytes}"}
                 )
+
+        def execute(body: bytes) -> Reply:
+            started = now()
+            reply = handler(body)
+            took_s = now() - started
+            self._timed_s += took_s
+            if not isinstance(reply, bytes):
+                return run_steps(body, reply, took_s)
+            observe(body, took_s, len(reply))
             return reply
+
+        def run_steps(body: bytes, steps: Steps[list[bytes]], took_s: float) -> Steps[list[bytes]]:
+            while True:
+                started = now()
+                pieces = advance(steps)
+                step_s = now() - started
+                self._timed_s += step_s
+                took_s += step_s
+                if pieces is not None:
+                    observe(body, took_s, sum(map(len, pieces)))
+                    return pieces
+                yield
 
         return execute
 

@@ -25,7 +25,7 @@ FORWARDABLE: Final = 1 << 9  # a read that other members may forward to the lead
 CLUSTER_ONLY: Final = 1 << 10  # a read that named keyspaces do not have
 MONITORING: Final = 1 << 11  # an operator's read that is not counted as the keyspace's
 NO_TIMEOUT: Final = 1 << 12  # exempt from the request timeout: the client's deadline or its own timer bounds it (MA25)
-CHANGES_CATALOG: Final = 1 << 13  # changes an entry of the catalog
+CHANGES_CATALOG: Final = 1 << 13  # changes the catalog, so `apply/machine/barriers.py` orders it
 
 
 class OpSpec(NamedTuple):
@@ -87,15 +87,19 @@ class Op(IntEnum):
     # body: a DowngradeRequest to enable or cancel, its version as MAJOR.MINOR.0
     DOWNGRADE = OpSpec(40, ANY_STATE, methods.DOWNGRADE, "DowngradeInfoSet", "downgrade")
     LEASE_CHECKPOINT = OpSpec(41, IMPORTED, etcd_name="LeaseCheckpoint", capability="lease-checkpoint")
-    CATALOG_CHANGE = OpSpec(42, ANY_STATE | CHANGES_CHECKS, methods.OPERATOR_CHANGE, capability="replication")
+    CATALOG_CHANGE = OpSpec(
+        42, ANY_STATE | CHANGES_CHECKS | CHANGES_CATALOG, methods.OPERATOR_CHANGE, capability="replication"
+    )
     REPLICATE = OpSpec(43, ANY_STATE, methods.OPERATOR_REPLICATE, capability="replication")
-    RETIRE_ALL = OpSpec(44, ANY_STATE | CHANGES_CHECKS, capability="replication")  # logged by --force-new-cluster
-    KEYSPACE_CREATE = OpSpec(45, ANY_STATE, methods.OPERATOR_CREATE, capability="keyspaces")
+    RETIRE_ALL = OpSpec(
+        44, ANY_STATE | CHANGES_CHECKS | CHANGES_CATALOG, capability="replication"
+    )  # logged by --force-new-cluster
+    KEYSPACE_CREATE = OpSpec(45, ANY_STATE | CHANGES_CATALOG, methods.OPERATOR_CREATE, capability="keyspaces")
     V2_WRITE = OpSpec(46, ANY_STATE | WRITES_V2, capability="v2")  # see `v2.py`; `V2Machine.write` checks the state
     V2_OVERWRITE = OpSpec(47, ANY_STATE | WRITES_V2, capability="v2-overwrite")  # NOSPACE rejects it only if it grows
     # bodies: a CreateRequest with `replaces`; an ADDRESS, then a ChangeRequest with that action
-    KEYSPACE_STAGE = OpSpec(48, ANY_STATE, methods.OPERATOR_CREATE, capability="keyspace-restore")
-    KEYSPACE_REPLACE = OpSpec(49, ANY_STATE, methods.OPERATOR_CHANGE, capability="keyspace-restore")
+    KEYSPACE_STAGE = OpSpec(48, ANY_STATE | CHANGES_CATALOG, methods.OPERATOR_CREATE, capability="keyspace-restore")
+    KEYSPACE_REPLACE = OpSpec(49, ANY_STATE | CHANGES_CATALOG, methods.OPERATOR_CHANGE, capability="keyspace-restore")
     # with tenant settings; bodies: a CreateRequest; an ADDRESS, then a ChangeRequest with the action UPDATE
     KEYSPACE_PROVISION = OpSpec(50, ANY_STATE | CHANGES_CATALOG, methods.OPERATOR_PROVISION, capability="tenants")
     KEYSPACE_CONFIGURE = OpSpec(51, ANY_STATE | CHANGES_CATALOG, methods.OPERATOR_CONFIGURE, capability="tenants")

@@ -85,6 +85,9 @@ AUTHENTICATED: Final = 1
 IN_KEYSPACE: Final = 4
 """Flag of a RECORD or READ for a named keyspace: its user field starts with an ADDRESS."""
 
+PROBE: Final = 8
+"""Flag of a READ whose data is discarded: a health check. It does not wait for parked requests."""
+
 ADDRESS: Final = struct.Struct("<QQ")
 """A keyspace's ID and epoch. With ANY_EPOCH, the operator's requests are served in every state."""
 

@@ -189,6 +189,9 @@ _APPLY: Final = (
     gauge("kvorum_keyspace_keys", "Live keys in a named keyspace.", "keyspace", "state"),
     gauge("kvorum_keyspace_no_space", "1 while a named keyspace has a NOSPACE alarm.", "keyspace", "state"),
     counter("kvorum_keyspace_writes_total", "Writes applied in a named keyspace.", "keyspace", "state"),
+    counter("kvorum_keyspace_busy_seconds_total", "Time of the apply process used by a keyspace.", "keyspace", "state"),
+    counter("kvorum_keyspace_parked_requests_total", "Writes of a keyspace that had to queue.", "keyspace", "state"),
+    gauge("kvorum_parked_requests", "Committed writes that wait in the queues of all keyspaces."),
     counter("kvorum_keyspace_reads_total", "Reads of a named keyspace served by this member.", "keyspace", "state"),
 )
 

@@ -15,6 +15,7 @@ from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.state import Event as StoreEvent
+from kvorum.node.apply.mvcc.steps import Reply
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.snapshots.etcd_export import write_store
 from kvorum.node.membership import TABLE, Membership
@@ -46,10 +47,10 @@ class _ObservedStore(Store):
     simulate_slow_request: Callable[[], None]
     report_v2: Callable[[], None] | None = None
 
-    def delete_range(self, request: bytes) -> bytes:
+    def begin_delete_range(self, request: bytes, *options: Any) -> Reply:
         if SLOW_KEY in request:
             self.simulate_slow_request()
-        return super().delete_range(request)
+        return super().begin_delete_range(request, *options)
 
     def commit(self, cursor: Cursor) -> None:
         try:

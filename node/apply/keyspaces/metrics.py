@@ -30,6 +30,8 @@ _SERIES: Final[dict[str, Callable[[NamedKeyspace], float]]] = {
         keyspace.alarms.any_active and bool(keyspace.alarms.active(AlarmType.NOSPACE))
     ),
     "kvorum_keyspace_writes_total": lambda keyspace: keyspace.writes,
+    "kvorum_keyspace_busy_seconds_total": lambda keyspace: keyspace.busy_s,
+    "kvorum_keyspace_parked_requests_total": lambda keyspace: keyspace.parked_requests,
     "kvorum_keyspace_reads_total": lambda keyspace: keyspace.reads,
 }
 
@@ -39,7 +41,7 @@ class KeyspaceMetrics:
         self._keyspaces = keyspaces
         self._selected: list[int] = []
         self._selected_at = -inf
-        self._requests: dict[int, int] = {}
+        self._busy_s: dict[int, float] = {}
         self._states: Counter[int] = Counter()
         self._oldest_replica_ms = 0
 
@@ -66,9 +68,9 @@ class KeyspaceMetrics:
         shared = shared_reports(replicas)
         times = (current_progress(entry, shared).caught_up_ms for entry in replicas if not entry.progress.source_moved)
         self._oldest_replica_ms = min(times, default=0)
-        before = self._requests
-        self._requests = {keyspace.id: keyspace.writes + keyspace.reads for keyspace in keyspaces}
-        busiest = nlargest(MAX_SELECTED, self._requests, key=lambda key: self._requests[key] - before.get(key, 0))
+        before = self._busy_s
+        self._busy_s = {keyspace.id: keyspace.busy_s for keyspace in keyspaces}
+        busiest = nlargest(MAX_SELECTED, self._busy_s, key=lambda key: self._busy_s[key] - before.get(key, 0))
         self._selected = sorted(
             {*busiest, *(keyspace.id for keyspace in nlargest(MAX_SELECTED, keyspaces, key=_fullness))}
         )

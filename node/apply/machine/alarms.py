@@ -39,9 +39,7 @@ class Alarms:
     def inherited(self) -> list[AlarmMember]:
         """The default keyspace's alarms that apply here too. Its own quota does not."""
         shared = sorted(self._cluster_alarms.items())
-        return [
-            alarm for key, alarm in shared if key[0] == AlarmType.CORRUPT or key == (AlarmType.NOSPACE, ALL_KEYSPACES)
-        ]
+        return [alarm for key, alarm in shared if applies_to_all_keyspaces(*key)]
 
     def rejection(self, grows: bool) -> Status | None:
         """The error that rejects a write, if any. `grows`: the write may use more space. CORRUPT wins (MA17)."""
@@ -69,6 +67,10 @@ class Alarms:
         assert request.action == AlarmRequest.DEACTIVATE, "the front lets no unknown action through"
         removed = self._active.pop(key, None)
         return ([], []) if removed is None else ([removed], [(_row(key), None)])
+
+
+def applies_to_all_keyspaces(type_: int, member_id: int) -> bool:
+    return type_ == AlarmType.CORRUPT or (type_, member_id) == (AlarmType.NOSPACE, ALL_KEYSPACES)
 
 
 def alarms_metric(active: Iterable[AlarmMember]) -> list[list[Any]]:

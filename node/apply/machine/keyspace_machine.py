@@ -13,9 +13,13 @@ from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth.authorizer import Authorizer
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.lessor import Lessor
+from kvorum.node.apply.machine.parking import WriteQueue
 from kvorum.node.apply.machine.replica import Replica
+from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, USERS_FORMAT
+from kvorum.node.apply.mvcc.steps import Reply
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.apply.shares import Account
 from kvorum.node.check import has_put
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links import ops
@@ -45,13 +49,17 @@ REJECTED_ON_NOSPACE: Final = ops.having(ops.GROWS)
 REJECTED_ON_CORRUPT: Final = ops.having(ops.MODIFIES)
 USER_CHANGES: Final = {op: request_type(op) for op in sorted(ops.having(ops.CHANGES_USERS))}
 PUT: Final = int(Op.PUT)
+TXN: Final = int(Op.TXN)
 
-Handler = Callable[[bytes], bytes]
-"""Takes a record's body, returns the reply; raises ApiError."""
+_REVOKED_KEY_ROWS: Final = 4
+"""The work for each key of a lease that is revoked in one step."""
+
+Handler = Callable[[bytes], Reply]
+"""Takes a record's body, returns the reply or the steps that remain; raises ApiError, as they may."""
 
 Handlers = dict[int, Handler]
 
-CheckedHandler = Callable[[bytes, int, bytes, Handler], bytes]
+CheckedHandler = Callable[[bytes, int, bytes, Handler], Reply]
 """Takes the caller (`pack_user`), the op, the body, and the handler to run if the request is allowed."""
 
 
@@ -66,6 +74,18 @@ class SharedState(Protocol):
     on_login: Callable[[str, bytes, bytes], None]
     timed: Callable[[int, Handler], Handler]
 
+    @property
+    def request_index(self) -> int:
+        """The log entry of the current request."""
+
+    @property
+    def settled_index(self) -> int:
+        """No request of an entry up to this one is parked."""
+
+    @property
+    def has_client(self) -> bool:
+        """Whether this member responds to the current request."""
+
     def require_format(self, number: int) -> None:
         """Raises the store format with the current request."""
 
@@ -73,13 +93,12 @@ class SharedState(Protocol):
         """Sends an ACCESS, ahead of the current request's reply and all later ones."""
 
 
-class KeyspaceMachine:
+class KeyspaceMachine(Account):
     """One keyspace. Its tables of handlers are built at first use, so that an unused keyspace stays small."""
 
     address = b""
     is_deleted = False
-    weight = 1
-    busy_s = 0.0
+    queue: WriteQueue | None = None
     parked_requests = 0
 
     def __init__(self, shared: SharedState, store: Store, lessor: Lessor, alarms: Alarms, users: AuthStore) -> None:
@@ -100,7 +119,7 @@ class KeyspaceMachine:
     def _make_handlers(self, extra: Handlers) -> Handlers:
         store = self.store
         handlers: Handlers = {
-            Op.DELETE_RANGE: store.delete_range,
+            Op.DELETE_RANGE: self._delete_range,
             Op.TXN: self._txn,
             Op.COMPACT: store.compact,
             Op.LEASE_GRANT: self._lease_grant,
@@ -149,16 +168,19 @@ class KeyspaceMachine:
             return self._execute_restricted
         return self._execute_authorized if self.users.enabled else None
 
-    def _execute_restricted(self, caller: bytes, op: int, body: bytes, handler: Handler) -> bytes:
+    def _execute_restricted(self, caller: bytes, op: int, body: bytes, handler: Handler) -> Reply:
         """Alarms are checked before permissions (P1)."""
         self.replica.require_active(op)
         if op in REJECTED_ON_CORRUPT:
             self._reject_if_alarmed(op, body)
         return self._execute_authorized(caller, op, body, handler) if self.users.enabled else handler(body)
 
-    def _execute_authorized(self, caller: bytes, op: int, body: bytes, handler: Handler) -> bytes:
+    def _execute_authorized(self, caller: bytes, op: int, body: bytes, handler: Handler) -> Reply:
         if op != PUT:
-            self.authorizer.check(op, caller, body)
+            if op != TXN:
+                self.authorizer.check(op, caller, body)
+            elif (checks := self.authorizer.begin_txn_check(caller, body)) is not None:
+                return steps.chain(checks, partial(handler, body))
             return handler(body)
         request = PutRequest.FromString(body)  # the hot path: parse only once
         permissions = self._permissions_for(caller)
@@ -174,10 +196,20 @@ class KeyspaceMachine:
         if status is not None:
             raise ApiError(status)
 
-    def _txn(self, body: bytes) -> bytes:
+    def resume(self, op: int, body: bytes, progress: bytes) -> Reply:
+        """Completes a request that had passed its checks and made part of its writes in an earlier process."""
+        if op == Op.LEASE_REVOKE:
+            return self._revoke_in_steps(LeaseRevokeRequest.FromString(body).ID, progress)
+        return {TXN: self.store.begin_txn, Op.DELETE_RANGE: self.store.begin_delete_range}[op](body, False, progress)
+
+    def _delete_range(self, body: bytes) -> Reply:
+        return self.store.begin_delete_range(body, self._shared.has_client)
+
+    def _txn(self, body: bytes) -> Reply:
         self._shared.txns += 1
         fields = parse_guarded_put(body)
-        return (fields is not None and self.store.guarded_put(fields)) or self.store.txn(body)
+        reply = fields is not None and self.store.guarded_put(fields)
+        return reply or self.store.begin_txn(body, self._shared.has_client)
 
     def _lease_grant(self, body: bytes) -> bytes:
         request = LeaseGrantRequest.FromString(body)
@@ -186,10 +218,21 @@ class KeyspaceMachine:
         self._shared.granted_ttl_s.observe(request.TTL)
         return self.store.header() + LeaseGrantResponse(ID=request.ID, TTL=request.TTL).SerializeToString()
 
-    def _lease_revoke(self, body: bytes) -> bytes:
-        self.store.delete_keys(self.lessor.revoke(LeaseRevokeRequest.FromString(body).ID))
+    def _lease_revoke(self, body: bytes) -> Reply:
+        lease_id = LeaseRevokeRequest.FromString(body).ID
+        if len(self.lessor.keys_of(lease_id)) * _REVOKED_KEY_ROWS > steps.STEP_ROWS:
+            return self._revoke_in_steps(lease_id)
+        self.store.delete_keys(self.lessor.revoke(lease_id))
         self._shared.leases_revoked += 1
         return self.store.header()
+
+    def _revoke_in_steps(self, lease_id: int, progress: bytes = b"") -> steps.Steps[list[bytes]]:
+        """The lease goes last, so that a backup taken meanwhile has it with all its keys."""
+        reply = self.store.begin_delete_keys(self.lessor.keys_of(lease_id), progress)
+        pieces = [reply] if isinstance(reply, bytes) else (yield from reply)
+        self.lessor.revoke(lease_id)
+        self._shared.leases_revoked += 1
+        return pieces
 
     def _lease_checkpoint(self, body: bytes) -> bytes:
         for checkpoint in LeaseCheckpointRequest.FromString(body).checkpoints:
@@ -207,7 +250,7 @@ class KeyspaceMachine:
         self._notify_access_change()
         return self.store.header()
 
-    def _execute_replication(self, handler: Handler, body: bytes) -> bytes:
+    def _execute_replication(self, handler: Callable[[bytes], bytes], body: bytes) -> bytes:
         reply = handler(body)
         if self.replica.entry.version:
             self._shared.require_format(CATALOG_FORMAT)
@@ -225,7 +268,7 @@ class KeyspaceMachine:
         self.users.check_login(login.name, login.hash)
         # A client may take a replica's token to the source. etcd would wait for the index, but rejects a third part.
         suffix = ".standby" if self.replica.rejection else ""
-        token = f"{login.prefix}{suffix}.{self._shared.applied_index + 1}"
+        token = f"{login.prefix}{suffix}.{self._shared.request_index}"
         user = pack_user(login.name, self.users.revision, AuthMethod.LOGIN)
         self._shared.on_login(self.token_key(token), user, self.address)
         return self.store.header() + AuthenticateResponse(token=token).SerializeToString()

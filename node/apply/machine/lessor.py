@@ -9,7 +9,7 @@ resumes. A renewal clears the checkpoint first; otherwise the next leader could 
 """
 
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from math import ceil, inf
 from struct import Struct
@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvorum import errors
 from kvorum.errors import ApiError, Code, Status
+from kvorum.node.apply.mvcc.steps import Steps, sort_in_steps
 
 LEASE_TABLE: Final = b"l"
 """Rows: LEASE_TABLE + 8 bytes of id (big-endian, two's complement) -> granted TTL in seconds (8 bytes, big-endian)."""
@@ -392,11 +393,15 @@ class Lessor:
         whole_s = ceil(remaining_s) - 1 if remaining_s > 0 else int(remaining_s)
         return TimeToLive(whole_s, lease.ttl_s, list(lease.keys or ()) if keys else ())
 
-    def leases(self) -> list[int]:
-        """All lease IDs: by ascending remaining TTL on the leader, unordered elsewhere (L18)."""
+    def ids(self) -> Collection[int]:
+        return self._leases.keys()
+
+    def list_in_steps(self) -> Steps[Iterator[int]]:
+        """All lease IDs as of the first step: by remaining TTL on the leader, unordered elsewhere (L18)."""
         if not self._is_primary:
-            return list(self._leases)
-        return [lease.id for lease in sorted(self._leases.values(), key=self._remaining_s)]
+            return iter(list(self._leases))
+        leases = yield from sort_in_steps(list(self._leases.values()), self._remaining_s)
+        return (lease.id for lease in leases)
 
     @property
     def has_backlog(self) -> bool:

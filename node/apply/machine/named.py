@@ -23,6 +23,7 @@ from kvorum.node.apply.machine.identities import IdentityIndex
 from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, Handlers, KeyspaceMachine, SharedState
 from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Database
+from kvorum.node.apply.mvcc.steps import Reply
 from kvorum.node.apply.mvcc.store import CACHE_BYTES, EMPTY_BYTES, NamedStore
 from kvorum.node.links import ops
 from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, INTERNAL_USER, MAX_NAME_BYTES, Op
@@ -121,7 +122,7 @@ class NamedKeyspace(KeyspaceMachine):
         usage.writes, usage.reads = self.writes, self.reads
         return usage
 
-    def execute(self, user: bytes, op: int, body: bytes) -> bytes:
+    def execute(self, user: bytes, op: int, body: bytes) -> Reply:
         handler = self._handlers.get(op)
         if handler is None:
             assert op in _KNOWN_OPS, "this release does not know the operation"  # skipping it would diverge
@@ -224,7 +225,6 @@ class NamedKeyspaces:
         self._touched: dict[NamedKeyspace, None] = {}
         self._changed: dict[NamedKeyspace, None] = {}
         self._renewed: dict[NamedKeyspace, None] = {}
-        self.uncommitted_requests = 0
         self._database = default.store.database
         self._ids = SortedList()
         self._by_name: dict[str, list[NamedKeyspace]] = {}
@@ -271,15 +271,25 @@ class NamedKeyspaces:
             raise ApiError(found.replica.rejection)
         return found
 
-    def execute(self, user: bytes, op: int, body: bytes) -> bytes:
+    def execute(self, user: bytes, op: int, body: bytes) -> Reply:
         """Executes a record with the flag IN_KEYSPACE. Raises ApiError."""
         keyspace = self.find(user, op)
-        self._touched[keyspace] = self._dirty[keyspace] = None
-        self.has_updates = True
-        self.uncommitted_requests += 1
+        self.touch(keyspace)
         return keyspace.execute(user[_ADDRESS_BYTES:], op, body)
 
-    def replace(self, body: bytes) -> bytes:
+    def touch(self, keyspace: NamedKeyspace) -> None:
+        """The keyspace executes, continues or parks a request."""
+        self._touched[keyspace] = self._dirty[keyspace] = None
+        self.has_updates = True
+
+    def with_id_of(self, user: bytes) -> NamedKeyspace | None:
+        """As `find`, at any epoch and in any state."""
+        return self.by_id.get(int.from_bytes(user[:8], "little"))
+
+    def uncommitted_rows(self) -> dict[KeyspaceMachine, int]:
+        return {keyspace: len(keyspace.store.database.pending) for keyspace in self._dirty}
+
+    def replace(self, body: bytes) -> Reply:
         """Executes KEYSPACE_REPLACE. With the flag IN_KEYSPACE, release 0.7.0 would skip it instead of stopping."""
         return self.execute(body[:_ADDRESS_BYTES] + INTERNAL_USER, Op.KEYSPACE_REPLACE, body[_ADDRESS_BYTES:])
 
@@ -336,7 +346,7 @@ class NamedKeyspaces:
 
     def list_page(self, body: bytes, free_bytes: int) -> bytes:
         request = ListRequest.FromString(body)
-        response = Catalog(digest=self._digest, free_bytes=free_bytes, index=self.shared.applied_index)
+        response = Catalog(digest=self._digest, free_bytes=free_bytes, index=self.shared.settled_index)
         response.total = len(self.by_id)
         if not request.HasField("known_digest") or request.known_digest != self._digest:
             if request.changes_only and request.HasField("known_digest") and not request.names:
@@ -438,4 +448,3 @@ class NamedKeyspaces:
         for keyspace in self._dirty:
             keyspace.store.after_commit()
         self._dirty.clear()
-        self.uncommitted_requests = 0

@@ -1,27 +1,34 @@
-"""The replicated state machine: applies Raft log entries in order and produces the responses.
+"""The replicated state machine: applies Raft log entries, in order within each keyspace, and produces the responses.
 
-It is deterministic: the same entries give the same bytes on every member and every replay, with no clock, randomness or
-other process state involved. Requests are validated before they are proposed, and can fail only with an API error
-before their first write. Any other exception stops the member and names the entry and the request within it.
+It is deterministic: the same entries give the same bytes on every member and every replay. The clock decides only which
+requests are parked (`parking.py`), and no result depends on that (`barriers.py`). Requests are validated before they
+are proposed, and can fail only with an API error before their first write. Any other exception stops the member and
+names the entry and the request within it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Final, Protocol
 
-from kvorum.errors import ApiError
+from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth.authorizer import Authorizer
 from kvorum.node.apply.machine.auth.users import AuthStore
+from kvorum.node.apply.machine.barriers import Barrier, barrier_of
 from kvorum.node.apply.machine.downgrade import execute_downgrade
 from kvorum.node.apply.machine.keyspace_machine import Handler, Handlers, KeyspaceMachine
 from kvorum.node.apply.machine.lessor import Lessor
-from kvorum.node.apply.machine.named import NamedKeyspaces
+from kvorum.node.apply.machine.named import NamedKeyspace, NamedKeyspaces
+from kvorum.node.apply.machine.parking import NO_CLIENT, LoggedRequest, Parking
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, V2_FORMAT, Cursor
+from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
+from kvorum.node.apply.mvcc.steps import Reply, advance
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.capabilities import V2_STATES, VALUE_POINTERS, Capability, release_of
+from kvorum.node.apply.shares import TimeShares
+from kvorum.node.capabilities import PARKING, V2_STATES, VALUE_POINTERS, Capability, release_of
 from kvorum.node.check import has_put
 from kvorum.node.links import ops
 from kvorum.node.links.frames import ENTRY_HEADER, HEADER_BYTES, Process
@@ -59,12 +66,15 @@ NORMAL: Final = int(EntryType.NORMAL)
 APPLY: Final = int(Process.APPLY)
 """Plain ints, because they are compared for every request or batch."""
 
-CHANGES_CHECKS: Final = ops.having(ops.CHANGES_CHECKS)
-HAS_FOLLOW_UP: Final = ops.having(ops.CHANGES_CHECKS | ops.WRITES_V2)
+WRITES_V2: Final = ops.having(ops.WRITES_V2)
+GENERAL_OPS: Final = ops.having(ops.CHANGES_CHECKS | ops.CHANGES_CATALOG) | WRITES_V2 | {Op.COMPACT, Op.PUBLISH}
+"""These need more than the fast path does."""
 
 SLICE_BYTES: Final = 24 << 10
 REQUEST_BYTES: Final = 100
 """Slice size limit (1 to 5 ms of work), and the overhead charged per request on top of its body."""
+
+_FINAL: Final = (bytes, Status)
 
 Replies = dict[int, list[bytes]]
 """Packed replies by originating process."""
@@ -104,6 +114,7 @@ class StateMachine(KeyspaceMachine):
         fronts: Iterable[int] = (),
         authorizer: Authorizer | None = None,
         may_grow: Callable[[TxnRequest], bool] = has_put,
+        now: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """`on_login` receives each new token's key, packed user and keyspace address. `timed` can wrap all handlers
         except put's to time them. `fronts` are notified when `access` changes. `authorizer` (permissions) and
@@ -117,6 +128,8 @@ class StateMachine(KeyspaceMachine):
         self.applied_index = store.cursor.index
         self.applied_term = store.cursor.term
         self.replies: Replies = {}
+        self.large_replies: list[tuple[KeyspaceMachine, int, int, list[bytes]]] = []
+        """Keyspace, front, sequence and pieces; the consumer clears it."""
         self.executed_requests = 0
         self.failures_by_op: dict[int, int] = {}
         """Failed requests by op; the consumer clears it."""
@@ -156,6 +169,28 @@ class StateMachine(KeyspaceMachine):
             op: timed(op, partial(self._change_members, op))
             for op in (Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE)
         }
+        self._now = now
+        self.shares = TimeShares()
+        self._current: LoggedRequest | None = None  # outside the fast path
+        self._is_own_batch = False
+        self._may_park = self._all_members_support(PARKING)
+        self.parking: Parking[KeyspaceMachine] = Parking(store.database)
+        for request in self.parking.stored_requests():
+            keyspace = self._keyspace_of(request)
+            assert keyspace is not None, f"a parked request of entry {request.index} has no keyspace"
+            self.parking.add(keyspace, request)
+
+    @property
+    def request_index(self) -> int:
+        return self.applied_index + 1 if self._current is None else self._current.index
+
+    @property
+    def settled_index(self) -> int:
+        return min([self.applied_index, *(queue.requests[0].index - 1 for queue in self.parking.queues.values())])
+
+    @property
+    def has_client(self) -> bool:
+        return self._is_own_batch if self._current is None else self._current.origin != NO_CLIENT
 
     @property
     def cursor(self) -> Cursor:
@@ -214,16 +249,19 @@ class StateMachine(KeyspaceMachine):
         self, data: bytes, index: int, batch: Batch, handlers: Handlers, slice_cost: int
     ) -> Generator[None, None, int]:
         """Applies one batch, yielding between slices. Takes and returns the cost of the current slice so far."""
-        is_ours = (batch.member, batch.incarnation) == self._own_generation
-        replies = self.replies.setdefault(batch.origin, []) if is_ours else []
+        is_ours = self._is_own_batch = (batch.member, batch.incarnation) == self._own_generation
+        origin = batch.origin if is_ours else NO_CLIENT
+        replies = self.replies.setdefault(origin, []) if is_ours else []
         unpack = RECORD.unpack_from
         pack_reply = REPLY.pack
         record_bytes = RECORD.size
         sequence = batch.first_sequence
         entry_first_sequence = sequence - self._requests_done  # the sequence minus the request's position in the entry
         offset = batch.records_at
-        checked = self._select_checks()
         internal_caller = INTERNAL_USER if batch.origin == APPLY else b""
+        # The fast path needs no clock: there is one keyspace, and nothing is parked.
+        is_fast = handlers is self._handlers and not self.named.by_id and self.queue is None
+        checked = self._select_checks()
         while offset < batch.end:
             length, op, flags, user_bytes = unpack(data, offset)
             offset += record_bytes
@@ -236,46 +274,181 @@ class StateMachine(KeyspaceMachine):
                 slice_cost = 0
                 self._requests_done = sequence - entry_first_sequence
                 yield
-                replies = self.replies.setdefault(batch.origin, []) if is_ours else []
+                replies = self.replies.setdefault(origin, []) if is_ours else []
             slice_cost += length + REQUEST_BYTES
             caller = data[offset : offset + user_bytes] if user_bytes else b""
             body = data[offset + user_bytes : offset + length]
             offset += length
-            try:
-                if flags <= AUTHENTICATED:
+            outcome: Reply | Status | None = None
+            if is_fast and flags <= AUTHENTICATED and op not in GENERAL_OPS:
+                try:
                     handler = handlers[op]
-                    reply = handler(body) if checked is None else checked(internal_caller or caller, op, body, handler)
-                else:
-                    assert flags & ~AUTHENTICATED == IN_KEYSPACE, (
-                        f"a record has flags {flags}, which this release does not know"
+                    outcome = (
+                        handler(body) if checked is None else checked(internal_caller or caller, op, body, handler)
                     )
-                    reply = self.named.execute(caller, op, body)
-            except ApiError as error:
-                self.failures_by_op[op] = self.failures_by_op.get(op, 0) + 1
-                code, text = error.status
-                message = text.encode()
-                replies.append(pack_reply(sequence, len(message), code) + message)
-            except Exception as error:
-                location = f"entry {index}, request {sequence - entry_first_sequence} (op {op}, {length} bytes)"
-                raise BrokenInvariant(f"{location}: {error!r}") from error
+                except Exception as error:
+                    outcome = _status_of(error, index, sequence - entry_first_sequence, op, length)
+                if type(outcome) is bytes:
+                    if is_ours:
+                        replies.append(pack_reply(sequence, len(outcome), 0) + outcome)
+                    sequence += 1
+                    self.executed_requests += 1
+                    continue
+            if not flags & IN_KEYSPACE:
+                caller = internal_caller or caller
+            position = self._requests_done = sequence - entry_first_sequence
+            request = LoggedRequest(index, position, op, flags, caller, body, origin, sequence)
+            if outcome is not None:
+                self._on_begun(self, request, outcome)
             else:
-                if op == COMPACT and is_ours and CompactionRequest.FromString(body).physical:
-                    waiters = self.named.find(caller, op) if flags & IN_KEYSPACE else self._compaction_waiters
-                    waiters.add_waiter(batch.origin, sequence, reply)
-                elif is_ours:
-                    replies.append(pack_reply(sequence, len(reply), 0) + reply)
-                if op in HAS_FOLLOW_UP:
-                    if op in CHANGES_CHECKS:
-                        checked = self._select_checks()
-                    else:
-                        slice_cost += self.load_v2().cost_bytes
+                while self.parking.queues and (blocking := self._blocking_keyspace(request)) is not None:
+                    self.step_parked(blocking)
+                    yield
+                slice_cost += self._submit(request, handlers)
+            if is_fast or not self.named.by_id:
+                is_fast = handlers is self._handlers and not self.named.by_id and self.queue is None
+                checked = self._select_checks()
+                replies = self.replies.setdefault(origin, []) if is_ours else []
             sequence += 1
-            self.executed_requests += 1
         self._requests_done = sequence - entry_first_sequence
         return slice_cost
 
+    # the general path
+
+    def _keyspace_of(self, request: LoggedRequest) -> KeyspaceMachine | None:
+        return self.named.with_id_of(request.caller) if request.flags & IN_KEYSPACE else self
+
+    def _blocking_keyspace(self, request: LoggedRequest) -> KeyspaceMachine | None:
+        """A keyspace whose queue must advance before the request is executed or parked."""
+        queues = self.parking.queues
+        barrier = barrier_of(request)
+        if barrier is Barrier.ALL_QUEUES or self.parking.is_full or not self._may_park:
+            return max(queues, key=lambda keyspace: queues[keyspace].size_bytes)
+        if barrier is Barrier.OWN_QUEUE and (keyspace := self._keyspace_of(request)) in queues:
+            return keyspace
+        return self if barrier is Barrier.USERS and self.queue is not None and self.queue.user_changes else None
+
+    def _submit(self, request: LoggedRequest, handlers: Handlers) -> int:
+        """Executes or parks a request. Returns its extra cost to the slice."""
+        keyspace = self._keyspace_of(request)
+        if keyspace is None:  # the request fails
+            self._on_begun(self, request, self._begin(self, request, handlers))
+            return 0
+        is_shared = bool(self.named.by_id)
+        must_wait = keyspace.queue is not None or (is_shared and self._may_park and self.shares.is_spent(keyspace))
+        if must_wait and barrier_of(request) is None:
+            self._park(keyspace, request)
+            return 0
+        started = self._now() if is_shared else 0.0
+        self._on_begun(keyspace, request, self._begin(keyspace, request, handlers))
+        if is_shared:
+            self.shares.charge(keyspace, self._now() - started)
+        return self.v2.cost_bytes if self.v2 is not None and request.op in WRITES_V2 else 0
+
+    def _begin(self, keyspace: KeyspaceMachine, request: LoggedRequest, handlers: Handlers) -> Reply | Status:
+        op, flags, body = request.op, request.flags, request.body
+        self._current = request
+        try:
+            if request.progress:
+                return self.timed(op, partial(keyspace.resume, op, progress=request.progress))(body)
+            if flags > AUTHENTICATED:
+                assert flags & ~AUTHENTICATED == IN_KEYSPACE, (
+                    f"a record has flags {flags}, which this release does not know"
+                )
+                return self.named.execute(request.caller, op, body)
+            checked = self._select_checks()
+            return handlers[op](body) if checked is None else checked(request.caller, op, body, handlers[op])
+        except Exception as error:
+            return _status_of(error, request.index, request.position, op, len(request.caller) + len(body))
+        finally:
+            self._current = None
+
+    def _on_begun(self, keyspace: KeyspaceMachine, request: LoggedRequest, outcome: Reply | Status) -> None:
+        if isinstance(outcome, _FINAL):
+            self._complete(keyspace, request, outcome)
+            return
+        request.steps = outcome
+        if self._may_park:
+            self._park(keyspace, request)
+        else:
+            while not self._advance(keyspace, request):
+                pass
+
+    def _park(self, keyspace: KeyspaceMachine, request: LoggedRequest) -> None:
+        self.parking.add(keyspace, request)
+        keyspace.parked_requests += 1
+        if isinstance(keyspace, NamedKeyspace):
+            self.named.touch(keyspace)
+        if request.origin >= Process.FRONT:  # it is committed, so the request timeout no longer applies
+            self.replies.setdefault(request.origin, []).append(REPLY.pack(request.sequence, 0, MORE))
+
+    def step_parked(self, keyspace: KeyspaceMachine) -> None:
+        """Runs one step of the keyspace's first parked request. Raises BrokenInvariant."""
+        started = self._now()
+        request = self.parking.queues[keyspace].requests[0]
+        if isinstance(keyspace, NamedKeyspace):
+            self.named.touch(keyspace)
+        if request.steps is not None:
+            is_done = self._advance(keyspace, request)
+        elif isinstance(outcome := self._begin(keyspace, request, self._handlers), _FINAL):
+            self._complete(keyspace, request, outcome)
+            is_done = True
+        else:
+            request.steps, is_done = outcome, False
+        if is_done:
+            self.parking.remove_first(keyspace)
+        self._add_rows(self.lessor.drain_rows())
+        self.shares.charge(keyspace, self._now() - started)
+
+    def finish_parked(self, deadline: float = inf) -> None:
+        while self.parking.queues and self._now() < deadline:
+            self.step_parked(next(iter(self.parking.queues)))
+
+    def _advance(self, keyspace: KeyspaceMachine, request: LoggedRequest) -> bool:
+        """Returns whether the request is complete."""
+        assert request.steps is not None
+        self._current = request
+        outcome: list[bytes] | bytes | Status | None
+        try:
+            outcome = advance(request.steps)
+        except Exception as error:
+            size_bytes = len(request.caller) + len(request.body)
+            outcome = _status_of(error, request.index, request.position, request.op, size_bytes)
+        self._current = None
+        if outcome is None:
+            return False
+        if isinstance(outcome, list):
+            if request.origin >= Process.FRONT and sum(map(len, outcome)) > LARGE_REPLY_BYTES:
+                self.executed_requests += 1
+                self.large_replies.append((keyspace, request.origin, request.sequence, outcome))
+                return True
+            outcome = b"".join(outcome)
+        self._complete(keyspace, request, outcome)
+        return True
+
+    def _complete(self, keyspace: KeyspaceMachine, request: LoggedRequest, outcome: bytes | Status) -> None:
+        op, origin, sequence = request.op, request.origin, request.sequence
+        self.executed_requests += 1
+        if isinstance(outcome, bytes):
+            code, reply = 0, outcome
+        else:
+            self.failures_by_op[op] = self.failures_by_op.get(op, 0) + 1
+            code, reply = outcome.code, outcome.message.encode()
+        if origin == NO_CLIENT:
+            return
+        if op == COMPACT and not code and CompactionRequest.FromString(request.body).physical:
+            waiters = keyspace if isinstance(keyspace, NamedKeyspace) else self._compaction_waiters
+            waiters.add_waiter(origin, sequence, reply)
+        else:
+            self.replies.setdefault(origin, []).append(REPLY.pack(sequence, len(reply), code) + reply)
+
+    def uncommitted_rows(self) -> dict[KeyspaceMachine, int]:
+        return {self: len(self.store.database.pending), **self.named.uncommitted_rows()}
+
     def commit(self) -> None:
-        """Writes all keyspaces and the cursor atomically. Raises the database's error; nothing is lost then."""
+        """Writes all keyspaces, their queues and the cursor atomically. Raises the database's error; nothing is lost
+        then."""
+        self.parking.before_commit()
         self.named.before_commit()
         self.store.commit(self.cursor)
         self.named.after_commit()
@@ -306,7 +479,7 @@ class StateMachine(KeyspaceMachine):
 
     def _v2_write(self, body: bytes, may_overwrite: bool = False) -> bytes:
         self.require_format(V2_FORMAT)
-        return self.load_v2().write(body, self.applied_index + 1, may_overwrite)
+        return self.load_v2().write(body, self.request_index, may_overwrite)
 
     def _retire_all(self, body: bytes) -> bytes:
         self.named.retire_all()
@@ -321,6 +494,7 @@ class StateMachine(KeyspaceMachine):
         """Members send each other their files, so the format rises only when every member has published support."""
         if self._all_members_support(VALUE_POINTERS):
             self.require_format(POINTERS_FORMAT)
+        self._may_park = self._all_members_support(PARKING)
 
     def _all_members_support(self, capability: Capability) -> bool:
         membership = self.membership
@@ -350,3 +524,10 @@ class StateMachine(KeyspaceMachine):
         else:  # same wire format as MemberListResponse
             reply = MemberListResponse(members=members).SerializeToString()
         return self.store.header(0) + reply
+
+
+def _status_of(error: Exception, index: int, position: int, op: int, size_bytes: int) -> Status:
+    """Raises BrokenInvariant unless it is an API error."""
+    if isinstance(error, ApiError):
+        return error.status
+    raise BrokenInvariant(f"entry {index}, request {position} (op {op}, {size_bytes} bytes): {error!r}") from error

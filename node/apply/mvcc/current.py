@@ -4,6 +4,7 @@ The index is exact, so existence, order, ranks, counts and the first key of a ra
 saves a 3.8 us database read for hot keys.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from operator import itemgetter
@@ -33,6 +34,20 @@ Entry = tuple[bytes, int, int, int, int]
 def parse_entry(stored: bytes) -> Entry:
     parsed = KeyValue.FromString(stored)
     return stored, parsed.create_revision, parsed.mod_revision, parsed.version, parsed.lease
+
+
+class KeyIndex(SortedList):  # type: ignore[misc]  # the package has no types
+    def remove_run(self, first: bytes, count: int) -> None:
+        """Removes consecutive keys. `del` with a slice takes 1.3 us for each, or copies the whole index."""
+        while count:
+            position = bisect_left(self._maxes, first)
+            keys = self._lists[position]
+            offset = bisect_left(keys, first)
+            taken = min(count, len(keys) - offset)
+            del keys[offset + 1 : offset + taken], self._index[:]
+            self._len -= taken - 1
+            self._delete(position, offset)  # restores the invariants
+            count -= taken
 
 
 class CachePool:
@@ -81,7 +96,7 @@ class CurrentKeys:
 
     def __init__(self, database: Database, keys: Iterable[bytes], cache_bytes: int | CachePool) -> None:
         self._database = database
-        self.index = SortedList(keys)
+        self.index = KeyIndex(keys)
         self._young: dict[bytes, Entry] = {}
         self._old: dict[bytes, Entry] = {}
         self._young_bytes = 0
@@ -123,6 +138,22 @@ class CurrentKeys:
             return islice(map(itemgetter(1), self._database.scan_reverse(start, end)), last - first)
         return self._database.scan_values(start, end)
 
+    def rows_of(self, keys: list[bytes]) -> list[bytes]:
+        """The stored rows of sorted live keys, bypassing the cache."""
+        database = self._database
+        rows = list(map(CURRENT.__add__, keys))
+        # `scan` would inspect the whole batch, which may hold all the keys deleted before these.
+        if self._is_run(keys) and database.pending.keys().isdisjoint(rows):
+            found = list(islice(database.scan_committed(rows[0], rows[-1] + b"\0"), len(rows)))
+            if len(found) == len(rows) and found[-1][0] == rows[-1]:
+                return list(map(itemgetter(1), found))
+        stored = list(filter(None, database.get_many(rows)))
+        assert len(stored) == len(keys), f"the index has keys from {keys[0]!r} on that the database has not"
+        return stored
+
+    def _is_run(self, keys: list[bytes]) -> bool:
+        return bool(next(islice(self.index.irange(keys[0]), len(keys) - 1, None)) == keys[-1])
+
     def _on_cache_miss(self, key: bytes) -> Entry | None:
         entry = self._old.pop(key, None)
         if entry is None:
@@ -155,6 +186,17 @@ class CurrentKeys:
         entry = self._young.pop(key, None)
         if entry is not None:
             self._young_bytes -= len(entry[0]) + _ENTRY_BYTES
+
+    def delete_sorted(self, keys: list[bytes]) -> None:
+        if self._is_run(keys):
+            self.index.remove_run(keys[0], len(keys))
+        else:
+            for key in keys:
+                self.index.remove(key)
+        for key in self._old.keys() & keys:
+            del self._old[key]
+        for key in self._young.keys() & keys:
+            self._young_bytes -= len(self._young.pop(key)[0]) + _ENTRY_BYTES
 
     def _cache(self, key: bytes, entry: Entry) -> None:
         self._young[key] = entry

@@ -35,7 +35,7 @@ from kvorum.node.apply.mvcc.blob_check import BlobCheck
 from kvorum.node.apply.mvcc.engine import MIB, check_space, listed_blob_files, margin_bytes, open_rocksdb
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
-from kvorum.node.apply.mvcc.rows import CURSOR
+from kvorum.node.apply.mvcc.rows import BASE_FORMAT, CURSOR
 
 ROWS_END: Final = b"\xff"
 """Greater than every row of every table."""
@@ -45,10 +45,11 @@ POINTERS_FORMAT: Final = 3
 CATALOG_FORMAT: Final = 4
 KEYSPACES_FORMAT: Final = 5
 V2_FORMAT: Final = 6
-FORMAT: Final = V2_FORMAT
+PARKED_FORMAT: Final = 7
+FORMAT: Final = PARKED_FORMAT
 """The newest supported store format. 1: keys, leases, members, alarms; 2: adds users and roles; 3: stores large values
 once, in blob files; 4: adds the catalog entry of a replicated keyspace; 5: adds named keyspaces; 6: adds the v2
-tree.
+tree; 7: holds parked requests, and returns to its earlier format when they are complete.
 
 A store records the lowest format that covers its contents. So mixed-version clusters and rollbacks work until a feature
 is used that the older release lacks.
@@ -147,6 +148,8 @@ class Database:
     """Called with every read error before it is raised."""
 
     format: int
+    """Disregards parked requests."""
+    has_parked = False
 
     def __init__(self, path: str, *, read_only: bool = False, links: str = "") -> None:
         assert read_only or not links
@@ -192,6 +195,8 @@ class Database:
             )
         if row is None:
             return Position(Cursor(), 1, 0)
+        if self.format >= PARKED_FORMAT and (base_format := self.get(BASE_FORMAT)):
+            self.format, self.has_parked = base_format[0], True
         index, requests_done, term, revision, row_bytes = _CURSOR.unpack_from(row)
         return Position(Cursor(index, requests_done, term), revision, row_bytes)
 
@@ -336,7 +341,17 @@ class Database:
     def stage_position(self, position: Position) -> None:
         cursor = position.cursor
         row = _CURSOR.pack(cursor.index, cursor.requests_done, cursor.term, position.revision, position.row_bytes)
-        self.pending[CURSOR] = row + bytes((self.format,)) if self.format > 1 else row
+        stored_format = self.format
+        if self.has_parked:
+            self.pending[BASE_FORMAT] = bytes((stored_format,))
+            stored_format = max(stored_format, PARKED_FORMAT)
+        self.pending[CURSOR] = row + bytes((stored_format,)) if stored_format > 1 else row
+
+    def set_has_parked(self, has_parked: bool) -> None:
+        """With the pending batch. Earlier releases cannot open the store meanwhile."""
+        if self.has_parked and not has_parked:
+            self.pending[BASE_FORMAT] = None
+        self.has_parked = has_parked
 
     def write_unbatched(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Writes rows immediately, bypassing the pending batch. Used for compaction slices."""

@@ -46,6 +46,15 @@ def encode_deleted_key_value(key: bytes, mod_revision: int) -> bytes:
     return b"\n" + varint(len(key)) + key + b"\x18" + varint(mod_revision)
 
 
+def encode_tombstones(keys: list[bytes]) -> list[bytes]:
+    return [b"\n" + VARINT[size] + key if (size := len(key)) < TABLE_SIZE else encode_tombstone(key) for key in keys]
+
+
+def encode_deleted_key_values(tombstones: list[bytes], mod_revision: int) -> list[bytes]:
+    revision_field = b"\x18" + varint(mod_revision)
+    return [tombstone + revision_field for tombstone in tombstones]
+
+
 def key_of(kv: bytes) -> bytes:
     """The key of a KeyValue in history; empty for the row of a skipped revision."""
     if not kv:

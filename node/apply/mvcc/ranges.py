@@ -32,6 +32,9 @@ _PIECE_BYTES: Final = 256 << 10  # also the slice of a large read
 # Up to this many rows use cached point lookups; above it one scan is cheaper (5 us, then 0.2 us per row).
 _MAX_POINT_LOOKUPS: Final = 2
 
+_MAX_BEST_ROWS: Final = 500
+"""A sort with such a limit retains only the best rows so far."""
+
 _KV_FIELD: Final = [b"\x12" + size for size in VARINT]
 
 ALL_ROWS: Final = 1 << 62
@@ -249,7 +252,10 @@ class RangeRead(SlicedRead):
             else:
                 sort_key = self._sort_key
                 chunk = [(sort_key(KeyValue.FromString(kv)), kv) for kv in kvs]
+                if self._sorted_chunks and self._limit <= _MAX_BEST_ROWS:
+                    chunk = self._sorted_chunks.pop() + chunk
                 chunk.sort(key=itemgetter(0), reverse=self._reverse)
+                del chunk[self._limit :]
                 self._sorted_chunks.append(chunk)
                 if at_end:
                     return True

@@ -54,9 +54,8 @@ def replay(mvcc: MvccState, revisions: list[Revision]) -> Iterator[WriteTxn]:
         txn = WriteTxn(mvcc)
         for key, value, lease in writes:
             if value is None:
-                entry = mvcc.current.get(key)
-                assert entry is not None
-                txn.delete_entries([key], [entry])
+                deleted = txn.delete(key)
+                assert deleted is not None
             else:
                 txn.put(key, value, lease)
         yield txn

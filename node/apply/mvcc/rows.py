@@ -17,6 +17,7 @@ their prefix (H2, H3).
 """
 
 import struct
+from itertools import repeat
 from typing import Final
 
 HISTORY: Final = b"k"
@@ -34,6 +35,10 @@ V2_END: Final = b"3"
 CURSOR: Final = META + b"cursor"
 LIVE_BYTES: Final = META + b"live-bytes"
 MIGRATION: Final = META + b"migration"
+PARKED: Final = META + b"parked/"
+PARKED_END: Final = META + b"parked0"
+"""The rows of parked requests: see `node/apply/machine/parking.py`."""
+BASE_FORMAT: Final = META + b"base-format"
 COMPACTION_SCHEDULED: Final = META + b"compaction-scheduled"
 COMPACTION_FINISHED: Final = META + b"compaction-finished"
 
@@ -48,6 +53,10 @@ _KEY_END: Final = b"\0\x01"
 
 def encode_revision_mark(main: int, sub: int) -> bytes:
     return _MARK.pack(main, b"_", sub)
+
+
+def encode_revision_marks(main: int, subs: range) -> list[bytes]:
+    return list(map(_MARK.pack, repeat(main), repeat(b"_"), subs))
 
 
 def main_revision_of(row: bytes) -> int:

@@ -1,19 +1,21 @@
 """The shared state of the MVCC store (keys, versions, revisions) and its two primitive writes, put and delete."""
 
+from operator import add
 from typing import Final, Protocol
 
 from kvorum.node.apply.mvcc import engine
 from kvorum.node.apply.mvcc.current import CurrentKeys, Entry
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
 from kvorum.node.apply.mvcc.deltas import DeltaCache
-from kvorum.node.apply.mvcc.message import encode_deleted_key_value, encode_key_value, encode_tombstone
-from kvorum.node.apply.mvcc.pointers import POINTER, encode_pointer, kv_size
+from kvorum.node.apply.mvcc.message import encode_deleted_key_value, encode_deleted_key_values, encode_key_value, encode_tombstone, encode_tombstones
+from kvorum.node.apply.mvcc.pointers import POINTER, encode_pointer, has_pointer, kv_size
 from kvorum.node.apply.mvcc.rows import (
     CURRENT,
     HISTORY,
     MARK_BYTES,
     TOMBSTONE,
     encode_revision_mark,
+    encode_revision_marks,
     skipped_rows,
     versions_prefix,
 )
@@ -30,6 +32,8 @@ _HISTORY_KEY_BYTES: Final = 1 + MARK_BYTES
 
 class Leases(Protocol):
     """The store's interface to the lessor. `attach` and `detach` are called during execution, in log order."""
+
+    attached_keys: int
 
     def exists(self, lease_id: int) -> bool: ...
 
@@ -129,6 +133,27 @@ class MvccState:
         if previous[4]:
             self.leases.detach(key, previous[4])
         return encode_deleted_key_value(key, main)
+
+    def delete_sorted(self, keys: list[bytes], stored: list[bytes], main: int, sub: int) -> list[bytes]:
+        """As `delete` for each key, from (main, sub) on, at a fifth of the cost. `stored` has their rows.
+
+        The rows are grouped by table, because RocksDB inserts consecutive ones faster.
+        """
+        self.current.delete_sorted(keys)
+        marks = encode_revision_marks(main, range(sub, sub + len(keys)))
+        tombstones = encode_tombstones(keys)
+        version_rows = list(map(add, map(versions_prefix, keys), marks))
+        pending = self.database.pending
+        pending.update(zip([HISTORY + mark + TOMBSTONE for mark in marks], tombstones, strict=True))
+        pending.update(dict.fromkeys([CURRENT + key for key in keys]))
+        pending.update(dict.fromkeys(version_rows, TOMBSTONE))
+        self.live_bytes -= len(keys) + sum(map(len, keys)) + sum(map(kv_size if has_pointer(stored) else len, stored))
+        self.history_bytes += sum(map(len, tombstones + version_rows)) + len(keys) * (_HISTORY_KEY_BYTES + 2)
+        if self.leases.attached_keys:
+            for key, kv in zip(keys, map(KeyValue.FromString, stored), strict=True):
+                if lease := kv.lease:
+                    self.leases.detach(key, lease)
+        return encode_deleted_key_values(tombstones, main)
 
     def detach_missing_lease(self, key: bytes) -> None:
         """Detaches a live key from a lease that does not exist, without a new revision."""

@@ -27,15 +27,16 @@ from kvorum.node.apply.mvcc.replay import Revision, replay
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, LIVE_BYTES
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.state import Event, Leases, MvccState
+from kvorum.node.apply.mvcc.steps import Reply, Steps, advance, finish
 from kvorum.node.apply.mvcc.stream import RangeStream
 from kvorum.node.apply.mvcc.txn import (
     WriteTxn,
     check_put,
-    execute_delete_range,
-    execute_txn,
-    plan_txn,
     prev_kv_field,
     resolve_put_values,
+    run_delete_keys,
+    run_delete_range,
+    run_txn,
 )
 from kvorum.node.check import check_range
 from kvorum.node.guarded_txn import GuardedPut
@@ -108,6 +109,8 @@ class Store:
     """
 
     v2: V2Usage | None = None
+    partial: WriteTxn | None = None
+    """The unfinished request, once it has written."""
 
     def __init__(
         self,
@@ -183,18 +186,55 @@ class Store:
         return self._headers.full(revision)
 
     def delete_range(self, request: bytes) -> bytes:
-        txn = WriteTxn(self.mvcc)
-        body = execute_delete_range(txn, DeleteRangeRequest.FromString(request))
-        self._record_events(txn)
-        return self.header() + body
+        return finish(self.begin_delete_range(request))
 
     def txn(self, request: bytes) -> bytes:
-        """Also for read-only transactions. Raises as `plan_txn`."""
-        path = plan_txn(self.mvcc, TxnRequest.FromString(request))
-        txn = WriteTxn(self.mvcc)
-        body = execute_txn(self.mvcc, path, txn)
-        self._record_events(txn)
-        return self.header() + body
+        """Also for read-only transactions. Raises as `run_txn`."""
+        return finish(self.begin_txn(request))
+
+    # These three run the first step. Until the last, `revision` stays the same, but live keys must not be read.
+    # `responds` and `progress` are those of `WriteTxn`.
+
+    def begin_delete_range(self, request: bytes, responds: bool = True, progress: bytes = b"") -> Reply:
+        txn = WriteTxn(self.mvcc, responds, progress)
+        message = DeleteRangeRequest.FromString(request)
+        if not (message.range_end or message.prev_kv or progress):
+            txn.delete(message.key)
+            self._record_events(txn)
+            return self.header() + b"\x10\x01" if txn.sub else self.header()
+        return self._begin(txn, run_delete_range(txn, message))
+
+    def begin_txn(self, request: bytes, responds: bool = True, progress: bytes = b"") -> Reply:
+        txn = WriteTxn(self.mvcc, responds, progress)
+        return self._begin(txn, run_txn(txn, TxnRequest.FromString(request)))
+
+    def begin_delete_keys(self, keys: Iterable[bytes], progress: bytes = b"") -> Reply:
+        """Deletes live keys in key order. The response is a header."""
+        txn = WriteTxn(self.mvcc, False, progress)
+        return self._begin(txn, run_delete_keys(txn, keys))
+
+    def _begin(self, txn: WriteTxn, steps: Steps[list[bytes]]) -> Reply:
+        pieces = self._step(txn, steps)
+        return self._continue(txn, steps) if pieces is None else b"".join(pieces)
+
+    def _continue(self, txn: WriteTxn, steps: Steps[list[bytes]]) -> Steps[list[bytes]]:
+        while (pieces := self._step(txn, steps)) is None:
+            yield
+        return pieces
+
+    def _step(self, txn: WriteTxn, steps: Steps[list[bytes]]) -> list[bytes] | None:
+        """Returns the response after the last step. Only that one publishes the revision."""
+        mvcc = self.mvcc
+        if txn.sub:
+            mvcc.revision = txn.main
+        if (pieces := advance(steps)) is not None:
+            self.partial = None
+            if txn.resumed is None:  # otherwise watchers read the revision from history
+                self._record_events(txn)
+            return [self.header(), *pieces]
+        if txn.sub:
+            mvcc.revision, self.partial = txn.main - 1, txn
+        return None
 
     def guarded_put(self, fields: GuardedPut) -> bytes | None:
         """The TxnResponse if the put succeeds; otherwise None, and `txn` gives the response or the error."""
@@ -216,11 +256,9 @@ class Store:
         """
         txn = WriteTxn(self.mvcc)
         for key in keys:
-            entry = self.mvcc.current.get(key)
-            if entry is not None:
-                txn.delete_entries([key], [entry])
+            txn.delete(key)
         self._record_events(txn)
-        return txn.sub > 0
+        return bool(txn.changes)
 
     def compact(self, request: bytes) -> bytes:
         """CompactionRequest to CompactionResponse, when scheduled; `compaction.step` deletes, later.

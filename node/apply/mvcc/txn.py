@@ -1,36 +1,38 @@
-"""Executes transactions on the MVCC store: compares, validation, then the chosen branch.
+"""Executes transactions on the MVCC store in steps: compares, validation, then the chosen branch.
 
 All compares, including nested ones, are evaluated against the state before the transaction (T10). Every operation on
 the resulting path is validated against the same state (T19). Only then do writes begin, and they cannot fail.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import islice, repeat
+from struct import Struct
 from typing import Final, NamedTuple
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc.current import Entry, parse_entry
+from kvorum.node.apply.mvcc import steps
+from kvorum.node.apply.mvcc.compares import open_compares, scans_hold
+from kvorum.node.apply.mvcc.current import Entry
 from kvorum.node.apply.mvcc.message import INNER_TXN_HEADER, HeaderEncoder, encode_repeated
-from kvorum.node.apply.mvcc.ranges import execute_range
+from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead
 from kvorum.node.apply.mvcc.state import Change, MvccState, key_interval
+from kvorum.node.apply.mvcc.steps import ROW_BYTES, Steps, Work
 from kvorum.pb.mvcc_pb2 import KeyValue
-from kvorum.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvorum.pb.varint import varint
 
-_EQUAL: Final = Compare.CompareResult.EQUAL
-_GREATER: Final = Compare.CompareResult.GREATER
-_LESS: Final = Compare.CompareResult.LESS
-_NOT_EQUAL: Final = Compare.CompareResult.NOT_EQUAL
-_VERSION: Final = Compare.CompareTarget.VERSION
-_CREATE: Final = Compare.CompareTarget.CREATE
-_MOD: Final = Compare.CompareTarget.MOD
-_VALUE: Final = Compare.CompareTarget.VALUE
-_LEASE: Final = Compare.CompareTarget.LEASE
-
-# The values of an absent key in a compare (T13, T14).
-_ABSENT: Final[Entry] = (b"", 0, 0, 0, 0)
 # Deleting up to this many keys uses cached point lookups; above it one scan is cheaper.
 _MAX_POINT_LOOKUPS: Final = 4
+
+_PUT_ROWS: Final = 2
+_RANGE_ROWS: Final = 5
+"""The fixed work of an operation."""
+
+_PROGRESS: Final = Struct(">QI")
+"""Stored: the changes made, and the operations completed. One byte for each branch taken follows."""
+
+_JOINED_BYTES: Final = 256 << 10
 
 
 class TxnPath(NamedTuple):
@@ -40,99 +42,125 @@ class TxnPath(NamedTuple):
     steps: "list[PutRequest | RangeRequest | DeleteRangeRequest | TxnPath]"
 
 
-class WriteTxn:
-    __slots__ = ("_before", "_mvcc", "changes", "main", "sub")
+class WriteTxn(Work):
+    """One revision in the making.
 
-    def __init__(self, mvcc: MvccState) -> None:
-        self._mvcc = mvcc
+    Unless it `responds`, it skips what only the response needs. With the `progress` of an earlier process, it completes
+    that one's writes, and `changes` lacks theirs.
+    """
+
+    __slots__ = ("_before", "branches", "changes", "done_ops", "has_puts", "main", "mvcc", "responds", "resumed", "sub")
+
+    def __init__(self, mvcc: MvccState, responds: bool = True, progress: bytes = b"") -> None:
+        super().__init__()
+        self.mvcc = mvcc
+        self.responds = responds
         self.main = mvcc.revision + 1
-        self.sub = 0
+        self.sub, self.done_ops = _PROGRESS.unpack_from(progress) if progress else (0, 0)
+        self.branches = bytearray(progress[_PROGRESS.size :])
+        self.resumed = iter(self.branches) if progress else None
+        """The branches that the earlier process took."""
+        self.has_puts = False
         self.changes: list[Change] = []
         # Each key's row before the transaction: the prev_kv of events for a key written twice (WE10).
         self._before: dict[bytes, bytes | None] = {}
 
+    @property
+    def progress(self) -> bytes:
+        return _PROGRESS.pack(self.sub, self.done_ops) + self.branches
+
     def put(self, key: bytes, value: bytes, lease: int) -> Entry | None:
-        previous = self._mvcc.current.get(key)
-        kv = self._mvcc.put(key, value, lease, self.main, self.sub, previous)
+        previous = self.mvcc.current.get(key)
+        kv = self.mvcc.put(key, value, lease, self.main, self.sub, previous)
         self._record_change(False, key, kv, previous)
         return previous
 
-    def delete(self, key: bytes, range_end: bytes, *, prev_kv: bool) -> tuple[int, list[bytes]]:
-        """Deletes a range in key order (D3); returns the count and, with `prev_kv`, the KeyValues."""
-        current = self._mvcc.current
-        start, end = key_interval(key, range_end)
-        first, last = current.index_bounds(start, end)
-        if first == last:
-            return 0, []
-        keys: list[bytes] = current.index[first:last]
-        if len(keys) <= _MAX_POINT_LOOKUPS:
-            entries = [entry for key in keys if (entry := current.get(key)) is not None]
-        else:
-            entries = list(map(parse_entry, current.scan(first, last)))
-        self.delete_entries(keys, entries)
-        return len(keys), list(current.load_all(entry[0] for entry in entries)) if prev_kv else []
+    def delete(self, key: bytes) -> bytes | None:
+        """Returns the key's stored row, if it existed."""
+        entry = self.mvcc.current.get(key)
+        if entry is None:
+            return None
+        self._record_change(True, key, self.mvcc.delete(key, entry, self.main, self.sub), entry)
+        return entry[0]
 
-    def delete_entries(self, keys: list[bytes], entries: list[Entry]) -> None:
-        for key, entry in zip(keys, entries, strict=True):
-            self._record_change(True, key, self._mvcc.delete(key, entry, self.main, self.sub), entry)
+    def delete_sorted(self, keys: list[bytes]) -> list[bytes]:
+        """Deletes live keys; returns their stored rows."""
+        if len(keys) <= _MAX_POINT_LOOKUPS:
+            return list(filter(None, map(self.delete, keys)))
+        stored = self.mvcc.current.rows_of(keys)
+        kvs = self.mvcc.delete_sorted(keys, stored, self.main, self.sub)
+        before = map(self._before.setdefault, keys, stored) if self.has_puts else stored
+        self.changes += zip(repeat(True), keys, kvs, before)
+        self.sub += len(keys)
+        self.mvcc.revision = self.main
+        return stored
 
     def _record_change(self, is_delete: bool, key: bytes, kv: bytes, previous: Entry | None) -> None:
         before = self._before.setdefault(key, None if previous is None else previous[0])
         self.changes.append((is_delete, key, kv, before))
         self.sub += 1
         # From the first write on, reads of this transaction show its revision (T25).
-        self._mvcc.revision = self.main
+        self.mvcc.revision = self.main
 
 
-def plan_txn(mvcc: MvccState, request: TxnRequest) -> TxnPath:
-    """Evaluates the compares and validates every operation on the chosen path.
+def run_txn(txn: WriteTxn, request: TxnRequest) -> Steps[list[bytes]]:
+    """Returns the TxnResponse without its header.
 
     Raises the first error: LeaseNotFound or KeyNotFound for a put, FutureRev or Compacted for a range.
     """
-    path = _resolve(mvcc, request)
-    for operation in _operations(path):
-        if isinstance(operation, PutRequest):
-            check_put(mvcc, operation)
-        elif isinstance(operation, RangeRequest):
-            _check_range(mvcc, operation.revision)
-    return path
+    operations: list[PutRequest | RangeRequest] = []
+    path = yield from _resolve(txn, request, operations)
+    if txn.resumed is None:
+        for operation in operations:
+            if isinstance(operation, PutRequest):
+                txn.has_puts = True
+                check_put(txn.mvcc, operation)
+            else:
+                check_txn_revision(txn.mvcc, operation.revision)
+            if txn.spend(1):
+                yield
+    return (yield from _execute(txn, path, repeat(True, txn.done_ops)))
 
 
-def _resolve(mvcc: MvccState, request: TxnRequest) -> TxnPath:
-    succeeded = all(compare_holds(mvcc, compare) for compare in request.compare)
-    steps: list[PutRequest | RangeRequest | DeleteRangeRequest | TxnPath] = []
+def _resolve(txn: WriteTxn, request: TxnRequest, to_check: list[PutRequest | RangeRequest]) -> Steps[TxnPath]:
+    if txn.resumed is None:
+        compares = request.compare
+        scans = open_compares(txn.mvcc, compares)
+        succeeded = (yield from scans_hold(scans, txn)) if scans else scans is not None
+        txn.branches.append(succeeded)
+        if txn.spend(len(compares)):
+            yield
+    else:
+        succeeded = bool(next(txn.resumed))
+    path: list[PutRequest | RangeRequest | DeleteRangeRequest | TxnPath] = []
     for operation in request.success if succeeded else request.failure:
         match operation.WhichOneof("request"):
             case "request_put":
-                steps.append(operation.request_put)
+                to_check.append(operation.request_put)
+                path.append(to_check[-1])
             case "request_range":
-                steps.append(operation.request_range)
+                to_check.append(operation.request_range)
+                path.append(to_check[-1])
             case "request_delete_range":
-                steps.append(operation.request_delete_range)
+                path.append(operation.request_delete_range)
             case "request_txn":
-                steps.append(_resolve(mvcc, operation.request_txn))
+                path.append((yield from _resolve(txn, operation.request_txn, to_check)))
             case None:
                 raise ApiError(errors.KEY_NOT_FOUND)
-    return TxnPath(succeeded, steps)
-
-
-def _operations(path: TxnPath) -> Iterator[PutRequest | RangeRequest | DeleteRangeRequest]:
-    for step in path.steps:
-        if isinstance(step, TxnPath):
-            yield from _operations(step)
-        else:
-            yield step
+    if txn.spend(len(path)):
+        yield
+    return TxnPath(succeeded, path)
 
 
 def check_put(mvcc: MvccState, request: PutRequest) -> None:
     """Raise LeaseNotFound, then KeyNotFound (PU1)."""
     if request.lease and not mvcc.leases.exists(request.lease):
         raise ApiError(errors.LEASE_NOT_FOUND)
-    if (request.ignore_value or request.ignore_lease) and mvcc.current.get(request.key) is None:
+    if (request.ignore_value or request.ignore_lease) and request.key not in mvcc.current.index:
         raise ApiError(errors.KEY_NOT_FOUND)
 
 
-def _check_range(mvcc: MvccState, revision: int) -> None:
+def check_txn_revision(mvcc: MvccState, revision: int) -> None:
     # Unlike in a standalone Range, a negative revision does not mean the current one (T22).
     if revision == 0:
         return
@@ -140,53 +168,6 @@ def _check_range(mvcc: MvccState, revision: int) -> None:
         raise ApiError(errors.FUTURE_REV)
     if revision < mvcc.compacted_revision:
         raise ApiError(errors.COMPACTED)
-
-
-def compare_holds(mvcc: MvccState, compare: Compare) -> bool:
-    """Whether a compare holds now; over a range, for every key in it (T13 to T18)."""
-    if not compare.range_end:
-        entry = mvcc.current.get(compare.key)
-        return _entry_holds(mvcc, compare, entry) if entry is not None else _absent_holds(mvcc, compare)
-    start, end = key_interval(compare.key, compare.range_end)
-    first, last = mvcc.current.index_bounds(start, end)
-    if first == last:
-        return _absent_holds(mvcc, compare)
-    return all(_entry_holds(mvcc, compare, parse_entry(stored)) for stored in mvcc.current.scan(first, last))
-
-
-def _absent_holds(mvcc: MvccState, compare: Compare) -> bool:
-    return compare.target != _VALUE and _entry_holds(mvcc, compare, _ABSENT)
-
-
-def _entry_holds(mvcc: MvccState, compare: Compare, entry: Entry) -> bool:
-    # A target of another union member reads as 0 or empty (T16); an unknown target compares as equal (T17).
-    target = compare.target
-    if target == _VALUE:
-        value = KeyValue.FromString(mvcc.current.load(entry[0])).value
-        return _result_holds(compare.result, (value > compare.value) - (value < compare.value))
-    if target == _MOD:
-        difference = entry[2] - compare.mod_revision
-    elif target == _VERSION:
-        difference = entry[3] - compare.version
-    elif target == _CREATE:
-        difference = entry[1] - compare.create_revision
-    elif target == _LEASE:
-        difference = entry[4] - compare.lease
-    else:
-        difference = 0
-    return _result_holds(compare.result, difference)
-
-
-def _result_holds(result: int, difference: int) -> bool:
-    if result == _EQUAL:
-        return difference == 0
-    if result == _GREATER:
-        return difference > 0
-    if result == _LESS:
-        return difference < 0
-    if result == _NOT_EQUAL:
-        return difference != 0
-    return True  # an unknown result (T17)
 
 
 def resolve_put_values(mvcc: MvccState, request: PutRequest) -> tuple[bytes, int]:
@@ -204,32 +185,44 @@ def resolve_put_values(mvcc: MvccState, request: PutRequest) -> tuple[bytes, int
     return value, lease
 
 
-def execute_txn(mvcc: MvccState, path: TxnPath, txn: WriteTxn) -> bytes:
-    """Run the operations of a checked path; returns the TxnResponse without its header."""
+def _execute(txn: WriteTxn, path: TxnPath, skips: Iterator[bool]) -> Steps[list[bytes]]:
+    """`skips` has an item for each operation that an earlier process has completed."""
+    mvcc = txn.mvcc
     parts = [b"\x10\x01"] if path.succeeded else []
+    total_bytes = 0
     for step in path.steps:
-        if isinstance(step, PutRequest):
-            tag, body = b"\x12", _put(mvcc, step, txn)
-        elif isinstance(step, RangeRequest):
-            tag, body = b"\n", execute_range(mvcc, step, HeaderEncoder.inner(mvcc.revision))
-        elif isinstance(step, DeleteRangeRequest):
-            deleted = execute_delete_range(txn, step)
-            tag, body = b"\x1a", HeaderEncoder.inner(mvcc.revision) + deleted
+        rows = size_bytes = 0
+        if isinstance(step, TxnPath):
+            tag, body = b'"', [INNER_TXN_HEADER, *(yield from _execute(txn, step, skips))]
+        elif next(skips, False):
+            continue
         else:
-            tag, body = b'"', INNER_TXN_HEADER + execute_txn(mvcc, step, txn)
-        operation = tag + varint(len(body)) + body
-        parts += (b"\x1a", varint(len(operation)), operation)
-    return b"".join(parts)
+            if isinstance(step, PutRequest):
+                written_before = mvcc.history_bytes
+                tag, body, rows = b"\x12", [_put(txn, step)], _PUT_ROWS
+                size_bytes = mvcc.history_bytes - written_before
+            elif isinstance(step, RangeRequest):
+                tag, body = b"\n", (yield from _range(txn, step)) if txn.responds else []
+            else:
+                deleted = yield from run_delete_range(txn, step)
+                tag, body, rows = b"\x1a", [HeaderEncoder.inner(mvcc.revision), *deleted], _PUT_ROWS
+            txn.done_ops += 1
+        body_bytes = sum(map(len, body))
+        size = varint(body_bytes)
+        parts += (b"\x1a" + varint(1 + len(size) + body_bytes) + tag + size, *body)
+        total_bytes += body_bytes
+        if txn.spend(rows, size_bytes + body_bytes):
+            yield
+    return parts if total_bytes > _JOINED_BYTES else [b"".join(parts)]
 
 
-def _put(mvcc: MvccState, request: PutRequest, txn: WriteTxn) -> bytes:
-    key = request.key
+def _put(txn: WriteTxn, request: PutRequest) -> bytes:
     if request.ignore_value or request.ignore_lease:
-        value, lease = resolve_put_values(mvcc, request)
+        value, lease = resolve_put_values(txn.mvcc, request)
     else:
         value, lease = request.value, request.lease
-    previous = txn.put(key, value, lease)
-    return HeaderEncoder.inner(txn.main) + prev_kv_field(mvcc, request, previous)
+    previous = txn.put(request.key, value, lease)
+    return HeaderEncoder.inner(txn.main) + prev_kv_field(txn.mvcc, request, previous) if txn.responds else b""
 
 
 def prev_kv_field(mvcc: MvccState, request: PutRequest, previous: Entry | None) -> bytes:
@@ -239,6 +232,62 @@ def prev_kv_field(mvcc: MvccState, request: PutRequest, previous: Entry | None) 
     return encode_repeated(b"\x12", [mvcc.current.load(previous[0])])
 
 
-def execute_delete_range(txn: WriteTxn, request: DeleteRangeRequest) -> bytes:
-    deleted, prev_kvs = txn.delete(request.key, request.range_end, prev_kv=request.prev_kv)
-    return (b"\x10" + varint(deleted) if deleted else b"") + encode_repeated(b"\x1a", prev_kvs)
+def _range(txn: WriteTxn, request: RangeRequest) -> Steps[list[bytes]]:
+    read = RangeRead(txn.mvcc, request, HeaderEncoder.inner(txn.mvcc.revision))
+    step_rows = ALL_ROWS if read.rows <= steps.STEP_ROWS else steps.STEP_ROWS
+    while (pieces := read.step_in_pieces(step_rows)) is None:
+        yield
+    # Opening a past revision may have read a step's worth of history.
+    rows = steps.STEP_ROWS // 2 if request.revision > 0 and request.range_end else read.rows
+    if txn.spend(_RANGE_ROWS + rows, read.scanned_bytes):
+        yield
+    return pieces
+
+
+def run_delete_range(txn: WriteTxn, request: DeleteRangeRequest) -> Steps[list[bytes]]:
+    """Deletes in key order (D3). Returns the DeleteRangeResponse without its header."""
+    current = txn.mvcc.current
+    start, end = key_interval(request.key, request.range_end)
+    wants_previous = txn.responds and request.prev_kv
+    first_sub = txn.sub
+    pieces = [b""]
+    is_last = False
+    while not is_last:
+        keys, is_last = _next_keys(current.index.irange(start, end, (True, False)))
+        stored = txn.delete_sorted(keys)
+        if txn.spend(len(keys), sum(map(len, keys))):
+            yield
+        if wants_previous:
+            kvs: list[bytes] = []
+            for kv in current.load_all(iter(stored)):
+                kvs.append(kv)
+                if len(kv) >= ROW_BYTES and txn.spend(0, len(kv)):
+                    pieces.append(encode_repeated(b"\x1a", kvs))
+                    kvs.clear()
+                    yield
+            pieces.append(encode_repeated(b"\x1a", kvs))
+    if txn.sub > first_sub:
+        pieces[0] = b"\x10" + varint(txn.sub - first_sub)
+    return pieces
+
+
+def run_delete_keys(txn: WriteTxn, unsorted: Iterable[bytes]) -> Steps[list[bytes]]:
+    """Deletes live keys in key order."""
+    remaining = yield from steps.sort_in_steps(list(unsorted))
+    while batch := list(islice(remaining, steps.STEP_ROWS)):
+        while batch:
+            keys, _ = _next_keys(iter(batch))
+            del batch[: len(keys)]
+            txn.delete_sorted(keys)
+            yield
+    return []
+
+
+def _next_keys(source: Iterator[bytes]) -> tuple[list[bytes], bool]:
+    """The keys for one step, fewer if they are long; and whether these are all."""
+    keys = list(islice(source, steps.STEP_ROWS))
+    is_last = len(keys) < steps.STEP_ROWS
+    while len(keys) > 1 and sum(map(len, keys)) > _JOINED_BYTES:
+        del keys[len(keys) // 2 :]
+        is_last = False
+    return keys, is_last

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -25,13 +26,14 @@ from kvorum.node.apply.machine.downgrade import validate_downgrade
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.metrics import ApplyMetrics
+from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
 from kvorum.node.apply.mvcc.store import decode_single_key
 from kvorum.node.apply.outbox import Outbox, Requester
 from kvorum.node.apply.read_index import RANGE, PendingReads, ReadIndex, split_linearizable
 from kvorum.node.apply.reads.leases import LeaseReads
-from kvorum.node.apply.reads.queries import QUERIES, Query
+from kvorum.node.apply.reads.queries import QUERIES, Query, list_leases
 from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES, SharedList
 from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
@@ -46,6 +48,7 @@ from kvorum.node.links.requests import (
     IN_KEYSPACE,
     INTERNAL_USER,
     NOT_LEADER,
+    PROBE,
     READ,
     REPLY,
     Op,
@@ -72,6 +75,11 @@ CLOCK_CHECK_MASK: Final = 15
 FORWARDABLE_OPS: Final = ops.having(ops.FORWARDABLE)
 CLUSTER_ONLY_OPS: Final = ops.having(ops.CLUSTER_ONLY)
 UNCOUNTED_OPS: Final = ops.having(ops.MONITORING)
+URGENT_OPS: Final = frozenset(
+    {Op.LEASE_KEEP_ALIVE, Op.TOKEN, Op.STREAM_CREDIT, Op.ACCESS, Op.AUTH_STATUS, Op.IS_ROOT, Op.IS_USER}
+    | {Op.MEMBER_LIST, Op.KEYSPACE_LIST, Op.DEFRAGMENT}
+)
+"""Cheap reads that do not depend on keys. They wait neither for a turn nor for a large write."""
 TXN_READ: Final = int(Op.TXN_READ)
 V2_READ: Final = int(Op.V2_READ)
 
@@ -84,7 +92,7 @@ QueuedFrame = tuple[bytes, int, bool, float]
 
 
 class ReadDispatcher(SlicedReads):
-    """The dispatcher that serves READS frames into the outbox; `run_slices` continues long reads.
+    """The dispatcher that serves READS frames into the outbox; `backlog` continues long and waiting reads.
 
     `now` and `run_in_thread` come from `Host`. Reads that depend on other members fail after `request_timeout_s`.
     """
@@ -194,7 +202,7 @@ class ReadDispatcher(SlicedReads):
 
     @property
     def is_idle(self) -> bool:
-        return not (self.read_index.waiting or self.leases.has_waiting or self.long_reads)
+        return not (self.read_index.waiting or self.leases.has_waiting or self.backlog.reads)
 
     def serve(self) -> bool:
         """Serves each front's queued reads, within its reply credit and time budget.
@@ -232,8 +240,11 @@ class ReadDispatcher(SlicedReads):
                 return True
         return False
 
-    def _serve_frame(self, front: Requester, queued: QueuedFrame, deadline: float) -> int:
-        """Serves the rest of a frame until the deadline; returns the offset of the first unserved read."""
+    def _serve_frame(self, front: Requester, queued: QueuedFrame, deadline: float, has_turn: bool = False) -> int:
+        """Serves the rest of a frame until the deadline; returns the offset of the first unserved read.
+
+        Unless it is their keyspace's turn, reads wait for its parked requests and its share of time.
+        """
         data, offset, is_current, arrived_at = queued
         replies: list[bytes] = []  # header and body in turn, so that a body is copied only into the frame
         machine = self._machine
@@ -258,6 +269,9 @@ class ReadDispatcher(SlicedReads):
         reply_bytes = self._reply_bytes
         rejection = self._machine.replica.rejection
         lists = self.lists.by_key
+        may_wait = not has_turn and (bool(machine.named.by_id) or machine.queue is not None)
+        keyspace: KeyspaceMachine | None = None  # of the last read, which began at `charged_at`
+        charged_at = started
         while offset < end and reply_bytes < REPLY_BUDGET_BYTES:
             if not ranges & CLOCK_CHECK_MASK and offset != start_offset and now() >= deadline:
                 break
@@ -267,6 +281,15 @@ class ReadDispatcher(SlicedReads):
             if auth_enabled:
                 caller = data[offset : offset + user_bytes]
             offset += length
+            if may_wait:
+                if keyspace is not None:
+                    charged_at = self._charge(keyspace, charged_at)
+                user_at = offset - length
+                keyspace = machine.named.with_id_of(data[user_at : user_at + 8]) if flags & IN_KEYSPACE else machine
+                if keyspace is not None and self._must_wait(keyspace, op, flags, body):
+                    record = (data[user_at - READ.size : offset], 0, is_current, arrived_at)
+                    self._wait(keyspace, front, sequence, partial(self._serve_in_turn, front, record))
+                    continue
             try:
                 if flags >= IN_KEYSPACE or ((rejection is not None or (lists and body in lists)) and op != V2_READ):
                     ranges += op == RANGE
@@ -343,6 +366,8 @@ class ReadDispatcher(SlicedReads):
                     deferred += 1
                 else:
                     replies += (pack_reply(sequence, size_bytes, 0), reply)
+        if keyspace is not None:
+            self._charge(keyspace, charged_at)
         self._reply_bytes = reply_bytes
         self._metrics.ranges += ranges
         txns += failed.get(Op.TXN_READ, 0)
@@ -351,6 +376,27 @@ class ReadDispatcher(SlicedReads):
             self._timer.log_slow(arrived_at, islice(_completed_reads(data, start_offset, replies), MAX_LINES_PER_S))
         self._outbox.add(front, replies)
         return offset
+
+    def _charge(self, keyspace: KeyspaceMachine, since: float) -> float:
+        now = self._now()
+        self._machine.shares.charge(keyspace, now - since)
+        return now
+
+    def _must_wait(self, keyspace: KeyspaceMachine, op: int, flags: int, body: bytes) -> bool:
+        queue = keyspace.queue
+        if op not in URGENT_OPS:
+            return not flags & PROBE and (queue is not None or self._machine.shares.is_spent(keyspace))
+        if queue is None or op == Op.STREAM_CREDIT:
+            return False
+        if op == Op.LEASE_KEEP_ALIVE:
+            return self.leases.depends_on_queue(keyspace, body)
+        if op == Op.TOKEN:
+            return self._tokens.find(keyspace.token_key(body.decode()), self._now()) is None
+        return queue.user_changes > 0
+
+    def _serve_in_turn(self, front: Requester, record: QueuedFrame) -> None:
+        self._reply_bytes = 0
+        self._serve_frame(front, record, inf, has_turn=True)
 
     def _serve_in_keyspace(
         self, front: Requester, sequence: int, op: int, flags: int, user: bytes, body: bytes, queued: QueuedFrame
@@ -396,6 +442,10 @@ class ReadDispatcher(SlicedReads):
                 self.leases.keep_alive(request, is_current=is_current)
             case Op.LEASE_TIME_TO_LIVE:
                 self.leases.time_to_live(request)
+            case Op.LEASE_LEASES if len(keyspace.lessor) < steps.STEP_ROWS:
+                self._outbox.reply(front, sequence, steps.finish(list_leases(keyspace)))
+            case Op.LEASE_LEASES:
+                self._queue_long_read(request, lambda: steps.ReadInSteps(list_leases(keyspace)))
             case Op.TOKEN:
                 self._find_token(keyspace, front, sequence, body, is_current)
             case Op.RANGE:
@@ -423,7 +473,7 @@ class ReadDispatcher(SlicedReads):
         user = self._tokens.find(keyspace.token_key(token), self._now())
         if user is not None:
             self._outbox.reply(front, sequence, user)
-        elif is_current or not _is_issued_after(token, self._machine.applied_index):
+        elif is_current or not _is_issued_after(token, self._machine.settled_index):
             self._outbox.fail(front, sequence, *errors.INVALID_AUTH_TOKEN)
         elif not self.read_index.add(
             front, pack_read(Op.TOKEN, sequence, body, address=keyspace.address), 0, self._now()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 import orjson
 from google.protobuf.message import Message
 
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
+from kvorum.node.apply.mvcc import steps
 from kvorum.node.links.requests import ACCESS, Op
 from kvorum.pb.rpc_pb2 import (
     AuthRoleGetRequest,
@@ -26,9 +28,16 @@ def _with_header(query: Callable[[KeyspaceMachine, bytes], Message]) -> Query:
     return lambda keyspace, body: keyspace.store.header() + query(keyspace, body).SerializeToString()
 
 
-def _list_leases(keyspace: KeyspaceMachine, _body: bytes) -> Message:
+def list_leases(keyspace: KeyspaceMachine) -> steps.Steps[list[bytes]]:
     """The IDs of all leases known to this member (L18)."""
-    return LeaseLeasesResponse(leases=[LeaseStatus(ID=lease_id) for lease_id in keyspace.lessor.leases()])
+    pieces = [keyspace.store.header()]
+    ids = yield from keyspace.lessor.list_in_steps()
+    while True:
+        chunk = [LeaseStatus(ID=lease_id) for lease_id in islice(ids, steps.STEP_ROWS)]
+        pieces.append(LeaseLeasesResponse(leases=chunk).SerializeToString())
+        if len(chunk) < steps.STEP_ROWS:
+            return pieces
+        yield
 
 
 def _auth_status(keyspace: KeyspaceMachine, _body: bytes) -> Message:
@@ -48,7 +57,6 @@ def _get_password_hash(keyspace: KeyspaceMachine, body: bytes) -> bytes:
 
 
 QUERIES: Final[dict[int, Query]] = {
-    Op.LEASE_LEASES: _with_header(_list_leases),
     Op.AUTH_STATUS: _with_header(_auth_status),
     Op.USER_GET: _with_header(_get_user),
     Op.USER_LIST: _with_header(lambda keyspace, _body: keyspace.users.user_names()),

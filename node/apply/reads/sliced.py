@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Hashable, Iterator
+from collections.abc import Callable, Generator, Hashable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvorum.errors import NO_KEYSPACE, ApiError, Code
+from kvorum.errors import NO_KEYSPACE, REQUEST_TOO_MANY_REQUESTS, ApiError, Code
+from kvorum.node.apply.backlog import Backlog, Task
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
@@ -19,11 +20,9 @@ from kvorum.node.apply.outbox import Outbox, Requester
 from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, SharedList, SharedLists, body_pieces, list_key
 from kvorum.node.apply.reads.txn import TxnRead
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
+from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import DEFERRABLE, DEFERRED, STREAM_CREDIT, Op
 from kvorum.node.links.stats import Histogram
-
-Task = Iterator[bool]
-"""Yields after each slice: True if it can continue immediately, False if it waits for a thread or its front."""
 
 SLICE_ROWS: Final = 1000
 """A slice of long work: about a millisecond."""
@@ -37,10 +36,10 @@ STREAM_WINDOW: Final = 2
 STREAM_VIEW_S: Final = 1.0
 """How long a RangeStream without credit keeps its view of the database; to open it again may take a scan."""
 
-MAX_TASKS: Final = 64
-MAX_WAITING: Final = 1000
-"""Limits on concurrent long reads with a database view, and on those without one that wait for credit or a thread.
-Further reads are queued."""
+_MIN_PIECE_BYTES: Final = 16 << 10
+
+MAX_READS: Final = 200_000
+"""Waiting reads of one keyspace. Fronts admit fewer; this limits those that other members forward."""
 
 
 class ReadRequest(NamedTuple):
@@ -87,45 +86,41 @@ class SlicedReads:
         self._max_request_bytes = max_request_bytes
         self._on_defragment = on_defragment
         self.lists = SharedLists(outbox)
-        self._tasks: deque[Task] = deque()
-        self._queued: deque[Task] = deque()  # not started
+        self.backlog = Backlog(machine, now)
+        self._cancellable: dict[tuple[Requester, int], Generator[bool, None, None]] = {}
         self._streams: dict[tuple[Requester, int], _StreamState] = {}
         self._defragment_requests: list[tuple[Requester, int]] = []
         self._defragmenting = False
 
-    @property
-    def running_reads(self) -> int:
-        return len(self._tasks)
-
-    @property
-    def long_reads(self) -> int:
-        return len(self._tasks) + len(self._queued)
-
-    def run_slices(self, deadline: float) -> bool:
-        """Runs slices round-robin until the deadline; returns whether more are runnable."""
-        tasks = self._tasks
-        queued = self._queued
-        waiting: list[Task] = []
-        while self._now() < deadline:
-            if queued and len(tasks) < MAX_TASKS and len(waiting) < MAX_WAITING:
-                tasks.append(queued.popleft())
-            if not tasks:
-                break
-            task = tasks.popleft()
-            can_continue = next(task, None)
-            if can_continue:
-                tasks.append(task)
-            elif can_continue is not None:
-                waiting.append(task)
-        more = bool(tasks or (queued and len(waiting) < MAX_WAITING))
-        tasks.extend(waiting)
-        return more
-
     def close(self) -> None:
         """Releases all database views. Pending reads get no response."""
-        self._tasks.clear()
-        self._queued.clear()
+        self.backlog.close()
+        self._cancellable.clear()
         self._streams.clear()
+
+    def send_large_reply(self, keyspace: KeyspaceMachine, front: int, sequence: int, pieces: list[bytes]) -> None:
+        self.backlog.add_sender(keyspace, self._send_in_pieces(front, sequence, pieces))
+
+    def _wait(self, keyspace: KeyspaceMachine, front: Requester, sequence: int, serve: Callable[[], object]) -> None:
+        """Calls `serve` in the keyspace's turn, after its parked requests."""
+
+        def task() -> Generator[bool, None, None]:
+            while not self._outbox.has_credit(front):
+                yield False
+            self._cancellable.pop((front, sequence), None)
+            serve()
+
+        if self.backlog.count(keyspace) < MAX_READS:
+            self.backlog.add_waiting(keyspace, self._accept(front, sequence, task()))
+        else:
+            self._outbox.fail(front, sequence, *REQUEST_TOO_MANY_REQUESTS)
+
+    def _accept(self, front: Requester, sequence: int, task: Generator[bool, None, None]) -> Task:
+        """Notifies the front that the response takes longer. It then cancels the read if the client leaves."""
+        if isinstance(front, int) and front >= Process.FRONT:
+            self._cancellable[front, sequence] = task
+            self._outbox.partial_reply(front, sequence, b"")
+        return task
 
     def _read_txn(self, request: ReadRequest) -> bytes | None:
         """The response to a read-only transaction, or None if it follows later."""
@@ -139,33 +134,37 @@ class SlicedReads:
 
     def _start_stream(self, request: ReadRequest) -> None:
         state = self._streams[request.requester, request.sequence] = _StreamState(request)
-        self._queued.append(self._stream_task(state))
+        self.backlog.add_long(state.request.keyspace, self._stream_task(state))
 
     def _credit_stream(self, request: ReadRequest) -> None:
         sequence, keep_going = STREAM_CREDIT.unpack(request.body)
         self._outbox.reply(request.requester, request.sequence, b"")  # the front paces its batches by their replies
+        if not keep_going and (task := self._cancellable.pop((request.requester, sequence), None)) is not None:
+            task.close()
+            self._outbox.fail(request.requester, sequence, Code.CANCELLED, "")
         state = self._streams.get((request.requester, sequence))
         if state is not None:
             state.credit += 1
             state.is_cancelled = not keep_going
             if state.is_paused:
                 state.is_paused = False
-                self._queued.append(self._stream_task(state))
+                self.backlog.add_long(state.request.keyspace, self._stream_task(state))
 
     def _request_defragment(self, front: Requester, sequence: int) -> None:
         self._defragment_requests.append((front, sequence))
         if not self._defragmenting:
             self._defragmenting = True
-            self._queued.append(self._defragment_task())
+            self.backlog.add_sender(self._machine, self._defragment_task())
 
     def _queue_long_read(
         self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], took_s: Histogram | None = None
     ) -> None:
-        self._queued.append(self._read_task(request, begin, took_s, request.keyspace.store.revision))
+        task = self._read_task(request, begin, took_s, request.keyspace.store.revision)
+        self.backlog.add_long(request.keyspace, self._accept(request.requester, request.sequence, task))
 
     def _read_task(
         self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], histogram: Histogram | None, revision: int
-    ) -> Task:
+    ) -> Generator[bool, None, None]:
         """`revision` was the store's when the read was queued, so a shared list that is as recent is linearizable."""
         front, sequence, op, body, arrived_at, _, flags, keyspace = request
         key = list_key(keyspace, body) if op == Op.RANGE else None
@@ -186,7 +185,8 @@ class SlicedReads:
             self._timer.observe_sliced_read(arrived_at, started, CompletedRead(op, body, b"", error.status.message))
             self._outbox.fail(front, sequence, *error.status)
             return
-        shared = None  # may be evicted while the pieces are sent
+        finally:
+            self._cancellable.pop((front, sequence), None)
         if histogram is not None:
             histogram.observe(self._now() - started)
         size_bytes = sum(map(len, pieces or ()))
@@ -201,7 +201,7 @@ class SlicedReads:
             self._timer.observe_sliced_read(
                 arrived_at, started, CompletedRead(op, body, pieces[-1], size_bytes=size_bytes)
             )
-            yield from self._send_in_pieces(front, sequence, pieces, size_bytes)
+            self.send_large_reply(keyspace, front, sequence, pieces)
 
     def _encode(
         self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], key: Hashable | None
@@ -234,12 +234,16 @@ class SlicedReads:
         completed = CompletedRead(op, body, shared.pieces[-1], size_bytes=shared.size_bytes)
         self._timer.observe_sliced_read(arrived_at, self._now(), completed)
 
-    def _send_in_pieces(self, front: int, sequence: int, pieces: list[bytes], size_bytes: int) -> Task:
+    def _send_in_pieces(self, front: int, sequence: int, pieces: list[bytes]) -> Task:
+        size_bytes = sum(map(len, pieces))
         remaining = deque(filter(None, pieces))
         pieces.clear()
         offset = 0
         while remaining:
             piece = remaining.popleft()
+            if len(piece) < _MIN_PIECE_BYTES and remaining and len(remaining[0]) < _MIN_PIECE_BYTES:
+                remaining[0] = piece + remaining[0]
+                continue
             if len(piece) > LARGE_REPLY_BYTES:
                 half = len(piece) // 2
                 remaining.extendleft((piece[half:], piece[:half]))

@@ -1,37 +1,63 @@
-"""Executes read-only transactions in slices in the apply process, because their ranges can be large."""
+"""Executes read-only transactions in slices in the apply process, because their compares and ranges can be large."""
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 
+from kvorum import errors
+from kvorum.errors import ApiError, Status
+from kvorum.node.apply.mvcc.compares import open_compares, scans_hold
 from kvorum.node.apply.mvcc.message import HeaderEncoder
-from kvorum.node.apply.mvcc.ranges import RangeRead
+from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.state import MvccState
-from kvorum.node.apply.mvcc.txn import plan_txn
-from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
+from kvorum.node.apply.mvcc.steps import Steps, Work, advance
+from kvorum.node.apply.mvcc.txn import check_txn_revision
+from kvorum.pb.rpc_pb2 import RequestOp, TxnRequest
 from kvorum.pb.varint import varint
 
 
 class TxnRead(SlicedRead):
     """A read-only transaction in progress. `rows` estimates the work.
 
-    All ranges share the view at creation. `header` is the TxnResponse header.
+    All compares and ranges share the view at creation. `header` is the TxnResponse header.
     """
 
-    __slots__ = ("_done_bytes", "_parts", "_reads", "rows")
+    __slots__ = ("_branches", "_compares", "_done_bytes", "_parts", "_reads", "rows")
 
     def __init__(self, mvcc: MvccState, body: bytes, header: bytes) -> None:
-        """Raises FutureRev and Compacted, of the first range that fails (T19)."""
-        path = plan_txn(mvcc, TxnRequest.FromString(body))
-        inner = HeaderEncoder.inner(mvcc.revision)
-        self._parts = [header, b"\x10\x01" if path.succeeded else b""]
-        self._reads: deque[RangeRead] = deque()
-        for step in path.steps:
-            assert isinstance(step, RangeRequest), "a transaction that writes was not logged"
-            self._reads.append(RangeRead(mvcc, step, inner))
+        """Raises FutureRev and Compacted, of the first range that fails (T19). After long compares, a slice does."""
+        request = TxnRequest.FromString(body)
+        self._parts = [header]
         self._done_bytes = 0
-        self.rows = sum(read.rows for read in self._reads)
+        self._reads: deque[RangeRead] = deque()
+        scans = open_compares(mvcc, request.compare)
+        self._compares: Steps[bool] | None = scans_hold(scans, Work()) if scans else None
+        succeeded = self._step_compares() if scans else scans is not None
+        branches = {True: request.success, False: request.failure}
+        self._branches = {
+            taken: _open_ranges(mvcc, operations)
+            for taken, operations in branches.items()
+            if succeeded in (taken, None)
+        }
+        if succeeded is not None:
+            self._take_branch(succeeded)
+        self.rows = ALL_ROWS if succeeded is None else sum(read.rows for read in self._reads)
+
+    def _step_compares(self) -> bool | None:
+        assert self._compares is not None
+        if (succeeded := advance(self._compares)) is not None:
+            self._compares = None
+        return succeeded
+
+    def _take_branch(self, succeeded: bool) -> None:
+        reads = self._branches[succeeded]
+        self._branches = {}
+        if isinstance(reads, Status):
+            raise ApiError(reads)
+        self._reads = reads
+        self._parts.append(b"\x10\x01" if succeeded else b"")
 
     @property
     def expected_bytes(self) -> int:
@@ -43,6 +69,10 @@ class TxnRead(SlicedRead):
         return self._done_bytes + (self._reads[0].scanned_bytes if self._reads else 0)
 
     def step_in_pieces(self, rows: int) -> list[bytes] | None:
+        if self._compares is not None:
+            if (succeeded := self._step_compares()) is not None:
+                self._take_branch(succeeded)
+            return None
         reads = self._reads
         if reads:
             response = reads[0].step_in_pieces(rows)
@@ -55,3 +85,18 @@ class TxnRead(SlicedRead):
             # responses (3): a ResponseOp with response_range (1)
             self._parts += (b"\x1a" + varint(1 + len(size) + size_bytes) + b"\n" + size, *response)
         return None if reads else self._parts
+
+
+def _open_ranges(mvcc: MvccState, operations: Iterable[RequestOp]) -> deque[RangeRead] | Status:
+    inner = HeaderEncoder.inner(mvcc.revision)
+    reads: deque[RangeRead] = deque()
+    for operation in operations:
+        if (kind := operation.WhichOneof("request")) is None:
+            return errors.KEY_NOT_FOUND
+        assert kind == "request_range", "a transaction that writes was not logged"
+        try:
+            check_txn_revision(mvcc, operation.request_range.revision)
+            reads.append(RangeRead(mvcc, operation.request_range, inner))
+        except ApiError as error:
+            return error.status
+    return reads

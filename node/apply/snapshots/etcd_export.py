@@ -34,7 +34,7 @@ from kvorum.node.apply.machine.named import CREATED, LIVE, keyspace_row, stored_
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import V2_FORMAT, Database
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
-from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END, V2, V2_END, encode_revision_mark
+from kvorum.node.apply.mvcc.rows import HISTORY, V2, V2_END, encode_revision_mark, history_lower_bound
 from kvorum.node.datadir import FILE_MODE
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.pb.varint import varint
@@ -108,7 +108,8 @@ def _etcd_buckets(database: Database, term: int = 0) -> Iterator[tuple[bytes, It
     yield b"alarm", sorted((alarm, b"") for _, alarm in database.scan_table(ALARM_TABLE))
     yield from auth_rows.to_backend(database.scan_table(auth_rows.TABLE)).items()
     yield b"cluster", ()
-    yield b"key", ((row[1:], kv) for row, kv in database.scan_committed(HISTORY, HISTORY_END))
+    end = history_lower_bound(database.position.revision + 1)  # a parked request may have written part of the next
+    yield b"key", ((row[1:], kv) for row, kv in database.scan_committed(HISTORY, end))
     yield b"lease", _lease_rows(database)
     yield b"members", ()
     yield b"members_removed", ()

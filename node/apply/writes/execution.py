@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.links.frames import Frame
@@ -51,6 +52,19 @@ class EntryExecutor:
             machine.failures_by_op.clear()
             if is_last:
                 return result
+
+    def run_parked(self, keyspace: KeyspaceMachine, deadline: float) -> None:
+        """Continues the keyspace's queue for one step or more: until that time, or the end of a long request, so that
+        reads get in before the next."""
+        machine = self._machine
+        started, requests, queue = self._now(), machine.executed_requests, machine.parking.queues[keyspace]
+        while True:
+            had_begun = queue.has_begun
+            machine.step_parked(keyspace)
+            if (now := self._now()) >= deadline or keyspace.queue is None or (had_begun and not queue.has_begun):
+                break
+        self._timer.observe_slice(now - started, machine.executed_requests - requests, machine.failures_by_op)
+        machine.failures_by_op.clear()
 
     def take_executed(self) -> dict[int, int]:
         executed, self._executed = self._executed, {}

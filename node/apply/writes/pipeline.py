@@ -17,6 +17,7 @@ from math import inf
 from typing import Final
 
 from kvorum.node.apply.host.host import Host
+from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import Replies, StateMachine
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.apply.timing import ApplyTimer
@@ -37,6 +38,9 @@ DEFER_ROWS: Final = 400
 
 RETRY_S: Final = 1.0
 
+FINISH_PARKED_S: Final = 3.0
+"""At shutdown, parked requests get this long, so that an earlier release can open the store."""
+
 _ENTRIES: Final = int(Kind.ENTRIES)
 
 
@@ -48,7 +52,7 @@ class PipelineState(Enum):
     AWAITING_WAL_SYNC = auto()
     """The last one may not be in the WAL yet: nothing may be read, sent or committed."""
     DISK_FULL = auto()
-    """The store rejects writes, for this or another reason. Reads continue; nothing more is executed."""
+    """The store rejects writes, for this or another reason. Reads continue; no further entry is executed."""
 
 
 IDLE: Final = PipelineState.IDLE
@@ -121,6 +125,15 @@ class WritePipeline:
         if self.state is not DISK_FULL:
             self._execute_slices(now, self._send_replies)
 
+    def execute_parked(self, keyspace: KeyspaceMachine, deadline: float) -> None:
+        """Continues the keyspace's queue, and responds. Also while the disk is full, because reads wait for it."""
+        assert self.state is not AWAITING_WAL_SYNC
+        with self._background_heartbeats:
+            self._executor.run_parked(keyspace, deadline)
+        self._send_replies()
+        if self.state is not DISK_FULL:
+            self._schedule_commit(self._now())
+
     def speculate(self, frame: Frame, now: float) -> bool:
         """Executes the entry of a SPECULATIVE_ENTRIES frame before it is synced. Returns False if that is not possible
         now; then pass the frame to `on_frame`."""
@@ -152,9 +165,14 @@ class WritePipeline:
         assert self.state is not AWAITING_WAL_SYNC, "the store must not get ahead of the WAL"
         if self.state is IDLE or (self.state is DISK_FULL and now < self.commit_at):
             return
+        machine = self._machine
+        rows = machine.uncommitted_rows() if machine.named.by_id else {}
         started = self._now()
         if self._commit_to_store():
             took_s = self._now() - started
+            all_rows = sum(rows.values())
+            for keyspace, count in rows.items():
+                machine.shares.charge(keyspace, took_s * count / (all_rows or 1))
             executed = self._executor.take_executed()
             for kind, size_bytes in executed.items():
                 self._links.consume(Process.RAFT, kind, size_bytes)
@@ -162,21 +180,35 @@ class WritePipeline:
 
     def close(self) -> None:
         """Commits, unless the WAL may lack an executed entry."""
-        if self.state is not IDLE and (self.state is not AWAITING_WAL_SYNC or self._speculation.is_synced):
-            self._commit_to_store()
+        machine = self._machine
+        if self.state is not AWAITING_WAL_SYNC or self._speculation.is_synced:
+            if machine.parking.queues and self.state is not DISK_FULL:
+                machine.finish_parked(self._now() + FINISH_PARKED_S)
+                self.state = COMMIT_DEFERRED
+            if self.state is not IDLE:
+                self._commit_to_store()
+        machine.parking.close()
 
     def _execute_slices(self, now: float, respond: Callable[[], bool]) -> bool:
         executor = self._executor
         with self._background_heartbeats:
             forwarded = executor.run(now, now + TIME_BUDGET_S, respond)
         self.has_entries = executor.has_work
+        self._schedule_commit(now)
+        return forwarded
+
+    def _schedule_commit(self, now: float) -> None:
         if self.state is IDLE:
             self.state = COMMIT_DEFERRED
             self.commit_at = now + DEFER_S
-        rows = len(self._database.pending) + self._machine.named.uncommitted_requests
-        if self.has_entries or executor.executed_bytes >= DEFER_BYTES or rows >= DEFER_ROWS:
+        machine = self._machine
+        rows = sum(machine.uncommitted_rows().values()) if machine.named.by_id else len(self._database.pending)
+        if (
+            self.has_entries
+            or self._executor.executed_bytes >= DEFER_BYTES
+            or rows + len(machine.parking.unstored) >= DEFER_ROWS
+        ):
             self.commit_at = now
-        return forwarded
 
     def _commit_to_store(self) -> bool:
         try:

@@ -11,12 +11,12 @@ from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.http.health_checks import OutcomeCallback
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import INTERNAL_USER, Op
+from kvorum.node.links.requests import INTERNAL_USER, PROBE, Op
 from kvorum.node.links.state import StateQueries, States, storage_errors
 from kvorum.node.processes.child import ChildContext
 from kvorum.pb.rpc_pb2 import RangeRequest
 
-PROBE: Final = RangeRequest(key=b"health").SerializeToString()
+LINEARIZABLE_PROBE: Final = RangeRequest(key=b"health").SerializeToString()
 SERIALIZABLE_PROBE: Final = RangeRequest(key=b"health", serializable=True).SerializeToString()
 
 
@@ -53,8 +53,8 @@ class LocalMemberView:
             is_live = serializable and result in NOT_ACTIVE  # a keyspace that is not active is live, but not ready
             on_done(result.message if isinstance(result, Status) and not is_live else None)
 
-        probe = SERIALIZABLE_PROBE if serializable else PROBE
-        self._member.calls.read(CallbackSink(on_result), 0, Op.RANGE, probe, user=INTERNAL_USER)
+        probe = SERIALIZABLE_PROBE if serializable else LINEARIZABLE_PROBE
+        self._member.calls.read(CallbackSink(on_result), 0, Op.RANGE, probe, PROBE, INTERNAL_USER)
 
     def fetch_alarms(self, on_done: Callable[[Sequence[int] | None], None]) -> None:
 

@@ -1,6 +1,7 @@
 """Helpers: a primary lessor, and advancing its time."""
 
 from kvorum.node.apply.machine.lessor import Lessor
+from kvorum.node.apply.mvcc.steps import advance
 
 ELECTION_S = 1.0
 EXPIRY_SLOT_S = 0.25  # leases fall due in slots of this length
@@ -24,3 +25,10 @@ def collect_expiries(lessor: Lessor, begin: float, end: float, step_s: float = 0
         for now in (begin + step_s * step for step in range(1, count + 1))
         for lease_id in lessor.take_expired(now)
     ]
+
+
+def listed_leases(lessor):
+    steps = lessor.list_in_steps()
+    while (ids := advance(steps)) is None:
+        pass
+    return list(ids)

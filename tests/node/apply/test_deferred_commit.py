@@ -8,6 +8,7 @@ from kvorum.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeResponse
 from tests.node.apply.entries import batch, normal_entry
 from tests.node.apply.fakes import MonotonicClock, get, reads_frame
 from tests.node.apply.harness import ApplyUnderTest
+from tests.node.apply.lessors import listed_leases
 
 
 def put(apply: ApplyUnderTest, number: int, value: bytes = b"") -> None:
@@ -62,5 +63,5 @@ def test_shutdown_commits_deferred_writes(tmp_path: Path) -> None:
     assert uncommitted_entries(apply) == 1
     apply.close()
     restarted = ApplyUnderTest(tmp_path)
-    assert restarted.apply._lessor.leases() == [5]
+    assert listed_leases(restarted.apply._lessor) == [5]
     restarted.close()

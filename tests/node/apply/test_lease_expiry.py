@@ -11,7 +11,7 @@ from kvorum.node.apply.machine.lessor import (
     WAIT,
     Lessor,
 )
-from tests.node.apply.lessors import ELECTION_S, EXPIRY_SLOT_S, collect_expiries, primary_lessor
+from tests.node.apply.lessors import ELECTION_S, EXPIRY_SLOT_S, collect_expiries, listed_leases, primary_lessor
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ class TestExpiry:
         for lease_id in revoking:
             lessor.revoke(lease_id)
         assert lessor.take_expired(103.1) == [19]
-        assert lessor.leases() == [19, 18]
+        assert listed_leases(lessor) == [19, 18]
 
     def test_lease_queued_twice_for_expiry_is_revoked_once(self, window_of_16) -> None:
         lessor = primary_lessor(*((lease_id, 2) for lease_id in range(1, 18)))
@@ -95,7 +95,7 @@ class TestExpiry:
         lessor = primary_lessor()
         lessor.grant(1, 2)
         lessor.advance_clock(100.0)  # told before
-        assert lessor.leases() == [1]
+        assert listed_leases(lessor) == [1]
         assert lessor.time_to_live(1, 100.0).ttl_s == 1
         lessor.advance_clock(100.75)
         assert [now for now, _ in collect_expiries(lessor, 100.75, 103.25)] == [103.0]

@@ -9,6 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, LEASE_TABLE, MAX_CLOCK_GAP_S, RETRY_S, WAIT, Lessor
+from tests.node.apply.lessors import listed_leases
 from tests.seeds import rounds
 
 ELECTION_S = 1.0
@@ -171,12 +172,12 @@ class Leases(RuleBasedStateMachine):
 
     @invariant()
     def matches_model(self) -> None:
-        assert set(self.lessor.leases()) == self.model.keys()
+        assert set(listed_leases(self.lessor)) == self.model.keys()
         for lease_id, lease in self.model.items():
             assert set(self.lessor.keys_of(lease_id)) == lease.keys
         if self.primary:
             self.lessor.advance_clock(self.now)
-            order = [self.model[lease_id].left_s for lease_id in self.lessor.leases()]
+            order = [self.model[lease_id].left_s for lease_id in listed_leases(self.lessor)]
             assert order == sorted(order)
             for lease_id, lease in self.model.items():
                 ttl = self.lessor.time_to_live(lease_id, self.now)

@@ -9,6 +9,7 @@ from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, LEASE_TABLE, Lessor
 from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, RangeResponse
+from tests.node.apply.lessors import listed_leases
 from tests.node.apply.mvcc.store import IDENTITY, DiskFullError, FailingDatabase
 
 
@@ -50,7 +51,7 @@ class Member:
         return [kv.key for kv in reply.kvs]
 
     def attached(self) -> dict[int, set[bytes]]:
-        return {lease_id: set(self.lessor.keys_of(lease_id)) for lease_id in self.lessor.leases()}
+        return {lease_id: set(self.lessor.keys_of(lease_id)) for lease_id in listed_leases(self.lessor)}
 
 
 def test_l26_leases_and_their_keys_survive_a_restart(tmp_path: Path) -> None:

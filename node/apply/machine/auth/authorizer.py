@@ -12,6 +12,7 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine.auth.permissions import Intervals, Permissions
 from kvorum.node.apply.machine.auth.users import AuthStore
+from kvorum.node.apply.mvcc.steps import Steps, Work
 from kvorum.node.check import check_range
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import Op
@@ -59,7 +60,7 @@ class LeaseKeys(Protocol):
     def has_keys_within(self, lease_id: int, ranges: Intervals) -> bool:
         """Whether all keys attached to a lease are within these ranges."""
 
-    def leases(self) -> Iterable[int]: ...
+    def ids(self) -> Iterable[int]: ...
 
 
 class Authorizer:
@@ -85,7 +86,7 @@ class Authorizer:
                 caller, LeaseKeepAliveRequest.FromString(body).ID
             ),
             Op.LEASE_TIME_TO_LIVE: self._check_time_to_live,
-            Op.LEASE_LEASES: lambda caller, _body: self._check_lease_keys_readable(caller, leases.leases()),
+            Op.LEASE_LEASES: lambda caller, _body: self._check_lease_keys_readable(caller, leases.ids()),
             Op.ALARM: self._check_alarm,
             Op.USER_GET: self._check_user_get,
             Op.ROLE_GET: self._check_role_get,
@@ -134,28 +135,39 @@ class Authorizer:
             _require(permissions.may_read(request.key, request.range_end))
 
     def _check_txn_body(self, caller: bytes, body: bytes) -> None:
+        for _ in Authorizer.begin_txn_check(self, caller, body) or ():
+            pass
+
+    def begin_txn_check(self, caller: bytes, body: bytes) -> Steps[None] | None:
+        """As `check`, but returns the remaining steps for a transaction with very many nested operations."""
         if caller:
             self._users.check_user(caller)
         if (fields := parse_guarded_put(body)) is not None:
             key, _, _, lease = fields
             permissions = self._users.permissions_for(caller)
             if not lease and permissions.write_parity(key) & permissions.read_parity(key) & 1:
-                return
-        self._check_txn(caller, TxnRequest.FromString(body))
+                return None
+        steps = self._check_txn(caller, TxnRequest.FromString(body))
+        return None if next(steps, True) else steps
 
     def _check_read_only_txn(self, caller: bytes, body: bytes) -> None:
         self._check_txn_body(caller, body)
         if caller and self._users.permissions_for(caller).has_future_revision:
             raise ApiError(errors.AUTH_OLD_REVISION)
 
-    def _check_txn(self, caller: bytes, request: TxnRequest) -> None:
-        for compare in request.compare:
-            _require(self._users.permissions_for(caller).may_read(compare.key, compare.range_end))
-        for branch in (request.success, request.failure):
-            for operation in branch:
-                self._check_operation(caller, operation)
+    def _check_txn(self, caller: bytes, outermost: TxnRequest) -> Steps[None]:
+        unchecked, work = [outermost], Work()
+        while unchecked:
+            request = unchecked.pop()
+            for compare in request.compare:
+                _require(self._users.permissions_for(caller).may_read(compare.key, compare.range_end))
+            for branch in (request.success, request.failure):
+                for operation in branch:
+                    self._check_operation(caller, operation, unchecked)
+            if unchecked and work.spend(1 + len(request.compare) + len(request.success) + len(request.failure)):
+                yield
 
-    def _check_operation(self, caller: bytes, operation: RequestOp) -> None:
+    def _check_operation(self, caller: bytes, operation: RequestOp, nested: list[TxnRequest]) -> None:
         match operation.WhichOneof("request"):
             case "request_put":
                 self.check_put(self._users.permissions_for(caller), operation.request_put)
@@ -165,7 +177,7 @@ class Authorizer:
             case "request_delete_range":
                 self._check_delete(self._users.permissions_for(caller), operation.request_delete_range)
             case "request_txn":
-                self._check_txn(caller, operation.request_txn)
+                nested.append(operation.request_txn)
 
     # leases
 

@@ -33,6 +33,9 @@ class EtcdAuthorizer(Authorizer):
             return
         super().check(op, caller, body)
 
+    def begin_txn_check(self, caller: bytes, body: bytes) -> None:
+        self.check(Op.TXN, caller, body)
+
     def may_grow(self, request: TxnRequest) -> bool:
         """Whether NOSPACE rejects a transaction. Lax releases ignore nested transactions (X26)."""
         if not self.is_lax:
@@ -41,10 +44,10 @@ class EtcdAuthorizer(Authorizer):
             operation.HasField("request_put") for branch in (request.success, request.failure) for operation in branch
         )
 
-    def _check_operation(self, caller: bytes, operation: RequestOp) -> None:
+    def _check_operation(self, caller: bytes, operation: RequestOp, nested: list[TxnRequest]) -> None:
         """Lax releases ignore nested transactions (X26) and check only the key of a put."""
         if not self.is_lax or operation.HasField("request_range") or operation.HasField("request_delete_range"):
-            super()._check_operation(caller, operation)
+            super()._check_operation(caller, operation, nested)
         elif operation.HasField("request_put") and not self._users.permissions_for(caller).may_write(
             operation.request_put.key
         ):

@@ -16,7 +16,7 @@ from kvorum.node.apply.machine.lessor import (
     Lessor,
     TimeToLive,
 )
-from tests.node.apply.lessors import ELECTION_S, collect_expiries, primary_lessor
+from tests.node.apply.lessors import ELECTION_S, collect_expiries, listed_leases, primary_lessor
 
 
 class TestGrant:
@@ -156,18 +156,18 @@ class TestTimeToLive:
 class TestLeases:
     def test_l18_leader_lists_leases_by_remaining_time(self) -> None:
         lessor = primary_lessor((1, 30), (2, 10), (3, 20))
-        assert lessor.leases() == [2, 3, 1]
+        assert listed_leases(lessor) == [2, 3, 1]
         lessor.keep_alive(2, 100.9)
         lessor.advance_clock(101.8)
         lessor.grant(4, 9)
-        assert lessor.leases() == [4, 2, 3, 1]
+        assert listed_leases(lessor) == [4, 2, 3, 1]
 
     def test_l18_follower_lists_all_leases(self) -> None:
         lessor = Lessor()
-        assert lessor.leases() == []
+        assert listed_leases(lessor) == []
         for lease_id in (3, 1, 2):
             lessor.grant(lease_id, 5)
-        assert sorted(lessor.leases()) == [1, 2, 3]
+        assert sorted(listed_leases(lessor)) == [1, 2, 3]
         assert len(lessor) == 3
 
 

@@ -36,6 +36,10 @@ class FakeLeases:
     def __init__(self, *ids: int) -> None:
         self.attached: dict[int, set[bytes]] = {lease_id: set() for lease_id in ids}
 
+    @property
+    def attached_keys(self) -> int:
+        return sum(map(len, self.attached.values()))
+
     def exists(self, lease_id: int) -> bool:
         return lease_id in self.attached
 

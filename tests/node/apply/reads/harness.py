@@ -12,7 +12,7 @@ from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.reads.dispatch import ReadDispatcher
 from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.links.frames import Kind
-from kvorum.node.links.requests import SHARED_BODY, SHARED_ID, SHARED_REPLY
+from kvorum.node.links.requests import MORE, SHARED_BODY, SHARED_ID, SHARED_REPLY
 from kvorum.node.slow_log import SlowLog
 from kvorum.pb.rpc_pb2 import PutRequest
 from tests.node.apply.entries import MEMBER, MachineUnderTest
@@ -60,9 +60,16 @@ class ReadsUnderTest:
     def run_once(self, slices_s: float = 1.0) -> bool:
         """Runs one loop iteration; returns whether more work is ready."""
         more_reads = self.reads.serve()
-        more_tasks = self.reads.run_slices(self.clock.now_s + slices_s)
+        self.reads.backlog.run(self, slices_s)
         self.outbox.flush()
-        return more_reads or more_tasks
+        return more_reads or bool(self.reads.backlog.busy)
+
+    def commit(self, _now: float) -> None:
+        """See Writes. Tests commit by themselves."""
+
+    @property
+    def long_reads(self) -> int:
+        return self.reads.backlog.count(self.machine.machine)
 
     def request(self, *requests: tuple[int, bytes]) -> list[tuple[int, int, bytes]]:
         """Sends the reads and returns all replies."""
@@ -81,7 +88,7 @@ class ReadsUnderTest:
                 del bodies[number]
             elif code == SHARED_REPLY:
                 replies.append((number, 0, body[SHARED_ID.size :] + bodies[SHARED_ID.unpack_from(body)[0]]))
-            else:
+            elif body or code != MORE:  # not the notice that a response takes longer
                 replies.append((number, code, body))
         return replies
 

@@ -9,8 +9,9 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code, Status
+from kvorum.node.apply.backlog import MAX_TASKS
 from kvorum.node.apply.outbox import Outbox
-from kvorum.node.apply.reads.sliced import LARGE_REPLY_BYTES, MAX_TASKS, STREAM_VIEW_S, STREAM_WINDOW
+from kvorum.node.apply.reads.sliced import LARGE_REPLY_BYTES, STREAM_VIEW_S, STREAM_WINDOW
 from kvorum.node.links.frames import HEADER_BYTES, Kind, pack_frame, unpack_frame
 from kvorum.node.links.requests import (
     DEFERRABLE,
@@ -171,7 +172,7 @@ def test_large_reply_is_sent_in_pieces_interleaved_with_small_replies(under_test
     assert between > 3
     while under_test.run_once():
         pass
-    assert under_test.reads.long_reads == 0
+    assert under_test.long_reads == 0
 
 
 def test_large_reply_pieces_use_separate_flow_control_credit(under_test: ReadsUnderTest) -> None:
@@ -217,12 +218,12 @@ def test_long_reads_over_concurrency_limit_queue_without_blocking_short_reads(un
     max_tasks = 0
     found: list[int] = []
     while under_test.run_once(0.0002):
-        max_tasks = max(max_tasks, len(under_test.reads._tasks))
+        max_tasks = max(max_tasks, under_test.reads.backlog.running_reads)
         found += [number for number, _, _ in under_test.take_replies()]
     found += [number for number, _, _ in under_test.take_replies()]
     assert sorted(found) == list(range(count))
     assert max_tasks <= MAX_TASKS
-    assert under_test.reads.long_reads == 0
+    assert under_test.long_reads == 0
 
 
 @pytest.mark.parametrize("op", [Op.RANGE, Op.RANGE_STREAM, Op.TXN_READ])
@@ -245,7 +246,7 @@ def test_A19_queued_long_read_is_authorized_when_it_starts(under_test: ReadsUnde
     ann = pack_user("ann", 0, AuthMethod.CERTIFICATE)
     under_test.reads.on_frame(reads_frame((op, body), user=ann))
     under_test.reads.serve()
-    assert under_test.reads.long_reads == 1
+    assert under_test.long_reads == 1
     users.execute(AuthUserRevokeRoleRequest(name="ann", role="reader"))
     while under_test.run_once():
         pass
@@ -263,7 +264,7 @@ def test_long_reads_do_not_start_without_flow_control_credit(under_test: ReadsUn
     for _ in range(3):
         assert not under_test.run_once()
     assert under_test.outbox._queued[FRONT] == []
-    assert under_test.reads.long_reads == 2000
+    assert under_test.long_reads == 2000
     under_test.links.grant(FRONT, Kind.REPLIES, 1 << 40)
     while under_test.run_once():
         pass
@@ -386,7 +387,7 @@ def test_defragment_requests_during_a_run_share_the_next_run(
     def run_until(run_count: int) -> None:
         while len(runs) < run_count:
             under_test.run_once(0.0)
-            under_test.reads.run_slices(under_test.clock.now_s + 1)
+            under_test.reads.backlog.run(under_test, 1)
 
     under_test.reads.on_frame(reads_frame((Op.DEFRAGMENT, b"")))
     run_until(1)
@@ -400,7 +401,7 @@ def test_defragment_requests_during_a_run_share_the_next_run(
     assert under_test.take_replies() == [(0, 0, b"")]
     failing[0] = True
     runs[1].set()
-    while under_test.reads.long_reads:
+    while under_test.long_reads:
         under_test.run_once()
     assert under_test.take_replies() == [
         (n, Code.UNKNOWN, b"cannot write to the store: IO error: No space left on device") for n in (1, 2)
@@ -488,11 +489,11 @@ def test_stream_without_credit_holds_no_task_until_resumed_or_cancelled(under_te
     under_test.clock.now_s += 2 * STREAM_VIEW_S
     under_test.run_once()
     assert [code for _, code, _ in under_test.take_replies()] == [MORE] * STREAM_WINDOW
-    assert under_test.reads.long_reads == 0
+    assert under_test.long_reads == 0
     for should_continue, code in ((True, MORE), (False, Code.CANCELLED)):
         replies = under_test.request((Op.STREAM_CREDIT, STREAM_CREDIT.pack(sequence, should_continue)))
         assert [reply[:2] for reply in replies] == [(0, 0), (9, code)]
-    assert under_test.reads.long_reads == 0
+    assert under_test.long_reads == 0
 
 
 @pytest.fixture
