@@ -61,6 +61,7 @@ class ClusterView(Protocol):
     """The cluster as its clients see it."""
 
     scheduler: Scheduler
+    keyspace_id: int
     history: History
     clients_active: bool
     pending: dict[int, Operation]
@@ -77,13 +78,21 @@ class Call:
     """Of the client's certificate: with authentication enabled, a caller without a token is that user."""
 
     def __init__(
-        self, scheduler: Scheduler, generation: Generation, path: str, body: bytes, timeout_s: float, token: str = ""
+        self,
+        scheduler: Scheduler,
+        generation: Generation,
+        path: str,
+        body: bytes,
+        timeout_s: float,
+        token: str = "",
+        keyspace_id: int = 0,
     ) -> None:
         self.on_done: Callable[[bytes | Status | None], None]
         self._head = Head({"token": (token,)} if token else None)
         self._on_client_gone: Callable[[], None] = lambda: None
         self._scheduler = scheduler
         self._generation = generation
+        self._keyspace_id = keyspace_id
         self._is_done = False
         scheduler.call_after(client_latency_s(scheduler), lambda: self._arrive(path, body))
         self._timer = scheduler.call_after(timeout_s, self._time_out)
@@ -99,7 +108,7 @@ class Call:
         front = random_serving_front(self._scheduler, generation)
         if front is not None:
             generation.calls[self] = None
-            front.worker.post(lambda: front.call(path, body, self, self._head))
+            front.worker.post(lambda: front.call(path, body, self, self._head, self._keyspace_id))
         else:
             self._scheduler.call_after(client_latency_s(self._scheduler), lambda: self._finish(CONNECTION_REFUSED))
 
@@ -189,7 +198,15 @@ class Client:
         began_s = self.scheduler.now_s
         session = Session(pick_generation.member.id, pick_generation.number)
         timeout_s = self.random.choice((1.0, 3.0, 10.0))
-        call = Call(self.scheduler, pick_generation, path, request.SerializeToString(), timeout_s, self.token)
+        call = Call(
+            self.scheduler,
+            pick_generation,
+            path,
+            request.SerializeToString(),
+            timeout_s,
+            self.token,
+            self.cluster_view.keyspace_id,
+        )
 
         pending = self.cluster_view.pending
         if recorded:
@@ -326,7 +343,10 @@ class _RangeStream:
         self._merged = RangeResponse()
         self._is_done = False
         self._timer = client.scheduler.call_after(client.random.choice((1.0, 10.0)), lambda: self.on_end(4, "timeout"))
-        front.worker.post(lambda: front.open_stream("RangeStream", self).receive(request.SerializeToString()))
+        keyspace_id = client.cluster_view.keyspace_id
+        front.worker.post(
+            lambda: front.open_stream("RangeStream", self, keyspace_id).receive(request.SerializeToString())
+        )
 
     def read_delay_s(self) -> float:
         """See StreamClient."""

@@ -10,6 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 
 from kvorum.node.apply.machine.lessor import LEASE_TABLE
+from kvorum.node.apply.machine.state_machine import StateMachine
+from kvorum.node.apply.mvcc import prefixed
 from kvorum.node.apply.mvcc.rows import HISTORY, META, VERSIONS
 from kvorum.node.apply.mvcc.state import Event as StoreEvent
 from kvorum.node.apply.mvcc.store import Store
@@ -42,7 +44,10 @@ class Cluster:
         self.network = Network(self.scheduler)
         self.settings = settings
         self.cluster_id = 7
+        self.keyspace_id = 0
         self.history = History()
+        self.histories = {0: self.history}
+        """By keyspace."""
         self.v2 = v2.History()
         self.pending: dict[int, Operation] = {}
         """Operations in flight, by the id of their call."""
@@ -54,6 +59,7 @@ class Cluster:
         self.restarts_after_log_failure = False
         """A member whose WAL fails restarts immediately, with its page cache intact."""
         self.crashes = 0
+        self.starts_with_parked = self.alarms_while_parked = 0
         self.probes = 0
         self.max_delivered_index = 0
         """The highest index delivered to any apply process."""
@@ -107,9 +113,9 @@ class Cluster:
             return lambda level, line: None
         return lambda level, line: self.note(member, line.decode().split("\t", 1)[1].rstrip())
 
-    def on_revisions(self, member: int, revisions: list[StoreEvent]) -> None:
+    def on_revisions(self, member: int, keyspace_id: int, revisions: list[StoreEvent]) -> None:
         """See World. The first store that shows a revision decides what it is; all others must show the same."""
-        known = self.history.revisions
+        known = self.histories[keyspace_id].revisions
         for number, changes in revisions:
             if number - 2 < len(known):
                 events = known[number - 2].events
@@ -239,7 +245,7 @@ class Cluster:
                 continue
             if generation is None or not generation.serving:
                 return False
-            if generation.store.cursor.index != self.max_delivered_index:
+            if generation.store.cursor.index != self.max_delivered_index or generation.store.database.has_parked:
                 return False
         return members.keys() <= self.members.keys()
 
@@ -253,21 +259,30 @@ class Cluster:
         """Stores at the same index must be equal: HashKV, and every row of the tables that it does not cover."""
         current_members = self.membership()
         digests = {
-            member.id: _digest(member.generation.store)
+            member.id: _digest_keyspaces(member.generation.machine)
             for member in self.members.values()
             if member.generation is not None and member.id in current_members
         }
         first = next(iter(digests))
         for member_id, found in digests.items():
             for name, value in found.items():
-                if value != digests[first][name]:
+                if value != digests[first].get(name):
                     raise InvariantViolation(
-                        f"members {first:x} and {member_id:x} differ in {name}: {digests[first][name]} and {value}"
+                        f"members {first:x} and {member_id:x} differ in {name}: {digests[first].get(name)} and {value}"
                     )
 
 
 def _key_value(is_delete: bool, key: bytes, kv: bytes, revision: int) -> KeyValue:
     return KeyValue(key=key, mod_revision=revision) if is_delete else KeyValue.FromString(kv)
+
+
+def _digest_keyspaces(machine: StateMachine) -> dict[str, object]:
+    keyspaces = {0: machine, **machine.named.by_id}
+    return {
+        f"{name} of keyspace {keyspace_id:x}": value
+        for keyspace_id, keyspace in keyspaces.items()
+        for name, value in _digest(keyspace.store).items()
+    }
 
 
 def _digest(store: Store) -> dict[str, object]:
@@ -281,7 +296,7 @@ def _digest(store: Store) -> dict[str, object]:
         "revision": store.revision,
     }
     for row in store.database.scan(b"", b"\xff"):
-        if not row[0].startswith((META, HISTORY, VERSIONS)):
+        if not row[0].startswith((META, HISTORY, VERSIONS, prefixed.TABLE)):
             table = tables.setdefault(f"table {row[0][:1]!r}", [])
             assert isinstance(table, list)
             table.append(row)

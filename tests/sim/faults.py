@@ -22,6 +22,8 @@ class Theme(Enum):
     """Syncs fail, and soon after the machine loses power. Only for planted faults: no seed selects it."""
     POWER = 4
     """A single member with a fast disk applies requests during their WAL sync, and loses power before it returns."""
+    TENANTS = 5
+    """Named keyspaces too. Each member slices and parks requests at random, while alarms come and go."""
 
 
 class FaultInjector:
@@ -65,6 +67,8 @@ class FaultInjector:
             self._kinds = [self._failing_disk]
             self._mean_interval_s = 1.0
             cluster.restarts_after_log_failure = True
+        if theme is Theme.TENANTS:
+            self._kinds += [self._crash, self._crash_during_disk_operation] * (1 + len(self._kinds) // 4)
         if theme is Theme.POWER:
             self._kinds = [self._lose_power_during_a_sync]
             self._mean_interval_s = 0.4

@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from math import ceil
 from random import Random
 from typing import Any, Protocol
@@ -13,6 +14,7 @@ from kvorum import API_VERSION, errors, methods
 from kvorum.node.config import Config
 from kvorum.node.front.auth.tokens import SimpleTokenProvider
 from kvorum.node.front.dispatch.calls import PendingCalls
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.leader_history import LeaderHistory
 from kvorum.node.front.member import Limits, Member, with_admission
 from kvorum.node.front.publish import Publisher
@@ -22,6 +24,7 @@ from kvorum.node.front.v2.routes import V2Routes
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.frames import BACKUP, BACKUP_REQUEST, HEADER_BYTES, LEADERSHIP, SERVING, Kind, Process
+from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.node.links.state import StateQueries, States, state_response
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 from tests.fakes import Head
@@ -31,6 +34,7 @@ from tests.sim.links import SimulatedLinks
 from tests.sim.worker import Worker
 
 TICK_S = 0.5
+CREATE_KEYSPACE = methods.OPERATOR_CREATE
 FRAMED = struct.Struct(">BI")
 
 
@@ -222,6 +226,7 @@ class SimulatedFront:
             "LeaseKeepAlive": lease.keep_alive_opener(self.member),
             "RangeStream": kv.range_stream_opener(self.member),
         }
+        self._scopes: dict[int, dict[str, Callable[..., Any]]] = {}
         self._snapshot_requests = 0
         self._snapshots: dict[int, Callable[[str | None], None]] = {}
         self.serving = False
@@ -253,8 +258,23 @@ class SimulatedFront:
     def has_leader(self) -> bool:
         return self.member.leader != 0
 
-    def call(self, path: str, message: bytes, sink: Any, head: Head) -> None:
-        self.unary[path](sink, 0, head, message)
+    def call(self, path: str, message: bytes, sink: Any, head: Head, keyspace_id: int = 0) -> None:
+        if path == CREATE_KEYSPACE:
+            self.calls.propose(sink, 0, Op.KEYSPACE_CREATE, message, INTERNAL_USER)
+        else:
+            (self._handlers_of(keyspace_id) if keyspace_id else self.unary)[path](sink, 0, head, message)
+
+    def _handlers_of(self, keyspace_id: int) -> dict[str, Callable[..., Any]]:
+        if keyspace_id not in self._scopes:
+            calls = KeyspaceCalls(self.calls, keyspace_id, 1)
+            member = replace(self.member, calls=calls, client_cert_auth=False, metadata_cache={})
+            self._scopes[keyspace_id] = {
+                **kv.unary_handlers(member),
+                **lease.unary_handlers(member, lambda: self._scheduler.random.getrandbits(63)),
+                "LeaseKeepAlive": lease.keep_alive_opener(member),
+                "RangeStream": kv.range_stream_opener(member),
+            }
+        return self._scopes[keyspace_id]
 
     def take_snapshot(self, done: Callable[[str | None], None]) -> None:
         """Gives `done` the file's path on the member's disk, or None."""
@@ -262,9 +282,9 @@ class SimulatedFront:
         self._snapshots[self._snapshot_requests] = done
         self._links.send_control(Process.APPLY, Kind.BACKUP_REQUEST, BACKUP_REQUEST.pack(self._snapshot_requests, 0))
 
-    def open_stream(self, name: str, client: StreamClient) -> SimulatedStream:
+    def open_stream(self, name: str, client: StreamClient, keyspace_id: int = 0) -> SimulatedStream:
         stream = SimulatedStream(client, self._scheduler, self.worker)
-        stream.handler = self._openers[name](stream, NO_HEAD)
+        stream.handler = (self._handlers_of(keyspace_id) if keyspace_id else self._openers)[name](stream, NO_HEAD)
         return stream
 
     # incoming frames

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any, Protocol
@@ -16,7 +17,8 @@ from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.state import Event as StoreEvent
 from kvorum.node.apply.mvcc.steps import Reply
-from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.apply.mvcc.store import NamedStore, Store
+from kvorum.node.apply.mvcc.txn import WriteTxn
 from kvorum.node.apply.snapshots.etcd_export import write_store
 from kvorum.node.membership import TABLE, Membership
 from tests.sim.clock import Scheduler
@@ -40,10 +42,31 @@ class LiveGeneration(Protocol):
         """The member has crashed in a disk operation."""
 
 
-class _ObservedStore(Store):
-    """A store that reports its commits, including one during which the member crashes: it may be on disk."""
+class _Observed(Store):
+    """A store that reports its revisions."""
 
-    report: Callable[[list[StoreEvent]], None]
+    report: Callable[[int, list[StoreEvent]], None]
+    keyspace_id = 0
+    _resumed: tuple[StoreEvent, ...] = ()
+
+    def _step(self, txn: WriteTxn, steps: Any) -> list[bytes] | None:
+        pieces = super()._step(txn, steps)
+        if pieces is not None and txn.resumed is not None:  # it has no events
+            self._resumed = tuple(self.history(txn.main, max_rows=1, max_bytes=1)[0])
+        return pieces
+
+    def report_revisions(self) -> None:
+        resumed, self._resumed = self._resumed, ()
+        self.report(self.keyspace_id, [*resumed, *self._events])
+
+    def take_events(self) -> list[StoreEvent]:
+        self.report_revisions()
+        return super().take_events()
+
+
+class _ObservedStore(_Observed):
+    """Also reports a commit during which the member crashes: it may be on disk."""
+
     simulate_slow_request: Callable[[], None]
     report_v2: Callable[[], None] | None = None
 
@@ -56,13 +79,19 @@ class _ObservedStore(Store):
         try:
             super().commit(cursor)
         finally:
-            self.report(self._events)
+            self.report_revisions()
             if self.report_v2 is not None:
                 self.report_v2()
 
-    def take_events(self) -> list[StoreEvent]:
-        self.report(self._events)
-        return super().take_events()
+
+class ObservedNamedStore(_Observed, NamedStore):
+    def __init__(self, root: _ObservedStore, keyspace_id: int, *options: Any) -> None:
+        super().__init__(root, keyspace_id, *options)
+        self.report, self.keyspace_id = root.report, keyspace_id
+
+    def before_commit(self) -> None:
+        self.report_revisions()
+        super().before_commit()
 
 
 class _Job:
@@ -116,7 +145,7 @@ class SimulatedHost:
         databases.sync(str(Path(config.db_path).parent))
         store = _ObservedStore(database, lessor, identity, cache_bytes=1 << 14)
         assert installed is None or store.cursor.index == installed
-        store.report = lambda revisions: member.world.on_revisions(member.id, revisions)
+        store.report = partial(member.world.on_revisions, member.id)
         store.simulate_slow_request = self._simulate_slow_request
         return store
 

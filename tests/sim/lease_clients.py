@@ -122,7 +122,7 @@ class _KeepAliveStream:
 
     def _open(self) -> None:
         if not self._is_closed:
-            self._stream = self._front.open_stream("LeaseKeepAlive", self)
+            self._stream = self._front.open_stream("LeaseKeepAlive", self, self._keeper.client.cluster_view.keyspace_id)
 
     def send_keep_alive(self) -> None:
         self._sent_at_s.append(self._keeper.client.scheduler.now_s)

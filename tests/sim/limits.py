@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from kvorum.node.apply import read_index
-from kvorum.node.apply.machine import lessor, state_machine
+from kvorum.node.apply.machine import lessor, named, state_machine
 from kvorum.node.apply.maintenance import auto_compaction
 from kvorum.node.apply.mvcc import engine, migration
 from kvorum.node.apply.reads import sliced
@@ -23,6 +23,7 @@ from kvorum.node.links import inbox
 from kvorum.node.raft import delivery, proposals, proposer, start, writer
 from kvorum.node.watch import catchup, registry
 from kvorum.node.watch import process as watch_process
+from tests.sim.host import ObservedNamedStore
 
 _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (inbox, "DATAGRAM_BYTES", (150, 32 << 10)),
@@ -58,6 +59,7 @@ _FIXED: tuple[tuple[Any, str, Any], ...] = (
     (lessor, "CHECKPOINT_INTERVAL_S", 0.5),
     (engine, "LARGE_VALUE_BYTES", 20),
     (migration, "SLICE_BYTES", 200),
+    (named, "NamedStore", ObservedNamedStore),
 )
 """The same in every run."""
 

@@ -34,6 +34,7 @@ from tests.sim.front import SimulatedFront
 from tests.sim.host import SimulatedBackup, SimulatedHost
 from tests.sim.links import GenerationLinks, SimulatedLinks
 from tests.sim.network import Endpoint, Network
+from tests.sim.slicing import with_random_slices
 from tests.sim.snapshots import MemberSnapshots
 from tests.sim.worker import Crash, Worker
 
@@ -58,6 +59,7 @@ class World(Protocol):
     network: Network
     cluster_id: int
     settings: Settings
+    starts_with_parked: int
 
     def note(self, member: int, text: str) -> None:
         """A line for the trace."""
@@ -65,7 +67,7 @@ class World(Protocol):
     def log_sink(self, member: int) -> Callable[[Level, bytes], None]:
         """Where the member's log goes."""
 
-    def on_revisions(self, member: int, revisions: list[StoreEvent]) -> None:
+    def on_revisions(self, member: int, keyspace_id: int, revisions: list[StoreEvent]) -> None:
         """A member's store has committed these."""
 
     def on_v2_event(self, member: int, index: int, event: bytes, executed_s: float) -> None:
@@ -108,6 +110,7 @@ class Settings:
     """Remaining TTLs are logged, and the next leader continues from them."""
     v2: bool = False
     """Some clients use the v2 API."""
+    slices_randomly: bool = False
 
 
 def base_config() -> Config:
@@ -313,7 +316,7 @@ class Generation:
         links = self._links.links_of(Process.APPLY, [Process.RAFT, Process.WATCH, *FRONTS])
         components = ApplyComponents(child, links, self.logger, SimulatedHost(self, worker))
         process = Apply(components)
-        self.store = components.store
+        self.store, self.machine = components.store, components.machine
         self._close_apply = process.close
         components.backups.files = self.member.disk.databases
         components.backups.start_export = partial(SimulatedBackup, self.member.disk.databases)
@@ -351,7 +354,9 @@ class Generation:
             report_if_responded()  # by apply
             return 0.0 if links.has_more_data or links.waiting else process.poll_timeout_s()
 
-        worker.run_once = run_once
+        slices = self.world.settings.slices_randomly
+        worker.run_once = with_random_slices(run_once, self.machine, self.scheduler) if slices else run_once
+        self.world.starts_with_parked += bool(self.machine.parking.queues)
         worker.wake()
 
     def _observe_v2(self, tree: Any) -> None:

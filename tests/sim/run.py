@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from dataclasses import dataclass, replace
+from itertools import chain
 from math import inf
 from random import Random
 
@@ -22,6 +23,7 @@ from tests.sim.limits import small_limits
 from tests.sim.liveness import check_one_bad_disk
 from tests.sim.member import CLOCK_ERROR, Settings, SimulatedMember, base_config
 from tests.sim.network import VotedTwice
+from tests.sim.tenants import AlarmRaiser, BulkClient, Tenant, disarm_shared_alarms
 from tests.sim.users import UserAdmin, create_auth_clients
 from tests.sim.v2_clients import V2Client, V2Watcher, compare_v2_snapshot, settle_v2
 from tests.sim.watchers import WatchClient
@@ -45,6 +47,8 @@ class RunResult:
     revisions: int
     watch_responses: int
     crashes: int
+    starts_with_parked: int
+    alarms_while_parked: int
     terms: int
     digest: int
     """A checksum of all client operations: equal for equal runs."""
@@ -79,7 +83,10 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool
         theme = Theme.ELECTIONS if draw < 0.1 else Theme.MEMBERS if draw < 0.2 else Theme.ANYTHING
         if draw > 0.95:
             theme = Theme.POWER
+        elif draw > 0.7:
+            theme = Theme.TENANTS
     settings = replace(random_settings(scenario_rng), lease_checkpoints=seed % 2 == 0, v2=v2)
+    settings = replace(settings, slices_randomly=theme is Theme.TENANTS)
     size = scenario_rng.choice((1, 2, 3, 3, 3, 3, 5))
     if theme is Theme.ELECTIONS:
         settings = replace(settings, pre_vote=False)
@@ -93,6 +100,9 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool
     clients, watchers = _create_clients(cluster, scenario_rng, theme)
     if seed % 4 == 3 and theme is not Theme.ELECTIONS:
         clients += [BackupClient(cluster, 700), BackupClient(cluster, 701)]
+    tenants = [Tenant(cluster, number) for number in (1, 2)][: seed % 5] if theme is Theme.TENANTS else []
+    if theme is Theme.TENANTS:
+        clients += [BulkClient(cluster, 50), AlarmRaiser(cluster, 450), *chain(*map(Tenant.clients, tenants))]
     v2_watchers: list[V2Watcher] = []
     if v2:
         clients += [V2Client(cluster, 800), V2Client(cluster, 801)]
@@ -100,6 +110,9 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool
     problems: list[str] = []
     try:
         with small_limits(scenario_rng, fast_syncs=theme is Theme.POWER, v2=v2):
+            cluster.start_all()
+            for tenant in tenants:
+                tenant.create()
             _run_scenario(cluster, scenario_rng, theme, clients, watchers, v2_watchers)
     except (InvariantViolation, VotedTwice) as error:
         problems.append(str(error))
@@ -109,6 +122,11 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool
         any_compaction = CompactionRequest(revision=1 << 62)
         cluster.history.operations.append(Operation(0.0, inf, Session(0, 0), any_compaction, None))
     problems += check(cluster.history, clock_error=2 * CLOCK_ERROR)
+    for tenant in tenants:
+        tenant.history.operations += tenant.pending.values()
+        problems += [
+            f"{tenant.request.name}: {problem}" for problem in check(tenant.history, clock_error=2 * CLOCK_ERROR)
+        ]
     if not problems:  # the log of an aborted run may lack acknowledged writes
         problems += v2_model.check(cluster.v2)
     history = cluster.history
@@ -121,6 +139,8 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool
         len(history.revisions),
         sum(len(watch.received) for watch in history.watches),
         cluster.crashes,
+        cluster.starts_with_parked,
+        cluster.alarms_while_parked,
         len(cluster.leaders_by_term),
         zlib.crc32("".join(map(str, (*history.operations, *cluster.v2.operations))).encode()),
         tuple(problems),
@@ -159,7 +179,6 @@ def _run_scenario(
     v2_watchers: list[V2Watcher],
 ) -> None:
     scheduler = cluster.scheduler
-    cluster.start_all()
     for any_watcher in (*watchers, *v2_watchers):
         any_watcher.schedule_next()
     for _ in range(scenario_rng.choice((1, 2, 3))):
@@ -207,6 +226,8 @@ def _settle(cluster: Cluster, watchers: list[WatchClient], v2_watchers: list[V2W
     is_settled = SettledCheck(cluster)
     if not scheduler.run_until(until_s, is_settled):
         raise InvariantViolation(f"the cluster did not settle: {is_settled.describe()}")
+    if cluster.settings.slices_randomly:
+        disarm_shared_alarms(cluster)
     while cluster.lease_count():
         if scheduler.now_s > until_s:
             raise InvariantViolation(f"{cluster.lease_count()} leases without keep-alives do not expire")

@@ -251,7 +251,7 @@ def test_keyspace_metrics_cover_only_fullest_and_busiest(member, monkeypatch):
     monkeypatch.setattr(metrics, "MAX_SELECTED", 1)
     _, full, busy = (member.create(name) for name in ("idle", "full", "busy"))
     member.write(full, rpc.PutRequest(key=b"k"))
-    member.contents(busy)
+    member.machine.shares.charge(member.machine.named.with_id_of(busy), 1.0)
     found = metrics.KeyspaceMetrics(member.machine.named.by_id).snapshot(0)
     assert found["kvorum_keyspace_keys"] == [[["full", "active"], 1], [["busy", "active"], 0]]
     assert [["active"], 3] in found["kvorum_keyspaces"]

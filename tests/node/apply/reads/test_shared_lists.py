@@ -81,8 +81,8 @@ def test_waiting_read_shares_only_a_list_that_is_not_older_than_its_arrival(unde
     before = expected(under_test, LIST)
     under_test.reads.on_frame(reads_frame(LIST, LIST))
     under_test.reads.serve()
-    under_test.reads._tasks.append(under_test.reads._queued.popleft())
-    assert next(under_test.reads._tasks[0])
+    under_test.run_once(slices_s=0)
+    assert under_test.reads.backlog.running_reads == 1
     put(under_test, b"k000001")
     under_test.reads.on_frame(reads_frame(LIST, first=2))
     while under_test.run_once():

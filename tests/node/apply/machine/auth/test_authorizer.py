@@ -27,7 +27,7 @@ class Leases:
     def has_keys_within(self, lease_id, ranges):
         return ranges.covers_all(self.keys_of(lease_id))
 
-    def leases(self):
+    def ids(self):
         return list(self.attached)
 
 

@@ -1,0 +1,116 @@
+"""Named keyspaces in a simulated cluster, each with its own history, and the clients that make members park."""
+
+from __future__ import annotations
+
+from math import inf
+
+from kvorum.errors import Status
+from kvorum.node.apply.machine.alarms import ALL_KEYSPACES
+from kvorum.pb.operator_pb2 import CreateRequest, Description
+from kvorum.pb.rpc_pb2 import (
+    AlarmRequest,
+    Compare,
+    DeleteRangeRequest,
+    PutRequest,
+    RangeRequest,
+    RequestOp,
+    TxnRequest,
+)
+from tests.linearizability.history import History, Operation, Request
+from tests.sim.clients import END, KEYS, METHODS, PREFIX, Client, KvClient
+from tests.sim.cluster import Cluster, InvariantViolation
+from tests.sim.front import CREATE_KEYSPACE
+from tests.sim.lease_clients import LeaseClient
+from tests.sim.member import SimulatedMember
+
+METHODS[CreateRequest] = (CREATE_KEYSPACE, Description)
+
+TIMEOUT_S = 60.0
+
+
+class Tenant:
+    """The ClusterView of a named keyspace. The `number`th one gets this ID, because it is created in that order."""
+
+    def __init__(self, cluster: Cluster, number: int) -> None:
+        self._cluster = cluster
+        self.request = CreateRequest(name=f"t{number}", nonce=number, lineage=1, settings={"weight": number})
+        self.keyspace_id = number << 32 | number
+        self.scheduler = cluster.scheduler
+        self.history = cluster.histories[self.keyspace_id] = History()
+        self.pending: dict[int, Operation] = {}
+
+    @property
+    def clients_active(self) -> bool:
+        return self._cluster.clients_active
+
+    def live_members(self) -> list[SimulatedMember]:
+        return self._cluster.live_members()
+
+    def clients(self) -> list[Client]:
+        return [KvClient(self, 1), BulkClient(self, 2), LeaseClient(self, 100)]
+
+    def create(self) -> None:
+        deadline_s = self.scheduler.now_s + TIMEOUT_S
+        while not all(self.keyspace_id in member.generation.machine.named.by_id for member in self.live_members()):
+            if self.scheduler.now_s > deadline_s:
+                raise InvariantViolation("a keyspace cannot be created")
+            _call(self._cluster, self.request)
+
+
+class BulkClient(KvClient):
+    """Requests with many operations or keys, which take several steps."""
+
+    def _random_request(self) -> Request:
+        random = self.random
+        draw = random.random()
+        puts = [
+            RequestOp(request_put=PutRequest(key=key, value=self.unique_value(), prev_kv=random.random() < 0.3))
+            for key in KEYS
+        ]
+        compare = Compare(key=PREFIX, range_end=END, target="VERSION", result="LESS", version=random.choice((3, 99)))
+        listing = RequestOp(request_range=RangeRequest(key=PREFIX, range_end=END, sort_order="DESCEND", limit=5))
+        if draw < 0.3:
+            return TxnRequest(success=[*puts[:5], listing, *puts[5:]])
+        if draw < 0.45:
+            return DeleteRangeRequest(key=PREFIX, range_end=END, prev_kv=random.random() < 0.5)
+        if draw < 0.8:
+            delete = RequestOp(request_delete_range=DeleteRangeRequest(key=KEYS[3], range_end=END, prev_kv=True))
+            nested = RequestOp(request_txn=TxnRequest(compare=[compare], success=[puts[1], delete], failure=[listing]))
+            return TxnRequest(compare=[compare], success=[puts[0], nested, listing, puts[2]], failure=[puts[0], delete])
+        return TxnRequest(compare=[compare], success=[listing], failure=[listing, listing])
+
+
+class AlarmRaiser(Client):
+    """Briefly raises the alarms that stop all keyspaces."""
+
+    def __init__(self, cluster: Cluster, number: int) -> None:
+        super().__init__(cluster, number)
+        self._cluster = cluster
+
+    def send_next_request(self) -> None:
+        alarm = self.random.choice(("NOSPACE", "CORRUPT"))
+        generations = [member.generation for member in self._cluster.live_members()]
+        self._cluster.alarms_while_parked += any(generation.machine.parking.queues for generation in generations)
+
+        def disarm(_outcome: object) -> None:
+            request = AlarmRequest(action="DEACTIVATE", alarm=alarm, memberID=ALL_KEYSPACES)
+            self.send_request(request, lambda _: self.scheduler.call_after(0.3, self.schedule_next), recorded=False)
+
+        self.send_request(AlarmRequest(action="ACTIVATE", alarm=alarm, memberID=ALL_KEYSPACES), disarm, recorded=False)
+
+
+def disarm_shared_alarms(cluster: Cluster) -> None:
+    """Leases do not expire under CORRUPT."""
+    deadline_s = cluster.scheduler.now_s + TIMEOUT_S
+    for alarm in ("CORRUPT", "NOSPACE"):
+        while not _call(cluster, AlarmRequest(action="DEACTIVATE", alarm=alarm, memberID=ALL_KEYSPACES)):
+            if cluster.scheduler.now_s > deadline_s:
+                raise InvariantViolation("an alarm cannot be disarmed")
+
+
+def _call(cluster: Cluster, request: object) -> bool:
+    outcomes: list[object] = []
+    Client(cluster, 3000).send_request(request, outcomes.append, recorded=False)
+    cluster.scheduler.run_until(inf, lambda: bool(outcomes))
+    cluster.scheduler.run_until(cluster.scheduler.now_s + 0.1)
+    return outcomes[0] is not None and not isinstance(outcomes[0], Status)
