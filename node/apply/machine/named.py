@@ -293,7 +293,7 @@ class NamedKeyspaces:
         """Executes KEYSPACE_REPLACE. With the flag IN_KEYSPACE, release 0.7.0 would skip it instead of stopping."""
         return self.execute(body[:_ADDRESS_BYTES] + INTERNAL_USER, Op.KEYSPACE_REPLACE, body[_ADDRESS_BYTES:])
 
-    def configure(self, body: bytes) -> bytes:
+    def configure(self, body: bytes) -> Reply:
         """Executes KEYSPACE_CONFIGURE, which is addressed like KEYSPACE_REPLACE."""
         return self.execute(body[:_ADDRESS_BYTES] + INTERNAL_USER, Op.KEYSPACE_CONFIGURE, body[_ADDRESS_BYTES:])
 

@@ -65,11 +65,12 @@ class LoggedRequest:
 class WriteQueue:
     """The parked requests of one keyspace, in log order. It is never empty."""
 
-    __slots__ = ("leases", "requests", "size_bytes", "user_changes")
+    __slots__ = ("leases", "ops", "requests", "size_bytes", "user_changes")
 
     def __init__(self) -> None:
         self.requests: deque[LoggedRequest] = deque()
         self.size_bytes = 0
+        self.ops: Counter[int] = Counter()
         self.user_changes = 0
         """Even a permission check has to wait for these."""
         self.leases: Counter[int] = Counter()
@@ -83,6 +84,7 @@ class WriteQueue:
 
     def count(self, request: LoggedRequest, sign: int) -> None:
         self.size_bytes += sign * request.size_bytes
+        self.ops[request.op] += sign
         if request.op in _CHANGES_USERS:
             self.user_changes += sign
         elif request.op in _AFFECTS_RENEWALS:

@@ -13,11 +13,11 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, Protocol
 
-from kvorum.errors import ApiError, Status
+from kvorum.errors import ApiError, Code, Status
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth.authorizer import Authorizer
 from kvorum.node.apply.machine.auth.users import AuthStore
-from kvorum.node.apply.machine.barriers import Barrier, barrier_of
+from kvorum.node.apply.machine.barriers import blocking_keyspace, may_be_parked
 from kvorum.node.apply.machine.downgrade import execute_downgrade
 from kvorum.node.apply.machine.keyspace_machine import Handler, Handlers, KeyspaceMachine
 from kvorum.node.apply.machine.lessor import Lessor
@@ -73,6 +73,9 @@ GENERAL_OPS: Final = ops.having(ops.CHANGES_CHECKS | ops.CHANGES_CATALOG) | WRIT
 SLICE_BYTES: Final = 24 << 10
 REQUEST_BYTES: Final = 100
 """Slice size limit (1 to 5 ms of work), and the overhead charged per request on top of its body."""
+
+DELETED_WHILE_PARKED: Final = Status(Code.UNAVAILABLE, "kvorum: the keyspace was deleted during the request")
+"""The outcome is unknown: other members may have executed it."""
 
 _FINAL: Final = (bytes, Status)
 
@@ -173,7 +176,7 @@ class StateMachine(KeyspaceMachine):
         self.shares = TimeShares()
         self._current: LoggedRequest | None = None  # outside the fast path
         self._is_own_batch = False
-        self._may_park = self._all_members_support(PARKING)
+        self._may_park = self._supports_parking()
         self.parking: Parking[KeyspaceMachine] = Parking(store.database)
         for request in self.parking.stored_requests():
             keyspace = self._keyspace_of(request)
@@ -321,12 +324,9 @@ class StateMachine(KeyspaceMachine):
     def _blocking_keyspace(self, request: LoggedRequest) -> KeyspaceMachine | None:
         """A keyspace whose queue must advance before the request is executed or parked."""
         queues = self.parking.queues
-        barrier = barrier_of(request)
-        if barrier is Barrier.ALL_QUEUES or self.parking.is_full or not self._may_park:
+        if self.parking.is_full or not self._may_park:
             return max(queues, key=lambda keyspace: queues[keyspace].size_bytes)
-        if barrier is Barrier.OWN_QUEUE and (keyspace := self._keyspace_of(request)) in queues:
-            return keyspace
-        return self if barrier is Barrier.USERS and self.queue is not None and self.queue.user_changes else None
+        return blocking_keyspace(request, self.named, queues)
 
     def _submit(self, request: LoggedRequest, handlers: Handlers) -> int:
         """Executes or parks a request. Returns its extra cost to the slice."""
@@ -336,13 +336,16 @@ class StateMachine(KeyspaceMachine):
             return 0
         is_shared = bool(self.named.by_id)
         must_wait = keyspace.queue is not None or (is_shared and self._may_park and self.shares.is_spent(keyspace))
-        if must_wait and barrier_of(request) is None:
+        if must_wait and may_be_parked(request):
             self._park(keyspace, request)
             return 0
         started = self._now() if is_shared else 0.0
         self._on_begun(keyspace, request, self._begin(keyspace, request, handlers))
         if is_shared:
             self.shares.charge(keyspace, self._now() - started)
+        while keyspace.is_deleted and keyspace.queue is not None:
+            self._complete(keyspace, keyspace.queue.requests[0], DELETED_WHILE_PARKED)
+            self.parking.remove_first(keyspace)
         return self.v2.cost_bytes if self.v2 is not None and request.op in WRITES_V2 else 0
 
     def _begin(self, keyspace: KeyspaceMachine, request: LoggedRequest, handlers: Handlers) -> Reply | Status:
@@ -494,7 +497,14 @@ class StateMachine(KeyspaceMachine):
         """Members send each other their files, so the format rises only when every member has published support."""
         if self._all_members_support(VALUE_POINTERS):
             self.require_format(POINTERS_FORMAT)
-        self._may_park = self._all_members_support(PARKING)
+        self._may_park = self._supports_parking()
+
+    def _supports_parking(self) -> bool:
+        """From format 3 on, no row depends on when the format rises. A member that has never started does not count."""
+        versions = filter(None, (self.membership.version_of(member.ID) for member in self.membership.members()))
+        releases = list(map(release_of, versions))
+        is_supported = bool(releases) and all(release and PARKING.name in release.capabilities for release in releases)
+        return is_supported and self.store.database.format >= POINTERS_FORMAT
 
     def _all_members_support(self, capability: Capability) -> bool:
         membership = self.membership

@@ -77,7 +77,7 @@ CLUSTER_ONLY_OPS: Final = ops.having(ops.CLUSTER_ONLY)
 UNCOUNTED_OPS: Final = ops.having(ops.MONITORING)
 URGENT_OPS: Final = frozenset(
     {Op.LEASE_KEEP_ALIVE, Op.TOKEN, Op.STREAM_CREDIT, Op.ACCESS, Op.AUTH_STATUS, Op.IS_ROOT, Op.IS_USER}
-    | {Op.MEMBER_LIST, Op.KEYSPACE_LIST, Op.DEFRAGMENT}
+    | {Op.MEMBER_LIST, Op.KEYSPACE_LIST, Op.SHARE_RATES, Op.DEFRAGMENT}
 )
 """Cheap reads that do not depend on keys. They wait neither for a turn nor for a large write."""
 TXN_READ: Final = int(Op.TXN_READ)

@@ -1,0 +1,385 @@
+"""Parked requests in the apply process: order, visibility, recovery, shares of time and cancellation."""
+
+import random
+from collections import Counter
+from contextlib import closing
+from io import BytesIO
+
+import pytest
+
+from kvorum import API_VERSION, errors
+from kvorum.errors import Code
+from kvorum.node.apply import shares
+from kvorum.node.apply.machine import parking
+from kvorum.node.apply.machine.state_machine import DELETED_WHILE_PARKED
+from kvorum.node.apply.mvcc import steps
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.rows import CURSOR, PARKED, PARKED_END
+from kvorum.node.apply.snapshots.etcd_export import cluster_buckets, write_store
+from kvorum.node.apply.writes import pipeline
+from kvorum.node.capabilities import PARKING, THIS_RELEASE, published_version
+from kvorum.node.links.frames import HEADER_BYTES, Kind, pack_frame, unpack_frame
+from kvorum.node.links.requests import (
+    FIRST_READ_SEQUENCE,
+    INTERNAL_USER,
+    MORE,
+    PIECE,
+    PROBE,
+    STREAM_CREDIT,
+    Op,
+    pack_batch,
+    pack_read,
+    pack_record,
+)
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.internal_pb2 import Login, Publish
+from kvorum.pb.operator_pb2 import Attempt, Catalog, ChangeRequest, CreateRequest
+from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, OPS, normal_entry, random_request
+from tests.node.apply.keyspace_member import ALL, Member
+from tests.seeds import rounds
+
+KEYS = 60
+DELETE_ALL = rpc.DeleteRangeRequest(key=b"\0", range_end=b"\0", prev_kv=True)
+PUT = rpc.PutRequest(key=b"later", value=b"v")
+
+
+class ParkingMember(Member):
+    """Each reading of its clock takes 0.2 ms, so a turn has a few steps. Requests do not wait for responses."""
+
+    def __init__(self, path, *, parks=True):
+        self.tick_s, self._time, self.sequence, self.responses = 0.0002, 0.0, 1000, {}
+        super().__init__(path)
+        self.publish(parks=parks)
+
+    @property
+    def time(self):
+        self._time += self.tick_s
+        return self._time
+
+    @time.setter
+    def time(self, value):
+        self._time = value
+
+    def publish(self, *, parks):
+        names = THIS_RELEASE.capabilities - (set() if parks else {PARKING.name})
+        version = published_version(API_VERSION, THIS_RELEASE._replace(capabilities=names))
+        return self.submit(b"", Publish(member_id=MEMBER, name="m1", version=version))
+
+    def submit(self, address, *requests, user=INTERNAL_USER):
+        """Logs the requests in one entry, and runs one iteration. Returns the first one's sequence."""
+        first, self.sequence = self.sequence, self.sequence + len(requests)
+        records = [pack_record(OPS[type(request)], request.SerializeToString(), user, address) for request in requests]
+        entry = normal_entry(pack_batch(FRONT, MEMBER, INCARNATION, first, records), term=self.term)
+        self.run_once(self.shell.entries(entry))
+        return first
+
+    def query(self, address, op, request=b"", flags=0):
+        self.sequence += 1
+        body = request if isinstance(request, bytes) else request.SerializeToString()
+        record = pack_read(op, FIRST_READ_SEQUENCE + self.sequence - 1, body, flags, INTERNAL_USER, address)
+        self.run_once(unpack_frame(pack_frame(FRONT, Kind.READS, 0, record)))
+        return self.sequence - 1
+
+    def run_once(self, *frames):
+        self.shell.run_once(*frames)
+        for sequence, code, body in self.shell.take_replies():
+            if not code & MORE:
+                self.responses[sequence] = errors.Status(code, body.decode()) if code else body
+
+    def settle(self):
+        for _ in range(10_000):
+            self.run_once()
+            if not (self.machine.parking.queues or self.shell.apply._backlog.reads or self.machine.has_frame):
+                return
+        raise AssertionError("the backlog does not shrink")
+
+    def call(self, address, *requests):
+        first = self.submit(address, *requests)
+        self.settle()
+        return [self.responses[sequence] for sequence in range(first, first + len(requests))]
+
+    def load(self, address, lease=0, value=b"v"):
+        self.call(address, *(rpc.PutRequest(key=b"%03d" % n, value=value, lease=lease) for n in range(KEYS)))
+
+    def crash(self):
+        """Restarts with the store as it is now."""
+        self.machine.commit()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(pipeline, "FINISH_PARKED_S", 0.0)
+            self.restart()
+
+    def close(self):
+        self.shell.close()
+
+    def rows(self):
+        """Without the rows that hold the cursor."""
+        self.machine.commit()
+        return {row: value for row, value in self.machine.store.database.scan(b"", b"\xff") if not row.endswith(CURSOR)}
+
+
+@pytest.fixture(autouse=True)
+def short_steps(monkeypatch):
+    monkeypatch.setattr(steps, "STEP_ROWS", 1)
+
+
+@pytest.fixture
+def member(tmp_path):
+    with closing(ParkingMember(tmp_path)) as member:
+        yield member
+
+
+@pytest.fixture(params=["default", "named"])
+def noisy(request, member):
+    """The address of a keyspace with keys."""
+    address = member.create("noisy") if request.param == "named" else b""
+    member.load(address)
+    return address
+
+
+def operator(address):
+    return address[:8] + bytes(8)
+
+
+def keyspace_at(member, address):
+    return member.machine.named.with_id_of(address) if address else member.machine
+
+
+def test_neighbour_proceeds_while_later_requests_of_the_keyspace_wait(member, noisy):
+    quiet = member.create("quiet")
+    delete = member.submit(noisy, DELETE_ALL, PUT)
+    own_read = member.query(noisy, Op.RANGE, ALL)
+    put, read = member.submit(quiet, PUT), member.query(quiet, Op.RANGE, ALL)
+    assert {put, read} <= member.responses.keys()
+    assert not {delete, delete + 1, own_read} & member.responses.keys()
+    assert keyspace_at(member, noisy).store.revision == KEYS + 1
+    member.settle()
+    deleted = rpc.DeleteRangeResponse.FromString(member.responses[delete])
+    assert (deleted.header.revision, deleted.deleted, len(deleted.prev_kvs)) == (KEYS + 2, KEYS, KEYS)
+    assert [kv.key for kv in rpc.RangeResponse.FromString(member.responses[own_read]).kvs] == [b"later"]
+
+
+def test_keep_alives_probes_and_catalog_polls_pass_a_large_write(member, noisy):
+    member.call(noisy, rpc.LeaseGrantRequest(ID=1, TTL=60), rpc.LeaseGrantRequest(ID=2, TTL=60))
+    delete = member.submit(noisy, DELETE_ALL, rpc.LeaseRevokeRequest(ID=2), rpc.LeaseGrantRequest(ID=3, TTL=9))
+    kept, revoked, granted = (
+        member.query(noisy, Op.LEASE_KEEP_ALIVE, rpc.LeaseKeepAliveRequest(ID=n)) for n in (1, 2, 3)
+    )
+    probe, poll = (
+        member.query(b"", Op.RANGE, rpc.RangeRequest(key=b"health"), PROBE),
+        member.query(b"", Op.KEYSPACE_LIST),
+    )
+    assert member.responses.keys() & {delete, kept, revoked, granted, probe, poll} == {kept, probe, poll}
+    assert Catalog.FromString(member.responses[poll]).index == member.machine.applied_index - 1
+    member.settle()
+    ttls = [rpc.LeaseKeepAliveResponse.FromString(member.responses[n]).TTL for n in (kept, revoked, granted)]
+    assert ttls == [60, 0, 9]
+
+
+def test_permission_check_and_keyspace_creation_wait_only_for_parked_user_changes(member):
+    member.load(b"")
+    member.submit(b"", DELETE_ALL)
+    create = member.submit(b"", CreateRequest(name="a", nonce=1, lineage=1))
+    assert create in member.responses
+    root = rpc.AuthUserAddRequest(name="root", hashedPassword="aA==")
+    member.submit(b"", root, rpc.AuthUserGrantRoleRequest(user="root", role="root"), rpc.AuthEnableRequest())
+    login = member.submit(b"", Login(name="root", hash=b"h", prefix="p"))
+    login_index = member.shell.sent_entries
+    status = member.query(b"", Op.AUTH_STATUS)
+    create = member.submit(b"", CreateRequest(name="b", nonce=2, lineage=1), user=b"")
+    member.settle()
+    assert rpc.AuthStatusResponse.FromString(member.responses[status]).enabled
+    assert member.responses[create] == errors.USER_EMPTY
+    assert rpc.AuthenticateResponse.FromString(member.responses[login]).token == f"p.{login_index}"
+
+
+@pytest.mark.parametrize(("alarm", "error"), [("NOSPACE", errors.NO_SPACE), ("CORRUPT", errors.CORRUPT)])
+def test_cluster_alarm_rejects_only_requests_logged_after_it(member, noisy, alarm, error):
+    before = member.submit(noisy, DELETE_ALL, PUT) + 1
+    member.submit(b"", rpc.AlarmRequest(action="ACTIVATE", alarm=alarm))
+    assert member.call(noisy, PUT) == [error]
+    assert isinstance(member.responses[before], bytes)
+
+
+def test_operator_updates_freezes_and_deletes_a_keyspace_without_stopping_the_log(member):
+    noisy, quiet = member.create("noisy"), member.create("quiet")
+    member.load(noisy)
+
+    def change(action, version, **fields):
+        request = ChangeRequest(action=action, id=keyspace_at(member, noisy).id, version=version, **fields)
+        return member.submit(operator(noisy), request)
+
+    before = member.submit(noisy, DELETE_ALL, PUT) + 1
+    assert change("UPDATE", 1, settings={"retention_revisions": 5}) in member.responses
+    freeze, after = change("FREEZE", 2, attempt=Attempt(id=1)), member.submit(noisy, PUT)
+    assert member.submit(quiet, PUT) in member.responses
+    assert freeze not in member.responses
+    change("THAW", 3, attempt=Attempt(id=1))
+    member.settle()
+    assert (type(member.responses[before]), member.responses[after]) == (bytes, errors.IS_FROZEN)
+    member.load(noisy)
+    delete = member.submit(noisy, DELETE_ALL)
+    assert change("DELETE", 4) in member.responses
+    assert member.responses[delete] == DELETED_WHILE_PARKED
+    member.crash()
+    assert [found.entry.name for found in Catalog.FromString(member.read(b"", Op.KEYSPACE_LIST)).keyspaces] == ["quiet"]
+
+
+def test_backup_during_a_large_write_has_the_revision_before_it(member, noisy):
+    member.call(noisy, rpc.LeaseGrantRequest(ID=1, TTL=60))
+    member.load(noisy, lease=1)
+    member.machine.commit()
+    database = member.machine.store.database
+
+    def backup():
+        file = BytesIO()
+        write_store(file, database, int.from_bytes(noisy[:8], "little"))
+        return file.getvalue(), [(name, list(rows)) for name, rows in cluster_buckets(database)]
+
+    before = backup()
+    member.submit(noisy, rpc.LeaseRevokeRequest(ID=1))
+    while keyspace_at(member, noisy).store.partial is None:
+        member.run_once()
+    member.machine.commit()
+    assert backup() == before
+
+
+def test_store_has_format_7_only_while_requests_are_parked(member, noisy):
+    def stored_format():
+        with closing(Database(member.shell.child.config.db_path, read_only=True)) as database:
+            return database.get(CURSOR)[-1], any(database.keys(PARKED, PARKED_END))
+
+    member.submit(noisy, DELETE_ALL, PUT)
+    member.crash()
+    member.machine.store.database.flush()
+    assert stored_format() == (7, True)
+    member.restart()
+    assert stored_format() == (5 if noisy else 3, False)
+    assert rpc.RangeResponse.FromString(member.read(noisy, Op.RANGE, ALL)).count == 1
+
+
+def test_nothing_is_parked_while_a_member_runs_an_earlier_release(member, noisy):
+    member.submit(noisy, DELETE_ALL)
+    member.publish(parks=False)
+    member.load(noisy)
+    assert member.submit(noisy, DELETE_ALL) in member.responses
+
+
+def test_log_waits_while_too_much_is_parked(member, noisy, monkeypatch):
+    monkeypatch.setattr(parking, "MAX_BYTES", 3 * parking.REQUEST_BYTES)
+    member.submit(noisy, DELETE_ALL, *[PUT] * 20)
+    while member.machine.has_frame:
+        assert sum(len(queue.requests) for queue in member.machine.parking.queues.values()) <= 4
+        member.run_once()
+    member.settle()
+    assert keyspace_at(member, noisy).store.revision == KEYS + 22
+
+
+def test_large_response_to_a_write_is_sent_in_pieces(member, noisy):
+    member.load(noisy, value=bytes(50_000))
+    delete = member.submit(noisy, DELETE_ALL)
+    member.settle()
+    frames = member.shell.links.take(FRONT, Kind.PIECES)
+    assert {PIECE.unpack_from(frame, HEADER_BYTES)[0] for frame in frames} == {delete}
+    response = rpc.DeleteRangeResponse.FromString(b"".join(frame[HEADER_BYTES + PIECE.size :] for frame in frames))
+    assert [len(kv.value) for kv in response.prev_kvs] == [50_000] * KEYS
+
+
+def test_cancelled_reads_cost_nothing_more(member, noisy):
+    compare = rpc.Compare(key=b"\0", range_end=b"\0", target="VERSION", result="GREATER")
+    running = member.query(noisy, Op.TXN_READ, rpc.TxnRequest(compare=[compare] * 100))
+    member.submit(noisy, DELETE_ALL)
+    waiting = member.query(noisy, Op.HASH_KV)
+    for sequence in (running, waiting):
+        member.query(b"", Op.STREAM_CREDIT, STREAM_CREDIT.pack(FIRST_READ_SEQUENCE + sequence, False))
+        assert member.responses.pop(sequence).code == Code.CANCELLED
+    while member.machine.parking.queues:
+        member.run_once()
+    member.run_once()
+    assert not member.shell.apply._backlog.reads
+    assert not {running, waiting} & member.responses.keys()
+
+
+@pytest.mark.parametrize("weight", [1, 3])
+def test_busy_keyspaces_share_time_by_weight_whatever_their_requests(member, weight):
+    heavy, light = member.create("heavy"), member.create("light", settings={"weight": weight})
+    member.load(heavy)
+    compare = rpc.Compare(key=b"\0", range_end=b"\0", target="VERSION", result="GREATER")
+    member.query(heavy, Op.TXN_READ, rpc.TxnRequest(compare=[compare] * 128))
+    member.submit(light, *[PUT] * 2000)
+    while member.machine.has_frame:
+        member.run_once()
+    member.submit(heavy, rpc.TxnRequest(compare=[compare] * 128, success=[{"request_put": PUT}]))
+    keyspaces = [keyspace_at(member, address) for address in (heavy, light)]
+    for _ in range(100):
+        member.run_once()
+    before = [keyspace.busy_s for keyspace in keyspaces]
+    for _ in range(150):
+        member.run_once()
+    assert all(keyspace.queue for keyspace in keyspaces)
+    heavy_s, light_s = (keyspace.busy_s - busy_s for keyspace, busy_s in zip(keyspaces, before, strict=True))
+    assert light_s / heavy_s == pytest.approx(weight, rel=0.15)
+
+
+def test_idle_keyspace_saves_up_no_time():
+    time_shares, busy, idle = shares.TimeShares(), shares.Account(), shares.Account()
+    for _ in range(1000):
+        time_shares.charge(busy, 0.002)
+        time_shares.end_round([busy], has_unread_requests=False)
+    assert not time_shares.is_spent(idle)
+    turns = Counter()
+    for _ in range(20):
+        account = time_shares.in_turn_order([busy, idle])[0]
+        turns[account] += 1
+        time_shares.charge(account, 0.002)
+        time_shares.end_round([busy, idle], has_unread_requests=False)
+    assert turns[idle] in (10, 11)
+
+
+def large_request(rng):
+    puts = [
+        {"request_put": {"key": b"%d" % n, "value": rng.randbytes(9), "lease": rng.choice((0, 0, 1))}} for n in range(9)
+    ]
+    compare = rpc.Compare(key=b"0", range_end=b"9", target="VERSION", result="LESS", version=rng.choice((2, 99)))
+    listing = {"request_range": {"key": b"0", "range_end": b"9", "sort_target": "MOD", "limit": 3}}
+    delete = {"request_delete_range": {"key": b"4", "range_end": b"\0", "prev_kv": True}}
+    nested = {"request_txn": {"compare": [compare], "success": [puts[1], delete], "failure": [listing, puts[2]]}}
+    return rpc.TxnRequest(
+        compare=[compare], success=[puts[0], nested, listing, puts[5]], failure=rng.choice((puts, []))
+    )
+
+
+@pytest.mark.parametrize("seed", range(rounds(24, "KVORUM_PARKING_SEEDS", in_make_test=3)))
+def test_rows_and_responses_do_not_depend_on_steps_or_crashes(tmp_path, monkeypatch, seed):
+    rng = random.Random(seed)
+    with (
+        closing(ParkingMember(tmp_path / "plain", parks=False)) as plain,
+        closing(ParkingMember(tmp_path / "a")) as sliced,
+    ):
+        addresses = [b"", *(plain.create(name) and sliced.create(name) for name in "ab")]
+        for _ in range(60):
+            address = rng.choice(addresses)
+            requests = [rng.choice((random_request, large_request))(rng) for _ in range(4)]
+            if rng.random() < 0.1:
+                address, requests = b"", [rpc.AlarmRequest(action=rng.choice((1, 2, 2)), alarm="NOSPACE")]
+            monkeypatch.setattr(steps, "STEP_ROWS", 500)
+            plain.call(address, *requests)
+            monkeypatch.setattr(steps, "STEP_ROWS", rng.choice((1, 1, 2, 6)))
+            sliced.submit(address, *requests)
+            while sliced.shell.apply._writes.has_entries:
+                sliced.run_once()
+            if rng.random() < 0.1:
+                sliced.crash()
+                plain.elect()
+        for member in (sliced, plain):
+            member.publish(parks=True)
+            member.settle()
+        assert sliced.rows() == plain.rows()
+        assert any(keyspace_at(sliced, address).store.revision > 20 for address in addresses)
+        # A response has the term in which it was produced.
+        assert {n: without_header(response) for n, response in sliced.responses.items()}.items() <= {
+            n: without_header(response) for n, response in plain.responses.items()
+        }.items()
+
+
+def without_header(response):
+    return response[2 + response[1] :] if response and isinstance(response, bytes) else response
