@@ -10,10 +10,12 @@ import pytest
 
 from kvorum.node.apply import read_index
 from kvorum.node.apply.event_feed import EventFeed
+from kvorum.node.apply.machine import state_machine
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.database import Database, Position
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.apply.mvcc.txn import WriteTxn
 from kvorum.node.apply.reads import dispatch
 from kvorum.node.apply.snapshots import backups
 from kvorum.node.apply.v2.tree import Tree
@@ -37,7 +39,14 @@ from tests.sim.liveness import STALLED
 from tests.sim.run import run
 
 Patch = pytest.MonkeyPatch
-SEEDS = {Theme.ANYTHING: 60, Theme.ELECTIONS: 150, Theme.MEMBERS: 60, Theme.DISKS: 30, Theme.POWER: 3}
+SEEDS = {
+    Theme.ANYTHING: 60,
+    Theme.ELECTIONS: 150,
+    Theme.MEMBERS: 60,
+    Theme.DISKS: 30,
+    Theme.POWER: 3,
+    Theme.TENANTS: 30,
+}
 """The number of seeds to try. Most faults need few, which shows that the seeds of `make test` are useful."""
 
 
@@ -205,6 +214,18 @@ def v2_watch_misses_parent_deletion(patch: Patch) -> None:
     patch.setattr(Watches, "add", lambda self, watch, exists: add(self, watch, exists=False))
 
 
+def parked_request_sees_later_alarm(patch: Patch) -> None:
+    patch.setattr(state_machine, "blocking_keyspace", lambda *_: None)
+
+
+def reads_overtake_parked_requests(patch: Patch) -> None:
+    patch.setattr(dispatch.ReadDispatcher, "_must_wait", lambda *_: False)
+
+
+def repeats_half_written_request_after_crash(patch: Patch) -> None:
+    patch.setattr(WriteTxn, "progress", b"")
+
+
 PLANTED = [
     (acks_before_wal_sync, Theme.ANYTHING, 31),
     (responds_before_wal_sync, Theme.POWER, 1),
@@ -229,6 +250,9 @@ PLANTED = [
     (v2_keys_expire_early, Theme.ANYTHING, 2),
     (v2_loses_event_history_on_restart, Theme.ANYTHING, 8),
     (v2_watch_misses_parent_deletion, Theme.ANYTHING, 11),
+    (parked_request_sees_later_alarm, Theme.TENANTS, 1),
+    (reads_overtake_parked_requests, Theme.TENANTS, 1),
+    (repeats_half_written_request_after_crash, Theme.TENANTS, 1),
 ]
 IN_MAKE_TEST = (
     responds_before_wal_sync,

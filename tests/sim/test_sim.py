@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.seeds import rounds
+from tests.sim.faults import Theme
 from tests.sim.run import run
 from tests.sim.seeds import digest_with_hash_seed, run_seeds
 
@@ -23,6 +24,19 @@ def test_same_seed_replays_identically(seed: int) -> None:
 @pytest.mark.parametrize("seed", [pytest.param(2, marks=pytest.mark.full), 5])
 def test_result_does_not_depend_on_hash_seed(seed: int) -> None:
     assert digest_with_hash_seed(1, seed) == digest_with_hash_seed(2, seed)
+
+
+@pytest.mark.parametrize("seed", range(1, 1 + rounds(8, in_make_test=1)))
+def test_parked_requests_survive_crashes_and_alarms(seed: int) -> None:
+    """Each run repeats with further seeds until both have hit a member with parked requests."""
+    starts = alarms = 0
+    for attempt in range(20):
+        result = run(seed + 100 * attempt, theme=Theme.TENANTS)
+        assert not result.problems
+        starts, alarms = starts + result.starts_with_parked, alarms + result.alarms_while_parked
+        if starts and alarms:
+            return
+    pytest.fail("no fault hit a parked request")
 
 
 # Last, because it can use all cores if the other workers have finished.

@@ -24,7 +24,7 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.keyspaces import create_keyspace
-from tests.kvorum.utl.commands import hash_kv
+from tests.kvorum.utl.commands import hash_kv, restore
 from tests.v2 import FLAGS, V2
 
 FORMAT_1 = Path(__file__).with_name("format_1.tar.xz")
@@ -112,6 +112,25 @@ def test_format_6_data_with_v2_tree_opens_intact(tmp_path: Path) -> None:
         assert db.get("/removed/a/b", wait="true", waitIndex=7).json["node"]["value"] == "x"
         assert db.get("/overdue", wait="true", waitIndex=9).json["node"]["modifiedIndex"] == 11
         assert [node["key"] for node in db.get("").json["node"]["nodes"]] == ["/logged", "/stored"]
+
+
+def test_format_7_data_completes_its_parked_requests(tmp_path: Path) -> None:
+    """The format 3 data, by 0.11.0. A revocation of 60 keys is half written, and in the keyspace "alpha" a transaction
+    that deletes 60 keys between two puts. A third put waits behind it."""
+    unpack(FORMAT_1.with_name("format_7.tar.xz"), tmp_path)
+    (tmp_path / "copy").mkdir()
+    with closing(Server(Kind.KVORUM, tmp_path)) as member, closing(Server(Kind.KVORUM, tmp_path / "copy")) as copy:
+        assert restore(Kind.KVORUM, member.data_dir / "member" / "db", copy).returncode == 0
+        for server in (copy, member):
+            server.start()
+            with Api(server.address) as api:
+                found = api(EVERYTHING)
+                assert (found.header.revision, found.count) == (118, 10)
+                assert [lease.ID for lease in api(LeaseLeasesRequest()).leases] == [0x1234]
+        assert hash_kv(member.address) == hash_kv(copy.address) == (1896800353, 118, 25)
+        with member.client(keyspace="alpha") as db:
+            assert [db.get(key).mod_revision for key in ("first", "second", "third")] == [62, 62, 63]
+            assert (db.get("k59"), db.get("k59", revision=61).value, db.hash_keys().hash) == (None, b"v", 4080694248)
 
 
 @pytest.mark.parametrize("number", [1, 2, 3, 4])
