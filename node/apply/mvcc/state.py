@@ -7,7 +7,13 @@ from kvorum.node.apply.mvcc import engine
 from kvorum.node.apply.mvcc.current import CurrentKeys, Entry
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
 from kvorum.node.apply.mvcc.deltas import DeltaCache
-from kvorum.node.apply.mvcc.message import encode_deleted_key_value, encode_deleted_key_values, encode_key_value, encode_tombstone, encode_tombstones
+from kvorum.node.apply.mvcc.message import (
+    encode_deleted_key_value,
+    encode_deleted_key_values,
+    encode_key_value,
+    encode_tombstone,
+    encode_tombstones,
+)
 from kvorum.node.apply.mvcc.pointers import POINTER, encode_pointer, has_pointer, kv_size
 from kvorum.node.apply.mvcc.rows import (
     CURRENT,
