@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from kvorum import errors, keyspaces, methods
 from kvorum.errors import Code, Status
+from kvorum.json_api.call import JsonHead
 from kvorum.node.front.keyspaces.operators import GrpcPeer, OperatorAuth, credential_of
 from kvorum.node.front.keyspaces.scope import OPERATOR_STREAMS, OPERATOR_UNARY, Scope
 from kvorum.node.front.keyspaces.scopes import Scopes
@@ -39,7 +40,8 @@ class KeyspaceRouter:
     def handle_unary(self, sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
         handler = self._cached_handler(sink, head)
         if handler is not None:
-            sink.trust()
+            if not isinstance(head, JsonHead):  # the console's calls have no gRPC connection
+                sink.trust()
             handler(sink, token, head, message)
             return
         abandoned: list[bool] = []
@@ -56,7 +58,8 @@ class KeyspaceRouter:
     def open_stream(self, stream: ServerStream, head: Head) -> Any:
         handler = self._cached_handler(stream, head)
         if handler is not None:
-            stream.connection.trust()
+            if not isinstance(head, JsonHead):
+                stream.connection.trust()
             return handler(stream, head)
         held = HeldStream(stream, head)
         self._resolve(stream, head, 0, held.release)

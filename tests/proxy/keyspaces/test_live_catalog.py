@@ -81,7 +81,7 @@ def http(url, tls, body=None, headers=None):
     except HTTPError as error:
         response = error
     with response:
-        return response.status, response.read().decode()
+        return response.status, (response.readline() if url.endswith("/watch") else response.read()).decode()
 
 
 @contextmanager
@@ -295,6 +295,10 @@ def test_no_operator_rpc_serves_a_tenant_or_a_user_without_the_root_role(deploym
     ]:
         headers = {"Grpc-Metadata-Kvorum-Keyspace": prefixes[2], f"Grpc-Metadata-{OPERATOR_TOKEN}": operator}
         assert (http(url, east.tls, body, headers | {"Authorization": user})[0] == 200) == is_served
+        for _ in range(2):  # the second one finds its handler cached
+            watch = url.replace("kv/range", "watch"), east.tls, b'{"create_request": %s}' % body
+            reply = json.loads(http(*watch, headers | {"Authorization": user})[1]).get("result", {})
+            assert bool(reply.get("created") and not reply.get("canceled")) == is_served
 
 
 @pytest.mark.full
