@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Final
 
+from kvorum.pb.mvcc_pb2 import Event
+from kvorum.pb.relay_pb2 import EncodedEvents
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
 from kvorum.pb.varint import read_varint, varint
 from kvorum.proxy.namespaces.namespace import Namespace
@@ -17,6 +19,11 @@ from kvorum.watch_replies import FRAGMENT, Reply, split_events
 FRAGMENT_BYTES: Final = 1_572_864 + (512 << 10)
 """Fragmentation threshold: the default request limit plus etcd's gRPC overhead (WE14). The proxy does not know the
 member's actual limit."""
+
+MAX_PARSED_BYTES: Final = 64 << 10
+"""The events of a larger response are not parsed unless a namespace requires it: other tenants would wait."""
+
+EventsResponse = WatchResponse | EncodedEvents
 
 MAX_ID_FIELD_BYTES: Final = 11
 _BATCH_BYTES: Final = 400  # object overhead of a batch, excluding events
@@ -89,13 +96,17 @@ class Batch:
         )
 
 
-def batch_of(reply: WatchResponse, namespace: Namespace | None, *, fragment: bool) -> Batch:
+def batch_of(reply: EventsResponse, namespace: Namespace | None, *, fragment: bool) -> Batch:
     """Builds a batch from an upstream response, which is consumed."""
-    events = reply.events
-    first, last, count = events[0].kv.mod_revision, events[-1].kv.mod_revision, len(events)
-    header = header_field(reply.header)
-    if namespace is not None:
-        strip_watch(namespace, reply)
+    if isinstance(reply, WatchResponse):
+        first, last = reply.events[0].kv.mod_revision, reply.events[-1].kv.mod_revision
+        if namespace is not None:
+            strip_watch(namespace, reply)
+    elif namespace is not None:
+        return batch_of(WatchResponse.FromString(reply.SerializeToString()), namespace, fragment=fragment)
+    else:
+        first, last = (Event.FromString(reply.events[index]).kv.mod_revision for index in (0, -1))
+    header, count = header_field(reply.header), len(reply.events)
     # Clearing the other fields leaves only `events` to serialize: 1.5 us, once for all watchers.
     reply.ClearField("header")
     reply.watch_id = 0

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from kvorum.errors import Status
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.pools import Pool, Share
-from kvorum.proxy.watch.batch import Batch, batch_of
+from kvorum.proxy.watch.batch import Batch, EventsResponse, batch_of
 from kvorum.proxy.watch.buffer import EventBuffer
 from kvorum.proxy.watch.cohort import (
     Cohort,
@@ -270,13 +270,13 @@ class Group:
 
     # Upstream responses.
 
-    def _batch_of(self, message: WatchResponse) -> Batch:
+    def _batch_of(self, message: EventsResponse) -> Batch:
         self.hub.pools.upstream_events += len(message.events)
         batch = batch_of(message, self.spec.namespace, fragment=self.spec.flags & FRAGMENT != 0)
         self.last_sent = max(self.last_sent, batch.last)
         return batch
 
-    def on_events(self, message: WatchResponse) -> None:
+    def on_events(self, message: EventsResponse) -> None:
         batch = self._batch_of(message).since(self.position + 1)
         if batch is None:
             return  # nothing new: some versions repeat events after a slow stream (X16)
@@ -343,7 +343,7 @@ class Group:
 
     # Cohorts that catch up.
 
-    def on_behind_events(self, cohort: Cohort, message: WatchResponse) -> None:
+    def on_behind_events(self, cohort: Cohort, message: EventsResponse) -> None:
         batch = self._batch_of(message).since(cohort.next)
         if batch is not None:
             if cohort.history is not None:

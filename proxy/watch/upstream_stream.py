@@ -14,8 +14,9 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.errors import Code, Status
+from kvorum.pb.relay_pb2 import EncodedEvents
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse
-from kvorum.proxy.watch.batch import ReplyKind, header_field, kind_of
+from kvorum.proxy.watch.batch import MAX_PARSED_BYTES, EventsResponse, ReplyKind, header_field, kind_of
 from kvorum.proxy.watch.spec import create_message
 from kvorum.wire import grpc
 from kvorum.wire.calls import Fields
@@ -209,14 +210,15 @@ class UpstreamWatchStream:
         if self._stream is None:
             return
         try:
-            reply = WatchResponse.FromString(message)
+            reply: EventsResponse
+            if len(message) <= MAX_PARSED_BYTES or not (reply := EncodedEvents.FromString(message)).events:
+                reply = WatchResponse.FromString(message)
         except DecodeError as error:
             self.close()
             self._owner.on_upstream_lost(self, Code.INTERNAL, f"malformed response: {error}")
             return
         self._owner.on_upstream_message(self)
-        kind = kind_of(reply)
-        if kind is ReplyKind.EVENTS:
+        if isinstance(reply, EncodedEvents) or (kind := kind_of(reply)) is ReplyKind.EVENTS:
             watch = self._by_id.get(reply.watch_id)
             if watch is not None:
                 if watch.cohort is None:
