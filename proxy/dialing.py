@@ -15,9 +15,14 @@ BACKOFF_MAX_S: Final = 1.0
 MAX_WAITING_CALLS: Final = 100_000
 """Limit on calls that are queued, each until its timeout, while no member is reachable."""
 
+SHARED_WINDOW_BYTES: Final = 512 << 10
+"""A keyspace's response arrives this much per round trip. Those of others wait behind it, for a few milliseconds."""
 
-def dial_options(config: ProxyConfig, logger: Logger, files: UpstreamTls | None = None) -> DialOptions:
-    """`files` replaces the TLS flags."""
+
+def dial_options(
+    config: ProxyConfig, logger: Logger, files: UpstreamTls | None = None, *, is_shared: bool = False
+) -> DialOptions:
+    """`files` replaces the TLS flags. `is_shared`: the connection carries the calls of several keyspaces."""
     files = files or config.upstream_tls
     limits = ClientLimits(
         message_bytes=config.max_recv_bytes,
@@ -27,6 +32,8 @@ def dial_options(config: ProxyConfig, logger: Logger, files: UpstreamTls | None 
         connect_timeout_s=CONNECT_TIMEOUT_S,
         backoff_max_s=BACKOFF_MAX_S,
         waiting_calls=MAX_WAITING_CALLS,
+        max_stream_window_bytes=SHARED_WINDOW_BYTES if is_shared else ClientLimits.max_stream_window_bytes,
+        message_window_bytes=SHARED_WINDOW_BYTES if is_shared else ClientLimits.message_window_bytes,
     )
     tls = reloading_upstream_context(files, logger)
     return DialOptions(limits, tls if files.is_enabled else None, tls)

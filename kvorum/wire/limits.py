@@ -44,6 +44,10 @@ class ConnectionLimits(Limits):
     """The size up to which the window grows: at a client with the round-trip time, and at a server when a stream has
     used half of it. With 0, it keeps its first size."""
 
+    message_window_bytes: int = 1 << 30
+    """The size up to which a window is extended for a large message. It bounds the data of one stream that the
+    responses of others can find ahead of them."""
+
     throttle_bytes: int = 16 * MIB
     """Above this much buffered input, all windows shrink to `throttled_window_bytes`. A server then accepts large
     messages oldest first, this many bytes at a time."""

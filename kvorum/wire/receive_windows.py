@@ -93,7 +93,7 @@ class ReceiveWindows(FloodControl):
 
     def _grant(self, stream: Stream, missing_bytes: int) -> None:
         """Restores the window, or opens it for the rest of a larger message."""
-        window = max(self.stream_window, min(missing_bytes, _LARGEST_GRANT))
+        window = max(self.stream_window, min(missing_bytes, self.limits.message_window_bytes, _LARGEST_GRANT))
         if window > stream.recv_window:
             self.out.append(frames.window_update(stream.id, window - stream.recv_window))
             stream.recv_window = window

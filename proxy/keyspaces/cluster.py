@@ -71,7 +71,7 @@ class Cluster:
         self._logger = logger
         self._on_change = on_change
         endpoints = Endpoints(entry.endpoints, random.choice)
-        self.upstream = _ClusterUpstream(endpoints, dial_options(config, logger, entry.tls), logger)
+        self.upstream = _ClusterUpstream(endpoints, dial_options(config, logger, entry.tls, is_shared=True), logger)
         self.budget = ReplyBudget(loop.call_later, loop.time)
         """Per cluster, because a read from a hung cluster keeps its slot."""
         self.queue_memory = QueueMemory()

@@ -60,3 +60,18 @@ def world() -> ProxyWorld:
 @pytest.fixture
 def client(world: ProxyWorld) -> ProxyClient:
     return world.open(mark_bytes=1 << 40)
+
+
+@pytest.mark.parametrize("fragment", [False, True])
+def test_large_response_is_relayed_without_parsing_its_events(world: ProxyWorld, fragment: bool) -> None:
+    client = world.open(mark_bytes=1 << 30)
+    client.create(b"k", b"l", fragment=fragment)
+    world.run()
+    keys = [b"k%d" % number for number in range(5)]
+    revision = world.txn(*[(key, bytes(500_000)) for key in keys])
+    world.put(b"k")
+    world.run()
+    _, *replies = client.take()
+    events = [(event.kv.key, event.kv.mod_revision) for reply in replies for event in reply.events]
+    assert events == [*((key, revision) for key in keys), (b"k", revision + 1)]
+    assert replies[0].fragment == fragment
