@@ -118,7 +118,7 @@ class Bench:
         await self._describe(keyspace)
         await asyncio.sleep(TAIL_S)
         quiet, default = Tenant(self._targets[QUIET]), Tenant(self._targets[DEFAULT])
-        probe = Probe(quiet, default if keyspace == DEFAULT else None)
+        probe = Probe(quiet, default if keyspace == DEFAULT or name == "control" else None)
         started = time.monotonic()
         try:
             outcomes = await probe.run(partial(self._in_noise_process, rows.run, self._duration_s), TAIL_S)
@@ -189,6 +189,8 @@ class Bench:
 
 async def _run(names: list[str], keys: int, duration_s: float) -> bool:
     is_met = True
+    if "control" not in names and not ROWS.keys().isdisjoint(names):
+        names = ["control", *names]
     if cluster_rows := [name for name in names if name not in REMOVALS]:
         with (
             running_deployment(1, 3) as deployment,

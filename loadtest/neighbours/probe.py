@@ -20,6 +20,7 @@ from kvorum.wire.tls import HTTP1_ALPN
 from loadtest.neighbours.tenant import Tenant, first_keys, read
 
 INTERVAL_S = 0.025
+READYZ_INTERVAL_S = 0.2  # the checks share one connection, on which each waits for the previous one
 LIST_INTERVAL_S = 0.5
 LIST_KEYS = 2000
 TIMEOUT_S = 20.0
@@ -60,7 +61,8 @@ class Probe:
             async with asyncio.TaskGroup() as tasks:
                 for number, (name, operation) in enumerate(operations.items()):
                     offset_s = INTERVAL_S * number / len(operations)
-                    tasks.create_task(self._schedule(tasks, stop, name, operation, INTERVAL_S, offset_s))
+                    interval_s = READYZ_INTERVAL_S if name == "readyz" else INTERVAL_S
+                    tasks.create_task(self._schedule(tasks, stop, name, operation, interval_s, offset_s))
                 tasks.create_task(self._schedule(tasks, stop, LIST, self._list, LIST_INTERVAL_S, 0))
                 outcomes = await start()
                 await asyncio.sleep(tail_s)
