@@ -88,7 +88,7 @@ class Backlog:
         return reads
 
     def run(self, writes: Writes, read_turn_s: float = READ_TURN_S) -> None:
-        """Gives turns until one is used up."""
+        """Gives a turn to the first keyspace, and to the next only if that one runs out of work."""
         self.busy = []
         order = self._shares.in_turn_order(self._parking.queues | self.reads)
         started = now = self._now()
@@ -114,10 +114,8 @@ class Backlog:
                 if reads is not None:
                     reads.credit_s = (reads.credit_s if has_more or was_writing else 0.0) + now - before
                 has_more = keyspace.queue is not None or bool(reads)
-            if has_more:
-                self.busy.append(keyspace)
-            if now - started >= read_turn_s:
-                self.busy += order[position + 1 :]
+            if has_more or now - started >= read_turn_s:
+                self.busy = order[position + (not has_more) :]
                 return
 
     def _read(self, keyspace: KeyspaceMachine, reads: _Reads, deadline: float, *, may_read: bool) -> bool:
