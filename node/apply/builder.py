@@ -120,6 +120,7 @@ class ApplyComponents:
         self.feed = EventFeed(
             self.store.history_steps, lambda: machine.users.enabled, lambda: HistoryView(machine.store.database)
         )
+        self.store.is_watched = lambda: self.feed.wants_events
         self.feeds = KeyspaceFeeds(machine.named.by_id, self.links, host.now)
         self.keyspace_metrics = KeyspaceMetrics(machine.named.by_id)
 
@@ -188,6 +189,6 @@ class ApplyComponents:
         ]
         self.scheduler = Scheduler(jobs, leadership)
         self.tracker = KeyspaceTracker(
-            named, leadership, self.metrics, self.scheduler, self.feeds, self.lease_expiry, compactions, self.space
+            named, leadership, self.scheduler, self.feeds, self.lease_expiry, compactions, self.space
         )
         self.tracker.after_execution(host.now())  # announces the loaded keyspaces

@@ -12,7 +12,7 @@ from typing import Final
 from kvorum import errors
 from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.host.quota import is_disk_full
-from kvorum.node.apply.machine.state_machine import Replies
+from kvorum.node.apply.machine.cluster_state import Replies
 from kvorum.node.apply.maintenance.internal_proposals import split_replies
 from kvorum.node.apply.maintenance.scheduler import TICK_S
 from kvorum.node.apply.maintenance.snapshot_results import TASK_TIMEOUT_S
@@ -359,7 +359,6 @@ class Apply:
     def _feed_events(self) -> None:
         events = self._store.take_events()
         if events:
-            self._metrics.on_events(events)
             self._feed.on_executed(events, self._store.load_previous)
 
     def _send_events(self) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 
 from kvorum.node.apply.machine.state_machine import StateMachine
-from kvorum.node.apply.mvcc.state import Event
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.read_index import ReadIndex
 from kvorum.node.links.stats import Histogram, MetricValues, histogram
@@ -15,14 +14,11 @@ class ApplyMetrics:
     """Counters and histograms since the process started, in the units of their series."""
 
     def __init__(self) -> None:
-        self.puts = 0
-        self.deletes = 0
         self.ranges = 0
         self.read_txns = 0
         self.slow_applies = 0
         self.expired_leases = 0
         self.renewed_leases = 0
-        self.put_bytes = 0
         self.defrag_inflight = 0
         self.compacted_at = 0.0
         self.commit_s: Histogram = histogram("etcd_disk_backend_commit_duration_seconds")
@@ -32,20 +28,6 @@ class ApplyMetrics:
         self.snapshot_s: Histogram = histogram("etcd_disk_backend_snapshot_duration_seconds")
         self.hash_s: Histogram = histogram("etcd_mvcc_hash_duration_seconds")
         self.hash_rev_s: Histogram = histogram("etcd_mvcc_hash_rev_duration_seconds")
-
-    def on_events(self, events: list[Event]) -> None:
-        """Counts the changes of a write: 0.2 us for a single put."""
-        puts = deletes = size = 0
-        for _, changes in events:
-            for is_delete, _, kv, _ in changes:
-                if is_delete:
-                    deletes += 1
-                else:
-                    puts += 1
-                    size += len(kv)
-        self.puts += puts
-        self.deletes += deletes
-        self.put_bytes += size
 
     def on_compacted(self, took_s: float) -> None:
         self.compacted_at = time.time()
@@ -61,8 +43,8 @@ class ApplyMetrics:
             "etcd_server_quota_backend_bytes": quota or 0,
             "etcd_mvcc_db_total_size_in_bytes": size,
             "etcd_mvcc_db_total_size_in_use_in_bytes": in_use,
-            "etcd_mvcc_put_total": self.puts,
-            "etcd_mvcc_delete_total": self.deletes,
+            "etcd_mvcc_put_total": store.mvcc.counts.puts,
+            "etcd_mvcc_delete_total": store.mvcc.counts.deletes,
             "etcd_mvcc_range_total": self.ranges,
             "etcd_debugging_mvcc_range_total": self.ranges,
             "etcd_mvcc_txn_total": machine.txns + self.read_txns,
@@ -75,7 +57,7 @@ class ApplyMetrics:
             "etcd_debugging_auth_revision": machine.users.revision,
             "etcd_debugging_mvcc_db_compaction_keys_total": store.compaction.deleted_versions,
             "etcd_debugging_mvcc_keys_total": len(store.mvcc.current.index),
-            "etcd_debugging_mvcc_total_put_size_in_bytes": self.put_bytes,
+            "etcd_debugging_mvcc_total_put_size_in_bytes": store.mvcc.counts.put_bytes,
             "etcd_debugging_mvcc_current_revision": store.revision,
             "etcd_debugging_mvcc_compact_revision": store.compacted_revision,
             "etcd_debugging_mvcc_db_compaction_last": self.compacted_at,

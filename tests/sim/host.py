@@ -47,17 +47,17 @@ class _Observed(Store):
 
     report: Callable[[int, list[StoreEvent]], None]
     keyspace_id = 0
-    _resumed: tuple[StoreEvent, ...] = ()
+    _unreported: tuple[StoreEvent, ...] = ()
 
     def _step(self, txn: WriteTxn, steps: Any) -> list[bytes] | None:
         pieces = super()._step(txn, steps)
-        if pieces is not None and txn.resumed is not None:  # it has no events
-            self._resumed = tuple(self.history(txn.main, max_rows=1, max_bytes=1)[0])
+        if pieces is not None and not txn.has_events:
+            self._unreported += tuple(self.history(txn.main, max_rows=1, max_bytes=1)[0])
         return pieces
 
     def report_revisions(self) -> None:
-        resumed, self._resumed = self._resumed, ()
-        self.report(self.keyspace_id, [*resumed, *self._events])
+        from_history, self._unreported = self._unreported, ()
+        self.report(self.keyspace_id, sorted([*from_history, *self._events]))
 
     def take_events(self) -> list[StoreEvent]:
         self.report_revisions()

@@ -13,7 +13,7 @@ from kvorum.node.apply.mvcc import steps, txn
 from tests.sim.clock import Scheduler
 
 _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
-    (steps, "STEP_ROWS", (1, 2, 3, 7, 500)),
+    (steps, "STEP_ROWS", (1, 2, 4, 10, 500)),
     (txn, "_MAX_POINT_LOOKUPS", (1, 4)),
     (shares, "SLICE_S", (0.0, 0.00005, 0.003, 0.003)),
     (parking, "MAX_BYTES", (3_000, *(128 << 20,) * 9)),

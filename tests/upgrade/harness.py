@@ -19,11 +19,11 @@ REPEATS = 300
 TIMEOUT_S = 60
 
 
-def secure_cluster(directory, tls, tree, extra_flags=()):
-    """Three members of that release, not yet started."""
+def secure_cluster(directory, tls, tree, extra_flags=(), size=3):
+    """Members of that release, not yet started."""
     files = {"trusted-ca-file": tls.ca, "cert-file": tls.certificate, "key-file": tls.key, "client-cert-auth": "true"}
     flags = {side + name: str(value) for name, value in files.items() for side in ("", "peer-")}
-    cluster = Cluster(Kind.KVORUM, directory, 3, COMMON_FLAGS | flags | dict(extra_flags))
+    cluster = Cluster(Kind.KVORUM, directory, size, COMMON_FLAGS | flags | dict(extra_flags))
     for member in cluster.members:
         use_source_tree(member, tree)
         member.flags = {name: value.replace("http:", "https:") for name, value in member.flags.items()}

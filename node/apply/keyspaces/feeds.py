@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from kvorum.node.apply.event_feed import EventFeed
@@ -60,6 +61,9 @@ class KeyspaceFeeds(BackgroundJob):
         if feed is not None:
             feed.on_executed(events, keyspace.store.load_previous)
             self.pending[keyspace.id] = None
+
+    def on_keyspace_changed(self, keyspace: NamedKeyspace, now: float) -> None:
+        keyspace.store.is_watched = partial(self._feeds.__contains__, keyspace.id)
 
     def on_keyspace_deleted(self, keyspace: NamedKeyspace) -> None:
         if (feed := self._feeds.pop(keyspace.id, None)) is not None:

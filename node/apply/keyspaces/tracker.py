@@ -12,14 +12,12 @@ from kvorum.node.apply.maintenance.compactor import Compactions
 from kvorum.node.apply.maintenance.lease_expiry import LeaseExpiry
 from kvorum.node.apply.maintenance.scheduler import Scheduler
 from kvorum.node.apply.maintenance.space import SpaceMonitor
-from kvorum.node.apply.metrics import ApplyMetrics
 
 
 @dataclass(slots=True)
 class KeyspaceTracker:
     named: NamedKeyspaces
     leadership: Leadership
-    metrics: ApplyMetrics
     scheduler: Scheduler
     feeds: KeyspaceFeeds
     lease_expiry: LeaseExpiry
@@ -46,9 +44,7 @@ class KeyspaceTracker:
                 touched[keyspace] = None
         for keyspace in touched:  # inline instead of a hook of each job: every write passes here
             store = keyspace.store
-            events = store.take_events()
-            self.metrics.on_events(events)
-            self.feeds.on_events(keyspace, events)
+            self.feeds.on_events(keyspace, store.take_events())
             if keyspace.lessor.due_s != inf:
                 self.lease_expiry.update_deadline(keyspace, now)
             if not store.compaction.is_idle and self.compactions.start(keyspace):

@@ -19,6 +19,7 @@ from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, USERS_FORMAT
 from kvorum.node.apply.mvcc.steps import Reply
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.apply.mvcc.txn import REVOKE_ROWS
 from kvorum.node.apply.shares import Account
 from kvorum.node.check import has_put
 from kvorum.node.guarded_txn import parse_guarded_put
@@ -50,9 +51,6 @@ REJECTED_ON_CORRUPT: Final = ops.having(ops.MODIFIES)
 USER_CHANGES: Final = {op: request_type(op) for op in sorted(ops.having(ops.CHANGES_USERS))}
 PUT: Final = int(Op.PUT)
 TXN: Final = int(Op.TXN)
-
-_REVOKED_KEY_ROWS: Final = 4
-"""The work for each key of a lease that is revoked in one step."""
 
 Handler = Callable[[bytes], Reply]
 """Takes a record's body, returns the reply or the steps that remain; raises ApiError, as they may."""
@@ -220,7 +218,7 @@ class KeyspaceMachine(Account):
 
     def _lease_revoke(self, body: bytes) -> Reply:
         lease_id = LeaseRevokeRequest.FromString(body).ID
-        if len(self.lessor.keys_of(lease_id)) * _REVOKED_KEY_ROWS > steps.STEP_ROWS:
+        if len(self.lessor.keys_of(lease_id)) * REVOKE_ROWS > steps.STEP_ROWS:
             return self._revoke_in_steps(lease_id)
         self.store.delete_keys(self.lessor.revoke(lease_id))
         self._shared.leases_revoked += 1

@@ -11,29 +11,27 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from kvorum.errors import ApiError, Code, Status
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth.authorizer import Authorizer
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.barriers import blocking_keyspace, may_be_parked
-from kvorum.node.apply.machine.downgrade import execute_downgrade
+from kvorum.node.apply.machine.cluster_state import ClusterState
 from kvorum.node.apply.machine.keyspace_machine import Handler, Handlers, KeyspaceMachine
 from kvorum.node.apply.machine.lessor import Lessor
-from kvorum.node.apply.machine.named import NamedKeyspace, NamedKeyspaces
-from kvorum.node.apply.machine.parking import NO_CLIENT, LoggedRequest, Parking
-from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, V2_FORMAT, Cursor
+from kvorum.node.apply.machine.named import NamedKeyspace
+from kvorum.node.apply.machine.parking import NO_CLIENT, LoggedRequest
+from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
 from kvorum.node.apply.mvcc.steps import Reply, advance
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.shares import TimeShares
-from kvorum.node.capabilities import PARKING, V2_STATES, VALUE_POINTERS, Capability, release_of
 from kvorum.node.check import has_put
 from kvorum.node.links import ops
 from kvorum.node.links.frames import ENTRY_HEADER, HEADER_BYTES, Process
 from kvorum.node.links.requests import (
-    ACCESS_SEQUENCE,
     AUTHENTICATED,
     IN_KEYSPACE,
     INTERNAL_USER,
@@ -44,22 +42,13 @@ from kvorum.node.links.requests import (
     Op,
     iter_batches,
 )
-from kvorum.node.links.stats import Histogram, histogram
 from kvorum.node.membership import Membership
 from kvorum.node.raft.core.change import decode_change
 from kvorum.node.raft.core.messages import EntryType
-from kvorum.pb.internal_pb2 import MemberChange
-from kvorum.pb.operator_pb2 import V2Summary
 from kvorum.pb.rpc_pb2 import (
     CompactionRequest,
-    DowngradeRequest,
-    MemberAddResponse,
-    MemberListResponse,
     TxnRequest,
 )
-
-if TYPE_CHECKING:
-    from kvorum.node.apply.v2.machine import V2Machine
 
 COMPACT: Final = int(Op.COMPACT)
 NORMAL: Final = int(EntryType.NORMAL)
@@ -79,9 +68,6 @@ DELETED_WHILE_PARKED: Final = Status(Code.UNAVAILABLE, "kvorum: the keyspace was
 
 _FINAL: Final = (bytes, Status)
 
-Replies = dict[int, list[bytes]]
-"""Packed replies by originating process."""
-
 
 class BrokenInvariant(Exception):
     """A committed request could not be applied. The member stops, because skipping it would cause divergence."""
@@ -94,8 +80,8 @@ class CompactionWaiters(Protocol):
         """Sends `reply` to request `sequence` of `origin` when the current compaction finishes."""
 
 
-class StateMachine(KeyspaceMachine):
-    """The replicated state (the default keyspace, members and named keyspaces), modified only by `step`.
+class StateMachine(ClusterState):
+    """Executes the log. Only `step` and `step_parked` modify the replicated state.
 
     `load_frame` takes a frame of entries and `step` applies a slice of it. `cursor` can be committed between any two
     steps, even within an entry.
@@ -119,81 +105,27 @@ class StateMachine(KeyspaceMachine):
         may_grow: Callable[[TxnRequest], bool] = has_put,
         now: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """`on_login` receives each new token's key, packed user and keyspace address. `timed` can wrap all handlers
-        except put's to time them. `fronts` are notified when `access` changes. `authorizer` (permissions) and
-        `may_grow` (NOSPACE) can be replaced to replay etcd's WAL."""
-        super().__init__(self, store, lessor, alarms, users)
-        self.membership = membership
-        membership.store_format = store.database.format
+        """See ClusterState. A replay of etcd's WAL replaces `authorizer` (permissions) and `may_grow` (NOSPACE)."""
+        super().__init__(store, lessor, membership, alarms, users, on_login, timed, fronts)
         if authorizer is not None:
             self.authorizer = authorizer
         self._may_grow = may_grow
-        self.applied_index = store.cursor.index
-        self.applied_term = store.cursor.term
-        self.replies: Replies = {}
         self.large_replies: list[tuple[KeyspaceMachine, int, int, list[bytes]]] = []
         """Keyspace, front, sequence and pieces; the consumer clears it."""
         self.executed_requests = 0
         self.failures_by_op: dict[int, int] = {}
         """Failed requests by op; the consumer clears it."""
-        self.leases_granted = 0
-        self.granted_ttl_s: Histogram = histogram("etcd_debugging_lease_ttl_total")
-        self.leases_revoked = 0
-        self.txns = 0
         self._requests_done = 0  # of the entry after applied_index
         self._requests_to_skip = store.cursor.requests_done
         self._frame: Iterator[None] | None = None
         self._own_generation = (member_id, incarnation)
         self._compaction_waiters = compaction_waiters
-        self.on_login = on_login
-        self.timed = timed
-        self._fronts = tuple(fronts)
-        self.named = NamedKeyspaces(self, self)
-        self.v2: V2Machine | None = None
-        """None until the store has v2 data or a client requests some."""
-        if store.database.format >= V2_FORMAT:
-            self.load_v2()
-        self._handlers = self._make_handlers(
-            {
-                Op.PUBLISH: self._publish,
-                Op.CLUSTER_VERSION: self._set_cluster_version,
-                Op.DOWNGRADE: self._downgrade,
-                Op.RETIRE_ALL: self._retire_all,
-                Op.KEYSPACE_CREATE: self.named.create,
-                Op.KEYSPACE_STAGE: partial(self.named.create, is_staged=True),
-                Op.KEYSPACE_REPLACE: self.named.replace,
-                Op.KEYSPACE_PROVISION: self.named.provision,
-                Op.KEYSPACE_CONFIGURE: self.named.configure,
-                Op.V2_WRITE: self._v2_write,
-                Op.V2_OVERWRITE: partial(self._v2_write, may_overwrite=True),
-            }
-        )
-        self._change_handlers: Handlers = {
-            op: timed(op, partial(self._change_members, op))
-            for op in (Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE)
-        }
         self._now = now
         self.shares = TimeShares()
-        self._current: LoggedRequest | None = None  # outside the fast path
-        self._is_own_batch = False
-        self._may_park = self._supports_parking()
-        self.parking: Parking[KeyspaceMachine] = Parking(store.database)
         for request in self.parking.stored_requests():
             keyspace = self._keyspace_of(request)
             assert keyspace is not None, f"a parked request of entry {request.index} has no keyspace"
             self.parking.add(keyspace, request)
-
-    @property
-    def request_index(self) -> int:
-        return self.applied_index + 1 if self._current is None else self._current.index
-
-    @property
-    def settled_index(self) -> int:
-        return min([self.applied_index, *(queue.requests[0].index - 1 for queue in self.parking.queues.values())])
-
-    @property
-    def has_client(self) -> bool:
-        return self._is_own_batch if self._current is None else self._current.origin != NO_CLIENT
 
     @property
     def cursor(self) -> Cursor:
@@ -445,9 +377,6 @@ class StateMachine(KeyspaceMachine):
         else:
             self.replies.setdefault(origin, []).append(REPLY.pack(sequence, len(reply), code) + reply)
 
-    def uncommitted_rows(self) -> dict[KeyspaceMachine, int]:
-        return {self: len(self.store.database.pending), **self.named.uncommitted_rows()}
-
     def commit(self) -> None:
         """Writes all keyspaces, their queues and the cursor atomically. Raises the database's error; nothing is lost
         then."""
@@ -455,85 +384,6 @@ class StateMachine(KeyspaceMachine):
         self.named.before_commit()
         self.store.commit(self.cursor)
         self.named.after_commit()
-
-    def require_format(self, number: int) -> None:
-        database = self.store.database
-        if database.format < POINTERS_FORMAT <= number:
-            self.store.migration.begin(has_keys=self.store.revision > 1)
-        database.require_format(number)
-        self.membership.set_store_format(database.format)
-
-    def notify_fronts(self, notice: bytes) -> None:
-        for front in self._fronts:
-            self.replies.setdefault(front, []).append(REPLY.pack(ACCESS_SEQUENCE, len(notice), MORE) + notice)
-
-    def load_v2(self) -> V2Machine:
-        if self.v2 is None:
-            from kvorum.node.apply.v2.machine import V2Machine  # most members never need it
-
-            self.v2 = V2Machine(self.store, self.alarms, self.replica)
-        return self.v2
-
-    def v2_summary(self) -> V2Summary:
-        """For the tools that must not leave v2 data behind unnoticed."""
-        summary = V2Summary() if self.v2 is None else self.v2.summary()
-        summary.all_members_stop = self._all_members_support(V2_STATES)
-        return summary
-
-    def _v2_write(self, body: bytes, may_overwrite: bool = False) -> bytes:
-        self.require_format(V2_FORMAT)
-        return self.load_v2().write(body, self.request_index, may_overwrite)
-
-    def _retire_all(self, body: bytes) -> bytes:
-        self.named.retire_all()
-        return self._execute_replication(self.replica.retire, body)
-
-    def _publish(self, body: bytes) -> bytes:
-        self._add_rows(self.membership.publish(body))
-        self._raise_format_if_supported()
-        return b""
-
-    def _raise_format_if_supported(self) -> None:
-        """Members send each other their files, so the format rises only when every member has published support."""
-        if self._all_members_support(VALUE_POINTERS):
-            self.require_format(POINTERS_FORMAT)
-        self._may_park = self._supports_parking()
-
-    def _supports_parking(self) -> bool:
-        """From format 3 on, no row depends on when the format rises. A member that has never started does not count."""
-        versions = filter(None, (self.membership.version_of(member.ID) for member in self.membership.members()))
-        releases = list(map(release_of, versions))
-        is_supported = bool(releases) and all(release and PARKING.name in release.capabilities for release in releases)
-        return is_supported and self.store.database.format >= POINTERS_FORMAT
-
-    def _all_members_support(self, capability: Capability) -> bool:
-        membership = self.membership
-        releases = [release_of(membership.version_of(member.ID)) for member in membership.members()]
-        return bool(releases) and all(release and capability.name in release.capabilities for release in releases)
-
-    def _set_cluster_version(self, body: bytes) -> bytes:
-        self._add_rows(self.membership.set_cluster_version(body))
-        return b""
-
-    def _downgrade(self, body: bytes) -> bytes:
-        reply, rows = execute_downgrade(self.membership, DowngradeRequest.FromString(body))
-        self._add_rows(rows)
-        return self.store.header() + reply
-
-    def _change_members(self, op: Op, body: bytes) -> bytes:
-        """The four membership changes share a response format (M2); MemberAdd also returns the new member."""
-        change = MemberChange.FromString(body)
-        status = self.membership.check_change(op, change)
-        if status is not None:
-            raise ApiError(status)
-        self._add_rows(self.membership.apply_change(op, change))
-        self._raise_format_if_supported()
-        members = self.membership.members()
-        if op == Op.MEMBER_ADD:
-            reply = MemberAddResponse(member=self.membership.get(change.ID), members=members).SerializeToString()
-        else:  # same wire format as MemberListResponse
-            reply = MemberListResponse(members=members).SerializeToString()
-        return self.store.header(0) + reply
 
 
 def _status_of(error: Exception, index: int, position: int, op: int, size_bytes: int) -> Status:

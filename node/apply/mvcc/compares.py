@@ -1,18 +1,27 @@
 """Evaluates the compares of a transaction (T13 to T18). One over a range must hold for every key in it."""
 
-from collections.abc import Iterable, Iterator
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice, repeat
+from operator import attrgetter, eq, gt, lt, ne
+from typing import Any, Final
 
+from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.pointers import POINTER
 from kvorum.node.apply.mvcc.state import MvccState, key_interval
 from kvorum.node.apply.mvcc.steps import Steps, Work
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import Compare
 
-_EQUAL: Final = Compare.CompareResult.EQUAL
-_GREATER: Final = Compare.CompareResult.GREATER
-_LESS: Final = Compare.CompareResult.LESS
-_NOT_EQUAL: Final = Compare.CompareResult.NOT_EQUAL
+_RELATIONS: Final[dict[int, Callable[[Any, Any], bool]]] = {
+    Compare.CompareResult.EQUAL: eq,
+    Compare.CompareResult.GREATER: gt,
+    Compare.CompareResult.LESS: lt,
+    Compare.CompareResult.NOT_EQUAL: ne,
+}
+"""An unknown result always holds (T17)."""
+
+_CHUNK_ROWS: Final = 100
+
 _VALUE: Final = Compare.CompareTarget.VALUE
 
 _FIELDS: Final[dict[int, tuple[str, int]]] = {
@@ -58,25 +67,16 @@ def open_compares(mvcc: MvccState, compares: Iterable[Compare]) -> list[Scan] | 
 
 
 def scans_hold(scans: list[Scan], work: Work) -> Steps[bool]:
-    parse = KeyValue.FromString
     for compare, kvs in scans:
         field = _FIELDS[compare.target][0]
-        result, expected = compare.result, getattr(compare, field)
-        for kv in kvs:
-            if not _holds(result, getattr(parse(kv), field), expected):
+        relation, expected = _RELATIONS.get(compare.result), getattr(compare, field)
+        while relation and (chunk := list(islice(kvs, 1 if field == "value" else min(_CHUNK_ROWS, steps.STEP_ROWS)))):
+            if not all(map(relation, map(attrgetter(field), map(KeyValue.FromString, chunk)), repeat(expected))):
                 return False
-            if work.spend(1, len(kv)):
+            if work.spend((len(chunk) + 1) // 2, sum(map(len, chunk))):
                 yield
     return True
 
 
 def _holds(result: int, actual: int | bytes, expected: int | bytes) -> bool:
-    if result == _EQUAL:
-        return actual == expected
-    if result == _NOT_EQUAL:
-        return actual != expected
-    if result == _GREATER:
-        return actual > expected  # type: ignore[operator]  # both have the same type
-    if result == _LESS:
-        return actual < expected  # type: ignore[operator]
-    return True  # an unknown result (T17)
+    return result not in _RELATIONS or _RELATIONS[result](actual, expected)

@@ -22,6 +22,9 @@ _ENTRY_BYTES: Final = 400
 
 _RESERVATION_BYTES: Final = 4 << 10
 
+_MAX_SCANNED_PENDING: Final = 5000
+"""A scan inspects the whole pending batch, which may hold all the keys that a request has deleted so far."""
+
 _VALUES_BYTES: Final = 4 << 20
 """Large values have a cache of their own, so that they do not evict the entries."""
 
@@ -141,13 +144,10 @@ class CurrentKeys:
     def rows_of(self, keys: list[bytes]) -> list[bytes]:
         """The stored rows of sorted live keys, bypassing the cache."""
         database = self._database
-        rows = list(map(CURRENT.__add__, keys))
-        # `scan` would inspect the whole batch, which may hold all the keys deleted before these.
-        if self._is_run(keys) and database.pending.keys().isdisjoint(rows):
-            found = list(islice(database.scan_committed(rows[0], rows[-1] + b"\0"), len(rows)))
-            if len(found) == len(rows) and found[-1][0] == rows[-1]:
-                return list(map(itemgetter(1), found))
-        stored = list(filter(None, database.get_many(rows)))
+        if len(database.pending) <= _MAX_SCANNED_PENDING and self._is_run(keys):
+            stored = list(database.scan_values(CURRENT + keys[0], CURRENT + keys[-1] + b"\0"))
+        else:
+            stored = list(filter(None, database.get_many(list(map(CURRENT.__add__, keys)))))
         assert len(stored) == len(keys), f"the index has keys from {keys[0]!r} on that the database has not"
         return stored
 

@@ -6,7 +6,7 @@ The order is etcd's (R12): read, filter, sort, apply the limit, strip the values
 from collections.abc import Callable, Iterator
 from heapq import merge
 from itertools import chain, islice
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 from kvorum import errors
@@ -40,11 +40,11 @@ _KV_FIELD: Final = [b"\x12" + size for size in VARINT]
 ALL_ROWS: Final = 1 << 62
 
 SORT_KEYS: Final[dict[int, Callable[[KeyValue], Any]]] = {
-    RangeRequest.SortTarget.KEY: lambda kv: kv.key,
-    RangeRequest.SortTarget.VERSION: lambda kv: kv.version,
-    RangeRequest.SortTarget.CREATE: lambda kv: kv.create_revision,
-    RangeRequest.SortTarget.MOD: lambda kv: kv.mod_revision,
-    RangeRequest.SortTarget.VALUE: lambda kv: kv.value,
+    RangeRequest.SortTarget.KEY: attrgetter("key"),
+    RangeRequest.SortTarget.VERSION: attrgetter("version"),
+    RangeRequest.SortTarget.CREATE: attrgetter("create_revision"),
+    RangeRequest.SortTarget.MOD: attrgetter("mod_revision"),
+    RangeRequest.SortTarget.VALUE: attrgetter("value"),
 }
 
 
@@ -250,8 +250,7 @@ class RangeRead(SlicedRead):
                 if at_end or self._matched_rows > self._limit:
                     return True
             else:
-                sort_key = self._sort_key
-                chunk = [(sort_key(KeyValue.FromString(kv)), kv) for kv in kvs]
+                chunk = list(zip(map(self._sort_key, map(KeyValue.FromString, kvs)), kvs, strict=True))
                 if self._sorted_chunks and self._limit <= _MAX_BEST_ROWS:
                     chunk = self._sorted_chunks.pop() + chunk
                 chunk.sort(key=itemgetter(0), reverse=self._reverse)

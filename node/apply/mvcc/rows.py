@@ -17,6 +17,7 @@ their prefix (H2, H3).
 """
 
 import struct
+from collections.abc import Iterable
 from itertools import repeat
 from typing import Final
 
@@ -74,6 +75,12 @@ def versions_prefix(key: bytes) -> bytes:
     one key is a prefix of another.
     """
     return VERSIONS + key.replace(b"\0", b"\0\xff") + _KEY_END
+
+
+def versions_prefixes(keys: list[bytes]) -> Iterable[bytes]:
+    if b"\0" in b"".join(keys):
+        return map(versions_prefix, keys)
+    return map((VERSIONS + b"%b" + _KEY_END).__mod__, keys)
 
 
 def versions_lower_bound(key: bytes) -> bytes:

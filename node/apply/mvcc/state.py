@@ -1,5 +1,6 @@
 """The shared state of the MVCC store (keys, versions, revisions) and its two primitive writes, put and delete."""
 
+from dataclasses import dataclass
 from operator import add
 from typing import Final, Protocol
 
@@ -24,6 +25,7 @@ from kvorum.node.apply.mvcc.rows import (
     encode_revision_marks,
     skipped_rows,
     versions_prefix,
+    versions_prefixes,
 )
 from kvorum.pb.mvcc_pb2 import KeyValue
 
@@ -48,6 +50,15 @@ class Leases(Protocol):
     def detach(self, key: bytes, lease_id: int) -> None: ...
 
 
+@dataclass(slots=True)
+class WriteCounts:
+    """For metrics: the changes of all keyspaces since the process started."""
+
+    puts: int = 0
+    put_bytes: int = 0
+    deletes: int = 0
+
+
 class MvccState:
     """The live keys and history of one database, including the uncommitted batch.
 
@@ -61,6 +72,7 @@ class MvccState:
     __slots__ = (
         "committed_revision",
         "compacted_revision",
+        "counts",
         "current",
         "database",
         "deltas",
@@ -75,6 +87,7 @@ class MvccState:
     ) -> None:
         self.database = database
         self.current = current
+        self.counts = WriteCounts()
         self.deltas = DeltaCache(database)
         self.leases = leases
         self.revision = database.position.revision
@@ -115,6 +128,9 @@ class MvccState:
             self.current.add(key, (stored, main, main, 1, lease))
         else:
             self.current.replace(key, (stored, create_revision, main, version, lease))
+        counts = self.counts
+        counts.puts += 1
+        counts.put_bytes += size
         self.live_bytes += size
         self.history_bytes += size + len(version_row) + _HISTORY_KEY_BYTES
         if old_lease != lease:
@@ -127,6 +143,7 @@ class MvccState:
     def delete(self, key: bytes, previous: Entry, main: int, sub: int) -> bytes:
         """Delete a live key at (main, sub), `previous` being its entry. Returns the KeyValue of the event."""
         self.current.delete(key)
+        self.counts.deletes += 1
         revision_mark = encode_revision_mark(main, sub)
         kv = encode_tombstone(key)
         pending = self.database.pending
@@ -146,9 +163,10 @@ class MvccState:
         The rows are grouped by table, because RocksDB inserts consecutive ones faster.
         """
         self.current.delete_sorted(keys)
+        self.counts.deletes += len(keys)
         marks = encode_revision_marks(main, range(sub, sub + len(keys)))
         tombstones = encode_tombstones(keys)
-        version_rows = list(map(add, map(versions_prefix, keys), marks))
+        version_rows = list(map(add, versions_prefixes(keys), marks))
         pending = self.database.pending
         pending.update(zip([HISTORY + mark + TOMBSTONE for mark in marks], tombstones, strict=True))
         pending.update(dict.fromkeys([CURRENT + key for key in keys]))

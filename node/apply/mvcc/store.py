@@ -4,7 +4,7 @@ Writes execute in memory and are immediately visible to reads; `commit` writes t
 atomically. A failed commit loses nothing: it can be retried, and reads continue meanwhile.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from struct import Struct
 from typing import Any, Final
@@ -134,6 +134,7 @@ class Store:
         self.cursor = database.position.cursor
         self._headers = HeaderEncoder(header_fields)
         self._events: list[Event] = []
+        self.is_watched: Callable[[], bool] = lambda: True
 
     @classmethod
     def open(cls, path: str, leases: Leases, header_fields: HeaderFields) -> "Store":
@@ -229,11 +230,13 @@ class Store:
             mvcc.revision = txn.main
         if (pieces := advance(steps)) is not None:
             self.partial = None
-            if txn.resumed is None:  # otherwise watchers read the revision from history
+            if txn.has_events:  # otherwise watchers read the revision from history
                 self._record_events(txn)
             return [self.header(), *pieces]
         if txn.sub:
             mvcc.revision, self.partial = txn.main - 1, txn
+            if not (txn.has_events and self.is_watched()):  # a million events would take 300 MiB
+                txn.drop_events()
         return None
 
     def guarded_put(self, fields: GuardedPut) -> bytes | None:
@@ -435,6 +438,7 @@ class NamedStore(Store):
             PrefixedDatabase(root.database, keyspace_id), leases, root._headers.header_fields, cache_bytes=pool
         )
         self.mvcc.deltas = DeltaCache(self.database, root.mvcc.deltas)
+        self.mvcc.counts = root.mvcc.counts
         self.hashes_compactions = root.hashes_compactions
         self._staged = self.database.position
         self.follow_term(root)

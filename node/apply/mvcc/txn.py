@@ -26,8 +26,10 @@ from kvorum.pb.varint import varint
 _MAX_POINT_LOOKUPS: Final = 4
 
 _PUT_ROWS: Final = 2
+_DELETE_ROWS: Final = 2
+REVOKE_ROWS: Final = 5
 _RANGE_ROWS: Final = 5
-"""The fixed work of an operation."""
+"""The work for each key that is put, deleted or deleted with its lease, and for opening a range."""
 
 _PROGRESS: Final = Struct(">QI")
 """Stored: the changes made, and the operations completed. One byte for each branch taken follows."""
@@ -46,10 +48,22 @@ class WriteTxn(Work):
     """One revision in the making.
 
     Unless it `responds`, it skips what only the response needs. With the `progress` of an earlier process, it completes
-    that one's writes, and `changes` lacks theirs.
+    that one's writes.
     """
 
-    __slots__ = ("_before", "branches", "changes", "done_ops", "has_puts", "main", "mvcc", "responds", "resumed", "sub")
+    __slots__ = (
+        "_before",
+        "branches",
+        "changes",
+        "done_ops",
+        "has_events",
+        "has_puts",
+        "main",
+        "mvcc",
+        "responds",
+        "resumed",
+        "sub",
+    )
 
     def __init__(self, mvcc: MvccState, responds: bool = True, progress: bytes = b"") -> None:
         super().__init__()
@@ -61,6 +75,8 @@ class WriteTxn(Work):
         self.resumed = iter(self.branches) if progress else None
         """The branches that the earlier process took."""
         self.has_puts = False
+        self.has_events = not progress
+        """Whether `changes` is complete."""
         self.changes: list[Change] = []
         # Each key's row before the transaction: the prev_kv of events for a key written twice (WE10).
         self._before: dict[bytes, bytes | None] = {}
@@ -68,6 +84,11 @@ class WriteTxn(Work):
     @property
     def progress(self) -> bytes:
         return _PROGRESS.pack(self.sub, self.done_ops) + self.branches
+
+    def drop_events(self) -> None:
+        self.has_events = False
+        self.changes.clear()
+        self._before.clear()
 
     def put(self, key: bytes, value: bytes, lease: int) -> Entry | None:
         previous = self.mvcc.current.get(key)
@@ -253,9 +274,9 @@ def run_delete_range(txn: WriteTxn, request: DeleteRangeRequest) -> Steps[list[b
     pieces = [b""]
     is_last = False
     while not is_last:
-        keys, is_last = _next_keys(current.index.irange(start, end, (True, False)))
+        keys, is_last = _next_keys(current.index.irange(start, end, (True, False)), _DELETE_ROWS)
         stored = txn.delete_sorted(keys)
-        if txn.spend(len(keys), sum(map(len, keys))):
+        if txn.spend(_DELETE_ROWS * len(keys), sum(map(len, keys))):
             yield
         if wants_previous:
             kvs: list[bytes] = []
@@ -276,17 +297,18 @@ def run_delete_keys(txn: WriteTxn, unsorted: Iterable[bytes]) -> Steps[list[byte
     remaining = yield from steps.sort_in_steps(list(unsorted))
     while batch := list(islice(remaining, steps.STEP_ROWS)):
         while batch:
-            keys, _ = _next_keys(iter(batch))
+            keys, _ = _next_keys(iter(batch), REVOKE_ROWS)
             del batch[: len(keys)]
             txn.delete_sorted(keys)
             yield
     return []
 
 
-def _next_keys(source: Iterator[bytes]) -> tuple[list[bytes], bool]:
+def _next_keys(source: Iterator[bytes], key_rows: int) -> tuple[list[bytes], bool]:
     """The keys for one step, fewer if they are long; and whether these are all."""
-    keys = list(islice(source, steps.STEP_ROWS))
-    is_last = len(keys) < steps.STEP_ROWS
+    count = steps.STEP_ROWS // key_rows or 1
+    keys = list(islice(source, count))
+    is_last = len(keys) < count
     while len(keys) > 1 and sum(map(len, keys)) > _JOINED_BYTES:
         del keys[len(keys) // 2 :]
         is_last = False

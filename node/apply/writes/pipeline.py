@@ -17,8 +17,9 @@ from math import inf
 from typing import Final
 
 from kvorum.node.apply.host.host import Host
+from kvorum.node.apply.machine.cluster_state import Replies
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
-from kvorum.node.apply.machine.state_machine import Replies, StateMachine
+from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.apply.writes.execution import EntryExecutor

@@ -1,0 +1,130 @@
+"""A tenant's large writes during a rolling upgrade from 0.7.0, a crash, a snapshot for a follower, and a move."""
+
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from functools import partial
+from itertools import count
+
+import pytest
+
+from kvorum import Client, EtcdError
+from kvorum.client.api import TXN
+from kvorum.pb.operator_pb2 import CreateRequest, ListRequest
+from kvorum.pb.rpc_pb2 import TxnRequest
+from kvorum.replication.catalog import CREATE, LIST
+from loadtest.harness.launcher import wait_until
+from loadtest.harness.replicas import tool_path
+from tests.upgrade.harness import TIMEOUT_S, secure_cluster
+from tests.upgrade.releases import WITH_V2, export_source_tree, use_source_tree
+
+KEYS = 100
+EVERYTHING = {"key": b"k", "range_end": b"l"}
+
+
+def rewrite_all(number):
+    """Takes many steps, and writes in the first and in the last. Afterwards all keys have the same value."""
+    puts = [{"request_put": {"key": b"k%03d" % key, "value": b"%d" % number}} for key in range(KEYS)]
+    reads = [{"request_range": EVERYTHING | {"limit": 1, "sort_target": "MOD", "sort_order": "DESCEND"}}] * 20
+    compares = [EVERYTHING | {"target": "VERSION", "result": "GREATER", "version": -1}] * 128
+    return TxnRequest(compare=compares, success=[*puts[:50], *reads, *puts[50:]])
+
+
+@contextmanager
+def large_writes(connect, acknowledged):
+    """Yields a function that waits for some more. Two writers keep the keyspace's queue from emptying."""
+    stop, numbers = threading.Event(), count()
+
+    def write():
+        with connect() as db:
+            while not stop.is_set():
+                number = next(numbers)
+                try:
+                    acknowledged[db.call(TXN, rewrite_all(number)).header.revision] = b"%d" % number
+                except EtcdError as error:
+                    if "keyspace" in str(error):  # it has moved
+                        return
+                    if not error.maybe_applied:
+                        raise
+
+    def progress(writes=4):
+        target = len(acknowledged) + writes
+        wait_until(lambda: len(acknowledged) >= target or any(item.done() for item in writers), "writes", TIMEOUT_S)
+
+    with ThreadPoolExecutor(2) as pool:
+        writers = [pool.submit(write) for _ in range(2)]
+        try:
+            yield progress
+        finally:
+            stop.set()
+    for writer in writers:
+        writer.result()
+
+
+@pytest.mark.full
+def test_large_writes_stay_atomic_through_upgrade_crash_snapshot_and_move(tmp_path, tls):
+    flags = {"snapshot-count": "10", "snapshot-catchup-entries": "2"}
+    tree = export_source_tree(WITH_V2, tmp_path)
+    connect = partial(Client, tls=tls, timeout=TIMEOUT_S)
+    acknowledged = {}
+
+    def parked_requests(member):
+        with connect(member.address) as db:
+            return db.call(LIST, ListRequest(usage=True)).keyspaces[0].parked_requests
+
+    def hash_at(member, revision):
+        with connect(member.address, keyspace="alpha") as db:
+            db.get("k000")
+            return db.hash_keys(revision=revision).hash
+
+    (tmp_path / "target").mkdir()
+    source = secure_cluster(tmp_path, tls, tree)
+    with closing(source), closing(secure_cluster(tmp_path / "target", tls, None, size=1)) as target:
+        source.start()
+        first, second, last = source.members
+        with connect(source.addresses) as db:
+            db.call(CREATE, CreateRequest(name="alpha", nonce=1, lineage=1))
+        with large_writes(partial(connect, source.addresses, keyspace="alpha"), acknowledged) as progress:
+            for member in source.members:
+                progress()
+                if member is last:
+                    assert parked_requests(first) == parked_requests(second) == 0
+                member.stop()
+                use_source_tree(member, None)
+                member.flags |= flags
+                member.start()
+            wait_until(lambda: all(map(parked_requests, source.members)), "parked requests", TIMEOUT_S)
+
+            compactions = [len(member.log_records("compacted Raft logs")) for member in (first, second)]
+            last.kill()
+            for member, before in zip((first, second), compactions, strict=True):
+                wait_until(lambda: len(member.log_records("compacted Raft logs")) > before + 2, "compaction", TIMEOUT_S)  # noqa: B023
+            installed = len(last.log_records("installed a snapshot from the leader"))
+            last.start()
+            wait_until(
+                lambda: len(last.log_records("installed a snapshot from the leader")) > installed,
+                "a snapshot",
+                TIMEOUT_S,
+            )
+            progress()
+            revision = max(acknowledged)
+            wait_until(lambda: last.ready_count() > 0, "the follower", TIMEOUT_S)
+            (expected_hash,) = {hash_at(member, revision) for member in source.members}
+
+            target.start()
+            files = {"cacert": tls.ca, "cert": tls.certificate, "key": tls.key}
+            command = [tool_path("kvorumctl"), f"--endpoints={first.address}", "keyspace", "move", "alpha"]
+            command += [
+                f"--to={target.addresses[0]}",
+                f"--command-timeout={TIMEOUT_S}s",
+                f"--dial-timeout={TIMEOUT_S}s",
+            ]
+            command += [f"--{side}{name}={path}" for name, path in files.items() for side in ("", "to-")]
+            result = subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT_S)
+            assert result.returncode == 0, result.stderr
+
+        assert hash_at(target.members[0], revision) == expected_hash
+        with connect(target.addresses, keyspace="alpha") as db:
+            for revision, value in acknowledged.items():
+                assert [kv.value for kv in db.range(prefix="k", revision=revision)] == [value] * KEYS
