@@ -15,7 +15,7 @@ from kvorum.replication.interfaces import Connection, Diverged, TransientError
 BATCH_BYTES: Final = 65_000
 """Fits a member's HTTP/2 stream window, so that an upload needs no round trip."""
 BATCH_EVENTS: Final = 1000
-"""A member applies a batch in one step. Only a single revision exceeds these limits."""
+"""A member applies a batch in one step. Only a single revision exceeds these limits, and is applied in slices."""
 KEYSPACE_BATCH_EVENTS: Final = 250
 """For a named keyspace, whose neighbours wait for that step."""
 

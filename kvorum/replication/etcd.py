@@ -313,7 +313,7 @@ async def open_source(connection: Connection) -> Source:
 
 async def _has_operator_service(connection: Connection, endpoint: str | None = None) -> bool:
     try:
-        await connection.call(DESCRIBE, DescribeRequest(), endpoint=endpoint)
+        await connection.call(DESCRIBE, DescribeRequest(immediate=True), endpoint=endpoint)
     except ReplicationError as error:
         if not is_unimplemented(error):
             raise

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from kvorum.pb.operator_pb2 import CatalogEntry, Description
+from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
 from kvorum.replication.catalog import SERVING, CatalogClient
 from kvorum.replication.etcd import EtcdSource, Source
 from kvorum.replication.interfaces import ReplicationError, WrongRole
@@ -74,6 +74,18 @@ def stranded_keyspaces(source_entries: list[CatalogEntry], target_entries: list[
     ]
 
 
+def _settings_leftovers(source: Settings, replica: Settings) -> list[Leftover]:
+    leftovers = []
+    if source != replica:
+        text = "The quota, auto-compaction, identities or limits, which differ at the target: see `keyspace status`"
+        leftovers.append(Leftover(text))
+    known = {revoked.digest for revoked in replica.revoked_certificates}
+    if serials := [revoked.serial_number for revoked in source.revoked_certificates if revoked.digest not in known]:
+        text = f"The revocation of certificates that would be valid again: {list_names(serials)}. See `keyspace update`"
+        leftovers.append(Leftover(text, needs_consent=True))
+    return leftovers
+
+
 class LeftoverChecker:
     def __init__(
         self, source: CatalogClient, target: CatalogClient, log: Callable[[str], None], *, consent: bool
@@ -86,9 +98,7 @@ class LeftoverChecker:
 
     async def find(self, source: Source, source_state: Description, replica: Description) -> list[Leftover]:
         if source_state.entry.name:
-            if source_state.entry.settings == replica.entry.settings:
-                return []
-            return [Leftover("The quota or auto-compaction, which differ at the target: see `keyspace status`")]
+            return _settings_leftovers(source_state.entry.settings, replica.entry.settings)
         leftovers = await self.v2_leftovers(source)
         source_entries = await named_entries(self._source) if isinstance(source, OperatorClient) else []
         # If the source has the replica, both sides are one cluster.

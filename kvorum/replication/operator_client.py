@@ -18,7 +18,7 @@ from kvorum.pb.operator_pb2 import (
 )
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from kvorum.replication.batches import RawWatchResponse, watch_all
-from kvorum.replication.interfaces import Connection, Fenced, ReplicationError, with_retries
+from kvorum.replication.interfaces import Connection, Fenced, ReplicationError, TransientError, with_retries
 from kvorum.tenant_settings import UNSUPPORTED, has_tenant_settings
 
 DESCRIBE: Final = Method(methods.OPERATOR_DESCRIBE, DescribeRequest, Description)
@@ -26,6 +26,9 @@ CHANGE: Final = Method(methods.OPERATOR_CHANGE, ChangeRequest, Description)
 CONFIGURE: Final = Method(methods.OPERATOR_CONFIGURE, ChangeRequest, Description)
 REPLICATE: Final = Method(methods.OPERATOR_REPLICATE, ReplicateRequest, Description)
 HASH_KV: Final = Method(methods.OPERATOR_HASH_KV, HashKVRequest, HashKVResponse)
+
+QUEUE_TIMEOUT_S: Final = 120.0
+"""Replaces the command timeout for a description that is known to wait for a keyspace's queued writes."""
 
 
 def state_name(entry: CatalogEntry) -> str:
@@ -43,7 +46,25 @@ class OperatorClient:
     async def describe(self, *, leases: bool = False, users: bool = False, v2: bool = False) -> Description:
         """A linearizable description."""
         request = DescribeRequest(leases=leases, users=users, v2=v2)
-        return await with_retries(lambda: self._connection.call(DESCRIBE, request))
+
+        async def attempt() -> Description:
+            try:
+                return await self._connection.call(DESCRIBE, request)
+            except TransientError as error:
+                timed_out = error.status is not None and error.status.code == errors.Code.DEADLINE_EXCEEDED
+                if not timed_out or not (await self._describe_immediately()).queued_writes:
+                    raise
+            # A retry joins the end of the queue, so with the same timeout it might never succeed.
+            return await self._connection.call(DESCRIBE, request, timeout=QUEUE_TIMEOUT_S)
+
+        return await with_retries(attempt)
+
+    async def peek(self) -> Description:
+        """A description that lacks the effects of its `queued_writes`, as in a list of the catalog."""
+        return await with_retries(self._describe_immediately)
+
+    async def _describe_immediately(self) -> Description:
+        return await self._connection.call(DESCRIBE, DescribeRequest(immediate=True))
 
     async def change(
         self,

@@ -88,6 +88,9 @@ IN_KEYSPACE: Final = 4
 PROBE: Final = 8
 """Flag of a READ whose data is discarded: a health check. It does not wait for parked requests."""
 
+DESCRIBE_IMMEDIATELY: Final = b"\x20\x01"
+"""A serialized `DescribeRequest(immediate=True)`, which does not wait for parked requests either."""
+
 ADDRESS: Final = struct.Struct("<QQ")
 """A keyspace's ID and epoch. With ANY_EPOCH, the operator's requests are served in every state."""
 

@@ -225,5 +225,5 @@ def test_named_keyspace_cutover_copies_its_data_and_reports_changed_settings(sou
                 follower.terminate()
         assert "quota" not in ctl(new, f"replica cutover {flags} --dry-run")
         ctl(old, f"keyspace update alpha --quota={2 * QUOTA}")
-        assert "The quota or auto-compaction" in ctl(new, f"replica cutover {flags} --freeze-timeout=30s")
+        assert "The quota, auto-compaction" in ctl(new, f"replica cutover {flags} --freeze-timeout=30s")
         assert server_data_kinds(new) == NAMED_KEYSPACE_DATA

@@ -116,7 +116,7 @@ async def update(context: OperatorContext) -> None:
     _require_unfrozen(entry)
     keyspace, settings = context.keyspaces.open(entry), settings_from_flags(context, entry.settings)
     await keyspace.change(entry, ChangeRequest.UPDATE, lambda current: current.settings == settings, settings=settings)
-    context.show(f"Keyspace {entry.name} updated\n", _fields(context, await keyspace.describe()))
+    context.show(f"Keyspace {entry.name} updated\n", _fields(context, await keyspace.peek()))
 
 
 @operator_command

@@ -42,7 +42,7 @@ async def status(context: OperatorContext) -> None:
     if replica_all.is_selected(context):
         await replica_all.status(context)
         return
-    (described,) = await with_shared_progress(context.keyspaces, [await (await context.target()).describe()])
+    (described,) = await with_shared_progress(context.keyspaces, [await (await context.target()).peek()])
     fields = status_of(described, context.host.now_ms())
     context.show(format_status(fields), fields)
 

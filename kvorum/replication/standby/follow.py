@@ -27,6 +27,7 @@ from kvorum.replication.standby.keyspace import BACKOFF_MAX_S, Activity, Keyspac
 from kvorum.replication.standby.reports import Reporter
 from kvorum.replication.standby.results import DEFAULT
 from kvorum.replication.standby.view import CatalogView, require_two_clusters
+from kvorum.shared_reports import current_progress, shared_reports
 
 SOURCE_POLL_S: Final = 0.25
 TARGET_POLL_S: Final = 0.4
@@ -170,6 +171,7 @@ class ClusterFollower:
         activities = Counter(follower.activity for follower in self._followers.values())
         latest = {tracked.origin_id: tracked for tracked in self._reporter.tracked.values()}
         times, lag_revisions = [self._source.polled_ms], 0
+        reports = shared_reports(copy.entry for copy in self._target.by_id.values())
         for copy in self._served_at_source():
             follower, tracked = self._followers[copy.entry.name], latest.get(copy.entry.id)
             if tracked is not None and tracked.claim is not None:
@@ -178,9 +180,10 @@ class ClusterFollower:
             else:  # another command may be following it
                 for replica in self._target.copies(copy.entry.name):
                     if replica.entry.lineage == copy.entry.lineage:
-                        follower.caught_up_ms = max(follower.caught_up_ms, replica.entry.progress.caught_up_ms)
+                        stored = current_progress(replica.entry, reports)
+                        follower.caught_up_ms = max(follower.caught_up_ms, stored.caught_up_ms)
             if follower.activity != Activity.IDLE:
-                times.append(follower.caught_up_ms)
+                times.append(follower.caught_up_ms or follower.discovered_ms)
         retries = self._standby.retries + self._reporter.failures + self._source.failures + self._target.failures
         if self._default is not None and self._target.default.entry.state == CatalogEntry.REPLICA:
             claim, retries = self._default.claim, retries + self._default.interruptions

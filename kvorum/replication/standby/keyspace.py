@@ -120,8 +120,8 @@ class KeyspaceFollower:
         self._problem = ""
         self._rejected = _Rejection(None, 0.0, 0.0)
         self.activity = Activity.WAITING
-        self.caught_up_ms = standby.host.now_ms()
-        """For the summary. Until the replica has caught up, its lag counts from the discovery of the name."""
+        self.caught_up_ms, self.discovered_ms = 0, standby.host.now_ms()
+        """For the summary. Until a replica has caught up for the first time, its lag counts from the discovery."""
 
     def notify(self) -> None:
         """One of the name's copies has changed."""
@@ -351,6 +351,9 @@ class KeyspaceFollower:
         await self._source.refreshed()
         while True:
             copy = self._source.by_id.get(self._origin_id)
+            if copy is not None and copy.queued_writes:  # the poll lacks them
+                started_ms = self._host.now_ms()
+                return await self._source.cluster.open(copy.entry).describe(), started_ms
             if copy is not None and (unless is None or _position(copy) != _position(unless)):
                 return copy, self._source.polled_ms
             await self._changed.wait()

@@ -87,6 +87,7 @@ class Reporter:
             keeps_up = self._update(tracked)
             is_polled = tracked.written_at < target_polled_at
             was_shared = is_shared(entry) if is_polled else tracked.may_share
+            was_shared |= tracked.may_share and stored.queued_writes > 0  # the poll may lack the last write
             caught_up_ms = tracked.progress.caught_up_ms
             if keeps_up or was_shared:
                 oldest_ms = min(oldest_ms, caught_up_ms)
@@ -112,7 +113,8 @@ class Reporter:
         entry = origin.entry
         if entry.state not in SERVING or entry.epoch != claim.entry.epoch:
             return False
-        if origin.header.revision <= claim.revision and progress.caught_up_ms < source.polled_ms:
+        has_all = origin.header.revision <= claim.revision and not origin.queued_writes
+        if has_all and progress.caught_up_ms < source.polled_ms:
             progress.caught_up_ms, progress.source_revision = source.polled_ms, claim.revision
         progress.source_id, progress.source_quota_bytes = tracked.origin_id, entry.settings.quota_bytes
         if progress.source_fingerprint != source.fingerprint or progress.source_index < source.index:

@@ -29,8 +29,9 @@ def fingerprint(default: CatalogEntry) -> int:
 
 
 async def describe_default(cluster: CatalogClient) -> Description:
+    """It does not wait for the default keyspace's writes, which would delay all other keyspaces."""
     try:
-        return await OperatorClient(cluster.connection).describe()
+        return await OperatorClient(cluster.connection).peek()
     except ReplicationError as error:
         raise WrongRole(keyspaces.UNSUPPORTED) if is_unimplemented(error) else error from None
 
@@ -107,6 +108,8 @@ class CatalogView:
         started_ms, started_at = self._host.now_ms(), self._now()
         default = await describe_default(self.cluster)
         is_known = self.polled_ms > 0
+        if default.queued_writes and default.entry.version < self.default.entry.version:  # this member may be behind
+            default = await OperatorClient(self.cluster.connection).describe()
         if is_known and (
             default.header.cluster_id != self.cluster_id or self.default.entry.lineage not in (0, default.entry.lineage)
         ):

@@ -105,6 +105,7 @@ class ClusterState(KeyspaceMachine):
 
     @property
     def settled_index(self) -> int:
+        """No request of an entry up to this one is parked."""
         return min([self.applied_index, *(queue.requests[0].index - 1 for queue in self.parking.queues.values())])
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
@@ -52,6 +52,8 @@ USER_CHANGES: Final = {op: request_type(op) for op in sorted(ops.having(ops.CHAN
 PUT: Final = int(Op.PUT)
 TXN: Final = int(Op.TXN)
 
+R = TypeVar("R", bound=Reply)
+
 Handler = Callable[[bytes], Reply]
 """Takes a record's body, returns the reply or the steps that remain; raises ApiError, as they may."""
 
@@ -75,10 +77,6 @@ class SharedState(Protocol):
     @property
     def request_index(self) -> int:
         """The log entry of the current request."""
-
-    @property
-    def settled_index(self) -> int:
-        """No request of an entry up to this one is parked."""
 
     @property
     def has_client(self) -> bool:
@@ -146,6 +144,7 @@ class KeyspaceMachine(Account):
             quota_bytes=quota_bytes,
             busy_seconds=self.busy_s,
             parked_requests=self.parked_requests,
+            queued_writes=0 if self.queue is None else len(self.queue.requests),
         )
 
     def token_key(self, token: str) -> str:
@@ -198,6 +197,8 @@ class KeyspaceMachine(Account):
         """Completes a request that had passed its checks and made part of its writes in an earlier process."""
         if op == Op.LEASE_REVOKE:
             return self._revoke_in_steps(LeaseRevokeRequest.FromString(body).ID, progress)
+        if op == Op.REPLICATE:
+            return self.replica.replicate(body, progress)
         return {TXN: self.store.begin_txn, Op.DELETE_RANGE: self.store.begin_delete_range}[op](body, False, progress)
 
     def _delete_range(self, body: bytes) -> Reply:
@@ -248,7 +249,7 @@ class KeyspaceMachine(Account):
         self._notify_access_change()
         return self.store.header()
 
-    def _execute_replication(self, handler: Callable[[bytes], bytes], body: bytes) -> bytes:
+    def _execute_replication(self, handler: Callable[[bytes], R], body: bytes) -> R:
         reply = handler(body)
         if self.replica.entry.version:
             self._shared.require_format(CATALOG_FORMAT)

@@ -346,7 +346,7 @@ class NamedKeyspaces:
 
     def list_page(self, body: bytes, free_bytes: int) -> bytes:
         request = ListRequest.FromString(body)
-        response = Catalog(digest=self._digest, free_bytes=free_bytes, index=self.shared.settled_index)
+        response = Catalog(digest=self._digest, free_bytes=free_bytes, index=self.shared.applied_index)
         response.total = len(self.by_id)
         if not request.HasField("known_digest") or request.known_digest != self._digest:
             if request.changes_only and request.HasField("known_digest") and not request.names:
@@ -356,7 +356,9 @@ class NamedKeyspaces:
                 ids = SortedList({copy.id for name in names for copy in self._by_name.get(name, ())})
             elif 0 < (since := request.changed_since) <= response.index:
                 response.partial = True
-                ids = SortedList(copy.id for copy in self.by_id.values() if copy.changed_index >= since)
+                ids = SortedList(
+                    copy.id for copy in self.by_id.values() if copy.changed_index >= since or copy in self._touched
+                )
             page = list(islice(ids.irange(request.after_id + 1), PAGE_ENTRIES + 1))
             for keyspace in map(self.by_id.__getitem__, page[:PAGE_ENTRIES]):
                 if request.usage:

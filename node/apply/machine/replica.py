@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -14,13 +15,14 @@ from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.catalog import require
 from kvorum.node.apply.machine.lessor import MAX_TTL_S, UNKNOWN_TTL, Lessor
+from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.imports import add_row, parse_untrusted_row
-from kvorum.node.apply.mvcc.replay import plan_replay
+from kvorum.node.apply.mvcc.replay import Revision, plan_replay, write_of
 from kvorum.node.apply.mvcc.rows import MARK_BYTES
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.links import ops
 from kvorum.node.links.requests import REJECTIONS
-from kvorum.pb.mvcc_pb2 import KeyValue
+from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.operator_pb2 import (
     CatalogEntry,
     ChangeRequest,
@@ -99,17 +101,41 @@ class Replica:
             self._save_entry(catalog.retired_entry(self.entry))
         return b""
 
-    def replicate(self, body: bytes) -> bytes:
-        """ReplicateRequest to Description."""
+    def replicate(self, body: bytes, progress: bytes = b"") -> steps.Reply:
+        """ReplicateRequest to Description. `progress` is that of `WriteTxn`."""
         request = ReplicateRequest.FromString(body)
         catalog.check_version(self.entry, request.id, request.version)
         require(self.entry.state in (catalog.REPLICA, catalog.IMPORTING), "the keyspace is not a replica")
-        if not request.total_bytes:
-            self._apply_changes(request.data)
-        elif (data := staging.assemble(self._store.database, request)) is not None:
-            self._apply_changes(data)
+        is_staged = request.total_bytes > 0
+        data = staging.assemble(self._store.database, request) if is_staged else request.data
+        if data is None:
+            return self._encode_description(Description())
+        changes = _parse_changes(data)
+        if progress or (self.entry.state == catalog.REPLICA and _is_one_large_revision(changes)):
+            return self._replay_in_steps(changes.events, is_staged, progress)
+        self._apply_changes(changes)
+        return self._finish_changes(is_staged)
+
+    def _replay_in_steps(self, events: Sequence[Event], is_staged: bool, progress: bytes) -> steps.Steps[list[bytes]]:
+        if not progress:
+            revisions = yield from plan_replay(self._store.mvcc, events)
+            self._reject_if_alarmed(revisions)
+        reply = self._store.begin_replay(map(write_of, events) if progress else revisions[0], progress)
+        if not isinstance(reply, bytes):
+            yield from reply
+        return [self._finish_changes(is_staged)]
+
+    def _finish_changes(self, is_staged: bool) -> bytes:
+        """The chunks go last, because a restart needs them to continue."""
+        if is_staged:
             staging.discard(self._store.database)
         return self._encode_description(Description())
+
+    def _reject_if_alarmed(self, revisions: list[Revision], has_rows: bool = False) -> None:
+        if (revisions or has_rows) and self._alarms.any_active:
+            grows = has_rows or any(value is not None for writes in revisions for _, value, _ in writes)
+            if (status := self._alarms.rejection(grows)) is not None:
+                raise ApiError(status)
 
     def describe(self, body: bytes, response: Description) -> bytes:
         request = DescribeRequest.FromString(body)
@@ -124,21 +150,13 @@ class Replica:
                 response.leases.add(ID=lease_id, TTL=ttl_s)
         return self._encode_description(response)
 
-    def _apply_changes(self, data: bytes) -> None:
+    def _apply_changes(self, changes: Changes) -> None:
         store = self._store
-        try:
-            changes = Changes.FromString(data)
-            _check_users(changes.users)
-        except (DecodeError, UnicodeDecodeError) as error:
-            raise ApiError(unmarshal_error(error)) from None
         is_import = self.entry.state == catalog.IMPORTING
         rows = self._plan_import(changes) if is_import else []
         require(is_import or not (self.entry.name and changes.rows), "the keyspace is not importing")
-        revisions = plan_replay(store.mvcc, changes.events)
-        if (revisions or rows) and self._alarms.any_active:
-            grows = is_import or any(value is not None for writes in revisions for _, value, _ in writes)
-            if (status := self._alarms.rejection(grows)) is not None:
-                raise ApiError(status)
+        revisions = steps.run_to_end(plan_replay(store.mvcc, changes.events))
+        self._reject_if_alarmed(revisions, bool(rows))
         if changes.compact_revision > store.revision + len(revisions):
             raise ApiError(errors.FUTURE_REV)
         if changes.leases:
@@ -147,7 +165,8 @@ class Replica:
             )
             require(all(lease.ID and 0 < lease.TTL <= MAX_TTL_S for lease in changes.leases), "a lease is invalid")
 
-        store.replay(revisions)
+        for writes in revisions:
+            steps.finish(store.begin_replay(writes))
         for row in rows:
             add_row(store.mvcc, *row)
         if changes.HasField("compact_revision") and changes.compact_revision > store.compacted_revision:
@@ -209,6 +228,22 @@ class Replica:
         response.compact_revision = self._store.compacted_revision
         response.users.revision, response.users.enabled = self._users.revision, self._users.enabled
         return self._store.header() + response.SerializeToString()
+
+
+def _parse_changes(data: bytes) -> Changes:
+    try:
+        changes = Changes.FromString(data)
+        _check_users(changes.users)
+    except (DecodeError, UnicodeDecodeError) as error:
+        raise ApiError(unmarshal_error(error)) from None
+    return changes
+
+
+def _is_one_large_revision(changes: Changes) -> bool:
+    """A replicator keeps all other changes small, and sends such a revision alone."""
+    events = changes.events
+    is_large = len(events) > steps.STEP_ROWS and len(changes.ListFields()) == 1
+    return is_large and events[0].kv.mod_revision == events[-1].kv.mod_revision
 
 
 def _check_users(users: Users) -> None:

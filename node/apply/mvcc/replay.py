@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from typing import Final
 
 from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.state import MvccState
+from kvorum.node.apply.mvcc.steps import Steps, Work
 from kvorum.node.apply.mvcc.txn import WriteTxn
 from kvorum.pb.mvcc_pb2 import Event
 
-Revision = list[tuple[bytes, bytes | None, int]]
-"""The key, value (None: a deletion) and lease of each write."""
+Write = tuple[bytes, bytes | None, int]
+"""The key, value (None: a deletion) and lease."""
+
+Revision = list[Write]
+
+_PUT_ROWS: Final = 2
+_ABSENT: Final = (0, 0)
 
 
-def plan_replay(mvcc: MvccState, events: Iterable[Event]) -> list[Revision]:
+def plan_replay(mvcc: MvccState, events: Iterable[Event]) -> Steps[list[Revision]]:
     """Checks that the events continue the store's history. Raises OUT_OF_SEQUENCE and DIVERGED."""
     revisions: list[Revision] = []
     writes: Revision = []
     revision = mvcc.revision
-    stored = mvcc.current.get
+    stored, live_keys, work = mvcc.current.get, mvcc.current.index, Work()
     written: dict[bytes, tuple[int, int]] = {}  # create revision and version; zeros if absent
     for event in events:
         kv = event.kv
@@ -32,30 +39,45 @@ def plan_replay(mvcc: MvccState, events: Iterable[Event]) -> list[Revision]:
         elif main != revision or not writes:
             raise ApiError(errors.OUT_OF_SEQUENCE)
         known = written.get(key)
-        if known is None:
-            entry = stored(key)
-            known = (0, 0) if entry is None else (entry[1], entry[3])
         if event.type:
-            if not known[1]:
+            if known == _ABSENT or (known is None and key not in live_keys):
                 raise ApiError(errors.DIVERGED)
-            written[key] = (0, 0)
+            written[key] = _ABSENT
             writes.append((key, None, 0))
         else:
+            if known is None:
+                entry = stored(key)
+                known = _ABSENT if entry is None else (entry[1], entry[3])
             known = written[key] = (known[0] or main, known[1] + 1)
             if not key or known != (kv.create_revision, kv.version):
                 raise ApiError(errors.DIVERGED)
             writes.append((key, kv.value, kv.lease))
+        if work.spend(1, len(key)):
+            yield
     return revisions
 
 
-def replay(mvcc: MvccState, revisions: list[Revision]) -> Iterator[WriteTxn]:
-    """Executes the result of `plan_replay`, and yields each finished transaction."""
-    for writes in revisions:
-        txn = WriteTxn(mvcc)
-        for key, value, lease in writes:
-            if value is None:
-                deleted = txn.delete(key)
-                assert deleted is not None
-            else:
-                txn.put(key, value, lease)
-        yield txn
+def write_of(event: Event) -> Write:
+    kv = event.kv
+    return (kv.key, None, 0) if event.type else (kv.key, kv.value, kv.lease)
+
+
+def run_writes(txn: WriteTxn, writes: Iterable[Write]) -> Steps[list[bytes]]:
+    """Executes a revision that `plan_replay` has checked. Deletions in key order are made in bulk."""
+    txn.has_puts = True  # a key may be written twice
+    deleted: list[bytes] = []
+    for key, value, lease in writes:
+        if deleted and (value is not None or key <= deleted[-1]):
+            txn.delete_sorted(deleted)
+            deleted = []
+        if value is None:
+            deleted.append(key)
+        else:
+            txn.put(key, value, lease)
+        if txn.spend(1, len(key)) if value is None else txn.spend(_PUT_ROWS, len(key) + len(value)):
+            txn.delete_sorted(deleted)
+            deleted = []
+            yield
+    if deleted:
+        txn.delete_sorted(deleted)
+    return []

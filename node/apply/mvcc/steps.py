@@ -52,13 +52,15 @@ def advance(steps: Steps[T]) -> T | None:
     return None
 
 
+def run_to_end(steps: Steps[T]) -> T:
+    while (result := advance(steps)) is None:
+        pass
+    return result
+
+
 def finish(reply: Reply) -> bytes:
     """Runs all remaining steps."""
-    if isinstance(reply, bytes):
-        return reply
-    while (pieces := advance(reply)) is None:
-        pass
-    return b"".join(pieces)
+    return reply if isinstance(reply, bytes) else b"".join(run_to_end(reply))
 
 
 def chain(first: Steps[None], begin_next: Callable[[], Reply]) -> Steps[list[bytes]]:

@@ -6,6 +6,7 @@ atomically. A failed commit loses nothing: it can be retried, and reads continue
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import islice
 from struct import Struct
 from typing import Any, Final
 
@@ -23,7 +24,7 @@ from kvorum.node.apply.mvcc.migration import Migration
 from kvorum.node.apply.mvcc.pointers import POINTER, kv_size
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead, execute_range
-from kvorum.node.apply.mvcc.replay import Revision, replay
+from kvorum.node.apply.mvcc.replay import Write, run_writes
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, LIVE_BYTES
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.state import Event, Leases, MvccState
@@ -193,7 +194,7 @@ class Store:
         """Also for read-only transactions. Raises as `run_txn`."""
         return finish(self.begin_txn(request))
 
-    # These three run the first step. Until the last, `revision` stays the same, but live keys must not be read.
+    # These four run the first step. Until the last, `revision` stays the same, but live keys must not be read.
     # `responds` and `progress` are those of `WriteTxn`.
 
     def begin_delete_range(self, request: bytes, responds: bool = True, progress: bytes = b"") -> Reply:
@@ -213,6 +214,11 @@ class Store:
         """Deletes live keys in key order. The response is a header."""
         txn = WriteTxn(self.mvcc, False, progress)
         return self._begin(txn, run_delete_keys(txn, keys))
+
+    def begin_replay(self, writes: Iterable[Write], progress: bytes = b"") -> Reply:
+        """Writes one revision of a source. The response is a header."""
+        txn = WriteTxn(self.mvcc, False, progress)
+        return self._begin(txn, run_writes(txn, islice(writes, txn.sub, None)))
 
     def _begin(self, txn: WriteTxn, steps: Steps[list[bytes]]) -> Reply:
         pieces = self._step(txn, steps)
@@ -281,10 +287,6 @@ class Store:
         hashed = self.hashes_compactions or (keys <= MAX_HASHED_KEYS and self.mvcc.live_bytes <= MAX_HASHED_BYTES)
         self.compaction.schedule(revision, hashed=hashed and may_hash, retained_rows=keys + self.revision - revision)
         self.mvcc.compacted_revision = revision
-
-    def replay(self, revisions: list[Revision]) -> None:
-        for txn in replay(self.mvcc, revisions):
-            self._record_events(txn)
 
     def _record_events(self, txn: WriteTxn) -> None:
         if txn.changes:

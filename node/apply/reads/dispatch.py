@@ -45,6 +45,7 @@ from kvorum.node.links.requests import (
     ADDRESS,
     DEFERRABLE,
     DEFERRED,
+    DESCRIBE_IMMEDIATELY,
     IN_KEYSPACE,
     INTERNAL_USER,
     NOT_LEADER,
@@ -285,8 +286,9 @@ class ReadDispatcher(SlicedReads):
                 if keyspace is not None:
                     charged_at = self._charge(keyspace, charged_at)
                 user_at = offset - length
-                keyspace = machine.named.with_id_of(data[user_at : user_at + 8]) if flags & IN_KEYSPACE else machine
-                if keyspace is not None and self._must_wait(keyspace, op, flags, body):
+                address = data[user_at : user_at + ADDRESS.size] if flags & IN_KEYSPACE else b""
+                keyspace = machine.named.with_id_of(address) if address else machine
+                if keyspace is not None and self._must_wait(keyspace, address, op, flags, body):
                     record = (data[user_at - READ.size : offset], 0, is_current, arrived_at)
                     self._wait(keyspace, front, sequence, partial(self._serve_in_turn, front, record))
                     continue
@@ -382,12 +384,16 @@ class ReadDispatcher(SlicedReads):
         self._machine.shares.charge(keyspace, now - since)
         return now
 
-    def _must_wait(self, keyspace: KeyspaceMachine, op: int, flags: int, body: bytes) -> bool:
+    def _must_wait(self, keyspace: KeyspaceMachine, address: bytes, op: int, flags: int, body: bytes) -> bool:
         queue = keyspace.queue
+        if op == Op.DESCRIBE and body == DESCRIBE_IMMEDIATELY:  # only the default keyspace's users authorize it
+            return keyspace is self._machine and queue is not None and queue.user_changes > 0
         if op not in URGENT_OPS:
             return not flags & PROBE and (queue is not None or self._machine.shares.is_spent(keyspace))
         if queue is None or op == Op.STREAM_CREDIT:
             return False
+        if op == Op.ACCESS and address and ADDRESS.unpack(address)[1] == ANY_EPOCH:
+            return False  # it precedes the operator's first call, which needs no login in the keyspace
         if op == Op.LEASE_KEEP_ALIVE:
             return self.leases.depends_on_queue(keyspace, body)
         if op == Op.TOKEN:

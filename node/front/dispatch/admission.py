@@ -17,7 +17,7 @@ from kvorum.call_window import CallWindow, QueueMemory
 from kvorum.errors import Code, Status
 from kvorum.keyspaces import ANY_EPOCH
 from kvorum.node.links import ops
-from kvorum.node.links.requests import ADDRESS, INTERNAL_USER, Op
+from kvorum.node.links.requests import ADDRESS, DESCRIBE_IMMEDIATELY, INTERNAL_USER, Op
 from kvorum.node.links.stats import MetricValues
 from kvorum.pb.operator_pb2 import Catalog, Description, ListRequest
 from kvorum.wire.calls import CANCELLED_TEXT
@@ -113,7 +113,7 @@ class Admission:
         if now >= tenant.describe_at:
             tenant.describe_at = inf
             operator = ADDRESS.pack(keyspace_id, ANY_EPOCH)
-            self._calls.read(self, keyspace_id, Op.DESCRIBE, b"", 0, INTERNAL_USER, operator)
+            self._calls.read(self, keyspace_id, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, 0, INTERNAL_USER, operator)
         return False
 
     def _resume(

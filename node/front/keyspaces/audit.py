@@ -13,7 +13,7 @@ from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import read_with_retry
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.front.keyspaces.operators import GrpcPeer, OperatorAuth, credential_of
-from kvorum.node.links.requests import MAX_NAME_BYTES, Op
+from kvorum.node.links.requests import DESCRIBE_IMMEDIATELY, MAX_NAME_BYTES, Op
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, Description, Settings
 from kvorum.pb.rpc_pb2 import AuthUserChangePasswordRequest
 from kvorum.telemetry.log import Logger
@@ -78,7 +78,7 @@ class AuditLog:
                 self._logger.info(_MESSAGE, keyspace=name, id=f"{keyspace_id:x}", operator=operator, **fields)
                 proceed()
 
-            read_with_retry(calls, Op.DESCRIBE, b"", 0, on_described)
+            read_with_retry(calls, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, 0, on_described)
 
         def stream(stream: ServerStream, head: Head) -> Any:
             log(stream, head, {"request": "snapshot"})

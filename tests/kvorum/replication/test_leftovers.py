@@ -38,6 +38,17 @@ def test_keyspace_already_moved_to_target_is_not_reported_as_left_behind():
     assert stranded_keyspaces([entry(state="RETIRED")], [entry(epoch=3)]) == []
 
 
+@simulated
+async def test_cutover_of_one_keyspace_needs_leave_behind_flag_for_a_revocation_that_the_replica_lacks():
+    revoked = Settings(revoked_certificates=[{"digest": b"d", "serial_number": "1f"}])
+    source, log = Description(entry=entry(settings=revoked)), []
+    checker = LeftoverChecker(None, None, log.append, consent=False)
+    await checker.check(None, source, source)
+    with pytest.raises(ReplicationError, match="--leave-behind"):
+        await checker.check(None, source, Description(entry=entry(state="REPLICA")))
+    assert "would be valid again: 1f" in log[0]
+
+
 def make_cutover(world, *, consent, summary=None, listing=None):
     """`summary` is the v2 summary of a kvorum source, and `listing` the result of its v2 API."""
     process, describe = Process(world), world.source.Describe

@@ -4,10 +4,12 @@ import asyncio
 
 import pytest
 
-from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest
+from kvorum.errors import Code, Status
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Description
 from kvorum.replication import cutover, etcd, recovery
+from kvorum.replication.interfaces import TransientError
 from kvorum.replication.operator_client import OperatorClient
-from tests.kvorum.replication.harness import ROUNDS
+from tests.kvorum.replication.harness import ROUNDS, quiet_world, simulated
 from tests.kvorum.replication.world import Etcd, Kvorum, Process, World, simulate, wait_finished
 
 both_sources = pytest.mark.parametrize("kind", [Kvorum, Etcd])
@@ -148,3 +150,27 @@ def test_cutover_simulation_detects_each_planted_bug(monkeypatch, kind, owner, n
     monkeypatch.setattr(owner, name, bug)
     with pytest.raises(AssertionError, match=symptom):
         sweep(faulty_cutover, kind, "crash in flight")
+
+
+@simulated
+async def test_cutover_thaws_a_source_whose_freeze_is_parked_for_longer_than_all_retries():
+    world = quiet_world(Kvorum)
+    process, now = Process(world), asyncio.get_running_loop().time
+    call, drained_at = process.source.call, 0.0
+
+    async def call_behind_queue(method, request, timeout=5.0, endpoint=None):
+        nonlocal drained_at
+        if getattr(request, "action", 0) == ChangeRequest.FREEZE and not drained_at:
+            drained_at = now() + 60
+            asyncio.get_running_loop().call_at(drained_at - 0.01, world.source.Change, request)
+        if getattr(request, "immediate", False):
+            return Description(queued_writes=int(now() < drained_at))
+        await asyncio.sleep(min(timeout or 999, drained_at - now()))
+        if now() < drained_at - 0.001:
+            raise TransientError("timed out", Status(Code.DEADLINE_EXCEEDED, ""))
+        return await call(method, request)
+
+    process.source.call = call_behind_queue
+    with pytest.raises(TransientError, match="--freeze-timeout"):
+        await process.cutover()
+    assert now() > drained_at and world.source.active and world.source.entry.attempt.phase == Attempt.ABORTED

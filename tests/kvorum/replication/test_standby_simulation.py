@@ -10,7 +10,7 @@ from kvorum.node.apply.machine import named
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description, ListRequest, Progress, Settings
 from kvorum.replication import pipeline
-from kvorum.replication.interfaces import ReplicationError, WrongRole
+from kvorum.replication.interfaces import ReplicationError, TransientError, WrongRole
 from kvorum.replication.standby import keyspace
 from kvorum.replication.standby.plan import LOST, SourceCluster, plan_keyspace
 from tests.kvorum.replication.fleet import READS, Cluster, KeyspaceWire, now
@@ -132,6 +132,57 @@ async def test_failing_keyspace_is_never_reported_as_caught_up_and_stops_no_othe
     monkeypatch.undo()
     await asyncio.sleep(keyspace.BACKOFF_MAX_S)
     world.assert_replicated("abc")
+    await operator.stop()
+
+
+@simulated
+async def test_write_that_the_polled_member_has_parked_counts_as_lag(clusters, monkeypatch):
+    def deliver(scope, name, request, deliver=StandbyWorld.deliver):
+        response = deliver(world, scope, name, request)
+        for copy in getattr(response, "keyspaces", ()):
+            if copy.entry.id == origin.id:
+                copy.header.revision, copy.queued_writes = world.acknowledged["a"][0], 1
+        return response
+
+    world = StandbyWorld(clusters)
+    operator = await following(world)
+    events, (origin,) = world.source.events, world.source.entries("a")
+    with monkeypatch.context() as patch:
+        patch.setattr(world.source, "events", lambda at, start: events(at, start + 99 * (at == address_of(origin))))
+        world.deliver = deliver
+        world.put("a")  # another member has acknowledged it
+        await asyncio.sleep(5)
+        assert world.lag_s("a") > 4.9 and world.lag_s("b") < 2
+    await asyncio.sleep(SETTLE_S)
+    world.assert_replicated("abc")  # although its queue is never empty
+    await operator.stop()
+
+
+@simulated
+async def test_restarted_replicator_reports_the_stored_lag_of_a_replica_that_it_cannot_follow(clusters):
+    world = StandbyWorld(clusters)
+    await (await following(world)).stop()
+    world.put("a")
+    world.down.add(world.target.entries("a")[0].id)
+    await asyncio.sleep(100)
+    operator = await following(world, RESTART_S)
+    assert now() - operator.follower.summary.caught_up_ms / 1000 > 100
+    await operator.stop()
+
+
+@simulated
+async def test_long_queue_of_the_default_keyspace_delays_no_named_one(clusters):
+    def deliver(scope, name, request, deliver=StandbyWorld.deliver):
+        if (scope.id, name) == (0, "Describe") and not request.immediate:
+            raise TransientError("timed out")
+        return deliver(world, scope, name, request)
+
+    world = StandbyWorld(clusters)
+    operator = await following(world)
+    world.deliver = deliver
+    world.create("d")
+    await asyncio.sleep(SETTLE_S)
+    world.assert_replicated("abcd")
     await operator.stop()
 
 

@@ -4,13 +4,14 @@ import random
 from collections import Counter
 from contextlib import closing
 from io import BytesIO
+from zlib import crc32
 
 import pytest
 
 from kvorum import API_VERSION, errors
 from kvorum.errors import Code
 from kvorum.node.apply import shares
-from kvorum.node.apply.machine import parking
+from kvorum.node.apply.machine import parking, staging
 from kvorum.node.apply.machine.state_machine import DELETED_WHILE_PARKED
 from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.database import Database
@@ -20,6 +21,7 @@ from kvorum.node.apply.writes import pipeline
 from kvorum.node.capabilities import PARKING, THIS_RELEASE, published_version
 from kvorum.node.links.frames import HEADER_BYTES, Kind, pack_frame, unpack_frame
 from kvorum.node.links.requests import (
+    DESCRIBE_IMMEDIATELY,
     FIRST_READ_SEQUENCE,
     INTERNAL_USER,
     MORE,
@@ -33,7 +35,18 @@ from kvorum.node.links.requests import (
 )
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.internal_pb2 import Login, Publish
-from kvorum.pb.operator_pb2 import Attempt, Catalog, ChangeRequest, CreateRequest
+from kvorum.pb.mvcc_pb2 import Event, KeyValue
+from kvorum.pb.operator_pb2 import (
+    Attempt,
+    Catalog,
+    ChangeRequest,
+    Changes,
+    CreateRequest,
+    DescribeRequest,
+    Description,
+    ListRequest,
+    ReplicateRequest,
+)
 from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, OPS, normal_entry, random_request
 from tests.node.apply.keyspace_member import ALL, Member
 from tests.seeds import rounds
@@ -169,10 +182,76 @@ def test_keep_alives_probes_and_catalog_polls_pass_a_large_write(member, noisy):
         member.query(b"", Op.KEYSPACE_LIST),
     )
     assert member.responses.keys() & {delete, kept, revoked, granted, probe, poll} == {kept, probe, poll}
-    assert Catalog.FromString(member.responses[poll]).index == member.machine.applied_index - 1
+    assert Catalog.FromString(member.responses[poll]).index == member.machine.applied_index
     member.settle()
     ttls = [rpc.LeaseKeepAliveResponse.FromString(member.responses[n]).TTL for n in (kept, revoked, granted)]
     assert ttls == [60, 0, 9]
+
+
+def test_immediate_description_and_list_pass_parked_writes_and_count_them(member, noisy):
+    since = Catalog.FromString(member.read(b"", Op.KEYSPACE_LIST)).index
+    member.submit(noisy, DELETE_ALL, PUT)
+    address = noisy and operator(noisy)
+    waiting, immediate = (member.query(address, Op.DESCRIBE, DescribeRequest(immediate=one)) for one in (False, True))
+    poll = member.query(b"", Op.KEYSPACE_LIST, ListRequest(usage=True, changed_since=since))
+    assert waiting not in member.responses
+    found = [Description.FromString(member.responses[immediate]), *Catalog.FromString(member.responses[poll]).keyspaces]
+    assert [(one.header.revision, one.queued_writes) for one in found] == [(KEYS + 1, 2)] * (2 if noisy else 1)
+    member.settle()
+    described = Description.FromString(member.responses[waiting])
+    assert (described.header.revision, described.queued_writes) == (KEYS + 3, 0)
+
+
+def test_operator_reaches_a_keyspace_with_a_parked_user_change(member):
+    noisy = member.create("noisy")
+    member.load(noisy)
+    member.submit(noisy, DELETE_ALL, rpc.AuthRoleAddRequest(name="role"))
+    tenant, access = member.query(noisy, Op.ACCESS), member.query(operator(noisy), Op.ACCESS)
+    audit = member.query(operator(noisy), Op.DESCRIBE, DESCRIBE_IMMEDIATELY)
+    assert member.responses.keys() & {tenant, access, audit} == {access, audit}
+
+
+@pytest.mark.parametrize("crash_after", [None, 0, KEYS // 2])
+def test_large_replicated_revision_is_parked_and_gives_the_rows_of_its_source(member, monkeypatch, crash_after):
+    source, quiet = member.create("source"), member.create("quiet")
+    replica = operator(member.create("replica", importing=True))
+    member.change(replica, "FINISH_SEED", revision=1, compact_revision=-1)
+    member.call(source, rpc.LeaseGrantRequest(ID=1, TTL=600))
+    member.load(source, lease=1)
+    ranges = [{"request_delete_range": {"key": key, "range_end": end}} for key, end in ((b"04", b"1"), (b"001", b"04"))]
+    member.call(source, rpc.TxnRequest(success=[ranges[0], {"request_put": PUT}, ranges[1]]))
+    events = [
+        Event(type=int(is_delete), kv=KeyValue.FromString(kv))
+        for _, changes in keyspace_at(member, source).store.history(2, max_rows=10**6, max_bytes=10**9)[0]
+        for is_delete, _, kv, _ in changes
+    ]
+    member.send(replica, events=events[:KEYS])
+    monkeypatch.setattr(steps, "STEP_ROWS", 1 if crash_after is not None else 6)  # 6: deletions in bulk
+    data, entry = Changes(events=events[KEYS:]).SerializeToString(), keyspace_at(member, replica).replica.entry
+    whole = {"id": entry.id, "version": entry.version, "total_bytes": len(data), "checksum": crc32(data)}
+    member.call(replica, ReplicateRequest(data=data[:99], **whole))
+    last = member.submit(replica, ReplicateRequest(data=data[99:], offset=99, **whole))
+    assert member.submit(quiet, PUT) in member.responses and last not in member.responses
+    if crash_after is not None:
+        store = keyspace_at(member, replica).store
+        while crash_after and (store.partial is None or store.partial.sub < crash_after):
+            member.run_once()
+        assert store.revision == KEYS + 1 and (store.partial is None) == (not crash_after)
+        member.crash()
+    member.settle()
+    hashes = [rpc.HashKVResponse.FromString(member.read(one, Op.HASH_KV)) for one in (replica, source)]
+    assert hashes[0] == hashes[1] and hashes[0].header.revision == KEYS + 2
+    copy = keyspace_at(member, replica)
+    assert copy.lessor.attached_keys == 1 and copy.store.database.get(staging.TABLE) is None
+
+
+def test_large_replicated_revision_with_a_late_mismatch_writes_nothing(member):
+    replica = operator(member.create("replica", importing=True))
+    member.change(replica, "FINISH_SEED", revision=1, compact_revision=-1)
+    kvs = [KeyValue(key=b"%d" % n, create_revision=2, mod_revision=2, version=1) for n in range(KEYS)]
+    with pytest.raises(errors.ApiError, match="do not match"):
+        member.send(replica, events=[Event(kv=kv) for kv in (*kvs, kvs[0])])
+    assert member.describe(replica).keys == 0
 
 
 def test_permission_check_and_keyspace_creation_wait_only_for_parked_user_changes(member):
