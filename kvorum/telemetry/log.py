@@ -75,8 +75,8 @@ class Logger:
     """Writes lines at or above its level.
 
     `clock` gives nanoseconds since the epoch. After 100 lines of one level and message within a second only every
-    100th is written; a fatal one always is. A write that fails (full disk, closed or full pipe) loses the line and
-    nothing else: a member must not stop because its log is not read.
+    100th is written; a fatal or audit line always is. A write that fails (full disk, closed or full pipe) loses the
+    line and nothing else: a member must not stop because its log is not read.
     """
 
     def __init__(
@@ -108,6 +108,11 @@ class Logger:
         if self.level <= Level.INFO:
             self._write(Level.INFO, msg, fields, sys._getframe(1))
 
+    def audit(self, msg: str, **fields: object) -> None:
+        """As `info`, without sampling."""
+        if self.level <= Level.INFO:
+            self._write(Level.INFO, msg, fields, sys._getframe(1), is_sampled=False)
+
     def warn(self, msg: str, **fields: object) -> None:
         if self.level <= Level.WARN:
             self._write(Level.WARN, msg, fields, sys._getframe(1))
@@ -118,20 +123,22 @@ class Logger:
 
     def fatal(self, msg: str, **fields: object) -> None:
         """Logs the member's final message; the caller exits."""
-        self._write(Level.FATAL, msg, fields, sys._getframe(1))
+        self._write(Level.FATAL, msg, fields, sys._getframe(1), is_sampled=False)
 
     def log(self, level: Level, msg: str, **fields: object) -> None:
         if self.level <= level:
-            self._write(level, msg, fields, sys._getframe(1))
+            self._write(level, msg, fields, sys._getframe(1), is_sampled=level is not Level.FATAL)
 
-    def _write(self, level: Level, msg: str, fields: dict[str, object], frame: FrameType) -> None:
+    def _write(
+        self, level: Level, msg: str, fields: dict[str, object], frame: FrameType, *, is_sampled: bool = True
+    ) -> None:
         now_ns = self._clock()
         second = now_ns // 1_000_000_000
         if second != self._second:
             self._second = second
             self._second_text, self._zone_text = _format_second(second)
             self._counts.clear()
-        if level is not Level.FATAL and not self._passes_sampling(level, msg):
+        if is_sampled and not self._passes_sampling(level, msg):
             return
         ts = f"{self._second_text}.{now_ns // 1000 % 1_000_000:06d}{self._zone_text}"
         filename = frame.f_code.co_filename

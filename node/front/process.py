@@ -159,7 +159,7 @@ class FrontProcess:
         }
         operator_auth = OperatorAuth(member, loop.call_later)
         audit = AuditLog(operator_auth, logger)
-        unary.update(audit.wrap_creation(self.calls, unary))
+        unary.update(audit.wrap_creation(unary))
         shared = SharedServices(
             member,
             self.calls,

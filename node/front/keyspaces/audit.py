@@ -12,7 +12,7 @@ from kvorum import methods
 from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import read_with_retry
 from kvorum.node.front.dispatch.interfaces import Calls
-from kvorum.node.front.keyspaces.operators import GrpcPeer, OperatorAuth, credential_of
+from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
 from kvorum.node.links.requests import DESCRIBE_IMMEDIATELY, MAX_NAME_BYTES, Op
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, Description, Settings
 from kvorum.pb.rpc_pb2 import AuthUserChangePasswordRequest
@@ -43,50 +43,50 @@ class AuditLog:
         self._operators = operators
         self._logger = logger
 
-    def wrap_creation(
-        self, calls: Calls, handlers: Mapping[str, Callable[..., None]]
-    ) -> dict[str, Callable[..., None]]:
+    def wrap_creation(self, handlers: Mapping[str, Callable[..., None]]) -> dict[str, Callable[..., None]]:
         """Wraps the two methods among the default keyspace's that create a keyspace."""
 
         def create(
             handler: Callable[..., None], sink: ServerConnection, token: int, head: Head, message: bytes
         ) -> None:
-            credential = credential_of(sink, head, is_operator=True)
-
-            def on_checked(status: Status | None) -> None:
-                if status is not None:
-                    sink.fail(token, *status)
-                    return
+            def log(operator: str) -> None:
                 if fields := _creation_fields(message):
-                    self._logger.info(_MESSAGE, operator=self._operators.name_of(credential), **fields)
+                    self._logger.audit(_MESSAGE, operator=operator, **fields)
                 handler(sink, token, head, message)
 
-            if calls.auth_enabled:
-                self._operators.check(credential, on_checked)
-            else:
-                on_checked(None)
+            self._identify(sink, token, head, log)
 
         return {path: partial(create, handlers[path]) for path in (methods.OPERATOR_CREATE, methods.OPERATOR_PROVISION)}
 
+    def _identify(self, sink: ServerConnection, token: int, head: Head, proceed: Callable[[str], None]) -> None:
+        def on_done(operator: str | Status) -> None:
+            if isinstance(operator, Status):
+                sink.fail(token, *operator)
+            else:
+                proceed(operator)
+
+        self._operators.identify(credential_of(sink, head, is_operator=True), on_done)
+
     def wrap(self, calls: Calls, keyspace_id: int, method: str, handler: Callable[..., Any]) -> Callable[..., Any]:
 
-        def log(sink: GrpcPeer, head: Head, fields: dict[str, str], proceed: Callable[[], None] = lambda: None) -> None:
-            operator = self._operators.name_of(credential_of(sink, head, is_operator=True))
-
+        def log(fields: dict[str, str], proceed: Callable[[], None], operator: str) -> None:
             def on_described(reply: bytes | Status) -> None:
                 name = "" if isinstance(reply, Status) else Description.FromString(reply).entry.name
-                self._logger.info(_MESSAGE, keyspace=name, id=f"{keyspace_id:x}", operator=operator, **fields)
+                self._logger.audit(_MESSAGE, keyspace=name, id=f"{keyspace_id:x}", operator=operator, **fields)
                 proceed()
 
             read_with_retry(calls, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, 0, on_described)
 
         def stream(stream: ServerStream, head: Head) -> Any:
-            log(stream, head, {"request": "snapshot"})
+            def on_identified(operator: str | Status) -> None:  # the router has admitted it in either case
+                log({"request": "snapshot"}, lambda: None, "" if isinstance(operator, Status) else operator)
+
+            self._operators.identify(credential_of(stream, head, is_operator=True), on_identified)
             return handler(stream, head)
 
         def unary(sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
             if fields := _audit_fields(method, message):
-                log(sink, head, fields, partial(handler, sink, token, head, message))
+                self._identify(sink, token, head, partial(log, fields, partial(handler, sink, token, head, message)))
             else:
                 handler(sink, token, head, message)
 

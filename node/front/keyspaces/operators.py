@@ -46,9 +46,14 @@ class OperatorAuth:
             self.check(credential, lambda _status: None)
         return credential in self._older
 
-    def name_of(self, credential: Credential) -> str:
-        """The user of a credential that was just found valid. Without authentication, its common name if any."""
-        return self._recent.get(credential) or self._older.get(credential) or credential[1] or ""
+    def identify(self, credential: Credential, on_done: Callable[[str | Status], None]) -> None:
+        """Gives `on_done` the operator's name, or an error. Without authentication, that is its common name if any."""
+        if not self._member.calls.auth_enabled:
+            on_done(credential[1] or "")
+        elif name := self._recent.get(credential) or self._older.get(credential):
+            on_done(name)
+        else:
+            self.check(credential, lambda status: on_done(self._recent[credential] if status is None else status))
 
     def check(self, credential: Credential, on_done: CheckCallback) -> None:
         """Gives `on_done` the error, or None; possibly synchronously."""
