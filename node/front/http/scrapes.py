@@ -21,7 +21,8 @@ CONTENT_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4; charset=utf
 GZIP_LEVEL: Final = 1  # 120 KiB shrink to 6 KiB in 0.3 ms; level 9 takes ten times as long and saves 1 KiB
 
 _ZERO_WEIGHT: Final = re.compile(r"q\s*=\s*0(\.0*)?")
-_KEYSPACE_SAMPLE: Final = re.compile(rb'^[a-z_]+\{(?:[^\n]*,)?keyspace="[^\n]*\n', re.MULTILINE)
+_KEYSPACE_SAMPLE: Final = re.compile(rb'^[a-z_]+\{(?:[^\n]*,)?keyspace="[^"][^\n]*\n', re.MULTILINE)
+"""The default keyspace has an empty name, and its samples are public."""
 
 MayListKeyspaces = Callable[[Request, Callable[[bool], None]], None]
 """Decides whether a scraper gets the samples of named keyspaces, now or later."""

@@ -121,3 +121,12 @@ def test_only_permitted_scrapers_get_samples_of_named_keyspaces(world: World) ->
         world.thread.run_next()
     assert (puts(tenant), puts(operator)) == (3, 3) and b"alpha" not in tenant.reply
     assert operator.reply.count(b'keyspace="alpha"') == len(named) > 0
+
+
+def test_every_scraper_gets_samples_of_the_default_keyspace(world: World) -> None:
+    scraper = FakeExchange("GET", "/metrics")
+    world.scrapes.add(Request(scraper), lambda _request, on_done: on_done(False))
+    metrics = {"kvorum_keyspace_rejected_requests_total": [[[""], 1], [["alpha"], 1]]}
+    world.member.gathering.pop(0)({Process.APPLY: {"metrics": metrics}})
+    world.thread.run_next()
+    assert b'{keyspace=""} 1' in scraper.reply and b"alpha" not in scraper.reply
