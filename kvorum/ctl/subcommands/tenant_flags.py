@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import codecs
 import re
-from collections.abc import MutableSequence, Sequence
+from collections.abc import Callable, MutableSequence, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -42,6 +43,7 @@ def settings_from_flags(context: OperatorContext, base: Settings | None = None) 
     for flag in ("write-bytes-per-second", "read-bytes-per-second"):
         if flag in flags.changed:
             setattr(settings, flag.replace("-", "_"), context.size_flag(flag))
+    common_names = [*settings.common_names, *values("common-name")]
     _edit(settings.common_names, "common name", values("common-name"), values("remove-common-name"))
     added, removed = ([name.strip().lower() for name in values(flag)] for flag in ("authority", "remove-authority"))
     _edit(settings.authorities, "authority", added, removed)
@@ -52,8 +54,8 @@ def settings_from_flags(context: OperatorContext, base: Settings | None = None) 
             raise CommandFailed(f'the keyspace has no revoked certificate with the serial number "{serial_number}"')
         for item in matches:
             revoked.remove(item)
-    for certificate in map(_read_certificate, values("revoke-certificate")):
-        if certificate not in revoked:
+    for path in values("revoke-certificate"):
+        if (certificate := read_certificate(path, common_names, context.host.log)) not in revoked:
             revoked.append(certificate)
     if (error := settings_error(settings)) is not None:
         raise _bad_argument(error)
@@ -72,23 +74,31 @@ def _edit(identities: MutableSequence[str], kind: str, added: Sequence[str], rem
             identities.append(value)
 
 
-def _read_certificate(path: str) -> RevokedCertificate:
+def read_certificate(path: str, common_names: Sequence[str], log: Callable[[str], None]) -> RevokedCertificate:
     """The client certificate in a DER or PEM file. The latter may also hold its key and its CAs."""
     from cryptography import x509  # a large import
     from cryptography.hazmat.primitives.serialization import Encoding
 
+    def common_name(certificate: x509.Certificate) -> str | bytes:
+        attributes = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+        return attributes[-1].value if attributes else ""
+
+    def is_client(certificate: x509.Certificate) -> bool:
+        """`openssl req -x509` marks every certificate as a CA's, and clients can still use it."""
+        return common_name(certificate) in common_names or not any(
+            isinstance(item.value, x509.BasicConstraints) and item.value.ca for item in certificate.extensions
+        )
+
     try:
         with Path(path).open("rb") as file:
             data = file.read(MAX_CERTIFICATE_FILE_BYTES)
-        is_pem = b"-----BEGIN" in data
-        chain = x509.load_pem_x509_certificates(data) if is_pem else [x509.load_der_x509_certificate(data)]
-        leaves = [
-            certificate
-            for certificate in chain
-            if not any(
-                isinstance(item.value, x509.BasicConstraints) and item.value.ca for item in certificate.extensions
-            )
-        ]
+        if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as Windows PowerShell redirects output
+            data = data.decode("utf-16").encode()
+        if b"-----BEGIN" in data:
+            chain = x509.load_pem_x509_certificates(b"\n".join(filter(None, map(bytes.strip, data.splitlines()))))
+        else:
+            chain = [x509.load_der_x509_certificate(data)]
+        leaves = set(filter(is_client, chain))
     except OSError as error:
         raise _bad_argument(f"--revoke-certificate: {path}: {error.strerror}") from None
     except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
@@ -97,8 +107,11 @@ def _read_certificate(path: str) -> RevokedCertificate:
         raise _bad_argument(
             f"--revoke-certificate: {path} must hold one certificate that is not a CA's, not {len(leaves)}"
         )
-    digest = certificate_digest(leaves[0].public_bytes(Encoding.DER))
-    return RevokedCertificate(digest=digest, serial_number=f"{abs(leaves[0].serial_number):X}")
+    (leaf,) = leaves
+    if (name := common_name(leaf)) and name not in common_names:
+        log(f"Warning: the keyspace does not have the common name {name!r} of {path}. Other keyspaces still accept it.")
+    digest = certificate_digest(leaf.public_bytes(Encoding.DER))
+    return RevokedCertificate(digest=digest, serial_number=f"{abs(leaf.serial_number):X}")
 
 
 def _bad_argument(text: str) -> CommandFailed:
