@@ -52,7 +52,7 @@ class Caller:
         self.namespace = namespace
         self.tenant = tenant
         self.peer = peer
-        """Only in a keyspace."""
+        """Only with a tenant."""
         self.keyspace = "" if tenant is None else tenant.keyspace
         self.is_unscoped = namespace is None and tenant is None
         """Whether calls can skip `admit`, because it would change nothing."""
@@ -129,7 +129,10 @@ class Callers:
             return cast(Tenant, tenant)
         if tenants is not None and name is not None:
             with suppress(ApiError):  # its calls will fail with that
-                owner = tenants.find(None, name, "")
+                peer = Peer(
+                    name, connection.peer_certificate, ""
+                )  # a revoked one must not use the tenant's connections
+                owner = tenants.find_keyspace_tenant(peer) or tenants.find(None, name, "")
                 if owner is not None and owner is not tenants.find(None, None, ""):
                     return owner
         return name or ""
@@ -162,13 +165,13 @@ class Callers:
         key = (fields, head.authority, connection.peer_common_name)
         caller = self._callers.get(key)
         if caller is None:
-            namespace, tenant = self._namespace, None
+            namespace, tenant, shared_peer = self._namespace, None, None
             if self._tenants is not None:
                 tenant = self._find_tenant(connection, head, token, fields)
-                namespace = tenant.namespace
+                namespace, shared_peer = tenant.namespace, Peer(connection.peer_common_name, None, head.authority)
             if len(self._callers) >= MAX_CALLERS:
                 self._callers.clear()
-            caller = self._callers[key] = Caller(token, hasleader, fields, namespace, tenant)
+            caller = self._callers[key] = Caller(token, hasleader, fields, namespace, tenant, shared_peer)
         return caller
 
     def _find_tenant(self, connection: ServerConnection, head: Head, token: str, fields: Fields) -> Tenant:

@@ -66,7 +66,7 @@ class CatalogTenants:
 
     def set_progress(self, *, knows_all_clusters: bool) -> None:
         clusters = self._clusters.values()
-        is_loaded = knows_all_clusters and all(cluster.has_been_read for cluster in clusters)
+        is_loaded = knows_all_clusters and all(cluster.has_been_read or cluster.has_no_catalog for cluster in clusters)
         if self._tenants.serves_catalog and is_loaded != self._tenants.is_loaded:
             self._tenants.is_loaded = is_loaded
             self._on_change()
@@ -93,11 +93,13 @@ class CatalogTenants:
             self._loop.call_later(RECHECK_S, self._remove_missing)
 
     def _remove_missing(self) -> None:
-        """Removes the keyspaces that a later poll of each cluster has not found either."""
+        """Removes the keyspaces that a later, successful poll of each cluster has not found either."""
         self._has_timer = False
         affected = set()
-        for name, since in list(self._missing_since.items()):
-            if not any(item.error is None or item.is_outdated(name, since) for item in self._clusters.values()):
+        clusters = self._clusters.values()
+        all_respond = all(cluster.error == "" or cluster.has_no_catalog for cluster in clusters)
+        for name, since in list(self._missing_since.items()) if all_respond else ():
+            if not any(cluster.is_outdated(name, since) for cluster in clusters):
                 del self._missing_since[name]
                 affected |= self._directory.update(name, ())
                 self._on_removed(name)

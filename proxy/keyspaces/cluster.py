@@ -106,6 +106,11 @@ class Cluster:
         """Whether the cluster responds, but no poll of this keyspace that began after `since` has finished."""
         return self.error == "" and self._polled_at.get(name, self._all_polled_at) < since
 
+    @property
+    def has_no_catalog(self) -> bool:
+        """Whether it is etcd, or a release without keyspaces."""
+        return self.error == keyspaces.UNSUPPORTED
+
     async def run(self) -> None:
         """Polls until cancelled, and then disconnects."""
         try:

@@ -45,6 +45,8 @@ class Directory:
         self.listings: dict[str, Listing] = {}
         self.conflicts: dict[str, list[Identity]] = {}
         """By keyspace: its identities that another cluster also claims."""
+        self.claims = 0
+        """Rises when a keyspace may have taken clients from any other tenant."""
         self._owners: dict[Identity, set[str]] = {}
 
     def update(self, name: str, copies: Sequence[Copy]) -> set[str]:
@@ -53,6 +55,7 @@ class Directory:
         if new == old:
             return set()
         before, after = (listing.identities if listing else frozenset() for listing in (old, new))
+        self.claims += not after <= before
         for key in {key for identity in before for key in identity.index_keys()}:
             self._owners[key].remove(name)
             if not self._owners[key]:

@@ -17,6 +17,8 @@ from kvorum.tenant_settings import AUTHORITY, COMMON_NAME, Identity, host_of, ra
 
 NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to this caller")
 REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has changed")
+OTHER_KEYSPACE: Final = Status(Code.PERMISSION_DENIED, "kvorum: the caller now belongs to another keyspace")
+"""Final, or the client would resume its watches there, at revisions of the previous keyspace."""
 REVOKED: Final = Status(Code.PERMISSION_DENIED, "kvorum: the client certificate is revoked")
 NOT_LOADED: Final = Status(
     Code.UNAVAILABLE, "kvorum: the caller is unknown, and the proxy has not read the catalog of every cluster"
@@ -57,6 +59,7 @@ class Tenants:
         self._by_authority: dict[str, Tenant] = {}
         self._default: Tenant | None = None
         self._from_catalog: dict[str, Tenant] = {}  # those that have had a client
+        self._checked_claims = 0
         self.reader: Account | None = None
 
     def apply(self, file: NamespacesFile) -> None:
@@ -102,6 +105,10 @@ class Tenants:
                 self._check_streams(tenant)
             if name in self._by_keyspace:
                 self._check_streams(self._by_keyspace[name])
+        if self.serves_catalog and self._checked_claims != self.directory.claims:
+            self._checked_claims = self.directory.claims
+            for tenant in list(self.all):  # a new identity may outrank an authority, a user or the default
+                self._check_streams(tenant)
 
     def is_overridden(self, keyspace: str) -> bool:
         """Whether the file has a tenant with this keyspace or name."""
@@ -184,18 +191,23 @@ class Tenants:
         return Tenant(entry, self._now, row, rates)
 
     def _check_streams(self, tenant: Tenant, unknown: Status | None = None) -> None:
-        """`unknown` is the error for a client that has no keyspace now."""
+        """`unknown` is the error for a client that no longer has the tenant's keyspace."""
         errors: dict[Peer, Status | None] = {}
         for end, peer in list(tenant.streams.values()):
             if peer is None:
                 continue
             if peer not in errors:
-                try:
-                    owner = self.find_keyspace_tenant(peer)
-                    errors[peer] = (
-                        None if owner is tenant else REASSIGNED if owner else unknown or self.unknown_caller_error
-                    )
-                except ApiError as error:
-                    errors[peer] = error.status
+                errors[peer] = self._stream_error(tenant, peer, unknown)
             if (status := errors[peer]) is not None:
                 end(status)
+
+    def _stream_error(self, tenant: Tenant, peer: Peer, unknown: Status | None) -> Status | None:
+        try:
+            owner = self.find_keyspace_tenant(peer)
+        except ApiError as error:
+            return error.status
+        if owner is None:
+            return (unknown or self.unknown_caller_error) if tenant.keyspace else None
+        if owner.keyspace != tenant.keyspace:
+            return unknown or OTHER_KEYSPACE
+        return None if owner is tenant else REASSIGNED

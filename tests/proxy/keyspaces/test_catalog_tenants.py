@@ -1,6 +1,8 @@
 """Maps clients to the tenants of several catalogs and the file, without I/O."""
 
+import asyncio
 from hashlib import sha256
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -8,11 +10,15 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvorum.errors import ApiError
 from kvorum.pb.operator_pb2 import CatalogEntry, Settings
+from kvorum.proxy.callers import Callers
+from kvorum.proxy.keyspaces.catalog import CatalogTenants
 from kvorum.proxy.keyspaces.routing import Copy, Route
 from kvorum.proxy.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.shares import SharePool
 from kvorum.proxy.tenants.tenant import Peer
-from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, REASSIGNED, REVOKED, Tenants
+from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_KEYSPACE, REASSIGNED, REVOKED, Tenants
+from kvorum.proxy.tenants.tokens import Tokens
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.wire.tls.guard import certificate_digest
 from tests.node.raft.peers.certificates import Authority
 
@@ -46,11 +52,31 @@ class Proxy:
 
     def open(self, common_name=None, authority="proxy:1", certificate=b"new"):
         """Returns a list that gets the status with which the stream is closed."""
-        peer, closed = Peer(common_name, certificate, authority), []
-        streams = self.tenants.find_keyspace_tenant(peer).streams
-        key = object()
-        streams[key] = lambda status: (closed.append(status), streams.pop(key)), peer
+        head = SimpleNamespace(path="", metadata={}, authority=authority)
+        caller, closed = self.callers().resolve(connection(common_name, certificate), head), []
+        streams, key = caller.tenant.streams, object()
+        streams[key] = lambda status: (closed.append(status), streams.pop(key)), caller.peer
         return closed
+
+    def callers(self):
+        return Callers(b"", self.tenants, Tokens(None))
+
+    def catalog(self, **clusters):
+        """Needs a running loop."""
+        logger = Logger((), Level.FATAL, LogFormat.JSON)
+        return CatalogTenants(
+            self.tenants, clusters, logger, is_first_worker=True, on_change=lambda: None, on_removed=lambda _: None
+        )
+
+
+def connection(common_name, certificate):
+    return SimpleNamespace(context=None, peer_common_name=common_name, peer_certificate=certificate)
+
+
+def cluster(**fields):
+    """A Cluster whose latest poll found no keyspace."""
+    defaults = {"copies": {}, "error": "", "has_been_read": True, "has_no_catalog": False}
+    return SimpleNamespace(**defaults | fields, is_outdated=lambda _name, _since: False)
 
 
 @pytest.fixture
@@ -114,12 +140,70 @@ def test_file_takes_precedence_for_identities_and_keyspaces(proxy):
     proxy.poll("b", copy(common_names=["ignored"], requests_per_second=1, revoked_certificates=[OLD]))
     taken, own = proxy.open("taken"), proxy.open("own")
     proxy.load(DEFAULT, "{name: filed, keyspace: b, common_names: [taken]}")
-    assert (proxy.find("taken"), proxy.find("ignored"), taken, own) == ("b", NO_TENANT.message, [REASSIGNED], [])
+    assert (proxy.find("taken"), proxy.find("ignored"), taken, own) == ("b", NO_TENANT.message, [OTHER_KEYSPACE], [])
     assert proxy.tenants.find(None, "taken", "").limits.requests_per_second is None
     assert proxy.find("taken", certificate=b"old") == REVOKED.message
     filed = proxy.open("taken")
     proxy.load()
-    assert filed == [REASSIGNED] and proxy.find("ignored") == "b"
+    assert [status.code for status in filed] == [NO_TENANT.code] and proxy.find("ignored") == "b"
+
+
+def test_stream_may_resume_only_in_the_same_keyspace(proxy):
+    proxy.load(DEFAULT, "{name: filed, keyspace: a, common_names: [cn]}")
+    proxy.poll("a", copy(common_names=["cn"]))
+    filed = proxy.open("cn")
+    proxy.load(DEFAULT)
+    listed = proxy.open("cn")
+    proxy.poll("a", copy())
+    assert (filed, listed, proxy.find("cn")) == ([REASSIGNED], [OTHER_KEYSPACE], "rest")
+
+
+@pytest.mark.parametrize("default", [DEFAULT, "{name: rest, namespace: rest/, default: true}"])
+def test_new_identity_closes_the_streams_of_its_clients_at_other_tenants(proxy, default):
+    proxy.load(default)
+    proxy.poll("b", copy(authorities=["b.test"]))
+    streams = [proxy.open(name, authority) for name in ("cn", "other") for authority in ("proxy:1", "b.test")]
+    proxy.poll("a", copy(common_names=["cn"]))
+    assert streams == [[OTHER_KEYSPACE], [OTHER_KEYSPACE], [], []]
+
+
+def test_connection_with_a_revoked_certificate_does_not_count_for_the_tenant(proxy):
+    proxy.poll("a", copy(common_names=["cn"], revoked_certificates=[OLD]))
+    valid, revoked = (proxy.callers().tenant_of(connection("cn", digest)) for digest in (b"new", b"old"))
+    assert (valid.keyspace, revoked) == ("a", "cn")
+
+
+def test_keyspace_that_may_have_moved_to_an_unreachable_cluster_keeps_its_clients(proxy, monkeypatch):
+    monkeypatch.setattr("kvorum.proxy.keyspaces.catalog.RECHECK_S", 0)
+    proxy.load(DEFAULT)
+
+    async def tenant_after_recheck():
+        for _ in range(5):
+            await asyncio.sleep(0)
+        return proxy.find("cn")
+
+    async def run():
+        east, west = cluster(copies={"a": [copy(common_names=["cn"])]}), cluster(error="connection refused")
+        catalog = proxy.catalog(east=east, west=west)
+        catalog.update(["a"])
+        east.copies.clear()
+        catalog.update(["a"])
+        assert await tenant_after_recheck() == "a"
+        west.error = ""
+        assert await tenant_after_recheck() == "rest"
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("has_no_catalog", [False, True])
+def test_default_tenant_waits_for_an_unread_cluster_unless_it_has_no_catalog(proxy, has_no_catalog):
+    async def run():
+        west = cluster(error="error", has_been_read=False, has_no_catalog=has_no_catalog)
+        proxy.catalog(east=cluster(), west=west).set_progress(knows_all_clusters=True)
+
+    proxy.load(DEFAULT)
+    asyncio.run(run())
+    assert proxy.find("cn") == ("rest" if has_no_catalog else None)
 
 
 def test_default_tenant_gets_no_client_before_all_catalogs_are_read(proxy):

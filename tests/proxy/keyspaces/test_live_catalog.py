@@ -2,6 +2,7 @@
 
 import json
 import ssl
+import subprocess
 import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -23,16 +24,18 @@ from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, ListRequest, Sh
 from kvorum.proxy.command import ROOT
 from kvorum.replication.catalog import PROVISION
 from loadtest.harness.deployment import running_deployment
-from loadtest.harness.launcher import wait_until
+from loadtest.harness.launcher import server_environment, wait_until
 from loadtest.harness.secure_cluster import PASSWORD
 from tests.calls import Stream, status_of
+from tests.seeds import FULL
 
 SERVE = {"serve-keyspaces": "true"}
 
 
 @pytest.fixture(scope="module")
 def deployment():
-    with running_deployment(2, flags={"bcrypt-cost": "4"}) as deployment:
+    """Only tests marked `full` use the second cluster."""
+    with running_deployment(2 if FULL else 1, flags={"bcrypt-cost": "4"}) as deployment:
         deployment.write_file([])
         yield deployment
 
@@ -158,6 +161,33 @@ def test_invalid_flag_gets_a_clear_error_and_changes_nothing(deployment, root):
 
 
 @pytest.mark.full
+def test_unreachable_cluster_gets_a_clear_error_and_affects_only_unknown_clients(deployment, root):
+    before, east = provision(root, "stayer"), deployment.clusters[0]
+    with Port() as port:
+        down, file = f"127.0.0.1:{port.number}", deployment.directory / "down.yaml"
+        for command in (
+            [*deployment.command(0, "update", "stayer", "--weight=2")[:5], f"--endpoints={down}"],
+            deployment.command(0, "move", "stayer", f"--to={down}"),
+        ):
+            timeouts = ["--dial-timeout=2s", "--command-timeout=2s"] if command[2] == "update" else []
+            result = subprocess.run(
+                command + timeouts, env=server_environment(), capture_output=True, text=True, check=False, timeout=300
+            )
+            assert result.returncode == 1 and down in result.stderr
+        assert root.call(LIST, ListRequest(names=["stayer"])).keyspaces[0].entry == before
+
+        clusters = [{"name": "east", "endpoints": east.addresses}, {"name": "down", "endpoints": [down]}]
+        file.write_text(json.dumps({"clusters": clusters}))
+        with (
+            east.proxy(SERVE | {"namespaces-file": str(file), "operator-user": f"root:{PASSWORD}"}) as proxy,
+            channel(proxy.address, deployment.tls("stayer")) as known,
+            channel(proxy.address, deployment.tls("stranger")) as unknown,
+        ):
+            wait_until(lambda: get(known) == "OK", "the tenant")
+            assert "has not read the catalog" in get(unknown)
+
+
+@pytest.mark.full
 def test_identities_move_with_the_keyspace_and_a_conflict_is_reported(deployment):
     with (
         Port() as port,
@@ -184,7 +214,8 @@ def test_identities_move_with_the_keyspace_and_a_conflict_is_reported(deployment
             wait_until(lambda: "several clusters claim" in get(probe), "the conflict")
             conflict = 'kvorum_grpc_proxy_identity_conflicts{keyspace="rival"} 1'
             wait_until(lambda: conflict in http(url, deployment.clusters[0].tls)[1], "the metric")
-            assert http(url, tls)[0] == 403 and proxy.log_records("several clusters claim an identity")
+            wait_until(lambda: proxy.log_records("several clusters claim an identity"), "the warning")
+            assert http(url, tls)[0] == 403
             deployment.run(0, "delete", "rival", "--yes")
             wait_until(lambda: get(probe) == "OK", "the end of the conflict")
     requests = [
@@ -204,19 +235,27 @@ def test_rate_limit_holds_across_proxies_at_different_members():
         flags = SERVE | {"operator-user": f"root:{PASSWORD}"}
         proxies = [stack.enter_context(cluster.proxy(flags | {"endpoints": address})) for address in cluster.addresses]
         channels = [stack.enter_context(channel(proxy.address, deployment.tls("busy"))) for proxy in proxies]
-        admitted = [0] * len(channels)
+        admitted, rejected = [0] * len(channels), 0
         started_at = time.monotonic()
-        while sum(admitted) < limit * seconds or min(admitted) < limit:
+        while sum(admitted) < limit * seconds or min(admitted) < limit or rejected < limit:
             assert time.monotonic() < started_at + 120
             for index, one in enumerate(channels):
-                admitted[index] += get(one) == "OK"
+                outcome = get(one)
+                admitted[index] += outcome == "OK"
+                rejected += "over its limit" in outcome
             time.sleep(0.02)  # paces the load
         # A slow machine only lowers the rate. The simulation checks both bounds.
         assert sum(admitted) <= 1.2 * limit * (time.monotonic() - started_at) + limit
         for member in cluster.members:
             token = login(channel(member.address, cluster.tls), "root")
-            page = http(f"https://{member.address}/console/api/keyspaces", cluster.tls, None, {"Authorization": token})
-            assert json.loads(page[1])["keyspaces"][0]["rate_limited"] > 0
+
+            def shows_rejections(url=f"https://{member.address}/console/api/keyspaces", token=token):
+                for _ in range(2 * limit):  # a new leader counts from zero
+                    get(channels[0])
+                page = json.loads(http(url, cluster.tls, None, {"Authorization": token})[1])
+                return page["keyspaces"][0]["rate_limited"]
+
+            wait_until(shows_rejections, "rejections in the console")
 
 
 def login(channel, user):
@@ -307,8 +346,7 @@ def test_operator_login_comes_from_the_environment(deployment, root):
     east = deployment.clusters[0]
     with east.proxy(SERVE) as proxy, channel(proxy.address, deployment.tls("early")) as client:
         assert "has not read the catalog" in get(client)
-        wait_until(lambda: proxy.log_records("cannot read the catalog"), "the warning")
-        assert "--operator-user" in proxy.log_records("cannot read the catalog")[-1]["error"]
+        wait_until(lambda: "--operator-user" in str(proxy.log_records("cannot read the catalog")), "the warning")
         proxy.stop()
         proxy.environment = {"KVORUM_OPERATOR_USER": "root", "KVORUM_OPERATOR_PASSWORD": PASSWORD}
         proxy.start()

@@ -21,6 +21,10 @@ START_S = 3
 """The workers are idle until then."""
 
 
+def only_full(*values):
+    return [pytest.param(value, marks=pytest.mark.full) for value in values]
+
+
 class World:
     def __init__(self, workers, limit=LIMIT):
         self.time, self.limit, self.admitted, self.rejected, self.reports = 0.0, limit, [], 0, 0
@@ -108,7 +112,7 @@ DEMANDS = {
 
 
 @pytest.mark.parametrize("demand", DEMANDS)
-@pytest.mark.parametrize("workers", [1, 2, 3, 4, 8])
+@pytest.mark.parametrize("workers", [3, *only_full(1, 2, 4, 8)])
 def test_overloaded_tenant_gets_its_limit_within_20_percent_in_every_10_s(workers, demand):
     world = World(workers)
     world.run(DEMANDS[demand](workers))
@@ -131,7 +135,7 @@ def test_share_of_a_dead_proxy_goes_to_the_others(workers):
     world.assert_within_limit()
 
 
-@pytest.mark.parametrize("workers", [1, 3, 8])
+@pytest.mark.parametrize("workers", [3, *only_full(1, 8)])
 @pytest.mark.parametrize("demand", ["flood", "one proxy"])
 @pytest.mark.parametrize("election_s", [0.01, 1.5])
 def test_limit_holds_across_an_election(workers, demand, election_s):
