@@ -36,7 +36,7 @@ class CallWindow:
     def __init__(self, max_calls: int, max_bytes: int, memory: QueueMemory) -> None:
         self.weight = 1
         self.calls = 0
-        self._max_calls = max_calls
+        self.max_calls = max_calls
         self._max_bytes = max_bytes
         self._memory = memory
         self._size_bytes = 0
@@ -45,7 +45,7 @@ class CallWindow:
 
     @property
     def has_capacity(self) -> bool:
-        return self.calls < self._max_calls * self.weight and self._size_bytes < self._max_bytes * self.weight
+        return self.calls < self.max_calls * self.weight and self._size_bytes < self._max_bytes * self.weight
 
     def enter(self, size_bytes: int) -> None:
         self.calls += 1

@@ -1,4 +1,4 @@
-"""Detects CPU contention from the kernel's scheduler statistics, for adaptive batching."""
+"""Detects CPU contention from the kernel's scheduler statistics, for adaptive batching and admission."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -11,6 +11,14 @@ INTERVAL_S: Final = 0.1
 
 WAITING_SHARE: Final = 0.1
 """CPU is short if the process waited for it during this share of the time since the previous sample."""
+
+
+def cpu_wait_s(path: Path = SCHEDSTAT) -> float:
+    """How long this process has waited for a CPU; 0 on kernels without these statistics."""
+    try:
+        return int(path.read_bytes().split()[1]) / 1e9
+    except OSError:
+        return 0.0
 
 
 class CpuPressure:
@@ -26,10 +34,7 @@ class CpuPressure:
         elapsed_s = self._now() - self._sampled_at
         if elapsed_s >= INTERVAL_S:
             self._sampled_at += elapsed_s
-            try:
-                waited_s = int(self._path.read_bytes().split()[1]) / 1e9
-            except OSError:
-                waited_s = self._waited_s
+            waited_s = cpu_wait_s(self._path) or self._waited_s
             self._is_high = waited_s - self._waited_s >= WAITING_SHARE * elapsed_s
             self._waited_s = waited_s
         return self._is_high

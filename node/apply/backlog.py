@@ -21,6 +21,12 @@ READ_TURN_S: Final = 0.001
 WRITE_TURN_S: Final = 0.002
 """A request that arrives meanwhile has to wait."""
 
+PAUSE_FACTOR: Final = 3
+MAX_PAUSE_S: Final = 0.03
+GRACE_S: Final = 0.05
+"""In a cluster with named keyspaces, work that has lasted GRACE_S pauses for a multiple of the time that the process
+has waited for a CPU. On a saturated machine it would otherwise delay the neighbours' requests in every process."""
+
 MAX_TASKS: Final = 64
 """Concurrent long reads, which hold a database view. A keyspace may always have one."""
 
@@ -61,7 +67,9 @@ class Backlog:
         self._now = now
         self.reads: dict[KeyspaceMachine, _Reads] = {}
         self.busy: list[KeyspaceMachine] = []
-        """After `run`: the keyspaces that could continue immediately."""
+        """After `run`: the keyspaces that could continue immediately, unless they pause."""
+        self._busy_since: dict[KeyspaceMachine, float] = {}
+        self._resume_at = self._waited_s = 0.0
 
     @property
     def running_reads(self) -> int:
@@ -87,12 +95,30 @@ class Backlog:
             reads = self.reads[keyspace] = _Reads()
         return reads
 
+    def pace(self, waited_s: float) -> None:
+        """Call it after `run`, with the total time that the process has waited for a CPU."""
+        now = self._now()
+        if now >= self._resume_at:
+            pause_s = PAUSE_FACTOR * (waited_s - self._waited_s) if self._busy_since else 0.0
+            self._resume_at = now + min(MAX_PAUSE_S, pause_s)
+        self._waited_s = waited_s
+        self._busy_since = {keyspace: self._busy_since.get(keyspace, now) for keyspace in self.busy}
+
+    def due_at(self, now: float) -> float:
+        return min((self._resume_at if self._is_paused(keyspace, now) else now for keyspace in self.busy), default=inf)
+
+    def _is_paused(self, keyspace: KeyspaceMachine, now: float) -> bool:
+        return now < self._resume_at and now - self._busy_since.get(keyspace, now) > GRACE_S
+
     def run(self, writes: Writes, read_turn_s: float = READ_TURN_S) -> None:
         """Gives a turn to the first keyspace, and to the next only if that one runs out of work."""
         self.busy = []
         order = self._shares.in_turn_order(self._parking.queues | self.reads)
         started = now = self._now()
         for position, keyspace in enumerate(order):
+            if self._is_paused(keyspace, now):
+                self.busy.append(keyspace)
+                continue
             reads = self.reads.get(keyspace)
             queue = keyspace.queue
             has_more = False
@@ -115,7 +141,7 @@ class Backlog:
                     reads.credit_s = (reads.credit_s if has_more or was_writing else 0.0) + now - before
                 has_more = keyspace.queue is not None or bool(reads)
             if has_more or now - started >= read_turn_s:
-                self.busy = order[position + (not has_more) :]
+                self.busy += order[position + (not has_more) :]
                 return
 
     def _read(self, keyspace: KeyspaceMachine, reads: _Reads, deadline: float, *, may_read: bool) -> bool:

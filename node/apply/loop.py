@@ -7,6 +7,7 @@ background jobs (`maintenance/scheduler.py`) run only when due.
 
 from __future__ import annotations
 
+from math import inf
 from typing import Final
 
 from kvorum import errors
@@ -82,7 +83,7 @@ class Apply:
         self._has_unreported_progress = False  # not yet reported to raft
         self._requests_committed = 0
         self._more_reads = False
-        self._more_tasks = bool(self._queues)
+        self._turn_at = 0.0 if self._queues else inf  # when the backlog can continue
         self._progress_at = self._background_at = self._next_expiry_at = self._last_expiry_check_at = 0.0
 
     def start(self) -> None:
@@ -101,13 +102,10 @@ class Apply:
         deadline = writes.due_at
         if writes.state is AWAITING_WAL_SYNC:
             return min(TICK_S, max(0.0, deadline - self._now()))
-        if (
-            self._more_reads
-            or self._more_tasks
-            or self._feed.has_request
-            or (self._feeds.pending and self._feeds.can_send)
-        ):
+        if self._more_reads or self._feed.has_request or (self._feeds.pending and self._feeds.can_send):
             return 0
+        if self._turn_at < deadline:
+            deadline = self._turn_at
         if self._background_at < deadline:
             deadline = self._background_at
         if self._read_index.waiting and (due_at := self._read_index.due_at) is not None and due_at < deadline:
@@ -164,7 +162,7 @@ class Apply:
             self._send_events()
         if self._feeds.pending:
             self._feeds.send()
-        if self._queues or self._backlog.reads or self._more_tasks or self._shares.charged:
+        if self._queues or self._backlog.reads or self._turn_at < inf or self._shares.charged:
             now = self._run_backlog()
         if now >= writes.commit_at:
             writes.commit(now)
@@ -174,19 +172,21 @@ class Apply:
     def _run_backlog(self) -> float:
         """Returns the current time."""
         backlog, writes = self._backlog, self._writes
-        has_parked = bool(self._queues)
+        has_parked, was_busy, executed = bool(self._queues), bool(backlog.busy), self._machine.executed_requests
         backlog.run(writes)
         now = self._after_execution() if has_parked else self._now()
         self._outbox.flush()
         if now >= writes.commit_at:  # before the round ends, because keyspaces are charged for it
             writes.commit(now)
+        if self._named.by_id and (was_busy or backlog.busy):
+            backlog.pace(self._host.cpu_wait_s())
         # After a parked request, the next iteration sends its events.
-        self._more_tasks = bool(backlog.busy) or has_parked
+        self._turn_at = backlog.due_at(now) if executed == self._machine.executed_requests else now
         self._shares.end_round(backlog.busy, has_unread_requests=writes.has_entries or self._more_reads)
         return now
 
     def _is_only_work(self, arrivals: Arrivals) -> bool:
-        return len(arrivals.data) == 1 and not (arrivals.control or self._more_reads or self._more_tasks)
+        return len(arrivals.data) == 1 and not (arrivals.control or self._more_reads or self._turn_at < inf)
 
     def _after_execution(self) -> float:
         """Returns the current time. New leases start from it, so slow execution never shortens them."""

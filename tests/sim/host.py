@@ -128,6 +128,7 @@ class SimulatedHost:
         self._worker = worker
         self.now: Callable[[], float] = worker.now
         self.wall_ns: Callable[[], int] = lambda: int(generation.scheduler.now_s * 1e9)
+        self.cpu_wait_s: Callable[[], float] = lambda: generation.scheduler.now_s / 4
         self.background_heartbeats: AbstractContextManager[None] = nullcontext()
 
     def heartbeat(self, now: float) -> None:

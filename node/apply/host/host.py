@@ -24,6 +24,7 @@ from kvorum.node.apply.mvcc.engine import MIB, database_exists, link_files
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.snapshot_files import Files
+from kvorum.runtime.cpu_pressure import cpu_wait_s
 from kvorum.runtime.lifeline import Lifeline
 from kvorum.telemetry.log import Logger
 
@@ -56,6 +57,7 @@ class Host(Protocol):
 
     now: Callable[[], float]
     wall_ns: Callable[[], int]
+    cpu_wait_s: Callable[[], float]
     background_heartbeats: AbstractContextManager[None]
 
     def heartbeat(self, now: float) -> None: ...
@@ -97,6 +99,7 @@ class ProcessHost:
         self._run_dir = run_dir
         self.now: Callable[[], float] = time.monotonic
         self.wall_ns: Callable[[], int] = time.time_ns
+        self.cpu_wait_s: Callable[[], float] = cpu_wait_s
         self.background_heartbeats: AbstractContextManager[None] = HeartbeatThread(lifeline)
         self.heartbeat: Callable[[float], None] = lifeline.heartbeat
         self.long_operation: Callable[[str], AbstractContextManager[None]] = lifeline.long_operation

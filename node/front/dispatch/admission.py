@@ -7,7 +7,7 @@ the log, the links and the front's limits ahead of the others. A rejected reques
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
@@ -29,6 +29,11 @@ if TYPE_CHECKING:
 WINDOW_CALLS: Final = 128
 WINDOW_BYTES: Final = 1 << 20
 """In flight per unit of weight: a few milliseconds of each process."""
+
+NARROW_DIVISOR: Final = 4
+NARROW_S: Final = 10.0
+"""For this long after the front has waited for CPU, keyspaces that have a neighbour get a part of the window. Every
+process is slower then, and a neighbour's request passes them all behind a full window."""
 
 MAX_WINDOW_WEIGHT: Final = 4
 """A larger window would delay other keyspaces. Higher weights still count in apply."""
@@ -56,9 +61,9 @@ _FIND_KEYSPACES: Final = -1
 
 
 class _Tenant:
-    def __init__(self, keyspace_id: int, memory: QueueMemory) -> None:
-        self.writes = CallWindow(WINDOW_CALLS, WINDOW_BYTES, memory)
-        self.reads = CallWindow(WINDOW_CALLS, WINDOW_BYTES, memory)
+    def __init__(self, keyspace_id: int, max_calls: int, memory: QueueMemory) -> None:
+        self.writes = CallWindow(max_calls, WINDOW_BYTES, memory)
+        self.reads = CallWindow(max_calls, WINDOW_BYTES, memory)
         self.name = "" if keyspace_id == _DEFAULT else None
         self.describe_at = inf if keyspace_id == _DEFAULT else 0.0
         self.unreported_rejections = 0
@@ -68,7 +73,9 @@ class _Tenant:
 class Admission:
     """It is enabled once a named keyspace exists. As a Sink it receives a keyspace's Description, by ID."""
 
-    def __init__(self, calls: PendingCalls) -> None:
+    def __init__(self, calls: PendingCalls, is_cpu_short: Callable[[], bool]) -> None:
+        self._is_cpu_short = is_cpu_short
+        self._narrow_until = -inf
         self._calls = calls
         self._memory = QueueMemory()
         self._tenants: dict[int, _Tenant] = {}
@@ -99,7 +106,9 @@ class Admission:
         keyspace_id = ADDRESS.unpack(address)[0] if address else _DEFAULT
         tenant = self._tenants.get(keyspace_id)
         if tenant is None:
-            tenant = self._tenants[keyspace_id] = _Tenant(keyspace_id, self._memory)
+            tenant = self._tenants[keyspace_id] = _Tenant(
+                keyspace_id, self._max_calls(len(self._tenants)), self._memory
+            )
         tenant.was_used = True
         window = tenant.writes if flags is None else tenant.reads
         if is_resuming or (not window.queue and window.has_capacity):
@@ -150,7 +159,14 @@ class Admission:
                 if window.queue:
                     waiting[window] = None
         for window in waiting:
+            window.max_calls = self._max_calls(len(self._tenants) - 1)
             window.resume_queued()
+
+    def _max_calls(self, neighbours: int) -> int:
+        now = self._calls.now()
+        if self._is_cpu_short():
+            self._narrow_until = now + NARROW_S
+        return WINDOW_CALLS // NARROW_DIVISOR if neighbours and now < self._narrow_until else WINDOW_CALLS
 
     def reject_queued(self, before: float, status: Status = errors.REQUEST_TOO_MANY_REQUESTS) -> None:
         """Fails the requests that were queued before this time."""

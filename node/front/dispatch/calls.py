@@ -144,7 +144,7 @@ class PendingCalls:
         self._auth_reported = False
         self.has_tenants = False
         """Whether named keyspaces exist. The default keyspace is then a tenant like them."""
-        self.admission = Admission(self)
+        self.admission = Admission(self, is_cpu_short)
         self.leader_reads = LeaseForwarder(
             self,
             member_id=member,

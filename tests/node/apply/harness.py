@@ -26,7 +26,7 @@ class ApplyUnderTest:
         config = self.child.config
         host = ProcessHost(config.db_path, config.snap_path, self.child.lifeline, self.log.logger)
         if now is not None:
-            host.now = now
+            host.now, host.cpu_wait_s = now, lambda: 0.0
         self.components = ApplyComponents(self.child, self.links, self.log.logger, host)
         self.apply = Apply(self.components)
         self.sent_entries = 0

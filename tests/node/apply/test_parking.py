@@ -10,7 +10,7 @@ import pytest
 
 from kvorum import API_VERSION, errors
 from kvorum.errors import Code
-from kvorum.node.apply import shares
+from kvorum.node.apply import backlog, shares
 from kvorum.node.apply.machine import parking, staging
 from kvorum.node.apply.machine.state_machine import DELETED_WHILE_PARKED
 from kvorum.node.apply.mvcc import steps
@@ -397,6 +397,28 @@ def test_busy_keyspaces_share_time_by_weight_whatever_their_requests(member, wei
     assert all(keyspace.queue for keyspace in keyspaces)
     heavy_s, light_s = (keyspace.busy_s - busy_s for keyspace, busy_s in zip(keyspaces, before, strict=True))
     assert light_s / heavy_s == pytest.approx(weight, rel=0.15)
+
+
+def test_long_work_pauses_while_the_process_waits_for_cpu_but_a_neighbour_does_not(member, monkeypatch):
+    noisy, quiet = member.create("noisy"), member.create("quiet")
+    member.load(noisy)
+    member.load(quiet)
+    monkeypatch.setattr(backlog, "MAX_PAUSE_S", 100.0)
+    compare = rpc.Compare(key=b"\0", range_end=b"\0", target="VERSION", result="GREATER")
+    slow = member.submit(noisy, rpc.TxnRequest(compare=[compare] * 20, success=[{"request_put": PUT}]))
+    member.time += 2 * backlog.GRACE_S
+    member.shell.components.host.cpu_wait_s = lambda: 10.0
+    member.run_once()
+    busy_s = keyspace_at(member, noisy).busy_s
+    listed = member.query(quiet, Op.TXN_READ, rpc.TxnRequest(compare=[{"key": b"000", "range_end": b"006"}]))
+    deleted = member.submit(quiet, rpc.DeleteRangeRequest(key=b"000", range_end=b"006"))
+    for _ in range(10):
+        member.run_once()
+    assert {listed, deleted} <= member.responses.keys()
+    assert keyspace_at(member, noisy).busy_s == pytest.approx(busy_s, abs=member.tick_s)
+    member.time += backlog.PAUSE_FACTOR * 10.0
+    member.settle()
+    assert rpc.TxnResponse.FromString(member.responses[slow]).succeeded
 
 
 def test_idle_keyspace_saves_up_no_time():

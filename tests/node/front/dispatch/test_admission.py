@@ -99,6 +99,16 @@ def test_writes_beyond_window_wait_in_order_while_neighbour_proceeds(address):
     assert front.sent_tokens == [0, 1, 2, 3, 100, 4, 5]
 
 
+@pytest.mark.parametrize("has_neighbour", [True, False])
+def test_window_narrows_while_cpu_is_short_and_a_neighbour_is_active(has_neighbour):
+    front = Front()
+    front.calls.admission._is_cpu_short = lambda: True
+    front.put(range(8))
+    front.put([100] * has_neighbour, QUIET)
+    front.respond(*(front.sent[b"%d" % token] for token in range(WINDOW)))
+    assert front.sent_tokens[WINDOW:] == ([100, 4] if has_neighbour else [4, 5, 6, 7])
+
+
 def test_large_write_fills_window():
     front = Front()
     front.calls.propose(front, 0, Op.PUT, bytes(WINDOW_BYTES), b"", NOISY)
