@@ -27,7 +27,7 @@ from kvorum.proxy.namespaces.lease import has_foreign_keys
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
 from kvorum.proxy.tenants.leases import LeaseChecks
-from kvorum.proxy.tenants.tenants import Tenants
+from kvorum.proxy.tenants.tenants import NOT_LOADED, Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.tenants.tracking import UsageTracker
 from kvorum.proxy.tls import upstream_context
@@ -192,6 +192,8 @@ class TenantService:
             tenant = self._tenants.for_user(user)
             if tenant is not None:
                 tenant.count_request(AUTHENTICATE)
+            elif not (self._tenants.is_loaded or self._tenants.find(None, connection.peer_common_name, head.authority)):
+                raise ApiError(NOT_LOADED)  # the login may be for a keyspace, and a failed one is final
         except DecodeError as error:
             connection.fail(stream_id, *unmarshal_error(error))
         except ApiError as error:

@@ -177,14 +177,17 @@ def test_unreachable_cluster_gets_a_clear_error_and_affects_only_unknown_clients
         assert root.call(LIST, ListRequest(names=["stayer"])).keyspaces[0].entry == before
 
         clusters = [{"name": "east", "endpoints": east.addresses}, {"name": "down", "endpoints": [down]}]
-        file.write_text(json.dumps({"clusters": clusters}))
+        file.write_text(
+            json.dumps({"clusters": clusters, "tenants": [{"name": "p", "namespace": "p/", "users": ["p"]}]})
+        )
         with (
             east.proxy(SERVE | {"namespaces-file": str(file), "operator-user": f"root:{PASSWORD}"}) as proxy,
             channel(proxy.address, deployment.tls("stayer")) as known,
             channel(proxy.address, deployment.tls("stranger")) as unknown,
         ):
             wait_until(lambda: get(known) == "OK", "the tenant")
-            assert "has not read the catalog" in get(unknown)
+            login = call(unknown, methods.AUTHENTICATE, rpc.AuthenticateRequest(name="user", password=PASSWORD))
+            assert "has not read the catalog" in login.message and get(unknown) == login.message
 
 
 @pytest.mark.full
