@@ -24,10 +24,9 @@ _CREATIONS: Final = frozenset({Op.KEYSPACE_CREATE, Op.KEYSPACE_STAGE, Op.KEYSPAC
 _ADDRESSED_IN_BODY: Final = frozenset({Op.KEYSPACE_CONFIGURE, Op.KEYSPACE_REPLACE})
 _SHARED: Final = _INDEPENDENT | ops.having(ops.CHANGES_CATALOG) | {Op.DOWNGRADE, Op.ALARM}
 
-_LOCAL_ACTIONS: Final = frozenset(
-    map(ChangeRequest.Action.Value, ("LINK", "CLAIM", "OPEN", "SEAL", "ABORT", "FREEZE", "THAW"))
-)
-"""They change neither which copy of a name serves, nor its identities."""
+_LOCAL_ACTIONS: Final = frozenset(map(ChangeRequest.Action.Value, ("CLAIM", "OPEN", "SEAL", "ABORT", "FREEZE", "THAW")))
+"""They change neither which copy of a name serves, nor its identities. LINK is not among them: --force-new-cluster
+looks for it only in the store's format and in the log after the cursor."""
 
 
 def may_be_parked(request: LoggedRequest) -> bool:

@@ -9,7 +9,7 @@ resumes. A renewal clears the checkpoint first; otherwise the next leader could 
 """
 
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from math import ceil, inf
 from struct import Struct
@@ -34,6 +34,7 @@ MAX_IN_FLIGHT: Final = 256
 MAX_IN_FLIGHT_KEYS: Final = 512
 """Limits on revocations in flight and on their keys (L22), which bound a client write's delay to a few ms."""
 RETRY_S: Final = 3.0
+PARKED_RECHECK_S: Final = 0.5
 MAX_CLOCK_GAP_S: Final = 1.0
 MAX_EXPIRIES_PER_S: Final = 1000
 """A new leader schedules at most this many leases to expire in any one second (L24)."""
@@ -158,10 +159,17 @@ class Lessor:
     def checkpoint(self, lease_id: int, remaining_s: int) -> None:
         """Records a lease's remaining TTL; 0 or the full TTL clears the checkpoint."""
         lease = self._leases.get(lease_id)
-        if lease is not None:
-            self._set_checkpoint(lease_id, remaining_s if remaining_s < lease.ttl_s else 0)
-            if self._is_primary:
-                self._schedule_checkpoint(lease)
+        if lease is None:
+            return
+        expires_by_checkpoint = lease_id in self._checkpointed_ttls and lease_id not in self.stale_checkpoints
+        self._set_checkpoint(lease_id, remaining_s if remaining_s < lease.ttl_s else 0)
+        if self._is_primary:
+            if expires_by_checkpoint and lease_id not in self._checkpointed_ttls:
+                # The previous leader renewed it, and this request was still parked at the promotion.
+                self._remove_from_slot(lease)
+                lease.due_s = inf
+                self._unscheduled.append(lease)
+            self._schedule_checkpoint(lease)
 
     def _set_checkpoint(self, lease_id: int, remaining_s: int) -> None:
         if remaining_s > 0:
@@ -408,18 +416,20 @@ class Lessor:
         """Whether expired leases wait for the revokes in flight."""
         return bool(self._due)
 
-    def take_expired(self, now: float) -> list[int]:
+    def take_expired(self, now: float, parked: Container[int] = ()) -> list[int]:
         """Returns the expired leases to revoke. Call it in each loop iteration, after serving keep-alives.
 
         MAX_IN_FLIGHT and MAX_IN_FLIGHT_KEYS limit the revocations in flight (L22). One not applied within RETRY_S is
-        returned again (L31). Empty unless leadership is confirmed (L23).
+        returned again (L31). Empty unless leadership is confirmed (L23). The leases in `parked` wait for their parked
+        requests, which may renew them, or revoke them before their IDs are granted again.
         """
         self.advance_clock(now)
         now = self._now
         if now >= self._valid_until or self.paused or self._needs_reschedule:
             return []
         in_flight = self._in_flight
-        result = [lease_id for lease_id, proposed_at in in_flight.items() if now - proposed_at >= RETRY_S]
+        overdue = (lease_id for lease_id, proposed_at in in_flight.items() if now - proposed_at >= RETRY_S)
+        result = [lease_id for lease_id in overdue if lease_id not in parked]
         lease_now = self.lease_time()
         self._queue_expired_slots(lease_now)
         due = self._due
@@ -427,7 +437,11 @@ class Lessor:
         while due and len(in_flight) < MAX_IN_FLIGHT and keys < MAX_IN_FLIGHT_KEYS:
             lease = due.popleft()
             # -inf: already revoked; in the future: renewed; in flight: queued twice.
-            if -inf < lease.due_s <= lease_now and lease.id not in in_flight:
+            if not -inf < lease.due_s <= lease_now or lease.id in in_flight:
+                continue
+            if lease.id in parked:
+                self._schedule(lease, lease_now + PARKED_RECHECK_S)
+            else:
                 in_flight[lease.id] = now
                 result.append(lease.id)
                 keys += len(lease.keys or ())

@@ -129,8 +129,11 @@ class StateMachine(ClusterState):
 
     @property
     def cursor(self) -> Cursor:
-        """The position in the log, to be committed together with the changes."""
-        return Cursor(self.applied_index, self._requests_done, self.applied_term)
+        """The position in the log, to be committed together with the changes.
+
+        After a start within an entry, parked requests may commit before that entry is delivered again.
+        """
+        return Cursor(self.applied_index, self._requests_done + self._requests_to_skip, self.applied_term)
 
     @property
     def has_frame(self) -> bool:

@@ -66,7 +66,7 @@ class LeaseExpiry(BackgroundJob):
 
     def _propose(self, keyspace: KeyspaceMachine, now: float) -> bool:
         """Returns whether a lease has expired."""
-        if expired := keyspace.lessor.take_expired(now):
+        if expired := keyspace.lessor.take_expired(now, () if keyspace.queue is None else keyspace.queue.leases):
             self.proposals.revoke_leases(expired, keyspace.address)
             self.metrics.expired_leases += len(expired)
         if checkpoints := keyspace.lessor.checkpoints(now):

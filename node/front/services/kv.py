@@ -77,6 +77,8 @@ class RangeStreamCall:
     def on_cancel(self, _reason: object) -> None:
         self._closed = True
         self._member.leader_streams.pop(self, None)
+        if self._sequence and not self._unacknowledged_chunks:  # it may be queued, or scanning for its first chunk
+            self._member.calls.credit_stream(self._sequence, keep_going=False)
         self.on_writable()
 
     def on_writable(self) -> None:

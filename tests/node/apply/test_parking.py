@@ -14,7 +14,7 @@ from kvorum.node.apply import backlog, shares
 from kvorum.node.apply.machine import parking, staging
 from kvorum.node.apply.machine.state_machine import DELETED_WHILE_PARKED
 from kvorum.node.apply.mvcc import steps
-from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, Database
 from kvorum.node.apply.mvcc.rows import CURSOR, PARKED, PARKED_END
 from kvorum.node.apply.snapshots.etcd_export import cluster_buckets, write_store
 from kvorum.node.apply.writes import pipeline
@@ -48,6 +48,7 @@ from kvorum.pb.operator_pb2 import (
     ReplicateRequest,
 )
 from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, OPS, normal_entry, random_request
+from tests.node.apply.harness import ApplyUnderTest
 from tests.node.apply.keyspace_member import ALL, Member
 from tests.seeds import rounds
 
@@ -484,3 +485,61 @@ def test_rows_and_responses_do_not_depend_on_steps_or_crashes(tmp_path, monkeypa
 
 def without_header(response):
     return response[2 + response[1] :] if response and isinstance(response, bytes) else response
+
+
+def long_txn(compares):
+    """It takes one step for each compare and key."""
+    compare = rpc.Compare(key=b"\0", range_end=b"\0", target="VERSION", result="GREATER")
+    return rpc.TxnRequest(compare=[compare] * compares)
+
+
+def test_cursor_within_an_entry_survives_commits_before_the_entry_is_redelivered(member, noisy):
+    puts = [rpc.PutRequest(key=b"large", value=bytes(30_000))] * 40
+    member.tick_s = 0.002
+    member.submit(noisy, long_txn(1), *puts)
+    cursor = member.machine.cursor
+    assert 1 < cursor.requests_done <= len(puts)
+    member.machine.commit()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(pipeline, "FINISH_PARKED_S", 0.0)
+        member.shell.close()
+    member.shell = ApplyUnderTest(member.path, now=lambda: member.time)
+    assert member.machine.parking.queues
+    member.settle()
+    member.machine.commit()
+    assert member.machine.store.database.position.cursor == cursor
+
+
+def test_new_leader_does_not_expire_a_lease_whose_renewal_is_parked(member, noisy):
+    def checkpoint(remaining_s):
+        return rpc.LeaseCheckpointRequest(checkpoints=[{"ID": 1, "remaining_TTL": remaining_s}])
+
+    member.call(noisy, rpc.LeaseGrantRequest(ID=1, TTL=600), checkpoint(1))
+    member.submit(noisy, long_txn(15), checkpoint(0))  # the previous leader has acknowledged the renewal
+    member.elect()
+    member.advance(3)
+    assert keyspace_at(member, noisy).queue
+    member.settle()
+    member.advance(2)
+    ttl = member.read(noisy, Op.LEASE_TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=1))
+    assert rpc.LeaseTimeToLiveResponse.FromString(ttl).TTL > 590
+
+
+def test_parked_revocation_of_an_expired_lease_is_not_proposed_again(member, noisy):
+    member.call(noisy, rpc.LeaseGrantRequest(ID=1, TTL=1))
+    member.submit(noisy, long_txn(25))
+    member.advance(2)
+    assert keyspace_at(member, noisy).queue.leases == {1: 1}
+    member.submit(noisy, rpc.LeaseGrantRequest(ID=1, TTL=60))  # a faster member has revoked the first
+    member.advance(3.5)
+    assert keyspace_at(member, noisy).queue
+    member.settle()
+    assert keyspace_at(member, noisy).lessor.exists(1)
+
+
+def test_link_is_not_parked_so_that_a_forced_new_cluster_finds_it(member):
+    member.load(b"")
+    member.submit(b"", DELETE_ALL, ChangeRequest(action="LINK", new_id=1, lineage=1))
+    while member.machine.has_frame:
+        member.run_once()
+    assert member.machine.membership.store_format == CATALOG_FORMAT

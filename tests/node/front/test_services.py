@@ -19,7 +19,7 @@ from kvorum.node.front.member import (
 )
 from kvorum.node.front.services import health, kv, lease, maintenance
 from kvorum.node.front.services.lease import MAX_PENDING_KEEP_ALIVES, KeepAliveStream
-from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, READ, RECORD, Op, iter_batches
+from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, READ, RECORD, STREAM_CREDIT, Op, iter_batches
 from kvorum.node.links.state import StateQueries
 from kvorum.pb.health_pb2 import HealthCheckRequest
 from kvorum.pb.relay_pb2 import RelayedRenewalRequest
@@ -404,6 +404,15 @@ def test_range_stream_is_flagged_linearizable_unless_serializable(serializable: 
         Op.RANGE_STREAM,
         DEFERRABLE | (0 if serializable else LINEARIZABLE),
     )
+
+
+def test_range_stream_cancelled_before_its_first_chunk_is_cancelled_in_apply() -> None:
+    front = Front()
+    call = kv.range_stream_opener(front.member)(Stream(), Head())
+    call.on_message(RangeRequest(key=b"k").SerializeToString())
+    sequence = READ.unpack_from(front.sent[-1])[4]
+    call.on_cancel(None)
+    assert front.sent[-1].endswith(STREAM_CREDIT.pack(sequence, False))
 
 
 def test_unknown_fields_are_stripped_from_time_to_live_request() -> None:
