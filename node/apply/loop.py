@@ -285,7 +285,10 @@ class Apply:
     def _update_leadership(self, now: float) -> None:
         leadership, machine = self._leadership, self._machine
         was_serving = leadership.is_serving
-        leadership.on_applied(machine.applied_index, machine.applied_term, now)
+        # At startup, a parked request may be one that this member has acknowledged, such as AuthEnable.
+        leadership.on_applied(
+            machine.applied_index if was_serving else machine.settled_index, machine.applied_term, now
+        )
         self._tracker.on_leadership(now)
         if not leadership.is_caught_up:
             return

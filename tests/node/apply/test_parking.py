@@ -19,7 +19,7 @@ from kvorum.node.apply.mvcc.rows import CURSOR, PARKED, PARKED_END
 from kvorum.node.apply.snapshots.etcd_export import cluster_buckets, write_store
 from kvorum.node.apply.writes import pipeline
 from kvorum.node.capabilities import PARKING, THIS_RELEASE, published_version
-from kvorum.node.links.frames import HEADER_BYTES, Kind, pack_frame, unpack_frame
+from kvorum.node.links.frames import HEADER_BYTES, LEADERSHIP, Kind, pack_frame, unpack_frame
 from kvorum.node.links.requests import (
     DESCRIBE_IMMEDIATELY,
     FIRST_READ_SEQUENCE,
@@ -335,6 +335,18 @@ def test_store_has_format_7_only_while_requests_are_parked(member, noisy):
     member.restart()
     assert stored_format() == (5 if noisy else 3, False)
     assert rpc.RangeResponse.FromString(member.read(noisy, Op.RANGE, ALL)).count == 1
+
+
+def test_restarted_member_serves_only_after_its_parked_requests(member, noisy):
+    member.submit(noisy, DELETE_ALL)
+    member.elect = lambda: None
+    member.crash()
+    leadership = LEADERSHIP.pack(member.term + 1, MEMBER, member.shell.sent_entries + 1, True)
+    member.shell.send_control(Kind.LEADERSHIP, leadership, member.shell.entries(normal_entry(term=member.term + 1)))
+    assert not member.shell.links.take(FRONT, Kind.SERVING)
+    member.settle()
+    member.run_once()
+    assert member.shell.links.take(FRONT, Kind.SERVING)
 
 
 def test_nothing_is_parked_while_a_member_runs_an_earlier_release(member, noisy):
