@@ -154,7 +154,8 @@ class Bench:
             settings = Settings(quota_bytes=QUOTA_BYTES, weight=weight)
             change = ChangeRequest(action=ChangeRequest.UPDATE, id=entry.id, version=entry.version, settings=settings)
             await self._operators[0].call(self._prefixes[keyspace] + methods.OPERATOR_CHANGE, change)
-        until = time.monotonic() + self._duration_s
+        duration_s = 2 * self._duration_s  # a member that is not the bottleneck runs ahead by the calls in flight
+        until = time.monotonic() + duration_s
 
         async def saturate(keyspace: str, workers: int) -> None:
             put = RequestOp(request_put=PutRequest(key=b"marker"))
@@ -166,7 +167,7 @@ class Bench:
             return await self._busy_s(list(weights))
 
         before, after, _, _ = await asyncio.gather(
-            busy_s_at(until - 0.8 * self._duration_s), busy_s_at(until), saturate(SMALL, 128), saturate(LARGE, 16)
+            busy_s_at(until - 0.8 * duration_s), busy_s_at(until), saturate(SMALL, 128), saturate(LARGE, 6)
         )
         await asyncio.gather(*(client.close() for client in tenants.values()))
         used_s = [end - start for start, end in zip(before, after, strict=True)]
