@@ -209,7 +209,9 @@ class PendingCalls:
             return
         in_flight = self._in_flight
         batch_bytes = self._records_bytes
-        if len(in_flight) >= MAX_PROPOSALS or self._sent_bytes + batch_bytes >= MAX_PROPOSAL_BYTES:
+        # Where tenants exist, one's open reads must not use up the others' writes.
+        is_full = len(in_flight) >= (MAX_PROPOSALS + MAX_READS if self.has_tenants else MAX_PROPOSALS)
+        if is_full or self._sent_bytes + batch_bytes >= MAX_PROPOSAL_BYTES:
             self.failed += 1
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return

@@ -109,6 +109,15 @@ def test_window_narrows_while_cpu_is_short_and_a_neighbour_is_active(has_neighbo
     assert front.sent_tokens[WINDOW:] == ([100, 4] if has_neighbour else [4, 5, 6, 7])
 
 
+def test_open_range_streams_do_not_block_a_neighbours_write(monkeypatch):
+    monkeypatch.setattr("kvorum.node.front.dispatch.calls.MAX_PROPOSALS", 3)
+    front = Front()
+    for token in range(5):
+        front.calls.read(front, token, Op.RANGE_STREAM, b"", 0, b"", NOISY)
+    front.put([100], QUIET)
+    assert front.sent_tokens == [100]
+
+
 def test_large_write_fills_window():
     front = Front()
     front.calls.propose(front, 0, Op.PUT, bytes(WINDOW_BYTES), b"", NOISY)
