@@ -2,7 +2,7 @@
 
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, CreateRequest, DescribeRequest
 from kvorum.replication.catalog import CREATE
-from loadtest.harness.launcher import Server
+from loadtest.harness.launcher import Server, wait_until
 
 
 def create_keyspace(member: Server, name: str, **fields: object) -> CatalogEntry:
@@ -13,3 +13,9 @@ def create_keyspace(member: Server, name: str, **fields: object) -> CatalogEntry
 def change(api, action, **fields):
     entry = api(DescribeRequest()).entry
     api(ChangeRequest(action=action, id=entry.id, version=entry.version, **fields))
+
+
+def wait_for_catalogs(proxy: Server, clusters: int) -> None:
+    """A proxy starts to serve after 2 s, even if it does not know its tenants yet."""
+    message = '"msg":"read the catalog of a cluster"'
+    wait_until(lambda: len({line["cluster"] for line in proxy.log_records(message)}) >= clusters, "the catalogs", 60)

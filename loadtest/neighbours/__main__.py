@@ -194,7 +194,7 @@ async def _run(names: list[str], keys: int, duration_s: float) -> bool:
         names = ["control", *names]
     if cluster_rows := [name for name in names if name not in REMOVALS]:
         with (
-            running_deployment(1, 3) as deployment,
+            running_deployment(1, 3, {"election-timeout": "5000"}) as deployment,
             ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool,
         ):
             is_met = await Bench(deployment, pool, keys, duration_s).run(cluster_rows)

@@ -1,7 +1,7 @@
 """The work that the apply process cannot do on arrival, by keyspace: parked writes, and long or waiting reads.
 
 Keyspaces take turns in the order of `TimeShares`. Within one, writes and reads share its time equally, except that
-nothing reads the keyspace while a write is under way.
+nothing reads the keyspace while a write is in progress.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from loadtest.harness.replicas import running_replica
 from tests.auth import enable_auth
 from tests.calls import Api
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
-from tests.keyspaces import create_keyspace
+from tests.keyspaces import create_keyspace, wait_for_catalogs
 from tests.servers import start_kvorum, start_proxy
 
 pytestmark = needs_chromium
@@ -163,6 +163,7 @@ def test_keyspace_tenant_sees_its_leases_and_users(page):
         create_keyspace(member, "alpha", settings={"authorities": ["127.0.0.1"]})
         db.add_user("alice", "secret")
         with db.lease(ttl=600) as lease, start_proxy([member.address], {"serve-keyspaces": "true"}) as proxy:
+            wait_for_catalogs(proxy, 1)
             page.goto(f"http://{proxy.address}/console/#/leases")
             page.get_by_role("rowheader", name=f"{lease.id:x}").wait_for()
             page.get_by_role("link", name="Users").click()

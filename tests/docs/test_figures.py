@@ -5,7 +5,7 @@ import re
 from kvorum import call_window, keyspaces, limits, tenant_settings
 from kvorum.client.transport import standby, upstream
 from kvorum.net import listeners
-from kvorum.node.apply.machine import lessor, named
+from kvorum.node.apply.machine import lessor, named, parking
 from kvorum.node.apply.machine.auth import tokens
 from kvorum.node.apply.reads import shared_lists
 from kvorum.node.apply.v2 import accounts, listing, window
@@ -52,6 +52,7 @@ LIMITS = {
     "member: front processes": build.FRONT_WORKERS_MAX,
     "member: election timeout": checks.ELECTION_TIMEOUT_MAX_MS / 1000,
     "cluster: learners, `--max-learners`": int(FLAGS["max-learners"].default),
+    "member: parked requests of all keyspaces": parking.MAX_BYTES,
     "cluster: named keyspaces": named.MAX_KEYSPACES,
     "keyspace: name": max(length for length in range(1000) if keyspaces.is_valid_name("a" * length)),
     "keyspace: common names; authorities": tenant_settings.MAX_IDENTITIES,

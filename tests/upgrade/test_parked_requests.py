@@ -115,6 +115,7 @@ def test_large_writes_stay_atomic_through_upgrade_crash_snapshot_and_move(tmp_pa
             target.start()
             files = {"cacert": tls.ca, "cert": tls.certificate, "key": tls.key}
             command = [tool_path("kvorumctl"), f"--endpoints={first.address}", "keyspace", "move", "alpha"]
+            command.append(f"--freeze-timeout={TIMEOUT_S}s")
             command += [
                 f"--to={target.addresses[0]}",
                 f"--command-timeout={TIMEOUT_S}s",

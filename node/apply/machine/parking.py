@@ -78,7 +78,7 @@ class WriteQueue:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the first request is under way, so that the keyspace must not be read."""
+        """Whether the first request is in progress, so that the keyspace must not be read."""
         first = self.requests[0]
         return first.steps is not None or bool(first.progress)
 

@@ -11,6 +11,7 @@ from kvorum.embed.process_group import wait_until
 from kvorum.telemetry.scrape import read_metrics, sum_series
 from loadtest.harness.deployment import Deployment, running_deployment, tenant
 from loadtest.harness.replicas import replica_command, root_client, running_replica, tool_path
+from tests.keyspaces import wait_for_catalogs
 from tests.servers import start_etcd
 
 TIMEOUTS = ("--dial-timeout=30s", "--command-timeout=30s")
@@ -111,6 +112,7 @@ def test_new_cluster_follows_named_keyspaces_and_serves_them_after_a_failover():
             deployment.client(proxy, "alpha") as db,
             following(target, source) as process,
         ):
+            wait_for_catalogs(proxy, 2)
             db.put("k", "v")
             wait_for_replicas(target, {"alpha": 2})
             wait_until(

@@ -4,6 +4,7 @@ import json
 import ssl
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from urllib.error import HTTPError
@@ -28,6 +29,7 @@ from loadtest.harness.launcher import server_environment, wait_until
 from loadtest.harness.secure_cluster import PASSWORD
 from tests.calls import Stream, status_of
 from tests.seeds import FULL
+from tests.servers import STABLE_LEADER
 
 SERVE = {"serve-keyspaces": "true"}
 
@@ -232,22 +234,22 @@ def test_identities_move_with_the_keyspace_and_a_conflict_is_reported(deployment
 @pytest.mark.full
 def test_rate_limit_holds_across_proxies_at_different_members():
     limit, seconds = 20, 10
-    with running_deployment(1, size=3, flags={"bcrypt-cost": "4"}) as deployment, ExitStack() as stack:
+    with running_deployment(1, size=3, flags={"bcrypt-cost": "4"} | STABLE_LEADER) as deployment, ExitStack() as stack:
         (cluster,) = deployment.clusters
         deployment.run(0, "create", "busy", "--common-name=busy", f"--requests-per-second={limit}")
         flags = SERVE | {"operator-user": f"root:{PASSWORD}"}
         proxies = [stack.enter_context(cluster.proxy(flags | {"endpoints": address})) for address in cluster.addresses]
         channels = [stack.enter_context(channel(proxy.address, deployment.tls("busy"))) for proxy in proxies]
+        pool = stack.enter_context(ThreadPoolExecutor(2 * len(channels)))
         admitted, rejected = [0] * len(channels), 0
         started_at = time.monotonic()
         while sum(admitted) < limit * seconds or min(admitted) < limit or rejected < limit:
             assert time.monotonic() < started_at + 120
-            for index, one in enumerate(channels):
-                outcome = get(one)
-                admitted[index] += outcome == "OK"
+            for index, outcome in enumerate(pool.map(get, channels * 2)):
+                admitted[index % len(channels)] += outcome == "OK"
                 rejected += "over its limit" in outcome
-            time.sleep(0.02)  # paces the load
-        # A slow machine only lowers the rate. The simulation checks both bounds.
+            time.sleep(0.04)  # paces the load
+        # The lower bound depends on the machine's speed, so only the simulation checks it.
         assert sum(admitted) <= 1.2 * limit * (time.monotonic() - started_at) + limit
         for member in cluster.members:
             token = login(channel(member.address, cluster.tls), "root")
@@ -278,7 +280,11 @@ def test_member_serves_keyspace_metrics_only_to_operators(deployment, root):
         (east.tls, {}, False),
         (deployment.tls("secretive"), {"Authorization": "invalid"}, False),
     ]:
-        status, page = http(url, tls, None, headers)
+        deadline = time.monotonic() + 60
+        while True:  # a scrape omits a process that is slow to respond
+            status, page = http(url, tls, None, headers)
+            if ("etcd_mvcc_put_total" in page and "etcd_server_has_leader" in page) or time.monotonic() > deadline:
+                break
         assert status == 200 and "etcd_server_has_leader 1" in page and ("secretive" in page) == sees_keyspaces
 
 
