@@ -96,13 +96,19 @@ class Server(embed.Server):
 
     def ready_count(self) -> int:
         """How many times this run has logged readiness: once at startup and once per new generation."""
+        return self._count_lines(self.ready_message)
+
+    def _count_lines(self, text: str) -> int:
         with self.log_path.open("rb") as log:
             log.seek(self._log_start_offset)
-            return sum(self.ready_message.encode() in line for line in log)
+            return sum(text.encode() in line for line in log)
 
     def stop(self) -> int:
         """Raises RuntimeError if one of the member's processes outlives it."""
         self.resume()
+        if self.kind is Kind.ETCD and self.running and self._count_lines(Server.ready_message):
+            # etcd logs that it is ready before it handles SIGTERM, which would kill it without a commit.
+            wait_until(lambda: self._count_lines("notifying init daemon") or not self.running, "etcd's signal handler")
         return super().stop()
 
     def restart(self, timeout: float = READY_TIMEOUT_S) -> None:
