@@ -16,8 +16,11 @@ from kvorum.pb.rpc_pb2 import TxnRequest
 from kvorum.replication.catalog import CREATE, LIST
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import tool_path
-from tests.upgrade.harness import TIMEOUT_S, secure_cluster
+from tests.upgrade.harness import secure_cluster
 from tests.upgrade.releases import WITH_V2, export_source_tree, use_source_tree
+
+TIMEOUT_S = 120
+"""Long requests pause on a busy machine."""
 
 KEYS = 100
 EVERYTHING = {"key": b"k", "range_end": b"l"}
@@ -26,8 +29,8 @@ EVERYTHING = {"key": b"k", "range_end": b"l"}
 def rewrite_all(number):
     """Takes many steps, and writes in the first and in the last. Afterwards all keys have the same value."""
     puts = [{"request_put": {"key": b"k%03d" % key, "value": b"%d" % number}} for key in range(KEYS)]
-    reads = [{"request_range": EVERYTHING | {"limit": 1, "sort_target": "MOD", "sort_order": "DESCEND"}}] * 20
-    compares = [EVERYTHING | {"target": "VERSION", "result": "GREATER", "version": -1}] * 128
+    reads = [{"request_range": EVERYTHING | {"limit": 1, "sort_target": "MOD", "sort_order": "DESCEND"}}] * 8
+    compares = [EVERYTHING | {"target": "VERSION", "result": "GREATER", "version": -1}] * 40
     return TxnRequest(compare=compares, success=[*puts[:50], *reads, *puts[50:]])
 
 

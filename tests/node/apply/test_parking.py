@@ -473,8 +473,11 @@ def test_rows_and_responses_do_not_depend_on_steps_or_crashes(tmp_path, monkeypa
         for _ in range(60):
             address = rng.choice(addresses)
             requests = [rng.choice((random_request, large_request))(rng) for _ in range(4)]
-            if rng.random() < 0.1:
-                address, requests = b"", [rpc.AlarmRequest(action=rng.choice((1, 2, 2)), alarm="NOSPACE")]
+            requests.append(rpc.LeaseGrantRequest(ID=1, TTL=60))
+            has_alarm = bool(plain.machine.alarms.active())
+            if rng.random() < (0.5 if has_alarm else 0.1):
+                action = "DEACTIVATE" if has_alarm else "ACTIVATE"
+                address, requests = b"", [rpc.AlarmRequest(action=action, alarm="NOSPACE")]
             monkeypatch.setattr(steps, "STEP_ROWS", 500)
             plain.call(address, *requests)
             monkeypatch.setattr(steps, "STEP_ROWS", rng.choice((1, 1, 2, 6)))
