@@ -108,7 +108,9 @@ class Server(embed.Server):
         self.resume()
         if self.kind is Kind.ETCD and self.running and self._count_lines(Server.ready_message):
             # etcd logs that it is ready before it handles SIGTERM, which would kill it without a commit.
-            wait_until(lambda: self._count_lines("notifying init daemon") or not self.running, "etcd's signal handler")
+            wait_until(
+                lambda: self._count_lines("notifying init daemon") > 0 or not self.running, "etcd's signal handler"
+            )
         return super().stop()
 
     def restart(self, timeout: float = READY_TIMEOUT_S) -> None:
