@@ -123,8 +123,8 @@ class Members:
 
 
 @pytest.fixture
-def make_cluster(kind: Kind) -> Iterator[Callable[[int], Members]]:
-    """Starts a cluster of the given size."""
+def make_cluster(kind: Kind, directory: Path) -> Iterator[Callable[[int], Members]]:
+    """Starts a cluster of the given size. It depends on `directory`, which must outlive the members that joined."""
     with contextlib.ExitStack() as stack:
 
         def make(size: int) -> Members:

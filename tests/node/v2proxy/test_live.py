@@ -133,8 +133,10 @@ def test_v2_proxy_with_mtls_runs_anonymous_requests_as_its_certificate_user(kind
         users = (None, ("root", "wrong"), ("root", "p"))
         anonymous = 401 if kind is Kind.KVORUM else 502
         if kind is Kind.ETCD:  # also without a proxy, it drops the connection if the certificate names no user
+            unnamed_tls = ssl.create_default_context(cafile=authority.file)
+            unnamed_tls.load_cert_chain(unnamed.certificate, unnamed.key)
             with pytest.raises(ConnectionError):
-                call(member, "GET", "auth/users", tls)
+                call(member, "GET", "auth/users", unnamed_tls)
         assert [call(proxy, "GET", "auth/users", tls, user).status for user in users] == [anonymous, 401, 200]
         with V2(proxy.address, tls, users[-1]).open("keys/k") as watch:
             assert call(proxy, "PUT", "keys/k", tls, users[-1]).json["node"] == watch.next()["node"]
