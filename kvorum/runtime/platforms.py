@@ -39,6 +39,19 @@ def exit_unless_linux() -> None:
         sys.exit(LINUX_ONLY)
 
 
+# Files
+
+
+def sync_directory(path: os.PathLike[str]) -> None:
+    """Makes a directory's entries durable. Windows cannot open a directory to sync it."""
+    if not _IS_WINDOWS:
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
 # Sockets
 
 

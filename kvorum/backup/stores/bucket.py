@@ -1,0 +1,146 @@
+"""An object store in a bucket, through obstore. Only S3 is tested."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+import obstore.store
+from obstore import exceptions
+
+from kvorum.backup.interfaces import BackupError, DamagedObject, MissingObject, ObjectExists, StoreUnavailable
+from kvorum.backup.stores.envelope import MAX_SEALED_BYTES
+
+if TYPE_CHECKING:
+    from obstore.store import ClientConfig, RetryConfig
+
+# obstore has one timeout for all requests, too long for a manifest or too short for a huge revision. Each call here
+# has its own instead, which grows with the object.
+TIMEOUT_S: Final = 30.0
+MIN_BYTES_PER_S: Final = 100_000
+_CLIENT_OPTIONS: Final[ClientConfig] = {"timeout": timedelta(days=1)}
+# obstore would retry for three minutes, without a log line. The caller reports a failure, then retries.
+_RETRIES: Final[RetryConfig] = {"max_retries": 3, "retry_timeout": timedelta(seconds=10)}
+
+_STATUS: Final = re.compile(r"status code: (\d{3})([A-Za-z ]*)")
+_ERROR_CODE: Final = re.compile(r"<Code>([\w.]{1,64})</Code>")
+_SECRET_VARIABLE: Final = re.compile(r"(AWS|AZURE|GOOGLE)_.*(KEY|KEY_ID|KEY_BASE64|SECRET|TOKEN)")
+_TRANSIENT_CODES: Final = frozenset({"RequestTimeout", "ExpiredToken", "OperationAborted", "IncompleteBody"})
+_TRANSIENT_STATUSES: Final = frozenset({408, 409, 429})
+_HINTS: Final = {
+    "InvalidAccessKeyId": "check AWS_ACCESS_KEY_ID",
+    "SignatureDoesNotMatch": "check AWS_SECRET_ACCESS_KEY",
+    "AuthorizationHeaderMalformed": "check AWS_REGION",
+    "NoSuchBucket": "the bucket must exist",
+    "NotImplemented": "the store must support conditional puts (If-None-Match)",
+}
+
+
+class BucketStore:
+    def __init__(self, url: str) -> None:
+        """`url` must have no credentials, since messages quote it."""
+        self._url = url.rstrip("/")
+        options: dict[str, Any] = {}
+        if url.startswith(("s3://", "s3a://")):
+            options = _s3_options()
+        try:
+            self._store = obstore.store.from_url(url, client_options=_CLIENT_OPTIONS, retry_config=_RETRIES, **options)
+        except (exceptions.BaseError, ValueError) as error:
+            raise BackupError(f"cannot open {url}: {_describe(error)}") from None
+
+    async def get(self, name: str) -> bytes:
+        async with self._call("read", name) as timeout:
+            response = await self._store.get_async(name)
+            size = response.meta["size"]
+            if size > MAX_SEALED_BYTES:
+                raise DamagedObject(name, "it is larger than any object")
+            _extend(timeout, size)
+            return bytes(await response.bytes_async())
+
+    async def put(self, name: str, data: bytes) -> None:
+        async with self._call("write", name) as timeout:
+            _extend(timeout, len(data))
+            await self._store.put_async(name, data, mode="create", use_multipart=False)
+
+    async def delete(self, name: str) -> None:
+        with contextlib.suppress(MissingObject):
+            async with self._call("delete", name):
+                await self._store.delete_async(name)
+
+    async def names(self, directory: str) -> AsyncIterator[str]:
+        pages = None
+        while True:
+            async with self._call("list", directory):
+                pages = pages or self._store.list(directory or None, chunk_size=1000)
+                page = await anext(pages, None)
+            if page is None:
+                return
+            for entry in page:
+                yield entry["path"]
+
+    @contextlib.asynccontextmanager
+    async def _call(self, action: str, name: str) -> AsyncIterator[asyncio.Timeout]:
+        failure = f"cannot {action} {self._url}/{name}"
+        try:
+            async with asyncio.timeout(TIMEOUT_S) as timeout:
+                yield timeout
+        except TimeoutError:
+            raise StoreUnavailable(f"{failure}: timed out") from None
+        except (exceptions.AlreadyExistsError, exceptions.PreconditionError) as error:
+            if action == "write":
+                raise ObjectExists(name) from None
+            raise StoreUnavailable(f"{failure}: {_describe(error)}") from None
+        except (exceptions.BaseError, OSError, ValueError, NotImplementedError) as error:
+            is_missing = isinstance(error, FileNotFoundError) and _error_code(error) != "NoSuchBucket"
+            if is_missing and action in ("read", "delete"):
+                raise MissingObject(name) from None
+            kind = StoreUnavailable if _is_transient(error) else BackupError
+            raise kind(f"{failure}: {_describe(error)}") from None
+
+
+def _s3_options() -> dict[str, Any]:
+    return {
+        "disable_bulk_delete": True,  # not every store has it, and its errors carry no status
+        # Amazon S3 requires a checksum header in a bucket with object lock.
+        "checksum_algorithm": os.environ.get("AWS_CHECKSUM_ALGORITHM") or "sha256",
+    }
+
+
+def _extend(timeout: asyncio.Timeout, size_bytes: int) -> None:
+    timeout.reschedule(asyncio.get_running_loop().time() + TIMEOUT_S + size_bytes / MIN_BYTES_PER_S)
+
+
+def _error_code(error: Exception) -> str:
+    match = _ERROR_CODE.search(str(error))
+    return match[1] if match else ""
+
+
+def _is_transient(error: Exception) -> bool:
+    # obstore reports every failed list as GenericError, so the status is only in the text.
+    if match := _STATUS.search(str(error)):
+        status = int(match[1])
+        return (
+            (status >= 500 and status != 501) or status in _TRANSIENT_STATUSES or _error_code(error) in _TRANSIENT_CODES
+        )
+    return isinstance(error, exceptions.GenericError | exceptions.JoinError)
+
+
+def _describe(error: Exception) -> str:
+    """One line without credentials. Error responses quote the access key ID and the session token."""
+    text = str(error)
+    if match := _STATUS.search(text):
+        code = _error_code(error)
+        summary = f"HTTP {match[1]} {code or match[2].strip()}"
+        return f"{summary}; {_HINTS[code]}" if code in _HINTS else summary
+    summary = text.partition("\n")[0]
+    summary = re.sub(r"(?<=://)[^/\s]*@", "", summary)
+    summary = re.sub(r"(://[^\s?]*)\?\S*", r"\1", summary)
+    for variable, value in os.environ.items():
+        if value and _SECRET_VARIABLE.fullmatch(variable):
+            summary = summary.replace(value, f"${variable}")
+    return summary

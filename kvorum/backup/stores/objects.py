@@ -1,0 +1,85 @@
+"""An object store with the envelope applied: the backup's core reads and writes plain data."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from kvorum.backup.interfaces import BackupError, MissingObject, ObjectExists, ObjectStore, StoreUnavailable
+from kvorum.backup.stores.envelope import seal, unseal
+from kvorum.backup.stores.keys import Keys
+
+Offload = Callable[[Callable[[], bytes]], Awaitable[bytes]]
+
+INLINE_BYTES: Final = 64 << 10  # below this, the switch to a thread costs as much as the work
+PROBES: Final = "probes"
+
+
+class Objects:
+    def __init__(self, store: ObjectStore, keys: Keys | None, *, offload: Offload = asyncio.to_thread) -> None:
+        self.store = store
+        self._keys = keys
+        self._offload = offload
+
+    async def read(self, name: str) -> bytes:
+        """Raises MissingObject, DamagedObject, StoreUnavailable, or BackupError for a wrong or missing key."""
+        return await self._convert(unseal, name, await self.store.get(name))
+
+    async def write(self, name: str, data: bytes) -> int:
+        """Creates an object and returns its stored size. Idempotent: raises ObjectExists only if the data differ."""
+        sealed = await self._convert(seal, name, data)
+        try:
+            await self.store.put(name, sealed)
+        except ObjectExists:
+            try:
+                sealed = await self.store.get(name)
+            except MissingObject:
+                # S3 also reports a conflict with a put that is still in flight, and that one may fail.
+                raise StoreUnavailable(f"another write of the backup's object {name} is in progress") from None
+            try:
+                existing = await self._convert(unseal, name, sealed)
+            except BackupError as error:  # such as the object of a writer with a newer key
+                raise ObjectExists(name) from error
+            if existing != data:
+                raise
+        return len(sealed)
+
+    async def probe(self) -> None:
+        """Checks what fencing and recovery rely on. Raises StoreUnavailable if it is worth retrying."""
+        name = f"{PROBES}/{secrets.token_hex(8)}"
+        try:
+            await self._check(name)
+        finally:
+            await self._delete_probe(name)
+
+    async def _check(self, name: str) -> None:
+        first = seal(name, b"first", self._keys)
+        with contextlib.suppress(ObjectExists):  # the store's client retried after a lost response
+            await self.store.put(name, first)
+        with contextlib.suppress(ObjectExists):
+            await self.store.put(name, seal(name, b"second", self._keys))
+            raise BackupError(
+                "the store ignores conditional puts (If-None-Match), so it cannot fence a second writer: "
+                "upgrade it, or use another store"
+            )
+        try:
+            stored = await self.store.get(name)
+        except MissingObject:
+            stored = None
+        if stored != first:
+            raise BackupError("the store does not return an object that was just written")
+        if name not in [listed async for listed in self.store.names(PROBES)]:
+            raise BackupError("the store does not list an object that was just written")
+
+    async def _delete_probe(self, name: str) -> None:
+        # Object lock may deny this. Pruning reports failed deletions, and a probe is a few bytes.
+        with contextlib.suppress(BackupError):
+            await self.store.delete(name)
+
+    async def _convert(self, convert: Callable[[str, bytes, Keys | None], bytes], name: str, data: bytes) -> bytes:
+        if len(data) <= INLINE_BYTES:
+            return convert(name, data, self._keys)
+        return await self._offload(lambda: convert(name, data, self._keys))
