@@ -13,6 +13,7 @@ LAYERS = (
     ("kvorum.client",),
     ("kvorum.etcd_files", "kvorum.v2_client"),
     ("kvorum.replication",),
+    ("kvorum.backup",),
     ("kvorum.ctl", "kvorum.locust.catalog"),
     ("kvorum.locust",),
     ("kvorum.etcd3", "kvorum.embed", "kvorum.pytest_plugin"),

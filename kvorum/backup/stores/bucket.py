@@ -8,6 +8,7 @@ import os
 import re
 from collections.abc import AsyncIterator
 from datetime import timedelta
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import obstore.store
@@ -17,16 +18,26 @@ from kvorum.backup.interfaces import BackupError, DamagedObject, MissingObject, 
 from kvorum.backup.stores.envelope import MAX_SEALED_BYTES
 
 if TYPE_CHECKING:
-    from obstore.store import ClientConfig, RetryConfig
+    from obstore.store import RetryConfig
 
 # obstore has one timeout for all requests, too long for a manifest or too short for a huge revision. Each call here
 # has its own instead, which grows with the object.
 TIMEOUT_S: Final = 30.0
 MIN_BYTES_PER_S: Final = 100_000
-_CLIENT_OPTIONS: Final[ClientConfig] = {"timeout": timedelta(days=1)}
+_OBSTORE_TIMEOUT: Final = timedelta(days=1)
 # obstore would retry for three minutes, without a log line. The caller reports a failure, then retries.
 _RETRIES: Final[RetryConfig] = {"max_retries": 3, "retry_timeout": timedelta(seconds=10)}
 
+_HEADER_VARIABLES: Final = (
+    *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"),
+)
+_ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_ENDPOINT: Final = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?(/[\w./-]*)?", re.ASCII)
+
+_CAUSE: Final = re.compile(
+    r'kind: \w+,\s+message: "([^"]+)"|(failed to lookup address[^"]*)|(InvalidCertificate)\(\s*(\w+)'
+)
+"""In obstore's dump of an error's causes: the system's error, or one of DNS or TLS."""
 _STATUS: Final = re.compile(r"status code: (\d{3})([A-Za-z ]*)")
 _ERROR_CODE: Final = re.compile(r"<Code>([\w.]{1,64})</Code>")
 _SECRET_VARIABLE: Final = re.compile(r"(AWS|AZURE|GOOGLE)_.*(KEY|KEY_ID|KEY_BASE64|SECRET|TOKEN)")
@@ -45,11 +56,9 @@ class BucketStore:
     def __init__(self, url: str) -> None:
         """`url` must have no credentials, since messages quote it."""
         self._url = url.rstrip("/")
-        options: dict[str, Any] = {}
-        if url.startswith(("s3://", "s3a://")):
-            options = _s3_options()
+        options = _s3_options() if url.startswith(("s3://", "s3a://")) else {}
         try:
-            self._store = obstore.store.from_url(url, client_options=_CLIENT_OPTIONS, retry_config=_RETRIES, **options)
+            self._store = obstore.store.from_url(url, retry_config=_RETRIES, **options)
         except (exceptions.BaseError, ValueError) as error:
             raise BackupError(f"cannot open {url}: {_describe(error)}") from None
 
@@ -103,8 +112,35 @@ class BucketStore:
             raise kind(f"{failure}: {_describe(error)}") from None
 
 
+def _check_s3_environment() -> None:
+    """obstore panics at a line break in a header or at a malformed endpoint, and has a vague error for plain HTTP."""
+    for variable in _HEADER_VARIABLES:
+        if not re.fullmatch("[!-~]*", os.environ.get(variable, "")):
+            raise BackupError(f"{variable} has a space, a line break or a character that is not ASCII")
+    for variable in _ENDPOINT_VARIABLES:
+        if (endpoint := os.environ.get(variable)) is None:
+            continue
+        if not _ENDPOINT.fullmatch(endpoint):
+            raise BackupError(f"{variable} must have the form https://HOST[:PORT]")
+        if endpoint.startswith("http:") and not _allows_http():
+            raise BackupError(f"{variable} is not encrypted: use https://, or set AWS_ALLOW_HTTP=true")
+
+
+def _allows_http() -> bool:
+    return os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true", "on", "yes", "y")
+
+
 def _s3_options() -> dict[str, Any]:
+    _check_s3_environment()
+    # With client options, obstore reads none of them from the environment.
+    client_options: dict[str, Any] = {"timeout": _OBSTORE_TIMEOUT, "allow_http": _allows_http()}
+    if path := os.environ.get("AWS_CA_BUNDLE"):
+        try:
+            client_options["root_certificate"] = Path(path).read_bytes()
+        except OSError as error:
+            raise BackupError(f"cannot read AWS_CA_BUNDLE {path}: {error.strerror}") from None
     return {
+        "client_options": client_options,
         "disable_bulk_delete": True,  # not every store has it, and its errors carry no status
         # Amazon S3 requires a checksum header in a bucket with object lock.
         "checksum_algorithm": os.environ.get("AWS_CHECKSUM_ALGORITHM") or "sha256",
@@ -138,6 +174,8 @@ def _describe(error: Exception) -> str:
         summary = f"HTTP {match[1]} {code or match[2].strip()}"
         return f"{summary}; {_HINTS[code]}" if code in _HINTS else summary
     summary = text.partition("\n")[0]
+    if cause := _CAUSE.search(text):
+        summary += ": " + " ".join(filter(None, cause.groups()))
     summary = re.sub(r"(?<=://)[^/\s]*@", "", summary)
     summary = re.sub(r"(://[^\s?]*)\?\S*", r"\1", summary)
     for variable, value in os.environ.items():

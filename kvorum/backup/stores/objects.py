@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -16,6 +17,8 @@ Offload = Callable[[Callable[[], bytes]], Awaitable[bytes]]
 
 INLINE_BYTES: Final = 64 << 10  # below this, the switch to a thread costs as much as the work
 PROBES: Final = "probes"
+PROBE_LIFETIME_S: Final = 3600
+MAX_PROBE_DELETIONS: Final = 10  # per start, so that many locked leftovers do not delay it
 
 
 class Objects:
@@ -49,13 +52,19 @@ class Objects:
 
     async def probe(self) -> None:
         """Checks what fencing and recovery rely on. Raises StoreUnavailable if it is worth retrying."""
-        name = f"{PROBES}/{secrets.token_hex(8)}"
+        name = f"{PROBES}/{int(time.time())}-{secrets.token_hex(8)}"
         try:
-            await self._check(name)
-        finally:
+            listed = await self._check(name)
+        except BackupError:
             await self._delete_probe(name)
+            raise
+        # A newer probe may be that of another process, which is still checking it.
+        oldest_in_use = f"{PROBES}/{int(time.time()) - PROBE_LIFETIME_S}"
+        for finished in (name, *[other for other in listed if other < oldest_in_use][:MAX_PROBE_DELETIONS]):
+            await self._delete_probe(finished)
 
-    async def _check(self, name: str) -> None:
+    async def _check(self, name: str) -> list[str]:
+        """Returns the names of all probes."""
         first = seal(name, b"first", self._keys)
         with contextlib.suppress(ObjectExists):  # the store's client retried after a lost response
             await self.store.put(name, first)
@@ -71,11 +80,13 @@ class Objects:
             stored = None
         if stored != first:
             raise BackupError("the store does not return an object that was just written")
-        if name not in [listed async for listed in self.store.names(PROBES)]:
+        listed = sorted([other async for other in self.store.names(PROBES)])
+        if name not in listed:
             raise BackupError("the store does not list an object that was just written")
+        return listed
 
     async def _delete_probe(self, name: str) -> None:
-        # Object lock may deny this. Pruning reports failed deletions, and a probe is a few bytes.
+        # Object lock may deny this. A later probe tries again.
         with contextlib.suppress(BackupError):
             await self.store.delete(name)
 

@@ -1,0 +1,172 @@
+"""How obstore's errors are classified and worded, against a server on loopback with one canned response."""
+
+import asyncio
+import contextlib
+import datetime
+import socket
+import ssl
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from kvorum.backup.interfaces import BackupError, MissingObject, ObjectExists, StoreUnavailable
+from kvorum.backup.stores import bucket
+from kvorum.backup.stores.urls import open_store
+from loadtest.harness.launcher import Port
+from ops.certificates import CA_NAME, CertificateSpec, Validity, ensure_certificates
+from tests.kvorum.backup.seaweed import SECRET, use_endpoint
+from tests.kvorum.backup.stores.contract import names
+
+CALLS = {
+    "get": lambda store: store.get("a/1"),
+    "put": lambda store: store.put("a/1", b"1"),
+    "delete": lambda store: store.delete("a/1"),
+    "names": lambda store: names(store, "a"),
+}
+
+
+class Handler(BaseHTTPRequestHandler):
+    def respond(self):
+        self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.server.headers = self.headers
+        status, code = self.server.response
+        body = f"<?xml?>\n<Error><Code>{code}</Code><Message>{self.headers} {SECRET}</Message></Error>".encode()
+        self.send_response(status)
+        self.send_header("content-length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    do_GET = do_PUT = do_DELETE = respond
+
+    def log_message(self, *_):
+        pass
+
+
+@contextlib.contextmanager
+def serving(context=None):
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        if context is not None:
+            server.socket = context.wrap_socket(server.socket, server_side=True)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+            thread.join()
+
+
+@pytest.fixture(scope="module")
+def server():
+    with serving() as server:
+        yield server
+
+
+@pytest.fixture(autouse=True)
+def endpoint(server, monkeypatch):
+    use_endpoint(monkeypatch, f"127.0.0.1:{server.server_port}")
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "token-of-the-tests")
+    monkeypatch.setitem(bucket._RETRIES, "max_retries", 0)
+
+
+def error_of(call):
+    with pytest.raises(BackupError) as raised:
+        asyncio.run(CALLS[call](open_store("s3://bucket/prefix", create=True)))
+    assert not [text for text in (SECRET, "ADMINKEY", "token-of", "\n") if text in str(raised.value)]
+    return raised.value
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize(
+    ("status", "code", "kind"),
+    [
+        (403, "SignatureDoesNotMatch", BackupError),
+        (404, "NoSuchBucket", BackupError),
+        (501, "NotImplemented", BackupError),
+        (400, "RequestTimeout", StoreUnavailable),
+        (429, "SlowDown", StoreUnavailable),
+        (503, "SlowDown", StoreUnavailable),
+    ],
+)
+def test_error_response_is_classified_and_quotes_no_credentials(server, call, status, code, kind):
+    server.response = (status, code)
+    error = error_of(call)
+    assert type(error) is kind
+    assert f"HTTP {status} {code}" in str(error)
+    assert "s3://bucket/prefix/a" in str(error)
+
+
+@pytest.mark.parametrize(
+    ("call", "status", "code", "kind"),
+    [
+        ("get", 404, "NoSuchKey", MissingObject),
+        ("put", 412, "PreconditionFailed", ObjectExists),
+        ("put", 409, "ConditionalRequestConflict", ObjectExists),
+        ("delete", 409, "OperationAborted", StoreUnavailable),
+    ],
+)
+def test_missing_and_existing_objects_have_errors_of_their_own(server, call, status, code, kind):
+    server.response = (status, code)
+    assert type(error_of(call)) is kind
+
+
+def test_put_is_conditional_and_has_the_checksum_that_object_lock_requires(server):
+    server.response = (503, "SlowDown")
+    error_of("put")
+    assert server.headers["if-none-match"] == "*"
+    assert server.headers["x-amz-checksum-sha256"]
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_stopped_server_is_unavailable(call, monkeypatch):
+    with Port() as port:
+        use_endpoint(monkeypatch, f"127.0.0.1:{port.number}")
+        error = error_of(call)
+    assert type(error) is StoreUnavailable
+    assert "Connection refused" in str(error)
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_unresponsive_server_times_out(call, monkeypatch):
+    monkeypatch.setattr(bucket, "TIMEOUT_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        use_endpoint(monkeypatch, f"127.0.0.1:{listener.getsockname()[1]}")
+        error = error_of(call)
+    assert type(error) is StoreUnavailable
+    assert "timed out" in str(error)
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "message"),
+    [
+        ("AWS_ALLOW_HTTP", "false", "set AWS_ALLOW_HTTP=true"),
+        ("AWS_ENDPOINT_URL", "127.0.0.1:{port}", "AWS_ENDPOINT_URL must"),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:{port} ", "AWS_ENDPOINT_URL must"),
+        ("AWS_ENDPOINT_URL", f"http://user:{SECRET}@127.0.0.1:{{port}}", "AWS_ENDPOINT_URL must"),
+        ("AWS_ACCESS_KEY_ID", "ADMINKEY\n", "AWS_ACCESS_KEY_ID has"),
+        ("AWS_SECRET_ACCESS_KEY", f"{SECRET}\r", "AWS_SECRET_ACCESS_KEY has"),
+        ("AWS_CA_BUNDLE", "missing.pem", "cannot read AWS_CA_BUNDLE"),
+        ("AWS_CONDITIONAL_PUT", "disabled", "conditional put"),
+        ("AWS_CHECKSUM_ALGORITHM", "none", "none"),
+    ],
+)
+def test_invalid_setting_is_a_permanent_error(server, variable, value, message, monkeypatch):
+    server.response = (503, "SlowDown")
+    monkeypatch.setenv(variable, value.format(port=server.server_port))
+    error = error_of("put")
+    assert type(error) is BackupError
+    assert message in str(error)
+
+
+def test_private_ca_is_trusted_only_through_the_ca_bundle(tmp_path, monkeypatch):
+    validity = Validity(datetime.datetime.now(datetime.UTC), 2, 1)
+    ensure_certificates(tmp_path, [CertificateSpec("server", ("127.0.0.1",))], validity)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "server.pem", tmp_path / "server.key")
+    with serving(context) as server:
+        server.response = (404, "NoSuchKey")
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://127.0.0.1:{server.server_port}")
+        assert "InvalidCertificate UnknownIssuer" in str(error_of("get"))
+        monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / f"{CA_NAME}.pem"))
+        assert type(error_of("get")) is MissingObject
