@@ -101,6 +101,7 @@ OPERATOR_CREATE: Final = _rpc("/kvorum.Operator/Create", forwarded=False)
 OPERATOR_PROVISION: Final = _rpc("/kvorum.Operator/Provision", forwarded=False)
 OPERATOR_CONFIGURE: Final = _rpc("/kvorum.Operator/Configure", forwarded=False)
 OPERATOR_SHARE_RATES: Final = _rpc("/kvorum.Operator/ShareRates", forwarded=False)
+OPERATOR_REPORT_BACKUP: Final = _rpc("/kvorum.Operator/ReportBackup", forwarded=False)
 
 AT_MOST_ONCE: Final = frozenset(UNARY) - IDEMPOTENT - {LOCK, CAMPAIGN}
 """RPCs that a retry could apply twice. A repeated Lock or Campaign finds its key, and a failed one deletes it."""

@@ -136,6 +136,16 @@ class ShareResponse(_message.Message):
     rejected_calls: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, workers: _Optional[int] = ..., shares: _Optional[_Iterable[_Union[RateShare, _Mapping[str, object]]]] = ..., rejected_calls: _Optional[_Iterable[int]] = ...) -> None: ...
 
+class ReportBackupRequest(_message.Message):
+    __slots__ = ("age_ms",)
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    age_ms: int
+    def __init__(self, age_ms: _Optional[int] = ...) -> None: ...
+
+class ReportBackupResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class ListRequest(_message.Message):
     __slots__ = ("names", "after_id", "known_digest", "usage", "changes_only", "changed_since")
     NAMES_FIELD_NUMBER: _ClassVar[int]

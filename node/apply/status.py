@@ -35,6 +35,7 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
         "storage_error": health.error,
         "compaction_hashes": [tuple(stored_hash) for stored_hash in store.compaction.hashes],
         "keyspace": keyspace,
+        "backup": reads.backup_age.report(),
         "metrics": {
             **keyspace_metrics(keyspace),
             **components.metrics.snapshot(store, machine, reads.read_index, quota_bytes),

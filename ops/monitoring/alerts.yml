@@ -179,6 +179,24 @@ groups:
           summary: '{{ $labels.cluster }}: the scraper does not get the metrics of keyspaces'
           description: Scrape a plain HTTP `--listen-metrics-urls`, or use the certificate of a user with the root role.
 
+      # Also fires without the metric: while the scrape fails, and for a week after its target has disappeared.
+      - alert: KvorumBackupStale
+        expr: >-
+          count by (cluster) (count_over_time(up{job="kvorum-backup"}[7d]))
+          unless on (cluster) time() - (kvorum_backup_restorable_timestamp_seconds{job="kvorum-backup"} > 0) <= 120
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: the backup has no restorable moment in the last 2 minutes'
+          description: Check that `kvorumctl backup follow` runs. Its log names the store or member that fails.
+
+      - alert: KvorumBackupGap
+        expr: sum by (cluster) (increase(kvorum_backup_gaps_total{job="kvorum-backup"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: the backup has a new gap'
+          description: See `kvorumctl backup list`. Unless the source was restored, retain more history before compaction.
+
       - alert: KvorumIdentityConflict
         expr: max by (keyspace) (kvorum_grpc_proxy_identity_conflicts{job="kvorum-proxy"}) > 0
         labels: {severity: critical}

@@ -1,5 +1,5 @@
-# Scrape jobs for a cluster, its proxies and its gateways. Fill in your addresses and the `cluster` label, which the
-# alerts and the dashboard use.
+# Scrape jobs for a cluster, its proxies, its gateways and its backup. Fill in your addresses and the `cluster` label,
+# which the alerts and the dashboard use.
 rule_files: [alerts.yml]
 
 scrape_configs:
@@ -24,3 +24,9 @@ scrape_configs:
         labels: {cluster: main}
     metric_relabel_configs:
       - {source_labels: [__name__], action: drop}
+
+  # `kvorumctl backup follow --listen-metrics`. Remove this job if you have no continuous backup.
+  - job_name: kvorum-backup
+    static_configs:
+      - targets: ["10.0.0.40:2382"]
+        labels: {cluster: main}

@@ -445,6 +445,28 @@ def test_leader_and_quorum_warning_derive_from_responding_members(page, members,
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(
+    ("reports", "text", "is_alarm"),
+    [
+        ([None, None], "No continuous backup has reported", False),
+        ([(None, 2), None], "Nothing is restorable until", False),
+        ([(900, 899), (3, 2)], "The newest restorable moment is 3 s old.", False),
+        ([(30, 29), (600, 2)], "The newest restorable moment is 10 min old.", True),
+        ([(7201, 7200), None], "Last report: 2 h ago.", True),
+        ([(None, 300), None], "Last report: 5 min ago.", True),
+    ],
+    ids=["no backup", "no base", "changed member", "behind", "stopped", "stopped without a base"],
+)
+def test_backup_age_comes_from_the_latest_report(page, reports, text, is_alarm):
+    backups = [report and {"age_s": report[0], "reported_s_ago": report[1]} for report in reports]
+    members = [member(name, leader="a", backup=backup) for name, backup in zip("ab", backups, strict=True)]
+    page.route("**/console/api/cluster?*", lambda route: route.fulfill(json={"self": "a", "members": members}))
+    page.goto("#/cluster")
+    page.get_by_text(text).wait_for()
+    assert page.locator(".alarm").count() == is_alarm
+
+
+@pytest.mark.full
 def test_members_are_sorted_by_name_and_show_quota_usage(page):
     half = {"db_in_use": 1 << 30, "db_size": 3 << 30, "quota": 2 << 30}
     members = [member(name, **half) for name in ("m10", "", "m2", "m1")]

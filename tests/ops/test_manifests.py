@@ -11,6 +11,7 @@ kubernetes_validate = pytest.importorskip("kubernetes_validate")
 MANIFESTS = Path(__file__).parents[2] / "ops" / "kubernetes" / "kvorum.yaml"
 DOCUMENTS: list[dict[str, Any]] = list(yaml.safe_load_all(MANIFESTS.read_text()))
 SNAPSHOTS: list[dict[str, Any]] = list(yaml.safe_load_all(MANIFESTS.with_name("snapshots.yaml").read_text()))
+BACKUP: dict[str, Any] = yaml.safe_load(MANIFESTS.with_name("backup.yaml").read_text())
 
 
 def objects_of_kind(kind: str) -> dict[str, dict[str, Any]]:
@@ -18,7 +19,7 @@ def objects_of_kind(kind: str) -> dict[str, dict[str, Any]]:
 
 
 @pytest.mark.parametrize(
-    "document", [*DOCUMENTS, *SNAPSHOTS], ids=lambda item: f"{item['kind']}-{item['metadata']['name']}"
+    "document", [*DOCUMENTS, *SNAPSHOTS, BACKUP], ids=lambda item: f"{item['kind']}-{item['metadata']['name']}"
 )
 def test_manifest_matches_kubernetes_schema(document: dict[str, Any]) -> None:
     if document["apiVersion"].startswith("cert-manager.io/"):
@@ -61,6 +62,20 @@ def test_snapshot_job_targets_the_clusters_service_and_certificates() -> None:
     assert snapshots["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
     assert "client auth" in certificates[files["secret"]["secretName"]]["usages"]
     assert container["command"][1] in {mount["mountPath"] for mount in container["volumeMounts"]}
+
+
+def test_backup_deployment_has_one_writer_that_connects_like_the_snapshot_job() -> None:
+    assert (BACKUP["spec"]["replicas"], BACKUP["spec"]["strategy"]) == (1, {"type": "Recreate"})
+    pod = BACKUP["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    job = SNAPSHOTS[1]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    assert all(variable in container["env"] for variable in job["containers"][0]["env"])
+    assert job["volumes"][1] in pod["volumes"]
+    mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
+    assert set(mounts) == {volume["name"] for volume in pod["volumes"]}
+    assert {"name": "TMPDIR", "value": mounts["temporary"]} in container["env"]
+    assert f"--encryption-key-file={mounts['keys']}/keys" in container["command"]
+    assert f"--listen-metrics=0.0.0.0:{container['ports'][0]['containerPort']}" in container["command"]
 
 
 def test_reapplying_manifests_does_not_enable_bootstrap() -> None:

@@ -17,6 +17,8 @@ pytestmark = pytest.mark.skipif(PROMTOOL is None, reason="needs promtool on PATH
 
 ROUND_TRIP = 'etcd_network_peer_round_trip_time_seconds_bucket{job="etcd",cluster="c",instance="a"'
 REJECTED = 'kvorum_grpc_proxy_tenant_refused_total{job="kvorum-proxy",cluster="c",tenant="t",limit="keys"'
+BACKUP = '{job="kvorum-backup",cluster="c",instance="a"}'
+RESTORABLE = "kvorum_backup_restorable_timestamp_seconds"
 CALLS = 'grpc_server_handled_total{job="etcd",cluster="c",instance="a",grpc_type="unary",grpc_method="Put"'
 
 
@@ -226,6 +228,35 @@ CASES = (
         {"cluster": "c"},
         "c: the scraper does not get the metrics of keyspaces",
     ),
+    *(
+        Case(
+            "KvorumBackupStale",
+            {
+                "up" + BACKUP: up,
+                RESTORABLE + BACKUP: restorable,
+                "up" + BACKUP.replace('"c"', '"healthy"'): "1x20",
+                RESTORABLE + BACKUP.replace('"c"', '"healthy"'): "1+60x20",
+                'up{job="etcd",cluster="without a backup",instance="b"}': "1x20",
+            },
+            *(firing_minute - 1, firing_minute),
+            {"cluster": "c"},
+            "c: the backup has no restorable moment in the last 2 minutes",
+        )
+        for up, restorable, firing_minute in (
+            ("1x20", "1+60x4 241x15", 12),  # it falls behind
+            ("1x20", "0x20", 5),  # it has no base snapshot
+            ("0x20", "_x20", 5),  # it has never started
+            ("1x4 0x15", "1+60x4 stale", 10),  # it exits
+            ("1x4 stale", "1+60x4 stale", 10),  # its pod is deleted
+        )
+    ),
+    Case(
+        "KvorumBackupGap",
+        {"kvorum_backup_gaps_total" + BACKUP: "0x4 1x4"},
+        *(4, 5),
+        {"cluster": "c"},
+        "c: the backup has a new gap",
+    ),
     Case(
         "KvorumIdentityConflict",
         {'kvorum_grpc_proxy_identity_conflicts{job="kvorum-proxy",cluster="c",instance="a",keyspace="k"}': "_x4 1x4"},
@@ -269,7 +300,7 @@ def test_prometheus_config_and_rules_are_valid() -> None:
 
 
 def test_every_alert_has_a_test_case() -> None:
-    assert [case.alert for case in CASES] == list(RULES)
+    assert list(dict.fromkeys(case.alert for case in CASES)) == list(RULES)
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.alert)

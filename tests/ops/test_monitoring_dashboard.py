@@ -133,6 +133,7 @@ def monitored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredClu
         settings["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
         settings["rule_files"] = [str(FOLDER / "alerts.yml")]
         targets = {"etcd": cluster.addresses, "kvorum-proxy": [proxy.address], "kvorum-gateway": [gateway.address]}
+        targets["kvorum-backup"] = []
         for job in settings["scrape_configs"]:
             job["static_configs"][0]["targets"] = targets.pop(job["job_name"])
         assert not targets

@@ -3,7 +3,7 @@
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
 import { ask, button, fill, h, say } from "/console/dom.js";
-import { banner } from "/console/keyspace.js";
+import { backupBanner, banner } from "/console/keyspace.js";
 import { plot } from "/console/plots.js";
 
 const EVERY_MS = 5000;
@@ -70,6 +70,7 @@ export async function open(main, signal) {
               : spare === 0 ? "One more failure loses quorum and stops writes."
               : `If ${silent === 1 ? "it is" : "they are"} down, quorum is lost and writes fail.`),
         ),
+      backupBanner(answering),
       h(
         "div",
         { className: "scroll" },

@@ -1,4 +1,4 @@
-// Describes a keyspace that takes part in a replication.
+// Describes a cluster's replication and its continuous backup.
 
 import { count } from "/console/bytes.js";
 import { h } from "/console/dom.js";
@@ -14,11 +14,11 @@ const STATES = {
 
 const age = (at) => Math.max(0, Date.now() / 1000 - at);
 
-function ago(at) {
-  if (!at) return "never";
-  const seconds = age(at);
+const ago = (at) => (at ? `${duration(age(at))} ago` : "never");
+
+function duration(seconds) {
   const [unit, length] = seconds < 120 ? ["s", 1] : seconds < 5400 ? ["min", 60] : ["h", 3600];
-  return `${count(Math.round(seconds / length))} ${unit} ago`;
+  return `${count(Math.round(seconds / length))} ${unit}`;
 }
 
 /** State and lag according to the most up-to-date member; nothing for a cluster that has always been active. */
@@ -34,6 +34,20 @@ export function banner(members) {
     ` ${STATES[state]}`,
     state === "replica" && h("div", {}, `Lag: ${caughtUp || lag ? `${count(lag)} revision${lag === 1 ? "" : "s"}` : "unknown"}. Last caught up: ${ago(caughtUp)}. Hash verified: ${ago(verified)}.`),
     error ? h("div", {}, `Replication has stopped: ${error}`) : isStale && h("div", {}, "Check that ", h("code", {}, "kvorumctl replica follow"), " is running."),
+  );
+}
+
+/** The age of the newest restorable moment, from the latest report to any member. Members age a report as they hold it. */
+export function backupBanner(members) {
+  const [backup] = members.flatMap((one) => one.backup ?? []).sort((one, other) => one.reported_s_ago - other.reported_s_ago);
+  if (!backup) return members.length > 0 && h("p", { className: "notice" }, "No continuous backup has reported to the responding members since they started.");
+  const hasStopped = backup.reported_s_ago > STALE_S;
+  return h(
+    "div",
+    { className: hasStopped || backup.age_s > STALE_S ? "alarm mild" : "notice" },
+    h("strong", {}, "Continuous backup."),
+    backup.age_s === null ? " Nothing is restorable until the first base snapshot is uploaded." : ` The newest restorable moment is ${duration(backup.age_s)} old.`,
+    hasStopped && h("div", {}, `Last report: ${duration(backup.reported_s_ago)} ago. Check that `, h("code", {}, "kvorumctl backup follow"), " is running."),
   );
 }
 

@@ -32,6 +32,7 @@ from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
 from kvorum.node.apply.mvcc.store import decode_single_key
 from kvorum.node.apply.outbox import Outbox, Requester
 from kvorum.node.apply.read_index import RANGE, PendingReads, ReadIndex, split_linearizable
+from kvorum.node.apply.reads.backup_age import BackupAge
 from kvorum.node.apply.reads.leases import LeaseReads
 from kvorum.node.apply.reads.queries import QUERIES, Query, list_leases
 from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES, SharedList
@@ -78,7 +79,7 @@ CLUSTER_ONLY_OPS: Final = ops.having(ops.CLUSTER_ONLY)
 UNCOUNTED_OPS: Final = ops.having(ops.MONITORING)
 URGENT_OPS: Final = frozenset(
     {Op.LEASE_KEEP_ALIVE, Op.TOKEN, Op.STREAM_CREDIT, Op.ACCESS, Op.AUTH_STATUS, Op.IS_ROOT, Op.IS_USER}
-    | {Op.MEMBER_LIST, Op.KEYSPACE_LIST, Op.SHARE_RATES, Op.DEFRAGMENT}
+    | {Op.MEMBER_LIST, Op.KEYSPACE_LIST, Op.SHARE_RATES, Op.REPORT_BACKUP, Op.DEFRAGMENT}
 )
 """Cheap reads that do not depend on keys. They wait neither for a turn nor for a large write."""
 TXN_READ: Final = int(Op.TXN_READ)
@@ -126,6 +127,7 @@ class ReadDispatcher(SlicedReads):
         self._reply_bytes = 0
         self._quota_bytes = quota_bytes
         self._rate_shares = RateShares(machine.named.settings_of)
+        self.backup_age = BackupAge(now)
         self._handlers: dict[int, Query] = {
             **QUERIES,
             Op.MEMBER_LIST: self._member_list,
@@ -133,6 +135,7 @@ class ReadDispatcher(SlicedReads):
             Op.DESCRIBE: self._describe,
             Op.LEADER_BARRIER: self._leader_barrier,
             Op.SHARE_RATES: self._share_rates,
+            Op.REPORT_BACKUP: lambda _keyspace, body: self.backup_age.record(body),
             Op.KEYSPACE_LIST: lambda _keyspace, body: machine.named.list_page(body, free_bytes()),
         }
 

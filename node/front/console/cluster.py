@@ -63,6 +63,7 @@ def report(member_id: int, name: str, states: States, samples: list[dict[str, An
         "quota": apply["quota"],
         "alarms": apply["alarms"],
         "keyspace": apply.get("keyspace"),
+        "backup": apply.get("backup"),
         "cluster_version": apply["cluster_version"],
         "round_trips_ms": round_trips_ms(raft["metrics"]),
         "samples": samples,

@@ -20,6 +20,7 @@ from kvorum.pb.operator_pb2 import (
     DescribeRequest,
     ListRequest,
     ReplicateRequest,
+    ReportBackupRequest,
     ShareRequest,
 )
 from kvorum.pb.rpc_pb2 import HashKVRequest
@@ -69,6 +70,7 @@ def unary_handlers(
         methods.OPERATOR_PROVISION: (CreateRequest, Op.KEYSPACE_CREATE),
         methods.OPERATOR_CONFIGURE: (ChangeRequest, Op.CATALOG_CHANGE),
         methods.OPERATOR_SHARE_RATES: (ShareRequest, Op.SHARE_RATES),
+        methods.OPERATOR_REPORT_BACKUP: (ReportBackupRequest, Op.REPORT_BACKUP),
     }
     return {path: with_admission(member, partial(handle, *row)) for path, row in table.items()}
 
