@@ -90,6 +90,8 @@ RESIGN: Final = _rpc("/v3electionpb.Election/Resign", "election/resign")
 HEALTH_CHECK: Final = _rpc("/grpc.health.v1.Health/Check", idempotent=True)
 HEALTH_WATCH: Final = _rpc("/grpc.health.v1.Health/Watch", streaming=True)
 
+USAGE: Final = _rpc("/kvorum.Storage/Usage", idempotent=True)
+
 OPERATOR_DESCRIBE: Final = _rpc("/kvorum.Operator/Describe", forwarded=False)
 OPERATOR_CHANGE: Final = _rpc("/kvorum.Operator/Change", forwarded=False)
 OPERATOR_REPLICATE: Final = _rpc("/kvorum.Operator/Replicate", forwarded=False)

@@ -5,6 +5,7 @@ from typing import Final
 from kvorum.cli import completion
 from kvorum.cli.commands import Command
 from kvorum.cli.flags import INT, STRINGS, Flag, duration, number, switch, text
+from kvorum.ctl.keyspace_commands import YES
 from kvorum.ctl.operator_commands import KEYSPACE, MIGRATE, REPLICA
 
 ALL_FORMATS: Final = ("simple", "json", "fields", "table", "protobuf")
@@ -45,6 +46,7 @@ _CONSISTENCY: Final = text(
 )
 _PREFIX: Final = switch("prefix", "Select all keys with the prefix KEY.")
 _FROM_KEY: Final = switch("from-key", "Select all keys greater than or equal to KEY.")
+_SEPARATOR: Final = text("separator", "Separator between the segments of a key.", "/")
 
 GET: Final = Command(
     "get",
@@ -115,6 +117,24 @@ WATCH: Final = Command(
         text("format", "Event template, such as '{type} {key} {value:q}'; an unknown field lists all fields."),
     ),
     formats=_KV_FORMATS,
+)
+REVERT: Final = Command(
+    "revert",
+    "Write a key or a range of keys back to how it was at an earlier revision.",
+    "kvorum.ctl.revert.command:revert",
+    "KEY [END]",
+    (
+        _PREFIX,
+        _FROM_KEY,
+        number("to-revision", "Revision to revert to."),
+        switch("make-permanent", "Restore keys whose lease is gone, without a lease. Never use it on locks."),
+        number("max-txn-ops", "Maximum number of keys per transaction; the server's limit lowers it.", 128),
+        switch("dry-run", "Print the differences and change nothing."),
+        YES,
+    ),
+    long_help="Prints the differences, then prompts. Exits with 1 if a key changed meanwhile or could not be written.",
+    formats=("simple", "json"),
+    shortest_prefix="rev",
 )
 
 
@@ -189,6 +209,7 @@ ROOT: Final = Command(
             (switch("physical", "Wait until the compacted revisions are removed from storage."),),
         ),
         WATCH,
+        REVERT,
         _group(
             "lease",
             "Manage leases, which delete their keys when they expire.",
@@ -501,9 +522,17 @@ ROOT: Final = Command(
             (
                 number("depth", "Maximum depth of the tree.", 2),
                 number("width", "Maximum number of children shown per folder.", 20),
-                text("separator", "Separator between the segments of a key.", "/"),
+                _SEPARATOR,
             ),
             formats=("simple",),
+        ),
+        Command(
+            "du",
+            "Print the number and size of keys by prefix, live and in history.",
+            "kvorum.ctl.subcommands.du:du",
+            "[PREFIX]",
+            (number("depth", "Levels of prefixes to list below PREFIX; 0 prints only the total.", 1), _SEPARATOR),
+            formats=("simple", "json", "table"),
         ),
         Command("version", "Print the tool and API versions.", "kvorum.cli.about:version"),
         Command("options", "List the global flags.", f"{_MAINTENANCE}:options"),

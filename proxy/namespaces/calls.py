@@ -39,6 +39,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
 from kvorum.proxy.namespaces import auth, kv, lease, locks
 from kvorum.proxy.namespaces.namespace import Namespace
 
@@ -119,6 +120,7 @@ UNARY: Final[dict[str, MethodRewrite]] = {
         DeleteRangeRequest, kv.prefix_delete_range, strip_delete_range, lambda delete: delete.prev_kv
     ),
     paths.TXN: _rewriter(TxnRequest, kv.prefix_txn, strip_txn, kv.may_return_keys),
+    paths.USAGE: _rewriter(UsageRequest, kv.prefix_usage, _stripper(UsageResponse, kv.strip_usage)),
     paths.TIME_TO_LIVE: _rewriter(
         LeaseTimeToLiveRequest,
         _prefix_nothing,

@@ -19,6 +19,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
 from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
 
 
@@ -54,6 +55,19 @@ def _prefix_branch(namespace: Namespace, branch: Iterable[RequestOp]) -> None:
                 prefix_delete_range(namespace, operation.request_delete_range)
             case "request_txn":
                 prefix_txn(namespace, operation.request_txn)
+
+
+def prefix_usage(namespace: Namespace, request: UsageRequest) -> None:
+    request.key, request.range_end = namespace.interval(request.key, request.range_end)
+    request.prefix_bytes = min(request.prefix_bytes + len(namespace.prefix), 2**32 - 1)
+
+
+def strip_usage(namespace: Namespace, response: UsageResponse) -> None:
+    for usage in response.prefixes:
+        usage.prefix = namespace.strip(usage.prefix)
+    if response.next_key:
+        response.next_key = namespace.strip(response.next_key)
+    response.namespace += namespace.prefix
 
 
 def strip_kvs(namespace: Namespace, kvs: Iterable[KeyValue]) -> None:

@@ -2,7 +2,7 @@
 
 import re
 
-from kvorum import call_window, keyspaces, limits, tenant_settings
+from kvorum import call_window, keyspaces, limits, tenant_settings, usage
 from kvorum.client.transport import standby, upstream
 from kvorum.net import listeners
 from kvorum.node.apply.machine import lessor, named, parking
@@ -32,6 +32,8 @@ LIMITS = {
     "request: headers": ServerLimits.header_list_bytes,
     "request: lease TTL": lessor.MAX_TTL_S,
     "request: user name; role name in a named keyspace": limits.MAX_NAME_BYTES,
+    "request: depth of `du`": usage.MAX_DEPTH,
+    "request: separator of `du`": usage.MAX_SEPARATOR_BYTES,
     "request: new password": passwords.HASH_MAX_BYTES,
     "member, proxy: descriptors that clients cannot use, per front or worker": acceptor.RESERVED_FDS,
     "member, proxy: connections that wait to be accepted; `net.core.somaxconn` lowers it": listeners.BACKLOG,

@@ -37,6 +37,7 @@ from kvorum.node.apply.reads.leases import LeaseReads
 from kvorum.node.apply.reads.queries import QUERIES, Query, list_leases
 from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES, SharedList
 from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
+from kvorum.node.apply.reads.usage import read_usage
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.capabilities import TENANTS, release_of
 from kvorum.node.check import check_range
@@ -455,6 +456,8 @@ class ReadDispatcher(SlicedReads):
                 self._outbox.reply(front, sequence, steps.finish(list_leases(keyspace)))
             case Op.LEASE_LEASES:
                 self._queue_long_read(request, lambda: steps.ReadInSteps(list_leases(keyspace)))
+            case Op.USAGE:
+                self._queue_long_read(request, lambda: steps.ReadInSteps(read_usage(keyspace, request.caller, body)))
             case Op.TOKEN:
                 self._find_token(keyspace, front, sequence, body, is_current)
             case Op.RANGE:

@@ -119,7 +119,7 @@ class Scope:
 _HandlerBuilder = Callable[[Scope, str], Callable[..., Any]]
 
 _SERVICES: Final[dict[str, _HandlerBuilder]] = {
-    "KV": lambda scope, path: kv.unary_handlers(scope.member)[path],
+    **dict.fromkeys(("KV", "Storage"), lambda scope, path: kv.unary_handlers(scope.member)[path]),
     "Lease": lambda scope, path: lease.unary_handlers(scope.member, scope._shared.random_id)[path],
     "Auth": lambda scope, path: auth.unary_handlers(scope.member, scope._passwords)[path],
     "Maintenance": lambda s, path: maintenance.unary_handlers(s.member, s._shared.states, in_keyspace=True)[path],

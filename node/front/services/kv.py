@@ -28,7 +28,9 @@ from kvorum.node.front.member import (
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, Op
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.time_slices import Steps
+from kvorum.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES
 from kvorum.wire.routes import ReplyStream
 
 # Looking up a member of an enumeration is slow in Python 3.11.
@@ -37,6 +39,11 @@ TXN: Final = Op.TXN
 
 MAX_UNCHECKED_BYTES: Final = 64 << 20
 """A keyspace's transactions that wait for their validation."""
+
+INVALID_GROUPING: Final = Status(
+    errors.Code.INVALID_ARGUMENT,
+    f"kvorum: the depth is at most {MAX_DEPTH}, and the separator at most {MAX_SEPARATOR_BYTES} bytes",
+)
 
 
 class RangeStreamCall:
@@ -109,7 +116,7 @@ class RangeStreamCall:
 
 
 def handlers(member: Member) -> dict[str, Handler]:
-    """The unary methods of etcdserverpb.KV by path, for calls that have passed admission."""
+    """The unary methods of etcdserverpb.KV and kvorum.Storage by path, for calls that have passed admission."""
     calls = member.calls
     limits = member.limits
 
@@ -162,7 +169,16 @@ def handlers(member: Member) -> dict[str, Handler]:
             else:
                 calls.propose(sink, token, TXN, message, caller.user)
 
+    def usage(sink: Sink, token: int, caller: Caller, message: bytes, request: UsageRequest) -> None:
+        if not request.key:
+            sink.fail(token, *errors.EMPTY_KEY)
+        elif request.depth > MAX_DEPTH or len(request.separator) > MAX_SEPARATOR_BYTES:
+            sink.fail(token, *INVALID_GROUPING)
+        else:
+            calls.read(sink, token, Op.USAGE, message, LINEARIZABLE, caller.user)
+
     return {
+        methods.USAGE: parsing(UsageRequest, usage),
         methods.RANGE: range_,
         methods.PUT: proposal_handler(PutRequest, check.check_put, Op.PUT),
         methods.DELETE_RANGE: proposal_handler(DeleteRangeRequest, check.check_delete_range, Op.DELETE_RANGE),

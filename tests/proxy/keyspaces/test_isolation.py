@@ -14,6 +14,7 @@ from kvorum.errors import Code
 from kvorum.json_api.routes import METHODS
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import CreateRequest, ListRequest
+from kvorum.pb.usage_pb2 import UsageRequest
 from tests.calls import Api, status_of
 from tests.servers import start_kvorum, start_proxy
 
@@ -53,6 +54,7 @@ FIELDS |= {"user": "k", "role": "k", "password": "new"}
 SPECIAL = {
     methods.WATCH: rpc.WatchRequest(create_request={"key": b"\0", "range_end": b"\0", "start_revision": 1}),
     methods.TXN: rpc.TxnRequest(success=[{"request_put": {"key": b"k", "prev_kv": True}}]),
+    methods.USAGE: UsageRequest(key=b"\0", range_end=b"\0", prefix_bytes=100),
     methods.COMPACT: rpc.CompactionRequest(revision=3),
     methods.ALARM: rpc.AlarmRequest(action="ACTIVATE", memberID=1, alarm="CORRUPT"),
 }

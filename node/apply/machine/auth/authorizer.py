@@ -74,6 +74,7 @@ class Authorizer:
             Op.RANGE: self._check_range,
             Op.RANGE_STREAM: self._check_range,
             Op.MAY_READ: self._check_range,
+            Op.USAGE: lambda caller, _body: self._reader_permissions(caller),  # they filter the response
             Op.DELETE_RANGE: lambda caller, body: self._check_delete(
                 users.permissions_for(caller), DeleteRangeRequest.FromString(body)
             ),
@@ -112,10 +113,13 @@ class Authorizer:
     def _check_range(self, caller: bytes, body: bytes) -> None:
         request = RangeRequest.FromString(body)
         check_range(request)
+        _require(self._reader_permissions(caller).may_read(request.key, request.range_end))
+
+    def _reader_permissions(self, caller: bytes) -> Permissions:
         permissions = self._users.permissions_for(caller)
         if permissions.has_future_revision:
             raise ApiError(errors.AUTH_OLD_REVISION)
-        _require(permissions.may_read(request.key, request.range_end))
+        return permissions
 
     def _check_put_body(self, caller: bytes, body: bytes) -> None:
         self.check_put(self._users.permissions_for(caller), PutRequest.FromString(body))

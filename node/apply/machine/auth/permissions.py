@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from itertools import islice
 
@@ -43,6 +43,16 @@ class Intervals:
         if not index & 1:
             return False
         return index == len(self._bounds) or (end != FROM_KEY and end <= self._bounds[index])
+
+    def within(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
+        """The covered parts of [start, end), in order. An end of None is unbounded."""
+        bounds = self._bounds
+        for index in range(bisect_right(bounds, start) & ~1, len(bounds), 2):
+            first = max(start, bounds[index])
+            if end is not None and first >= end:
+                return
+            last = bounds[index + 1] if index + 1 < len(bounds) else end
+            yield first, last if last is None or end is None else min(last, end)
 
     def covers_all(self, keys: Collection[bytes]) -> bool:
         """Whether all keys are covered. Usually one range contains the first and last key (50 us for 1000 keys, against

@@ -1,0 +1,122 @@
+"""Retries and range reads for kvorumctl commands that make many calls, and must outlast rate limits and failovers."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing
+from typing import Final, TypeVar, cast
+
+from google.protobuf.message import Message
+
+from kvorum import AsyncClient, Busy, Compacted, EtcdError, NoSpace, Timeout, Unavailable, errors, methods
+from kvorum.client import api
+from kvorum.client.retry import Backoff
+from kvorum.errors import Code
+from kvorum.pb.mvcc_pb2 import KeyValue
+from kvorum.pb.rpc_pb2 import RangeRequest, RangeStreamResponse
+from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
+
+Q = TypeVar("Q", bound=Message)
+R = TypeVar("R", bound=Message)
+
+USAGE: Final = api.Method(methods.USAGE, UsageRequest, UsageResponse)
+
+OUTAGE_S: Final = 30.0
+BACKOFF: Final = Backoff(0.05, 1.0)
+
+STALL_S: Final = 60.0
+"""The timeout for each chunk of a stream. A member scans all versions in the range before it sends the first."""
+
+PAGE_BYTES: Final = 4 << 20
+MAX_PAGE_KEYS: Final = 2000
+
+
+class Retries:
+    """The pauses between the attempts at one call. A rate limit is waited out, and an outage for `outage_s`."""
+
+    def __init__(self, outage_s: float = OUTAGE_S) -> None:
+        self._outage_s = outage_s
+        self._give_up_at: float | None = None
+        self._delay_s = 0.0
+
+    async def wait(self, error: EtcdError) -> None:
+        """Raises the error unless another attempt may succeed."""
+        if not (isinstance(error, Busy) and "_per_second is " in error.message):
+            self._give_up_at = self._give_up_at or time.monotonic() + self._outage_s
+            if not _is_transient(error) or time.monotonic() >= self._give_up_at:
+                raise error
+        self._delay_s = BACKOFF.after(self._delay_s)
+        await asyncio.sleep(self._delay_s)
+
+
+def _is_transient(error: EtcdError) -> bool:
+    return (
+        isinstance(error, Unavailable | Timeout)
+        or error.message == errors.REQUEST_TOO_MANY_REQUESTS.message
+        or (error.maybe_applied and not isinstance(error, NoSpace))
+    )
+
+
+async def call(client: AsyncClient, method: api.Method[Q, R], request: Q, outage_s: float = OUTAGE_S) -> R:
+    """Sends a request that is safe to repeat. A command's first call has no `outage_s`, so that it fails fast."""
+    retries = Retries(outage_s)
+    while True:
+        try:
+            return await client.call(method, request)
+        except EtcdError as error:
+            await retries.wait(error)
+
+
+async def read_range(
+    client: AsyncClient, key: bytes, range_end: bytes, revision: int = 0
+) -> AsyncIterator[Sequence[KeyValue]]:
+    """A range of any size in chunks, in key order. Without a revision, later chunks may be of later revisions.
+
+    It prefers a stream: at a past revision, each page would scan the rest of the range again.
+    """
+    request = RangeRequest(key=key, range_end=range_end, revision=revision)
+    read = _stream if range_end else _pages
+    retries = Retries()
+    while True:
+        try:
+            async with aclosing(read(client, request)) as chunks:
+                async for chunk in chunks:
+                    if chunk:
+                        request.key, retries = chunk[-1].key + b"\0", Retries()
+                        yield chunk
+            return
+        except EtcdError as error:
+            if error.code == Code.UNIMPLEMENTED and read is _stream:
+                read = _pages
+            elif revision or not isinstance(error, Compacted):  # a stream stays at the revision of its start
+                await retries.wait(error)
+
+
+async def _stream(client: AsyncClient, request: RangeRequest) -> AsyncGenerator[Sequence[KeyValue]]:
+    replies = cast(AsyncGenerator[RangeStreamResponse], client.replies(api.RANGE_STREAM, request))
+    async with aclosing(replies):
+        while True:
+            try:
+                async with asyncio.timeout(STALL_S) as stall:
+                    reply = await anext(replies, None)
+            except TimeoutError:
+                if not stall.expired():
+                    raise
+                raise Timeout(f"no keys arrived for {STALL_S:g} s", Code.DEADLINE_EXCEEDED) from None
+            if reply is None:
+                return
+            yield reply.range_response.kvs
+
+
+async def _pages(client: AsyncClient, request: RangeRequest) -> AsyncGenerator[Sequence[KeyValue]]:
+    """The caller advances `request.key`. Pages grow gradually, since the size of the next values is unknown."""
+    page = RangeRequest(range_end=request.range_end, revision=request.revision, limit=8)
+    while True:
+        page.key = request.key
+        reply = await client.call(api.RANGE, page)
+        yield reply.kvs
+        if not reply.more:
+            return
+        page.limit = max(1, min(4 * page.limit, MAX_PAGE_KEYS, page.limit * PAGE_BYTES // reply.ByteSize()))

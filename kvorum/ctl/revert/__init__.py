@@ -1,0 +1,1 @@
+"""`kvorumctl revert`: writes a range back to an earlier state, from history or from a backup."""

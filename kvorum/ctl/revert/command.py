@@ -1,0 +1,206 @@
+"""Runs `kvorumctl revert`: reads the past, prints the differences, prompts and writes.
+
+The past keys and the writes are held in temporary files, so memory does not grow with the range.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AsyncExitStack
+from typing import Final
+
+from kvorum import AsyncClient, Compacted, EtcdError
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.cli.progress_bar import ProgressBar
+from kvorum.client import api
+from kvorum.ctl.long_jobs import call, read_range
+from kvorum.ctl.revert.plan import (
+    TXN_BYTES,
+    Batcher,
+    Difference,
+    Spool,
+    TxnLimits,
+    Write,
+    difference_of,
+    pair_keys,
+    temporary_spool,
+)
+from kvorum.ctl.revert.report import Report, plural
+from kvorum.ctl.revert.writer import Skip, Writer, gone_leases, probe_max_ops
+from kvorum.ctl.session import Session, create_client, to_command_error
+from kvorum.ctl.subcommands.kv import parse_key_range
+from kvorum.ctl.subcommands.operator import prompt_yes_no
+from kvorum.ctl.subcommands.scratch import on_first_signal
+from kvorum.pb.mvcc_pb2 import KeyValue
+from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse, ResponseHeader
+from kvorum.ranges import FROM_KEY
+
+MAX_TXN_OPS: Final = 100_000
+
+GROUP_KEYS: Final = 1000
+GROUP_BYTES: Final = 4 << 20
+"""The keys that are compared before their leases are looked up together."""
+
+MAX_CACHED_LEASES: Final = 100_000
+
+
+class Revert:
+    def __init__(self, session: Session, client: AsyncClient, key: bytes, range_end: bytes) -> None:
+        self._session, self._flags, self._client = session, session.flags, client
+        self._key, self._range_end = key, range_end
+        self._report = Report(session)
+        self._limits = TxnLimits(self._flags["max-txn-ops"], self._flags["max-request-bytes"] or TXN_BYTES)
+        self._is_lease_gone: dict[int, bool] = {}
+        self._revision = 0
+        self._writer: Writer | None = None
+        self._is_shown_as_atomic = False
+
+    @property
+    def progress_text(self) -> str:
+        """For the error after a failure."""
+        if self._writer is None:
+            return "Nothing was changed."
+        reverted = f"at least {self._writer.reverted} of {plural(self._report.planned.total(), 'key')}"
+        return f"Reverted {reverted}. To continue, run the command again with --to-revision={self._revision}."
+
+    async def run(self) -> None:
+        await self._session.log_in(self._client)
+        request = RangeRequest(key=self._key, range_end=self._range_end, count_only=True)
+        header = (await call(self._client, api.RANGE, request, outage_s=0)).header
+        self._limits.max_ops = await probe_max_ops(self._client, self._key, self._limits.max_ops)
+        with temporary_spool() as batches:
+            async with AsyncExitStack() as stack:
+                await self._plan(await self._read_history(header, stack), batches)
+            self._report.plan(self._revision, len(batches))
+            if batches and not self._flags["dry-run"]:
+                await self._confirm()
+                await self._write(batches)
+
+    # The past.
+
+    async def _read_history(self, header: ResponseHeader, stack: AsyncExitStack) -> Iterator[KeyValue]:
+        """Copies it to a file at once, before a compaction can remove it."""
+        revision = self._revision = self._flags["to-revision"]
+        if revision > header.revision:
+            raise CommandFailed(f"revision {revision} is in the future: the current one is {header.revision}")
+        chunks: Spool[bytes] = stack.enter_context(temporary_spool())
+        try:
+            with ProgressBar("reading history", 0) as progress:
+                async for chunk in read_range(self._client, self._key, self._range_end, revision):
+                    chunks.append(RangeResponse(kvs=chunk).SerializeToString())
+                    progress.advance(len(chunk))
+        except Compacted as error:
+            hint = f"Revision {revision} is no longer in the history. Read it from a backup with --from=URL."
+            raise CommandFailed(error.message, hint=hint) from None
+        return (kv for chunk in chunks for kv in RangeResponse.FromString(chunk).kvs)
+
+    # The plan.
+
+    async def _plan(self, past: Iterator[KeyValue], batches: Spool[list[Write]]) -> None:
+        batcher = Batcher(self._limits)
+        async for group in self._differences(past):
+            await self._look_up_leases({difference.write.lease for difference in group})
+            for difference in group:
+                if (write := self._decide(difference)) is not None and (full := batcher.add(write)):
+                    batches.append(full)
+            await asyncio.sleep(0)  # the past is read without the event loop, which handles signals and pings
+        if batcher.writes:
+            batches.append(batcher.writes)
+
+    async def _differences(self, past: Iterator[KeyValue]) -> AsyncIterator[Sequence[Difference]]:
+        group: list[Difference] = []
+        size_bytes = 0
+        async for old, new in pair_keys(past, read_range(self._client, self._key, self._range_end)):
+            if (difference := difference_of(old, new)) is not None:
+                group.append(difference)
+                size_bytes += difference.write.size_bytes + len(difference.current_value or b"")
+                if len(group) >= GROUP_KEYS or size_bytes >= GROUP_BYTES:
+                    yield group
+                    group, size_bytes = [], 0
+        yield group
+
+    async def _look_up_leases(self, leases: set[int]) -> None:
+        if len(self._is_lease_gone) > MAX_CACHED_LEASES:
+            self._is_lease_gone.clear()
+        unknown = [lease for lease in leases if lease not in self._is_lease_gone]
+        gone = await gone_leases(self._client, unknown)
+        self._is_lease_gone.update((lease, lease in gone) for lease in unknown)
+
+    def _decide(self, difference: Difference) -> Write | None:
+        """Prints a difference, and returns its write unless the key is left as it is."""
+        write = difference.write
+        if self._is_lease_gone[write.lease]:
+            if not self._flags["make-permanent"]:
+                self._report.skip(write, Skip.LEASE_GONE)
+                return None
+            if (difference.current_value, difference.current_lease) == (write.value, 0):
+                return None
+            self._report.made_permanent(write)
+            difference = difference._replace(write=write._replace(lease=0))
+        self._report.difference(difference)
+        return difference.write
+
+    # The writes.
+
+    async def _confirm(self) -> None:
+        if not self._flags["yes"] and not await prompt_yes_no('Type "yes" to continue: '):
+            raise CommandFailed("not confirmed; nothing was changed")
+
+    async def _on_split(self) -> None:
+        if self._is_shown_as_atomic:
+            self._is_shown_as_atomic = False
+            self._session.flush()
+            print("The server rejected one transaction. It takes several, so it is not atomic.", file=sys.stderr)
+            await self._confirm()
+
+    async def _write(self, batches: Spool[list[Write]]) -> None:
+        self._is_shown_as_atomic = len(batches) == 1
+        with ProgressBar("reverting", self._report.planned.total()) as progress:
+
+            def on_skip(write: Write, reason: Skip) -> None:
+                progress.close()
+                self._report.skip(write, reason)
+                self._session.flush()
+
+            writer = self._writer = Writer(self._client, self._limits, on_skip, self._on_split)
+            for batch in batches:
+                await writer.write(batch)
+                progress.advance(len(batch))
+        self._report.result(writer.reverted)
+        if failed := self._report.skipped.total() - self._report.skipped[Skip.LEASE_GONE]:
+            hint = (
+                f"Check the skipped keys. Running the command again with --to-revision={self._revision} retries them."
+            )
+            raise CommandFailed(f"{plural(failed, 'key')} could not be reverted", hint=hint)
+
+
+async def _run(session: Session, key: bytes, range_end: bytes) -> None:
+    async with create_client(AsyncClient, session.client_kwargs) as client:
+        job = Revert(session, client, key, range_end)
+        task = asyncio.create_task(job.run())
+        with on_first_signal(task.cancel):
+            await asyncio.wait([task])
+        if task.cancelled():
+            raise CommandFailed("interrupted", hint=job.progress_text)
+        try:
+            task.result()
+        except EtcdError as error:
+            failure = to_command_error(error)
+            hint = "" if error.maybe_applied else failure.hint  # a rerun is safe without a check
+            raise CommandFailed(failure.text, failure.code, f"{hint}\n{job.progress_text}".lstrip()) from None
+
+
+def revert(invocation: Invocation) -> None:
+    flags = invocation.flags
+    key, range_end = parse_key_range(flags, "revert")
+    if not key or len(flags.arguments) > 2 or (range_end not in (b"", FROM_KEY) and range_end <= key):
+        raise CommandFailed("revert takes a key, a key with --prefix, or a key and a greater end", EXIT_BAD_ARGUMENTS)
+    if flags["to-revision"] < 1:
+        raise CommandFailed("--to-revision is required, and must be at least 1", EXIT_BAD_ARGUMENTS)
+    if not 1 <= flags["max-txn-ops"] <= MAX_TXN_OPS:
+        raise CommandFailed(f"--max-txn-ops must be 1 to {MAX_TXN_OPS}", EXIT_BAD_ARGUMENTS)
+    session = Session(invocation)
+    session.check_format()
+    asyncio.run(_run(session, key, range_end))

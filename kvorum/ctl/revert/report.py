@@ -1,0 +1,95 @@
+"""The output of `kvorumctl revert`: a line of text or JSON for each key, and summaries."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from os.path import commonprefix
+from typing import Any, Final
+
+from kvorum.cli.quoting import quoted
+from kvorum.ctl.revert.plan import Difference, Write
+from kvorum.ctl.revert.writer import Skip
+from kvorum.ctl.session import Session
+
+ACTIONS: Final = ("create", "update", "delete")
+
+EXCERPT_BYTES: Final = 40
+CONTEXT_BYTES: Final = 10
+
+
+def plural(count: int, noun: str) -> str:
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
+def _excerpt(value: bytes, start: int) -> str:
+    text = quoted(value[start : start + EXCERPT_BYTES])
+    if not start and len(value) <= EXCERPT_BYTES:
+        return text
+    return f"{'…' * bool(start)}{text}{'…' * (len(value) > start + EXCERPT_BYTES)} ({len(value)} bytes)"
+
+
+def describe_values(difference: Difference) -> str:
+    """The current value, then the one that replaces it. Long ones are cut to where they first differ."""
+    write, current_value, current_lease = difference
+    start = 0
+    if current_value and write.value and current_value != write.value:
+        common = len(commonprefix([current_value, write.value]))  # noqa: RUF071  # these are not paths
+        start = common - CONTEXT_BYTES if common >= EXCERPT_BYTES else 0
+    return " -> ".join(
+        _excerpt(value, start) + (f" with lease {lease:016x}" if lease else "")
+        for value, lease in ((current_value, current_lease), (write.value, write.lease))
+        if value is not None
+    )
+
+
+class Report:
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self.planned = Counter[str]()
+        self.skipped = Counter[Skip]()
+        self._taken_from_leases = 0
+
+    def _print(self, text: str, fields: dict[str, Any]) -> None:
+        self._session.write((json.dumps(fields) if self._session.format == "json" else text) + "\n")
+
+    def difference(self, difference: Difference) -> None:
+        write = difference.write
+        action = "delete" if write.value is None else "update" if write.mod_revision else "create"
+        self.planned[action] += 1
+        self._taken_from_leases += difference.current_lease not in (0, write.lease)
+        key, values = quoted(write.key), describe_values(difference)
+        self._print(f"{action} {key}: {values}", {"action": action, "key": key[1:-1], "values": values})
+
+    def skip(self, write: Write, reason: Skip) -> None:
+        self.skipped[reason] += 1
+        key = quoted(write.key)
+        text = f"its lease {write.lease:016x} is gone" if reason is Skip.LEASE_GONE else reason.value
+        self._print(f"skip {key}: {text}", {"action": "skip", "key": key[1:-1], "reason": reason.name.lower()})
+
+    def made_permanent(self, write: Write) -> None:
+        key = quoted(write.key)
+        text = f"detach {key}: its lease {write.lease:016x} is gone, so it will never expire"
+        self._print(text, {"action": "detach", "key": key[1:-1], "reason": Skip.LEASE_GONE.name.lower()})
+
+    def plan(self, revision: int, transactions: int) -> None:
+        counts = {action: self.planned[action] for action in ACTIONS}
+        lines = [f"Nothing to revert to revision {revision}."]
+        if transactions:
+            actions = ", ".join(f"{action} {count}" for action, count in counts.items())
+            lines = [f"Reverting to revision {revision} takes {plural(transactions, 'transaction')}: {actions}."]
+        if transactions > 1:
+            lines.append("It is not atomic: clients will see the range partly reverted.")
+        if self._taken_from_leases:
+            keys = plural(self._taken_from_leases, "key")
+            lines.append(f"It takes {keys} from a live lease, whose owner may hold a lock or a registration.")
+        if self.skipped:
+            lines.append(f"It skips {plural(self.skipped.total(), 'key')} whose lease is gone.")
+        fields = {"to_revision": revision, **counts, "skip": self.skipped.total(), "transactions": transactions}
+        self._print("\n".join(lines), fields)
+        self._session.flush()
+
+    def result(self, reverted: int) -> None:
+        skipped = self.skipped.total()
+        text = f"Reverted {plural(reverted, 'key')}{f', and skipped {skipped}' * bool(skipped)}."
+        self._print(text, {"reverted": reverted, "skipped": skipped})

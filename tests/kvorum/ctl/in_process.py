@@ -1,0 +1,36 @@
+"""Runs kvorumctl's asynchronous commands in the test's process, which is faster and lets a test respond to a prompt."""
+
+import io
+import shlex
+import sys
+from contextlib import redirect_stderr, redirect_stdout
+from typing import NamedTuple
+from unittest.mock import patch
+
+from kvorum.cli import main
+from kvorum.ctl.commands import ROOT
+
+
+class Result(NamedTuple):
+    status: int
+    out: str
+    errors: str
+
+
+class _Input(io.BytesIO):
+    def __init__(self, respond):
+        super().__init__()
+        self._respond = respond
+
+    def readline(self):
+        return self._respond().encode()
+
+
+def ctl(server, line, respond=lambda: ""):
+    """`respond` returns the line to type at each prompt."""
+    out, errors = io.TextIOWrapper(io.BytesIO(), encoding="utf-8"), io.StringIO()
+    flags = [f"--endpoints={server.address}", "--dial-timeout=60s", "--command-timeout=60s"]
+    with redirect_stdout(out), redirect_stderr(errors), patch.object(sys, "stdin", io.TextIOWrapper(_Input(respond))):
+        status = main.run(ROOT, [*flags, *shlex.split(line)])
+    out.flush()
+    return Result(status, out.buffer.getvalue().decode(), errors.getvalue())
