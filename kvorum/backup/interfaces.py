@@ -29,6 +29,10 @@ class DamagedObject(BackupError):
         super().__init__(f"the backup's object {name} is damaged: {problem}")
 
 
+class WrongBackup(BackupError):
+    """The backup belongs to another writer or cluster, so a restart does not help."""
+
+
 class ObjectStore(Protocol):
     """Immutable objects with names such as `changes/000000/0000000012-1`. All methods raise BackupError."""
 

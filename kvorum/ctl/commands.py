@@ -5,6 +5,7 @@ from typing import Final
 from kvorum.cli import completion
 from kvorum.cli.commands import Command
 from kvorum.cli.flags import INT, STRINGS, Flag, duration, number, switch, text
+from kvorum.ctl.backup_commands import BACKUP
 from kvorum.ctl.keyspace_commands import YES
 from kvorum.ctl.operator_commands import KEYSPACE, MIGRATE, REPLICA
 
@@ -439,6 +440,7 @@ ROOT: Final = Command(
                 switch("dest-insecure-transport", "Connect to the destination without TLS.", default=True),
             ),
         ),
+        BACKUP,
         REPLICA,
         KEYSPACE,
         MIGRATE,

@@ -57,7 +57,7 @@ class Session:
         self.flags = invocation.flags
         self.command = invocation.command
         env_flags = flags_of(invocation.path[:-1]) + [
-            flag for flag in OTHER_CLUSTER if flag.name in invocation.flags.definitions
+            flag for flag in OTHER_CLUSTER if invocation.flags.definitions.get(flag.name) == flag
         ]
         for warning in apply_environment(self.flags, env_flags, os.environ):
             sys.stderr.write(f"Warning: {warning}\n")

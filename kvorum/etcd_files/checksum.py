@@ -1,11 +1,11 @@
-"""Verifies the SHA-256 trailer of a snapshot file. A database copied from a data directory has none."""
+"""Writes and verifies the SHA-256 trailer of a snapshot file. A database copied from a data directory has none."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
 from hashlib import sha256
-from typing import Final
+from typing import BinaryIO, Final
 
 from kvorum.etcd_files.page import CorruptFile
 
@@ -13,6 +13,14 @@ CHECKSUM_BYTES: Final = 32
 _PAGE_BYTES: Final = 512
 """Every page size is a multiple of this, so the size tells whether a checksum follows the pages."""
 _READ_BYTES: Final = 1 << 20
+
+
+def append_checksum(file: BinaryIO) -> None:
+    file.seek(0)
+    digest = sha256()
+    while data := file.read(_READ_BYTES):
+        digest.update(data)
+    file.write(digest.digest())
 
 
 def verify_checksum(fd: int, on_read: Callable[[int], object] = lambda _bytes: None) -> None:

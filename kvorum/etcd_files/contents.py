@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
@@ -10,6 +10,9 @@ from google.protobuf.message import DecodeError
 from kvorum.etcd_files.page import CorruptFile
 from kvorum.etcd_files.reader import BackupDatabase
 from kvorum.pb.operator_pb2 import CatalogEntry
+
+Bucket = tuple[bytes, Iterable[tuple[bytes, bytes]]]
+"""A name with its rows, in order."""
 
 CATALOG_BUCKET: Final = b"kvorum"
 CATALOG_CREATED: Final = b"created"
@@ -34,6 +37,14 @@ class Buckets(Protocol):
 def keyspace_buckets(keyspace_id: int) -> tuple[bytes, bytes]:
     """The names of a named keyspace's buckets. A key of the second is a bucket's name, a zero byte and its key."""
     return b"kvorum/%016x/key" % keyspace_id, b"kvorum/%016x/rest" % keyspace_id
+
+
+def nest_keyspace(keyspace_id: int, entry: bytes, buckets: Iterable[Bucket]) -> Iterator[Bucket]:
+    """A keyspace's own buckets as two of a cluster's file. The others are read after its history."""
+    parts = dict(buckets) | {CATALOG_BUCKET: [(CATALOG_ENTRY, entry)]}
+    history, rest = keyspace_buckets(keyspace_id)
+    yield history, parts.pop(b"key")
+    yield rest, sorted((name + b"\0" + key, value) for name, part in parts.items() for key, value in part)
 
 
 class KeyspaceBuckets:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 import google_crc32c
@@ -50,23 +52,26 @@ def hash_kv(file: BackupDatabase, revision: int = 0, keyspace_id: int = 0) -> Fi
     live_rows = {row for row in latest.values() if len(row) == MARK_BYTES}
     del latest
     file.rewind()
+    rows = takewhile(lambda item: int.from_bytes(item[0][:8], "big") <= upper_revision, buckets.rows(b"key"))
+    checksum = hash_rows(((row, kv, not live_rows or row in live_rows) for row, kv in rows), compacted)
+    return FileHash(checksum, revision or last, compacted)
+
+
+def hash_rows(rows: Iterable[tuple[bytes, bytes, bool]], compacted: int) -> int:
+    """The hash of history rows. Each comes with whether it counts at or below the compacted revision."""
     checksum = google_crc32c.value(b"key")
     parts: list[bytes] = []
     size = 0
-    for row, kv in buckets.rows(b"key"):
+    for row, kv, counts in rows:
         main = int.from_bytes(row[:8], "big")
-        if main > upper_revision:
-            break
-        if main <= compacted and (
-            (live_rows and row not in live_rows) or (main == compacted and len(row) > MARK_BYTES)
-        ):
+        if main <= compacted and (not counts or (main == compacted and len(row) > MARK_BYTES)):
             continue
         parts += (row, kv)
         size += len(row) + len(kv)
         if size > _JOINED_BYTES:
             checksum = google_crc32c.extend(checksum, b"".join(parts))
             parts, size = [], 0
-    return FileHash(google_crc32c.extend(checksum, b"".join(parts)), revision or last, compacted)
+    return int(google_crc32c.extend(checksum, b"".join(parts)))
 
 
 def compacted_revision(file: Buckets) -> int:

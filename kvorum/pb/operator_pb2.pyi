@@ -265,16 +265,18 @@ class Progress(_message.Message):
     def __init__(self, reported_ms: _Optional[int] = ..., source_revision: _Optional[int] = ..., caught_up_ms: _Optional[int] = ..., verified_ms: _Optional[int] = ..., verified_revision: _Optional[int] = ..., verified_compact_revision: _Optional[int] = ..., verified_hash: _Optional[int] = ..., error: _Optional[str] = ..., source_cluster_id: _Optional[int] = ..., shared_caught_up_ms: _Optional[int] = ..., source_id: _Optional[int] = ..., source_fingerprint: _Optional[int] = ..., source_index: _Optional[int] = ..., source_quota_bytes: _Optional[int] = ..., source_moved: _Optional[bool] = ...) -> None: ...
 
 class DescribeRequest(_message.Message):
-    __slots__ = ("leases", "users", "v2", "immediate")
+    __slots__ = ("leases", "users", "v2", "immediate", "lease_ids")
     LEASES_FIELD_NUMBER: _ClassVar[int]
     USERS_FIELD_NUMBER: _ClassVar[int]
     V2_FIELD_NUMBER: _ClassVar[int]
     IMMEDIATE_FIELD_NUMBER: _ClassVar[int]
+    LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
     leases: bool
     users: bool
     v2: bool
     immediate: bool
-    def __init__(self, leases: _Optional[bool] = ..., users: _Optional[bool] = ..., v2: _Optional[bool] = ..., immediate: _Optional[bool] = ...) -> None: ...
+    lease_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, leases: _Optional[bool] = ..., users: _Optional[bool] = ..., v2: _Optional[bool] = ..., immediate: _Optional[bool] = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Description(_message.Message):
     __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads", "v2", "busy_seconds", "parked_requests", "queued_writes")

@@ -85,6 +85,7 @@ class RawWatchResponse:
 class SourceCompacted(Diverged):
     def __init__(self, compact_revision: int) -> None:
         super().__init__(f"the source has compacted its history up to revision {compact_revision}, {_PAST_REPLICA}")
+        self.compact_revision = compact_revision
 
     @staticmethod
     def is_cause_of(error: str) -> bool:

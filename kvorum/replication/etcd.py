@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
@@ -267,21 +267,36 @@ class EtcdSource:
         return final
 
     async def _leases(self) -> list[rpc.LeaseGrantRequest]:
-        # The list is local, so it follows a linearizable read on the same member. Followers forward each TTL request.
-        call, member = self._connection.call, self._leader or self._connection.endpoints[0]
-        await call(api.RANGE, rpc.RangeRequest(key=b"\0", count_only=True), endpoint=member)
-        listed = iter((await call(api.LEASE_LEASES, rpc.LeaseLeasesRequest(), endpoint=member)).leases)
-        leases = []
+        member = self._leader or self._connection.endpoints[0]  # followers forward each TTL request
+        ids = await self.lease_ids(member)
+        ttls = await self.lease_ttls(ids, member)
+        if missing := ids - ttls.keys():
+            raise TransientError(f"the source did not report the TTL of lease {min(missing):x}")
+        return [rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s) for lease_id, ttl_s in ttls.items()]
+
+    async def lease_ids(self, member: str | None = None) -> set[int]:
+        # The list is local, so it follows a linearizable read on the same member.
+        await self._connection.call(api.RANGE, rpc.RangeRequest(key=b"\0", count_only=True), endpoint=member)
+        listed = await self._connection.call(api.LEASE_LEASES, rpc.LeaseLeasesRequest(), endpoint=member)
+        return {lease.ID for lease in listed.leases}
+
+    async def lease_ttls(self, ids: Collection[int], member: str | None = None) -> dict[int, int]:
+        """The granted TTLs of those of these leases that exist."""
+        remaining, ttls = iter(ids), {}
 
         async def look_up() -> None:
-            for lease in listed:
-                reply = await call(api.TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=lease.ID), endpoint=member)
-                if reply.grantedTTL <= 0:
-                    raise TransientError(f"the source did not report the TTL of lease {lease.ID:x}")
-                leases.append(rpc.LeaseGrantRequest(ID=lease.ID, TTL=reply.grantedTTL))
+            for lease_id in remaining:
+                request = rpc.LeaseTimeToLiveRequest(ID=lease_id)
+                if (ttl_s := (await self._connection.call(api.TIME_TO_LIVE, request, endpoint=member)).grantedTTL) > 0:
+                    ttls[lease_id] = ttl_s
 
-        await gather_or_cancel(*(look_up() for _ in range(MAX_LEASE_CALLS)))
-        return leases
+        await gather_or_cancel(*(look_up() for _ in range(min(len(ids), MAX_LEASE_CALLS))))
+        return ttls
+
+    async def count_keys(self, revision: int = 0) -> rpc.RangeResponse:
+        """It scans the index of keys."""
+        request = rpc.RangeRequest(key=b"\0", range_end=b"\0", revision=revision, count_only=True)
+        return await self._connection.call(api.RANGE, request)
 
     def is_frozen(self, description: Description, attempt: Attempt) -> bool:
         """Whether this attempt, and no other, has stopped the source's writes. Any other alarm may have replaced it."""

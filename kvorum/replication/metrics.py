@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Final
 
 from prometheus_client import CollectorRegistry, start_http_server
@@ -61,11 +61,17 @@ class _FollowerCollector(Collector):
             yield GaugeMetricFamily(f"kvorum_replicator_{name}", text, value)
 
 
+def serve_metrics(
+    follower: Callable[[], Follower | ClusterFollower | None], host: str, port: int
+) -> AbstractContextManager[None]:
+    return serve_collector(_FollowerCollector(follower), host, port)
+
+
 @contextmanager
-def serve_metrics(follower: Callable[[], Follower | ClusterFollower | None], host: str, port: int) -> Iterator[None]:
+def serve_collector(collector: Collector, host: str, port: int) -> Iterator[None]:
     """Serves HTTP in a thread. Raises OSError."""
     registry = CollectorRegistry()
-    registry.register(_FollowerCollector(follower))
+    registry.register(collector)
     TolerantProcessCollector(registry=registry)
     server, _ = start_http_server(port, host, registry)
     try:

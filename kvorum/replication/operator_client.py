@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from typing import Any, Final
 
 from kvorum import errors, methods
@@ -43,9 +43,11 @@ class OperatorClient:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    async def describe(self, *, leases: bool = False, users: bool = False, v2: bool = False) -> Description:
+    async def describe(
+        self, *, leases: bool = False, users: bool = False, v2: bool = False, lease_ids: Iterable[int] = ()
+    ) -> Description:
         """A linearizable description."""
-        request = DescribeRequest(leases=leases, users=users, v2=v2)
+        request = DescribeRequest(leases=leases, users=users, v2=v2, lease_ids=lease_ids)
 
         async def attempt() -> Description:
             try:
@@ -109,6 +111,10 @@ class OperatorClient:
 
     async def users(self) -> Users:
         return (await self.describe(users=True)).users
+
+    async def lease_ttls(self, ids: Iterable[int]) -> dict[int, int]:
+        """The granted TTLs of at least those of these leases that exist."""
+        return {lease.ID: lease.TTL for lease in (await self.describe(leases=True, lease_ids=ids)).leases}
 
     async def freeze(self, attempt: Attempt) -> Description:
         """Stops all changes, and returns the final description with the leases."""

@@ -10,6 +10,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum.etcd_files.contents import V2_BUCKET, Buckets, KeyspaceBuckets, named_keyspaces
+from kvorum.etcd_files.hashing import compacted_revision
 from kvorum.etcd_files.page import CorruptFile
 from kvorum.etcd_files.reader import BackupDatabase
 from kvorum.pb.auth_pb2 import Role, User
@@ -33,6 +34,21 @@ def snapshot_errors(name: str) -> Iterator[None]:
         raise ReplicationError(f"{name} is damaged, or not an etcd snapshot: {error}") from None
 
 
+def read_users(file: Buckets) -> Users:
+    state = dict(file.rows(b"auth"))
+    return Users(
+        revision=int.from_bytes(state.get(b"authRevision", b"")[:8]),
+        enabled=state.get(b"authEnabled") == b"\1",
+        users=[User.FromString(row) for _, row in file.rows(b"authUsers")],
+        roles=[Role.FromString(row) for _, row in file.rows(b"authRoles")],
+    )
+
+
+def read_leases(file: Buckets) -> list[LeaseGrantRequest]:
+    leases = (StoredLease.FromString(row) for _, row in file.rows(b"lease"))
+    return [LeaseGrantRequest(ID=lease.ID, TTL=lease.TTL) for lease in leases]
+
+
 class SnapshotFile:
     """Everything but the history is read at once. Use it within `snapshot_errors`.
 
@@ -40,7 +56,7 @@ class SnapshotFile:
     """
 
     def __init__(self, descriptor: int, keyspace: str | None = None) -> None:
-        database = self._file = BackupDatabase(descriptor)
+        database = self.database = BackupDatabase(descriptor)
         if b"key" not in database.buckets:
             raise CorruptFile("it has no bucket of keys")
         entries = named_keyspaces(database)
@@ -56,17 +72,8 @@ class SnapshotFile:
             file, self.entry = KeyspaceBuckets(database, entry.id), entry
             self.size_bytes = sum(len(row) + len(kv) for row, kv in file.rows(b"key"))
         self._buckets = file
-        state, meta = dict(file.rows(b"auth")), dict(file.rows(b"meta"))
-        self.users = Users(
-            revision=int.from_bytes(state.get(b"authRevision", b"")[:8]),
-            enabled=state.get(b"authEnabled") == b"\1",
-            users=[User.FromString(row) for _, row in file.rows(b"authUsers")],
-            roles=[Role.FromString(row) for _, row in file.rows(b"authRoles")],
-        )
-        leases = (StoredLease.FromString(row) for _, row in file.rows(b"lease"))
-        self.leases = [LeaseGrantRequest(ID=lease.ID, TTL=lease.TTL) for lease in leases]
-        compactions = (meta[name] for name in (b"scheduledCompactRev", b"finishedCompactRev") if name in meta)
-        self.compact_revision = max((int.from_bytes(mark[:8], signed=True) for mark in compactions), default=-1)
+        self.users, self.leases = read_users(file), read_leases(file)
+        self.compact_revision = compacted_revision(file)
 
     @property
     def listed_keyspaces(self) -> str:
@@ -75,5 +82,5 @@ class SnapshotFile:
 
     def history(self, on_read: Callable[[int], object]) -> Iterator[tuple[bytes, bytes]]:
         """The rows in order of revision."""
-        self._file.rewind(on_read)
+        self.database.rewind(on_read)
         return iter(self._buckets.rows(b"key"))

@@ -1,4 +1,4 @@
-"""Shared by `kvorumctl replica` and `kvorumctl keyspace`: connections, settings, prompts and signals."""
+"""Shared by `kvorumctl replica`, `keyspace` and `backup`: connections, settings, prompts and signals."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AbstractContextManager, AsyncExitStack, aclosing
 from math import ceil
 from typing import Any, Final, NoReturn
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, format_os_error
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.cli.terminal import supports_escapes
 from kvorum.ctl.session import Session, client_kwargs, create_client
@@ -41,6 +41,7 @@ from kvorum.replication.interfaces import (
 from kvorum.replication.network import ClusterConnection
 from kvorum.replication.operator_client import OperatorClient
 from kvorum.replication.pipeline import SHARED_WINDOW_BYTES
+from kvorum.urls import split_host_port
 
 EXIT_RESEED: Final = 6
 """Tells a service manager that a restart will not help."""
@@ -151,6 +152,16 @@ class OperatorContext:
         self.stack.push_async_exit(aclosing(cluster))
         return cluster
 
+    def listen_for_metrics(self, serve: Callable[[str, int], AbstractContextManager[None]]) -> None:
+        address = self.flags["listen-metrics"]
+        host, port = split_host_port(address) or ("", "")
+        if not host or not port.isdecimal() or not 0 < int(port) < 65536:
+            raise CommandFailed(f'--listen-metrics must be HOST:PORT, not "{address}"', EXIT_BAD_ARGUMENTS)
+        try:
+            self.stack.enter_context(serve(host, int(port)))
+        except OSError as error:
+            raise CommandFailed(f"cannot listen on {address}: {format_os_error(error)}") from None
+
     async def confirm(self, warning: str) -> None:
         log(warning)
         if not self.flags["yes"] and not await prompt_yes_no('Type "yes" to continue: '):
@@ -221,12 +232,22 @@ async def prompt_yes_no(prompt: str) -> bool:
     return (await asyncio.wrap_future(answer)).strip().lower() in ("y", "yes")
 
 
-async def show_progress(follower: Follower, host: Host) -> NoReturn:
+async def show_status(status: Callable[[], str]) -> NoReturn:
+    """Redraws one line on a terminal, and otherwise logs it now and then. An empty status is skipped."""
     on_terminal = supports_escapes(sys.stderr)
     while True:
         await asyncio.sleep(REDRAW_S if on_terminal else LOG_PROGRESS_S)
-        if (claim := follower.claim) is not None:
-            text = f"Revision {claim.revision}, {max(0, claim.progress.source_revision - claim.revision)} behind"
-            if claim.progress.caught_up_ms:
-                text += f", lag {(host.now_ms() - claim.progress.caught_up_ms) / 1000:.1f} s"
+        if text := status():
             print(_CLEAR_LINE * on_terminal + text, end="" if on_terminal else "\n", file=sys.stderr, flush=True)
+
+
+async def show_progress(follower: Follower, host: Host) -> NoReturn:
+    def status() -> str:
+        if (claim := follower.claim) is None:
+            return ""
+        text = f"Revision {claim.revision}, {max(0, claim.progress.source_revision - claim.revision)} behind"
+        if claim.progress.caught_up_ms:
+            text += f", lag {(host.now_ms() - claim.progress.caught_up_ms) / 1000:.1f} s"
+        return text
+
+    await show_status(status)

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Awaitable, Sequence
 from functools import partial
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, format_os_error
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.ctl.operator_commands import SEED
 from kvorum.ctl.subcommands import replica_all
 from kvorum.ctl.subcommands.operator import OperatorContext, log, operator_command, prompt_yes_no, show_progress
@@ -34,7 +34,6 @@ from kvorum.replication.operator_client import OperatorClient, state_name
 from kvorum.replication.seed import follow_named
 from kvorum.replication.standby.follow import ClusterFollower
 from kvorum.replication.standby.switch import with_shared_progress
-from kvorum.urls import split_host_port
 
 
 @operator_command
@@ -49,21 +48,15 @@ async def status(context: OperatorContext) -> None:
 
 @operator_command
 async def follow(context: OperatorContext) -> None:
-    name, address = context.session.keyspace, context.flags["listen-metrics"]
+    name = context.session.keyspace
     follows_all = replica_all.is_selected(context)
     if not name and not follows_all and (unused := [flag.name for flag in SEED if flag.name in context.flags.changed]):
         raise CommandFailed(f"--{unused[0]} requires --keyspace", EXIT_BAD_ARGUMENTS)
     current: list[Follower | ClusterFollower] = []
-    if address:
+    if context.flags["listen-metrics"]:
         from kvorum.replication.metrics import serve_metrics
 
-        host, port = split_host_port(address) or ("", "")
-        if not host or not port.isdecimal() or not 0 < int(port) < 65536:
-            raise CommandFailed(f'--listen-metrics must be HOST:PORT, not "{address}"', EXIT_BAD_ARGUMENTS)
-        try:
-            context.stack.enter_context(serve_metrics(lambda: next(iter(current), None), host, int(port)))
-        except OSError as error:
-            raise CommandFailed(f"cannot listen on {address}: {format_os_error(error)}") from None
+        context.listen_for_metrics(partial(serve_metrics, lambda: next(iter(current), None)))
 
     async def drive(follower: Follower) -> None:
         current[:] = [follower]

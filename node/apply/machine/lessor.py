@@ -216,8 +216,10 @@ class Lessor:
         self._leases.setdefault(lease_id, _Lease(lease_id, ttl_s)).ttl_s = ttl_s
         self._rows[_ROW.pack(LEASE_TABLE, lease_id)] = _TTL.pack(ttl_s)
 
-    def ttls(self) -> dict[int, int]:
-        return {lease_id: lease.ttl_s for lease_id, lease in self._leases.items()}
+    def ttls(self, ids: Iterable[int] | None = None) -> dict[int, int]:
+        """The granted TTLs of all leases, or of those among `ids` that exist."""
+        leases = self._leases
+        return {lease_id: leases[lease_id].ttl_s for lease_id in (leases if ids is None else ids) if lease_id in leases}
 
     def resume(self) -> None:
         """Ends the pause: every lease restarts with its full TTL. Revocations in flight stay pending."""

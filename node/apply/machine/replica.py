@@ -146,7 +146,7 @@ class Replica:
         if request.users:
             response.users.CopyFrom(self._users.export())
         if request.leases:
-            for lease_id, ttl_s in sorted(lessor.ttls().items()):
+            for lease_id, ttl_s in sorted(lessor.ttls(request.lease_ids or None).items()):
                 response.leases.add(ID=lease_id, TTL=ttl_s)
         return self._encode_description(response)
 

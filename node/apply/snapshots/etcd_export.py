@@ -12,18 +12,18 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from hashlib import sha256
 from heapq import merge
 from operator import itemgetter
 from typing import BinaryIO, Final
 
+from kvorum.etcd_files.checksum import append_checksum
 from kvorum.etcd_files.contents import (
     CATALOG_BUCKET,
     CATALOG_CREATED,
     CATALOG_ENTRY,
     CATALOG_IDS,
     V2_BUCKET,
-    keyspace_buckets,
+    nest_keyspace,
 )
 from kvorum.etcd_files.writer import Row, write_database
 from kvorum.node.apply.machine import catalog
@@ -71,11 +71,7 @@ def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> Non
         write_database(file, _etcd_buckets(PrefixedDatabase(database, keyspace_id)))
     else:
         raise FileNotFoundError("the keyspace was deleted")
-    file.seek(0)
-    digest = sha256()
-    while data := file.read(_READ_BYTES):
-        digest.update(data)
-    file.write(digest.digest())
+    append_checksum(file)
 
 
 def cluster_buckets(database: Database, term: int = 0) -> Iterator[tuple[bytes, Iterable[Row]]]:
@@ -95,10 +91,7 @@ def _kvorum_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]
     if rows := [(key, value) for key, value in listed.items() if value]:
         yield CATALOG_BUCKET, rows
     for keyspace_id in complete:
-        parts = dict(_etcd_buckets(views[keyspace_id])) | {CATALOG_BUCKET: [(CATALOG_ENTRY, entries[keyspace_id])]}
-        history, rest = keyspace_buckets(keyspace_id)
-        yield history, parts.pop(b"key")
-        yield rest, sorted((name + b"\0" + key, value) for name, part in parts.items() for key, value in part)
+        yield from nest_keyspace(keyspace_id, entries[keyspace_id], _etcd_buckets(views[keyspace_id]))
     if database.format >= V2_FORMAT:
         yield V2_BUCKET, ((row[len(V2) :], value) for row, value in database.scan_committed(V2, V2_END))
 

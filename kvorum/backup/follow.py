@@ -1,0 +1,252 @@
+"""`backup follow`: admits the clusters at the endpoints, takes over the backup, and follows every keyspace."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NoReturn
+
+from kvorum.backup import layout, origin
+from kvorum.backup.bases import BaseNumbers, BaseTaker, Offload
+from kvorum.backup.hashes import record_hashes
+from kvorum.backup.interfaces import WrongBackup
+from kvorum.backup.keyspace import KeyspaceFollower
+from kvorum.backup.reader import Backup
+from kvorum.backup.recorder import Recorder
+from kvorum.backup.retention import Pruner
+from kvorum.backup.sources import POLL_S, Cluster, Connect, Copy, Poll, Survey
+from kvorum.backup.stores.objects import Objects
+from kvorum.backup.writer import StoreRetries, Writer, take_over
+from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.replication.interfaces import Host, ReplicationError, TransientError, cancel_and_wait, run_with_background
+
+STARTING_WATCHES: Final = 16
+RETRY_S: Final = 0.5
+FINAL_COMMIT_S: Final = 3.0
+LOG_ERRORS_S: Final = 30.0
+
+
+class Follower:
+    """Implements `keyspace.Context`."""
+
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        connect: Connect,
+        objects: Objects,
+        retention_ms: int,
+        host: Host,
+        offload: Offload = asyncio.to_thread,
+    ) -> None:
+        self._endpoints = tuple(dict.fromkeys(endpoints))
+        self._connect = connect
+        self._objects = objects
+        self._retention_ms = retention_ms
+        self._offload = offload
+        self.host = host
+        self.starting = asyncio.Semaphore(STARTING_WATCHES)
+        self.store_retries = StoreRetries(host)
+        self.gaps = self.source_errors = 0
+        self.writer: Writer | None = None
+        self._newest: layout.Committed | None = None
+        """The state before the takeover."""
+        self.keyspaces: dict[str, KeyspaceFollower] = {}
+        self._now = asyncio.get_running_loop().time
+        self._regroup = asyncio.Event()
+        self._survey = Survey(self._endpoints, connect, self._regroup.set, host)
+        self._clusters: dict[int, Cluster] = {}
+        """The admitted ones."""
+        self._unrelated: set[int] = set()
+        self._admitted = asyncio.Event()
+        self._started = asyncio.Event()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._failure: asyncio.Future[NoReturn] = asyncio.Future()
+        self._logged_at: dict[str, float] = {}
+
+    async def run(self) -> NoReturn:
+        """Raises BackupError or ReplicationError if the operator must act. When cancelled, it commits once more."""
+        self._newest = await self.store_retries(partial(layout.load_newest, self._objects))
+        await self.store_retries(self._objects.probe)
+        try:
+            for endpoint in self._endpoints:
+                self._spawn(self._survey.run(endpoint))
+            self._spawn(self._track_clusters())
+            self._spawn(self._write())
+            await self._failure
+            raise AssertionError("unreachable")
+        except asyncio.CancelledError:
+            await cancel_and_wait(self._tasks)
+            if self.writer is not None:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self.writer.commit(), FINAL_COMMIT_S)
+            raise
+        finally:
+            await cancel_and_wait(self._tasks)
+
+    def _spawn(self, step: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        def on_done(task: asyncio.Task[Any]) -> None:
+            self._tasks.discard(task)
+            if not task.cancelled() and (error := task.exception()) is not None and not self._failure.done():
+                self._failure.set_exception(error)
+
+        self._tasks.add(task := asyncio.create_task(step))
+        task.add_done_callback(on_done)
+        return task
+
+    async def _write(self) -> NoReturn:
+        await self._admitted.wait()
+        start = await self.store_retries(lambda: take_over(self._objects, self._newest, self.host))
+        writer = self.writer = Writer(self._objects, start, self.store_retries)
+        self._base_numbers = BaseNumbers(writer)
+        self._started.set()
+        for timeline in writer.index.timelines:
+            if not timeline.is_removed:
+                self._follow(timeline.name, writer)
+        pruner = Pruner(writer, self._retention_ms, self._base_numbers.lowest, self.host)
+        await run_with_background(writer.run(), pruner.run())
+
+    def _follow(self, name: str, writer: Writer) -> None:
+        async def run() -> None:
+            await keyspace.run()
+            del self.keyspaces[name]
+
+        if name not in self.keyspaces:
+            latest = next((timeline for timeline in reversed(writer.index.timelines) if timeline.name == name), None)
+            keyspace = self.keyspaces[name] = KeyspaceFollower(name, latest, writer, self)
+            self._spawn(run())
+
+    # Clusters
+
+    async def _track_clusters(self) -> NoReturn:
+        tasks: dict[tuple[int, tuple[str, ...]], asyncio.Task[None]] = {}
+        while True:
+            await self._regroup.wait()
+            self._regroup.clear()
+            groups = self._survey.groups.items()
+            await cancel_and_wait([tasks.pop(group) for group in tasks.keys() - groups])
+            for group in groups:
+                if group not in tasks:
+                    tasks[group] = self._spawn(self._follow_cluster(*group))
+
+    async def _follow_cluster(self, cluster_id: int, endpoints: tuple[str, ...]) -> None:
+        async with self._connect(endpoints) as connection:
+            cluster = Cluster(cluster_id, connection, self.host)
+            try:
+                await self._admit(cluster)
+                await self._started.wait()
+                assert self.writer is not None
+                writer, recorders = self.writer, partial(self._recorders, cluster)
+                if cluster_id not in writer.index.cluster_ids:
+                    writer.index.cluster_ids.append(cluster_id)
+                    writer.on_index_changed()
+                taker = BaseTaker(
+                    cluster, recorders, writer, self._base_numbers, self._retention_ms, self._offload, self.host
+                )
+                await run_with_background(
+                    self._poll(cluster, writer),
+                    taker.run(self.on_source_error),
+                    record_hashes(recorders, writer, self.on_source_error),
+                )
+            finally:
+                self._clusters.pop(cluster_id, None)
+                for keyspace in self._keyspaces_in(cluster):
+                    keyspace.interrupt()
+
+    async def _admit(self, cluster: Cluster) -> None:
+        """An unrelated cluster is admitted only beside a related one, since keyspaces may move there."""
+        while cluster.id not in self._clusters:
+            try:
+                await cluster.open()
+                if cluster.id in self._unrelated or not await self._is_related(cluster):
+                    self._on_unrelated(cluster)
+                    await asyncio.sleep(RETRY_S)
+                    if not self._clusters:
+                        continue
+                self._clusters[cluster.id] = cluster
+            except TransientError as error:
+                self.on_source_error(error)
+                await asyncio.sleep(RETRY_S)
+            except ReplicationError as error:
+                if self.writer is None:  # such as a user without the root role
+                    raise
+                self.on_source_error(error)
+                await asyncio.sleep(RETRY_S)
+        self._unrelated.discard(cluster.id)
+        self._admitted.set()
+
+    async def _is_related(self, cluster: Cluster) -> bool:
+        index = self.writer.index if self.writer else self._newest and self._newest.contents
+        if not index or origin.is_known(cluster, index):
+            return True
+
+        async def compare() -> bool:
+            return await origin.is_descendant(cluster, await Backup.open(self._objects))
+
+        if not self._clusters or not any(other.is_responding for other in self._clusters.values()):
+            cluster.is_descendant = await self.store_retries(compare)
+            return cluster.is_descendant
+        return True
+
+    def _on_unrelated(self, cluster: Cluster) -> None:
+        self._unrelated.add(cluster.id)
+        text = f"the backup is of another cluster than the one at {','.join(cluster.connection.endpoints)}"
+        if self._survey.is_complete and self._unrelated >= self._survey.groups.keys():
+            raise WrongBackup(f"{text}: check --endpoints, or choose an empty location")
+        if not self._clusters:
+            self.on_source_error(ReplicationError(text))
+
+    async def _poll(self, cluster: Cluster, writer: Writer) -> NoReturn:
+        step: Callable[[], Coroutine[Any, Any, Poll]] = cluster.open
+        while True:
+            try:
+                poll = await step()
+            except ReplicationError as error:
+                self.on_source_error(error)
+                step = cluster.open
+                await asyncio.sleep(RETRY_S)
+                continue
+            step = cluster.poll
+            for name in cluster.changed_names:
+                if name in self.keyspaces:
+                    self.keyspaces[name].on_catalog_changed()
+                elif not name or any(_is_serving(copy) for copy in cluster.copies(name)):
+                    self._follow(name, writer)
+            for recorder in self._recorders(cluster):
+                if recorder is not None and (description := cluster.describe(recorder.copy.id)) is not None:
+                    recorder.on_poll(description, poll)
+            await asyncio.sleep(POLL_S)
+
+    def _keyspaces_in(self, cluster: Cluster) -> list[KeyspaceFollower]:
+        return [one for one in self.keyspaces.values() if one.copy is not None and one.copy.cluster is cluster]
+
+    def _recorders(self, cluster: Cluster) -> list[Recorder | None]:
+        return [keyspace.recorder for keyspace in self._keyspaces_in(cluster)]
+
+    # For keyspaces
+
+    def copies(self, name: str) -> list[Copy]:
+        clusters = [self._clusters.get(cluster_id) for cluster_id in self._survey.groups]
+        if name == "" and self.keyspaces[name].timeline is None and None in clusters:
+            return []  # the first endpoint's cluster has the default keyspace to back up, and may be starting
+        return [copy for one in clusters if one is not None and one.is_responding for copy in one.copies(name)]
+
+    def is_gone(self, cluster_id: int) -> bool:
+        return self._survey.is_complete and cluster_id not in self._survey.groups
+
+    def is_responding(self, cluster_id: int) -> bool:
+        return cluster_id in self._clusters and self._clusters[cluster_id].is_responding
+
+    def on_source_error(self, error: ReplicationError) -> None:
+        """A thousand keyspaces may report the same error at once."""
+        self.source_errors += 1
+        now = self._now()
+        self._logged_at = {text: at for text, at in self._logged_at.items() if now - at < LOG_ERRORS_S}
+        if str(error) not in self._logged_at and len(self._logged_at) < STARTING_WATCHES:
+            self._logged_at[str(error)] = now
+            self.host.log(f"Retrying: {error}")
+
+
+def _is_serving(copy: Copy) -> bool:
+    return copy.description.entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)

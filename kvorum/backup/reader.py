@@ -1,0 +1,134 @@
+"""A backup's committed state: which moments it has, and their replay."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager, closing
+from pathlib import Path
+from typing import Self
+
+from kvorum.backup import layout
+from kvorum.backup.interfaces import BackupError
+from kvorum.backup.layout import is_restorable, keyspace_label
+from kvorum.backup.moment import Moment, Spool
+from kvorum.backup.replay import Replay, Target, download
+from kvorum.backup.stores.objects import Objects
+from kvorum.pb.backup_pb2 import Base, BaseContents, Part, Timeline
+from kvorum.times import format_time
+
+__all__ = ["Backup", "Moment", "NotInBackup", "Target"]
+
+_LISTED_PERIODS = 5
+
+
+class NotInBackup(BackupError):
+    """The keyspace, revision or time is outside the backup."""
+
+
+def format_period(timeline: Timeline) -> str:
+    return (
+        f"revisions {timeline.first_revision} to {timeline.head.revision}, "
+        f"{format_time(timeline.first_ms + 1)} to {format_time(max(timeline.first_ms + 1, timeline.current_ms))}"
+    )
+
+
+def _contains(timeline: Timeline, target: Target) -> bool:
+    if target.time_ms:
+        return timeline.first_ms < target.time_ms <= max(timeline.first_ms + 1, timeline.current_ms)
+    return not target.revision or timeline.first_revision <= target.revision <= timeline.head.revision
+
+
+class Backup:
+    def __init__(self, objects: Objects, committed: layout.Committed) -> None:
+        self.objects = objects
+        self.index = committed.contents
+        self.on_read: Callable[[int], object] = lambda _bytes: None
+        self._by_name: dict[str, list[Timeline]] = {}
+        for timeline in self.index.timelines:
+            self._by_name.setdefault(timeline.name, []).append(timeline)
+
+    @classmethod
+    async def open(cls, objects: Objects) -> Self:
+        if (committed := await layout.load_newest(objects)) is None:
+            raise NotInBackup("there is no backup at this location")
+        return cls(objects, committed)
+
+    @property
+    def names(self) -> list[str]:
+        """The keyspaces that have a restorable moment. The default one is the empty name."""
+        return sorted(name for name in self._by_name if self.timelines(name))
+
+    def timelines(self, name: str) -> list[Timeline]:
+        """The restorable ones, oldest first."""
+        return list(filter(is_restorable, self._by_name.get(name, ())))
+
+    def find(self, name: str, target: Target) -> Timeline:
+        """The newest timeline with the target: after a restore, several may have the same revision."""
+        if not (timelines := self.timelines(name)):
+            problem = "has no base yet" if name in self._by_name or not name else "is not in the backup"
+            raise NotInBackup(f"{keyspace_label(name)} {problem}")
+        for timeline in reversed(timelines):
+            if _contains(timeline, target):
+                return timeline
+        wanted = format_time(target.time_ms) if target.time_ms else f"revision {target.revision}"
+        periods = "; ".join(map(format_period, timelines[-_LISTED_PERIODS:]))
+        more = "; and earlier periods" * (len(timelines) > _LISTED_PERIODS)
+        raise NotInBackup(f"{wanted} is outside the backup of {keyspace_label(name)}, which has {periods}{more}")
+
+    def names_at(self, time_ms: int) -> list[str]:
+        """The named keyspaces that the backup knew at a time (0: last), whether or not they are restorable then."""
+        names = []
+        for name in filter(None, self.names):
+            first = self.timelines(name)[0]
+            started = [one for one in self._by_name[name] if not time_ms or one.started_ms < time_ms]
+            if not started or (time_ms and time_ms <= first.first_ms and not first.is_pruned):
+                continue
+            if not started[-1].is_removed or (time_ms and time_ms <= started[-1].current_ms):
+                names.append(name)
+        return names
+
+    async def contents(self, base: Base) -> BaseContents:
+        return await layout.read_message(self.objects, layout.base_name(base), BaseContents, self.index.backup_id)
+
+    async def _find_bases(self, timelines: Sequence[Timeline], target: Target) -> dict[int, tuple[Base, Part]]:
+        """The newest base of each timeline that does not exceed the target."""
+        wanted, found = {timeline.id: timeline for timeline in timelines}, {}
+        first_base = min((timeline.first_base for timeline in timelines), default=0)
+        candidates = [
+            base
+            for base in reversed(self.index.bases)
+            if base.number >= first_base and base.timeline in (0, *wanted) and not 0 < target.time_ms <= base.ms
+        ]
+        async with aclosing(layout.read_ahead(candidates, self.contents)) as bases:
+            async for base, contents in bases:
+                for timeline_id in wanted.keys() & contents.parts.keys():
+                    part = contents.parts[timeline_id]
+                    if part.revision <= (target.revision or wanted[timeline_id].head.revision):
+                        found[timeline_id] = base, part
+                        del wanted[timeline_id]
+                if not wanted:
+                    break
+        for timeline in wanted.values():
+            raise BackupError(f"the backup is damaged: it lacks a base of {keyspace_label(timeline.name)}")
+        return found
+
+    @asynccontextmanager
+    async def replay_timelines(
+        self, timelines: Sequence[Timeline], target: Target, directory: Path | None
+    ) -> AsyncIterator[list[Moment]]:
+        """Downloads into a temporary file in `directory`, or the system's. Raises BackupError."""
+        if outside := [timeline for timeline in timelines if not _contains(timeline, target)]:
+            raise NotInBackup(f"{keyspace_label(outside[0].name)} has only {format_period(outside[0])}")
+        bases = await self._find_bases(timelines, target)
+        with closing(Spool(directory)) as spool:
+            replays = [Replay(timeline, *bases[timeline.id], target, spool) for timeline in timelines]
+            yield await download(self.objects, self.index, replays, self.on_read)
+
+    @asynccontextmanager
+    async def replay(self, names: Sequence[str], target: Target, directory: Path | None) -> AsyncIterator[list[Moment]]:
+        """A moment for each name."""
+        async with self.replay_timelines([self.find(name, target) for name in names], target, directory) as moments:
+            for name, moment in zip(names, moments, strict=True):
+                if target.revision and sum(_contains(one, target) for one in self.timelines(name)) > 1:
+                    moment.explanation += "; an earlier history also has this revision, which --to-time can select"
+            yield moments

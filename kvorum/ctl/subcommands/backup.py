@@ -1,0 +1,212 @@
+"""`kvorumctl backup`: the flags and output around `kvorum.backup`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from kvorum.backup.export import replay_cluster, write_snapshot
+from kvorum.backup.follow import Follower
+from kvorum.backup.interfaces import BackupError, WrongBackup
+from kvorum.backup.layout import keyspace_label
+from kvorum.backup.reader import Backup, Moment, Target
+from kvorum.backup.stores.keys import read_key_file
+from kvorum.backup.stores.objects import Objects
+from kvorum.backup.stores.urls import open_store
+from kvorum.backup.verify import verify as verify_backup
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, format_os_error
+from kvorum.cli.flags import ParsedFlags
+from kvorum.cli.progress_bar import ProgressBar
+from kvorum.cli.tables import format_size
+from kvorum.ctl.session import Session, create_client
+from kvorum.ctl.subcommands.operator import (
+    EXIT_RESEED,
+    WATCH_WINDOW_BYTES,
+    OperatorContext,
+    log,
+    operator_command,
+    show_status,
+)
+from kvorum.ctl.subcommands.scratch import on_first_signal
+from kvorum.ctl.text import backup_reports as reports
+from kvorum.replication.interfaces import Connection, run_with_background
+from kvorum.replication.network import ClusterConnection
+from kvorum.times import format_time, parse_period_ms, parse_time_ms
+
+DEFAULT_KEYSPACE: Final = "-"
+MIN_RETENTION_MS: Final = 1000
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _open_objects(flags: ParsedFlags, flag: str) -> Objects:
+    if not flags[flag]:
+        raise CommandFailed(f"--{flag} is required", EXIT_BAD_ARGUMENTS)
+    if "encryption-key-file" in flags.changed and not flags["encryption-key-file"]:  # such as an unset shell variable
+        raise CommandFailed("empty string is passed to --encryption-key-file option", EXIT_BAD_ARGUMENTS)
+    keys = read_key_file(flags["encryption-key-file"]) if flags["encryption-key-file"] else None
+    return Objects(open_store(flags[flag], create=flag == "to"), keys)
+
+
+@asynccontextmanager
+async def open_backup(flags: ParsedFlags) -> AsyncIterator[Backup]:
+    """The backup at --from. A BackupError within becomes CommandFailed."""
+    try:
+        yield await Backup.open(_open_objects(flags, "from"))
+    except BackupError as error:
+        raise CommandFailed(str(error)) from None
+
+
+def target_of(flags: ParsedFlags) -> Target:
+    if {"to-time", "to-revision"} <= set(flags.changed):
+        raise CommandFailed("--to-time and --to-revision exclude each other", EXIT_BAD_ARGUMENTS)
+    if "to-time" in flags.changed:
+        try:
+            return Target(time_ms=max(1, parse_time_ms(flags["to-time"], _now_ms())))
+        except ValueError as error:
+            raise CommandFailed(f"--to-time: {error}", EXIT_BAD_ARGUMENTS) from None
+    if "to-revision" in flags.changed and flags["to-revision"] <= 0:
+        raise CommandFailed("--to-revision must be positive", EXIT_BAD_ARGUMENTS)
+    return Target(revision=flags["to-revision"])
+
+
+@operator_command
+async def follow(context: OperatorContext) -> None:
+    session, flags = context.session, context.flags
+    if session.keyspace:
+        raise CommandFailed("backup follow covers all keyspaces, and takes no --keyspace", EXIT_BAD_ARGUMENTS)
+    try:
+        retention_ms = parse_period_ms(flags["retention"])
+    except ValueError:
+        retention_ms = 0
+    if retention_ms < MIN_RETENTION_MS:
+        text = f'--retention must be a period such as 36h or 7d, not "{flags["retention"]}"'
+        raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
+    limits = session.limits_with(stream_window_bytes=WATCH_WINDOW_BYTES, max_stream_window_bytes=0)
+
+    def connect(endpoints: Sequence[str]) -> AbstractAsyncContextManager[Connection]:
+        settings = {**session.cluster_client_kwargs, "endpoints": endpoints, "role": "cluster", "limits": limits}
+        return aclosing(create_client(ClusterConnection, settings))
+
+    try:
+        endpoints = session.cluster_client_kwargs["endpoints"]
+        follower = Follower(endpoints, connect, _open_objects(flags, "to"), retention_ms, context.host)
+        if flags["listen-metrics"]:
+            from kvorum.backup.metrics import BackupCollector
+            from kvorum.replication.metrics import serve_collector
+
+            context.listen_for_metrics(partial(serve_collector, BackupCollector(follower)))
+        await run_with_background(follower.run(), show_status(partial(_status, follower)))
+    except BackupError as error:
+        raise CommandFailed(str(error), EXIT_RESEED if isinstance(error, WrongBackup) else 1) from None
+    except asyncio.CancelledError:
+        log("Stopped")
+
+
+def _status(follower: Follower) -> str:
+    if (writer := follower.writer) is None:
+        return "Waiting for the source and the store"
+    uploaded = f"{format_size(writer.uploaded_bytes)} uploaded"
+    if not writer.restorable_ms:
+        return f"Taking the first base; {uploaded}"
+    age_s = max(0, _now_ms() - writer.restorable_ms) / 1000
+    return f"Restorable up to {format_time(writer.restorable_ms)}, {age_s:.1f} s ago; {uploaded}"
+
+
+def _reading_command(body: Callable[[Session, Backup], Coroutine[Any, Any, None]]) -> Callable[[Invocation], None]:
+    """A command that needs no cluster."""
+
+    async def run(session: Session) -> None:
+        async with open_backup(session.flags) as backup:
+            await body(session, backup)
+
+    def command(invocation: Invocation) -> None:
+        expected = invocation.command.arguments
+        usage = f"backup {invocation.command.name} takes {expected or 'no arguments'}"
+        invocation.require_arguments(len(expected.split()), usage)
+        session = Session(invocation)
+        session.check_format()
+        asyncio.run(run(session))
+
+    return command
+
+
+def _selected_names(session: Session, backup: Backup) -> list[str]:
+    if session.keyspace is None and backup.names:
+        return backup.names
+    name = "" if session.keyspace in (None, DEFAULT_KEYSPACE) else str(session.keyspace)
+    return [backup.find(name, Target()).name]
+
+
+def _show(session: Session, text: str, fields: dict[str, Any]) -> None:
+    session.write(json.dumps(fields) + "\n" if session.format == "json" else text)
+
+
+@_reading_command
+async def list_periods(session: Session, backup: Backup) -> None:
+    keyspaces = [reports.keyspace_fields(backup, name) for name in _selected_names(session, backup)]
+    _show(session, reports.format_list(keyspaces), {"keyspaces": keyspaces})
+
+
+@_reading_command
+async def verify(session: Session, backup: Backup) -> None:
+    with ProgressBar("verifying", 0) as progress:
+        backup.on_read = progress.advance
+        verdicts = await verify_backup(backup, _selected_names(session, backup), None)
+    periods = [reports.verdict_fields(verdict) for verdict in verdicts]
+    _show(session, "".join(map(reports.format_verdict, periods)), {"periods": periods})
+    if any(verdict.problems for verdict in verdicts):
+        raise CommandFailed("the backup is damaged")
+
+
+@_reading_command
+async def export(session: Session, backup: Backup) -> None:
+    target, path = target_of(session.flags), Path(session.flags.arguments[0]).resolve()
+    if path.exists() and not path.is_file():  # the rename would replace a device
+        raise CommandFailed(f"{path} is not a regular file", EXIT_BAD_ARGUMENTS)
+    is_cluster = session.keyspace is None
+    if is_cluster:
+        replay = replay_cluster(backup, target, path.parent)
+    else:
+        replay = backup.replay(_selected_names(session, backup), target, path.parent)
+    with ProgressBar("exporting", 0) as progress:
+        backup.on_read = progress.advance
+        async with replay as moments:
+            size = await _write_interruptibly(path, moments, is_cluster, progress)
+    lines = [f"{keyspace_label(moment.timeline.name)}: {moment.explanation}\n" for moment in moments]
+    keyspaces = [
+        {
+            "keyspace": moment.timeline.name,
+            "revision": moment.revision,
+            "compact_revision": moment.state.compact_revision,
+            "committed_before": format_time(moment.committed_ms),
+            "complete_until": format_time(moment.current_ms) if moment.current_ms else None,
+        }
+        for moment in moments
+    ]
+    text = "".join(f"Exported {line}" for line in lines) + f"Snapshot saved at {session.flags.arguments[0]}\n"
+    _show(session, text, {"file": str(path), "size_bytes": size, "keyspaces": keyspaces})
+
+
+async def _write_interruptibly(path: Path, moments: Sequence[Moment], is_cluster: bool, progress: ProgressBar) -> int:
+    """A signal removes the partial file."""
+    signals: list[None] = []
+
+    def on_progress() -> None:
+        if signals:
+            raise CommandFailed("interrupted; no file was written")
+        progress.advance(0)
+
+    try:
+        with on_first_signal(lambda: signals.append(None)):
+            return await asyncio.to_thread(write_snapshot, path, moments, is_cluster, on_progress)
+    except OSError as error:
+        raise CommandFailed(f"could not save the snapshot: {format_os_error(error)}") from None
