@@ -114,3 +114,15 @@ def _identity_error(identity: Identity) -> str | None:
     if kind == AUTHORITY and not ((match := _AUTHORITY.fullmatch(value)) and int(match[2] or 0) < 1 << 16):
         return f"the {identity} must be HOST or HOST:PORT in lower case, without a scheme or wildcard"
     return None
+
+
+def settings_text(settings: Settings) -> str:
+    """For logs."""
+    if (error := settings_error(settings)) is not None:  # which bounds the size
+        return f"invalid: {error}"
+    values = {field.name: value for field, value in settings.ListFields()}
+    if settings.revoked_certificates:
+        values["revoked_certificates"] = [revoked.serial_number for revoked in settings.revoked_certificates]
+    return " ".join(
+        f"{name}={value if isinstance(value, int | float) else ','.join(value)}" for name, value in values.items()
+    )

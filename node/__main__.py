@@ -99,6 +99,8 @@ def _run_member_or_proxy(
             if config.v2_discovery is None or not config.v2_discovery.falls_back_to_proxy:
                 raise
             log.warn("discovery cluster is full, falling back to proxy")
+    if config.audit is not None:
+        raise StartFailed("the v2 proxy has no audit log: set --audit-log-path only on the members")
     from kvorum.node.v2proxy import process  # lazy: rarely needed
 
     return ExitStatus(process.run(config, environ, log))
@@ -112,6 +114,8 @@ def _run_member(
     datadir.prepare(config.data_dir, config.wal_dir, log)
     lock_fd = datadir.lock(config.data_dir)
     try:
+        if config.audit is not None:
+            config.audit.check_writable()
         tls.prepare(config, log)
         if config.auth_tokens.kind is TokenKind.JWT:
             from kvorum.node.front.auth.jwt_tokens import check_keys  # lazy: slow to import and rarely needed

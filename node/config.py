@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from kvorum.audit.settings import AuditSettings
 from kvorum.telemetry.log import LogSettings
 from kvorum.urls import Url
 
@@ -260,6 +261,7 @@ class Config:
     feature_gates: frozenset[str]
 
     log: LogSettings
+    audit: AuditSettings | None = None
 
     @property
     def request_timeout_s(self) -> float:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
+from kvorum.audit.settings import AuditSettings
 from kvorum.cli.commands import EXIT_FAILED, Command, Invocation
 from kvorum.cli.daemon import run, strip_items
 from kvorum.cli.flags import STRINGS, UINT, UINT32, BadFlag, Flag, ParsedFlags, duration, number, switch, text
@@ -23,6 +24,7 @@ from kvorum.proxy.config import (
 )
 from kvorum.runtime.exit import StartFailed, exit_by_signal
 from kvorum.telemetry.log import Level, Logger, LogSettings
+from kvorum.telemetry.rotation_settings import read_rotation, unknown_settings
 from kvorum.wire.frames import UNLIMITED_STREAMS
 
 TLS_VERSIONS: Final = ("TLS1.2", "TLS1.3")
@@ -84,6 +86,10 @@ FLAGS: Final = (
     text("experimental-leasing-prefix", "Metadata prefix for key leasing: the proxy serves reads of keys it owns."),
     switch("enable-console", "Serve the web console at /console and the JSON API that it uses.", True),
     switch("experimental-enable-grpc-logging", "Log every client gRPC call when it completes."),
+    text("audit-log-path", "File for the audit log: a JSON line for each write, denied call, login and admin call."),
+    switch("audit-log-reads", "Also write reads and new watches to the audit log."),
+    switch("enable-log-rotation", "Rotate the audit log by size."),
+    text("log-rotation-config-json", "Rotation settings as JSON: maxsize, maxage, maxbackups, localtime, compress."),
     switch("enable-pprof", "Ignored; accepted for compatibility with etcd."),
     switch("debug", "Log at debug level."),
 )
@@ -163,7 +169,28 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
         enable_console=flags["enable-console"],
         log_calls=flags["experimental-enable-grpc-logging"],
         debug=flags["debug"],
+        audit=_audit_settings(flags),
     )
+
+
+def _audit_settings(flags: ParsedFlags) -> AuditSettings | None:
+    for name, needed in (
+        ("audit-log-reads", "audit-log-path"),
+        ("enable-log-rotation", "audit-log-path"),
+        ("log-rotation-config-json", "enable-log-rotation"),
+    ):
+        if flags[name] and not flags[needed]:
+            raise StartFailed(f"--{name} needs --{needed}")
+    if not flags["audit-log-path"]:
+        return None
+    settings = flags["log-rotation-config-json"] or "{}"
+    try:
+        rotation = read_rotation(settings) if flags["enable-log-rotation"] else None
+    except ValueError as error:
+        raise StartFailed(str(error)) from None
+    if unknown := unknown_settings(settings):
+        raise StartFailed(f"invalid log rotation config: unknown setting {unknown[0]}")
+    return AuditSettings(flags["audit-log-path"], flags["audit-log-reads"], rotation)
 
 
 def _operator_login(flags: ParsedFlags) -> tuple[str, str]:

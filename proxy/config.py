@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from kvorum.audit.settings import AuditSettings
 from kvorum.client.transport.endpoints import Endpoint, parse_endpoint
 from kvorum.runtime.exit import StartFailed
 from kvorum.urls import Url, parse_url, split_host_port
@@ -84,6 +85,7 @@ class ProxyConfig:
     enable_console: bool
     log_calls: bool
     debug: bool
+    audit: AuditSettings | None = None
 
 
 def check_config(config: ProxyConfig) -> None:

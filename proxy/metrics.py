@@ -39,6 +39,8 @@ _TABLE: Final = (
     counter("kvorum_grpc_proxy_client_received_bytes_total", "Bytes received from clients"),
     counter("kvorum_grpc_proxy_client_sent_bytes_total", "Bytes sent to clients"),
     counter("kvorum_log_dropped_lines_total", "Log lines dropped because the output was full or closed"),
+    counter("kvorum_audit_log_dropped_records_total", "Audit records lost because the file was unwritable or slow"),
+    counter("kvorum_audit_log_write_errors_total", "Failed attempts to write the audit log"),
     gauge("kvorum_grpc_proxy_workers", "Worker processes that reported metrics"),
     counter("kvorum_grpc_proxy_tenant_requests_total", "Requests received from a tenant", "tenant"),
     counter("kvorum_grpc_proxy_tenant_refused_total", "Tenant requests rejected by a limit", "tenant", "limit"),

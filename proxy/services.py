@@ -130,6 +130,15 @@ class Services:
 
         if self.leasing is not None:
             self._metric_sources.append(self.leasing.metrics)
+        self._audit_log = None
+        if config.audit is not None:
+            from kvorum.audit.log import open_audit_log  # these are loaded only with the flag
+            from kvorum.proxy.audit import ProxyAuditor
+
+            self._audit_log = open_audit_log(config.audit, "proxy", socket.gethostname(), logger)
+            auditor = ProxyAuditor(self._audit_log, self.callers, tokens)
+            self.unary, self.streams = auditor.wrap_unary(self.unary), auditor.wrap_streams(self.streams)
+            self._metric_sources.append(self._audit_log.metrics)
         if config.log_calls:
             log = CallLog(logger, loop.time)
             self.unary, self.streams = log.unary(self.unary), log.streams(self.streams)
@@ -175,6 +184,8 @@ class Services:
         """Release resources after the last call has finished."""
         if self._shared_usage is not None:
             self._shared_usage.close()
+        if self._audit_log is not None:
+            self._audit_log.close()
 
     def metrics(self) -> MetricValues:
         return sum_metrics([measure() for measure in self._metric_sources])

@@ -55,6 +55,8 @@ RESTART_WAIT_S: Final = 0.2
 def serve(config: ProxyConfig, logger: Logger) -> int:
     """Serve until a signal or failure. Returns an exit code or a negated signal number. Raises StartFailed."""
     namespaces = check_files(config)
+    if config.audit is not None:
+        config.audit.check_writable()
     config = _with_endpoints(config, logger)
     if config.auto_tls:
         _provide_certificate(config, logger)

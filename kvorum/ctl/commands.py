@@ -503,6 +503,28 @@ ROOT: Final = Command(
             forwards_flags=True,
             shortest_prefix="loa",
         ),
+        Command(
+            "audit",
+            "Search the audit logs of members and proxies for who changed a key, or causes the load.",
+            "kvorum.ctl.subcommands.audit:audit",
+            "FILE…",
+            (
+                text("key", "Show the calls that changed this key or tried to, also by a range or a lease."),
+                switch("prefix", "Select all keys with the prefix --key."),
+                switch("reads", "With --key, also show reads and watches."),
+                text("keyspace", "Show only this keyspace; an empty name selects the default keyspace."),
+                text("user", "Show only the calls of this user, certificate name or tenant."),
+                text("since", "Show only calls from this time on: RFC 3339, '2026-03-01 14:02', or ago, such as 10m."),
+                text("top", "Rank the calls by user, client or prefix.", values=("user", "client", "prefix")),
+                number("depth", "Segments of a key that make a prefix, for --top=prefix.", 2),
+            ),
+            long_help=(
+                "Needs no cluster. Files may be compressed with gzip, and - is standard input. A member's and a "
+                "proxy's line of one call are joined. Here --key and --user are filters, not credentials."
+            ),
+            formats=("simple", "json"),
+            shortest_prefix="aud",
+        ),
         completion.completion_command("kvorumctl"),
         Command(
             "top",

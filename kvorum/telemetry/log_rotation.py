@@ -70,7 +70,8 @@ class CleanupPlan(NamedTuple):
 class RotatingFile:
     """A log file. `write` never raises and never waits for long: a line that cannot be written is lost.
 
-    `now` returns seconds since the epoch. Opening creates missing directories, and raises OSError.
+    `now` returns seconds since the epoch. Opening creates missing directories and a file with `mode`, and raises
+    OSError.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class RotatingFile:
         rotation: Rotation,
         now: Callable[[], float] = time.time,
         run_in_background: Callable[[Callable[[], None]], None] | None = None,
+        mode: int = 0o644,
     ) -> None:
         self._path = Path(path).absolute()
         self._rotation = rotation
@@ -86,21 +88,30 @@ class RotatingFile:
         self._run_in_background = run_in_background or _in_thread
         self._thread_lock = threading.RLock()  # a file lock does not exclude threads of the same process
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        self._fd = _open(self._path, 0o644)
+        self._fd = _open(self._path, mode)
         self._start_cleanup()
 
     def write(self, line: bytes) -> None:
+        with suppress(OSError):
+            if self.append(line) == len(line):
+                return
+        count_dropped_line()  # a logging failure cannot be logged
+
+    def append(self, lines: bytes) -> int:
+        """Returns the number of bytes written, which is short only after an error. Raises OSError instead of 0."""
         with self._thread_lock:
-            locked = False
+            locked, written = False, 0
             try:
-                locked = self._lock_and_rotate(len(line))
-                while line:
-                    line = line[os.write(self._fd, line) :]
+                locked = self._lock_and_rotate(len(lines))
+                while written < len(lines):
+                    written += os.write(self._fd, lines[written:])
             except OSError:
-                count_dropped_line()  # a logging failure cannot be logged
+                if not written:
+                    raise
             finally:
                 if locked:
                     fcntl.flock(self._fd, fcntl.LOCK_UN)
+            return written
 
     def _lock_and_rotate(self, size: int) -> bool:
         """Locks the current file, trying to rotate it if `size` bytes do not fit. Returns whether it is locked."""

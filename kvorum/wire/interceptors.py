@@ -15,6 +15,9 @@ from kvorum.wire.routes import CancelReason, ReplyStream, StreamHandler
 OnEnd = Callable[[int, str], None]
 """(gRPC code, text); called once."""
 
+OnWatch = Callable[[bytes, bytes, int, str], None]
+"""(key, range end, gRPC code, text) of a watch that is created or rejected."""
+
 _CODES: Final = {CancelReason.DEADLINE: Code.DEADLINE_EXCEEDED, CancelReason.RETIRED: Code.UNAVAILABLE}
 
 
@@ -81,6 +84,12 @@ class ObservedStream:
         on_end, self._on_end = self._on_end, None
         if on_end is not None:
             on_end(code, text)
+
+
+def split_watch_stream(stream: Any) -> tuple[Any, OnWatch | None]:
+    """An observer that only needs to know of new watches steps aside, because fan-out is faster on a bare stream."""
+    on_watch = getattr(stream, "on_watch", None)
+    return (stream if on_watch is None else stream.unobserved), on_watch
 
 
 class ObservedHandler:

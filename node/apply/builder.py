@@ -187,6 +187,14 @@ class ApplyComponents:
             self.space,
             *([OpenV2Warning(machine, logger)] if config.enable_v2 else []),
         ]
+        self.audit_log = None
+        if config.audit is not None:
+            from kvorum.audit.log import open_audit_log  # these are loaded only with the flag
+            from kvorum.node.apply.maintenance.audit import DeletionAudit
+
+            self.audit_log = open_audit_log(config.audit, "member", config.name, logger)
+            audit = machine.deletion_observer = DeletionAudit(self.audit_log, child.cluster_id)
+            jobs.append(audit)
         self.scheduler = Scheduler(jobs, leadership)
         self.tracker = KeyspaceTracker(
             named, leadership, self.scheduler, self.feeds, self.lease_expiry, compactions, self.space

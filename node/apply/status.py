@@ -46,6 +46,7 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
             "kvorum_store_failing": int(bool(health.corruption or health.error)),
             "etcd_debugging_server_alarms": alarms.alarms_metric(active),
             **components.keyspace_metrics.snapshot(now),
+            **(components.audit_log.metrics() if components.audit_log else {}),
         },
     }
 

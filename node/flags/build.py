@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final, cast
 
+from kvorum.audit.settings import AuditSettings
 from kvorum.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, parse_duration_ns, seconds_or_infinity
 from kvorum.net.ciphers import openssl_ciphers
 from kvorum.node.config import (
@@ -23,14 +24,14 @@ from kvorum.node.flags import checks
 from kvorum.node.flags.auth_token import read_auth_token, read_bcrypt_cost
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.gates import GATES, SET_MEMBER_LOCAL_ADDRESS
-from kvorum.node.flags.log_rotation import read_rotation, unknown_settings
 from kvorum.node.flags.startup_log import DeferredLog, info, warning
 from kvorum.node.flags.table import SETTINGS, Support
 from kvorum.node.flags.v2 import check_v2, v2_discovery, v2_proxy, v2_warnings
 from kvorum.node.flags.values import READERS, parse_int
 from kvorum.node.initial_cluster import parse_initial_cluster
 from kvorum.runtime.exit import StartFailed
-from kvorum.telemetry.log import LEVELS, LogFormat, LogSettings
+from kvorum.telemetry.log import DEFAULT, JOURNAL, LEVELS, STDERR, STDOUT, LogFormat, LogSettings
+from kvorum.telemetry.rotation_settings import read_rotation, unknown_settings
 from kvorum.urls import Url, ip_text, parse_urls, quote
 from kvorum.wire.frames import UNLIMITED_STREAMS
 
@@ -105,8 +106,14 @@ def build_log_settings(values: FlagValues) -> LogSettings:
     """Builds only the logging settings. Raises CheckFailed."""
     outputs, level, log_format = values.texts("log-outputs"), values.text("log-level"), values.text("log-format")
     checks.check_logging(values.text("logger"), outputs, level, log_format)
-    rotates = values.switch("enable-log-rotation")
-    rotation = read_rotation(values.text("log-rotation-config-json"), outputs) if rotates else None
+    rotation = None
+    if values.switch("enable-log-rotation"):
+        if set(outputs) <= {DEFAULT, STDERR, STDOUT, JOURNAL} and not values.text("audit-log-path"):
+            raise CheckFailed("--log-outputs requires a single file path when --log-rotate-config-json is defined")
+        try:
+            rotation = read_rotation(values.text("log-rotation-config-json"))
+        except ValueError as error:
+            raise CheckFailed(str(error)) from None
     return LogSettings(LEVELS[level.lower()], LogFormat(log_format or LogFormat.JSON), outputs, rotation)
 
 
@@ -193,6 +200,7 @@ def build_config(
         peer_tls = replace(peer_tls, local_host=_local_host(advertise_peers, log_records))
     advertise_clients = _advertised_urls("advertise-client-urls", advertise_clients, clients, detect_host, log_records)
     quota = values.number("quota-backend-bytes")
+    audit_path = values.text("audit-log-path")
     config = Config(
         name=name,
         data_dir=data_dir,
@@ -258,6 +266,7 @@ def build_config(
         tracing=tracing,
         feature_gates=frozenset(name for name, on in gates.items() if on),
         log=log,
+        audit=AuditSettings(audit_path, values.switch("audit-log-reads"), log.rotation) if audit_path else None,
     )
     return config, log_records + _config_warnings(values, config, cert_file or key_file)
 

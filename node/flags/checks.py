@@ -152,6 +152,7 @@ _REQUIRED_FLAGS: Final = {
     "client-cert-file": "proxy",
     "client-key-file": "proxy",
     "distributed-tracing-": "enable-distributed-tracing",
+    "audit-log-reads": "audit-log-path",
     "log-rotation-": "enable-log-rotation",
 }
 """Name prefix -> the setting without which it has no effect. The first match wins."""

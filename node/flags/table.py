@@ -252,7 +252,14 @@ LOGGING: Final = (
     Flag("log-outputs", LIST, "default", "Log targets: default, stderr, stdout, systemd/journal or file paths."),
     Flag("log-level", S, "info", "Log level: debug, info, warn (or warning), error, panic or fatal."),
     Flag("log-format", S, "json", "Log format: json or console."),
-    Flag("enable-log-rotation", B, "false", "Rotate log files by size."),
+    Flag(
+        "audit-log-path",
+        S,
+        "",
+        "File for the audit log: a JSON line for each write, denied call, login and administrative call (kvorum only).",
+    ),
+    Flag("audit-log-reads", B, "false", "Also write reads and new watches to the audit log (kvorum only)."),
+    Flag("enable-log-rotation", B, "false", "Rotate log files and the audit log by size."),
     Flag(
         "log-rotation-config-json",
         S,

@@ -62,6 +62,7 @@ from kvorum.telemetry.log import Logger
 from kvorum.telemetry.series import MetricValues, add_metric_values
 from kvorum.time_slices import TimeShare, TimeSlices
 from kvorum.wire.acceptor import Acceptor, RejectionLog, Tls
+from kvorum.wire.exchange import Request
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.routes import RequestContext, Route
 from kvorum.wire.server import CLOSED_FOR_VIOLATION, Server
@@ -160,6 +161,13 @@ class FrontProcess:
         operator_auth = OperatorAuth(member, loop.call_later)
         audit = AuditLog(operator_auth, logger)
         unary.update(audit.wrap_creation(unary))
+        auditor = self._auditor = None
+        if config.audit is not None:
+            from kvorum.audit.log import open_audit_log  # these are loaded only with the flag
+            from kvorum.node.front.audit import MemberAuditor
+
+            log = open_audit_log(config.audit, "member", config.name, logger)
+            auditor = self._auditor = MemberAuditor(log, member, operator_auth)
         shared = SharedServices(
             member,
             self.calls,
@@ -171,16 +179,12 @@ class FrontProcess:
             self._random_lease_id,
             self._time_slices,
             audit,
+            auditor,
         )
         self._scopes = Scopes(shared, links.send, loop.call_soon, loop.call_later)
         named = router.KeyspaceRouter(member, self._scopes, operator_auth)
         named_unary: dict[str, Callable[..., None]] = dict.fromkeys(router.UNARY, named.handle_unary)
         named_streams: dict[str, Callable[[Any, Any], Any]] = dict.fromkeys(router.STREAMS, named.open_stream)
-        self._grpc_latency = None
-        if config.metrics is MetricsDetail.EXTENSIVE:
-            self._grpc_latency = GrpcLatency(time.monotonic)
-            unary, named_unary = map(self._grpc_latency.timed, (unary, named_unary))
-        self._traces = None
         streams: dict[str, Callable[[Any, Any], Any]] = {
             WATCH: self.watches.open,
             methods.OPERATOR_WATCH: self.watches.open_for_operator,
@@ -191,6 +195,16 @@ class FrontProcess:
             methods.OBSERVE: locks.observe,
             health.WATCH: health.watch_opener(member, self._health),
         }
+        if auditor is not None:
+            auditor.name_of = self._scopes.name_of
+            unary, named_unary = map(auditor.wrap_unary, (unary, named_unary))
+            streams, named_streams = map(auditor.wrap_streams, (streams, named_streams))
+        console_handlers = named_unary, named_streams[WATCH]
+        self._grpc_latency = None
+        if config.metrics is MetricsDetail.EXTENSIVE:
+            self._grpc_latency = GrpcLatency(time.monotonic)
+            unary, named_unary = map(self._grpc_latency.timed, (unary, named_unary))
+        self._traces = None
         if config.tracing is not None:
             from kvorum.node.front.tracing.traces import Traces, new_exporter  # optional, and slow to import
 
@@ -205,6 +219,7 @@ class FrontProcess:
             console = ConsoleService(config, member, self._view, loop.call_later)
             unary.update(console.unary)
         self._v2 = None
+        serve_v2: Callable[[Request], None] | None = None
         if config.enable_v2:
             from kvorum.node.front.v2.routes import V2Routes
 
@@ -212,6 +227,11 @@ class FrontProcess:
                 config, member, passwords.for_keyspace(), cluster_methods, self.states, time.time_ns, request_context
             )
             self.calls.on_v2_event = self._v2.watches.on_event
+            serve_v2 = self._v2.serve
+            if auditor is not None:
+                from kvorum.node.front.v2.audit import with_audit
+
+                serve_v2 = with_audit(auditor.log, self._v2.calls, serve_v2)
         self._gateway = gateway = None
         if config.enable_grpc_gateway:
             new_gateway = partial(
@@ -223,7 +243,7 @@ class FrontProcess:
             )
             self._gateway = gateway = new_gateway(unary=unary, streams=streams)
             if console is not None:
-                console.pages.keyspace_api = KeyspaceApi(new_gateway, named.handle_unary, named.open_stream).serve
+                console.pages.keyspace_api = KeyspaceApi(new_gateway, *console_handlers).serve
         unary = unary | {ROUTES + path: handler for path, handler in named_unary.items()}
         streams = streams | {ROUTES + path: handler for path, handler in named_streams.items()}
         self._servers: dict[tuple[ListenerKind, bool], Server] = {}
@@ -240,7 +260,7 @@ class FrontProcess:
                     self._http_routes,
                     gateway,
                     console.pages if console else None,
-                    self._v2.serve if self._v2 else None,
+                    serve_v2,
                 )
             has_grpc = serves in (ListenerKind.ALL, ListenerKind.GRPC)
             # On such a TLS listener etcd uses Go's HTTP server, which does not limit pings (G12).
@@ -507,6 +527,9 @@ class FrontProcess:
         self._loop.call_later(DRAIN_S * 0.9, self._fail_pending_calls)
         await asyncio.gather(*(server.shutdown(DRAIN_S) for server in self._servers.values()))
         closing.cancel()
+        if self._auditor is not None:
+            self.calls.fail_all()  # writes whose clients have left may still commit
+            self._auditor.log.close()
         self._side_thread.close()
         self._password_process.close()
         if self._traces is not None:
@@ -547,6 +570,8 @@ class FrontProcess:
             metrics |= self._grpc_latency.metrics()
         if self._v2 is not None:
             metrics |= self._v2.metrics()
+        if self._auditor is not None:
+            metrics |= self._auditor.log.metrics()
         routes: list[Mapping[str, Route]] = []
         for served in (server.routes.items() for server in self._servers.values()):
             routes.append({path: route for path, route in served if not path.startswith(ROUTES)})

@@ -131,7 +131,7 @@ class Op(IntEnum):
     DESCRIBE = OpSpec(91, ANY_STATE | MONITORING, methods.OPERATOR_DESCRIBE)
     LEADER_BARRIER = OpSpec(92, ANY_STATE | FORWARDABLE)  # an empty linearizable read that only the leader serves
     KEYSPACE_LIST = OpSpec(93, ANY_STATE | CLUSTER_ONLY, methods.OPERATOR_LIST)
-    ACCESS = OpSpec(94, ANY_STATE)  # reply: ACCESS
+    ACCESS = OpSpec(94, ANY_STATE)  # reply: ACCESS, then the keyspace's name
     # reply: a JSON list of [hash, previous compact revision, revision], the newest last
     COMPACTION_HASHES = OpSpec(95, ANY_STATE | MONITORING)
     V2_READ = OpSpec(96, CLUSTER_ONLY | NO_TIMEOUT)

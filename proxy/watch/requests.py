@@ -228,6 +228,8 @@ class RequestQueue:
             return
         assert request.key_range is not None
         checked = self._checked[request.key_range]
+        if stream.on_watch is not None and (isinstance(checked, Status) or request.kind is RequestKind.CREATE):
+            stream.on_watch(*request.key_range, *(checked if isinstance(checked, Status) else (0, "")))
         if request.kind is RequestKind.RECHECK:
             assert request.cohort is not None
             stream.on_rechecked(request.cohort, header, checked if isinstance(checked, Status) else None)

@@ -12,6 +12,7 @@ from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.wire.calls import Fields
 from kvorum.wire.head import Head
+from kvorum.wire.interceptors import split_watch_stream
 from kvorum.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 
 
@@ -48,7 +49,9 @@ class WatchService:
             return None
         tenant = caller.tenant
         peer = None if tenant is None else caller.peer
+        wire, on_watch = split_watch_stream(wire)
         stream = WatchStream(self.hub, wire, caller.metadata, self.hub.namespace(caller.prefix), tenant, peer)
+        stream.on_watch = on_watch
         if next(iter(head.metadata.get("hasleader", ())), "") == "true":  # only the first value counts (WP13)
             self.hub.require_leader(stream)
         return stream

@@ -32,6 +32,7 @@ from kvorum.watch_replies import (
     watch_id_field,
 )
 from kvorum.wire.calls import Fields
+from kvorum.wire.interceptors import OnWatch
 from kvorum.wire.routes import CancelReason
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ class WatchStream:
         "is_closed",
         "metadata",
         "namespace",
+        "on_watch",
         "pending_creates",
         "watches",
         "wire",
@@ -87,6 +89,7 @@ class WatchStream:
         self._min_progress = 0
         """The highest revision of a `created` or progress response that it has sent."""
         self.wire = wire
+        self.on_watch: OnWatch | None = None
         self.namespace = namespace
         self.is_closed = False
         self.watches: dict[bytes, Cohort | None] = {}
@@ -206,7 +209,7 @@ class WatchStream:
             reason = EMPTY_RANGE
         elif watch_id and id_field in self.watches:
             reason = DUPLICATE_ID
-        elif (limit_error := self._admit()) is not None:
+        elif (limit_error := self._admit(key, range_end)) is not None:
             reason = limit_error
         else:
             if not watch_id:
@@ -233,13 +236,17 @@ class WatchStream:
         queued.reason = reason
         self._enqueue(queued)
 
-    def _admit(self) -> str | None:
+    def _admit(self, key: bytes, range_end: bytes) -> str | None:
         """Counts a new watch, or returns the reason for rejecting it."""
         tenant = self._tenant
         if tenant is not None:
             try:
                 tenant.open_watch()
             except ApiError as error:
+                if self.on_watch is not None:
+                    if self.namespace is not None:
+                        key, range_end = self.namespace.watch_interval(key, range_end)
+                    self.on_watch(key, range_end, *error.status)
                 return rejection_text(*error.status)
         self._hub.watches += 1
         return None

@@ -10,7 +10,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.downgrade import execute_downgrade
-from kvorum.node.apply.machine.keyspace_machine import Handler, Handlers, KeyspaceMachine
+from kvorum.node.apply.machine.keyspace_machine import DeletionObserver, Handler, Handlers, KeyspaceMachine
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.machine.named import NamedKeyspaces
 from kvorum.node.apply.machine.parking import NO_CLIENT, LoggedRequest, Parking
@@ -73,7 +73,8 @@ class ClusterState(KeyspaceMachine):
         self.parking: Parking[KeyspaceMachine] = Parking(store.database)
         self._may_park = self._supports_parking()
         self._current: LoggedRequest | None = None  # outside the fast path
-        self._is_own_batch = False
+        self._batch_origin = NO_CLIENT
+        self.deletion_observer: DeletionObserver | None = None
         self.named = NamedKeyspaces(self, self)
         self.v2: V2Machine | None = None
         """None until the store has v2 data or a client requests some."""
@@ -109,8 +110,12 @@ class ClusterState(KeyspaceMachine):
         return min([self.applied_index, *(queue.requests[0].index - 1 for queue in self.parking.queues.values())])
 
     @property
+    def request_origin(self) -> int:
+        return self._batch_origin if self._current is None else self._current.origin
+
+    @property
     def has_client(self) -> bool:
-        return self._is_own_batch if self._current is None else self._current.origin != NO_CLIENT
+        return (self._batch_origin if self._current is None else self._current.origin) != NO_CLIENT
 
     def uncommitted_rows(self) -> dict[KeyspaceMachine, int]:
         return {self: len(self.store.database.pending), **self.named.uncommitted_rows()}
@@ -131,7 +136,12 @@ class ClusterState(KeyspaceMachine):
             from kvorum.node.apply.v2.machine import V2Machine  # most members never need it
 
             self.v2 = V2Machine(self.store, self.alarms, self.replica)
+            self.v2.tree.on_expiry = self._on_v2_expiry
         return self.v2
+
+    def _on_v2_expiry(self, path: bytes, is_directory: bool, index: int) -> None:
+        if self.deletion_observer is not None and self.has_client:
+            self.deletion_observer.on_v2_expiry(path, is_directory, index)
 
     def v2_summary(self) -> V2Summary:
         """For the tools that must not leave v2 data behind unnoticed."""

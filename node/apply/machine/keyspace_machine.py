@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import cached_property, partial
 from typing import Final, Protocol, TypeVar
 
@@ -24,6 +24,7 @@ from kvorum.node.apply.shares import Account
 from kvorum.node.check import has_put
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links import ops
+from kvorum.node.links.frames import Process
 from kvorum.node.links.request_text import request_type
 from kvorum.node.links.requests import (
     ACCESS,
@@ -63,6 +64,15 @@ CheckedHandler = Callable[[bytes, int, bytes, Handler], Reply]
 """Takes the caller (`pack_user`), the op, the body, and the handler to run if the request is allowed."""
 
 
+class DeletionObserver(Protocol):
+    """Is notified of the keys that this member's own requests delete without naming them."""
+
+    def on_revoke(self, keyspace: str, lease_id: int, keys: Collection[bytes], revision: int, is_expiry: bool) -> None:
+        """The keys are about to be deleted, at that revision."""
+
+    def on_v2_expiry(self, path: bytes, is_directory: bool, index: int) -> None: ...
+
+
 class SharedState(Protocol):
     """What all keyspaces of a member share: see `StateMachine`."""
 
@@ -73,10 +83,15 @@ class SharedState(Protocol):
     leases_revoked: int
     on_login: Callable[[str, bytes, bytes], None]
     timed: Callable[[int, Handler], Handler]
+    deletion_observer: DeletionObserver | None
 
     @property
     def request_index(self) -> int:
         """The log entry of the current request."""
+
+    @property
+    def request_origin(self) -> int:
+        """The process that has proposed the current request; NO_CLIENT unless it belongs to this generation."""
 
     @property
     def has_client(self) -> bool:
@@ -219,7 +234,11 @@ class KeyspaceMachine(Account):
 
     def _lease_revoke(self, body: bytes) -> Reply:
         lease_id = LeaseRevokeRequest.FromString(body).ID
-        if len(self.lessor.keys_of(lease_id)) * REVOKE_ROWS > steps.STEP_ROWS:
+        keys, shared = self.lessor.keys_of(lease_id), self._shared
+        if shared.deletion_observer is not None and keys and shared.has_client:
+            name, is_expiry = self.replica.entry.name, shared.request_origin == Process.APPLY
+            shared.deletion_observer.on_revoke(name, lease_id, keys, self.store.revision + 1, is_expiry)
+        if len(keys) * REVOKE_ROWS > steps.STEP_ROWS:
             return self._revoke_in_steps(lease_id)
         self.store.delete_keys(self.lessor.revoke(lease_id))
         self._shared.leases_revoked += 1

@@ -187,8 +187,8 @@ class StateMachine(ClusterState):
         self, data: bytes, index: int, batch: Batch, handlers: Handlers, slice_cost: int
     ) -> Generator[None, None, int]:
         """Applies one batch, yielding between slices. Takes and returns the cost of the current slice so far."""
-        is_ours = self._is_own_batch = (batch.member, batch.incarnation) == self._own_generation
-        origin = batch.origin if is_ours else NO_CLIENT
+        is_ours = (batch.member, batch.incarnation) == self._own_generation
+        origin = self._batch_origin = batch.origin if is_ours else NO_CLIENT
         replies = self.replies.setdefault(origin, []) if is_ours else []
         unpack = RECORD.unpack_from
         pack_reply = REPLY.pack

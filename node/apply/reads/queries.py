@@ -64,6 +64,6 @@ QUERIES: Final[dict[int, Query]] = {
     Op.ROLE_LIST: _with_header(lambda keyspace, _body: keyspace.users.role_names()),
     Op.PASSWORD: _get_password_hash,
     Op.COMPACTION_HASHES: lambda keyspace, _body: orjson.dumps(list(map(tuple, keyspace.store.compaction.hashes))),
-    Op.ACCESS: lambda keyspace, _body: ACCESS.pack(*keyspace.access),
+    Op.ACCESS: lambda keyspace, _body: ACCESS.pack(*keyspace.access) + keyspace.replica.entry.name.encode(),
     **{op: lambda _keyspace, _body: b"" for op in (Op.MAY_READ, Op.IS_ROOT, Op.IS_USER)},
 }

@@ -5,7 +5,7 @@ Time comes only from requests. A request raises KeysError only before its first 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvorum.node.apply.mvcc.database import Database
@@ -61,6 +61,7 @@ class Tree:
         self.window = EventWindow(database, self.state)
         self._cache: dict[bytes, Node] = {}  # by row
         self.children = ChildrenCache(self._load_existing)
+        self.on_expiry: Callable[[bytes, bool, int], None] = lambda _path, _is_directory, _index: None
         self._read_bytes = 0
         self._no_deadline_before_ns = 0  # a scan from the table's start would pass all its tombstones
 
@@ -275,6 +276,7 @@ class Tree:
                 budget -= len(node.value)
                 self._remove(b"expire", path, row, node, now_ns)
                 self.state.counts["expireCount"] += 1
+                self.on_expiry(path, bool(node.directory), self.state.index)
             else:  # it is below a removed directory
                 self._database.pending[deadline_row] = None
         self._no_deadline_before_ns = _NEVER

@@ -5,7 +5,7 @@ Calls pass the router like those of a proxy: they need an operator's token, and 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any, Final
 
@@ -28,22 +28,22 @@ def _routed(head: JsonHead) -> JsonHead:
 
 
 class KeyspaceApi:
-    """`new_gateway` takes `unary` and `streams`. The other two are the router's handlers."""
+    """`new_gateway` takes `unary` and `streams`. The other two are the router's handlers by method, and for watches."""
 
     def __init__(
         self,
         new_gateway: Callable[..., JsonGateway],
-        handle_unary: Callable[..., None],
+        unary: Mapping[str, Callable[..., None]],
         open_stream: Callable[..., Any],
     ) -> None:
         self._new_gateway = new_gateway
-        self._handle_unary = handle_unary
+        self._unary = unary
         self._open_stream = open_stream
 
     @cached_property
     def _gateway(self) -> JsonGateway:
         def handle(sink: object, token: int, head: JsonHead, message: bytes) -> None:
-            self._handle_unary(sink, token, _routed(head), message)
+            self._unary[head.path](sink, token, _routed(head), message)
 
         return self._new_gateway(
             unary=dict.fromkeys(methods.UNARY, handle),

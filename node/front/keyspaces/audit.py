@@ -14,10 +14,10 @@ from kvorum.node.front.auth.tokens import read_with_retry
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
 from kvorum.node.links.requests import DESCRIBE_IMMEDIATELY, MAX_NAME_BYTES, Op
-from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, Description, Settings
+from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, Description
 from kvorum.pb.rpc_pb2 import AuthUserChangePasswordRequest
 from kvorum.telemetry.log import Logger
-from kvorum.tenant_settings import settings_error
+from kvorum.tenant_settings import settings_text
 from kvorum.wire.head import Head
 from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
@@ -105,7 +105,7 @@ def _audit_fields(method: str, message: bytes) -> dict[str, str]:
     except DecodeError:
         return {}  # the handler rejects it
     if change.action == ChangeRequest.UPDATE:
-        return {"request": "update", "settings": _settings_text(change.settings)}
+        return {"request": "update", "settings": settings_text(change.settings)}
     return {"request": _ACTIONS[change.action]} if change.action in _ACTIONS else {}
 
 
@@ -117,16 +117,5 @@ def _creation_fields(message: bytes) -> dict[str, str]:
     return {
         "keyspace": create.name[:MAX_NAME_BYTES],
         "request": "import" if create.importing else "create",
-        "settings": _settings_text(create.settings),
+        "settings": settings_text(create.settings),
     }
-
-
-def _settings_text(settings: Settings) -> str:
-    if (error := settings_error(settings)) is not None:  # which bounds the size
-        return f"invalid: {error}"
-    values = {field.name: value for field, value in settings.ListFields()}
-    if settings.revoked_certificates:
-        values["revoked_certificates"] = [revoked.serial_number for revoked in settings.revoked_certificates]
-    return " ".join(
-        f"{name}={value if isinstance(value, int | float) else ','.join(value)}" for name, value in values.items()
-    )

@@ -46,11 +46,14 @@ class OperatorAuth:
             self.check(credential, lambda _status: None)
         return credential in self._older
 
+    def cached_name(self, credential: Credential) -> str:
+        return self._recent.get(credential) or self._older.get(credential, "")
+
     def identify(self, credential: Credential, on_done: Callable[[str | Status], None]) -> None:
         """Gives `on_done` the operator's name, or an error. Without authentication, that is its common name if any."""
         if not self._member.calls.auth_enabled:
             on_done(credential[1] or "")
-        elif name := self._recent.get(credential) or self._older.get(credential):
+        elif name := self.cached_name(credential):
             on_done(name)
         else:
             self.check(credential, lambda status: on_done(self._recent[credential] if status is None else status))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum import keyspaces, methods
 from kvorum.errors import Status
@@ -24,6 +24,9 @@ from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.requests import INTERNAL_USER, REJECTIONS
 from kvorum.node.links.state import StateQueries
 from kvorum.time_slices import TimeShare, TimeSlices
+
+if TYPE_CHECKING:
+    from kvorum.node.front.audit import MemberAuditor
 
 OPERATOR_UNARY: Final = (
     methods.OPERATOR_DESCRIBE,
@@ -49,6 +52,7 @@ class SharedServices(NamedTuple):
     random_id: Callable[[], int]
     time_slices: TimeSlices
     audit: AuditLog | None = None
+    auditor: MemberAuditor | None = None
 
 
 class _OperatorTokens:
@@ -71,6 +75,7 @@ class Scope:
     ) -> None:
         self.keyspace_id, self.epoch, self.number = keyspace_id, epoch, number
         self.is_operator = epoch == keyspaces.ANY_EPOCH
+        self.name = ""
         self.was_used = True
         self.undelivered_bytes = 0
         self.is_paused = False
@@ -98,9 +103,11 @@ class Scope:
     def handler(self, method: str) -> Callable[..., Any]:
         """The handler of an allowed method. It is built on demand: most keyspaces use few services."""
         handler, audit = _HANDLER_BUILDERS[method](self, method), self._shared.audit
-        return (
-            audit.wrap(self.member.calls, self.keyspace_id, method, handler) if audit and self.is_operator else handler
-        )
+        if audit and self.is_operator:
+            handler = audit.wrap(self.member.calls, self.keyspace_id, method, handler)
+        if (auditor := self._shared.auditor) is not None:
+            handler = auditor.wrap_scoped(self, handler, is_stream=method in (*methods.STREAMING, *OPERATOR_STREAMS))
+        return handler
 
     @cached_property
     def _passwords(self) -> PasswordQueue:

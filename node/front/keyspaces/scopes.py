@@ -60,6 +60,11 @@ class Scopes:
         calls = KeyspaceCalls(self._shared.calls, *address)
         read_with_retry(calls, Op.ACCESS, b"", flags, partial(self._on_access, address, flags))
 
+    def name_of(self, keyspace_id: int, epoch: int) -> str:
+        """Empty unless the keyspace is in use at that address."""
+        scope = self._by_address.get((keyspace_id, epoch))
+        return "" if scope is None else scope.name
+
     def handler(self, scope: Scope, path: str, method: str) -> Callable[..., Any]:
         if path not in self.handlers:
             self.handlers[path] = scope, scope.handler(method)
@@ -76,6 +81,8 @@ class Scopes:
         else:
             auth_enabled, state = ACCESS.unpack_from(notice or reply)
             result = _closing_error(address[1], state) or self._add(address, auth_enabled, state)
+            if isinstance(result, Scope):
+                result.name = reply[ACCESS.size :].decode()
         if isinstance(result, Status) and not flags:
             self._look_up(address, LINEARIZABLE)
             return

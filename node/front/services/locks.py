@@ -80,6 +80,7 @@ class RecipeRun:
 
     def __init__(self, locks: LockService, caller: Caller, recipe: Recipe, listener: RecipeListener) -> None:
         self._locks = locks
+        self.handlers = locks.handlers
         self._caller = caller
         self._recipe = recipe
         self._listener = listener
@@ -156,7 +157,7 @@ class RecipeRun:
             if is_cleanup and self._locks.member.calls.auth_enabled:
                 # The caller's token or permission may be what failed, and a key left behind would hold the lock.
                 caller = caller._replace(user=INTERNAL_USER)
-            self._locks.handlers[path](self, 0, caller, operation.SerializeToString())
+            self.handlers[path](self, 0, caller, operation.SerializeToString())
         elif self._is_aborted:
             self._advance(None, ApiError(errors.CANCELED))
         else:
@@ -308,6 +309,8 @@ class LockService:
                 sink.fail(token, *unmarshal_error(error))
                 return
             run = RecipeRun(self, caller, recipe(request), UnaryResponder(sink, token))
+            if hasattr(sink, "audit_steps"):
+                run.handlers = sink.audit_steps(self.handlers)
             sink.on_abandon(token, run.abort)
             run.start()
 

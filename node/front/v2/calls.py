@@ -92,6 +92,12 @@ class V2Calls:
             self.member.calls.read(sink, 0, _V2_READ, body, flags)
         self._request_context.has_more = False
 
+    def verified_user(self, credentials: Credentials) -> bytes:
+        """Empty unless the certificate or a checked password proves the name."""
+        if credentials.key:
+            return credentials.user if credentials.key in self._verified else b""
+        return credentials.caller.removeprefix(v2.CERTIFICATE)
+
     def cache_verified(self, credentials: Credentials, password_hash: bytes) -> Credentials:
         if len(self._verified) >= MAX_VERIFIED:
             del self._verified[next(iter(self._verified))]

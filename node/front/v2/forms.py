@@ -75,16 +75,16 @@ def parse_keys_request(method: str, key: bytes, form: Form, now_ns: int, max_val
         return tuple.__new__(Request, (_PLAIN_ACTIONS[method], path, flags, now_ns, 0, 0, b"", value)), 0
 
     previous_index, wait_index = (parse_number(form, name, INVALID_INDEX) for name in (b"prevIndex", b"waitIndex"))
-    recursive, _, wait, is_dir, quorum, stream = (_parse_bool(form, name) for name in _BOOLEAN_FIELDS)
+    recursive, _, wait, is_dir, quorum, stream = (parse_bool(form, name) for name in _BOOLEAN_FIELDS)
     if wait and method != "GET":
         raise KeysError(INVALID_FIELD, '"wait" can only be used with GET requests')
     if b"prevValue" in form and not previous:
         raise KeysError(v2.EMPTY_PREVIOUS_VALUE, '"prevValue" cannot be empty')
-    no_value = _parse_bool(form, b"noValueOnSuccess")
+    no_value = parse_bool(form, b"noValueOnSuccess")
     deadline_ns = 0
     if form.get(b"ttl"):
         deadline_ns = min(now_ns + parse_number(form, b"ttl", v2.INVALID_TTL) * v2.SECOND_NS, v2.MAX_DEADLINE_NS)
-    exists, refresh = (_parse_bool(form, name, quote="") for name in (b"prevExist", b"refresh"))
+    exists, refresh = (parse_bool(form, name, quote="") for name in (b"prevExist", b"refresh"))
     if refresh and value:
         raise KeysError(v2.REFRESH_WITH_VALUE, "A value was provided on a refresh")
     if refresh and not deadline_ns:
@@ -125,7 +125,7 @@ def parse_number(form: Form, name: bytes, code: int) -> int:
     return int(digits)
 
 
-def _parse_bool(form: Form, name: bytes, quote: str = '"') -> bool | None:
+def parse_bool(form: Form, name: bytes, quote: str = '"') -> bool | None:
     if name not in form:
         return None
     if form[name] not in _BOOLEANS:

@@ -52,12 +52,12 @@ class V2Routes:
     ) -> None:
         self._now_ns = now_ns
         self._max_value_bytes = member.limits.max_request_bytes
-        self._calls = V2Calls(member, passwords, request_context)
+        self.calls = V2Calls(member, passwords, request_context)
         self._responder = Responder(member)
-        self._auth = AuthRoutes(self._calls, self._responder)
-        self.watches = Watches(self._calls, self._responder)
+        self._auth = AuthRoutes(self.calls, self._responder)
+        self.watches = Watches(self.calls, self._responder)
         self.members = MemberRoutes(member, cluster, self._auth, self._responder)
-        self._stats = StatsRoutes(config, self._calls, states, self._responder, now_ns)
+        self._stats = StatsRoutes(config, self.calls, states, self._responder, now_ns)
 
     def metrics(self) -> MetricValues:
         return {WATCHERS: self.watches.count, "etcd_debugging_store_watch_requests_total": self.watches.requests}
@@ -104,22 +104,22 @@ class V2Routes:
 
     def _serve_keys(self, http: Request, key: bytes, form: forms.Form) -> None:
         request, options = forms.parse_keys_request(http.method, key, form, self._now_ns(), self._max_value_bytes)
-        credentials = self._calls.credentials(http.exchange)
+        credentials = self.calls.credentials(http.exchange)
         if http.header(ANY_STATE) == "true":
             request = request._replace(flags=request.flags | v2.ANY_STATE)
         if request.action == Action.WATCH:
             self.watches.open(http, request, credentials, stream=options == forms.STREAM)
         else:
             respond = partial(self._responder.send_keys_response, http)
-            self._calls.send(request, credentials, respond, quorum=options == forms.QUORUM)
+            self.calls.send(request, credentials, respond, quorum=options == forms.QUORUM)
 
     def _raise_index(self, http: Request, form: forms.Form) -> None:
         """For `kvorumctl migrate`: new in-order keys must sort after the copied ones."""
         index = forms.parse_number(form, b"value", v2.INVALID_INDEX)
         if not 0 < index <= v2.MAX_INDEX:
             raise KeysError(v2.INVALID_INDEX, f'"value" must be from 1 to {v2.MAX_INDEX}')
-        request, credentials = v2.Request(Action.RAISE_INDEX, number=index), self._calls.credentials(http.exchange)
-        self._calls.send(request, credentials, partial(self._responder.send_keys_response, http))
+        request, credentials = v2.Request(Action.RAISE_INDEX, number=index), self.calls.credentials(http.exchange)
+        self.calls.send(request, credentials, partial(self._responder.send_keys_response, http))
 
 
 def _is_form(content_type: str | None) -> bool:

@@ -30,6 +30,7 @@ from kvorum.watch_replies import (
     encode_rejected,
     watch_id_field,
 )
+from kvorum.wire.interceptors import OnWatch, split_watch_stream
 from kvorum.wire.routes import CancelReason, ReplyStream
 
 MAX_PENDING: Final = 128
@@ -62,6 +63,7 @@ AUTH_CHANGED_REASON: Final = format_cancel_reason(*errors.AUTH_OLD_REVISION)
 class WatchStream:
     is_operator = False
     """The stream belongs to the Operator service: it requires root, and works in every state of the keyspace."""
+    on_watch: OnWatch | None = None
 
     def __init__(self, deliveries: Deliveries, wire: ReplyStream, caller: Caller) -> None:
         self._deliveries = deliveries
@@ -178,6 +180,8 @@ class WatchStream:
         if code == Code.UNAVAILABLE:  # the check failed, say in an election: clients retry a stream, but no create
             self.end(code, text)
         else:
+            if self.on_watch is not None:
+                self.on_watch(queued.request.create_request.key, queued.request.create_request.range_end, code, text)
             self._on_permission(queued, format_cancel_reason(code, text))
 
     def _on_permission(self, queued: _QueuedRequest, rejection: str) -> None:
@@ -209,6 +213,8 @@ class WatchStream:
         else:
             if not watch_id:
                 watch_id = self._allocate_id()
+            if self.on_watch is not None:
+                self.on_watch(key, range_end, 0, "")
             flags = (PREV if request.prev_kv else 0) | (FRAGMENT if request.fragment else 0)
             if request.filters:
                 flags |= NOPUT if WatchCreateRequest.NOPUT in request.filters else 0
@@ -524,7 +530,11 @@ class WatchService:
     def open(self, stream: ReplyStream, head: CallHeaders) -> WatchStream:
         caller = admit_stream(self.deliveries.member, stream, head)
         if caller is not None:
-            return self.open_admitted(stream, caller)
+            wire, on_watch = split_watch_stream(stream)
+            handler = self.open_admitted(wire, caller)
+            if on_watch is not None:
+                handler.on_watch = on_watch
+            return handler
         handler = WatchStream(self.deliveries, stream, ANONYMOUS)
         handler.closed = True
         return handler

@@ -1,11 +1,9 @@
-"""Parses the member's --log-rotation-config-json (SL19)."""
+"""Parses --log-rotation-config-json (SL19)."""
 
 from typing import Final
 
 import orjson
 
-from kvorum.node.flags.checks import CheckFailed
-from kvorum.telemetry.log import DEFAULT, JOURNAL, STDERR, STDOUT
 from kvorum.telemetry.log_rotation import DAY_S, MEGABYTE, Rotation
 
 _NUMBERS: Final = ("maxsize", "maxage", "maxbackups")
@@ -14,10 +12,8 @@ _IGNORED: Final = ("filename",)
 """An option of etcd's rotation library; --log-outputs sets the file name."""
 
 
-def read_rotation(text: str, outputs: tuple[str, ...]) -> Rotation:
-    """Parses the settings, whose names are case-insensitive. Raises CheckFailed."""
-    if all(output in (DEFAULT, STDERR, STDOUT, JOURNAL) for output in outputs):
-        raise CheckFailed("--log-outputs requires a single file path when --log-rotate-config-json is defined")
+def read_rotation(text: str) -> Rotation:
+    """Parses the settings, whose names are case-insensitive. Raises ValueError."""
     settings = _parse_settings(text)
     numbers = {name: _read_number(name, settings.get(name)) for name in _NUMBERS}
     switches = {name: _read_bool(name, settings.get(name)) for name in _SWITCHES}
@@ -39,11 +35,11 @@ def _parse_settings(text: str) -> dict[str, object]:
     try:
         settings = orjson.loads(text)
     except orjson.JSONDecodeError as error:
-        raise CheckFailed(f"improperly formatted log rotation config: {error}") from None
+        raise ValueError(f"improperly formatted log rotation config: {error}") from None
     if settings is None:
         return {}
     if not isinstance(settings, dict):
-        raise CheckFailed(f"invalid log rotation config: {text} is not a JSON object")
+        raise ValueError(f"invalid log rotation config: {text} is not a JSON object")
     return {name.casefold(): value for name, value in settings.items()}
 
 
@@ -51,7 +47,7 @@ def _read_number(name: str, value: object) -> int:
     if value is None:
         return 0
     if not isinstance(value, int) or isinstance(value, bool) or value < 0:
-        raise CheckFailed(f"invalid log rotation config: {name} must be a non-negative integer")
+        raise ValueError(f"invalid log rotation config: {name} must be a non-negative integer")
     return value
 
 
@@ -59,5 +55,5 @@ def _read_bool(name: str, value: object) -> bool:
     if value is None:
         return False
     if not isinstance(value, bool):
-        raise CheckFailed(f"invalid log rotation config: {name} must be true or false")
+        raise ValueError(f"invalid log rotation config: {name} must be true or false")
     return value

@@ -1,0 +1,83 @@
+"""Reads audit logs as a stream: plain or compressed, and as other tools have saved them."""
+
+from __future__ import annotations
+
+import codecs
+import gzip
+import io
+import zlib
+from collections.abc import Callable, Iterator
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+MAX_LINE_CHARS: Final = 1 << 20
+"""Far above any line that a server writes."""
+
+_LINE_START: Final = '{"time"'
+_TYPES: Final = {
+    **dict.fromkeys(("source", "server", "keyspace", "user", "operator", "tenant", "certificate", "client"), str),
+    **dict.fromkeys(("method", "result", "error", "cluster", "lease", "name", "op", "key", "range_end"), str),
+    **dict.fromkeys(("revision", "request_bytes", "response_bytes", "part", "deleted", "dropped"), int),
+    "ops": list,
+}
+
+Line = dict[str, Any]
+
+
+class Entry(NamedTuple):
+    time_s: float
+    line: Line
+
+
+class Unreadable(Exception):
+    """The input is not an audit log, or its compression is damaged."""
+
+
+def read_entries(file: io.BufferedReader, warn: Callable[[str], None]) -> Iterator[Entry]:
+    """Skips invalid lines, and reports them to `warn` at the end. Raises Unreadable and OSError."""
+    skipped = first_skipped = number = 0
+    has_entries = False
+    try:
+        with _open_text(file) as text:
+            while raw := text.readline(MAX_LINE_CHARS):
+                number += 1
+                entry = _parse(raw)
+                if entry is None and raw.strip():
+                    # A line may follow a torn one, or a prefix such as that of grep.
+                    start = raw.rfind(_LINE_START)
+                    entry = _parse(raw[start:]) if start > 0 else None
+                    if entry is None or _LINE_START in raw[:start]:
+                        skipped, first_skipped = skipped + 1, first_skipped or number
+                if entry is not None:
+                    has_entries = True
+                    yield entry
+    except (EOFError, zlib.error, gzip.BadGzipFile) as error:
+        raise Unreadable(f"the compressed data is damaged after line {number}: {error}") from None
+    if skipped > 1 and not has_entries:
+        raise Unreadable("not an audit log, which has one JSON object per line (with jq, use -c)")
+    if skipped:
+        warn(f"skipped {skipped} incomplete or invalid line{'s' * (skipped > 1)}, starting at line {first_skipped}")
+
+
+def _open_text(file: io.BufferedReader) -> io.TextIOWrapper[Any]:
+    source: Any = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
+    is_utf16 = source.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # PowerShell's redirection
+    return io.TextIOWrapper(source, "utf-16" if is_utf16 else "utf-8-sig", "replace")
+
+
+def _parse(raw: str) -> Entry | None:
+    try:
+        line = orjson.loads(raw)
+        time = datetime.fromisoformat(line["time"])
+        is_valid = time.tzinfo is not None and "method" in line and _has_valid_types(line)
+        if is_valid and all("op" in op and "key" in op and _has_valid_types(op) for op in line.get("ops", ())):
+            return Entry(time.timestamp(), line)
+    except (ValueError, TypeError, KeyError, AttributeError):
+        return None
+    return None
+
+
+def _has_valid_types(fields: Line) -> bool:
+    return all(type(value) is _TYPES[name] for name, value in fields.items() if name in _TYPES)

@@ -1,0 +1,76 @@
+"""Identifies a member's callers for the audit log, by what the member itself has verified."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from kvorum import keyspaces
+from kvorum.audit.calls import Auditor
+from kvorum.audit.log import AuditLog
+from kvorum.audit.records import Call
+from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
+from kvorum.node.front.member import ANONYMOUS, Member, resolve_user, with_credentials
+from kvorum.node.links.requests import USER, AuthMethod
+
+if TYPE_CHECKING:
+    from kvorum.node.front.keyspaces.scope import Scope
+
+_REJECTED: Final = int(AuthMethod.REJECTED)
+_NAME_AT: Final = USER.size
+_IN_KEYSPACE: Final = keyspaces.ROUTES + "/"
+
+
+class MemberAuditor(Auditor):
+    """`member` is that of the default keyspace. `name_of` gives the name of a keyspace by its address."""
+
+    def __init__(self, log: AuditLog, member: Member, operators: OperatorAuth) -> None:
+        super().__init__(log)
+        self._member = member
+        self._operators = operators
+        self.name_of: Callable[[int, int], str] = lambda _keyspace_id, _epoch: ""
+
+    def identify(self, call: Call, connection: Any, head: Any) -> None:
+        if head.path.startswith(_IN_KEYSPACE):
+            call.keyspace = head.path  # until the router admits it
+        else:
+            _find_user(self._member, call, connection, head)
+
+    def finish(self, call: Call, code: int, text: str) -> None:
+        if code and call.keyspace.startswith(_IN_KEYSPACE):
+            keyspace_id, epoch, _ = keyspaces.split_path(call.keyspace) or (0, 0, "")
+            call.keyspace = self.name_of(keyspace_id, epoch) or f"id:{keyspace_id:x}"
+        super().finish(call, code, text)
+
+    def wrap_scoped(self, scope: Scope, handler: Callable[..., Any], *, is_stream: bool) -> Callable[..., Any]:
+        """Completes the identity of a call that the router has admitted to a named keyspace."""
+        member, name, is_operator = scope.member, scope.name, scope.is_operator
+
+        def handle(sink: Any, *arguments: Any) -> Any:
+            call, head = sink.audited_call, arguments[0 if is_stream else 1]
+            call.keyspace = name
+            operator = self._operators.cached_name(credential_of(sink, head, is_operator))
+            if is_operator:
+                call.user = operator
+            else:
+                call.operator = operator
+                _find_user(member, call, sink, head)
+            return handler(sink, *arguments)
+
+        return handle
+
+
+def _find_user(member: Member, call: Call, sink: Any, head: Any) -> None:
+    """A token that is not cached is looked up once, for this and for the handler, and this gets the result first."""
+    if member.calls.auth_enabled:
+        cached = member.metadata_cache.get((id(head.metadata), getattr(sink, "peer_common_name", None)))
+        if cached is not None and cached.epoch == member.tokens.epoch:
+            call.user = cached.caller.user[_NAME_AT:].decode()
+        else:
+            resolve_user(member, with_credentials(ANONYMOUS, head, sink), partial(_set_user, call))
+
+
+def _set_user(call: Call, user: bytes) -> None:
+    if user and user[0] != _REJECTED:
+        call.user = user[_NAME_AT:].decode()
