@@ -3,6 +3,7 @@
 import re
 
 from kvorum import call_window, keyspaces, limits, tenant_settings, usage
+from kvorum.audit import log, records
 from kvorum.client.transport import standby, upstream
 from kvorum.net import listeners
 from kvorum.node.apply.machine import lessor, named, parking
@@ -37,6 +38,9 @@ LIMITS = {
     "request: new password": passwords.HASH_MAX_BYTES,
     "member, proxy: descriptors that clients cannot use, per front or worker": acceptor.RESERVED_FDS,
     "member, proxy: connections that wait to be accepted; `net.core.somaxconn` lowers it": listeners.BACKLOG,
+    "member, proxy: [audit](operations/audit.md) records that wait to be formatted, per process": log.MAX_QUEUED_BYTES,
+    "member, proxy: audit lines that wait for a failing disk, per process": log.MAX_UNWRITTEN_BYTES,
+    "member, proxy: key in an audit line": records.MAX_KEY_BYTES,
     "member, proxy: duration of a TLS handshake": acceptor.HANDSHAKE_TIMEOUT_S,
     "member: storage quota, `--quota-backend-bytes`": build.DEFAULT_QUOTA_BYTES,
     "member: writes in flight, per front": calls.MAX_PROPOSALS,

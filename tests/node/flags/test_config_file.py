@@ -21,6 +21,8 @@ NOT_IN_THE_FILE = {
     "config-file",
     "version",
     "front-workers",
+    "audit-log-path",
+    "audit-log-reads",
     "raft-read-timeout",
     "raft-write-timeout",
     "client-crl-file",
