@@ -15,6 +15,7 @@ from kvorum.backup.interfaces import WrongBackup
 from kvorum.backup.keyspace import KeyspaceFollower
 from kvorum.backup.reader import Backup
 from kvorum.backup.recorder import Recorder
+from kvorum.backup.report import report_age
 from kvorum.backup.retention import Pruner
 from kvorum.backup.sources import POLL_S, Cluster, Connect, Copy, Poll, Survey
 from kvorum.backup.stores.objects import Objects
@@ -25,6 +26,7 @@ from kvorum.replication.interfaces import Host, ReplicationError, TransientError
 STARTING_WATCHES: Final = 16
 RETRY_S: Final = 0.5
 FINAL_COMMIT_S: Final = 3.0
+REPORT_S: Final = 5.0
 LOG_ERRORS_S: Final = 30.0
 
 
@@ -146,6 +148,7 @@ class Follower:
                 )
                 await run_with_background(
                     self._poll(cluster, writer),
+                    self._report(cluster, writer),
                     taker.run(self.on_source_error),
                     record_hashes(recorders, writer, self.on_source_error),
                 )
@@ -217,6 +220,15 @@ class Follower:
                 if recorder is not None and (description := cluster.describe(recorder.copy.id)) is not None:
                     recorder.on_poll(description, poll)
             await asyncio.sleep(POLL_S)
+
+    async def _report(self, cluster: Cluster, writer: Writer) -> NoReturn:
+        while True:
+            age_ms = self.host.now_ms() - writer.restorable_ms if writer.restorable_ms else None
+            try:
+                await report_age(cluster.connection, age_ms)
+            except ReplicationError as error:
+                self.on_source_error(error)
+            await asyncio.sleep(REPORT_S)
 
     def _keyspaces_in(self, cluster: Cluster) -> list[KeyspaceFollower]:
         return [one for one in self.keyspaces.values() if one.copy is not None and one.copy.cluster is cluster]

@@ -1,10 +1,12 @@
 """The generated reference pages are current and complete, and the manual names only real flags and metrics."""
 
 import re
+from types import SimpleNamespace
 
 import pytest
 
 import kvorum.embed
+from kvorum.backup.metrics import BackupCollector
 from kvorum.ctl.commands import ROOT as CTL
 from kvorum.gateway.command import ROOT as GATEWAY
 from kvorum.node.flags.gates import GATES
@@ -65,6 +67,10 @@ def test_every_public_name_and_member_is_listed(module):
 
 def test_operations_pages_mention_only_existing_flags_and_metrics():
     metrics = {name.removesuffix("_bucket") for name in re.findall(r"\b(?:etcd|kvorum|grpc)_\w+", OPERATIONS)}
+    follower = SimpleNamespace(
+        writer=None, keyspaces=(), gaps=0, source_errors=0, store_retries=SimpleNamespace(errors=0)
+    )
+    metrics -= {sample.name for family in BackupCollector(follower).collect() for sample in family.samples}
     assert metrics - set(MEMBER_SERIES) == {"kvorum_replicator_"}  # a prefix of kvorumctl's metrics
     of_other_programs = {"no-block", "nonblocking"}
     assert set(re.findall(r"`--([\w-]+)[`= ]", OPERATIONS)) - row_names(render("flags.md")) == of_other_programs

@@ -55,6 +55,8 @@ class Seaweed:
         if locked:
             digest = b64encode(hashlib.md5(RETENTION).digest()).decode()
             assert self.request("PUT", f"/{name}", "object-lock=", RETENTION, {"content-md5": digest})[0] == 200
+        # A new server takes 15 s to give a bucket its volumes, which is too close to the timeout of a put.
+        assert self.request("PUT", f"/{name}/first", body=b"x")[0] == 200
 
     def request(self, method, path, query="", body=b"", headers=None) -> tuple[int, bytes]:
         """The status and body of a request with Signature Version 4, for what obstore cannot do."""

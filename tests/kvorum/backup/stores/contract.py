@@ -13,7 +13,7 @@ async def names(store, directory):
     return sorted([name async for name in store.names(directory)])
 
 
-async def check_contract(store):
+async def check_contract(store, writers):
     assert await names(store, "changes") == []
     with pytest.raises(MissingObject):
         await store.get("changes/0/1")
@@ -32,8 +32,8 @@ async def check_contract(store):
     with pytest.raises(MissingObject):
         await store.get("changes/0/1")
 
-    results = await asyncio.gather(*(store.put("race/1", bytes([n])) for n in range(8)), return_exceptions=True)
-    assert sum(isinstance(result, ObjectExists) for result in results) == 7, results
+    results = await asyncio.gather(*(store.put("race/1", bytes([n])) for n in range(writers)), return_exceptions=True)
+    assert sum(isinstance(result, ObjectExists) for result in results) == writers - 1, results
     assert await store.get("race/1") == bytes([results.index(None)])
 
     await Objects(store, None).probe()

@@ -33,7 +33,7 @@ def fail_with(number):
 
 
 def test_directory_keeps_the_contract_with_private_modes(store, root):
-    asyncio.run(check_contract(store))
+    asyncio.run(check_contract(store, writers=8))
     modes = {(path.is_dir(), stat.S_IMODE(path.stat().st_mode)) for path in (root.parent, *root.parent.rglob("*"))}
     assert modes == {(True, 0o700), (False, 0o600)}
     assert not (root / "changes" / "0").exists()
