@@ -5,7 +5,7 @@ from typing import Final
 from kvorum.cli import completion
 from kvorum.cli.commands import Command
 from kvorum.cli.flags import INT, STRINGS, Flag, duration, number, switch, text
-from kvorum.ctl.backup_commands import BACKUP
+from kvorum.ctl.backup_commands import BACKUP, FROM_URL, KEY_FILE, TO_REVISION, TO_TIME
 from kvorum.ctl.keyspace_commands import YES
 from kvorum.ctl.operator_commands import KEYSPACE, MIGRATE, REPLICA
 
@@ -121,13 +121,17 @@ WATCH: Final = Command(
 )
 REVERT: Final = Command(
     "revert",
-    "Write a key or a range of keys back to how it was at an earlier revision.",
+    "Write a key or a range of keys back to an earlier state, from history or from a backup.",
     "kvorum.ctl.revert.command:revert",
     "KEY [END]",
     (
         _PREFIX,
         _FROM_KEY,
-        number("to-revision", "Revision to revert to."),
+        TO_REVISION,
+        FROM_URL,
+        TO_TIME,
+        KEY_FILE,
+        text("from-keyspace", 'Keyspace behind a proxy that cannot report it, for --from; "-" is the default one.'),
         switch("make-permanent", "Restore keys whose lease is gone, without a lease. Never use it on locks."),
         number("max-txn-ops", "Maximum number of keys per transaction; the server's limit lowers it.", 128),
         switch("dry-run", "Print the differences and change nothing."),

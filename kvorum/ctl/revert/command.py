@@ -7,23 +7,28 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from tempfile import gettempdir
 from typing import Final
 
 from kvorum import AsyncClient, Compacted, EtcdError
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, format_os_error
 from kvorum.cli.progress_bar import ProgressBar
+from kvorum.cli.quoting import quoted
 from kvorum.client import api
 from kvorum.ctl.long_jobs import call, read_range
 from kvorum.ctl.revert.plan import (
     TXN_BYTES,
     Batcher,
     Difference,
+    Past,
     Spool,
     TxnLimits,
     Write,
+    contradicts,
     difference_of,
+    other_history_error,
     pair_keys,
     temporary_spool,
 )
@@ -33,7 +38,6 @@ from kvorum.ctl.session import Session, create_client, to_command_error
 from kvorum.ctl.subcommands.kv import parse_key_range
 from kvorum.ctl.subcommands.operator import prompt_yes_no
 from kvorum.ctl.subcommands.scratch import on_first_signal
-from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from kvorum.ranges import FROM_KEY
 
@@ -71,34 +75,42 @@ class Revert:
         header = (await call(self._client, api.RANGE, request, outage_s=0)).header
         self._limits.max_ops = await probe_max_ops(self._client, self._key, self._limits.max_ops)
         with temporary_spool() as batches:
-            async with AsyncExitStack() as stack:
-                await self._plan(await self._read_history(header, stack), batches)
-            self._report.plan(self._revision, len(batches))
+            async with self._read_past(header) as past:
+                self._revision = past.revision
+                await self._plan(past, batches)
+            self._report.plan(past, len(batches))
             if batches and not self._flags["dry-run"]:
                 await self._confirm()
                 await self._write(batches)
 
     # The past.
 
-    async def _read_history(self, header: ResponseHeader, stack: AsyncExitStack) -> Iterator[KeyValue]:
+    def _read_past(self, header: ResponseHeader) -> AbstractAsyncContextManager[Past]:
+        if "from" not in self._flags.changed:
+            return self._read_history(self._flags["to-revision"], header)
+        from kvorum.ctl.revert.backup import read_backup  # slow to import
+
+        return read_backup(self._session, self._client, self._key, self._range_end, header)
+
+    @asynccontextmanager
+    async def _read_history(self, revision: int, header: ResponseHeader) -> AsyncIterator[Past]:
         """Copies it to a file at once, before a compaction can remove it."""
-        revision = self._revision = self._flags["to-revision"]
         if revision > header.revision:
             raise CommandFailed(f"revision {revision} is in the future: the current one is {header.revision}")
-        chunks: Spool[bytes] = stack.enter_context(temporary_spool())
-        try:
-            with ProgressBar("reading history", 0) as progress:
-                async for chunk in read_range(self._client, self._key, self._range_end, revision):
-                    chunks.append(RangeResponse(kvs=chunk).SerializeToString())
-                    progress.advance(len(chunk))
-        except Compacted as error:
-            hint = f"Revision {revision} is no longer in the history. Read it from a backup with --from=URL."
-            raise CommandFailed(error.message, hint=hint) from None
-        return (kv for chunk in chunks for kv in RangeResponse.FromString(chunk).kvs)
+        with temporary_spool() as chunks:
+            try:
+                with ProgressBar("reading history", 0) as progress:
+                    async for chunk in read_range(self._client, self._key, self._range_end, revision):
+                        chunks.append(RangeResponse(kvs=chunk).SerializeToString())
+                        progress.advance(len(chunk))
+            except Compacted as error:
+                hint = f"Revision {revision} is no longer in the history. Read it from a backup with --from=URL."
+                raise CommandFailed(error.message, hint=hint) from None
+            yield Past(revision, (kv for chunk in chunks for kv in RangeResponse.FromString(chunk).kvs))
 
     # The plan.
 
-    async def _plan(self, past: Iterator[KeyValue], batches: Spool[list[Write]]) -> None:
+    async def _plan(self, past: Past, batches: Spool[list[Write]]) -> None:
         batcher = Batcher(self._limits)
         async for group in self._differences(past):
             await self._look_up_leases({difference.write.lease for difference in group})
@@ -109,10 +121,12 @@ class Revert:
         if batcher.writes:
             batches.append(batcher.writes)
 
-    async def _differences(self, past: Iterator[KeyValue]) -> AsyncIterator[Sequence[Difference]]:
+    async def _differences(self, past: Past) -> AsyncIterator[Sequence[Difference]]:
         group: list[Difference] = []
         size_bytes = 0
-        async for old, new in pair_keys(past, read_range(self._client, self._key, self._range_end)):
+        async for old, new in pair_keys(past.keys, read_range(self._client, self._key, self._range_end)):
+            if not past.is_verified and new is not None and contradicts(old, new, past.revision):
+                raise other_history_error(f"{quoted(new.key)} has another history")
             if (difference := difference_of(old, new)) is not None:
                 group.append(difference)
                 size_bytes += difference.write.size_bytes + len(difference.current_value or b"")
@@ -190,6 +204,11 @@ async def _run(session: Session, key: bytes, range_end: bytes) -> None:
             failure = to_command_error(error)
             hint = "" if error.maybe_applied else failure.hint  # a rerun is safe without a check
             raise CommandFailed(failure.text, failure.code, f"{hint}\n{job.progress_text}".lstrip()) from None
+        except BrokenPipeError:
+            raise
+        except OSError as error:
+            text = f"cannot write the output, or a temporary file in {gettempdir()}: {format_os_error(error)}"
+            raise CommandFailed(text, hint=job.progress_text) from None
 
 
 def revert(invocation: Invocation) -> None:
@@ -197,8 +216,10 @@ def revert(invocation: Invocation) -> None:
     key, range_end = parse_key_range(flags, "revert")
     if not key or len(flags.arguments) > 2 or (range_end not in (b"", FROM_KEY) and range_end <= key):
         raise CommandFailed("revert takes a key, a key with --prefix, or a key and a greater end", EXIT_BAD_ARGUMENTS)
-    if flags["to-revision"] < 1:
-        raise CommandFailed("--to-revision is required, and must be at least 1", EXIT_BAD_ARGUMENTS)
+    if "from" not in flags.changed and (unused := {"to-time", "encryption-key-file", "from-keyspace"} & flags.changed):
+        raise CommandFailed(f"--{min(unused)} needs a backup: add --from=URL", EXIT_BAD_ARGUMENTS)
+    if flags["to-revision"] < 1 and "to-time" not in flags.changed:
+        raise CommandFailed("revert needs a positive --to-revision, or --to-time with --from", EXIT_BAD_ARGUMENTS)
     if not 1 <= flags["max-txn-ops"] <= MAX_TXN_OPS:
         raise CommandFailed(f"--max-txn-ops must be 1 to {MAX_TXN_OPS}", EXIT_BAD_ARGUMENTS)
     session = Session(invocation)

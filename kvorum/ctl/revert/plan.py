@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import IO, Any, Final, Generic, NamedTuple, TypeVar
 
+from kvorum.cli.commands import CommandFailed
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 T = TypeVar("T")
@@ -18,6 +19,31 @@ TXN_BYTES: Final = 1 << 20
 
 _OPERATION_BYTES: Final = 50
 """A compare and a put, without their keys and value."""
+
+
+class Past(NamedTuple):
+    """The state to revert to."""
+
+    revision: int
+    keys: Iterator[KeyValue]
+    source: str = ""
+    """Describes a backup's moment."""
+    is_verified: bool = True
+    """Whether it is known to be this keyspace's past. Otherwise the current keys must not contradict it."""
+
+
+def other_history_error(evidence: str) -> CommandFailed:
+    hint = "`backup export` writes a snapshot from this backup."
+    return CommandFailed(f"the backup is of another cluster, or this one was restored since: {evidence}", hint=hint)
+
+
+def contradicts(old: KeyValue | None, new: KeyValue, revision: int) -> bool:
+    """Whether a key's current version cannot have followed from its version at `revision`."""
+    if new.create_revision > revision:
+        return False
+    if old is None or old.create_revision != new.create_revision:
+        return True
+    return new.mod_revision <= revision and (new.mod_revision, new.value) != (old.mod_revision, old.value)
 
 
 class Write(NamedTuple):
@@ -83,6 +109,7 @@ class Spool(Generic[T]):
 
     def append(self, item: T) -> None:
         pickle.dump(item, self._file)
+        self._file.flush()  # a full disk fails here, before the first write to the cluster
         self._length += 1
 
     def __iter__(self) -> Iterator[T]:

@@ -8,7 +8,7 @@ from os.path import commonprefix
 from typing import Any, Final
 
 from kvorum.cli.quoting import quoted
-from kvorum.ctl.revert.plan import Difference, Write
+from kvorum.ctl.revert.plan import Difference, Past, Write
 from kvorum.ctl.revert.writer import Skip
 from kvorum.ctl.session import Session
 
@@ -72,7 +72,8 @@ class Report:
         text = f"detach {key}: its lease {write.lease:016x} is gone, so it will never expire"
         self._print(text, {"action": "detach", "key": key[1:-1], "reason": Skip.LEASE_GONE.name.lower()})
 
-    def plan(self, revision: int, transactions: int) -> None:
+    def plan(self, past: Past, transactions: int) -> None:
+        revision = past.revision
         counts = {action: self.planned[action] for action in ACTIONS}
         lines = [f"Nothing to revert to revision {revision}."]
         if transactions:
@@ -86,7 +87,9 @@ class Report:
         if self.skipped:
             lines.append(f"It skips {plural(self.skipped.total(), 'key')} whose lease is gone.")
         fields = {"to_revision": revision, **counts, "skip": self.skipped.total(), "transactions": transactions}
-        self._print("\n".join(lines), fields)
+        if past.source:
+            lines.insert(0, past.source)
+        self._print("\n".join(lines), {**fields, "source": past.source} if past.source else fields)
         self._session.flush()
 
     def result(self, reverted: int) -> None:

@@ -271,7 +271,11 @@ def test_named_keyspace_is_reverted_from_its_own_history(server, db):
 
 @pytest.mark.parametrize(
     "arguments",
-    ["", "k", "k --to-revision=0", "'' --to-revision=1", "b a --to-revision=1", "k --to-revision=1 --max-txn-ops=0"],
+    [
+        *("", "k", "k --to-revision=0", "'' --to-revision=1", "b a --to-revision=1"),
+        *("k --to-revision=1 --max-txn-ops=0", "k --to-time=1m", "k --to-revision=1 --from-keyspace=a"),
+        *("k --from=b", "k --from=b --to-time=1m --to-revision=1", "k --from= --to-revision=1"),
+    ],
 )
 def test_invalid_arguments_are_rejected(server, arguments):
     assert ctl(server, f"revert {arguments}")[:2] == (128, "")
