@@ -7,6 +7,7 @@ from collections import Counter
 from os.path import commonprefix
 from typing import Any, Final
 
+from kvorum.audit.text import escape
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.revert.plan import Difference, Past, Write
 from kvorum.ctl.revert.writer import Skip
@@ -59,18 +60,18 @@ class Report:
         self.planned[action] += 1
         self._taken_from_leases += difference.current_lease not in (0, write.lease)
         key, values = quoted(write.key), describe_values(difference)
-        self._print(f"{action} {key}: {values}", {"action": action, "key": key[1:-1], "values": values})
+        self._print(f"{action} {key}: {values}", {"action": action, "key": escape(write.key), "values": values})
 
     def skip(self, write: Write, reason: Skip) -> None:
         self.skipped[reason] += 1
         key = quoted(write.key)
         text = f"its lease {write.lease:016x} is gone" if reason is Skip.LEASE_GONE else reason.value
-        self._print(f"skip {key}: {text}", {"action": "skip", "key": key[1:-1], "reason": reason.name.lower()})
+        self._print(f"skip {key}: {text}", {"action": "skip", "key": escape(write.key), "reason": reason.name.lower()})
 
     def made_permanent(self, write: Write) -> None:
         key = quoted(write.key)
         text = f"detach {key}: its lease {write.lease:016x} is gone, so it will never expire"
-        self._print(text, {"action": "detach", "key": key[1:-1], "reason": Skip.LEASE_GONE.name.lower()})
+        self._print(text, {"action": "detach", "key": escape(write.key), "reason": Skip.LEASE_GONE.name.lower()})
 
     def plan(self, past: Past, transactions: int) -> None:
         revision = past.revision

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvorum import AsyncClient, EtcdError, PermissionDenied
+from kvorum.audit.text import escape
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.cli.progress_bar import ProgressBar
-from kvorum.cli.quoting import quoted
 from kvorum.cli.tables import format_size
 from kvorum.client import api
 from kvorum.ctl.long_jobs import OUTAGE_S, USAGE, call, read_range
@@ -129,7 +129,7 @@ def _show(session: Session, usage: Usage) -> None:
     rows, known = usage.rows(), len(FIELDS) if usage.has_history else 2
     if session.format == "json":
         prefixes = [
-            {"prefix": quoted(prefix)[1:-1], **dict(zip(FIELDS[:known], sums, strict=False))} for prefix, sums in rows
+            {"prefix": escape(prefix), **dict(zip(FIELDS[:known], sums, strict=False))} for prefix, sums in rows
         ]
         session.show(None, str, json={"prefixes": prefixes, "restricted": usage.is_restricted})
     else:
