@@ -21,6 +21,7 @@ WRITE_SKEW_S: Final = 600.0
 OTHER_SKEW_S: Final = 2.0
 """The same for calls without a revision of their own, which only their time tells apart."""
 
+_SUBJECT: Final = ("lease", "name", "role")
 _CALLER: Final = ("user", "operator", "tenant", "certificate", "client", "via")
 
 
@@ -98,7 +99,7 @@ def _identity(line: Line) -> tuple[Hashable, float] | None:
         return None
     keyspace, method = line.get("keyspace"), line["method"]
     first = line["ops"][0] if line.get("ops") else {}
-    subject = (first["op"], first["key"], first.get("range_end")) if first else (method, line.get("lease"))
+    subject = (first["op"], first["key"], first.get("range_end")) if first else (method, *map(line.get, _SUBJECT))
     if line.get("result") != "ok":
         return (keyspace, line.get("error"), subject), OTHER_SKEW_S
     is_write = first.get("op") == "put" or first.get("deleted") or method in ("LeaseGrant", "LeaseRevoke")

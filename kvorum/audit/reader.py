@@ -18,7 +18,7 @@ MAX_LINE_CHARS: Final = 1 << 20
 _LINE_START: Final = '{"time"'
 _TYPES: Final = {
     **dict.fromkeys(("source", "server", "keyspace", "user", "operator", "tenant", "certificate", "client"), str),
-    **dict.fromkeys(("method", "result", "error", "cluster", "lease", "name", "op", "key", "range_end"), str),
+    **dict.fromkeys(("method", "result", "error", "cluster", "lease", "name", "role", "op", "key", "range_end"), str),
     **dict.fromkeys(("revision", "request_bytes", "response_bytes", "part", "deleted", "dropped"), int),
     "ops": list,
 }
@@ -38,7 +38,7 @@ class Unreadable(Exception):
 def read_entries(file: io.BufferedReader, warn: Callable[[str], None]) -> Iterator[Entry]:
     """Skips invalid lines, and reports them to `warn` at the end. Raises Unreadable and OSError."""
     skipped = first_skipped = number = 0
-    has_entries = False
+    has_entries = is_foreign = False
     try:
         with _open_text(file) as text:
             while raw := text.readline(MAX_LINE_CHARS):
@@ -50,12 +50,13 @@ def read_entries(file: io.BufferedReader, warn: Callable[[str], None]) -> Iterat
                     entry = _parse(raw[start:]) if start > 0 else None
                     if entry is None or _LINE_START in raw[:start]:
                         skipped, first_skipped = skipped + 1, first_skipped or number
+                        is_foreign = is_foreign or not raw.startswith(_LINE_START[: len(raw)])
                 if entry is not None:
                     has_entries = True
                     yield entry
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
         raise Unreadable(f"the compressed data is damaged after line {number}: {error}") from None
-    if skipped > 1 and not has_entries:
+    if is_foreign and not has_entries:
         raise Unreadable("not an audit log, which has one JSON object per line (with jq, use -c)")
     if skipped:
         warn(f"skipped {skipped} incomplete or invalid line{'s' * (skipped > 1)}, starting at line {first_skipped}")
@@ -71,7 +72,7 @@ def _parse(raw: str) -> Entry | None:
     try:
         line = orjson.loads(raw)
         time = datetime.fromisoformat(line["time"])
-        is_valid = time.tzinfo is not None and "method" in line and _has_valid_types(line)
+        is_valid = time.tzinfo is not None and 1970 <= time.year < 3000 and "method" in line and _has_valid_types(line)
         if is_valid and all("op" in op and "key" in op and _has_valid_types(op) for op in line.get("ops", ())):
             return Entry(time.timestamp(), line)
     except (ValueError, TypeError, KeyError, AttributeError):

@@ -5,10 +5,10 @@ Only the fields named here are read from a message, so no value, password or tok
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
@@ -29,6 +29,8 @@ MAX_TEXT_BYTES: Final = 1024
 LINE_OPS_CHARS: Final = 8192
 """Longer keys and names are truncated, and further operations go to another line. A line stays below 128 KiB."""
 _OP_CHARS: Final = 32
+MAX_REJECTED_OPS: Final = 128
+"""Of a transaction that had no effect, since any client can send a huge one."""
 
 OK: Final = "ok"
 DENIED: Final = "denied"
@@ -156,20 +158,19 @@ class Call:
             line["revision"] = header.revision
         line["request_bytes"] = len(self.request)
         line["response_bytes"] = self.reply_bytes
-        ops: Sequence[Line] | None = ()
+        ops: Iterable[Line] | None = ()
         if (entry := _DESCRIBERS.get(self.path)) is not None:
             try:
                 request = entry[0].FromString(self.request)
             except DecodeError:
-                return (line,)  # it has failed for that reason
+                return (line | {"result": FAILED} if result == UNKNOWN else line,)
             ops = entry[1](self, request, line)
         if ops is None:
             return ()
-        if len(ops) > 1:
-            return split_ops(line, ops)
-        if ops:
+        if type(ops) is list and ops:  # a single operation
             line["ops"] = ops
-        return (line,)
+            return (line,)
+        return split_ops(line, ops)
 
     @property
     def logs_as_read(self) -> bool:
@@ -209,7 +210,7 @@ def hex_id(number: int) -> str:
 
 # A describer adds a request's details to the line, and returns its operations, or None if it is not logged.
 
-_Describer = Callable[[Call, Any, Line], Sequence[Line] | None]
+_Describer = Callable[[Call, Any, Line], Iterable[Line] | None]
 
 
 def _put_op(call: Call, request: rpc.PutRequest) -> Line:
@@ -226,23 +227,24 @@ def _delete_op(call: Call, request: rpc.DeleteRangeRequest, results: Iterator[in
     return op
 
 
-def _txn_ops(call: Call, request: rpc.TxnRequest, results: Iterator[int] | None, ops: list[Line]) -> list[Line]:
-    """Appends the operations of the branches taken; without `results`, those of all branches."""
+def _txn_ops(call: Call, request: rpc.TxnRequest, results: Iterator[int] | None, *, reads: bool) -> Iterator[Line]:
+    """The reads or the writes of the branches taken; without `results`, of all branches."""
     if results is None:
         branch: Iterable[rpc.RequestOp] = chain(request.success, request.failure)
     else:
         branch = request.success if next(results) else request.failure
     for operation in branch:
         match operation.WhichOneof("request"):
-            case "request_put":
-                ops.append(_put_op(call, operation.request_put))
+            case "request_put" if not reads:
+                yield _put_op(call, operation.request_put)
             case "request_delete_range":
-                ops.append(_delete_op(call, operation.request_delete_range, results))
-            case "request_range":
-                ops.append(call.op("get", operation.request_range.key, operation.request_range.range_end))
+                op = _delete_op(call, operation.request_delete_range, results)
+                if not reads:
+                    yield op
+            case "request_range" if reads:
+                yield call.op("get", operation.request_range.key, operation.request_range.range_end)
             case "request_txn":
-                _txn_ops(call, operation.request_txn, results, ops)
-    return ops
+                yield from _txn_ops(call, operation.request_txn, results, reads=reads)
 
 
 def _may_write(request: rpc.TxnRequest) -> bool:
@@ -253,17 +255,19 @@ def _may_write(request: rpc.TxnRequest) -> bool:
     )
 
 
-def _txn(call: Call, request: rpc.TxnRequest, line: Line) -> list[Line] | None:
-    ops = _txn_ops(call, request, call.results(TXN), [])
+def _txn(call: Call, request: rpc.TxnRequest, line: Line) -> Iterable[Line] | None:
+    ops = _txn_ops(call, request, call.results(TXN), reads=False)
     if line["result"] == DENIED:  # any range may be the reason
-        return ops + [call.op("get", compare.key, compare.range_end) for compare in request.compare]
-    if writes := [op for op in ops if op["op"] != "get"]:
-        return writes
-    if _may_write(request):
-        return ops  # which shows the key that a client keeps failing to write
-    if line["result"] == UNKNOWN:
-        line["result"] = FAILED
-    return ops if call.logs_reads else None
+        compared = (call.op("get", compare.key, compare.range_end) for compare in request.compare)
+        ops = chain(ops, _txn_ops(call, request, None, reads=True), compared)
+    elif (first := next(ops, None)) is not None:
+        ops = chain((first,), ops)
+    elif call.logs_reads or _may_write(request):  # its reads show the key that a client keeps failing to write
+        ops = _txn_ops(call, request, call.results(TXN), reads=True)
+        line["result"] = FAILED if call.code else OK
+    else:
+        return None
+    return islice(ops, MAX_REJECTED_OPS) if line["result"] in (DENIED, FAILED) else ops
 
 
 def _get(call: Call, request: rpc.RangeRequest, _line: Line) -> list[Line]:

@@ -3,30 +3,32 @@
 import re
 from typing import Final
 
-_UNUSUAL: Final = re.compile(r"[^ -\[\]-~]+")
 _ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|\\)")
+
+
+class _Escapes(dict[int, str]):
+    """A table for `str.translate`, which is ten times as fast as a loop over a binary key."""
+
+    def __missing__(self, code: int) -> str:
+        text = chr(code)
+        if not text.isprintable():
+            text = "".join([f"\\x{byte:02x}" for byte in text.encode("utf-8", "surrogateescape")])
+        if code < 0x10000:  # which bounds the table
+            self[code] = text
+        return text
+
+
+_ESCAPES: Final = _Escapes()
 
 
 def escape(data: bytes) -> str:
     r"""Printable UTF-8 stays, a backslash is doubled, and any other byte becomes `\xNN`."""
-    text = data.decode("utf-8", "surrogateescape")
-    return text if text.isprintable() and "\\" not in text else _UNUSUAL.sub(_escape_run, text)
-
-
-def _escape_run(match: re.Match[str]) -> str:
-    return printable(match[0].replace("\\", "\\\\"))
+    return printable(data.decode("utf-8", "surrogateescape").replace("\\", "\\\\"))
 
 
 def printable(text: str) -> str:
     """Escapes the characters that a terminal would interpret or hide. The result of `escape` is unchanged."""
-    if text.isprintable():
-        return text
-    return "".join(
-        [
-            char if char.isprintable() else "\\x" + char.encode("utf-8", "surrogateescape").hex(" ").replace(" ", "\\x")
-            for char in text
-        ]
-    )
+    return text if text.isprintable() else text.translate(_ESCAPES)
 
 
 def unescape(text: str) -> bytes:

@@ -127,6 +127,9 @@ class RotatingFile:
                     self._path.rename(self._unused_backup_path())
                 fd = _open(self._path, file_stat.st_mode & 0o777)
             except OSError:
+                if not file_stat.st_nlink:  # deleted, and cannot be created again
+                    fcntl.flock(self._fd, fcntl.LOCK_UN)
+                    raise
                 return True  # a file that grows too large is better than no log
             os.close(self._fd)  # which unlocks it
             self._fd = fd

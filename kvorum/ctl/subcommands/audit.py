@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -34,6 +35,9 @@ TOP_ROWS: Final = 20
 SHOWN_OPS: Final = 3
 ALIGNED_ROWS: Final = 1000
 MAX_COLUMN_CHARS: Final = 48
+
+_ROTATED_GZIP: Final = re.compile(r"T\d\d-\d\d-\d\d\.\d{3}(\.\w+)?\.gz$")
+"""Such a file exists in both forms while it is compressed."""
 
 _DETAILS: Final = ("action", "name", "role", "lease", "member", "peer_urls", "compact_revision", "settings", "path")
 
@@ -96,8 +100,7 @@ class _Inputs:
 
             raise_fd_limit()
         files = {name if name == "-" else os.path.realpath(name): name for name in names or ["-"]}
-        # A rotated file exists in both forms while it is compressed.
-        names = [name for path, name in files.items() if not (path.endswith(".gz") and path[:-3] in files)]
+        names = [name for path, name in files.items() if not (_ROTATED_GZIP.search(path) and path[:-3] in files)]
         return merge(*map(self._read_file, names), key=attrgetter("time_s"))
 
     def _read_file(self, name: str) -> Iterator[Entry]:

@@ -1,14 +1,17 @@
 """The audit logs of a real member and proxy with mTLS and authentication, by every route."""
 
 import json
+import re
+import socket
 import ssl
 import stat
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.request import Request, urlopen
 
 import pytest
+from wsproto import ConnectionType, WSConnection, events
 
 from kvorum import Client, EtcdError, Put, methods
 from kvorum.audit.query import Selection, select, who
@@ -97,12 +100,16 @@ def is_joined(line):
     return "via" in line
 
 
-def post(site, path, body, headers=None):
+def tls_context(site):
     tls = site.cluster.tls
     context = ssl.create_default_context(cafile=tls.ca)
     context.load_cert_chain(tls.certificate, tls.key)
+    return context
+
+
+def post(site, path, body, headers=None):
     request = Request(f"https://{site.cluster.addresses[0]}{path}", json.dumps(body).encode(), headers or {})
-    with urlopen(request, timeout=30, context=context) as response:
+    with urlopen(request, timeout=30, context=tls_context(site)) as response:
         return json.load(response)
 
 
@@ -173,6 +180,23 @@ def test_json_gateway_and_console_calls_are_logged_without_their_tokens(site):
     line = find(site.member_log, has_key("json"), keyspace="shop")
     assert (line["user"], line["operator"], line["client"].partition(":")[0]) == ("alice", "root", "127.0.0.1")
     assert not [text for text in (token, inner) if text in site.member_log.read_text()]
+
+
+def test_websocket_call_is_logged(site):
+    host, _, port = site.cluster.addresses[0].partition(":")
+    websocket = WSConnection(ConnectionType.CLIENT)
+    with (
+        socket.create_connection((host, int(port)), 30) as plain,
+        tls_context(site).wrap_socket(plain, server_hostname=host) as connection,
+    ):
+        connection.sendall(websocket.send(events.Request(host, "/v3/kv/put")))
+        while not list(websocket.events()):
+            data = connection.recv(4096)
+            assert data
+            websocket.receive_data(data)
+        connection.sendall(websocket.send(events.TextMessage('{"key": "c29ja2V0"}')))
+        line = find(site.member_log, has_key("socket"), method="Put", result="denied")
+        assert line["client"] == "{}:{}".format(*connection.getsockname())
 
 
 def test_lock_is_logged_with_the_revisions_of_its_writes(site):
@@ -250,3 +274,31 @@ def test_unwritable_logs_are_reported_while_requests_continue():
             with urlopen(f"http://{server.address}/metrics", timeout=30) as response:
                 assert float(response.read().partition(b"\nkvorum_audit_log_write_errors_total ")[2].split()[0]) > 0
         db.put("a", "2")
+
+
+@pytest.mark.full
+@pytest.mark.real_exec
+@pytest.mark.parametrize("is_enabled", [False, True])
+def test_servers_load_audit_code_only_with_the_flag(tmp_path, monkeypatch, is_enabled):
+    """Code that no process has imported cannot run for a request."""
+    monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
+    flags = {"audit-log-path": str(tmp_path / "audit.log")} if is_enabled else {}
+    with (
+        start_kvorum(flags | {"enable-v2": "true"}) as member,
+        start_proxy([member.address], flags) as proxy,
+        Client(proxy.address, timeout=30) as db,
+        closing(V2(member.address)) as v2,
+    ):
+        lease = db.grant_lease(600)
+        with db.watch("a"):
+            db.put("a", "1", lease=lease)
+        db.revoke_lease(lease)
+        v2.set("/a", "1")
+        output = member.log_path.read_text() + proxy.log_path.read_text()
+    # The last one logs only an operator's changes to keyspaces, to the ordinary log.
+    always = {"kvorum.audit", "kvorum.audit.settings", "kvorum.node.front.keyspaces.audit"}
+    imported = set(re.findall(r"kvorum[\w.]*\.audit[\w.]*", output))
+    if is_enabled:
+        assert imported > {*always, "kvorum.proxy.audit", "kvorum.node.apply.maintenance.audit"}
+    else:
+        assert imported == always
