@@ -144,7 +144,7 @@ def test_member_and_proxy_take_the_same_flags():
 
 def test_member_reads_the_settings_from_its_file_and_environment():
     files = {"c.yml": b"audit-log-path: a.log\naudit-log-reads: true\n"}
-    environ = {"KVORUM_AUDIT_LOG_PATH": "a.log", "ETCD_AUDIT_LOG_READS": "true"}
+    environ = {"ETCD_AUDIT_LOG_PATH": "a.log", "ETCD_AUDIT_LOG_READS": "true"}
     expected = AuditSettings("a.log", True)
     assert config("--config-file=c.yml", files=files).audit == config(environ=environ).audit == expected
 
