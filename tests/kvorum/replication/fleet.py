@@ -83,7 +83,7 @@ class Cluster(Member):
 
     def events(self, address, start):
         """Stands in for the watch process: the stored history from a revision on."""
-        store = self.machine.named.find(address, Op.RANGE).store
+        store = (self.machine.named.find(address, Op.RANGE) if address else self.machine).store
         response = rpc.WatchResponse(header=rpc.ResponseHeader(cluster_id=self.id, revision=store.revision))
         if start < store.compacted_revision:
             response.canceled, response.compact_revision = True, store.compacted_revision

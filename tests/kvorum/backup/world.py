@@ -1,0 +1,243 @@
+"""Real apply processes, a store with faults and `backup follow`, on the simulated clock and network."""
+
+import asyncio
+import random
+from collections import defaultdict
+from contextlib import nullcontext, suppress
+from functools import partial
+
+from kvorum.backup.export import write_snapshot
+from kvorum.backup.follow import Follower
+from kvorum.backup.interfaces import BackupError, MissingObject, ObjectExists, StoreUnavailable
+from kvorum.backup.reader import Backup
+from kvorum.backup.stores.objects import Objects
+from kvorum.backup.verify import verify
+from kvorum.errors import ApiError
+from kvorum.node.links.requests import ADDRESS
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.operator_pb2 import ReportBackupResponse
+from kvorum.replication.interfaces import TransientError
+from tests.kvorum.backup.snapshots import SourceRecord
+from tests.kvorum.replication.fleet import KeyspaceWire, Scope, now
+from tests.kvorum.replication.standby_world import StandbyWorld
+from tests.kvorum.replication.world import Process
+from tests.node.apply.entries import random_request
+
+DAY_MS = 86_400_000
+EPOCH_MS = 1_800_000_000_000
+
+
+def now_ms():
+    return EPOCH_MS + int(now() * 1000)
+
+
+async def inline(step):
+    return step()
+
+
+class Bucket:
+    """The objects, which outlive each process."""
+
+    def __init__(self):
+        self.objects = {}
+        self.is_down = self.is_locked = False
+
+    def names(self, directory):
+        return sorted(name for name in self.objects if name.startswith(f"{directory}/"))
+
+
+class Access:
+    """One process's `ObjectStore`. `faults` maps the numbers of its calls to one of FAULTS."""
+
+    FAULTS = ("failure", "lost response", "crash before", "crash after")
+
+    def __init__(self, bucket, faults=None, crash=None):
+        self._bucket, self._faults, self._crash = bucket, faults or {}, crash
+        self.calls = 0
+        self.has_crashed = False
+
+    async def _call(self, action):
+        await asyncio.sleep(0.002)
+        fault, self.calls = self._faults.get(self.calls), self.calls + 1
+        if fault == "crash before":
+            self._crash()
+        if self.has_crashed or self._bucket.is_down or fault == "failure":
+            raise StoreUnavailable("connection refused")
+        result = action()
+        if fault == "crash after":
+            self._crash()
+        await asyncio.sleep(0.002)
+        if self.has_crashed or fault == "lost response":
+            raise StoreUnavailable("timed out")
+        return result
+
+    def _get(self, name):
+        if name not in self._bucket.objects:
+            raise MissingObject(name)
+        return self._bucket.objects[name]
+
+    def _put(self, name, data):
+        if name in self._bucket.objects:
+            raise ObjectExists(name)
+        self._bucket.objects[name] = data
+
+    def _delete(self, name):
+        if self._bucket.is_locked:
+            raise BackupError(f"{name} is locked")
+        self._bucket.objects.pop(name, None)
+
+    async def get(self, name):
+        return await self._call(partial(self._get, name))
+
+    async def put(self, name, data):
+        await self._call(partial(self._put, name, data))
+
+    async def delete(self, name):
+        await self._call(partial(self._delete, name))
+
+    async def names(self, directory):
+        for name in await self._call(partial(self._bucket.names, directory)):
+            yield name
+
+
+class BackupWorld(StandbyWorld):
+    """An endpoint is a cluster's position in `clusters`. The default keyspace is that of the first."""
+
+    def __init__(self, clusters, names="", seed=0):
+        self.records = defaultdict(SourceRecord)
+        self.endpoints = {str(number): cluster for number, cluster in enumerate(clusters)}
+        super().__init__(clusters, names, seed)
+        self.bucket = Bucket()
+        self.record("")
+
+    def locate(self, name):
+        if not name:
+            return self.endpoints["0"], b""
+        cluster, entry = self.active(name)[0]
+        return cluster, ADDRESS.pack(entry.id, entry.epoch)
+
+    def call(self, name, request):
+        cluster, address = self.locate(name)
+        response = cluster.call(address, request)
+        self.record(name)
+        return response
+
+    def record(self, name):
+        cluster, address = self.locate(name)
+        keys = cluster.call(address, rpc.RangeRequest(key=b"\0", range_end=b"\0"))
+        self.records[name].add(keys, cluster.call(address, rpc.HashKVRequest()))
+
+    def write(self, name, key=b"k", value=b"v", lease=0):
+        return self.call(name, rpc.PutRequest(key=key, value=value, lease=lease)).header.revision
+
+    def write_randomly(self, name, rng):
+        request = random_request(rng)
+        if isinstance(request, rpc.LeaseGrantRequest):
+            request.TTL = 1000 + request.ID
+        with suppress(ApiError):  # such as an unknown lease
+            self.call(name, request)
+
+    def compact_at(self, name, revision):
+        self.call(name, rpc.CompactionRequest(revision=revision, physical=True))
+
+    def deliver(self, scope, name, request):
+        if scope.cluster in self.down:
+            raise TransientError("connection refused")
+        if name == "Status":
+            return rpc.StatusResponse(header=rpc.ResponseHeader(cluster_id=scope.cluster.id))
+        return ReportBackupResponse() if name == "ReportBackup" else super().deliver(scope, name, request)
+
+    async def backup(self):
+        return await Backup.open(Objects(Access(self.bucket), None, offload=inline))
+
+    async def periods(self, name):
+        return [(one.first_revision, one.head.revision) for one in (await self.backup()).timelines(name)]
+
+    async def export(self, name, target, directory):
+        """Returns the moment, whose file is `directory`/export.db."""
+        async with (await self.backup()).replay([name], target, directory) as moments:
+            write_snapshot(directory / "export.db", moments, False, lambda: None)
+        return moments[0]
+
+    async def assert_exports(self, name, target, directory):
+        moment = await self.export(name, target, directory)
+        assert moment.revision == (target.revision or moment.revision)
+        self.records[name].assert_matches(directory / "export.db", moment.revision)
+        return moment
+
+    async def assert_verifies(self):
+        backup = await self.backup()
+        verdicts = await verify(backup, backup.names, None)
+        assert verdicts and [problem for verdict in verdicts for problem in verdict.problems] == []
+        return verdicts
+
+
+class Wire(KeyspaceWire):
+    """It reaches whichever cluster is at its endpoint."""
+
+    def __init__(self, process, endpoint, keyspace_id=0):
+        self._process, self._world, self._id = process, process.world, keyspace_id
+        self.endpoints = (endpoint,)
+
+    @property
+    def _cluster(self):
+        return Scope(self._world.endpoints[self.endpoints[0]], self._id)
+
+    def in_keyspace(self, keyspace_id):
+        return Wire(self._process, self.endpoints[0], keyspace_id)
+
+    async def watch(self, path, request):
+        scope, wire = self._cluster, KeyspaceWire(self._process, self._cluster)
+
+        async def latency():
+            await self._latency()
+            if scope.cluster in self._world.down or scope != self._cluster:
+                raise TransientError("connection reset")
+
+        wire._latency = latency
+        async for response in wire.watch(path, request):
+            yield response
+
+
+class Follow(Process):
+    """One `backup follow`."""
+
+    def __init__(self, world, endpoints="0", retention_ms=DAY_MS, faults=None, store_faults=None):
+        super().__init__(world, faults, world.target)
+        self.host = self.host._replace(now_ms=now_ms)
+        self.store = Access(world.bucket, store_faults, self.crash)
+        self.follower = Follower(
+            list(endpoints),
+            lambda group: nullcontext(Wire(self, group[0])),
+            Objects(self.store, None, offload=inline),
+            retention_ms,
+            self.host,
+            inline,
+        )
+        self._start(self.follower.run())
+
+    def connect(self, cluster):
+        return KeyspaceWire(self, Scope(cluster))
+
+    def crash(self):
+        self.store.has_crashed = True
+        super().crash()
+
+    async def stop(self):
+        assert self.crashed or not self.task.done(), self.task.result()
+        self.task.cancel()
+        await asyncio.wait([self.task])
+        assert self.task.cancelled()
+
+
+async def following(world, wait_s=2, **options):
+    follow = Follow(world, **options)
+    await asyncio.sleep(wait_s)
+    return follow
+
+
+async def load(world, names, seconds, seed=0, per_second=20):
+    rng = random.Random(seed)
+    for _ in range(int(seconds * per_second)):
+        world.write_randomly(rng.choice(names), rng)
+        await asyncio.sleep(1 / per_second)
