@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NoReturn
@@ -20,7 +20,7 @@ from kvorum.backup.retention import Pruner
 from kvorum.backup.sources import POLL_S, Cluster, Connect, Copy, Poll, Survey
 from kvorum.backup.stores.objects import Objects
 from kvorum.backup.writer import StoreRetries, Writer, take_over
-from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.pb.backup_pb2 import Index
 from kvorum.replication.interfaces import Host, ReplicationError, TransientError, cancel_and_wait, run_with_background
 
 STARTING_WATCHES: Final = 16
@@ -136,7 +136,7 @@ class Follower:
         async with self._connect(endpoints) as connection:
             cluster = Cluster(cluster_id, connection, self.host)
             try:
-                await self._admit(cluster)
+                poll = await self._open(cluster)
                 await self._started.wait()
                 assert self.writer is not None
                 writer, recorders = self.writer, partial(self._recorders, cluster)
@@ -147,7 +147,7 @@ class Follower:
                     cluster, recorders, writer, self._base_numbers, self._retention_ms, self._offload, self.host
                 )
                 await run_with_background(
-                    self._poll(cluster, writer),
+                    self._poll(cluster, poll, writer),
                     self._report(cluster, writer),
                     taker.run(self.on_source_error),
                     record_hashes(recorders, writer, self.on_source_error),
@@ -157,69 +157,64 @@ class Follower:
                 for keyspace in self._keyspaces_in(cluster):
                     keyspace.interrupt()
 
-    async def _admit(self, cluster: Cluster) -> None:
-        """An unrelated cluster is admitted only beside a related one, since keyspaces may move there."""
-        while cluster.id not in self._clusters:
-            try:
-                await cluster.open()
-                if cluster.id in self._unrelated or not await self._is_related(cluster):
-                    self._on_unrelated(cluster)
-                    await asyncio.sleep(RETRY_S)
-                    if not self._clusters:
-                        continue
-                self._clusters[cluster.id] = cluster
-            except TransientError as error:
-                self.on_source_error(error)
-                await asyncio.sleep(RETRY_S)
-            except ReplicationError as error:
-                if self.writer is None:  # such as a user without the root role
-                    raise
-                self.on_source_error(error)
-                await asyncio.sleep(RETRY_S)
-        self._unrelated.discard(cluster.id)
-        self._admitted.set()
-
-    async def _is_related(self, cluster: Cluster) -> bool:
-        index = self.writer.index if self.writer else self._newest and self._newest.contents
-        if not index or origin.is_known(cluster, index):
-            return True
-
-        async def compare() -> bool:
-            return await origin.is_descendant(cluster, await Backup.open(self._objects))
-
-        if not self._clusters or not any(other.is_responding for other in self._clusters.values()):
-            cluster.is_descendant = await self.store_retries(compare)
-            return cluster.is_descendant
-        return True
-
-    def _on_unrelated(self, cluster: Cluster) -> None:
-        self._unrelated.add(cluster.id)
-        text = f"the backup is of another cluster than the one at {','.join(cluster.connection.endpoints)}"
-        if self._survey.is_complete and self._unrelated >= self._survey.groups.keys():
-            raise WrongBackup(f"{text}: check --endpoints, or choose an empty location")
-        if not self._clusters:
-            self.on_source_error(ReplicationError(text))
-
-    async def _poll(self, cluster: Cluster, writer: Writer) -> NoReturn:
-        step: Callable[[], Coroutine[Any, Any, Poll]] = cluster.open
+    async def _open(self, cluster: Cluster) -> Poll:
+        """Waits until the cluster responds and is admitted. Another may have replaced it while it did not respond."""
+        cluster.is_responding = False
         while True:
             try:
-                poll = await step()
+                poll = await cluster.open()
+                if await self._is_admitted(cluster):
+                    break
             except ReplicationError as error:
+                if not self._admitted.is_set() and not isinstance(error, TransientError):
+                    raise  # such as a user without the root role
                 self.on_source_error(error)
-                step = cluster.open
-                await asyncio.sleep(RETRY_S)
-                continue
-            step = cluster.poll
+            await asyncio.sleep(RETRY_S)
+        self._clusters[cluster.id], cluster.is_responding = cluster, True
+        self._admitted.set()
+        return poll
+
+    async def _is_admitted(self, cluster: Cluster) -> bool:
+        """An unrelated cluster is admitted only beside a related one, since keyspaces may move there."""
+        index = self.writer.index if self.writer else self._newest.contents if self._newest else Index()
+        text = f"the backup is of another cluster than the one at {','.join(cluster.connection.endpoints)}"
+        advice = "check --endpoints, restore that cluster from the backup, or choose an empty location"
+
+        async def compare() -> origin.Ancestry:
+            return await origin.compare(cluster, await Backup.open(self._objects))
+
+        if origin.is_known(cluster, index):
+            is_doubtful = await origin.has_lost_history(cluster, index)
+            if is_doubtful and await self.store_retries(compare) is origin.Ancestry.OTHER:
+                raise WrongBackup(f"{text}, which has the same ID but other data: {advice}")
+        elif not any(other.is_responding for other in self._clusters.values()):
+            if cluster.id not in self._unrelated:
+                cluster.is_descendant = await self.store_retries(compare) is origin.Ancestry.SAME
+            if not cluster.is_descendant:
+                self._unrelated.add(cluster.id)
+                if self._survey.is_complete and self._unrelated >= self._survey.groups.keys():
+                    raise WrongBackup(f"{text}: {advice}")
+                self.on_source_error(ReplicationError(text))
+                return False
+        self._unrelated.discard(cluster.id)
+        return True
+
+    async def _poll(self, cluster: Cluster, poll: Poll, writer: Writer) -> NoReturn:
+        while True:
             for name in cluster.changed_names:
                 if name in self.keyspaces:
                     self.keyspaces[name].on_catalog_changed()
-                elif not name or any(_is_serving(copy) for copy in cluster.copies(name)):
+                elif not name or any(copy.is_serving for copy in cluster.copies(name)):
                     self._follow(name, writer)
             for recorder in self._recorders(cluster):
                 if recorder is not None and (description := cluster.describe(recorder.copy.id)) is not None:
                     recorder.on_poll(description, poll)
             await asyncio.sleep(POLL_S)
+            try:
+                poll = await cluster.poll()
+            except ReplicationError as error:
+                self.on_source_error(error)
+                poll = await self._open(cluster)
 
     async def _report(self, cluster: Cluster, writer: Writer) -> NoReturn:
         while True:
@@ -258,7 +253,3 @@ class Follower:
         if str(error) not in self._logged_at and len(self._logged_at) < STARTING_WATCHES:
             self._logged_at[str(error)] = now
             self.host.log(f"Retrying: {error}")
-
-
-def _is_serving(copy: Copy) -> bool:
-    return copy.description.entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)

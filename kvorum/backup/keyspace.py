@@ -6,9 +6,10 @@ import asyncio
 from typing import Final, Protocol
 
 from kvorum import errors
+from kvorum.backup.continuity import RESTORED, Gap, describe_with_keys
 from kvorum.backup.layout import is_restorable, keyspace_label
 from kvorum.backup.observer import Observer
-from kvorum.backup.recorder import Gap, PollMarks, Recorder, describe_with_keys
+from kvorum.backup.recorder import PollMarks, Recorder
 from kvorum.backup.sources import Copy, choose
 from kvorum.backup.writer import Writer
 from kvorum.pb.backup_pb2 import Head, Timeline
@@ -114,7 +115,7 @@ class KeyspaceFollower:
     async def _record(self, copy: Copy) -> None:
         timeline, context = self.timeline, self._context
         if timeline is not None and not copy.continues(timeline):
-            self._end("another keyspace has taken its name" if self.name else "the source was restored or replaced")
+            self._end("another keyspace has taken its name" if self.name else RESTORED)
         timeline = self.timeline
         if timeline is None or (timeline.ended_ms and not timeline.is_removed):
             async with context.starting:

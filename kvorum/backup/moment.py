@@ -125,8 +125,8 @@ class History:
             if main > compact_revision or (main == compact_revision and len(row) > MARK_BYTES):
                 flags[ordinal] |= _RETAINED
         self.has_live_rows = False
-        while parts:
-            entries = list(_ENTRY.iter_unpack(parts.pop()))
+        for part in filter(None, parts):
+            entries = list(_ENTRY.iter_unpack(part))
             self._flag_last_puts({digest: at for digest, at in entries if at < compacted_rows}, _RETAINED)
             self.has_live_rows |= self._flag_last_puts(dict(entries), _LIVE)
         self.attached_leases: set[int] = set()

@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import zlib
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, aclosing
 from typing import Final, NamedTuple, NoReturn
 
 from kvorum import errors
+from kvorum.backup.continuity import COMPARED_REVISIONS, Gap, check_continuity, revision_checksums
 from kvorum.backup.layout import SEGMENT_BYTES
 from kvorum.backup.observer import Observer
 from kvorum.backup.sources import Copy, Poll
 from kvorum.backup.writer import Writer
 from kvorum.pb.backup_pb2 import Timeline
-from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.operator_pb2 import CatalogEntry, Changes, Description
 from kvorum.replication.batches import Batch, RawWatchResponse, SourceCompacted
-from kvorum.replication.etcd import EtcdSource, Source
+from kvorum.replication.etcd import EtcdSource
 from kvorum.replication.interfaces import Host, ReplicationError, TransientError, run_with_background
 
-COMPARED_REVISIONS: Final = 8
 QUEUE_BYTES: Final = 4 << 20
 LINGER_S: Final = 0.05
 MARK_MS: Final = 10
@@ -33,37 +31,15 @@ STALLED_S: Final = 60.0
 LOST_REVISION_S: Final = 3.0
 
 
-class Gap(Exception):
-    """The source no longer has the revisions that would continue the timeline. The text gives the reason."""
-
-
 class BufferFull(TransientError):
     def __init__(self) -> None:
         super().__init__("the store does not keep up, so the source's history holds the changes")
-
-
-_RESTORED: Final = "the source was restored or replaced"
 
 
 class _Received(NamedTuple):
     batch: Batch
     ms: int
     at: float
-
-
-def revision_checksums(events: Iterable[Event]) -> dict[int, int]:
-    checksums: dict[int, int] = {}
-    for event in events:
-        revision = event.kv.mod_revision
-        checksums[revision] = (checksums.get(revision, 0) + zlib.crc32(event.SerializeToString())) & 0xFFFFFFFF
-    return checksums
-
-
-async def describe_with_keys(source: Source) -> Description:
-    if not isinstance(source, EtcdSource):
-        return await source.describe()
-    counted = await source.count_keys()
-    return Description(header=counted.header, keys=counted.count)
 
 
 class PollMarks:
@@ -204,44 +180,11 @@ class Recorder:
         self._wake.set()
 
     async def _record(self, slot: AsyncExitStack) -> NoReturn:
-        first = await self._check_continuity()
+        head = self.timeline.head
+        first, checksums = await check_continuity(self.copy, head)
+        head.checksums[:] = checksums
         self._adopt(first)
         await run_with_background(self._store_queue(slot, first.header.revision), self.observer.run(self._source))
-
-    async def _check_continuity(self) -> Description:
-        """A restored source may have reached the timeline's revision again, with other writes."""
-        head, position = self.timeline.head, await self._source.position()
-        if position.header.cluster_id != self.copy.cluster.id:
-            raise TransientError("another cluster responds")
-        if position.header.revision < head.revision:
-            raise Gap(_RESTORED)
-        last = head.revision
-        first = max(2, position.compact_revision + 1, last - (len(head.checksums) or COMPARED_REVISIONS) + 1)
-        if first <= last:
-            checksums = await self._read_checksums(first, last)
-            if head.checksums and head.checksums[-len(checksums) :] != checksums:
-                raise Gap(_RESTORED)
-            head.checksums[:] = checksums
-        elif position.header.revision == last:
-            counted = await describe_with_keys(self._source)
-            if counted.header.revision == last and counted.keys != head.keys:
-                raise Gap(_RESTORED)
-        return position
-
-    async def _read_checksums(self, first: int, last: int) -> list[int]:
-        checksums: dict[int, int] = {}
-        try:
-            async with asyncio.timeout(STALLED_S), aclosing(self._source.watch(first)) as responses:
-                async for events in responses:
-                    checksums |= revision_checksums(events.up_to(last).events)
-                    if events.last >= last:
-                        break
-        except (TimeoutError, SourceCompacted):
-            raise TransientError(f"the source did not send revision {last} again") from None
-        checksums_in_order = [checksums.get(revision, 0) for revision in range(first, last + 1)]
-        if (await self._source.position()).compact_revision >= first:  # the watch may then have omitted events
-            raise TransientError("the source was compacted during a comparison")
-        return checksums_in_order
 
     def _adopt(self, position: Description) -> None:
         timeline, entry, cluster_id = self.timeline, position.entry, self.copy.cluster.id

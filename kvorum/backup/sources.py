@@ -7,11 +7,12 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Final, NamedTuple, NoReturn
 
+from kvorum import keyspaces
 from kvorum.client import api
 from kvorum.pb.backup_pb2 import Timeline
 from kvorum.pb.operator_pb2 import CatalogEntry, Description
 from kvorum.pb.rpc_pb2 import StatusRequest
-from kvorum.replication.catalog import CatalogClient
+from kvorum.replication.catalog import SERVING, CatalogClient
 from kvorum.replication.etcd import EtcdSource, Source, open_source
 from kvorum.replication.interfaces import Connection, Host, ReplicationError, TransientError, WrongRole
 from kvorum.replication.operator_client import OperatorClient
@@ -42,7 +43,7 @@ class Cluster:
         self.default = Description()
         self._view: CatalogView | None = None
         self.is_responding = False
-        self.polled_at = 0.0
+        """Its last poll has succeeded, and it is known to be the backup's source."""
         self.changed_names: set[str] = set()
         """The keyspaces whose catalog entries the last poll found changed."""
         self.is_descendant = False
@@ -53,12 +54,14 @@ class Cluster:
         source = await open_source(self.connection)
         if type(source) is not type(self.default_source):
             self.default_source = source
-        self.is_responding, self._view = False, None
+        self._view = None
         if isinstance(source, OperatorClient):
             self._view = CatalogView(CatalogClient(self.connection, self._host), self._host, self._on_change)
             try:
                 return await self.poll()
-            except WrongRole:  # a release without named keyspaces
+            except WrongRole as error:
+                if str(error) != keyspaces.UNSUPPORTED:
+                    raise
                 self._view = None
         return await self.poll()
 
@@ -69,16 +72,12 @@ class Cluster:
     async def poll(self) -> Poll:
         started_ms, started_at = self._host.now_ms(), asyncio.get_running_loop().time()
         self.changed_names = {""}
-        try:
-            if self._view is not None:
-                await self._view.poll("source")
-            default = await self.default_source.position() if self._view is None else self._view.default
-            if default.header.cluster_id != self.id:
-                raise TransientError(f"another cluster now responds at {','.join(self.connection.endpoints)}")
-        except ReplicationError:
-            self.is_responding = False
-            raise
-        self.default, self.is_responding, self.polled_at = default, True, started_at
+        if self._view is not None:
+            await self._view.poll("source")
+        default = await self.default_source.position() if self._view is None else self._view.default
+        if default.header.cluster_id != self.id:
+            raise TransientError(f"another cluster now responds at {','.join(self.connection.endpoints)}")
+        self.default = default
         return Poll(started_ms, self._host.now_ms() + 1, started_at)
 
     @property
@@ -112,6 +111,10 @@ class Copy(NamedTuple):
         """A change requires a new check that the copy continues the timeline."""
         return self.cluster, self.id, type(self.source), self.description.entry.epoch
 
+    @property
+    def is_serving(self) -> bool:
+        return self.description.entry.state in SERVING
+
     def continues(self, timeline: Timeline) -> bool:
         """Whether it is the timeline's keyspace, at any epoch."""
         entry, cluster_id = self.description.entry, timeline.cluster_ids[-1]
@@ -124,7 +127,7 @@ class Copy(NamedTuple):
 
 def choose(copies: Sequence[Copy], timeline: Timeline | None, is_source_gone: bool) -> Copy | None:
     """The copy of a name to follow, if any. `is_source_gone`: no endpoint belongs to the timeline's cluster."""
-    serving = [copy for copy in copies if copy.description.entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)]
+    serving = [copy for copy in copies if copy.is_serving]
     if timeline is None:
         lineages = [copy.description.entry.lineage for copy in serving[:1]]
         related = [copy for copy in serving if copy.description.entry.lineage in lineages]

@@ -32,6 +32,8 @@ from tests.v2 import FLAGS, V2
 
 pytestmark = pytest.mark.full
 
+CLOSE = {"Connection": "close"}
+
 
 def flags_of(*clusters):
     endpoints = ",".join(connection_flags(one, "endpoints", "")[0].partition("=")[2] for one in clusters)
@@ -111,7 +113,7 @@ def test_backup_continues_through_a_move_and_restores_one_keyspace(tmp_path):
 def test_exported_cluster_restores_with_v2_keys_and_keyspaces_and_is_backed_up_again(tmp_path):
     backup = tmp_path / "backup"
     with start_kvorum_cluster(1, FLAGS) as source, root_client(source) as db:
-        V2(source.addresses[0]).call("PUT", "keys/old", form={"value": "v2"})
+        V2(source.addresses[0]).call("PUT", "keys/old", form={"value": "v2"}, headers=CLOSE)
         run([tool_path("kvorumctl"), "keyspace", "create", "alpha", *flags_of(source)])
         with following(backup, *flags_of(source)) as first, Client(source.addresses, keyspace="alpha") as alpha:
             wait_for_revision(backup, db.put("k", "1").revision)
@@ -132,7 +134,7 @@ def test_exported_cluster_restores_with_v2_keys_and_keyspaces_and_is_backed_up_a
         promoted = json.loads(run([*promote, *flags_of(restored)]))["revision"]
         with root_client(restored) as db, Client(restored.addresses, keyspace="alpha") as alpha:
             assert (db.get("k").value, alpha.get("k").value) == (b"1", b"tenant")
-            assert V2(restored.addresses[0]).call("GET", "keys/old").json["node"]["value"] == "v2"
+            assert V2(restored.addresses[0]).call("GET", "keys/old", headers=CLOSE).json["node"]["value"] == "v2"
             with following(backup, *flags_of(restored)):
                 wait_for_revision(backup, promoted, "alpha")
                 wait_until(lambda: len(periods(backup)) == 2, "a new base", TIMEOUT_S)

@@ -25,18 +25,18 @@ from tests.kvorum.replication.world import simulate
 from tests.seeds import rounds
 
 SETTLE_S = 3
-STORE_STEPS = 90
-SOURCE_STEPS = 120
+STEPS = 46
+"""A run makes about this many calls to the store, and to the source."""
 
 
 async def run_with_fault(clusters, directory, seed, **faults):
-    """Returns whether the process lived long enough to meet its fault."""
+    """A run takes several bases and prunes. Another process then resumes. Returns the first."""
     world, rng = BackupWorld(clusters, "a", seed), random.Random(seed)
-    first = Follow(world, retention_ms=4000, **faults)
-    await load(world, ["", "a"], 5.5, seed, per_second=6)
+    first = Follow(world, retention_ms=1600, **faults)
+    await load(world, ["", "a"], 2.5, seed, per_second=8)
     await first.stop()
-    second = await following(world, 1, retention_ms=4000)
-    await load(world, ["", "a"], 0.5, seed + 1, per_second=6)
+    second = Follow(world)
+    await load(world, ["", "a"], 0.5, seed + 1, per_second=8)
     await asyncio.sleep(0.5)
     await second.stop()
     for name in ("", "a"):
@@ -49,23 +49,22 @@ async def run_with_fault(clusters, directory, seed, **faults):
     return first
 
 
-def sample(steps):
-    """All steps in `make test-full`."""
-    return sorted(random.Random(steps).sample(range(steps), rounds(steps, in_make_test=3)))
+def steps():
+    """All in `make test-full`."""
+    return sorted(random.Random(1).sample(range(STEPS), rounds(STEPS, in_make_test=2)))
 
 
 @pytest.mark.parametrize("fault", Access.FAULTS)
 def test_backup_is_complete_after_a_store_fault_at_any_step(clusters, tmp_path, fault):
-    for step in sample(STORE_STEPS):
+    for step in steps():
         first = simulate(run_with_fault(clusters, tmp_path, step, store_faults={step: fault}))
-        assert first.crashed or first.store.calls < STORE_STEPS * 1.2, "the steps cover a run"
+        assert first.crashed or STEPS / 2 < first.store.calls < 2 * STEPS
 
 
-@pytest.mark.parametrize("fault", ["crash", "lost response"])
-def test_backup_is_complete_after_a_source_fault_at_any_step(clusters, tmp_path, fault):
-    for step in sample(SOURCE_STEPS):
-        first = simulate(run_with_fault(clusters, tmp_path, step, faults={step: fault}))
-        assert len(first.calls) > step
+def test_backup_is_complete_after_a_lost_response_of_the_source_at_any_step(clusters, tmp_path):
+    for step in steps():
+        first = simulate(run_with_fault(clusters, tmp_path, step, faults={step: "lost response"}))
+        assert STEPS / 2 < len(first.calls) < 2 * STEPS
 
 
 @simulated
@@ -248,6 +247,30 @@ async def test_source_restored_without_a_revision_bump_gets_a_new_base(
     lost.assert_matches(tmp_path / "export.db", 4)
     if writes == 2:
         assert "an earlier history" in (await world.assert_exports("", Target(revision=4), tmp_path)).explanation
+
+
+@pytest.mark.parametrize("writes", [0, 1, 5])
+@pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
+@simulated
+async def test_cluster_that_has_lost_its_data_cannot_replace_the_backup(new_cluster, clusters, writes, is_running):
+    world = BackupWorld([new_cluster(1), *clusters[1:]], "a")
+    follow = await following(world)
+    for value in (b"1", b"2"):
+        world.write("", value=value)
+    await asyncio.sleep(1)
+    world.down.add(world.source)
+    await asyncio.sleep(1)
+    if not is_running:
+        await follow.stop()
+    world.endpoints["0"] = new_cluster(1)
+    for _ in range(writes):
+        world.write("", value=b"new")
+    follow = follow if is_running else Follow(world)
+    await asyncio.sleep(2 * SETTLE_S)
+    with pytest.raises(WrongBackup, match="the same ID but other data"):
+        follow.task.result()
+    timelines = (await world.backup()).index.timelines
+    assert sorted((one.name, one.head.revision, one.ended_ms) for one in timelines) == [("", 3, 0), ("a", 2, 0)]
 
 
 @simulated

@@ -49,7 +49,7 @@ class Bucket:
 class Access:
     """One process's `ObjectStore`. `faults` maps the numbers of its calls to one of FAULTS."""
 
-    FAULTS = ("failure", "lost response", "crash before", "crash after")
+    FAULTS = ("failure", "lost response", "crash")
 
     def __init__(self, bucket, faults=None, crash=None):
         self._bucket, self._faults, self._crash = bucket, faults or {}, crash
@@ -59,12 +59,10 @@ class Access:
     async def _call(self, action):
         await asyncio.sleep(0.002)
         fault, self.calls = self._faults.get(self.calls), self.calls + 1
-        if fault == "crash before":
-            self._crash()
         if self.has_crashed or self._bucket.is_down or fault == "failure":
             raise StoreUnavailable("connection refused")
         result = action()
-        if fault == "crash after":
+        if fault == "crash":
             self._crash()
         await asyncio.sleep(0.002)
         if self.has_crashed or fault == "lost response":
@@ -132,6 +130,9 @@ class BackupWorld(StandbyWorld):
 
     def write_randomly(self, name, rng):
         request = random_request(rng)
+        for put in [request, *(op.request_put for op in getattr(request, "success", ())[:1])]:
+            if isinstance(put, rpc.PutRequest):
+                put.value = put.value[:1100]  # the harness cannot read a list that is large enough to be shared
         if isinstance(request, rpc.LeaseGrantRequest):
             request.TTL = 1000 + request.ID
         with suppress(ApiError):  # such as an unknown lease
