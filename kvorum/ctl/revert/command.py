@@ -6,7 +6,6 @@ The past keys and the writes are held in temporary files, so memory does not gro
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from tempfile import gettempdir
@@ -36,7 +35,7 @@ from kvorum.ctl.revert.report import Report, plural
 from kvorum.ctl.revert.writer import Skip, Writer, gone_leases, probe_max_ops
 from kvorum.ctl.session import Session, create_client, to_command_error
 from kvorum.ctl.subcommands.kv import parse_key_range
-from kvorum.ctl.subcommands.operator import prompt_yes_no
+from kvorum.ctl.subcommands.operator import log, prompt_yes_no
 from kvorum.ctl.subcommands.scratch import on_first_signal
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from kvorum.ranges import FROM_KEY
@@ -166,7 +165,7 @@ class Revert:
         if self._is_shown_as_atomic:
             self._is_shown_as_atomic = False
             self._session.flush()
-            print("The server rejected one transaction. It takes several, so it is not atomic.", file=sys.stderr)
+            log("The server rejected the single transaction. The revert takes several, so it is not atomic.")
             await self._confirm()
 
     async def _write(self, batches: Spool[list[Write]]) -> None:

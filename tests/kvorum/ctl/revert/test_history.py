@@ -161,7 +161,7 @@ def test_request_size_limit_splits_the_transaction_after_another_prompt(server, 
     db.delete(prefix="")
     command = f"revert '' --prefix --to-revision={revision}"
     result = ctl(server, command, iter(["yes\n", "no\n"]).__next__)
-    assert "takes 1 transaction" in result.out and "It takes several" in result.errors
+    assert "takes 1 transaction" in result.out and "takes several" in result.errors
     assert (result.status, contents(db)) == (1, {})
     result = ctl(server, f"{command} --yes")
     assert result.status == 1 and 'xx": its value and guard exceed' in result.out
@@ -225,6 +225,7 @@ def test_compacted_revision_points_to_a_backup_and_future_revision_is_rejected(s
     assert "is in the future" in ctl(server, f"revert k --to-revision={revision + 2}").errors
 
 
+@pytest.mark.full
 def test_namespace_of_a_proxy_bounds_the_revert(server, db):
     db.put("a", "old")
     revision = fill(db, 25, prefix="team/")
@@ -232,6 +233,18 @@ def test_namespace_of_a_proxy_bounds_the_revert(server, db):
     with start_proxy([server.address], {"namespace": "team/"}) as proxy:
         assert ctl(proxy, f"revert '' --prefix --to-revision={revision} --yes").out.startswith('create "000"')
     assert list(contents(db)) == [b"team/%03d" % number for number in range(25)]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", Kind)
+def test_transaction_above_the_grpc_message_limit_is_split(kind):
+    with start(kind, {"max-request-bytes": str(MAX_BYTES)}) as server, server.client(timeout=60) as db:
+        revision = fill(db, 100, "v" * 8000)
+        with start_proxy([server.address]) as proxy:
+            for endpoint in (server, proxy):
+                db.delete(prefix="")
+                assert ctl(endpoint, f"revert k/ --prefix --to-revision={revision} --yes").status == 0
+                assert db.count(prefix="") == 100
 
 
 def test_user_needs_permissions_only_on_the_range(server, db):
