@@ -10,7 +10,7 @@ PARALLEL = --numprocesses=$(or $(JOBS),5) --dist=loadfile --no-loadscope-reorder
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast lint types types-portable compiled-tests proto bench neighbours fleet soak loadtest crash damage restarts cutover standby sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast lint types types-portable compiled-tests proto bench backup neighbours fleet soak loadtest crash damage restarts cutover standby sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -81,6 +81,9 @@ docs: reference $(VENV)/installed-docs  ## build the searchable manual into site
 
 bench: $(VENV)/installed-test  ## kvorum against etcd, the production load first (which needs Go): ARGS='--etcd BINARY --case production'
 	$(BIN)/python -m loadtest.bench $(ARGS)
+
+backup: $(VENV)/installed-test  ## the continuous backup's delay, export time and memory, and members' CPU: ARGS='--objects 500000'
+	$(BIN)/python -m loadtest.backup $(ARGS)
 
 neighbours: $(VENV)/installed-test  ## a quiet tenant beside a noisy one, a row for each kind of load: ARGS='control delete'
 	$(BIN)/python -m loadtest.neighbours $(ARGS)

@@ -46,6 +46,7 @@ READS: Final = frozenset(
         *methods.IDEMPOTENT.difference(_ADMINISTRATIVE_READS),
         *(methods.RANGE_STREAM, methods.WATCH, methods.OBSERVE, methods.KEEP_ALIVE),
         *(methods.OPERATOR_DESCRIBE, methods.OPERATOR_HASH_KV, methods.OPERATOR_WATCH, methods.OPERATOR_SHARE_RATES),
+        methods.OPERATOR_REPORT_BACKUP,
     }
 )
 """Logged only if they are denied, or on request."""
