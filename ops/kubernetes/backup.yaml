@@ -37,7 +37,7 @@ spec:
             - --to=$(BACKUP_URL)
             - --retention=7d
             - --encryption-key-file=/keys/keys
-            - --listen-metrics=0.0.0.0:2382
+            - --listen-metrics=0.0.0.0:2383
           envFrom:
             - secretRef: {name: kvorum-backup}
           env:
@@ -47,7 +47,7 @@ spec:
             - {name: ETCDCTL_KEY, value: /certificates/tls.key}
             - {name: TMPDIR, value: /var/tmp}
           ports:
-            - {name: metrics, containerPort: 2382}
+            - {name: metrics, containerPort: 2383}
           resources:
             requests: {cpu: 200m, memory: 300Mi}
           securityContext:

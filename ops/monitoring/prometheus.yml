@@ -28,5 +28,5 @@ scrape_configs:
   # `kvorumctl backup follow --listen-metrics`. Remove this job if you have no continuous backup.
   - job_name: kvorum-backup
     static_configs:
-      - targets: ["10.0.0.40:2382"]
+      - targets: ["10.0.0.40:2383"]
         labels: {cluster: main}

@@ -38,6 +38,7 @@ _CAUSE: Final = re.compile(
     r'kind: \w+,\s+message: "([^"]+)"|(failed to lookup address[^"]*)|(InvalidCertificate)\(\s*(\w+)'
 )
 """In obstore's dump of an error's causes: the system's error, or one of DNS or TLS."""
+_WRONG_REGION: Final = "Received redirect without LOCATION"
 _STATUS: Final = re.compile(r"status code: (\d{3})([A-Za-z ]*)")
 _ERROR_CODE: Final = re.compile(r"<Code>([\w.]{1,64})</Code>")
 _SECRET_VARIABLE: Final = re.compile(r"(AWS|AZURE|GOOGLE)_.*(KEY|KEY_ID|KEY_BASE64|SECRET|TOKEN)")
@@ -163,7 +164,7 @@ def _is_transient(error: Exception) -> bool:
         return (
             (status >= 500 and status != 501) or status in _TRANSIENT_STATUSES or _error_code(error) in _TRANSIENT_CODES
         )
-    return isinstance(error, exceptions.GenericError | exceptions.JoinError)
+    return isinstance(error, exceptions.GenericError | exceptions.JoinError) and _WRONG_REGION not in str(error)
 
 
 def _describe(error: Exception) -> str:
@@ -173,6 +174,8 @@ def _describe(error: Exception) -> str:
         code = _error_code(error)
         summary = f"HTTP {match[1]} {code or match[2].strip()}"
         return f"{summary}; {_HINTS[code]}" if code in _HINTS else summary
+    if _WRONG_REGION in text:
+        return "the bucket is in another region; check AWS_REGION"
     summary = text.partition("\n")[0]
     if cause := _CAUSE.search(text):
         summary += ": " + " ".join(filter(None, cause.groups()))

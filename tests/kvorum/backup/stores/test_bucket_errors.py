@@ -111,6 +111,13 @@ def test_missing_and_existing_objects_have_errors_of_their_own(server, call, sta
     assert type(error_of(call)) is kind
 
 
+@pytest.mark.parametrize("call", CALLS)
+def test_wrong_region_is_a_permanent_error(server, call):
+    server.response = (301, "PermanentRedirect")
+    error = error_of(call)
+    assert (type(error), "check AWS_REGION" in str(error)) == (BackupError, True)
+
+
 def test_put_is_conditional_and_has_the_checksum_that_object_lock_requires(server):
     server.response = (503, "SlowDown")
     error_of("put")
