@@ -18,7 +18,7 @@ from kvorum.audit.log import Line
 from kvorum.audit.outcome import DELETE, TXN, Outcome
 from kvorum.audit.text import escape
 from kvorum.errors import Code
-from kvorum.pb import election_pb2, lock_pb2, operator_pb2
+from kvorum.pb import election_pb2, lock_pb2, operator_pb2, usage_pb2
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.ranges import end_of_prefix
@@ -357,6 +357,7 @@ _DESCRIBERS: Final[dict[str, tuple[Any, _Describer]]] = {
     **dict.fromkeys(
         (methods.RANGE, methods.RANGE_STREAM, methods.WATCH, methods.OPERATOR_WATCH), (rpc.RangeRequest, _get)
     ),
+    methods.USAGE: (usage_pb2.UsageRequest, _get),
     methods.COMPACT: (rpc.CompactionRequest, _details(compact_revision=lambda request: request.revision)),
     methods.LEASE_GRANT: (rpc.LeaseGrantRequest, _lease),
     methods.LEASE_REVOKE: (rpc.LeaseRevokeRequest, _lease),

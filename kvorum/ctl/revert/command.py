@@ -1,6 +1,6 @@
 """Runs `kvorumctl revert`: reads the past, prints the differences, prompts and writes.
 
-The past keys and the writes are held in temporary files, so memory does not grow with the range.
+The past keys and the writes are held in temporary files, so no value stays in memory.
 """
 
 from __future__ import annotations
