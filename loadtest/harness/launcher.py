@@ -106,8 +106,9 @@ class Server(embed.Server):
     def stop(self) -> int:
         """Raises RuntimeError if one of the member's processes outlives it."""
         self.resume()
-        if self.kind is Kind.ETCD and self.running and self._count_lines(Server.ready_message):
-            # etcd logs that it is ready before it handles SIGTERM, which would kill it without a commit.
+        if self.kind is Kind.ETCD and self.running and self._count_lines(f'"msg":"{Server.ready_message}"'):
+            # etcd logs that it is ready before it handles SIGTERM, which would kill it without a commit. 3.4, whose log
+            # is not JSON, has no later line to wait for.
             wait_until(
                 lambda: self._count_lines("notifying init daemon") > 0 or not self.running, "etcd's signal handler"
             )
