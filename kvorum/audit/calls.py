@@ -39,6 +39,9 @@ class Auditor:
         """Sets the caller's fields of a call that has just arrived."""
         raise NotImplementedError
 
+    def on_failure(self, call: Call) -> None:
+        """Completes the fields of a call that may have failed before it was routed."""
+
     def wrap_unary(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
         return {path: self._unary(path, item) if path in _AUDITED else item for path, item in handlers.items()}
 
@@ -70,6 +73,8 @@ class Auditor:
         return open_
 
     def finish(self, call: Call, code: int, text: str) -> None:
+        if code:
+            self.on_failure(call)
         if code and is_denial(code, text):
             call.is_essential = False
         elif call.path in READS:

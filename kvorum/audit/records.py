@@ -271,7 +271,9 @@ def _txn(call: Call, request: rpc.TxnRequest, line: Line) -> Iterable[Line] | No
     return islice(ops, MAX_REJECTED_OPS) if line["result"] in (DENIED, FAILED) else ops
 
 
-def _get(call: Call, request: rpc.RangeRequest, _line: Line) -> list[Line]:
+def _get(call: Call, request: rpc.RangeRequest, _line: Line) -> list[Line] | None:
+    if call.text == errors.USER_EMPTY.message and (request.key, request.range_end) == (b"health", b""):
+        return None  # proxies probe every member this way, and the denial shows that it is healthy
     return [call.op("get", request.key, request.range_end)] if call.request else []
 
 

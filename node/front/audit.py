@@ -37,11 +37,10 @@ class MemberAuditor(Auditor):
         else:
             _find_user(self._member, call, connection, head)
 
-    def finish(self, call: Call, code: int, text: str) -> None:
-        if code and call.keyspace.startswith(_IN_KEYSPACE):
+    def on_failure(self, call: Call) -> None:
+        if call.keyspace.startswith(_IN_KEYSPACE):
             keyspace_id, epoch, _ = keyspaces.split_path(call.keyspace) or (0, 0, "")
             call.keyspace = self.name_of(keyspace_id, epoch) or f"id:{keyspace_id:x}"
-        super().finish(call, code, text)
 
     def wrap_scoped(self, scope: Scope, handler: Callable[..., Any], *, is_stream: bool) -> Callable[..., Any]:
         """Completes the identity of a call that the router has admitted to a named keyspace."""

@@ -8,6 +8,7 @@ import stat
 from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
+from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
@@ -158,6 +159,13 @@ def test_denied_reads_watches_and_logins_are_logged_but_allowed_reads_are_not(si
         find(site.proxy_log, has_key("/blog/forbidden"), method=method, tenant="blog", result="denied")
     assert "user" not in find(site.member_log, method="Authenticate", name="guest", result="denied")
     assert not any(map(has_key("allowed"), lines_of(site.member_log)))
+
+
+def test_call_that_the_router_denies_names_the_keyspace_by_its_id(site):
+    with pytest.raises(HTTPError) as denied:
+        post(site, "/console/api/keyspace/v3/kv/put", {"key": "aw=="}, {"Grpc-Metadata-Kvorum-Keyspace": "/ks/abc.1"})
+    denied.value.close()
+    find(site.member_log, has_key("k"), keyspace="id:abc", result="denied")
 
 
 def test_administrative_calls_name_their_subject(site):

@@ -8,6 +8,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from kvorum import errors, methods
 from kvorum.audit import records
 from kvorum.audit.text import escape, printable, unescape
+from kvorum.client.transport.health import PROBE_REQUEST
 from kvorum.node.apply.maintenance.audit import DeletionAudit
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.pool import is_repeated
@@ -134,6 +135,12 @@ def test_reads_are_logged_only_on_request_or_when_denied(tmp_path, logs_reads):
         log.call(methods.RANGE, rpc.RangeRequest(key=key), outcome)
         log.call(methods.TXN, rpc.TxnRequest(success=[{"request_range": {"key": key}}]), outcome)
     assert list(map(keys_of, log.lines())) == [["allowed"]] * 2 * logs_reads + [["denied"]] * 2
+
+
+def test_health_probes_of_proxies_are_not_logged_as_denied(log):
+    log.call(methods.RANGE, PROBE_REQUEST, errors.USER_EMPTY)
+    log.call(methods.RANGE, rpc.RangeRequest(key=b"health", range_end=b"\0"), errors.USER_EMPTY)
+    assert [line["ops"][0].get("range_end") for line in log.lines()] == [r"\x00"]
 
 
 def fill(message, depth=0):
