@@ -43,20 +43,20 @@ def read_entries(file: io.BufferedReader, warn: Callable[[str], None]) -> Iterat
         with _open_text(file) as text:
             while raw := text.readline(MAX_LINE_CHARS):
                 number += 1
-                entry = _parse(raw)
-                if entry is None and raw.strip():
+                entries = [_parse(raw)] if raw.strip() else []
+                if None in entries and _LINE_START in raw:
                     # A line may follow a torn one, or a prefix such as that of grep.
-                    start = raw.rfind(_LINE_START)
-                    entry = _parse(raw[start:]) if start > 0 else None
-                    if entry is None or _LINE_START in raw[:start]:
+                    entries = [_parse(_LINE_START + rest) for rest in raw.split(_LINE_START)[1:]]
+                for entry in entries:
+                    if entry is None:
                         skipped, first_skipped = skipped + 1, first_skipped or number
                         is_foreign = is_foreign or not raw.startswith(_LINE_START[: len(raw)])
-                if entry is not None:
-                    has_entries = True
-                    yield entry
+                    else:
+                        has_entries = True
+                        yield entry
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
         raise Unreadable(f"the compressed data is damaged after line {number}: {error}") from None
-    if is_foreign and not has_entries:
+    if (is_foreign or skipped > 1) and not has_entries:
         raise Unreadable("not an audit log, which has one JSON object per line (with jq, use -c)")
     if skipped:
         warn(f"skipped {skipped} incomplete or invalid line{'s' * (skipped > 1)}, starting at line {first_skipped}")

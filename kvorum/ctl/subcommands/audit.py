@@ -26,7 +26,6 @@ from kvorum.cli.tables import format_size
 from kvorum.ctl.session import argument_bytes
 from kvorum.ctl.settings import apply_environment
 from kvorum.ranges import FROM_KEY, end_of_prefix
-from kvorum.runtime.platforms import is_linux
 from kvorum.times import format_time, parse_time_ms
 
 HEADINGS: Final = ("TIME", "KEYSPACE", "REVISION", "USER", "CLIENT", "METHOD", "RESULT", "DETAILS")
@@ -95,7 +94,7 @@ class _Inputs:
         self.has_failed = False
 
     def read(self, names: Sequence[str]) -> Iterator[Entry]:
-        if is_linux():
+        if sys.platform == "linux":  # all files are open at once
             from kvorum.runtime.fd_limits import raise_fd_limit
 
             raise_fd_limit()

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from time import time
 from typing import Final
 
-from kvorum.audit.log import AuditLog
+from kvorum.audit.log import MAX_QUEUED_BYTES, AuditLog
 from kvorum.audit.records import OK, Deletion, hex_id, key_op
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 
@@ -30,7 +30,8 @@ class DeletionAudit(BackgroundJob):
         method = "LeaseExpire" if is_expiry else "LeaseRevoke"
         line = {"keyspace": keyspace, "method": method, "result": OK, "cluster": self._cluster, "revision": revision}
         ops = (key_op("delete", key) for key in list(keys))  # copied now, formatted by the log's thread
-        self._pending.append((Deletion(time(), line | {"lease": hex_id(lease_id)}, ops), len(keys) * KEY_BYTES))
+        size_bytes = min(len(keys) * KEY_BYTES, MAX_QUEUED_BYTES // 4)  # one huge lease must not displace the next
+        self._pending.append((Deletion(time(), line | {"lease": hex_id(lease_id)}, ops), size_bytes))
 
     def on_v2_expiry(self, path: bytes, is_directory: bool, index: int) -> None:
         ops = [key_op("delete", path), *([key_op("delete", path + b"/", path + b"0")] if is_directory else [])]

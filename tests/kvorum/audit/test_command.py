@@ -163,8 +163,9 @@ PLAIN = text_of(HISTORY)
         PLAIN.replace("\n", "\r\n\r\n").encode("utf-8-sig"),
         PLAIN.rstrip().encode(),
         "".join(f"audit.log:{row}\n" for row in PLAIN.splitlines()).encode(),
+        PLAIN.replace("\n", "", 1).encode(),
     ],
-    ids=["gzip", "utf-16", "windows", "no final newline", "grep"],
+    ids=["gzip", "utf-16", "windows", "no final newline", "grep", "lost newline"],
 )
 def test_saved_forms_of_a_log_give_the_same_result(audit, content):
     assert audit(content) == audit(HISTORY)

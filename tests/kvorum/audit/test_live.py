@@ -248,6 +248,23 @@ def test_v2_writes_and_expiry_are_logged_without_unverified_names(site):
 
 
 @pytest.mark.full
+def test_v2_user_is_logged_only_with_its_password(tmp_path):
+    log = tmp_path / "audit.log"
+    with (
+        start_kvorum({"audit-log-path": str(log), "enable-v2": "true"}) as member,
+        closing(V2(member.address, auth=("root", PASSWORD))) as root,
+        closing(V2(member.address, auth=("root", VALUE))) as impostor,
+    ):
+        root.call("PUT", "auth/users/root", json={"user": "root", "password": PASSWORD})
+        assert root.call("PUT", "auth/enable").status == 200
+        assert (root.set("/a").status, impostor.set("/b").status) == (201, 401)
+        assert find(log, has_key("/a"))["user"] == "root"
+        assert "user" not in find(log, has_key("/b"), result="denied")
+        find(log, path="/v2/auth/users/root", result="ok")
+    assert PASSWORD not in log.read_text()
+
+
+@pytest.mark.full
 def test_expiry_is_logged_by_one_member_and_not_again_after_a_crash(tmp_path):
     log = tmp_path / "audit.log"
     with start_kvorum_cluster(3, {"audit-log-path": str(log)}) as cluster:

@@ -13,6 +13,7 @@ from kvorum.audit import log as log_module
 from kvorum.audit.reader import read_entries
 from kvorum.audit.settings import AuditSettings
 from kvorum.cli.flags import parse
+from kvorum.node.__main__ import run
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.proxy.command import FLAGS, read_config
 from kvorum.runtime.exit import StartFailed
@@ -132,6 +133,13 @@ def test_close_writes_the_queued_records(tmp_path):
 def test_path_that_cannot_be_opened_fails_the_start(tmp_path):
     with pytest.raises(StartFailed, match=r"cannot open --audit-log-path .*: Is a directory"):
         AuditSettings(str(tmp_path)).check_writable()
+
+
+def test_v2_proxy_does_not_start_with_an_audit_log(tmp_path):
+    output = tmp_path / "log"
+    flags = ["--proxy=on", f"--data-dir={tmp_path}/data", f"--log-outputs={output}", f"--audit-log-path={tmp_path}/a"]
+    assert run(["kvorum", *flags, "--initial-cluster=a=http://127.0.0.1:1"], {}).code == 1
+    assert "the v2 proxy has no audit log" in output.read_text()
 
 
 def test_member_and_proxy_take_the_same_flags():
