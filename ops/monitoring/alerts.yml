@@ -111,6 +111,15 @@ groups:
           summary: '{{ $labels.cluster }}: process {{ $labels.process }} of {{ $labels.instance }} is not responding'
           description: The process is overloaded or hung. Restart the member if /livez fails.
 
+      - alert: KvorumAuditLogFailing
+        expr: >-
+          increase(kvorum_audit_log_write_errors_total{job=~"etcd|kvorum-proxy"}[10m]) > 0
+          or increase(kvorum_audit_log_dropped_records_total{job=~"etcd|kvorum-proxy"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: {{ $labels.instance }} cannot write its audit log, or drops records'
+          description: Requests continue. Check the disk of `--audit-log-path`; the server's log has the error.
+
       - alert: KvorumDescriptors
         expr: process_open_fds{job=~"etcd|kvorum-proxy"} / process_max_fds{job=~"etcd|kvorum-proxy"} > 0.8
         for: 5m

@@ -157,6 +157,19 @@ CASES = (
         {"job": "etcd", "cluster": "c", "instance": "a", "process": "watch"},
         "c: process watch of a is not responding",
     ),
+    *(
+        Case(
+            "KvorumAuditLogFailing",
+            {
+                f'kvorum_audit_log_{name}_total{{job="{job}",cluster="c",instance="a"}}': values
+                for name, values in (("write_errors", write_errors), ("dropped_records", dropped))
+            },
+            *(4, 5),
+            {"job": job, "cluster": "c", "instance": "a"},
+            "c: a cannot write its audit log, or drops records",
+        )
+        for job, write_errors, dropped in (("etcd", "0x4 1x4", "0x9"), ("kvorum-proxy", "0x9", "0x4 1x4"))
+    ),
     Case(
         "KvorumDescriptors",
         {

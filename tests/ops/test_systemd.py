@@ -33,6 +33,12 @@ def test_units_pass_systemd_analyze_verify(tmp_path: Path) -> None:
     assert (result.returncode, kvorum_lines) == (0, [])
 
 
+@pytest.mark.parametrize("name", ["kvorum", "kvorum-proxy"])
+def test_units_may_write_the_audit_log_where_the_manual_puts_it(name: str) -> None:
+    assert f"LogsDirectory={name}" in (UNITS / f"{name}.service").read_text().splitlines()
+    assert f"`/var/log/{name}`" in (UNITS.parents[1] / "docs" / "operations" / "audit.md").read_text()
+
+
 class SnapshotScript:
     """The script, with stub tools that record their arguments."""
 
