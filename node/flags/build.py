@@ -24,14 +24,14 @@ from kvorum.node.flags import checks
 from kvorum.node.flags.auth_token import read_auth_token, read_bcrypt_cost
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.gates import GATES, SET_MEMBER_LOCAL_ADDRESS
+from kvorum.node.flags.log_rotation import read_rotation, unknown_settings
 from kvorum.node.flags.startup_log import DeferredLog, info, warning
 from kvorum.node.flags.table import SETTINGS, Support
 from kvorum.node.flags.v2 import check_v2, v2_discovery, v2_proxy, v2_warnings
 from kvorum.node.flags.values import READERS, parse_int
 from kvorum.node.initial_cluster import parse_initial_cluster
 from kvorum.runtime.exit import StartFailed
-from kvorum.telemetry.log import DEFAULT, JOURNAL, LEVELS, STDERR, STDOUT, LogFormat, LogSettings
-from kvorum.telemetry.rotation_settings import read_rotation, unknown_settings
+from kvorum.telemetry.log import LEVELS, LogFormat, LogSettings
 from kvorum.urls import Url, ip_text, parse_urls, quote
 from kvorum.wire.frames import UNLIMITED_STREAMS
 
@@ -106,14 +106,9 @@ def build_log_settings(values: FlagValues) -> LogSettings:
     """Builds only the logging settings. Raises CheckFailed."""
     outputs, level, log_format = values.texts("log-outputs"), values.text("log-level"), values.text("log-format")
     checks.check_logging(values.text("logger"), outputs, level, log_format)
-    rotation = None
-    if values.switch("enable-log-rotation"):
-        if set(outputs) <= {DEFAULT, STDERR, STDOUT, JOURNAL} and not values.text("audit-log-path"):
-            raise CheckFailed("--log-outputs requires a single file path when --log-rotate-config-json is defined")
-        try:
-            rotation = read_rotation(values.text("log-rotation-config-json"))
-        except ValueError as error:
-            raise CheckFailed(str(error)) from None
+    audit_path, rotates = values.text("audit-log-path"), values.switch("enable-log-rotation")
+    rotated = (*outputs, audit_path) if audit_path else outputs
+    rotation = read_rotation(values.text("log-rotation-config-json"), rotated) if rotates else None
     return LogSettings(LEVELS[level.lower()], LogFormat(log_format or LogFormat.JSON), outputs, rotation)
 
 

@@ -1,0 +1,19 @@
+"""Checks the member's --enable-log-rotation (SL19)."""
+
+from kvorum.node.flags.checks import CheckFailed
+from kvorum.telemetry import rotation_settings
+from kvorum.telemetry.log import DEFAULT, JOURNAL, STDERR, STDOUT
+from kvorum.telemetry.log_rotation import Rotation
+from kvorum.telemetry.rotation_settings import unknown_settings
+
+__all__ = ["read_rotation", "unknown_settings"]
+
+
+def read_rotation(text: str, outputs: tuple[str, ...]) -> Rotation:
+    """Parses --log-rotation-config-json. One of the outputs must be a file. Raises CheckFailed."""
+    if all(output in (DEFAULT, STDERR, STDOUT, JOURNAL) for output in outputs):
+        raise CheckFailed("--log-outputs requires a single file path when --log-rotate-config-json is defined")
+    try:
+        return rotation_settings.read_rotation(text)
+    except ValueError as error:
+        raise CheckFailed(str(error)) from None
