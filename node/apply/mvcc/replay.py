@@ -9,7 +9,7 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.state import MvccState
 from kvorum.node.apply.mvcc.steps import Steps, Work
-from kvorum.node.apply.mvcc.txn import WriteTxn
+from kvorum.node.apply.mvcc.txn import PUT_ROWS, WriteTxn
 from kvorum.pb.mvcc_pb2 import Event
 
 Write = tuple[bytes, bytes | None, int]
@@ -17,7 +17,6 @@ Write = tuple[bytes, bytes | None, int]
 
 Revision = list[Write]
 
-_PUT_ROWS: Final = 2
 _ABSENT: Final = (0, 0)
 
 
@@ -74,7 +73,7 @@ def run_writes(txn: WriteTxn, writes: Iterable[Write]) -> Steps[list[bytes]]:
             deleted.append(key)
         else:
             txn.put(key, value, lease)
-        if txn.spend(1, len(key)) if value is None else txn.spend(_PUT_ROWS, len(key) + len(value)):
+        if txn.spend(1, len(key)) if value is None else txn.spend(PUT_ROWS, len(key) + len(value)):
             txn.delete_sorted(deleted)
             deleted = []
             yield

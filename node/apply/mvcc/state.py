@@ -158,7 +158,7 @@ class MvccState:
         return encode_deleted_key_value(key, main)
 
     def delete_sorted(self, keys: list[bytes], stored: list[bytes], main: int, sub: int) -> list[bytes]:
-        """As `delete` for each key, from (main, sub) on, at a fifth of the cost. `stored` has their rows.
+        """As `delete` for each key, from (main, sub) on, at a third of the cost. `stored` has their rows.
 
         The rows are grouped by table, because RocksDB inserts consecutive ones faster.
         """

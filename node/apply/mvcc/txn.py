@@ -25,7 +25,7 @@ from kvorum.pb.varint import varint
 # Deleting up to this many keys uses cached point lookups; above it one scan is cheaper.
 _MAX_POINT_LOOKUPS: Final = 4
 
-_PUT_ROWS: Final = 2
+PUT_ROWS: Final = 2
 _DELETE_ROWS: Final = 2
 REVOKE_ROWS: Final = 5
 _RANGE_ROWS: Final = 5
@@ -220,13 +220,13 @@ def _execute(txn: WriteTxn, path: TxnPath, skips: Iterator[bool]) -> Steps[list[
         else:
             if isinstance(step, PutRequest):
                 written_before = mvcc.history_bytes
-                tag, body, rows = b"\x12", [_put(txn, step)], _PUT_ROWS
+                tag, body, rows = b"\x12", [_put(txn, step)], PUT_ROWS
                 size_bytes = mvcc.history_bytes - written_before
             elif isinstance(step, RangeRequest):
                 tag, body = b"\n", (yield from _range(txn, step)) if txn.responds else []
             else:
                 deleted = yield from run_delete_range(txn, step)
-                tag, body, rows = b"\x1a", [HeaderEncoder.inner(mvcc.revision), *deleted], _PUT_ROWS
+                tag, body, rows = b"\x1a", [HeaderEncoder.inner(mvcc.revision), *deleted], PUT_ROWS
             txn.done_ops += 1
         body_bytes = sum(map(len, body))
         size = varint(body_bytes)
