@@ -147,11 +147,12 @@ class BaseTaker:
     async def run(self, on_error: Callable[[ReplicationError], None]) -> NoReturn:
         while True:
             await asyncio.sleep(CHECK_S)
+            recorders, started_at = list((await self._checked_recorders()).values()), self._now()
             try:
-                await self._take_due(list((await self._checked_recorders()).values()))
+                await self._take_due(recorders)
             except ReplicationError as error:
                 on_error(error)
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_S + min(MAX_URGENT_PAUSE_S, self._now() - started_at))
 
     async def _take_due(self, recorders: list[Recorder]) -> None:
         lacking = [recorder for recorder in recorders if not recorder.timeline.first_base]
@@ -195,6 +196,8 @@ class BaseTaker:
                 await cluster.default_source.position()  # its snapshot is not linearizable
             async with (cluster.connection.in_keyspace(copy_id) if copy_id else cluster.connection).snapshot() as file:
                 base.ms = self._host.now_ms() + 1
+                if file.has_named_keyspaces and isinstance(cluster.default_source, EtcdSource):
+                    self._host.log("Warning: the source's named keyspaces are not backed up: is --endpoints a proxy?")
                 contents, states = await self._upload(base, file.database, described)
             # The snapshot must be of the copy that still continues the timeline, and not older than `base.position`.
             after = await self._checked_recorders()

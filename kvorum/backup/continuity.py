@@ -11,9 +11,9 @@ from typing import Final
 from kvorum.backup.sources import Copy
 from kvorum.pb.backup_pb2 import Head
 from kvorum.pb.mvcc_pb2 import Event
-from kvorum.pb.operator_pb2 import Description
+from kvorum.pb.operator_pb2 import Description, Users
 from kvorum.replication.batches import SourceCompacted
-from kvorum.replication.checks import HISTORY_TIMEOUT_S
+from kvorum.replication.checks import HISTORY_TIMEOUT_S, auth_version
 from kvorum.replication.etcd import EtcdSource, Source
 from kvorum.replication.interfaces import TransientError
 
@@ -43,6 +43,10 @@ async def describe_with_keys(source: Source) -> Description:
 async def check_continuity(copy: Copy, head: Head) -> tuple[Description, list[int]]:
     """Returns the copy's position, and the checksums for the head, which may have none yet. Raises Gap."""
     last, known = head.revision, list(head.checksums)
+    if head.auth_revision:  # a restore that only undoes a change of users keeps the revision
+        recorded = head.auth_revision, head.auth_enabled
+        if auth_version(await _users_version(copy.source)) < recorded:
+            raise Gap(RESTORED)
     while True:
         position = await copy.source.position()
         if position.header.cluster_id != copy.cluster.id:
@@ -61,6 +65,11 @@ async def check_continuity(copy: Copy, head: Head) -> tuple[Description, list[in
         if counted.header.revision == last and counted.keys != head.keys:
             raise Gap(RESTORED)
     return position, known
+
+
+async def _users_version(source: Source) -> Users:
+    position = await source.position()  # etcd 3.4 reports the version as a metric, which is not linearizable
+    return await source.auth_status() if isinstance(source, EtcdSource) else position.users
 
 
 async def _read_checksums(source: Source, first: int, last: int) -> list[int] | None:

@@ -33,16 +33,18 @@ _PROGRESS_ROWS: Final = 256
 
 
 @asynccontextmanager
-async def replay_cluster(backup: Backup, target: Target, directory: Path) -> AsyncIterator[list[Moment]]:
+async def replay_cluster(
+    backup: Backup, target: Target, directory: Path, warn: Callable[[str], object]
+) -> AsyncIterator[list[Moment]]:
     """The default keyspace, then the named ones. A revision is the default's, and stands for the time that it was."""
-    if not target.revision or not any(backup.names):
-        async with backup.replay(["", *backup.names_at(target.time_ms)], target, directory) as moments:
+    if not target.revision:
+        async with backup.replay(["", *backup.names_at(target.time_ms, warn)], target, directory) as moments:
             yield moments
         return
     async with backup.replay([""], target, directory) as (default,):
         is_newest = default.revision == default.timeline.head.revision and not default.timeline.ended_ms
         time_ms = 0 if is_newest else max(default.current_ms, default.base_ms + 1)
-        async with backup.replay(backup.names_at(time_ms), Target(time_ms=time_ms), directory) as named:
+        async with backup.replay(backup.names_at(time_ms, warn), Target(time_ms=time_ms), directory) as named:
             yield [default, *named]
 
 

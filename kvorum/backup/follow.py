@@ -113,6 +113,8 @@ class Follower:
         async def run() -> None:
             await keyspace.run()
             del self.keyspaces[name]
+            if any(copy.is_serving for copy in self.copies(name)):  # another cluster has a keyspace with this name
+                self._follow(name, writer)
 
         if name not in self.keyspaces:
             latest = next((timeline for timeline in reversed(writer.index.timelines) if timeline.name == name), None)

@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from kvorum import errors
 from kvorum.backup.continuity import RESTORED, Gap, describe_with_keys
-from kvorum.backup.layout import is_restorable, keyspace_label
+from kvorum.backup.layout import INACTIVE, is_restorable, keyspace_label
 from kvorum.backup.observer import Observer
 from kvorum.backup.recorder import PollMarks, Recorder
 from kvorum.backup.sources import Copy, choose
@@ -87,11 +87,16 @@ class KeyspaceFollower:
                 await self._run_session(self.copy)
                 present_at = now()
                 delay_s = RETRY_S if present_at - started_at > MAX_RETRY_S else min(MAX_RETRY_S, 1.5 * delay_s)
-            elif not self.name or not self._is_absence_certain():
+            elif not self._is_absence_certain():
                 present_at, delay_s = now(), RETRY_S
             elif now() - present_at >= REMOVED_S:
-                self._end_as_removed()
-                return
+                if self.name:
+                    self._end_as_removed()
+                    return
+                present_at = now()
+                if self._context.copies(""):
+                    text = "the default keyspace has no active copy at --endpoints: add the cluster that serves it"
+                    self._context.on_source_error(ReplicationError(text))
             await asyncio.sleep(delay_s if self.copy is not None and self._has_failed else RETRY_S / 4)
 
     async def _run_session(self, copy: Copy) -> None:
@@ -166,6 +171,5 @@ class KeyspaceFollower:
 
     def _end_as_removed(self) -> None:
         if self.timeline is not None and not self.timeline.is_removed:
-            is_inactive = bool(self._context.copies(self.name))
-            reason = "it has no active copy at --endpoints" if is_inactive else "it was deleted, or moved elsewhere"
+            reason = INACTIVE if self._context.copies(self.name) else "it was deleted, or moved elsewhere"
             self._end(reason, is_removed=True)

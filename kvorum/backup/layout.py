@@ -26,6 +26,9 @@ INDEXES: Final = "indexes"
 BASES: Final = "bases"
 CHANGES: Final = "changes"
 
+INACTIVE: Final = "it has no active copy at --endpoints"
+"""The end reason of a keyspace that the source still has, as after a restore of the cluster."""
+
 READ_AHEAD: Final = 6
 _LOAD_ATTEMPTS: Final = 3
 

@@ -34,7 +34,9 @@ def format_period(timeline: Timeline) -> str:
 
 def _contains(timeline: Timeline, target: Target) -> bool:
     if target.time_ms:
-        return timeline.first_ms < target.time_ms <= max(timeline.first_ms + 1, timeline.current_ms)
+        # A removal is a write like any other: until it was noticed, it is within the uncertainty.
+        last_ms = timeline.ended_ms if timeline.is_removed else timeline.current_ms
+        return timeline.first_ms < target.time_ms <= max(timeline.first_ms + 1, last_ms)
     return not target.revision or timeline.first_revision <= target.revision <= timeline.head.revision
 
 
@@ -75,15 +77,23 @@ class Backup:
         more = "; and earlier periods" * (len(timelines) > _LISTED_PERIODS)
         raise NotInBackup(f"{wanted} is outside the backup of {keyspace_label(name)}, which has {periods}{more}")
 
-    def names_at(self, time_ms: int) -> list[str]:
-        """The named keyspaces that the backup knew at a time (0: last), whether or not they are restorable then."""
+    def names_at(self, time_ms: int, warn: Callable[[str], object]) -> list[str]:
+        """The named keyspaces at a time (0: last), also those in a gap. `warn` is called for any that are left out."""
+        if 0 < time_ms <= self.index.expired_ms:
+            before = format_time(self.index.expired_ms)
+            warn(f"a keyspace that was deleted, moved or restored before {before} has expired, and may be missing")
         names = []
-        for name in filter(None, self.names):
-            first = self.timelines(name)[0]
+        for name in sorted(filter(None, self._by_name)):
             started = [one for one in self._by_name[name] if not time_ms or one.started_ms < time_ms]
-            if not started or (time_ms and time_ms <= first.first_ms and not first.is_pruned):
+            if not started:
                 continue
-            if not started[-1].is_removed or (time_ms and time_ms <= started[-1].current_ms):
+            first, last = next(iter(self.timelines(name)), None), started[-1]
+            if last.is_removed and not 0 < time_ms <= last.ended_ms:
+                if last.end_reason == layout.INACTIVE:
+                    warn(f"{keyspace_label(name)} is missing, since it was not active: export it with --keyspace")
+            elif first is None or (0 < time_ms <= first.first_ms and not first.is_pruned):
+                warn(f"{keyspace_label(name)} is missing, since it had no base yet")
+            else:
                 names.append(name)
         return names
 

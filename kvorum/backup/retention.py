@@ -29,7 +29,7 @@ def prune(index: Index, old_bases: Mapping[int, BaseContents], cutoff_ms: int) -
 
     A timeline retains its newest base before the cutoff, however old that is.
     """
-    is_changed = _remove(index.timelines, lambda timeline: 0 < timeline.ended_ms <= cutoff_ms)
+    is_changed = _remove_expired(index, cutoff_ms)
     timelines = {timeline.id: timeline for timeline in index.timelines}
     for base in index.bases:
         for timeline_id, part in old_bases.get(base.number, BaseContents()).parts.items():
@@ -47,6 +47,15 @@ def prune(index: Index, old_bases: Mapping[int, BaseContents], cutoff_ms: int) -
         del index.runs[0]
         is_changed = True
     return is_changed
+
+
+def _remove_expired(index: Index, cutoff_ms: int) -> bool:
+    """The timeline before a gap has the keyspace's newest moment until another is restorable."""
+    newest = {one.name: one for one in index.timelines if one.is_removed or layout.is_restorable(one)}
+    needed = {one.id for one in newest.values() if not one.is_removed}
+    expired = {one.id: one for one in index.timelines if 0 < one.ended_ms <= cutoff_ms and one.id not in needed}
+    index.expired_ms = max([index.expired_ms, *(one.ended_ms for one in expired.values() if one.name)])
+    return _remove(index.timelines, lambda timeline: timeline.id in expired)
 
 
 def _first_position(index: Index) -> int:

@@ -8,10 +8,11 @@ from contextlib import AbstractAsyncContextManager
 from typing import Final, NamedTuple, NoReturn
 
 from kvorum import keyspaces
+from kvorum.backup.interfaces import BackupError
 from kvorum.client import api
 from kvorum.pb.backup_pb2 import Timeline
 from kvorum.pb.operator_pb2 import CatalogEntry, Description
-from kvorum.pb.rpc_pb2 import StatusRequest
+from kvorum.pb.rpc_pb2 import MemberListRequest, StatusRequest
 from kvorum.replication.catalog import SERVING, CatalogClient
 from kvorum.replication.etcd import EtcdSource, Source, open_source
 from kvorum.replication.interfaces import Connection, Host, ReplicationError, TransientError, WrongRole
@@ -51,9 +52,7 @@ class Cluster:
 
     async def open(self) -> Poll:
         """Detects the kind of server, which an upgrade can change, and polls."""
-        source = await open_source(self.connection)
-        if type(source) is not type(self.default_source):
-            self.default_source = source
+        source = self.default_source = await open_source(self.connection)
         self._view = None
         if isinstance(source, OperatorClient):
             self._view = CatalogView(CatalogClient(self.connection, self._host), self._host, self._on_change)
@@ -155,6 +154,12 @@ def choose(copies: Sequence[Copy], timeline: Timeline | None, is_source_gone: bo
     return None
 
 
+async def _reject_proxy(connection: Connection, endpoint: str) -> None:
+    """It hides the named keyspaces, which would look deleted, and may show only a prefix of the default one."""
+    if not all(member.ID for member in (await connection.call(api.MEMBER_LIST, MemberListRequest())).members):
+        raise BackupError(f"{endpoint} is a proxy: --endpoints must name the members")
+
+
 class Survey:
     """Groups the endpoints by cluster. An unreachable endpoint stays in its last group."""
 
@@ -185,6 +190,8 @@ class Survey:
             while True:
                 try:
                     cluster_id = (await connection.call(api.STATUS, StatusRequest())).header.cluster_id
+                    if self._ids.get(endpoint) != cluster_id:
+                        await _reject_proxy(connection, endpoint)
                 except ReplicationError as error:
                     self._on_error(endpoint, error)
                 else:

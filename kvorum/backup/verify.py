@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.backup import layout
-from kvorum.backup.interfaces import BackupError, StoreUnavailable
+from kvorum.backup.interfaces import BackupError, MissingObject, StoreUnavailable
 from kvorum.backup.moment import History, Moment, Spool, SpoolError
 from kvorum.backup.reader import Backup
 from kvorum.backup.replay import Replay, Target, download
@@ -91,8 +91,11 @@ async def verify(backup: Backup, names: Sequence[str], directory: Path | None) -
         except (StoreUnavailable, SpoolError):
             raise
         except BackupError as error:
+            # A running writer may have pruned the object since the backup was opened.
+            latest = await Backup.open(backup.objects) if isinstance(error, MissingObject) else backup
+            retained = {one.id for one in latest.index.timelines if one.first_base <= base.number}
             for verdict in candidates.values():
-                if str(error) not in verdict.problems:
+                if verdict.timeline.id in retained and str(error) not in verdict.problems:
                     verdict.problems.append(str(error))
     return list(verdicts.values())
 

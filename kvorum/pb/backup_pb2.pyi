@@ -47,7 +47,7 @@ class Manifest(_message.Message):
     def __init__(self, format: _Optional[int] = ..., backup_id: _Optional[int] = ..., writer: _Optional[int] = ..., nonce: _Optional[int] = ..., index: _Optional[str] = ..., heads: _Optional[_Mapping[int, Head]] = ..., current_ms: _Optional[int] = ..., lagging_ms: _Optional[_Mapping[int, int]] = ..., next_position: _Optional[int] = ..., changes_bytes: _Optional[int] = ...) -> None: ...
 
 class Index(_message.Message):
-    __slots__ = ("backup_id", "timelines", "bases", "runs", "cluster_ids", "last_timeline", "last_base")
+    __slots__ = ("backup_id", "timelines", "bases", "runs", "cluster_ids", "last_timeline", "last_base", "expired_ms")
     BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
     TIMELINES_FIELD_NUMBER: _ClassVar[int]
     BASES_FIELD_NUMBER: _ClassVar[int]
@@ -55,6 +55,7 @@ class Index(_message.Message):
     CLUSTER_IDS_FIELD_NUMBER: _ClassVar[int]
     LAST_TIMELINE_FIELD_NUMBER: _ClassVar[int]
     LAST_BASE_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_MS_FIELD_NUMBER: _ClassVar[int]
     backup_id: int
     timelines: _containers.RepeatedCompositeFieldContainer[Timeline]
     bases: _containers.RepeatedCompositeFieldContainer[Base]
@@ -62,7 +63,8 @@ class Index(_message.Message):
     cluster_ids: _containers.RepeatedScalarFieldContainer[int]
     last_timeline: int
     last_base: int
-    def __init__(self, backup_id: _Optional[int] = ..., timelines: _Optional[_Iterable[_Union[Timeline, _Mapping[str, object]]]] = ..., bases: _Optional[_Iterable[_Union[Base, _Mapping[str, object]]]] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping[str, object]]]] = ..., cluster_ids: _Optional[_Iterable[int]] = ..., last_timeline: _Optional[int] = ..., last_base: _Optional[int] = ...) -> None: ...
+    expired_ms: int
+    def __init__(self, backup_id: _Optional[int] = ..., timelines: _Optional[_Iterable[_Union[Timeline, _Mapping[str, object]]]] = ..., bases: _Optional[_Iterable[_Union[Base, _Mapping[str, object]]]] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping[str, object]]]] = ..., cluster_ids: _Optional[_Iterable[int]] = ..., last_timeline: _Optional[int] = ..., last_base: _Optional[int] = ..., expired_ms: _Optional[int] = ...) -> None: ...
 
 class Run(_message.Message):
     __slots__ = ("writer", "first_position")

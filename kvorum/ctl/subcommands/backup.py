@@ -172,9 +172,9 @@ async def export(session: Session, backup: Backup) -> None:
     target, path = target_of(session.flags), Path(session.flags.arguments[0]).resolve()
     if path.exists() and not path.is_file():  # the rename would replace a device
         raise CommandFailed(f"{path} is not a regular file", EXIT_BAD_ARGUMENTS)
-    is_cluster = session.keyspace is None
+    is_cluster, warnings = session.keyspace is None, list[str]()
     if is_cluster:
-        replay = replay_cluster(backup, target, path.parent)
+        replay = replay_cluster(backup, target, path.parent, warnings.append)
     else:
         replay = backup.replay(_selected_names(session, backup), target, path.parent)
     with ProgressBar("exporting", 0) as progress:
@@ -193,7 +193,9 @@ async def export(session: Session, backup: Backup) -> None:
         for moment in moments
     ]
     text = "".join(f"Exported {line}" for line in lines) + f"Snapshot saved at {session.flags.arguments[0]}\n"
-    _show(session, text, {"file": str(path), "size_bytes": size, "keyspaces": keyspaces})
+    for warning in warnings:
+        log(f"Warning: {warning}")
+    _show(session, text, {"file": str(path), "size_bytes": size, "keyspaces": keyspaces, "warnings": warnings})
 
 
 async def _write_interruptibly(path: Path, moments: Sequence[Moment], is_cluster: bool, progress: ProgressBar) -> int:

@@ -1,4 +1,6 @@
+import tempfile
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -12,3 +14,15 @@ def clusters(tmp_path_factory):
         for cluster in found:
             stack.callback(cluster.shell.close)
         yield found
+
+
+@pytest.fixture
+def new_cluster(tmp_path):
+    with ExitStack() as stack:
+
+        def create(cluster_id):
+            cluster = Cluster(Path(tempfile.mkdtemp(dir=tmp_path)), cluster_id)
+            stack.callback(cluster.shell.close)
+            return cluster
+
+        yield create

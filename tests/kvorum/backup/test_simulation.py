@@ -2,14 +2,11 @@
 
 import asyncio
 import random
-import tempfile
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from contextlib import suppress
 
 import pytest
 
 from kvorum.backup import bases, layout, writer
-from kvorum.backup.export import replay_cluster, write_snapshot
 from kvorum.backup.interfaces import BackupError, WrongBackup
 from kvorum.backup.reader import NotInBackup, Target
 from kvorum.backup.verify import verify
@@ -18,7 +15,6 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, ReplicateRequest, Settings
 from tests.kvorum.backup.snapshots import live_keys, opened
 from tests.kvorum.backup.world import Access, BackupWorld, Follow, following, load, now_ms
-from tests.kvorum.replication.fleet import Cluster
 from tests.kvorum.replication.harness import simulated
 from tests.kvorum.replication.standby_world import Operator
 from tests.kvorum.replication.world import simulate
@@ -131,8 +127,7 @@ async def test_export_has_the_leases_users_and_settings_of_its_time(clusters, tm
     await follow.stop()
 
     async def exported(target):
-        async with replay_cluster(await world.backup(), target, tmp_path) as moments:
-            write_snapshot(tmp_path / "all.db", moments, True, lambda: None)
+        await world.export_cluster(target, tmp_path)
         with opened(tmp_path / "all.db", "a") as file:
             leases = {lease.ID: lease.TTL for lease in file.leases}
             return leases, [role.name for role in file.users.roles], file.entry.settings.quota_bytes >> 20
@@ -197,29 +192,13 @@ async def test_backup_follows_created_restored_moved_deleted_and_recreated_keysp
     await world.assert_exports("e", Target(revision=3), tmp_path)
     await world.assert_verifies()
     for target, names in ((Target(time_ms=before_ms), "abcdefg"), (Target(), "abdegh")):
-        async with replay_cluster(backup, target, tmp_path) as moments:
-            write_snapshot(tmp_path / "all.db", moments, True, lambda: None)
-        with opened(tmp_path / "all.db") as file:
-            assert file.keyspaces == list(names)
+        assert await world.export_cluster(target, tmp_path) == (list(names), [])
     await world.export("c", Target(), tmp_path)  # a deleted keyspace can be restored
     with opened(tmp_path / "export.db") as file:
         assert [kv.key for kv in live_keys(file)] == [b"000000"]
     gap_ms = backup.timelines("g")[1].first_ms
     with pytest.raises(NotInBackup, match=r'outside the backup of keyspace "[bdg]"'):
-        async with replay_cluster(backup, Target(time_ms=gap_ms), tmp_path):
-            pass
-
-
-@pytest.fixture
-def new_cluster(tmp_path):
-    with ExitStack() as stack:
-
-        def create(cluster_id):
-            cluster = Cluster(Path(tempfile.mkdtemp(dir=tmp_path)), cluster_id)
-            stack.callback(cluster.shell.close)
-            return cluster
-
-        yield create
+        await world.export_cluster(Target(time_ms=gap_ms), tmp_path)
 
 
 @pytest.mark.parametrize(("writes", "cluster_id"), [(1, 1), (2, 1), (3, 1), (2, 9)])

@@ -6,7 +6,7 @@ from collections import defaultdict
 from contextlib import nullcontext, suppress
 from functools import partial
 
-from kvorum.backup.export import write_snapshot
+from kvorum.backup.export import replay_cluster, write_snapshot
 from kvorum.backup.follow import Follower
 from kvorum.backup.interfaces import BackupError, MissingObject, ObjectExists, StoreUnavailable
 from kvorum.backup.reader import Backup
@@ -17,7 +17,7 @@ from kvorum.node.links.requests import ADDRESS
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import ReportBackupResponse
 from kvorum.replication.interfaces import TransientError
-from tests.kvorum.backup.snapshots import SourceRecord
+from tests.kvorum.backup.snapshots import SourceRecord, opened
 from tests.kvorum.replication.fleet import KeyspaceWire, Scope, now
 from tests.kvorum.replication.standby_world import StandbyWorld
 from tests.kvorum.replication.world import Process
@@ -106,6 +106,7 @@ class BackupWorld(StandbyWorld):
         self.endpoints = {str(number): cluster for number, cluster in enumerate(clusters)}
         super().__init__(clusters, names, seed)
         self.bucket = Bucket()
+        self.proxied = set()
         self.record("")
 
     def locate(self, name):
@@ -146,6 +147,8 @@ class BackupWorld(StandbyWorld):
             raise TransientError("connection refused")
         if name == "Status":
             return rpc.StatusResponse(header=rpc.ResponseHeader(cluster_id=scope.cluster.id))
+        if name == "MemberList":
+            return rpc.MemberListResponse(members=[rpc.Member(ID=0 if scope.cluster in self.proxied else 1)])
         return ReportBackupResponse() if name == "ReportBackup" else super().deliver(scope, name, request)
 
     async def backup(self):
@@ -159,6 +162,14 @@ class BackupWorld(StandbyWorld):
         async with (await self.backup()).replay([name], target, directory) as moments:
             write_snapshot(directory / "export.db", moments, False, lambda: None)
         return moments[0]
+
+    async def export_cluster(self, target, directory):
+        """Returns the named keyspaces in `directory`/all.db, and the warnings."""
+        warnings = []
+        async with replay_cluster(await self.backup(), target, directory, warnings.append) as moments:
+            write_snapshot(directory / "all.db", moments, True, lambda: None)
+        with opened(directory / "all.db") as file:
+            return file.keyspaces, warnings
 
     async def assert_exports(self, name, target, directory):
         moment = await self.export(name, target, directory)

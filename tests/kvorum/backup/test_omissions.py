@@ -1,0 +1,154 @@
+"""A backup or export that lacks data must say so. These tests run on the simulated clock."""
+
+import asyncio
+
+import pytest
+
+from kvorum.backup.interfaces import BackupError
+from kvorum.backup.reader import Target
+from kvorum.backup.verify import verify
+from kvorum.node.links.requests import Op
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.operator_pb2 import ChangeRequest
+from kvorum.replication.interfaces import TransientError
+from tests.kvorum.backup.snapshots import opened
+from tests.kvorum.backup.world import BackupWorld, Follow, Wire, following, load, now_ms
+from tests.kvorum.replication.harness import simulated
+from tests.kvorum.replication.standby_world import propose
+
+
+def fail_snapshots(monkeypatch):
+    def snapshot(_wire):
+        raise TransientError("no space for a snapshot")
+
+    monkeypatch.setattr(Wire, "snapshot", snapshot)
+
+
+@pytest.mark.parametrize("stopped_s", [0, 30])
+@simulated
+async def test_export_at_the_time_of_a_deletion_has_the_keyspace(clusters, tmp_path, stopped_s):
+    world = BackupWorld(clusters, "ab")
+    follow = await following(world)
+    if stopped_s:
+        await follow.stop()
+        await asyncio.sleep(stopped_s)
+    deleted = Target(time_ms=now_ms())
+    world.change("a", "DELETE")
+    follow = Follow(world) if stopped_s else follow
+    await asyncio.sleep(8)
+    await follow.stop()
+    assert await world.export_cluster(deleted, tmp_path) == (["a", "b"], [])
+    assert "may be missing" in (await world.export("a", deleted, tmp_path)).explanation
+    assert await world.export_cluster(Target(time_ms=now_ms() - 3000), tmp_path) == (["b"], [])
+
+
+@simulated
+async def test_export_of_the_cluster_names_a_keyspace_without_a_base(clusters, tmp_path, monkeypatch):
+    world, expected = BackupWorld(clusters, "a"), (["a"], ['keyspace "b" is missing, since it had no base yet'])
+    follow = await following(world)
+    fail_snapshots(monkeypatch)
+    world.create("b")
+    await asyncio.sleep(5)
+    before_base = Target(time_ms=now_ms())
+    for target in (Target(), Target(revision=world.records[""].revision)):
+        assert await world.export_cluster(target, tmp_path) == expected
+    monkeypatch.undo()
+    await asyncio.sleep(5)
+    await follow.stop()
+    assert await world.export_cluster(before_base, tmp_path) == expected
+    assert await world.export_cluster(Target(), tmp_path) == (["a", "b"], [])
+
+
+@simulated
+async def test_export_of_the_cluster_warns_of_an_expired_keyspace(clusters, tmp_path, monkeypatch):
+    world = BackupWorld(clusters, "ab")
+    follow = await following(world, retention_ms=8000)
+    fail_snapshots(monkeypatch)  # so that the others retain their first base
+    before = Target(time_ms=now_ms())
+    world.change("a", "DELETE")
+    await asyncio.sleep(16)
+    await follow.stop()
+    names, (warning,) = await world.export_cluster(before, tmp_path)
+    assert names == ["b"] and "has expired" in warning
+    assert await world.export_cluster(Target(time_ms=now_ms() - 8000), tmp_path) == (["b"], [])
+
+
+@simulated
+async def test_newest_moment_before_a_gap_is_retained_until_the_next_base(clusters, tmp_path, monkeypatch):
+    world = BackupWorld(clusters, "a")
+    follow = await following(world, retention_ms=4000)
+    fail_snapshots(monkeypatch)
+    world.restore("a")
+    await asyncio.sleep(12)
+    assert (await world.export("a", Target(), tmp_path)).revision == 2
+    monkeypatch.undo()
+    await asyncio.sleep(6)
+    await follow.stop()
+    assert [first for first, _ in await world.periods("a") if first <= 2] == []
+
+
+@simulated
+async def test_restore_that_only_undoes_a_change_of_users_is_a_gap(new_cluster, clusters, tmp_path):
+    world, restored = BackupWorld([new_cluster(1), *clusters[1:]]), new_cluster(1)
+    for cluster in (world.source, restored):
+        cluster.call(b"", rpc.PutRequest(key=b"k"))
+        cluster.call(b"", rpc.AuthRoleAddRequest(name="app"))
+    follow = await following(world)
+    world.call("", rpc.AuthRoleDeleteRequest(role="app"))
+    await asyncio.sleep(2)
+    world.endpoints["0"] = restored
+    await asyncio.sleep(5)
+    await follow.stop()
+    await world.export("", Target(), tmp_path)
+    with opened(tmp_path / "export.db") as file:
+        assert [role.name for role in file.users.roles] == [b"app"] and follow.follower.gaps == 1
+
+
+@simulated
+async def test_proxy_among_the_endpoints_is_rejected(clusters):
+    world = BackupWorld(clusters, "a")
+    world.proxied.add(world.target)
+    follow = await following(world, endpoints="01")
+    with pytest.raises(BackupError, match="1 is a proxy"):
+        follow.task.result()
+    assert not world.bucket.objects
+
+
+@simulated
+async def test_keyspace_of_the_second_cluster_is_followed_once_its_name_is_free(clusters):
+    world = BackupWorld(clusters, "a")
+    follow = await following(world, endpoints="01")
+    world.create("a", world.target)
+    await asyncio.sleep(1)
+    world.change("a", "DELETE")
+    await asyncio.sleep(6)
+    await follow.stop()
+    assert [(one.cluster_ids, one.is_removed) for one in (await world.backup()).timelines("a")] == [
+        ([world.source.id], True),
+        ([world.target.id], False),
+    ]
+
+
+@simulated
+async def test_retired_keyspaces_are_reported(new_cluster, clusters, tmp_path):
+    world = BackupWorld([new_cluster(1), *clusters[1:]], "a")
+    follow = await following(world)
+    world.source.call(b"", ChangeRequest(action="LINK", new_id=7, lineage=8))
+    propose(world.source, Op.RETIRE_ALL, b"")
+    await asyncio.sleep(5)
+    await follow.stop()
+    assert any("the default keyspace has no active copy" in line for line in follow.log)
+    names, (warning,) = await world.export_cluster(Target(), tmp_path)
+    assert not names and 'keyspace "a" is missing, since it was not active' in warning
+
+
+@simulated
+async def test_verify_ignores_objects_that_are_pruned_meanwhile(clusters):
+    world = BackupWorld(clusters, "a")
+    follow = await following(world, retention_ms=4000)
+    await load(world, ["a"], 4, per_second=3)
+    backup = await world.backup()
+    await load(world, ["a"], 5, per_second=3)
+    await follow.stop()
+    assert (await world.backup()).index.bases[0].number > backup.index.bases[0].number
+    assert [one.problems for one in await verify(backup, backup.names, None)] == [[], []]
