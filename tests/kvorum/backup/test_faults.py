@@ -120,7 +120,7 @@ def test_exports_match_the_source_although_the_backup_is_killed_and_its_store_fa
 @pytest.mark.parametrize("kind", list(Kind))
 @pytest.mark.parametrize("deletes", ["only", "beside a put"])
 def test_compaction_at_the_next_revision_loses_no_deletion_silently(kind, deletes, tmp_path):
-    """etcd 3.5.1 omits them from a watch, which must become a gap. Later releases and kvorum send them."""
+    """Older etcd omits them from a watch, which must become a gap. Later releases and kvorum send them."""
     source, backup = SourceRecord(), tmp_path / "backup"
     with start(kind) as server, Client([server.address], timeout=TIMEOUT_S) as db:
         db.put("deleted", "1")
@@ -133,7 +133,7 @@ def test_compaction_at_the_next_revision_loses_no_deletion_silently(kind, delete
         record(db, source)
         with following(backup, f"--endpoints={server.address}"):
             wait_for_revision(backup, 4)
-        has_gap = db.status().version == "3.5.1"
+        has_gap = db.status().version in ("3.4.23", "3.5.1")
     assert [timeline.head.revision for timeline in timelines(backup)] == ([3, 4] if has_gap else [4])
     offline(f"export --from={backup} {tmp_path}/export.db")
     source.assert_matches(tmp_path / "export.db", 4)
