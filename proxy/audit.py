@@ -9,7 +9,7 @@ from kvorum.audit.calls import Auditor
 from kvorum.audit.log import AuditLog
 from kvorum.audit.records import Call
 from kvorum.errors import ApiError
-from kvorum.methods import AUTHENTICATE
+from kvorum.methods import AUTHENTICATE, WATCH
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
@@ -39,7 +39,7 @@ class ProxyAuditor(Auditor):
             return False
         if caller.tenant is not None:
             call.tenant, call.keyspace = caller.tenant.name, caller.keyspace
-        if caller.namespace is not None:
+        if caller.namespace is not None and call.path != WATCH:  # a watch reports the keys of the cluster
             call.interval = caller.namespace.interval
         if token := strip_bearer(caller.token):
             user = self._users.get((caller.keyspace, token))

@@ -11,7 +11,7 @@ from typing import Any, Final
 from kvorum import methods
 from kvorum.audit.log import AuditLog
 from kvorum.audit.outcome import TXN, Outcome
-from kvorum.audit.records import READS, Call, is_denial
+from kvorum.audit.records import READS, UNKNOWN, Call, is_denial, result_of
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import RangeRequest
 from kvorum.wire.interceptors import ObservedHandler, ObservedSink, ObservedStream
@@ -75,9 +75,8 @@ class Auditor:
     def finish(self, call: Call, code: int, text: str) -> None:
         if code:
             self.on_failure(call)
-        if code and is_denial(code, text):
-            call.is_essential = False
-        elif call.path in READS:
+            call.is_essential = result_of(call.path, code, text) == UNKNOWN  # any client can cause the other errors
+        if call.path in READS and not (code and is_denial(code, text)):
             if not call.logs_reads or call.path == methods.KEEP_ALIVE or (call.path in _WATCHES and not call.request):
                 return
             call.is_essential = False
@@ -161,5 +160,5 @@ class AuditedStream(ObservedStream):
         """A watch on this range of the cluster's keys was created or rejected."""
         if self.audited_call.logs_reads or code not in (Code.OK, Code.UNAVAILABLE):
             call = copy(self.audited_call)
-            call.interval, call.request = None, RangeRequest(key=key, range_end=range_end).SerializeToString()
+            call.request = RangeRequest(key=key, range_end=range_end).SerializeToString()
             self._finish(call, code, text)

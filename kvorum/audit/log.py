@@ -25,8 +25,8 @@ CLOSE_TIMEOUT_S: Final = 2.0
 
 MAX_QUEUED_BYTES: Final = 64 << 20
 MAX_UNWRITTEN_BYTES: Final = 16 << 20
-"""Limits on records that wait for the thread, and on lines that wait for the file. Reads and denied calls get half of
-each, so that a flood of them does not displace writes."""
+"""Limits on records that wait for the thread, and on lines that wait for the file. Reads and rejected calls get half
+of each, so that a flood of them does not displace writes."""
 
 RECORD_BYTES: Final = 512
 WRITE_BYTES: Final = 64 << 10

@@ -6,8 +6,11 @@ from collections import OrderedDict, deque
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
+from itertools import islice
 from math import inf
 from typing import Final
+
+import orjson
 
 from kvorum.audit.reader import Entry, Line
 from kvorum.audit.text import escape, unescape
@@ -15,13 +18,16 @@ from kvorum.ranges import FROM_KEY, end_of_prefix, overlap
 
 WINDOW_OPS: Final = 50_000
 """Selected lines wait for their counterparts until this many lines and operations have followed: some 60 MiB."""
+PACKED_BYTES_PER_OP: Final = 1024
+"""A lease's keys precede the call that revoked it. They wait as JSON, so that the window holds a million short ones."""
+MAX_CANDIDATES: Final = 32
 
 WRITE_SKEW_S: Final = 600.0
 """Two lines of one write are at most this far apart. A restore can reuse a cluster's ID and revisions."""
 OTHER_SKEW_S: Final = 2.0
 """The same for calls without a revision of their own, which only their time tells apart."""
 
-_SUBJECT: Final = ("lease", "name", "role")
+_SUBJECT: Final = ("lease", "name", "role", "member", "action", "compact_revision")
 _CALLER: Final = ("user", "operator", "tenant", "certificate", "client", "via")
 
 
@@ -98,14 +104,17 @@ def _identity(line: Line) -> tuple[Hashable, float] | None:
     if "request_bytes" not in line:
         return None
     keyspace, method = line.get("keyspace"), line["method"]
-    first = line["ops"][0] if line.get("ops") else {}
+    ops = line.get("ops", ())
+    # A delete of nothing has the revision of the last write, which may be another client's delete of the same key.
+    write = next((op for op in ops if op["op"] != "get" and (op.get("deleted") != 0 or method == "Unlock")), None)
+    first = write or (ops[0] if ops else {})
     subject = (first["op"], first["key"], first.get("range_end")) if first else (method, *map(line.get, _SUBJECT))
     if line.get("result") != "ok":
         return (keyspace, line.get("error"), subject), OTHER_SKEW_S
-    is_write = first.get("op") == "put" or first.get("deleted") or method in ("LeaseGrant", "LeaseRevoke")
+    is_write = write is not None or method in ("LeaseGrant", "LeaseRevoke")
     revision = None if method == "Lock" else line.get("revision")  # a proxy sees that of the acquisition
-    login = line.get("user") if method == "Authenticate" else None
-    return (keyspace, line.get("cluster"), revision, subject, login), WRITE_SKEW_S if is_write else OTHER_SKEW_S
+    identity = keyspace, line.get("cluster"), revision, subject, is_write
+    return identity, WRITE_SKEW_S if is_write else OTHER_SKEW_S
 
 
 class _Joiner:
@@ -120,7 +129,7 @@ class _Joiner:
         slot = None
         if identity is not None:
             is_proxy = entry.line.get("source") == "proxy"
-            other = self._take((identity[0], not is_proxy), entry.time_s, identity[1])
+            other = self._take((identity[0], not is_proxy), entry, identity[1])
             if other is not None:
                 joined = _join(other.line, entry.line) if is_proxy else _join(entry.line, other.line)
                 other.line.clear()
@@ -129,21 +138,34 @@ class _Joiner:
             slot = (identity[0], is_proxy)
             self._unjoined.setdefault(slot, deque()).append(entry)
         if _is_revoke_call(entry.line) and entry.line.get("result") in ("ok", "unknown"):
-            self._revocations[_revocation_id(entry.line)] = entry
+            # The lease's ID can be granted and revoked again at the same revision, but then it has no keys.
+            earlier = self._revocations.get(revocation := _revocation_id(entry.line))
+            if earlier is None or "revision" not in entry.line or entry.time_s - earlier.time_s > WRITE_SKEW_S:
+                self._revocations[revocation] = entry
             if len(self._revocations) > WINDOW_OPS:
                 self._revocations.popitem(last=False)
         self._count += 1
-        size = 1 + sum([1 + len(op["key"]) // 512 for op in entry.line.get("ops", ())])
+        if identity is None and "ops" in entry.line:
+            packed = entry.line["ops"] = bytes(memoryview(orjson.dumps(entry.line["ops"])))  # without spare capacity
+            size = 1 + len(packed) // PACKED_BYTES_PER_OP
+        else:
+            size = 1 + sum([1 + len(op["key"]) // 512 for op in entry.line.get("ops", ())])
         self.size += size
         heappush(self._held, (entry.time_s, self._count, entry, slot, size))
 
-    def _take(self, slot: Hashable, time_s: float, skew_s: float) -> Entry | None:
-        candidates = self._unjoined.get(slot)
+    def _take(self, slot: Hashable, wanted: Entry, skew_s: float) -> Entry | None:
+        """The oldest counterpart that does not name another user."""
+        candidates, time_s, user = self._unjoined.get(slot), wanted.time_s, wanted.line.get("user")
         if candidates is None:
             return None
         while candidates and candidates[0].time_s < time_s - skew_s:
             candidates.popleft()
-        entry = candidates.popleft() if candidates and candidates[0].time_s <= time_s + skew_s else None
+        entry = None
+        for index, candidate in enumerate(islice(candidates, MAX_CANDIDATES)):
+            if candidate.time_s <= time_s + skew_s and (user is None or candidate.line.get("user", user) == user):
+                entry = candidate
+                del candidates[index]
+                break
         if not candidates:
             del self._unjoined[slot]
         return entry
@@ -157,6 +179,8 @@ class _Joiner:
                     candidates.popleft()
                 if not candidates:
                     del self._unjoined[slot]
+            if isinstance(packed := entry.line.get("ops"), bytes):
+                entry.line["ops"] = orjson.loads(packed)
             if entry.line["method"] == "LeaseRevoke" and "ops" in entry.line:
                 self._add_revoker(entry)
             yield entry

@@ -19,7 +19,9 @@ _LINE_START: Final = '{"time"'
 _TYPES: Final = {
     **dict.fromkeys(("source", "server", "keyspace", "user", "operator", "tenant", "certificate", "client"), str),
     **dict.fromkeys(("method", "result", "error", "cluster", "lease", "name", "role", "op", "key", "range_end"), str),
-    **dict.fromkeys(("revision", "request_bytes", "response_bytes", "part", "deleted", "dropped"), int),
+    **dict.fromkeys(("member", "action"), str),
+    **dict.fromkeys(("revision", "compact_revision", "request_bytes", "response_bytes", "part", "deleted"), int),
+    "dropped": int,
     "ops": list,
 }
 

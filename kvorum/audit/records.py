@@ -314,6 +314,8 @@ def _enum_name(enum: Any, number: int) -> str:
 def _login(call: Call, request: rpc.AuthenticateRequest, line: Line) -> tuple[()]:
     line.pop("user", None)  # that of an earlier token
     line["name" if call.code else "user"] = name_text(request.name)
+    if "authentication failed" in call.text:  # also that of a user without a password
+        line["result"] = DENIED
     return ()
 
 

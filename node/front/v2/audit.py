@@ -17,7 +17,7 @@ from kvorum.wire.exchange import Fields, Request, field_value
 
 _KEYS: Final = b"/v2/keys"
 _OPS: Final = {"PUT": "put", "POST": "put", "DELETE": "delete"}
-_ACCOUNTS: Final = ("/v2/auth/users", "/v2/auth/roles")
+_ACCOUNTS: Final = (b"/v2/auth/users", b"/v2/auth/roles")
 
 
 def with_audit(log: AuditLog, calls: V2Calls, serve: Callable[[Request], None]) -> Callable[[Request], None]:
@@ -47,7 +47,7 @@ class _Record:
     def lines(self) -> Iterable[Line]:
         line = caller_fields("", self.user, "", "", self.certificate, self.client).copy()
         line["method"] = f"v2.{name_text(self.method)}"
-        line["result"] = self._result()
+        line["result"] = self.result()
         if self.status >= 300:
             line["error"] = f"HTTP {self.status}"
         elif self.index:
@@ -62,7 +62,7 @@ class _Record:
             line["path"] = name_text(path.decode("utf-8", "surrogateescape"))
         return (line,)
 
-    def _result(self) -> str:
+    def result(self) -> str:
         if self.status == HTTPStatus.UNAUTHORIZED:
             return DENIED
         if self.status >= 500 and self.method in _OPS:
@@ -120,10 +120,10 @@ class _AuditedExchange:
     def _finish(self, status: int, headers: Fields, size_bytes: int) -> None:
         record = self._record
         is_denied = status == HTTPStatus.UNAUTHORIZED
-        is_read = record.method not in _OPS and not record.path.startswith(_ACCOUNTS)
+        is_read = record.method not in _OPS and not (forms.decode_path(record.path) or b"").startswith(_ACCOUNTS)
         if is_denied or not is_read or self._log.logs_reads:
             record.user = self._calls.verified_user(self._credentials).decode("utf-8", "surrogateescape")
             record.status, record.index = status, int(field_value(headers, b"X-Etcd-Index") or 0)
             record.response_bytes, record.time_s = size_bytes, time()
-            record.is_essential = not (is_denied or is_read)
+            record.is_essential = not is_read and record.result() in (OK, UNKNOWN)
             self._log.add(record, len(record.path) + len(record.query))

@@ -119,7 +119,7 @@ class _Call:
         self._is_overwrite = False
 
     def on_access(self, access: bytes | Status) -> None:
-        status = access if isinstance(access, Status) else REJECTIONS.get(ACCESS.unpack(access)[1])
+        status = access if isinstance(access, Status) else REJECTIONS.get(ACCESS.unpack_from(access)[1])
         if status is None:
             self._propose(Op.V2_WRITE)
         else:

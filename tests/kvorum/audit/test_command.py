@@ -124,6 +124,46 @@ def test_keys_of_a_revocation_get_its_caller_but_those_of_an_expiry_none(audit, 
     assert column(audit(lines, flags=["--key=k"]), "user") == ["alice", None]
 
 
+def test_delete_is_not_attributed_to_a_client_that_deleted_nothing_at_its_revision(audit):
+    real, empty = ({"method": "DeleteRange", "ops": [delete("a", "b", deleted)]} for deleted in (1, 0))
+    members = [line(0, **real), line(0.1, **empty)]
+    proxies = [line(0.2, **empty, source="proxy", client="late"), line(0.3, **real, source="proxy", client="first")]
+    rows = audit(members, proxies).rows
+    assert [(row["ops"][0]["deleted"], row["client"]) for row in rows] == [(1, "first"), (0, "late")]
+
+
+def test_transaction_is_joined_by_its_first_effective_write(audit):
+    nothing = delete("a", "b", 0)
+    direct = line(0, "Txn", [nothing, put("k")], client="writer")
+    assert column(audit([direct], [line(0, "Txn", [nothing], "proxy", client="other")]), "client") == [
+        "writer",
+        "other",
+    ]
+
+
+def test_equal_calls_of_different_users_keep_their_own_clients(audit):
+    denied = {"ops": [put("k")], "result": "denied", "error": "no", "revision": None}
+    members = [line(0, user=user, **denied) for user in ("alice", "bob")]
+    proxies = [line(1, source="proxy", user=user, client=f"{user}'s", **denied) for user in ("bob", "alice")]
+    assert column(audit(members, proxies), "client") == ["alice's", "bob's"]
+
+
+def test_keys_of_a_revocation_are_not_attributed_to_a_later_lease_with_its_id(audit):
+    keys = line(0, "LeaseRevoke", [{"op": "delete", "key": "k"}], request_bytes=None, lease="1")
+    calls = [line(second, "LeaseRevoke", lease="1", user=user) for second, user in ((1, "alice"), (2, "bob"))]
+    assert column(audit([keys, *calls], flags=["--key=k"]), "user") == ["alice"]
+
+
+def test_revocation_of_more_keys_than_the_window_has_operations_names_its_caller(audit, monkeypatch):
+    monkeypatch.setattr(query, "WINDOW_OPS", 100)
+    parts = [[{"op": "delete", "key": f"{part}/{number}"} for number in range(100)] for part in range(10)]
+    keys = [line(0, "LeaseRevoke", ops, request_bytes=None, lease="1") for ops in parts]
+    result = audit(
+        [*keys, line(1, "LeaseRevoke", lease="1", user="alice")], flags=["--key=", "--prefix", "--user=alice"]
+    )
+    assert column(result, "ops") == parts
+
+
 def test_memory_is_bounded_by_the_window(monkeypatch):
     monkeypatch.setattr(query, "WINDOW_OPS", 20)
     read = []

@@ -239,7 +239,9 @@ def test_v2_writes_and_expiry_are_logged_without_unverified_names(site):
     assert v2.set("/dir/a", VALUE).status == 201
     assert v2.set("/dir/a", "b", prevValue="c").status == 412  # quotes the value
     v2.delete("/dir", recursive="true")
+    v2.call("GET", "auth/%75sers")
     v2.close()
+    find(site.member_log, method="v2.GET", path="/v2/auth/users")
     key = f"/queue/{index:020}"
     assert "user" not in find(site.member_log, has_key(key), method="v2.POST", revision=index)
     find(site.member_log, method="v2.PUT", result="failed", error="HTTP 412")

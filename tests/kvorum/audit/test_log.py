@@ -110,12 +110,14 @@ def test_lines_beyond_the_limit_are_dropped_counted_and_marked(tmp_path, monkeyp
     assert gap["method"] == "Dropped" and gap["dropped"] == log.log.metrics()[DROPPED] == 50 - len(lines) > 30
 
 
-def test_flood_of_denied_calls_leaves_room_for_writes_while_the_disk_hangs(tmp_path, monkeypatch):
+@pytest.mark.parametrize("error", [errors.PERMISSION_DENIED, errors.EMPTY_KEY])
+@pytest.mark.parametrize("outcome", [b"", errors.TIMEOUT])
+def test_flood_of_rejected_calls_does_not_displace_writes_while_the_disk_hangs(tmp_path, monkeypatch, error, outcome):
     monkeypatch.setattr(log_module, "MAX_QUEUED_BYTES", 10_000)
     log = Log(tmp_path / "audit.log")  # nothing flushes it
     for _ in range(100):
-        put(log, "denied", errors.PERMISSION_DENIED)
-    put(log, "write")
+        put(log, "rejected", error)
+    put(log, "write", outcome)
     assert log.log.metrics()[DROPPED] > 80
     assert log.lines()[-2]["ops"][0]["key"] == "write"
 

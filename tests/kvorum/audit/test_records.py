@@ -9,6 +9,7 @@ from kvorum import errors, methods
 from kvorum.audit import records
 from kvorum.audit.text import escape, printable, unescape
 from kvorum.client.transport.health import PROBE_REQUEST
+from kvorum.node.apply.machine.auth.users import NO_PASSWORD
 from kvorum.node.apply.maintenance.audit import DeletionAudit
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.pool import is_repeated
@@ -165,6 +166,12 @@ def test_no_method_logs_a_value_password_or_token(tmp_path):
     log.call(methods.AUTHENTICATE, fill(rpc.AuthenticateRequest()), fill(rpc.AuthenticateResponse()))
     assert len(log.lines()) == len(records._DESCRIBERS) + 2
     assert "public" in log.path.read_text() and "secret" not in log.path.read_text()
+
+
+@pytest.mark.parametrize("error", [errors.AUTH_FAILED, NO_PASSWORD])
+def test_rejected_login_is_logged_as_denied(log, error):
+    log.call(methods.AUTHENTICATE, rpc.AuthenticateRequest(name="bob"), error)
+    assert [(line["result"], line["name"], line.get("user")) for line in log.lines()] == [("denied", "bob", None)]
 
 
 def test_malformed_request_is_logged_as_failed(log):
