@@ -41,6 +41,9 @@ spec:
           envFrom:
             - secretRef: {name: kvorum-backup}
           env:
+            # Required: an undefined $(BACKUP_URL) would stay as it is, and name a directory in the container.
+            - name: BACKUP_URL
+              valueFrom: {secretKeyRef: {name: kvorum-backup, key: BACKUP_URL}}
             - {name: ETCDCTL_ENDPOINTS, value: "https://kvorum:2379"}
             - {name: ETCDCTL_CACERT, value: /certificates/ca.crt}
             - {name: ETCDCTL_CERT, value: /certificates/tls.crt}

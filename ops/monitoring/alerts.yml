@@ -199,8 +199,14 @@ groups:
           summary: '{{ $labels.cluster }}: the backup has no restorable moment in the last 2 minutes'
           description: Check that `kvorumctl backup follow` runs. Its log names the store or member that fails.
 
+      # A process that starts after an outage counts its gap before the first scrape, so the counter shows no increase.
       - alert: KvorumBackupGap
-        expr: sum by (cluster) (increase(kvorum_backup_gaps_total{job="kvorum-backup"}[1h])) > 0
+        expr: >-
+          count by (cluster) (
+            increase(kvorum_backup_gaps_total{job="kvorum-backup"}[1h]) > 0
+            or kvorum_backup_gaps_total{job="kvorum-backup"} > 0 unless (
+              max_over_time(kvorum_backup_gaps_total{job="kvorum-backup"}[10m] offset 1h) > 0
+              unless resets(kvorum_backup_uploaded_bytes_total{job="kvorum-backup"}[70m]) > 0))
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.cluster }}: the backup has a new gap'

@@ -27,6 +27,7 @@ from kvorum.pb.rpc_pb2 import (
     SnapshotRequest,
     TxnRequest,
 )
+from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.proxy.namespaces import kv
 from kvorum.proxy.namespaces.calls import StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
@@ -65,7 +66,7 @@ WAITING_OVERHEAD_BYTES: Final = 1024
 """Bounds a tenant's calls that wait for a usage refresh, each counted as its message plus the overhead. Further calls
 are decided on the current counts."""
 
-READS: Final = frozenset({paths.RANGE, paths.RANGE_STREAM, paths.TXN, paths.SNAPSHOT})
+READS: Final = frozenset({paths.RANGE, paths.RANGE_STREAM, paths.TXN, paths.SNAPSHOT, paths.USAGE})
 """Methods subject to `read_bytes_per_second`, if the response may contain keys."""
 
 UNKNOWN_VALUE_BYTES: Final = 3 << 19
@@ -102,6 +103,7 @@ _METERED: Final[dict[str, tuple[Any, Callable[[Any], bool]]]] = {
     paths.RANGE: (RangeRequest, lambda request: not request.count_only),
     paths.RANGE_STREAM: (RangeRequest, lambda _request: True),
     paths.SNAPSHOT: (SnapshotRequest, lambda _request: True),
+    paths.USAGE: (UsageRequest, lambda _request: True),
     paths.TIME_TO_LIVE: (LeaseTimeToLiveRequest, lambda request: request.keys),
     paths.PUT: (PutRequest, lambda request: request.prev_kv),
     paths.DELETE_RANGE: (DeleteRangeRequest, lambda request: request.prev_kv),

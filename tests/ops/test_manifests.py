@@ -75,6 +75,7 @@ def test_backup_deployment_has_one_writer_that_connects_like_the_snapshot_job() 
     assert set(mounts) == {volume["name"] for volume in pod["volumes"]}
     assert {"name": "TMPDIR", "value": mounts["temporary"]} in container["env"]
     assert f"--encryption-key-file={mounts['keys']}/keys" in container["command"]
+    assert "--to=$(BACKUP_URL)" in container["command"] and "BACKUP_URL" in [one["name"] for one in container["env"]]
     assert f"--listen-metrics=0.0.0.0:{container['ports'][0]['containerPort']}" in container["command"]
 
 

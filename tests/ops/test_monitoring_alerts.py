@@ -263,12 +263,20 @@ CASES = (
             ("1x4 stale", "1+60x4 stale", 10),  # its pod is deleted
         )
     ),
-    Case(
-        "KvorumBackupGap",
-        {"kvorum_backup_gaps_total" + BACKUP: "0x4 1x4"},
-        *(4, 5),
-        {"cluster": "c"},
-        "c: the backup has a new gap",
+    *(
+        Case(
+            "KvorumBackupGap",
+            {"kvorum_backup_gaps_total" + BACKUP: gaps, "kvorum_backup_uploaded_bytes_total" + BACKUP: uploaded},
+            *(inactive_minute, firing_minute),
+            {"cluster": "c"},
+            "c: the backup has a new gap",
+        )
+        for gaps, uploaded, inactive_minute, firing_minute in (
+            ("0x4 1x70", "1+1x75", 66, 5),
+            ("1x69 2x4", "1+1x75", 69, 70),  # a second one
+            ("0x4 _x70 1x70", "1+1x4 _x70 1+1x70", 136, 75),  # it starts after a long outage
+            ("1x69 _x10 1x4", "1+1x69 _x10 1+1x4", 69, 80),  # the previous process had one too
+        )
     ),
     Case(
         "KvorumIdentityConflict",

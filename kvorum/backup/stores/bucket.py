@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import os
 import re
+import time
 from collections.abc import AsyncIterator
 from datetime import timedelta
 from pathlib import Path
@@ -28,11 +30,15 @@ _OBSTORE_TIMEOUT: Final = timedelta(days=1)
 # obstore would retry for three minutes, without a log line. The caller reports a failure, then retries.
 _RETRIES: Final[RetryConfig] = {"max_retries": 3, "retry_timeout": timedelta(seconds=10)}
 
+DENIAL_S: Final = 60.0
+"""How long a call that has worked before may be denied, as while credentials or a policy are replaced. The process
+then exits, since only a new one gets new credentials from the environment."""
+
 _HEADER_VARIABLES: Final = (
     *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"),
 )
 _ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
-_ENDPOINT: Final = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?(/[\w./-]*)?", re.ASCII)
+_ENDPOINT: Final = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:.]+\])(?::(\d{1,5}))?(/[\w./-]*)?", re.ASCII)
 
 _CAUSE: Final = re.compile(
     r'kind: \w+,\s+message: "([^"]+)"|(failed to lookup address[^"]*)|(InvalidCertificate)\(\s*(\w+)'
@@ -42,12 +48,14 @@ _WRONG_REGION: Final = "Received redirect without LOCATION"
 _STATUS: Final = re.compile(r"status code: (\d{3})([A-Za-z ]*)")
 _ERROR_CODE: Final = re.compile(r"<Code>([\w.]{1,64})</Code>")
 _SECRET_VARIABLE: Final = re.compile(r"(AWS|AZURE|GOOGLE)_.*(KEY|KEY_ID|KEY_BASE64|SECRET|TOKEN)")
-_TRANSIENT_CODES: Final = frozenset({"RequestTimeout", "ExpiredToken", "OperationAborted", "IncompleteBody"})
+_TRANSIENT_CODES: Final = frozenset({"RequestTimeout", "OperationAborted", "IncompleteBody"})
 _TRANSIENT_STATUSES: Final = frozenset({408, 409, 429})
 _HINTS: Final = {
     "InvalidAccessKeyId": "check AWS_ACCESS_KEY_ID",
     "SignatureDoesNotMatch": "check AWS_SECRET_ACCESS_KEY",
     "AuthorizationHeaderMalformed": "check AWS_REGION",
+    "ExpiredToken": "renew AWS_SESSION_TOKEN",
+    "RequestTimeTooSkewed": "check this machine's clock",
     "NoSuchBucket": "the bucket must exist",
     "NotImplemented": "the store must support conditional puts (If-None-Match)",
 }
@@ -57,6 +65,8 @@ class BucketStore:
     def __init__(self, url: str) -> None:
         """`url` must have no credentials, since messages quote it."""
         self._url = url.rstrip("/")
+        self._permitted_actions: set[str] = set()
+        self._denied_since: dict[str, float] = {}
         options = _s3_options() if url.startswith(("s3://", "s3a://")) else {}
         try:
             self._store = obstore.store.from_url(url, retry_config=_RETRIES, **options)
@@ -109,8 +119,18 @@ class BucketStore:
             is_missing = isinstance(error, FileNotFoundError) and _error_code(error) != "NoSuchBucket"
             if is_missing and action in ("read", "delete"):
                 raise MissingObject(name) from None
-            kind = StoreUnavailable if _is_transient(error) else BackupError
+            kind = StoreUnavailable if _is_transient(error) or self._is_recent_denial(action, error) else BackupError
             raise kind(f"{failure}: {_describe(error)}") from None
+        self._permitted_actions.add(action)
+        self._denied_since.pop(action, None)
+
+    def _is_recent_denial(self, action: str, error: Exception) -> bool:
+        """Not for a missing bucket: if it is created again, the writer must not continue without its objects."""
+        is_denial = _status(error) in (401, 403) or _error_code(error) == "ExpiredToken"
+        if not is_denial or action not in self._permitted_actions:
+            return False
+        now = time.monotonic()
+        return now - self._denied_since.setdefault(action, now) < DENIAL_S
 
 
 def _check_s3_environment() -> None:
@@ -121,10 +141,22 @@ def _check_s3_environment() -> None:
     for variable in _ENDPOINT_VARIABLES:
         if (endpoint := os.environ.get(variable)) is None:
             continue
-        if not _ENDPOINT.fullmatch(endpoint):
+        if not _is_endpoint(endpoint):
             raise BackupError(f"{variable} must have the form https://HOST[:PORT]")
         if endpoint.startswith("http:") and not _allows_http():
             raise BackupError(f"{variable} is not encrypted: use https://, or set AWS_ALLOW_HTTP=true")
+
+
+def _is_endpoint(text: str) -> bool:
+    if (match := _ENDPOINT.fullmatch(text)) is None or int(match[2] or 0) > 65535:
+        return False
+    host = match[1]
+    if host.startswith("[") or host.rstrip(".").rpartition(".")[2].isdigit():
+        try:
+            ipaddress.ip_address(host.strip("[]"))
+        except ValueError:
+            return False
+    return True
 
 
 def _allows_http() -> bool:
@@ -157,10 +189,14 @@ def _error_code(error: Exception) -> str:
     return match[1] if match else ""
 
 
+def _status(error: Exception) -> int:
+    """0 without a response. obstore reports every failed list as GenericError, so the status is only in the text."""
+    match = _STATUS.search(str(error))
+    return int(match[1]) if match else 0
+
+
 def _is_transient(error: Exception) -> bool:
-    # obstore reports every failed list as GenericError, so the status is only in the text.
-    if match := _STATUS.search(str(error)):
-        status = int(match[1])
+    if status := _status(error):
         return (
             (status >= 500 and status != 501) or status in _TRANSIENT_STATUSES or _error_code(error) in _TRANSIENT_CODES
         )

@@ -24,12 +24,20 @@ def open_store(url: str, *, create: bool) -> ObjectStore:
     match = _SCHEME.match(url)
     scheme = match[1].lower() if match else ""
     if match is None or not (match[2] or scheme in BUCKET_SCHEMES):
-        return DirectoryStore(Path(url).expanduser().absolute(), create=create)  # a shell leaves `--to=~/x` as it is
+        return DirectoryStore(_expand(url), create=create)
     if scheme == "file":
         return DirectoryStore(_path_of(url), create=create)
     if scheme not in BUCKET_SCHEMES:
         raise BackupError(f"unsupported scheme {scheme}:// in the backup's URL: use a directory or s3://BUCKET/PREFIX")
     return _open_bucket(scheme, url[len(scheme) + 1 :])
+
+
+def _expand(path: str) -> Path:
+    """A shell leaves `--to=~/x` as it is."""
+    try:
+        return Path(path).expanduser().absolute()
+    except RuntimeError:
+        raise BackupError(f"cannot find the home directory in {path}") from None
 
 
 def _path_of(url: str) -> Path:

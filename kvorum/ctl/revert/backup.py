@@ -106,4 +106,4 @@ async def read_backup(
                 first = await asyncio.to_thread(list, islice(keys, 1))  # it sorts the range, which takes long
                 progress.close()
                 source = f"The backup of {keyspace_label(name)}: {moment.explanation}."
-                yield Past(moment.revision, chain(first, keys), source, is_verified)
+                yield Past(moment.revision, chain(first, keys), source, is_verified, target.time_ms)

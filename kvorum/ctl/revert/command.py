@@ -56,7 +56,7 @@ class Revert:
         self._report = Report(session)
         self._limits = TxnLimits(self._flags["max-txn-ops"], self._flags["max-request-bytes"] or TXN_BYTES)
         self._is_lease_gone: dict[int, bool] = {}
-        self._revision = 0
+        self._target_flag = ""
         self._writer: Writer | None = None
         self._is_shown_as_atomic = False
 
@@ -66,7 +66,7 @@ class Revert:
         if self._writer is None:
             return "Nothing was changed."
         reverted = f"at least {self._writer.reverted} of {plural(self._report.planned.total(), 'key')}"
-        return f"Reverted {reverted}. To continue, run the command again with --to-revision={self._revision}."
+        return f"Reverted {reverted}. To continue, run the command again with {self._target_flag}."
 
     async def run(self) -> None:
         await self._session.log_in(self._client)
@@ -75,7 +75,7 @@ class Revert:
         self._limits.max_ops = await probe_max_ops(self._client, self._key, self._limits.max_ops)
         with temporary_spool() as batches:
             async with self._read_past(header) as past:
-                self._revision = past.revision
+                self._target_flag = past.target_flag
                 await self._plan(past, batches)
             self._report.plan(past, len(batches))
             if batches and not self._flags["dry-run"]:
@@ -183,9 +183,7 @@ class Revert:
                 progress.advance(len(batch))
         self._report.result(writer.reverted)
         if failed := self._report.skipped.total() - self._report.skipped[Skip.LEASE_GONE]:
-            hint = (
-                f"Check the skipped keys. Running the command again with --to-revision={self._revision} retries them."
-            )
+            hint = f"Check the skipped keys. Running the command again with {self._target_flag} retries them."
             raise CommandFailed(f"{plural(failed, 'key')} could not be reverted", hint=hint)
 
 

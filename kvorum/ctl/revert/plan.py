@@ -11,6 +11,7 @@ from typing import IO, Any, Final, Generic, NamedTuple, TypeVar
 
 from kvorum.cli.commands import CommandFailed
 from kvorum.pb.mvcc_pb2 import KeyValue
+from kvorum.times import format_time
 
 T = TypeVar("T")
 
@@ -30,6 +31,13 @@ class Past(NamedTuple):
     """Describes a backup's moment."""
     is_verified: bool = True
     """Whether it is known to be this keyspace's past. Otherwise the current keys must not contradict it."""
+    time_ms: int = 0
+    """The time that has selected it, if any."""
+
+    @property
+    def target_flag(self) -> str:
+        """Selects the same state in a rerun. After a restore, a backup may have the revision twice."""
+        return f"--to-time={format_time(self.time_ms)}" if self.time_ms else f"--to-revision={self.revision}"
 
 
 def other_history_error(evidence: str) -> CommandFailed:

@@ -13,10 +13,12 @@ import pytest
 
 from kvorum import Client, EtcdError, NoSpace
 from kvorum.client import api
+from kvorum.ctl.long_jobs import USAGE
 from kvorum.embed.ports import Port
 from kvorum.keyspaces import path_prefix
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest, MemberListRequest, RangeRequest, TxnRequest
+from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.proxy.keyspaces.service import CONFIRM_S
 from kvorum.replication.catalog import CREATE
 from kvorum.replication.operator_client import CHANGE
@@ -167,6 +169,7 @@ def test_watch_and_byte_rate_limits_apply_to_keyspace_tenant(deployment, proxy):
         assert fails_with(lambda: db.put("k", "v"), "write_bytes_per_second")
         assert len(db.get("k").value) == 500_000
         assert fails_with(lambda: db.get("k"), "read_bytes_per_second")
+        assert fails_with(lambda: db.call(USAGE, UsageRequest(key=b"k")), "read_bytes_per_second")
 
 
 def test_a_hung_cluster_affects_only_its_tenants(deployment, proxy):

@@ -7,6 +7,7 @@ import socket
 import ssl
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
 
 import pytest
 
@@ -34,6 +35,7 @@ class Handler(BaseHTTPRequestHandler):
         body = f"<?xml?>\n<Error><Code>{code}</Code><Message>{self.headers} {SECRET}</Message></Error>".encode()
         self.send_response(status)
         self.send_header("content-length", str(len(body)))
+        self.send_header("etag", '"1"')
         self.end_headers()
         self.wfile.write(body)
 
@@ -82,6 +84,7 @@ def error_of(call):
     ("status", "code", "kind"),
     [
         (403, "SignatureDoesNotMatch", BackupError),
+        (400, "ExpiredToken", BackupError),
         (404, "NoSuchBucket", BackupError),
         (501, "NotImplemented", BackupError),
         (400, "RequestTimeout", StoreUnavailable),
@@ -109,6 +112,26 @@ def test_error_response_is_classified_and_quotes_no_credentials(server, call, st
 def test_missing_and_existing_objects_have_errors_of_their_own(server, call, status, code, kind):
     server.response = (status, code)
     assert type(error_of(call)) is kind
+
+
+@pytest.mark.parametrize("denial", [(403, "AccessDenied"), (400, "ExpiredToken")])
+def test_denial_of_a_call_that_has_worked_is_temporary_for_a_minute(server, denial, monkeypatch):
+    store, clock = open_store("s3://bucket/prefix", create=True), SimpleNamespace()
+    monkeypatch.setattr(bucket, "time", clock)
+
+    def outcome(now, response, call="put"):
+        server.response, clock.monotonic = response, lambda: now
+        try:
+            return asyncio.run(CALLS[call](store))
+        except BackupError as error:
+            return type(error)
+
+    assert outcome(0, (200, "")) is None
+    assert outcome(100, denial, "get") is BackupError
+    assert outcome(100, (404, "NoSuchBucket")) is BackupError
+    assert [outcome(now, denial) for now in (100, 159)] == [StoreUnavailable] * 2
+    assert outcome(160, (200, "")) is None
+    assert [outcome(now, denial) for now in (200, 259, 260)] == [StoreUnavailable, StoreUnavailable, BackupError]
 
 
 @pytest.mark.parametrize("call", CALLS)
@@ -151,6 +174,9 @@ def test_unresponsive_server_times_out(call, monkeypatch):
         ("AWS_ENDPOINT_URL", "127.0.0.1:{port}", "AWS_ENDPOINT_URL must"),
         ("AWS_ENDPOINT_URL", "http://127.0.0.1:{port} ", "AWS_ENDPOINT_URL must"),
         ("AWS_ENDPOINT_URL", f"http://user:{SECRET}@127.0.0.1:{{port}}", "AWS_ENDPOINT_URL must"),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:83330", "AWS_ENDPOINT_URL must"),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.256:{port}", "AWS_ENDPOINT_URL must"),
+        ("AWS_ENDPOINT_URL", "http://[:::1]:{port}", "AWS_ENDPOINT_URL must"),
         ("AWS_ACCESS_KEY_ID", "ADMINKEY\n", "AWS_ACCESS_KEY_ID has"),
         ("AWS_SECRET_ACCESS_KEY", f"{SECRET}\r", "AWS_SECRET_ACCESS_KEY has"),
         ("AWS_CA_BUNDLE", "missing.pem", "cannot read AWS_CA_BUNDLE"),

@@ -132,6 +132,7 @@ def test_paths_and_file_urls_name_a_directory(url, tmp_path, monkeypatch):
         ("", "is empty"),
         ("missing", "does not exist"),
         ("file", "is not a directory"),
+        ("~no-such-user/backup", "home directory"),
         ("file://relative/path", "file:///ABSOLUTE/PATH"),
         ("memory:///", "unsupported scheme memory://"),
         ("s3:bucket", "s3://BUCKET/PREFIX"),

@@ -1,5 +1,6 @@
 """`revert --from`: which keys of a backup it takes, and which backups it rejects."""
 
+import json
 import os
 import shutil
 from contextlib import contextmanager
@@ -67,6 +68,21 @@ def test_compacted_keys_are_reverted_from_the_backup(site):
     result = ctl(site.server, site.command)
     assert "The backup of the default keyspace: revision 4, committed before" in result.out
     assert contents(site.db) == KEYS
+
+
+def test_hint_for_a_rerun_repeats_the_time_that_selected_the_revision(site):
+    key_flag = site.command.split()[-1]
+    (keyspace,) = json.loads(ctl(site.server, f"backup list -w json --keyspace=- --from={site.url} {key_flag}").out)[
+        "keyspaces"
+    ]
+    flag = f"--to-time={keyspace['periods'][-1]['last_time']}"
+
+    def write_and_confirm():
+        site.db.put("z", "newer")
+        return "yes\n"
+
+    result = ctl(site.server, site.command.replace("--to-revision=4 --yes", flag), write_and_confirm)
+    assert result.status == 1 and f"again with {flag} retries" in result.errors, result
 
 
 def test_each_tenant_of_a_proxy_gets_only_its_own_keys(site, tmp_path):
