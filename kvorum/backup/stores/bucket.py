@@ -93,15 +93,27 @@ class BucketStore:
                 await self._store.delete_async(name)
 
     async def names(self, directory: str) -> AsyncIterator[str]:
-        pages = None
+        pages, is_empty = None, True
         while True:
             async with self._call("list", directory):
                 pages = pages or self._store.list(directory or None, chunk_size=1000)
                 page = await anext(pages, None)
             if page is None:
-                return
+                break
             for entry in page:
+                is_empty = False
                 yield entry["path"]
+        if is_empty:
+            await self._check_available()
+
+    async def _check_available(self) -> None:
+        """While SeaweedFS shuts down, its lists succeed and are empty, but its reads fail."""
+        try:
+            await self.get("absent")
+        except StoreUnavailable:
+            raise
+        except BackupError:  # it is missing, which some policies report as a denial
+            pass
 
     @contextlib.asynccontextmanager
     async def _call(self, action: str, name: str) -> AsyncIterator[asyncio.Timeout]:

@@ -33,6 +33,8 @@ class Handler(BaseHTTPRequestHandler):
         self.server.headers = self.headers
         status, code = self.server.response
         body = f"<?xml?>\n<Error><Code>{code}</Code><Message>{self.headers} {SECRET}</Message></Error>".encode()
+        if self.server.has_empty_lists and "list-type" in self.path:
+            status, body = 200, b"<ListBucketResult></ListBucketResult>"
         self.send_response(status)
         self.send_header("content-length", str(len(body)))
         self.send_header("etag", '"1"')
@@ -48,6 +50,7 @@ class Handler(BaseHTTPRequestHandler):
 @contextlib.contextmanager
 def serving(context=None):
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.has_empty_lists = False
         if context is not None:
             server.socket = context.wrap_socket(server.socket, server_side=True)
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
@@ -132,6 +135,14 @@ def test_denial_of_a_call_that_has_worked_is_temporary_for_a_minute(server, deni
     assert [outcome(now, denial) for now in (100, 159)] == [StoreUnavailable] * 2
     assert outcome(160, (200, "")) is None
     assert [outcome(now, denial) for now in (200, 259, 260)] == [StoreUnavailable, StoreUnavailable, BackupError]
+
+
+def test_empty_list_counts_only_while_the_server_serves_reads(server, monkeypatch):
+    monkeypatch.setattr(server, "has_empty_lists", True)
+    server.response = (500, "InternalError")
+    assert type(error_of("names")) is StoreUnavailable
+    server.response = (404, "NoSuchKey")
+    assert not asyncio.run(CALLS["names"](open_store("s3://bucket/prefix", create=True)))
 
 
 @pytest.mark.parametrize("call", CALLS)
