@@ -11,6 +11,8 @@ import pytest
 from kvorum import Client
 from kvorum.embed.ports import Port
 from kvorum.embed.process_group import wait_until
+from kvorum.pb.operator_pb2 import CatalogEntry, DescribeRequest
+from kvorum.replication.operator_client import DESCRIBE
 from kvorum.telemetry.scrape import read_metrics, sum_series
 from kvorum.times import format_time
 from loadtest.harness.cluster import Cluster
@@ -142,3 +144,18 @@ def test_exported_cluster_restores_with_v2_keys_and_keyspaces_and_is_backed_up_a
     with start_kvorum_cluster(1) as other:
         follow = [tool_path("kvorumctl"), "backup", "follow", f"--to={backup}", *flags_of(other)]
         assert "the backup is of another cluster" in run(follow, 6)
+
+
+def test_backup_leaves_its_source_unlinked_and_continues_through_a_cutover_of_kvorum(tmp_path):
+    backup = tmp_path / "backup"
+    with start_kvorum_cluster(1) as source, running_replica(source) as replica:
+        endpoints = flags_of(replica, source)  # the default keyspace of the first is not active
+        with following(backup, *endpoints), root_client(source) as old:
+            wait_for_revision(backup, 1)
+            wait_for_revision(backup, old.put("before", "1").revision)
+            assert old.call(DESCRIBE, DescribeRequest()).entry == CatalogEntry()
+            run(replica_command(replica, "cutover", source=source))
+            with root_client(replica) as new:
+                wait_for_revision(backup, new.put("after", "1").revision)
+    assert periods(backup) == [(1, 3)]
+    offline(f"verify --from={backup}")

@@ -134,6 +134,8 @@ class BackupWorld(StandbyWorld):
         for put in [request, *(op.request_put for op in getattr(request, "success", ())[:1])]:
             if isinstance(put, rpc.PutRequest):
                 put.value = put.value[:1100]  # the harness cannot read a list that is large enough to be shared
+        if isinstance(request, rpc.TxnRequest):  # a front rejects a transaction that deletes its own put
+            request.success[1].request_delete_range.key += b"\0"
         if isinstance(request, rpc.LeaseGrantRequest):
             request.TTL = 1000 + request.ID
         with suppress(ApiError):  # such as an unknown lease
