@@ -140,8 +140,10 @@ class Pruner:
         sequences = await layout.manifest_sequences(writer.objects)
         if sequences and sequences[-1] > writer.sequence + 1:
             raise fenced()
-        if sequence not in sequences:
-            raise BackupError(f"the manifest {layout.manifest_name(sequence)} has disappeared from the store")
+        # Commits continue into an emptied location, where only the writer's first manifest shows the loss.
+        if missing := {writer.id, sequence}.difference(sequences):
+            name = layout.manifest_name(min(missing))
+            raise BackupError(f"{name} has disappeared: if the backup was deleted, empty its location and start again")
         if self._now() >= self._sweep_at:
             await self._sweep(uploading_base)
         old = [number for number in sequences[:-RETAINED_MANIFESTS] if number != writer.id]  # that one is the fence

@@ -301,6 +301,16 @@ async def test_writer_that_was_cut_off_cannot_commit_or_prune_after_a_takeover(c
     await world.assert_verifies()
 
 
+@simulated
+async def test_writer_stops_when_its_location_is_emptied(clusters):
+    world = BackupWorld(clusters)
+    follow = await following(world)
+    world.bucket.objects.clear()
+    await asyncio.sleep(10)
+    with pytest.raises(BackupError, match="manifests/000000000001 has disappeared"):
+        follow.task.result()
+
+
 @pytest.mark.parametrize("is_locked", [False, True], ids=["unlocked", "object lock"])
 @simulated
 async def test_pruning_keeps_every_retained_moment_and_nothing_older(clusters, tmp_path, is_locked):
