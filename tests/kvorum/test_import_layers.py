@@ -53,21 +53,34 @@ def modules():
             yield ".".join(parts if folder == "kvorum" else ("kvorum", *parts)).removesuffix(".__init__"), path
 
 
-@cache
-def parsed(path):
-    return ast.parse(path.read_text())
+def statements(body):
+    """Also the nested ones. Visiting every expression would take ten times as long."""
+    for node in body:
+        yield node
+        for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+            yield from statements(getattr(node, field, ()))
 
 
-@cache
-def imports(path, at_load=False):
-    """The names that a module imports. With `at_load`, only its top-level imports."""
+def imported_names(nodes):
     names = []
-    for node in parsed(path).body if at_load else ast.walk(parsed(path)):
+    for node in nodes:
         if isinstance(node, ast.ImportFrom) and node.module:
             names += [f"{node.module}.{alias.name}" for alias in node.names]
         elif isinstance(node, ast.Import):
             names += [alias.name for alias in node.names]
     return names
+
+
+@cache
+def parsed_imports(path):
+    """Retaining the trees instead would slow down every later garbage collection."""
+    body = ast.parse(path.read_text()).body
+    return imported_names(body), imported_names(statements(body))
+
+
+def imports(path, at_load=False):
+    """The names that a module imports. With `at_load`, only its top-level imports."""
+    return parsed_imports(path)[not at_load]
 
 
 def test_no_module_imports_from_a_higher_layer():

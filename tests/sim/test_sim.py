@@ -21,7 +21,8 @@ def test_same_seed_replays_identically(seed: int) -> None:
     assert first.events == second.events
 
 
-@pytest.mark.parametrize("seed", [pytest.param(2, marks=pytest.mark.full), 5])
+@pytest.mark.full
+@pytest.mark.parametrize("seed", [2, 5])
 def test_result_does_not_depend_on_hash_seed(seed: int) -> None:
     assert digest_with_hash_seed(1, seed) == digest_with_hash_seed(2, seed)
 
