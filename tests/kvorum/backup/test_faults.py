@@ -1,6 +1,7 @@
 """Random load on a real server, while the backup is killed and its store fails. Exports must match the source."""
 
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -68,6 +69,7 @@ def restored_keys(snapshot, directory, *, is_started):
                 return db.call(api.RANGE, ALL)
     finally:
         server.close()
+        shutil.rmtree(directory)  # etcd preallocates 64 MB for each
 
 
 @pytest.mark.parametrize("kind", list(Kind))
@@ -112,7 +114,7 @@ def test_exports_match_the_source_although_the_backup_is_killed_and_its_store_fa
     for number, target in enumerate(rng.choices(range(2, revision + 1), k=rounds(100, in_make_test=4))):
         offline(f"export --from={backup} --to-revision={target} {tmp_path}/export.db")
         source.assert_matches(tmp_path / "export.db", target)
-        served = restored_keys(tmp_path / "export.db", tmp_path / f"restored-{number}", is_started=number % 50 == 0)
+        served = restored_keys(tmp_path / "export.db", tmp_path / "restored", is_started=number % 50 == 0)
         assert served is None or (served.header.revision, list(served.kvs)) == (target, source.keys[target])
 
 

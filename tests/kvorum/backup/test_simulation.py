@@ -47,7 +47,7 @@ async def run_with_fault(clusters, directory, seed, **faults):
 
 def steps():
     """All in `make test-full`."""
-    return sorted(random.Random(1).sample(range(STEPS), rounds(STEPS, in_make_test=2)))
+    return sorted(random.Random(1).sample(range(STEPS), rounds(STEPS, in_make_test=1)))
 
 
 @pytest.mark.parametrize("fault", Access.FAULTS)
@@ -284,6 +284,7 @@ async def test_new_writer_fences_the_old_one_at_any_time(clusters, tmp_path):
     await world.assert_verifies()
 
 
+@pytest.mark.full
 @simulated
 async def test_writer_that_was_cut_off_cannot_commit_or_prune_after_a_takeover(clusters, tmp_path):
     world = BackupWorld(clusters, "a")
@@ -311,7 +312,9 @@ async def test_writer_stops_when_its_location_is_emptied(clusters):
         follow.task.result()
 
 
-@pytest.mark.parametrize("is_locked", [False, True], ids=["unlocked", "object lock"])
+@pytest.mark.parametrize(
+    "is_locked", [pytest.param(False, marks=pytest.mark.full), True], ids=["unlocked", "object lock"]
+)
 @simulated
 async def test_pruning_keeps_every_retained_moment_and_nothing_older(clusters, tmp_path, is_locked):
     world, retention_ms = BackupWorld(clusters, ["busy", "idle", "deleted"]), 10_000
