@@ -70,6 +70,7 @@ def test_released_lock_passes_to_the_waiter(v2_server, client):
         assert acquired.result() and waiter.is_acquired
 
 
+@pytest.mark.full
 def test_client_discovers_members_and_survives_leader_loss():
     with start_kvorum_cluster(3, FLAGS | STABLE_LEADER) as cluster:
         leader = cluster.wait_for_leader()

@@ -145,6 +145,7 @@ def test_killing_any_child_process_restarts_all_children() -> None:
         verify(clients, [server], last)
 
 
+@pytest.mark.full
 def test_suspended_child_process_is_detected_and_replaced() -> None:
     with start(Kind.KVORUM) as server:
         clients = start_clients(server, workers=1, watchers=1)

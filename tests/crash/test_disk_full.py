@@ -126,6 +126,7 @@ def test_full_disk_raises_nospace_alarm_and_keeps_serving_reads(
         assert keys(api, b"a") == stored[:-1], "reads go on without any free space"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("size_bytes", "disk_mib"),
     [(500_000, 256), *(pytest.param(*row, marks=pytest.mark.full) for row in ((500_000, 512), (800, 300)))],

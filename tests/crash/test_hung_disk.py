@@ -53,6 +53,7 @@ def test_the_cluster_survives_a_hung_leader_disk(tmp_path, sync_s):
         wait_until(lambda: accepts_a_put(leader) and readyz(leader) == 200, "the recovery")
 
 
+@pytest.mark.full
 def test_a_single_member_is_not_restarted_for_a_hung_disk(tmp_path):
     with closing(Server(Kind.KVORUM, tmp_path)) as member:
         delay = SyncDelay(member)

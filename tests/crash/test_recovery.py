@@ -178,6 +178,7 @@ def test_wal_dir_flag_sets_wal_location(tmp_path: Path) -> None:
         assert count_keys(server) == 5
 
 
+@pytest.mark.full
 def test_wal_segments_covered_by_snapshot_are_deleted(tmp_path: Path) -> None:
     """The WAL shrinks while the member serves, and the rest suffices for a restart."""
     flags = {"snapshot_count": "10", "max_wals": "1", "snapshot_catchup_entries": "5"}

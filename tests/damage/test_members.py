@@ -71,9 +71,8 @@ def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path,
         assert get(leader, "/health")[0] == 200
 
 
-@pytest.mark.parametrize(
-    "error_number", [pytest.param(errno.EDQUOT, marks=pytest.mark.full), errno.EIO], ids=errno.errorcode.get
-)
+@pytest.mark.full
+@pytest.mark.parametrize("error_number", [errno.EDQUOT, errno.EIO], ids=errno.errorcode.get)
 def test_persistent_write_error_fails_health_checks_until_cleared(server, io_errors, error_number):
     server.environment |= io_errors.environment
     server.start()

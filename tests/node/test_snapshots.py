@@ -128,6 +128,7 @@ def test_lagging_follower_catches_up_from_snapshot(cluster: Cluster) -> None:
     assert metric_sum(leader, "etcd_disk_backend_snapshot_duration_seconds_count") == 1
 
 
+@pytest.mark.full
 def test_new_member_gets_all_data_from_snapshot(cluster: Cluster) -> None:
     leader = cluster.wait_for_leader()
     while not compacted_index(leader):

@@ -83,6 +83,7 @@ def call_every_method(address: str) -> None:
                     assert not is_proxy_failure(error), (path, error)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("reply", GARBAGE)
 @pytest.mark.parametrize("mode", ["plain", "registered", "leasing", "tenants"])
 def test_proxy_survives_malformed_member_replies(mode: str, reply: bytes, tmp_path: Path) -> None:

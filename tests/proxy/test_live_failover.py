@@ -91,6 +91,7 @@ def test_proxy_recovers_after_all_members_restart(healthy_cluster: Cluster) -> N
         assert api(RangeRequest(key=b"failover/c")).kvs[0].value == b"2"
 
 
+@pytest.mark.full
 def test_keep_alive_stream_survives_leader_death_and_full_cluster_restart(healthy_cluster: Cluster) -> None:
     with start_proxy(healthy_cluster.addresses) as proxy, Api(proxy.address) as api, api.keep_alive() as stream:
         lease = api(LeaseGrantRequest(TTL=30)).ID

@@ -27,6 +27,7 @@ def test_result_does_not_depend_on_hash_seed(seed: int) -> None:
     assert digest_with_hash_seed(1, seed) == digest_with_hash_seed(2, seed)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(1, 1 + rounds(8, in_make_test=1)))
 def test_parked_requests_survive_crashes_and_alarms(seed: int) -> None:
     """Each run repeats with further seeds until both have hit a member with parked requests."""

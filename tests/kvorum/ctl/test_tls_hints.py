@@ -17,6 +17,7 @@ def names():
         yield {"plain": plain.address, "tls": deployment.clusters[0].addresses[0], "ca": deployment.clusters[0].tls.ca}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("line", "flag"),
     [

@@ -59,6 +59,7 @@ def granted_ttls(db):
     return [db.call(api.TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=lease)).grantedTTL for lease in (7, 8)]
 
 
+@pytest.mark.full
 def test_cutover_from_etcd_with_mtls_keeps_keys_leases_and_users(tmp_path):
     with closing(SecureCluster(tmp_path, {"bcrypt-cost": "4"}, kind=Kind.ETCD, size=1)) as etcd:
         etcd.start()

@@ -106,9 +106,8 @@ def calls_of(calls, action):
     return [request for _, name, request in calls if name == "Change" and request.action == action]
 
 
-@pytest.mark.parametrize(
-    "fault", [pytest.param(fault, marks=() if fault == "crash" else pytest.mark.full) for fault in Mover.FAULTS]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("fault", Mover.FAULTS)
 @pytest.mark.parametrize("scenario", [faulty_move, faulty_abort])
 def test_keyspace_move_and_abort_recover_from_a_fault_at_every_step(clusters, scenario, fault):
     sweep(clusters, scenario, fault)

@@ -76,6 +76,7 @@ def test_users_in_kvorum_snapshot_are_restored_by_kvorum_and_etcd(tmp_path: Path
                 assert alice.status(RangeRequest(key=b"b2")).code == Code.PERMISSION_DENIED
 
 
+@pytest.mark.full
 def test_member_added_to_restored_cluster_receives_the_restored_data(
     source: tuple[Path, Server], tmp_path: Path
 ) -> None:

@@ -31,9 +31,8 @@ PERIODIC = {"corrupt-check-time": "50ms"}
 COMPACTION = {"feature-gates": "CompactHashCheck=true", "compact-hash-check-time": "50ms"}
 
 
-@pytest.mark.parametrize(
-    "flags", [pytest.param(PERIODIC, marks=pytest.mark.full), COMPACTION], ids=["periodic", "compaction"]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("flags", [PERIODIC, COMPACTION], ids=["periodic", "compaction"])
 def test_corrupt_alarm_is_raised_only_for_member_with_diverged_keyspace(flags, tmp_path):
     with running_cluster(Kind.KVORUM, 3, flags | COMMON_FLAGS | STABLE_LEADER) as cluster:
         leader = cluster.wait_for_leader()

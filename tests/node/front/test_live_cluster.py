@@ -249,6 +249,7 @@ def test_leases_and_kv_keep_working_after_leader_is_killed(cluster: Cluster) -> 
         cluster.start()
 
 
+@pytest.mark.full
 def test_member_without_quorum_fails_consensus_requests_but_serves_local_ones(cluster: Cluster) -> None:
     """P11, P13, P18, L12, WP10 to WP12, HT2, HT3, MA2, G15: one member of three is left."""
     survivor, *others = followers_first(cluster)

@@ -110,6 +110,7 @@ def test_watchers_get_every_revision_once_in_order_and_complete(
     script.finish()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(0, 100, 25))
 @pytest.mark.parametrize("slice_events", [1, large.SLICE_EVENTS])
 def test_long_random_schedules_match_watch_oracle(

@@ -212,6 +212,7 @@ def differences(first, second):
     return [pair for pair in zip(first, second, strict=True) if pair[0] != pair[1]]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("script", [KEYS, USAGE, ACCOUNTS], ids=["keys", "usage", "accounts"])
 def test_v2_commands_give_same_output_as_etcdctl(servers, script):
     assert differences(run_script(run_kvorumctl, servers[0], script), run_script(run_etcdctl, servers[1], script)) == []
