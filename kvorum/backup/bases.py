@@ -17,10 +17,10 @@ from kvorum.etcd_files.contents import (
     CATALOG_BUCKET,
     CATALOG_CREATED,
     CATALOG_ENTRY,
-    CATALOG_IDS,
     V2_BUCKET,
     Buckets,
     KeyspaceBuckets,
+    listed_ids,
 )
 from kvorum.etcd_files.hashing import compacted_revision
 from kvorum.etcd_files.reader import BackupDatabase
@@ -92,8 +92,7 @@ def _sections(
 ) -> Iterator[Section]:
     """The snapshot of the described keyspaces. It fills `states`. Both are by timeline."""
     file.rewind()
-    ids = dict(file.rows(CATALOG_BUCKET)).get(CATALOG_IDS, b"")
-    in_file = {int.from_bytes(ids[offset : offset + 8]) for offset in range(0, len(ids), 8)}
+    in_file = set(listed_ids(dict(file.rows(CATALOG_BUCKET))))
     file.rewind()
     for timeline, description in described.items():
         is_nested = bool(description.entry.name) and not base.timeline

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import struct
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from heapq import merge
@@ -12,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.backup.interfaces import BackupError
-from kvorum.backup.moment import Moment, Row
+from kvorum.backup.moment import REVISION_MARK, Moment, Row
 from kvorum.backup.reader import Backup, Target
 from kvorum.etcd_files.checksum import append_checksum
 from kvorum.etcd_files.contents import (
@@ -27,7 +26,6 @@ from kvorum.etcd_files.contents import (
 from kvorum.etcd_files.writer import write_database
 from kvorum.pb.etcd_log_pb2 import StoredLease
 
-_MARK: Final = struct.Struct(">qcQ")
 _BUFFER_BYTES: Final = 1 << 20
 _PROGRESS_ROWS: Final = 256
 
@@ -78,7 +76,7 @@ def _etcd_buckets(moment: Moment, has_term: bool, on_progress: Callable[[], obje
     yield b"members_removed", ()
     meta = []
     if state.compact_revision >= 0:
-        mark = _MARK.pack(state.compact_revision, b"_", 0)
+        mark = REVISION_MARK.pack(state.compact_revision, b"_", 0)
         meta = [(b"finishedCompactRev", mark), (b"scheduledCompactRev", mark)]
     yield b"meta", meta + [(b"term", state.raft_term.to_bytes(8))] * (has_term and state.raft_term > 0)
 

@@ -25,7 +25,7 @@ UNKNOWN_TTL_S: Final = 60
 Row = tuple[bytes, bytes]
 _Extent = tuple[int, int]
 
-_MARK: Final = struct.Struct(">QcQ")
+REVISION_MARK: Final = struct.Struct(">QcQ")
 _ENTRY: Final = struct.Struct("12sI")
 """A key's digest and a row's ordinal."""
 
@@ -212,7 +212,7 @@ class Moment:
                 if main > revision:
                     return
                 if main > self.base_revision:
-                    row = _MARK.pack(main, b"_", sub)
+                    row = REVISION_MARK.pack(main, b"_", sub)
                     yield (row + b"t", KeyValue(key=kv.key)) if event.type == Event.DELETE else (row, kv)
 
     def rows(self, revision: int = 0) -> Iterator[Row]:

@@ -25,11 +25,13 @@ class NotInBackup(BackupError):
     """The keyspace, revision or time is outside the backup."""
 
 
+def format_times(timeline: Timeline) -> tuple[str, str]:
+    """The first and last time that --to-time accepts with a known state."""
+    return format_time(timeline.first_ms + 1), format_time(max(timeline.first_ms + 1, timeline.current_ms))
+
+
 def format_period(timeline: Timeline) -> str:
-    return (
-        f"revisions {timeline.first_revision} to {timeline.head.revision}, "
-        f"{format_time(timeline.first_ms + 1)} to {format_time(max(timeline.first_ms + 1, timeline.current_ms))}"
-    )
+    return f"revisions {timeline.first_revision} to {timeline.head.revision}, {' to '.join(format_times(timeline))}"
 
 
 def _contains(timeline: Timeline, target: Target) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
@@ -66,13 +66,18 @@ class KeyspaceBuckets:
         return [(key[len(name) + 1 :], value) for key, value in self._rest if key.startswith(name + b"\0")]
 
 
+def listed_ids(catalog: Mapping[bytes, bytes]) -> list[int]:
+    """The IDs of the named keyspaces, from the rows of the catalog's bucket."""
+    ids = catalog.get(CATALOG_IDS, b"")
+    return [int.from_bytes(ids[offset : offset + 8]) for offset in range(0, len(ids), 8)]
+
+
 def named_keyspaces(file: BackupDatabase) -> list[CatalogEntry]:
     """Sorted by name; of several copies with one name, the one that serves it comes first. Starts a new pass. Raises
     CorruptFile."""
     file.rewind()
-    ids = dict(file.rows(CATALOG_BUCKET)).get(CATALOG_IDS, b"")
     entries = []
-    for keyspace_id in (int.from_bytes(ids[offset : offset + 8]) for offset in range(0, len(ids), 8)):
+    for keyspace_id in listed_ids(dict(file.rows(CATALOG_BUCKET))):
         rows = dict(KeyspaceBuckets(file, keyspace_id).rows(CATALOG_BUCKET))
         try:
             entries.append(CatalogEntry.FromString(rows.get(CATALOG_ENTRY, b"")))

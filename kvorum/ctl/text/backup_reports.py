@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from kvorum.backup.reader import Backup
+from kvorum.backup.reader import Backup, format_times
 from kvorum.backup.verify import Verdict
 from kvorum.cli.help import align_columns
 from kvorum.pb.backup_pb2 import Timeline
-from kvorum.times import format_time
 
 Fields = dict[str, Any]
 
@@ -19,11 +18,12 @@ def _title(name: str) -> str:
 
 
 def _period(timeline: Timeline) -> Fields:
+    first_time, last_time = format_times(timeline)
     return {
         "first_revision": timeline.first_revision,
         "last_revision": timeline.head.revision,
-        "first_time": format_time(timeline.first_ms + 1),
-        "last_time": format_time(max(timeline.first_ms + 1, timeline.current_ms)),
+        "first_time": first_time,
+        "last_time": last_time,
     }
 
 

@@ -14,10 +14,10 @@ from kvorum.etcd_files.contents import (
     CATALOG_BUCKET,
     CATALOG_CREATED,
     CATALOG_ENTRY,
-    CATALOG_IDS,
     V2_BUCKET,
     Buckets,
     KeyspaceBuckets,
+    listed_ids,
 )
 from kvorum.etcd_files.page import CorruptFile
 from kvorum.node.apply.machine import catalog
@@ -98,8 +98,7 @@ class EtcdImport:
         database = self._database
         database.require_format(KEYSPACES_FORMAT)
         database.pending[CREATED] = self._catalog[CATALOG_CREATED]
-        ids = self._catalog.get(CATALOG_IDS, b"")
-        for keyspace_id in (int.from_bytes(ids[offset : offset + 8]) for offset in range(0, len(ids), 8)):
+        for keyspace_id in listed_ids(self._catalog):
             part = EtcdImport(KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id))
             if part._catalog_entry().id != keyspace_id:
                 raise CorruptFile(f"keyspace {keyspace_id:x} has no catalog entry")
