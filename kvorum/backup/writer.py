@@ -27,6 +27,7 @@ IN_STEP_MS: Final = 500
 RETRY_S: Final = 0.1
 MAX_RETRY_S: Final = 5.0
 
+_LOGGED_CONFLICT: Final = 10
 _REWRITE_INDEX_FACTOR: Final = 4
 """The index takes over the manifests' heads once these have cost this many times its size."""
 
@@ -63,6 +64,7 @@ def pack(sections: Iterable[Section], backup_id: int) -> Iterator[tuple[bytes, l
 
 async def take_over(objects: Objects, newest: Committed | None, host: Host) -> Committed:
     """Writes the next manifest. The previous writer needs the same name for its next commit, which fences it."""
+    conflicts = 0
     while True:
         if newest is None:
             async for name in objects.store.names(layout.BASES):
@@ -75,6 +77,8 @@ async def take_over(objects: Objects, newest: Committed | None, host: Host) -> C
         try:
             await objects.write(layout.manifest_name(sequence), manifest.SerializeToString())
         except ObjectExists:
+            if (conflicts := conflicts + 1) == _LOGGED_CONFLICT:
+                host.log("Waiting to take over: another `backup follow` commits faster than this one reads the store")
             newest = await layout.load(objects, sequence)
             continue
         # The name may have been free only because a running writer had already deleted it.
