@@ -71,6 +71,14 @@ def write_mixed_requests(address: str) -> None:
         api(PutRequest(key=b"last", value=b"1"))
 
 
+def kill_after_wal_write(etcd: Server) -> None:
+    """A single etcd 3.5.1 acknowledges a write before its Raft loop has saved it. That loop also serves the read index
+    of a linearizable read, even of one that is then denied."""
+    with Api(etcd.address) as api:
+        assert api.status(RangeRequest(key=b"any")).message in ("", "etcdserver: user name is empty")
+    etcd.kill()
+
+
 def migrate(source: Path, member: Server, *flags: str | Path) -> str:
     """Migrates into the data directory of `member`, and returns the tool's log."""
     result = tool(KVORUM, "migrate", "--from", source, *new_member_flags(member), *flags)
@@ -116,7 +124,7 @@ def test_migrate_replays_the_etcd_wal_after_kill_9(origin: Server, member: Serve
     fill(origin.address)
     origin.restart()
     write_mixed_requests(origin.address)
-    origin.kill()
+    kill_after_wal_write(origin)
     log_text = migrate(origin.data_dir, member)
     assert 'entries-from-log":0' not in log_text
     origin.start()
@@ -162,7 +170,7 @@ def test_migrate_keeps_writes_that_etcd_3_5_applied_without_permission(origin: S
     origin.start()
     write_with_users(origin.address)
     write_without_permission(origin.address)
-    origin.kill()
+    kill_after_wal_write(origin)
     assert 'entries-from-log":0' not in migrate(origin.data_dir, member)
     origin.start()
     member.start()
@@ -179,7 +187,7 @@ def test_migrate_ignores_a_torn_wal_tail_like_etcd(origin: Server, member: Serve
     with Api(origin.address) as api:
         for number in range(5):
             api(PutRequest(key=b"k%d" % number, value=b"v" * 2000))
-    origin.kill()
+    kill_after_wal_write(origin)
     (path,) = (origin.data_dir / "member" / "wal").glob("*.wal")
     with path.open("r+b") as file:
         content = file.read(1 << 20)
@@ -211,7 +219,7 @@ def test_migrate_keeps_users_and_roles_from_database_and_wal(origin: Server, tmp
     origin.start()
     write_with_users(origin.address)
     if killed:
-        origin.kill()
+        kill_after_wal_write(origin)
     else:
         origin.stop()
     data_dir = tmp_path / "made"
