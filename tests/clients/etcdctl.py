@@ -59,7 +59,7 @@ _VOLATILE_PATTERNS = [
     (re.compile(r'("[Vv]ersion"\s*:\s*)"\d+\.\d+\.\d+"'), r'\1"#"'),
     (re.compile(r"\b[\d.]+(?:µs|us|ms|s)\b"), "#s"),
     (re.compile(r'"took":"#s"'), "#s"),
-    (re.compile(r"\b[0-9a-f]{15,16}\b"), "#id"),
+    (re.compile(r"\b[0-9a-f]{12,16}\b"), "#id"),  # printed without leading zeros
     (re.compile(r"\b\d{17,20}\b"), "#id"),
 ]
 
