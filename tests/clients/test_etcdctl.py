@@ -262,6 +262,8 @@ def test_watch_output_matches_etcd(servers: ServerPair, name: str) -> None:
                 ),
                 "the last event",
             )  # type: ignore[misc]
+            if name == "fields":  # each line is a write of its own, and one follows the value
+                wait_until(lambda watcher=watcher: '"end"\n"Lease" : 0\n' in watcher.out, "its last line")
         received.append(parse_events(name, watcher.out))
     assert received[0] == received[1]
     assert len(received[0]) >= 7
