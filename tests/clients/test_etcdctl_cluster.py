@@ -78,6 +78,9 @@ class ClusterUnderTest:
 
         wait_until(attempt, f"the cluster to be healthy for {line}", HEALTHY_TIMEOUT_S)
         self.refresh_member_names()
+        if line.startswith("put"):  # the next command may hash each member's local state
+            for api in self._apis.values():
+                api(MemberListRequest(linearizable=True))
         return results[-1]
 
     def normalize_lines(self, text: str) -> list[str]:
