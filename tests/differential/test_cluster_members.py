@@ -111,6 +111,13 @@ class Members:
         self._stack.callback(server.close)
         url = f"http://{server.peer_address}"
         reply = self.change_when_healthy(via, MemberAddRequest(peerURLs=[url], isLearner=learner))
+
+        def is_known_to_all() -> bool:
+            """The new member compares its initial cluster with the local member list of any peer."""
+            lists = (self.api(peer)(MemberListRequest()).members for peer in self.cluster.running)
+            return all(reply.member.ID in [member.ID for member in listed] for listed in lists)
+
+        wait_until(is_known_to_all, "all members to apply the addition")
         others = [(member.name, url) for member in reply.members if member.name for url in member.peerURLs]
         server.flags = {
             "initial-cluster": ",".join(f"{name}={url}" for name, url in [*others, (name, url)]),
@@ -152,8 +159,9 @@ def test_M8_M12_M13_M14_cluster_grows_from_one_to_three_members_one_at_a_time(
     third = MemberAddRequest(peerURLs=[UNUSED_URL])
     assert members.request_change(first, third) == errors.MEMBER_NOT_ENOUGH_STARTED
     second.start()
-    assert members.request_change(first, third) == errors.UNHEALTHY
+    # After this linearizable read, the first member knows that the second has started.
     (published,) = [member for member in members.list_members(first) if member.ID == reply.member.ID]
+    assert members.request_change(first, third) == errors.UNHEALTHY
     assert (published.name, list(published.clientURLs)) == ("m2", [f"http://{second.address}"])
     assert members.list_members(second) == members.list_members(first)
     members.api(second)(PutRequest(key=b"a", value=b"1"))
