@@ -5,6 +5,7 @@ import http.client
 import json
 import socket
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import IO, Any
 
 import pytest
@@ -220,16 +221,6 @@ def test_J22_grpc_timeout_and_metadata_headers_are_accepted(api: Side, timeout: 
     assert http_request(api, "/v3/kv/range", {"key": b64(b"a")}, headers=headers).status == 200
 
 
-def test_J22_P15_grpc_timeout_header_fails_blocked_lock_with_504(api: Side) -> None:
-    one, two = api.grant(), api.grant()
-    name = b64(api.key("lock"))
-    assert http_request(api, "/v3/lock/lock", {"name": name, "lease": one}).status == 200
-    # With less time the call may end before it waits.
-    waiting = http_request(api, "/v3/lock/lock", {"name": name, "lease": two}, headers={"Grpc-Timeout": "2S"})
-    assert (waiting.status, waiting.json["code"]) == (504, 4)
-    api(LeaseRevokeRequest(ID=one))
-
-
 def stream_json_lines(connection: http.client.HTTPConnection, path: str, body: str) -> Iterator[Any]:
     """Yields the objects of a streamed response, one per line, as they arrive."""
     connection.request("POST", path, body)
@@ -285,9 +276,18 @@ def stream_error_code(line: Any) -> int:
     return code
 
 
-def test_J24_error_in_mid_stream_is_sent_as_the_last_line(api: Side) -> None:
+def test_J22_J24_P15_grpc_timeout_fails_blocked_lock_with_504_and_ends_watch_with_error_line(api: Side) -> None:
+    one, two = api.grant(), api.grant()
+    name = b64(api.key("lock"))
+    assert http_request(api, "/v3/lock/lock", {"name": name, "lease": one}).status == 200
     body = {"create_request": {"key": b64(api.key("a"))}}
-    response = http_request(api, "/v3/watch", body, headers={"Grpc-Timeout": "300m"})
+    headers = {"Grpc-Timeout": "2S"}  # with less time the calls may end before they wait
+    with ThreadPoolExecutor(1) as pool:
+        watching = pool.submit(http_request, api, "/v3/watch", body, headers=headers)
+        waiting = http_request(api, "/v3/lock/lock", {"name": name, "lease": two}, headers=headers)
+    assert (waiting.status, waiting.json["code"]) == (504, 4)
+    api(LeaseRevokeRequest(ID=one))
+    response = watching.result()
     created, error = map(json.loads, response.body.splitlines())
     assert (response.status, created["result"]["created"]) == (200, True)
     assert stream_error_code(error) in (4, 2)  # the gateway's deadline, or the same as UNKNOWN from the cut stream
