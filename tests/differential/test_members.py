@@ -88,9 +88,10 @@ def test_M3_M4_repeated_member_add_is_rejected_as_duplicate_id_or_url(fresh: Sid
     repeated = MemberAddRequest(peerURLs=[UNUSED_URL], isLearner=True)
     until = int(time.time()) + 1
     add_learner(fresh)
+    added_before = int(time.time()) + 1
     early = request_change(fresh, repeated)
     assert early == errors.MEMBER_EXIST or time.time() > until
-    wait_until(lambda: time.time() > until, "the next second")
+    wait_until(lambda: time.time() > added_before, "the next second")
     assert request_change(fresh, repeated) == errors.PEER_URL_EXIST
     other = [UNUSED_URL, "http://127.0.0.1:2"]
     assert request_change(fresh, MemberAddRequest(peerURLs=other, isLearner=True)) == errors.PEER_URL_EXIST
