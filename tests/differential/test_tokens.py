@@ -60,7 +60,10 @@ def test_A11_A13_simple_token_expires_when_unused_and_on_restart(start_with_auth
     server, realm = start_with_auth(auth_token_ttl="2")
     realm.add_user("alice", read(b"a"))
     used = realm.log_in("alice")
-    unused = [realm.log_in("alice") for _ in range(40)]
+    unused = []
+    for _ in range(40):
+        unused.append(realm.log_in("alice"))
+        assert used.status(GET) == OK  # the logins together may take longer than its TTL
     started_at = time.monotonic()
 
     def has_token_expired() -> bool:
