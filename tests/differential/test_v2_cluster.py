@@ -41,6 +41,9 @@ def peer_urls():
 
 def call(server, *request, **options):
     with V2(server.address) as v2:
+        if server.kind is Kind.ETCD and request[0] != "GET" and request[1].startswith("members"):
+            # etcd 3.5.1 drops a membership change until its leader's raft loop is past the previous one.
+            assert v2.get("/", quorum="true").status == 200
         return v2.call(*request, **options)
 
 
