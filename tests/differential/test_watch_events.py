@@ -255,10 +255,11 @@ def test_WP1_WP2_periodic_progress_is_sent_only_to_progress_notify_watchers(fast
         fast_progress.create_watch(stream, watch_id=2)
         fast_progress.put("b")
         wait_events(stream, 1, 1)
+        stream.wait(lambda replies: sum(is_progress(r, 1) and r.header.revision > at for r in replies) >= 2)
         notified = stream.wait(
             lambda replies: found if len(found := [r.header.revision for r in replies if is_progress(r, 1)]) > 2 else []
         )
-        assert notified[-2:] == [at + 1, at + 1] and set(notified) <= {at, at + 1}  # one may come before the put
+        assert notified[-2:] == [at + 1, at + 1] and set(notified) <= {at, at + 1}  # some may precede the put
         assert not any(is_progress(reply, 2) for reply in stream.replies)
 
 
