@@ -125,13 +125,13 @@ def test_member_death_is_reported_and_other_members_keep_serving(kind: Kind, tmp
     with running_local_cluster(kind, tmp_path / "c.kvorum", ports_flag(ports)) as cluster:
         cluster.wait_for_line("endpoint status")
         for pid in processes.tree(cluster.pids()[2]):
-            os.kill(pid, signal.SIGKILL)
+            processes.send_signal(pid, signal.SIGKILL)
         assert "infra2 exited with signal SIGKILL" in cluster.wait_for_line("exited with")
         assert "--name=infra2" in cluster.wait_for_line("--name")
         wait_until(lambda: is_serving(ports[0]), "two members to serve")
         for root in cluster.pids()[:2]:
             for pid in processes.tree(root):
-                os.kill(pid, signal.SIGKILL)
+                processes.send_signal(pid, signal.SIGKILL)
         _, error = cluster.process.communicate(timeout=60)
         assert "no member is left" in error
         assert cluster.process.returncode == 1
