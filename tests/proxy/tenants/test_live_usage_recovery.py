@@ -4,7 +4,7 @@ from functools import partial
 from pathlib import Path
 
 from kvorum.errors import Code
-from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest
+from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from tests.calls import Api
 from tests.proxy.waiting import wait_for
 from tests.servers import start_kvorum, start_proxy
@@ -33,6 +33,9 @@ def test_key_count_recovers_after_member_restart_and_compaction(tmp_path: Path) 
             direct(PutRequest(key=b"small/c"))
             revision = direct(PutRequest(key=b"small/d")).header.revision
             direct(CompactionRequest(revision=revision, physical=True))
+            # A stale count would admit one key. Four never fit, and are rejected only after a refresh.
+            too_many = TxnRequest(success=[{"request_put": {"key": key}} for key in (b"w", b"x", b"y", b"z")])
+            wait_for(lambda: api.status(too_many).code == Code.RESOURCE_EXHAUSTED)
             wait_for(partial(is_over_limit, api, b"e"))
             api(PutRequest(key=b"b", value=b"an update"))
             direct(DeleteRangeRequest(key=b"small/d"))
