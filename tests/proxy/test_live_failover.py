@@ -70,6 +70,9 @@ def test_proxy_fails_over_when_current_member_dies(healthy_cluster: Cluster) -> 
 def test_reads_succeed_without_error_when_current_follower_dies(healthy_cluster: Cluster) -> None:
     with start_proxy(healthy_cluster.addresses) as proxy, Api(proxy.address) as api:
         api(PutRequest(key=b"failover/b", value=b"1"))
+        for member in healthy_cluster.members:  # any of them may serve the serializable read
+            with Api(member.address) as direct:
+                direct(RangeRequest(key=b"failover/b"))
         leader = healthy_cluster.wait_for_leader()
         current = current_member(api, healthy_cluster)
         if current is leader:  # an election is another matter: here a follower is to die
