@@ -92,6 +92,7 @@ def test_sigterm_closes_streams_and_exits_with_the_signal(kvorum_server: Server)
     with start_proxy([kvorum_server.address]) as proxy, Api(proxy.address) as api:
         api(PutRequest(key=b"pages/b"))
         with api.watch() as stream:
+            api(PutRequest(key=b"pages/b"))  # on the same connection, so the proxy has the stream
             assert proxy.stop() == -signal.SIGTERM
             assert stream.wait_closed().message == "etcdserver: server stopped"
 
