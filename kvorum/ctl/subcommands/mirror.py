@@ -308,18 +308,29 @@ class Mirror:
             while True:
                 await self._rewrite_expired_lease_keys()
                 change = await _next_change(queue, reader)
-                revision = self.revision
-                while True:
-                    for event in change.events:
-                        await self._add_event(event)
-                    revision = max(revision, change.revision)
-                    if queue.empty():
-                        break
-                    change = queue.get_nowait()
-                await self._flush(revision)
-                self.progress.label = self._following_label
+                writing = asyncio.ensure_future(self._write_changes(change, queue))
+                try:
+                    await asyncio.shield(writing)
+                except asyncio.CancelledError:
+                    # The destination may already have these changes, so `check` needs their revision.
+                    reader.cancel()
+                    await writing
+                    raise
         finally:
             reader.cancel()
+
+    async def _write_changes(self, change: Change, queue: asyncio.Queue[Change]) -> None:
+        """Writes `change`, and those behind it until the queue is empty."""
+        revision = self.revision
+        while True:
+            for event in change.events:
+                await self._add_event(event)
+            revision = max(revision, change.revision)
+            if queue.empty():
+                break
+            change = queue.get_nowait()
+        await self._flush(revision)
+        self.progress.label = self._following_label
 
     @property
     def _following_label(self) -> str:

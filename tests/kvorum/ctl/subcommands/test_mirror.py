@@ -130,6 +130,33 @@ def test_make_mirror_follows_changes_and_resumes_after_restart(servers, clients)
         assert running.interrupt() == 1  # since that key is not in the source
 
 
+def test_check_after_interrupt_includes_the_transaction_in_flight(servers, clients):
+    source, _ = clients
+    after = source.put("a", "1").revision
+    source.put("b", "2")
+
+    async def run_mirror():
+        options = MirrorOptions(
+            KeyMapping(b"b", b"b"), revision=after + 1, max_ops=128, resume=False, leases=False, once=False, check=True
+        )
+        async with AsyncClient(servers[0].address) as source_client, AsyncClient(servers[1].address) as mirror_client:
+            mirror, call = Mirror(source_client, mirror_client, options), mirror_client.call
+
+            async def interrupt_before_the_response(*arguments):
+                reply = await call(*arguments)
+                running.cancel()
+                await asyncio.sleep(0)
+                return reply
+
+            mirror_client.call = interrupt_before_the_response
+            running = asyncio.ensure_future(mirror.run())
+            await asyncio.wait([running])
+            assert running.cancelled()
+            return await mirror.check(), mirror.revision
+
+    assert asyncio.run(asyncio.wait_for(run_mirror(), 60)) == (0, after + 1)
+
+
 def test_make_mirror_recopies_when_its_resume_revision_is_compacted(servers, clients):
     source, mirror = clients
     source.put("p/a", "1")
