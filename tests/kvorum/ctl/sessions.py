@@ -34,8 +34,8 @@ def parse_steps(session: str) -> list[Step]:
 
 
 def masked(text: str) -> str:
-    """Masks the ids and revisions, which differ between runs."""
-    return re.sub(r"\b\d+(?= PUT)|(?<=revision )\d+|\b[0-9a-f]{15,16}\b", "#", text)
+    """Masks the ids and revisions, which differ between runs. An id is printed without leading zeros."""
+    return re.sub(r"\b\d+(?= PUT)|(?<=revision )\d+|\b[0-9a-f]{12,16}\b", "#", text)
 
 
 class Shell:
