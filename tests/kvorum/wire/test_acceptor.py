@@ -200,7 +200,8 @@ def test_plaintext_closed_and_timed_out_handshakes_are_logged_with_reason(
                 (b"", "nothing was sent for 0.1 s"),
                 (b"\x16\x03", "the handshake took longer than 0.1 s"),
             ]:
-                with await endpoint.connect() as connection:
+                # No await before the payload is sent, so the listener's timeout cannot start earlier.
+                with socket.create_connection(("127.0.0.1", endpoint.port), DEADLINE_S) as connection:
                     name = connection.getsockname()
                     if payload is None:
                         connection.close()
