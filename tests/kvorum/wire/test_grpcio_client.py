@@ -181,10 +181,11 @@ def test_grpcio_text_and_binary_metadata_reach_the_handler(channel: grpc.Channel
 def test_grpcio_deadline_closes_the_call_and_late_response_is_dropped(
     channel: grpc.Channel, service: Service, serving: Serving
 ) -> None:
+    unary(channel, "Echo")(b"", timeout=DEADLINE_S)  # so that connecting does not use up the next deadline
     with pytest.raises(grpc.RpcError) as caught:
         unary(channel, "Silent")(b"", timeout=0.2)
     assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-    serving.wait(lambda: serving.streams_open == 0)
+    serving.wait(lambda: bool(service.held_calls) and serving.streams_open == 0)
     connection, stream_id = service.held_calls[0]
     assert serving.call(lambda: connection.reply(stream_id, b"late")) is False
     assert serving.call(lambda: connection.fail(stream_id, 13, "late")) is False
