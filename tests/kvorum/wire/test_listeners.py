@@ -16,6 +16,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from kvorum.embed.ports import Port
 from kvorum.net.tcp_keepalive import DEAD_PEER_TIMEOUT_S, PROBE_INTERVAL_S
 from kvorum.pb import rpc_pb2
 from kvorum.wire import frames
@@ -296,16 +297,13 @@ def test_etcdctl_works_against_the_wire_server(files: Files, tls: bool) -> None:
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with socket.socket() as one, socket.socket() as two:
-        one.bind(("127.0.0.1", 0))
-        two.bind(("127.0.0.1", 0))
-        client, peer = one.getsockname()[1], two.getsockname()[1]
-    address = f"127.0.0.1:{client}"
+    client_port, peer_port = Port(), Port()
+    address, peer = f"127.0.0.1:{client_port.number}", peer_port.number
     command = [str(BINARIES / "etcd"), "--data-dir", str(tmp_path_factory.mktemp("etcd"))]
     command += [f"--listen-client-urls=http://{address}", f"--advertise-client-urls=http://{address}"]
     command += [f"--listen-peer-urls=http://127.0.0.1:{peer}", f"--initial-cluster=default=http://127.0.0.1:{peer}"]
     command += [f"--initial-advertise-peer-urls=http://127.0.0.1:{peer}", "--log-level=error"]
-    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as server:
+    with client_port, peer_port, subprocess.Popen(command, stderr=subprocess.DEVNULL) as server:
         yield address
         server.terminate()
 

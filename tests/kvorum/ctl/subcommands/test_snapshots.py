@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from loadtest.harness.launcher import etcd_tool
-from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
+from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, UNUSED_ADDRESS, run
 from tests.servers import start_etcd, start_kvorum
 
 
@@ -32,8 +32,7 @@ def test_failed_snapshot_save_exits_like_etcdctl_and_leaves_no_file(tmp_path):
             f"snapshot save --endpoints={server.address},{server.address} {tmp_path}/s.db",
         ):
             assert run(KVORUMCTL, server, line).status == run(ETCDCTL, server, line).status, line
-        address = server.address
-    unreachable_line = f"snapshot save --command-timeout=300ms --endpoints={address} {tmp_path}/s.db"
+    unreachable_line = f"snapshot save --command-timeout=300ms --endpoints={UNUSED_ADDRESS} {tmp_path}/s.db"
     assert run(KVORUMCTL, server, unreachable_line)[::2] == (5, "Error: context deadline exceeded")
     assert list(tmp_path.iterdir()) == []
 
