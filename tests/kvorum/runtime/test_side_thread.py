@@ -89,7 +89,8 @@ def test_close_waits_for_running_work_and_drops_queued_work(loop: asyncio.Abstra
     side.run(first, done.append)
     side.run(lambda: "second", done.append)
     assert started.wait(WAIT_S)
-    threading.Timer(0.01, may_finish.set).start()
+    last = side._executor.submit(lambda: None)
+    last.add_done_callback(lambda _: may_finish.set())  # when `close` cancels it
     side.close()
     side.run(lambda: "third", done.append)
     loop.run_until_complete(asyncio.sleep(0))
