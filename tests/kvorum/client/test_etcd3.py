@@ -2,6 +2,7 @@
 
 import io
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
@@ -86,10 +87,10 @@ def test_etcd3_watch_iterators_callbacks_and_watch_once_get_events(etcd):
     etcd.cancel_watch(watch_id)
     with pytest.raises(exceptions.WatchTimedOut):
         etcd.watch_once("w", timeout=0.1)
-    writer = threading.Timer(0.1, etcd.put, ("w", "3"))
-    writer.start()
-    assert etcd.watch_once("w", timeout=15).value == b"3"
-    writer.join()
+    with ThreadPoolExecutor(1) as pool:
+        event = pool.submit(etcd.watch_once, "w", timeout=15)
+        until(lambda: etcd.put("w", "3") and event.done())  # the watch's start is invisible
+    assert event.result().value == b"3"
 
 
 def test_etcd3_watch_from_compacted_revision_raises_revision_compacted(etcd):
@@ -118,15 +119,15 @@ def test_etcd3_lock_keeps_python_etcd3_key_format_and_is_exclusive(etcd, monkeyp
     with etcd.lock("x", ttl=60) as lock:
         assert lock.is_acquired()
         assert etcd.get("/locks/x")[0] == lock.uuid
-        leases = len(etcd.db.leases())
+        leases = set(etcd.db.leases())  # those of earlier tests may expire meanwhile
         other = etcd.lock("x")
         assert other.acquire(timeout=0.1) is False
         with pytest.raises(exceptions.LockNotAcquired), other:
             raise AssertionError
-        assert len(etcd.db.leases()) == leases
+        assert set(etcd.db.leases()) <= leases
         acquirer = threading.Thread(target=other.acquire, args=(20,))
         acquirer.start()
-        until(lambda: len(etcd.db.leases()) > leases)  # it has started to acquire the lock
+        until(lambda: set(etcd.db.leases()) - leases)  # it has started to acquire the lock
     acquirer.join(20)
     assert other.is_acquired()
     assert other.release() is True
