@@ -252,7 +252,9 @@ def test_call_without_deadline_retries_a_timed_out_login(monkeypatch):
         async with members(1) as [member], AsyncClient(member.address, user="u", password="p") as db:
             long_call = asyncio.create_task(db.get("a", timeout=None))
             await until(lambda: len(member.logins) > 1)
-            member.logins[-1]()
+            while not long_call.done():  # any login may time out before its response is read
+                member.logins[-1]()
+                await asyncio.wait([long_call], timeout=0.005)
             await long_call
 
     asyncio.run(scenario())
