@@ -6,7 +6,7 @@ from pathlib import Path
 from kvorum.etcd_files.hashing import hash_kv
 from kvorum.etcd_files.reader import BackupDatabase
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, HashKVRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
-from loadtest.harness.launcher import Kind, running
+from loadtest.harness.launcher import Kind, running, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import save
 
@@ -29,13 +29,18 @@ def test_snapshot_under_write_load_is_consistent_and_has_acknowledged_writes(tmp
                     api(DeleteRangeRequest(key=b"%d/" % writer, range_end=b"%d/2" % writer))
 
     with running(Kind.KVORUM) as server, Api(server.address) as api:
+
+        def revision() -> int:
+            return api(RangeRequest(key=b"0")).header.revision
+
         writers = [threading.Thread(target=write, args=(server.address, writer)) for writer in range(WRITERS)]
         for thread in writers:
             thread.start()
         try:
             revisions = []
             for number in range(4):
-                acknowledged = api(RangeRequest(key=b"0")).header.revision
+                wait_until(lambda: revision() > max(revisions, default=1), "a write after the last snapshot")
+                acknowledged = revision()
                 with save(server.address, tmp_path / f"{number}.db").open("rb") as file:
                     found = hash_kv(BackupDatabase(file.fileno()))
                 assert found.revision >= acknowledged
