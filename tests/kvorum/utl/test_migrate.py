@@ -43,10 +43,10 @@ WAL_ONLY_FLAGS = {"backend-batch-interval": "1h", "backend-batch-limit": "100000
 def write_mixed_requests(address: str) -> None:
     """Sends many kinds of logged request, including rejected ones."""
     with Api(address) as api:
-        api(LeaseGrantRequest(ID=7, TTL=1))
         api(LeaseGrantRequest(ID=8, TTL=100))
         for number in range(50):
             api(PutRequest(key=b"log%d" % (number % 20), value=b"%d" % number, lease=8 if number % 3 else 0))
+        api(LeaseGrantRequest(ID=7, TTL=1))
         api(PutRequest(key=b"revoked", value=b"1", lease=7))
         api(LeaseRevokeRequest(ID=7))
         assert api.status(PutRequest(key=b"refused", value=b"1", lease=99)).message
