@@ -21,6 +21,15 @@ def server():
         yield server
 
 
+def read_to_end(main):
+    """Needs the other side closed. One read may miss output that the kernel has not yet moved to this side."""
+    out = b""
+    with contextlib.suppress(OSError):
+        while True:
+            out += read(main)
+    return out
+
+
 def terminal_output(server, *arguments, **variables):
     """The output of a command on an 80-column terminal."""
     main, side = pty.openpty()
@@ -28,11 +37,11 @@ def terminal_output(server, *arguments, **variables):
         variables = {**environment(), "TERM": "xterm", "COLUMNS": "80", **variables}
         variables = {name: value for name, value in variables.items() if value is not None}
         command = [*KVORUMCTL, f"--endpoints={server.address}", *arguments]
-        subprocess.run(command, stdin=side, stdout=side, stderr=side, env=variables, check=False, timeout=30)
-        return read(main).decode().replace("\r\n", "\n")
+        with os.fdopen(side):
+            subprocess.run(command, stdin=side, stdout=side, stderr=side, env=variables, check=False, timeout=30)
+        return read_to_end(main).decode().replace("\r\n", "\n")
     finally:
         os.close(main)
-        os.close(side)
 
 
 def type_on_terminal(server, *arguments, lines):
@@ -41,12 +50,9 @@ def type_on_terminal(server, *arguments, lines):
     command = [*KVORUMCTL, f"--endpoints={server.address}", *arguments]
     process = subprocess.Popen(command, stdin=side, stdout=side, stderr=side, env=environment())
     os.close(side)
-    out = b""
     for line in lines:
         os.write(main, line)
-    with contextlib.suppress(OSError):  # the process has closed the terminal
-        while True:
-            out += read(main)
+    out = read_to_end(main)
     assert process.wait(30) == 0
     os.close(main)
     return out.decode().replace("\r", "").split("\n")
@@ -95,8 +101,8 @@ def test_typed_password_is_not_echoed(server):
             out += read(main)
         os.write(main, b"secret\n")
     assert process.wait(30) == 0
-    out += read(main)
-    os.close(main)
     os.close(side)
+    out += read_to_end(main)
+    os.close(main)
     assert b"secret" not in out
     assert out.endswith(b"User u created\r\n")
