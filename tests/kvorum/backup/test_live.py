@@ -95,7 +95,7 @@ def test_backup_continues_through_a_move_and_restores_one_keyspace(tmp_path):
             wait_for_revision(backup, 1, "alpha")
             with alpha(first) as db:
                 db.put("k", "before the move")
-            deployment.run(0, "move", "alpha", to=1)
+            deployment.run(0, "move", "alpha", "--freeze-timeout=30s", to=1)
             with alpha(second) as db:
                 revision = db.put("k", "after the move").revision
                 wait_for_revision(backup, db.delete(prefix="k").revision, "alpha")
@@ -154,7 +154,7 @@ def test_backup_leaves_its_source_unlinked_and_continues_through_a_cutover_of_kv
             wait_for_revision(backup, 1)
             wait_for_revision(backup, old.put("before", "1").revision)
             assert old.call(DESCRIBE, DescribeRequest()).entry == CatalogEntry()
-            run(replica_command(replica, "cutover", source=source))
+            run(replica_command(replica, "cutover", "--freeze-timeout=30s", source=source))
             with root_client(replica) as new:
                 wait_for_revision(backup, new.put("after", "1").revision)
     assert periods(backup) == [(1, 3)]
