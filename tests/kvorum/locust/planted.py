@@ -34,6 +34,8 @@ globals().update(user_classes)
 @events.test_start.add_listener
 def await_condition(environment, **_):
     def count(name):
+        if name == "failures":
+            return environment.stats.total.num_failures
         return sum(entry.num_requests for entry in environment.stats.entries.values() if entry.name == name)
 
     def poll():

@@ -67,7 +67,8 @@ def command(folder, *arguments, environment=None):
 
 
 def running(folder, scenario, *options, until=(), faults=(), quits=True):
-    """Runs until the rows have the counts in `until`. A list of such conditions is a sequence of stages."""
+    """Runs until the rows have the counts in `until`, where "failures" stands for those of all rows. A list of such
+    conditions is a sequence of stages."""
     locustfile = scenario if isinstance(scenario, Path) else Path(catalog.__file__).parent / f"scenarios/{scenario}.py"
     stages = [until] if isinstance(until, dict) else until
     config = {"locustfile": str(locustfile), "stages": stages, "faults": faults, "quits": quits}

@@ -90,7 +90,7 @@ def test_planted_fault_on_worker_without_writer_fails_the_run(scenario, fault, e
 def test_violation_between_users_on_different_workers_fails_the_run(scenario, fault, row, error, endpoints, tmp_path):
     options = (endpoints, "--processes=2", "--users=2", "--user-rate=50")
     options += ("--hold=0.05",) if scenario == "lock_contention" else ("--read-ratio=0.5", "--keys=10")
-    with running(tmp_path, scenario, *options, until={row: 60}, faults=[fault]) as test:
+    with running(tmp_path, scenario, *options, until={row: 60, "failures": 1}, faults=[fault]) as test:
         test.expect_status(1)
     assert error in test.errors
 
