@@ -56,8 +56,8 @@ def test_continuous_writes_do_not_postpone_commit_indefinitely(apply: ApplyUnder
     assert uncommitted_entries(apply) < 6
 
 
-def test_shutdown_commits_deferred_writes(tmp_path: Path) -> None:
-    apply = ApplyUnderTest(tmp_path)
+def test_shutdown_commits_deferred_writes(tmp_path: Path, clock: MonotonicClock) -> None:
+    apply = ApplyUnderTest(tmp_path, now=clock)
     apply.become_leader()
     apply.run_once(apply.entries(normal_entry(batch(LeaseGrantRequest(ID=5, TTL=60)))))
     assert uncommitted_entries(apply) == 1

@@ -61,8 +61,8 @@ FULL = "IO error: No space left on device: While appending to file: 000009.sst"
 
 
 @pytest.fixture
-def apply(tmp_path: Path) -> Iterator[ApplyUnderTest]:
-    opened = ApplyUnderTest(tmp_path)
+def apply(tmp_path: Path, clock: MonotonicClock) -> Iterator[ApplyUnderTest]:
+    opened = ApplyUnderTest(tmp_path, now=clock)
     yield opened
     opened.close()
 
@@ -87,7 +87,9 @@ def writes(monkeypatch: pytest.MonkeyPatch) -> FailingWrites:
     return FailingWrites(monkeypatch)
 
 
-def test_checkpoint_request_from_raft_returns_path_index_and_members(apply: ApplyUnderTest) -> None:
+def test_checkpoint_request_from_raft_returns_path_index_and_members(
+    apply: ApplyUnderTest, clock: MonotonicClock
+) -> None:
     apply.become_leader()
     Path(apply.child.config.snap_path).mkdir()
     request = unpack_frame(pack_frame(Process.RAFT, Kind.CHECKPOINT_REQUEST, 0, CHECKPOINT_REQUEST.pack(3)))
@@ -95,6 +97,7 @@ def test_checkpoint_request_from_raft_returns_path_index_and_members(apply: Appl
     assert apply.apply.poll_timeout_s() <= 2 * loop.TASK_TIMEOUT_S
 
     def answered() -> bool:
+        clock.now_s += apply.apply.poll_timeout_s()
         apply.run_once()
         return (Process.RAFT, Kind.CHECKPOINT) in apply.links.sent
 
@@ -251,11 +254,12 @@ def test_L22_next_revoke_batch_is_proposed_without_timer(tmp_path: Path, monkeyp
 
 
 def test_long_write_backlog_is_sliced_and_does_not_block_reads(
-    apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch
+    apply: ApplyUnderTest, clock: MonotonicClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Invariant 9: between iterations, reads are served and heartbeats are sent."""
     apply.become_leader()
     monkeypatch.setattr(pipeline, "TIME_BUDGET_S", 0.0005)
+    clock.step_s = 0.0001
     puts = [PutRequest(key=b"%d" % number) for number in range(5000)]
     apply.run_once(apply.entries(normal_entry(batch(*puts))), reads_frame(get(b"0")))
     assert apply.apply._machine.has_frame
@@ -511,8 +515,6 @@ def test_C8_compaction_resumes_after_restart(apply: ApplyUnderTest, tmp_path: Pa
     puts = [PutRequest(key=b"%d" % (number % 10)) for number in range(300)]
     apply.run_once(apply.entries(normal_entry(batch(*puts))))
     apply.run_once(apply.entries(normal_entry(batch(CompactionRequest(revision=301, physical=True), first=301))))
-    while apply.apply._writes.has_entries:  # on a slow machine the puts take more than a turn
-        apply.run_once()
     assert apply.components.compactor.due_at is not None
     apply.take_replies()
     apply.close()
@@ -526,13 +528,14 @@ def test_C8_compaction_resumes_after_restart(apply: ApplyUnderTest, tmp_path: Pa
     apply.apply = ApplyUnderTest(tmp_path).apply  # for the fixture to close
 
 
-def test_C7_physical_compaction_completes_through_apply_loop(apply: ApplyUnderTest) -> None:
+def test_C7_physical_compaction_completes_through_apply_loop(apply: ApplyUnderTest, clock: MonotonicClock) -> None:
     apply.become_leader()
     apply.run_once(
         apply.entries(normal_entry(batch(PutRequest(key=b"a"), CompactionRequest(revision=2, physical=True))))
     )
     found = apply.take_replies()
     while not any(number == 2 and code == 0 for number, code, _ in found):
+        clock.now_s += apply.apply.poll_timeout_s()
         apply.run_once()
         found += apply.take_replies()
     assert CompactionResponse.FromString(found[-1][2]).header.revision == 2

@@ -220,7 +220,7 @@ def raise_disk_full(_cursor: object) -> None:
 @pytest.mark.parametrize("is_synced", [False, True])
 def test_shutdown_commits_speculative_entry_only_if_wal_synced(tmp_path: Path, *, is_synced: bool) -> None:
     """The member stops between execution and commit: the next generation must start where the log ends."""
-    apply = ApplyUnderTest(tmp_path)
+    apply = ApplyUnderTest(tmp_path, now=MonotonicClock())
     apply.become_leader()
     before = stored_index(apply)
     entry = speculative_put(apply, b"a")
