@@ -79,6 +79,12 @@ def followers_first(cluster: Cluster) -> list[Server]:
     return [member for member in cluster.members if member is not leader] + [leader]
 
 
+def wait_applied(apis: Sequence[Api]) -> None:
+    """Returns once each member has synced and applied every acknowledged write."""
+    for api in apis:
+        api(RangeRequest(key=b"any"))
+
+
 def keep_alive(stream: KeepAliveStream, lease_id: int) -> int:
     """Sends one keep-alive and returns the TTL of its response."""
     before = len(stream.replies)
@@ -112,6 +118,7 @@ def test_L12_L13_L17_lease_requests_work_on_any_member(cluster: Cluster) -> None
                 assert (found.grantedTTL, list(found.keys)) == (60, [b"leased%d" % number])
         assert [keep_alive(stream, 999) for stream in streams] == [0] * 3
         assert [api(LeaseTimeToLiveRequest(ID=999)).TTL for api in apis] == [-1] * 3
+        wait_applied(apis)  # LeaseLeases is served locally (L18)
         assert all({lease.ID for lease in api(LeaseLeasesRequest()).leases} >= {1, 2, 3} for api in apis)
 
 
@@ -168,6 +175,7 @@ def test_HT16_leader_and_follower_metrics_reflect_role_and_traffic(cluster: Clus
     with connected(members) as apis:
         for number in range(5):
             apis[number % 3](PutRequest(key=b"counted", value=b"%d" % number))
+            wait_applied(apis)  # a lagging member would sync several entries at once
         assert apis[0].status(MemberPromoteRequest(ID=1)) == errors.MEMBER_NOT_FOUND
         assert [api(RangeRequest(key=b"counted")).kvs[0].value for api in apis] == [b"4"] * 3
     wait_until(lambda: all(Scrape(member).has_round_trips(2) for member in members), "round trips", WAIT_S)

@@ -80,8 +80,9 @@ def test_forwarded_lease_requests_are_authorized_as_original_user(cluster: Clust
             found = []
             for member in cluster.members:
                 with Api(member.address, metadata=ann) as api, api.keep_alive(ann) as stream:
-                    stream.send(rpc.LeaseKeepAliveRequest(ID=lease))
+                    # First, because it is linearizable: the leader may not have applied the last write yet.
                     status = api.status(rpc.LeaseTimeToLiveRequest(ID=lease, keys=True))
+                    stream.send(rpc.LeaseKeepAliveRequest(ID=lease))
                     if status == OK:
                         found.append((status, stream.wait(lambda replies: replies)[0].TTL))
                     else:
