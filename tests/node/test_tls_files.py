@@ -83,13 +83,12 @@ def test_proxy_exits_on_encrypted_key_without_prompt(
 
 
 def test_same_port_for_clients_and_peers_exits_1(tmp_path: Path) -> None:
-    port = Port()
-    port.release()
-    url = f"http://127.0.0.1:{port.number}"
-    result = start(
-        "node", f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={url}",
-        f"--initial-advertise-peer-urls={url}", f"--initial-cluster=default={url}", directory=tmp_path,
-    )  # fmt: skip
+    with Port() as port:
+        url = f"http://127.0.0.1:{port.number}"
+        result = start(
+            "node", f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={url}",
+            f"--initial-advertise-peer-urls={url}", f"--initial-cluster=default={url}", directory=tmp_path,
+        )  # fmt: skip
     assert result.returncode == 1
     assert orjson.loads(result.stderr.splitlines()[-1])["error"] == (
         f"listen tcp 127.0.0.1:{port.number}: bind: address already in use"

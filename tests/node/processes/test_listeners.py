@@ -3,6 +3,7 @@
 import errno
 import os
 import socket
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -27,10 +28,9 @@ def bound_name(fd: int) -> object:
 
 
 @pytest.fixture
-def port() -> int:
-    held = Port()
-    held.release()
-    return held.number
+def port() -> Iterator[int]:
+    with Port() as held:
+        yield held.number
 
 
 @pytest.mark.parametrize(("host", "name"), [("127.0.0.1", "127.0.0.1"), ("localhost", "127.0.0.1")])

@@ -80,7 +80,9 @@ def sorted_words(text: str) -> list[str]:
     ],
 )
 def test_invalid_initial_cluster_gives_same_error_as_etcd(arguments: tuple[str, ...], tmp_path: Path) -> None:
-    code, text = run_etcd(("--listen-peer-urls=http://127.0.0.1:0", *arguments), {}, tmp_path)
+    # etcd listens before it checks these flags, and its default ports may be in use.
+    listen = ("--listen-peer-urls=http://127.0.0.1:0", "--listen-client-urls=http://127.0.0.1:0")
+    code, text = run_etcd((*listen, "--advertise-client-urls=http://a:1", *arguments), {}, tmp_path)
     assert (1, sorted_words(start_error(parsed(*arguments)))) == (code, sorted_words(text))
 
 
