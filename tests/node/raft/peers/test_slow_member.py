@@ -139,13 +139,15 @@ def test_control_message_and_forward_queues_are_bounded(kind: str) -> None:
 
 def test_connection_to_stalled_peer_is_replaced_after_probe_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "PROBE_INTERVAL_S", 0.01)
-    monkeypatch.setattr(peer, "PROBE_TIMEOUT_S", 0.2)
 
     async def test() -> None:
         m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [Endpoint.tcp()])
         await start_connected(m1, m2)
         since = m1.transport.connected_since(2)
         set_reading(m2, False)
+        with monkeypatch.context() as patch:  # a delay of this process must not time out a healthy connection
+            patch.setattr(peer, "PROBE_TIMEOUT_S", 0.2)
+            await until(lambda: bool(m1.recorder.logged("lost the connection to a peer")))
         await until(lambda: m1.transport.connected_since(2) not in (since, None))  # another connection is read
         assert "no response for" in m1.recorder.logged("lost the connection to a peer")[0]["error"]
         assert 2 in m1.recorder.unreachable

@@ -62,7 +62,7 @@ def checkpoint(tmp_path: Path) -> Path:
     directory = make_checkpoint(tmp_path / "checkpoint", {"CURRENT": 16, "000001.sst": 9 * MIB, "000002.sst": 3 * MIB})
     with (directory / "000001.sst").open("r+b") as file:
         file.seek(5 * MIB + 1)
-        file.write(MARK)
+        file.write(MARK * 2)  # one copy may be split between two reads of the proxy
     return directory
 
 

@@ -5,7 +5,7 @@ import threading
 from functools import partial
 
 from kvorum.node.raft.snapshots.thread import WorkerThread
-from tests.node.raft.peers.members import run, until
+from tests.node.raft.peers.members import DEADLINE_S, run, until
 
 Results = list[tuple[int, BaseException | None]]
 
@@ -56,12 +56,13 @@ def test_close_drops_jobs_that_have_not_started() -> None:
 
         def wait() -> None:
             started.set()
-            resume.wait()
+            resume.wait(DEADLINE_S)
 
         thread(wait, partial(record, results, 1))
         thread(lambda: None, partial(record, results, 2))
         started.wait()
-        threading.Timer(0.01, resume.set).start()
+        # The first job runs until `close` has cancelled the queued ones, of which this is the last.
+        thread._executor.submit(lambda: None).add_done_callback(lambda _: resume.set())
         thread.close()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
