@@ -170,9 +170,9 @@ def test_connection_to_non_listening_member_is_closed(pair: Pair) -> None:
 
 def test_connection_from_non_member_process_is_closed(pair: Pair) -> None:
     """The relay identifies the dialing process, and closes connections that are not from a member."""
-    code = f"import socket; print(socket.create_connection(('127.0.0.1', {pair.ports[1].number})).recv(1))"
-    # `setsid --fork` ends at once, so that its child is no descendant of this process, which is member `a`
+    code = f"import socket; input(); print(socket.create_connection(('127.0.0.1', {pair.ports[1].number})).recv(1))"
+    # Once `setsid --fork` has exited, its child is no descendant of this process, which is member `a`.
     command = ["setsid", "--fork", sys.executable, "-W", "ignore", "-c", code]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as non_member:
-        assert non_member.stdout is not None
-        assert non_member.stdout.read() == "b''\n"
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as non_member:
+        non_member.wait(30)
+        assert non_member.communicate("\n", 30)[0] == "b''\n"

@@ -5,10 +5,12 @@ from types import SimpleNamespace
 
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import PutRequest, WatchResponse
-from loadtest.harness.launcher import Kind
+from loadtest.harness.launcher import Kind, wait_until
 from loadtest.standalone import watch_latency
 from loadtest.suite.loads import PUT, RANGE
 from tests.kvorum.wire.serving import Echo, Serving
+
+SECONDS = 0.5
 
 
 def test_benchmark_measures_event_latency_during_large_reads(monkeypatch, capsys) -> None:
@@ -29,9 +31,18 @@ def test_benchmark_measures_event_latency_during_large_reads(monkeypatch, capsys
     def read(connection, stream_id, _head, _message) -> None:
         connection.reply(stream_id, bytes(1 << 20))
 
+    class WaitingClient(watch_latency.SlowClient):
+        def run(self, seconds):
+            """The measured run lasts until an event has arrived: the writer can take long to connect."""
+            rate, receive = super().run(seconds), super().run
+            if seconds == SECONDS:
+                wait_until(lambda: self.latencies_ms or (receive(0.05) and self.latencies_ms), "an event")
+            return rate
+
+    monkeypatch.setattr(watch_latency, "SlowClient", WaitingClient)
     with Serving(unary={PUT: put, RANGE: read}, streams={"/etcdserverpb.Watch/Watch": Watch}) as serving:
         server = SimpleNamespace(address=f"127.0.0.1:{serving.port}", kind=Kind.KVORUM)
-        watch_latency.measure(server, argparse.Namespace(rate=50.0, reads=2, seconds=0.5))
+        watch_latency.measure(server, argparse.Namespace(rate=50.0, reads=2, seconds=SECONDS))
         assert serving.server.routes[RANGE].ok > 2
     kind, events, *_ = capsys.readouterr().out.split()
     assert kind == "kvorum"
