@@ -155,7 +155,9 @@ class TestThreeMembers:
         before = members(cluster.wait_for_leader())
         cluster.replace(member)
         assert get_values(member) == ["Mw=="]
-        after = members(cluster.wait_for_leader())
+        leader = cluster.wait_for_leader()
+        assert get_values(leader) == ["Mw=="]  # linearizable, so it has applied the new member's name too
+        after = members(leader)
         assert after.keys() == before.keys()
         assert {name for name in after if after[name] != before[name]} == {member.name}
 

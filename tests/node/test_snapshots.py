@@ -120,7 +120,9 @@ def test_lagging_follower_catches_up_from_snapshot(cluster: Cluster) -> None:
     write(follower, 3)
     wait_caught_up(others[1], [follower, others[0]])
     leader = cluster.wait_for_leader()
-    assert metric_sum(leader, "etcd_network_snapshot_send_success") == 1
+    sent = "etcd_network_snapshot_send_success"
+    wait_until(lambda: metric_sum(leader, sent) > 0, "the low-priority sender to exit", TIMEOUT_S)
+    assert metric_sum(leader, sent) == 1
     assert metric_sum(leader, "etcd_snap_fsync_duration_seconds_count") >= 1
     assert metric_sum(follower, "etcd_network_snapshot_receive_success") == 1
     assert metric_sum(follower, "etcd_network_snapshot_receive_total_duration_seconds_count") == 1
