@@ -27,10 +27,11 @@ def process_named(server: Server, name: str) -> int:
 
 @pytest.mark.parametrize("name", ["kvorum-apply", pytest.param("kvorum-raft", marks=pytest.mark.full)])
 def test_stalled_process_bounds_queued_requests_and_completes_accepted_ones(name: str) -> None:
-    """Invariant 8. The stall is shorter than the supervisor's heartbeat timeout."""
+    """Invariant 8. The supervisor is suspended too: sending the puts may take longer than its heartbeat timeout."""
     with start_kvorum() as server, Api(server.address) as api:
         stalled = process_named(server, name)
         api(RangeRequest(key=b"k"))
+        os.kill(server.pid, signal.SIGSTOP)
         os.kill(stalled, signal.SIGSTOP)
         try:
             calls = {b"k%04d" % n: api.start_call(PutRequest(key=b"k%04d" % n, value=VALUE)) for n in range(PUTS)}
@@ -38,6 +39,7 @@ def test_stalled_process_bounds_queued_requests_and_completes_accepted_ones(name
             assert all(isinstance(call.outcome(), Status) for call in calls.values() if call.done)
         finally:
             os.kill(stalled, signal.SIGCONT)
+            os.kill(server.pid, signal.SIGCONT)
         statuses = {key: found if isinstance(found := call.outcome(), Status) else OK for key, call in calls.items()}
         assert set(statuses.values()) <= {OK, errors.TIMEOUT, errors.REQUEST_TOO_MANY_REQUESTS}
         # A slow machine needs more than a call's time to send all this.
