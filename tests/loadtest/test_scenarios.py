@@ -172,19 +172,19 @@ def test_scenario_starts_and_stops_from_locust_web_ui() -> None:
             except ConnectionRefusedError:
                 return False
 
-        def count(name: str) -> int:
-            stats = web_request("GET", "/stats/requests")["stats"]
-            return sum(int(item["num_requests"]) for item in stats if item["name"] == name)
+        def count(name: str, page: Mapping[str, Any]) -> int:
+            return sum(int(item["num_requests"]) for item in page["stats"] if item["name"] == name)
 
         wait_until(is_up, "locust's page", TIMEOUT_S)
         form = {"user_count": 4, "spawn_rate": 10, "host": server.address, "writers": 2, "user_rate": 50}
         assert web_request("POST", "/swarm", form)["success"]
-        wait_until(lambda: count("Watch event") > 100, "events", TIMEOUT_S)
+        wait_until(lambda: count("Watch event", web_request("GET", "/stats/requests")) > 100, "events", TIMEOUT_S)
         assert web_request("POST", "/stop")["success"]
         final_stats = web_request("GET", "/stats/requests")
         assert final_stats["errors"] == []
-        puts, events = count("Put"), count("Watch event")
-        assert puts < events <= 2 * puts  # two users watch, and two write
+        puts, events = count("Put", final_stats), count("Watch event", final_stats)
+        # Two users watch, and two write. Locust caches this page, so each writer may have had a put in flight.
+        assert puts < events <= 2 * (puts + 2)
         locust.send_signal(signal.SIGINT)
         assert locust.wait(TIMEOUT_S) == 0
 
