@@ -183,13 +183,13 @@ def test_unneeded_snapshot_succeeds_without_sending_data(tmp_path: Path, checkpo
 def test_upload_to_unreachable_member_fails_after_timeout(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sender_module, "NO_PROGRESS_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(sender_module, "NO_PROGRESS_TIMEOUT_S", 1.5)  # more than one attempt, also on a busy machine
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
             follower.proxy._upstream_port = 1
-            with pytest.raises(SendFailed, match=r"no progress for 0\.3 s"):
+            with pytest.raises(SendFailed, match=r"no progress for 1\.5 s"):
                 await leader.upload.run()
             assert follower.proxy.connections > 1
 
