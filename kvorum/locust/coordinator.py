@@ -131,6 +131,8 @@ class Coordinator:
         self.has_started = True
         if self._master is None:
             gevent.spawn(run.measure_saturation)
+        else:  # a worker needs the others' writes even if they arrive before its first message
+            self._workers = {worker_id: _WorkerState(time.monotonic()) for worker_id in self._master.clients}
 
     def interrupt(self) -> None:
         self.is_interrupted = True

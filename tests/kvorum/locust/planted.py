@@ -18,6 +18,7 @@ from locust.rpc import Message
 from kvorum.locust import run as run_module
 from kvorum.locust.client import ReportingCore
 from kvorum.locust.streams import WatchStream
+from kvorum.locust.worker import Worker
 from kvorum.pb import rpc_pb2 as rpc
 
 CONFIG = json.loads(os.environ["PLANTED"])
@@ -141,6 +142,22 @@ def offset_clocks():
         sys.modules["locust.user.wait_time"].perf_counter = time.perf_counter
 
     os.register_at_fork(before=lambda: forks.append(None), after_in_child=offset)
+
+
+def delay_first_sync_on_second_worker():
+    """Its users start, and receive the other worker's events, before it has reported to the master."""
+
+    @events.test_start.add_listener
+    def plant(environment, **_):
+        if getattr(environment.runner, "worker_index", 0) == 1:
+            sync = Worker._sync
+
+            def delayed(worker):
+                Worker._sync = sync
+                gevent.sleep(1)
+                sync(worker)
+
+            Worker._sync = delayed
 
 
 def log_messages():

@@ -96,9 +96,10 @@ def test_violation_between_users_on_different_workers_fails_the_run(scenario, fa
 
 
 @pytest.mark.full
-def test_event_delays_are_right_when_workers_clocks_differ_by_hours(endpoints, tmp_path):
+@pytest.mark.parametrize("fault", ["offset_clocks", "delay_first_sync_on_second_worker"])
+def test_event_delays_are_right_when_workers_clocks_differ_or_one_reports_late(fault, endpoints, tmp_path):
     options = (endpoints, "--processes=2", "--writers=2")  # a writer and a watcher on each
-    with running(tmp_path, "watch_fan_out", *options, until={"Watch event": 60}, faults=["offset_clocks"]) as test:
+    with running(tmp_path, "watch_fan_out", *options, until={"Watch event": 60}, faults=[fault]) as test:
         test.expect_status(0)
     events = test.rows["Watch event"]
     assert events["mean"] > 0
