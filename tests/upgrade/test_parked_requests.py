@@ -65,6 +65,10 @@ def large_writes(connect, acknowledged):
         writer.result()
 
 
+def compact_index(member):
+    return max((record["compact-index"] for record in member.log_records("compacted Raft logs")), default=0)
+
+
 @pytest.mark.full
 def test_large_writes_stay_atomic_through_upgrade_crash_snapshot_and_move(tmp_path, tls):
     flags = {"snapshot-count": "10", "snapshot-catchup-entries": "2"}
@@ -99,10 +103,12 @@ def test_large_writes_stay_atomic_through_upgrade_crash_snapshot_and_move(tmp_pa
                 member.start()
             wait_until(lambda: all(map(parked_requests, source.members)), "parked requests", TIMEOUT_S)
 
-            compactions = [len(member.log_records("compacted Raft logs")) for member in (first, second)]
             last.kill()
-            for member, before in zip((first, second), compactions, strict=True):
-                wait_until(lambda: len(member.log_records("compacted Raft logs")) > before + 2, "compaction", TIMEOUT_S)  # noqa: B023
+            progress()  # then the commit index is past the end of the killed member's log
+            with connect(source.addresses[:2]) as db:
+                missed = db.status().raft_index
+            # After sending a snapshot, as in the upgrade, a leader retains its log for a while.
+            wait_until(lambda: min(map(compact_index, (first, second))) > missed, "compaction", TIMEOUT_S)
             installed = len(last.log_records("installed a snapshot from the leader"))
             last.start()
             wait_until(
