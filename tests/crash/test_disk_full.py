@@ -35,6 +35,8 @@ from tests.servers import start_kvorum
 
 MIB = 1 << 20
 VALUE = bytes(100_000)
+RECLAIM_TIMEOUT_S = 300.0
+"""Compacting 120,000 versions takes seconds of CPU, and yields to other work on a busy machine."""
 
 
 def alarms(api: Api) -> list[tuple[int, int]]:
@@ -150,9 +152,10 @@ def test_documented_recovery_steps_reclaim_a_disk_filled_with_data(
         for first in range(0, count, 256):
             keys_ = [b"%07d" % number for number in range(first, min(count, first + 256), 2)]
             api(TxnRequest(success=[RequestOp(request_delete_range=DeleteRangeRequest(key=key)) for key in keys_]))
-        api(CompactionRequest(revision=api(StatusRequest()).header.revision, physical=True))
+        revision = api(StatusRequest()).header.revision
+        api(CompactionRequest(revision=revision, physical=True), timeout_s=RECLAIM_TIMEOUT_S)
         wait_until(lambda: len(list(disk.host_path.glob("data/member/wal/*.wal"))) == 1, "the WAL to shrink")
-        api(DefragmentRequest())
+        api(DefragmentRequest(), timeout_s=RECLAIM_TIMEOUT_S)
         assert api(StatusRequest()).dbSize < (0.6 if batch == 1 else 1.3) * count * size_bytes
         disarm(api)
         assert all(put(api, first) for first in range(count, count + count // 8, batch))
