@@ -18,6 +18,9 @@ VALUE = bytes(16_000)
 """Larger requests are slowed by flow control instead."""
 PUTS = 6_400
 """More than a front queues: 64 MiB, or 4,190 of these."""
+TIMEOUT_S = 100.0
+FLAGS = {"election-timeout": "50000"}
+"""Raises the request timeout to 105 s. A put that timed out would make space in the queue for another."""
 
 
 def process_named(server: Server, name: str) -> int:
@@ -28,24 +31,24 @@ def process_named(server: Server, name: str) -> int:
 @pytest.mark.parametrize("name", ["kvorum-apply", pytest.param("kvorum-raft", marks=pytest.mark.full)])
 def test_stalled_process_bounds_queued_requests_and_completes_accepted_ones(name: str) -> None:
     """Invariant 8. The supervisor is suspended too: sending the puts may take longer than its heartbeat timeout."""
-    with start_kvorum() as server, Api(server.address) as api:
+    with start_kvorum(FLAGS) as server, Api(server.address) as api:
         stalled = process_named(server, name)
         api(RangeRequest(key=b"k"))
         os.kill(server.pid, signal.SIGSTOP)
         os.kill(stalled, signal.SIGSTOP)
         try:
-            calls = {b"k%04d" % n: api.start_call(PutRequest(key=b"k%04d" % n, value=VALUE)) for n in range(PUTS)}
-            wait_until(lambda: sum(call.done for call in calls.values()) >= PUTS // 4, "calls to be rejected")
+            keys = (b"k%04d" % number for number in range(PUTS))
+            calls = {key: api.start_call(PutRequest(key=key, value=VALUE), timeout_s=TIMEOUT_S) for key in keys}
+            wait_until(lambda: sum(call.done for call in calls.values()) >= PUTS // 4, "rejections", TIMEOUT_S)
             assert all(isinstance(call.outcome(), Status) for call in calls.values() if call.done)
         finally:
             os.kill(stalled, signal.SIGCONT)
             os.kill(server.pid, signal.SIGCONT)
         statuses = {key: found if isinstance(found := call.outcome(), Status) else OK for key, call in calls.items()}
-        assert set(statuses.values()) <= {OK, errors.TIMEOUT, errors.REQUEST_TOO_MANY_REQUESTS}
-        # A slow machine needs more than a call's time to send all this.
-        accepted = {key for key, status in statuses.items() if status in (OK, errors.TIMEOUT)}
+        assert set(statuses.values()) <= {OK, errors.REQUEST_TOO_MANY_REQUESTS}
+        accepted = {key for key, status in statuses.items() if status == OK}
         assert 0.6 * PUTS <= len(accepted) <= 0.75 * PUTS
         stored = {kv.key for kv in api(RangeRequest(key=b"k", range_end=b"l", keys_only=True)).kvs}
-        assert {key for key, status in statuses.items() if status == OK} <= stored <= accepted
+        assert stored == accepted
         assert api.status(PutRequest(key=b"after", value=VALUE)) == OK
         assert server.ready_count() == 1
