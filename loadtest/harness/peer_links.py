@@ -40,6 +40,15 @@ def holds_socket(pids: Iterable[int], inode: int) -> bool:
     return False
 
 
+async def close_listener(server: asyncio.Server) -> None:
+    """Returns once every accepted connection has its protocol. asyncio leaks one whose server closes before that."""
+    for listener in server.sockets:
+        asyncio.get_running_loop().remove_reader(listener)
+    for _ in range(2):  # one iteration creates the transport, and the next calls `connection_made`
+        await asyncio.sleep(0)
+    server.close()
+
+
 class _RelayEnd(asyncio.Protocol):
     """One end of a relayed connection; it forwards its input to the other end."""
 
@@ -149,9 +158,8 @@ class PeerLinks:
     def close(self) -> None:
         async def shut_down() -> None:
             self._closing = True
-            await asyncio.sleep(0)  # a newly accepted connection cannot attach to a closed server, and would leak
             for server in self._servers.values():
-                server.close()
+                await close_listener(server)
             for task in self._tasks:
                 task.cancel()
             # Includes the loop's own tasks, which may hold accepted sockets that must be closed.

@@ -13,6 +13,7 @@ from kvorum.errors import Code
 from kvorum.methods import AUTHENTICATE, KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, RANGE, SNAPSHOT
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.wire.server import Server
+from loadtest.harness.peer_links import close_listener
 
 
 class Member:
@@ -77,7 +78,7 @@ class Member:
         self.address = f"127.0.0.1:{self.listener.sockets[0].getsockname()[1]}"
 
     async def stop(self):
-        self.listener.close()
+        await close_listener(self.listener)
         await self.server.shutdown(0)
 
 

@@ -1,5 +1,8 @@
 """Relays between members: bytes wait only in a blocked direction, and are delivered once it is healed."""
 
+import asyncio
+import contextlib
+import gc
 import os
 import random
 import socket
@@ -176,3 +179,19 @@ def test_connection_from_non_member_process_is_closed(pair: Pair) -> None:
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as non_member:
         non_member.wait(30)
         assert non_member.communicate("\n", 30)[0] == "b''\n"
+
+
+def test_connection_that_arrives_while_links_close_is_closed(pair: Pair) -> None:
+    run = pair.links._run
+
+    async def dial_then(shut_down):
+        pair.dial()
+        await asyncio.sleep(0)  # the loop accepts the connection right after the first step of `shut_down`
+        await shut_down
+
+    pair.links._run = lambda shut_down: run(dial_then(shut_down))
+    pair.links.close()
+    pair.links.close = lambda: None
+    with contextlib.suppress(ConnectionResetError):
+        assert pair.dialled[0].recv(1) == b""
+    gc.collect()  # a leaked socket would fail this test with a warning, instead of a later one
