@@ -116,21 +116,20 @@ class RotatingFile:
     def _lock_and_rotate(self, size: int) -> bool:
         """Locks the current file, trying to rotate it if `size` bytes do not fit. Returns whether it is locked."""
         for _ in range(FOLLOW_TRIES):
-            if not _try_lock(self._fd):
-                return False
+            locked = _try_lock(self._fd)  # a rotated file is left even if this fails: it may already be deleted
             file_stat = os.fstat(self._fd)
             try:
                 rotate = self._is_current(file_stat)
                 if rotate:
-                    if not file_stat.st_size or file_stat.st_size + size <= self._rotation.max_size_bytes:
-                        return True
+                    if not locked or not file_stat.st_size or file_stat.st_size + size <= self._rotation.max_size_bytes:
+                        return locked
                     self._path.rename(self._unused_backup_path())
                 fd = _open(self._path, file_stat.st_mode & 0o777)
             except OSError:
                 if not file_stat.st_nlink:  # deleted, and cannot be created again
                     fcntl.flock(self._fd, fcntl.LOCK_UN)
                     raise
-                return True  # a file that grows too large is better than no log
+                return locked  # a file that grows too large is better than no log
             os.close(self._fd)  # which unlocks it
             self._fd = fd
             with suppress(OSError):

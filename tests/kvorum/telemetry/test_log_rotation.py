@@ -208,6 +208,16 @@ class TestFile:
         log.write(b"3\n")
         assert log.path.read_bytes() == b"3\n"
 
+    def test_no_line_is_lost_while_a_stopped_process_locks_the_rotated_file(self, tmp_path: Path) -> None:
+        rotation = Rotation(max_size_bytes=4, compress=True)
+        log, other = Log(tmp_path / "k.log", rotation), Log(tmp_path / "k.log", rotation)
+        log.write(b"111\n")
+        with log.path.open("rb") as stopped:
+            other.write(b"2\n")
+            fcntl.flock(stopped, fcntl.LOCK_EX)
+            log.write(b"3\n")
+        assert log.path.read_bytes() == b"2\n3\n"
+
 
 class TestCompression:
     def test_partial_gzip_from_interrupted_compression_is_overwritten(self, tmp_path: Path) -> None:
