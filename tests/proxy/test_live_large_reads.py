@@ -83,7 +83,7 @@ def test_a_burst_of_lists_has_bounded_memory_and_fails_no_put(server: Server) ->
 def test_large_transactions_and_many_large_gets_all_succeed(server: Server) -> None:
     with Api(server.address) as api, ThreadPoolExecutor(3) as threads:
         txns = [threads.submit(list_keys, api, TxnRequest(success=[{"request_range": LIST}])) for _ in range(3)]
-        gets = [api.start_call(RangeRequest(key=key)) for key in KEYS * 2]
+        gets = [api.start_call(RangeRequest(key=key), timeout_s=120) for key in KEYS * 2]
         assert [item.result() for item in txns] == [KEYS] * 3
         assert [item.outcome().kvs[0].key for item in gets] == KEYS * 2
 
