@@ -1,5 +1,6 @@
 """The relay between sockets loses, duplicates and reorders nothing, even when a receiver is blocked."""
 
+import gc
 import random
 import select
 import socket
@@ -26,6 +27,12 @@ def tcp_pair() -> tuple[socket.socket, socket.socket]:
     one.setblocking(False)
     other.setblocking(False)
     return one, other
+
+
+@pytest.fixture(scope="module", autouse=True)
+def collect_garbage() -> None:
+    """Garbage of earlier tests can hold descriptors, which would close between two counts."""
+    gc.collect()
 
 
 def open_fds() -> int:

@@ -1,6 +1,7 @@
 """Starting the peer transport, extra routes on the peer port, and clean shutdown."""
 
 import asyncio
+import gc
 import socket
 from pathlib import Path
 
@@ -130,6 +131,12 @@ def test_peer_channel_rejects_invalid_url(url: str) -> None:
             peer_channel(url, None)
 
     run(test)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def collect_garbage() -> None:
+    """Garbage of earlier tests can hold descriptors, which would close between two counts."""
+    gc.collect()
 
 
 def open_files() -> int:
