@@ -113,7 +113,8 @@ def test_connections_move_only_when_the_other_cluster_is_active(tmp_path):
 
 @pytest.mark.full
 def test_connection_waiting_for_active_cluster_is_closed_at_deadline(tmp_path, monkeypatch):
-    code = "import sys; from kvorum.gateway import command, process; process.HOLD_S = 0.1; command.main(sys.argv[1:])"
+    code = "import sys; from kvorum.gateway import command, process; "
+    code += "process.HOLD_TIMEOUT_S /= 100; command.main(sys.argv[1:])"
     monkeypatch.setattr("tests.gateway.backends.SLOW_STOP_COMMAND", [sys.executable, "-c", code])
     with contextlib.closing(FakeMember(b"a", "down")) as one, contextlib.closing(FakeMember(b"b", "down")) as other:
         flags = (f"--endpoints={one.address}", f"--standby-endpoints={other.address}")
