@@ -3,11 +3,13 @@
 import contextlib
 import http.client
 import os
+import re
 import resource
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -15,6 +17,7 @@ from kvorum import Client, EtcdError
 from kvorum.embed.ports import Port
 from loadtest.harness import processes
 from loadtest.harness.launcher import server_environment, wait_until
+from loadtest.harness.peer_links import holds_socket
 from tests.servers import start_kvorum, start_proxy
 
 WEBSOCKET = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Version": "0"}
@@ -52,7 +55,17 @@ def check_requests(server, pids, requests):
 @pytest.fixture(scope="module")
 def member():
     with start_kvorum({"enable-v2": "true", "bcrypt-cost": "4"}) as server:
+        # ZeroMQ aborts if it cannot accept a link. Clients cannot cause that: descriptors are reserved from them.
+        fronts = front_pids(server)
+        links = 2 * (3 + len(fronts))  # data and control, from apply, raft, watch and each front
+        wait_until(lambda: all(accepted_links(pid) == links for pid in fronts), "the links to the fronts")
         yield server
+
+
+def accepted_links(pid):
+    """The number of a process's connected Unix sockets that have the path of an inbox (proc_pid_net(5))."""
+    inodes = re.findall(r" 03 +(\d+) .*/\d+[cd]$", Path("/proc/net/unix").read_text(), re.MULTILINE)
+    return sum(holds_socket([pid], int(inode)) for inode in set(inodes))
 
 
 def front_pids(member):
