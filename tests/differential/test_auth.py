@@ -496,9 +496,11 @@ def test_A30_W24_watch_permission_is_checked_only_at_creation(auth_server: AuthS
     with logged_in(auth_server.address, name, "p") as api, api.watch(api.metadata) as stream:
         stream.send(create)
         stream.wait(lambda replies: replies and replies[0].created)
+        auth_server.root(rpc.PutRequest(key=b"watched", value=b"0"))
+        stream.wait(lambda replies: replies[1:])  # a proxy creates its upstream watch after it has responded
         auth_server.root(rpc.AuthRoleRevokePermissionRequest(role=role, key=b"watched"))
         auth_server.root(rpc.PutRequest(key=b"watched", value=b"1"))
-        assert stream.wait(lambda replies: [r for r in replies if r.events])[0].events[0].kv.value == b"1"
+        assert stream.wait(lambda replies: [r for r in replies if r.events][1:])[0].events[0].kv.value == b"1"
         stream.send(create)
         rejection = stream.wait(lambda replies: [r for r in replies if r.canceled])[0]
         assert "permission denied" in rejection.cancel_reason

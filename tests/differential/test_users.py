@@ -175,6 +175,8 @@ def test_A30_W24_running_watch_survives_revoked_permission_and_user_deletion(rea
     with alice.watch(alice.metadata) as stream:
         created = create_watch(stream, b"a")
         assert not created.canceled
+        realm(PutRequest(key=b"a"))
+        wait_events(stream, 1, created.watch_id)  # a proxy creates its upstream watch after it has responded
         for change in (
             AuthUserRevokeRoleRequest(name="alice", role="alice"),
             AuthUserChangePasswordRequest(name="alice", password="new"),
@@ -182,7 +184,7 @@ def test_A30_W24_running_watch_survives_revoked_permission_and_user_deletion(rea
         ):
             realm(change)
             realm(PutRequest(key=b"a", value=type(change).__name__.encode()))
-        seen = wait_events(stream, 3, created.watch_id)
+        seen = wait_events(stream, 4, created.watch_id)
         assert [event.kv.value for event in seen][-1] == b"AuthUserDeleteRequest"
 
 
