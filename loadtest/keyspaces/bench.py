@@ -18,7 +18,7 @@ from kvorum.base.wire.tls import client_context
 from kvorum.client import api
 from kvorum.pb.operator_pb2 import CreateRequest, Settings
 from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
-from kvorum.tools.replication.catalog import CREATE, PROVISION
+from kvorum.tools.source.catalog import CREATE, PROVISION
 from loadtest.generators.go_load import bounded_int
 from loadtest.harness.deployment import Deployment, running_deployment, tenant
 from loadtest.harness.launcher import Server

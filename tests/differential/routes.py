@@ -17,7 +17,7 @@ import pytest
 
 from kvorum import Client
 from kvorum.pb.operator_pb2 import CreateRequest
-from kvorum.tools.replication.catalog import CREATE
+from kvorum.tools.source.catalog import CREATE
 from loadtest.harness.launcher import Server
 from tests.servers import start_proxy
 

@@ -29,8 +29,8 @@ LAYERS = (
     ("kvorum.server",),
     # The tools.
     ("kvorum.tools", "kvorum.tools.v2_client"),
-    ("kvorum.tools.replication",),
-    ("kvorum.tools.backup",),
+    ("kvorum.tools.source",),
+    ("kvorum.tools.replication", "kvorum.tools.backup"),
     # The programs. locust runs inside `kvorumctl loadtest`, and uses its connection settings.
     ("kvorum.ctl", "kvorum.locust.catalog"),
     ("kvorum.locust",),
@@ -143,10 +143,12 @@ def test_member_proxy_and_gateway_do_not_import_each_other():
     [
         (SERVERS, ("kvorum.tools", "kvorum.ctl", "kvorum.locust")),
         ("kvorum.tools", "kvorum.server"),
+        ("kvorum.tools.backup", "kvorum.tools.replication"),
+        ("kvorum.tools.replication", "kvorum.tools.backup"),
         ("kvorum.node.front", "kvorum.node.raft"),
         ("kvorum.proxy.tenants", "kvorum.proxy.keyspaces"),
     ],
-    ids=["servers", "tools", "front", "tenants"],
+    ids=["servers", "tools", "backup", "replication", "front", "tenants"],
 )
 def test_package_does_not_import_what_it_must_work_without(importers, forbidden):
     for module, path in modules():

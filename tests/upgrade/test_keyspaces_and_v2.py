@@ -12,8 +12,8 @@ from kvorum.base.protocol.keyspaces import ANY_EPOCH, path_prefix
 from kvorum.client import api
 from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, CreateRequest, DescribeRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest
-from kvorum.tools.replication.catalog import CREATE
-from kvorum.tools.replication.operator_client import CHANGE, DESCRIBE
+from kvorum.tools.source.catalog import CREATE
+from kvorum.tools.source.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import tool_path
 from tests.upgrade.harness import REPEATS, secure_cluster, writing

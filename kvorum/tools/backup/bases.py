@@ -40,9 +40,8 @@ from kvorum.tools.backup.layout import SEGMENT_BYTES
 from kvorum.tools.backup.recorder import Recorder
 from kvorum.tools.backup.sources import Cluster
 from kvorum.tools.backup.writer import Writer, pack
-from kvorum.tools.replication.etcd import EtcdSource
-from kvorum.tools.replication.interfaces import Host, ReplicationError, TransientError
-from kvorum.tools.replication.snapshot_file import read_leases, read_users
+from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError
+from kvorum.tools.source.snapshot_file import read_leases, read_users
 
 CHECK_S: Final = 0.25
 MAX_BASE_AGE_MS: Final = 24 * 3600 * 1000
@@ -225,17 +224,17 @@ class BaseTaker:
         writer.index.last_base += 1
         base = Base(number=writer.index.last_base, writer=writer.id, cluster_id=cluster.id)
         base.position, base.changes_bytes = writer.next_position, writer.changes_bytes
-        base.is_from_etcd = isinstance(cluster.default_source, EtcdSource)
+        base.is_from_etcd = not cluster.default_source.has_catalog
         base.timeline = recorders[0].timeline.id if copy_id else 0
         before = {one.timeline.id: (one.copy.identity, one.timeline.head.revision) for one in recorders}
         described = {one.timeline.id: one.latest for one in recorders}
         self._numbers.uploading.add(base.number)
         try:
-            if isinstance(cluster.default_source, EtcdSource):
-                await cluster.default_source.position()  # its snapshot is not linearizable
+            if not cluster.default_source.has_linearizable_snapshots:
+                await cluster.default_source.position()  # This read waits until the member has all earlier writes.
             async with (cluster.connection.in_keyspace(copy_id) if copy_id else cluster.connection).snapshot() as file:
                 base.ms = self._host.now_ms() + 1
-                if file.has_named_keyspaces and isinstance(cluster.default_source, EtcdSource):
+                if file.has_named_keyspaces and not cluster.default_source.has_catalog:
                     self._host.log("Warning: the source's named keyspaces are not backed up: is --endpoints a proxy?")
                 contents, states = await self._upload(base, file.database, described)
             # The snapshot must be of the copy that still continues the timeline, and not older than `base.position`.

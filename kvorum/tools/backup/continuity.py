@@ -21,10 +21,10 @@ from kvorum.pb.backup_pb2 import Head
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.operator_pb2 import Description, Users
 from kvorum.tools.backup.sources import Copy
-from kvorum.tools.replication.batches import SourceCompacted
-from kvorum.tools.replication.checks import HISTORY_TIMEOUT_S, auth_version
-from kvorum.tools.replication.etcd import EtcdSource, Source
-from kvorum.tools.replication.interfaces import TransientError
+from kvorum.tools.source.batches import HISTORY_TIMEOUT_S, SourceCompacted
+from kvorum.tools.source.etcd import Source
+from kvorum.tools.source.interfaces import TransientError
+from kvorum.tools.source.operator_client import auth_version
 
 COMPARED_REVISIONS: Final = 8
 RESTORED: Final = "the source was restored"
@@ -41,14 +41,6 @@ def revision_checksums(events: Iterable[Event]) -> dict[int, int]:
         revision = event.kv.mod_revision
         checksums[revision] = (checksums.get(revision, 0) + zlib.crc32(event.SerializeToString())) & 0xFFFFFFFF
     return checksums
-
-
-async def describe_with_keys(source: Source) -> Description:
-    """Returns the source's revision together with its number of keys at that revision."""
-    if not isinstance(source, EtcdSource):
-        return await source.describe()
-    counted = await source.count_keys()
-    return Description(header=counted.header, keys=counted.count)
 
 
 async def check_continuity(copy: Copy, head: Head) -> tuple[Description, list[int]]:
@@ -75,7 +67,7 @@ async def check_continuity(copy: Copy, head: Head) -> tuple[Description, list[in
                 raise Gap(RESTORED)
             return position, checksums
     if position.header.revision == last:
-        counted = await describe_with_keys(copy.source)
+        counted = await copy.source.describe_with_keys()
         if counted.header.revision == last and counted.keys != head.keys:
             raise Gap(RESTORED)
     return position, known
@@ -83,7 +75,7 @@ async def check_continuity(copy: Copy, head: Head) -> tuple[Description, list[in
 
 async def _users_version(source: Source) -> Users:
     position = await source.position()  # etcd 3.4 reports the version as a metric, which is not linearizable
-    return await source.auth_status() if isinstance(source, EtcdSource) else position.users
+    return position.users if source.describes_users else await source.auth_status()
 
 
 async def _read_checksums(source: Source, first: int, last: int) -> list[int] | None:

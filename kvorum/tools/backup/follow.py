@@ -41,7 +41,7 @@ from kvorum.tools.backup.sources import POLL_S, Cluster, Connect, Copy, Poll, Su
 from kvorum.tools.backup.space import Space
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.writer import COMMIT_S, StoreRetries, Writer, take_over
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.source.interfaces import (
     Host,
     ReplicationError,
     TransientError,

@@ -15,7 +15,7 @@ from kvorum import errors
 from kvorum.tools.backup.layout import is_restorable
 from kvorum.tools.backup.recorder import Recorder
 from kvorum.tools.backup.writer import Writer
-from kvorum.tools.replication.interfaces import ReplicationError
+from kvorum.tools.source.interfaces import ReplicationError
 
 CHECK_S: Final = 0.25
 PAUSE_FACTOR: Final = 500

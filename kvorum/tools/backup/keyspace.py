@@ -16,13 +16,13 @@ from typing import Final, Protocol
 
 from kvorum import errors
 from kvorum.pb.backup_pb2 import Head, Timeline
-from kvorum.tools.backup.continuity import RESTORED, Gap, describe_with_keys
+from kvorum.tools.backup.continuity import RESTORED, Gap
 from kvorum.tools.backup.layout import INACTIVE, is_restorable, keyspace_label
 from kvorum.tools.backup.observer import Observer
 from kvorum.tools.backup.recorder import PollMarks, Recorder
 from kvorum.tools.backup.sources import Copy, choose
 from kvorum.tools.backup.writer import Writer
-from kvorum.tools.replication.interfaces import Host, ReplicationError, cancel_and_wait
+from kvorum.tools.source.interfaces import Host, ReplicationError, cancel_and_wait
 
 RETRY_S: Final = 0.2
 MAX_RETRY_S: Final = 2.0
@@ -168,7 +168,7 @@ class KeyspaceTracker:
 
     async def _start(self, copy: Copy) -> Timeline:
         """Adds a timeline that begins at the copy's current revision. It is restorable once it has a base."""
-        started_ms, described = self._context.host.now_ms(), await describe_with_keys(copy.source)
+        started_ms, described = self._context.host.now_ms(), await copy.source.describe_with_keys()
         index, entry = self._writer.index, copy.description.entry
         index.last_timeline += 1
         timeline = index.timelines.add(

@@ -21,7 +21,7 @@ from typing import Final
 from kvorum.tools.backup import layout
 from kvorum.tools.backup.interfaces import MissingObject, StoreUnavailable
 from kvorum.tools.backup.stores.objects import Objects
-from kvorum.tools.replication.interfaces import gather_or_cancel
+from kvorum.tools.source.interfaces import gather_or_cancel
 
 FLOOR_STEP: Final = 32
 RETAINED: Final = 16

@@ -26,7 +26,7 @@ from kvorum.pb.backup_pb2 import Hash, Observation, Section, Timeline
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.operator_pb2 import CatalogEntry, Changes, Users
 from kvorum.tools.backup.interfaces import BackupError
-from kvorum.tools.replication.checks import auth_version
+from kvorum.tools.source.operator_client import auth_version
 
 UNKNOWN_TTL_S: Final = 60
 """The TTL that is exported for a lease that was gone before the backup could read it."""

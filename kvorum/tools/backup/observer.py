@@ -17,10 +17,9 @@ from typing import Final, NoReturn
 from kvorum.pb.backup_pb2 import Observation, Timeline
 from kvorum.pb.operator_pb2 import Description, Users
 from kvorum.tools.backup.writer import Writer
-from kvorum.tools.replication.checks import auth_version
-from kvorum.tools.replication.etcd import EtcdSource, Source
-from kvorum.tools.replication.interfaces import Host, run_with_background
-from kvorum.tools.replication.session import ETCD_USERS_POLL_S
+from kvorum.tools.source.etcd import ETCD_USERS_POLL_S, Source
+from kvorum.tools.source.interfaces import Host, run_with_background
+from kvorum.tools.source.operator_client import auth_version
 
 USERS_PAUSE_S: Final = 1.0
 LIST_LEASES_S: Final = 10.0
@@ -88,7 +87,7 @@ class Observer:
         await run_with_background(self._follow_users(source), self._follow_leases(source))
 
     async def _follow_users(self, source: Source) -> NoReturn:
-        while isinstance(source, EtcdSource):
+        while not source.describes_users:
             self.needs_base = self._has_other_users(await source.auth_status())
             await asyncio.sleep(ETCD_USERS_POLL_S)
         while True:
@@ -119,14 +118,7 @@ class Observer:
     async def _list_leases(self, source: Source) -> None:
         """Lists the source's leases, and records those that were granted or revoked since the last list."""
         earlier = self._ttls.keys() | self._unlisted  # one that is looked up meanwhile may be newer than the list
-        if isinstance(source, EtcdSource):
-            ids = await source.lease_ids()
-            ttls = {lease_id: ttl_s for lease_id in ids if (ttl_s := self._ttls.get(lease_id))}
-            ttls |= await source.lease_ttls(ids - ttls.keys())
-            revision = (await source.position()).header.revision
-        else:
-            described = await source.describe(leases=True)
-            ttls, revision = {lease.ID: lease.TTL for lease in described.leases}, described.header.revision
+        ttls, revision = await source.list_leases(self._ttls)
         revoked = earlier - ttls.keys()
         self._unlisted -= earlier
         self._forget(revoked)

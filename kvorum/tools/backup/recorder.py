@@ -27,9 +27,8 @@ from kvorum.tools.backup.layout import SEGMENT_BYTES
 from kvorum.tools.backup.observer import Observer
 from kvorum.tools.backup.sources import Copy, Poll
 from kvorum.tools.backup.writer import Writer
-from kvorum.tools.replication.batches import Batch, RawWatchResponse, SourceCompacted
-from kvorum.tools.replication.etcd import EtcdSource
-from kvorum.tools.replication.interfaces import Host, ReplicationError, TransientError, run_with_background
+from kvorum.tools.source.batches import Batch, RawWatchResponse, SourceCompacted
+from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError, run_with_background
 
 QUEUE_BYTES: Final = 4 << 20
 LINGER_S: Final = 0.05
@@ -163,7 +162,7 @@ class Recorder:
     def _is_only_lost_revision_left(self, description: Description) -> bool:
         """Returns whether only the compact revision is missing. Older etcd never sends it if it only deleted keys."""
         is_next = description.header.revision == description.compact_revision == self._received + 1
-        return is_next and isinstance(self._source, EtcdSource) and not self._queue
+        return is_next and self._source.may_omit_deletions and not self._queue
 
     def _fail(self, error: Exception) -> None:
         self._failure, self.is_checked = error, False
@@ -249,8 +248,8 @@ class Recorder:
         ready = list(self._queue)
         # etcd before 3.4.34 and 3.5.16 omits the deletions of the compact revision from a watch that is behind. Its
         # events therefore wait for a poll, and for a count of the keys if that shows a compaction among them.
-        needs_key_count = isinstance(source, EtcdSource) and self.latest.compact_revision > head.revision
-        if isinstance(source, EtcdSource) and not needs_key_count:
+        needs_key_count = source.may_omit_deletions and self.latest.compact_revision > head.revision
+        if source.may_omit_deletions and not needs_key_count:
             if self._queue_bytes >= QUEUE_BYTES:
                 return await self._poll_now()
             ready = [received for received in ready if received.at < self._polled_at]
@@ -275,7 +274,7 @@ class Recorder:
         timeline, last = self.timeline, ready[-1].batch.last
         keys, leases, checksums = _summarize(ready)
         keys += timeline.head.keys
-        if needs_key_count and isinstance(self._source, EtcdSource):
+        if needs_key_count and self._source.may_omit_deletions:
             try:
                 if (await self._source.count_keys(last)).count != keys:
                     raise Gap(_compacted(self.latest.compact_revision))

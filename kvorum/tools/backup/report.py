@@ -11,7 +11,7 @@ from kvorum.base.protocol import methods
 from kvorum.client.api import Method
 from kvorum.errors import Code
 from kvorum.pb.operator_pb2 import ReportBackupRequest, ReportBackupResponse
-from kvorum.tools.replication.interfaces import Connection, ReplicationError
+from kvorum.tools.source.interfaces import Connection, ReplicationError
 
 REPORT_BACKUP: Final = Method(methods.OPERATOR_REPORT_BACKUP, ReportBackupRequest, ReportBackupResponse)
 

@@ -21,11 +21,11 @@ from kvorum.pb.backup_pb2 import Timeline
 from kvorum.pb.operator_pb2 import CatalogEntry, Description
 from kvorum.pb.rpc_pb2 import MemberListRequest, StatusRequest
 from kvorum.tools.backup.interfaces import BackupError
-from kvorum.tools.replication.catalog import SERVING, CatalogClient
-from kvorum.tools.replication.etcd import EtcdSource, Source, open_source
-from kvorum.tools.replication.interfaces import Connection, Host, KeyspacesUnsupported, ReplicationError, TransientError
-from kvorum.tools.replication.operator_client import OperatorClient
-from kvorum.tools.replication.standby.view import CatalogView
+from kvorum.tools.source.catalog import SERVING, CatalogClient
+from kvorum.tools.source.etcd import EtcdSource, Source, open_source
+from kvorum.tools.source.interfaces import Connection, Host, KeyspacesUnsupported, ReplicationError, TransientError
+from kvorum.tools.source.operator_client import OperatorClient
+from kvorum.tools.source.view import CatalogView
 
 POLL_S: Final = 0.2
 """The interval between polls of a cluster, which limits how precisely a time can be mapped to a revision."""
@@ -68,7 +68,7 @@ class Cluster:
         """Detects the kind of server, which an upgrade can change, and polls."""
         source = self.default_source = await open_source(self.connection)
         self._view = None
-        if isinstance(source, OperatorClient):
+        if source.has_catalog:
             self._view = CatalogView(CatalogClient(self.connection, self._host), self._host, self._on_change)
             try:
                 return await self.poll()

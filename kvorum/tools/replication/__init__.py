@@ -8,6 +8,6 @@ source's events at the same revisions and rejects clients; the *target* is the c
 Start reading at `follow`, which keeps a replica current, and at `cutover`, which promotes it. `seed` creates a replica,
 `move` combines all three steps, and `standby` applies them to all keyspaces of a cluster.
 
-Only `network`, `snapshot_file`, `spool` and `metrics` do I/O. The other modules reach clusters through a `Connection`
-and take time from the event loop, so that tests can simulate both.
+Only `spool` and `metrics` do I/O. The other modules reach clusters through the clients of `kvorum.tools.source` and
+take time from the event loop, so that tests can simulate both.
 """

@@ -18,11 +18,11 @@ from contextlib import aclosing
 from typing import Final, NamedTuple
 
 from kvorum import errors
-from kvorum.pb.operator_pb2 import CatalogEntry, Description, Progress, Users
+from kvorum.pb.operator_pb2 import CatalogEntry, Description, Progress
 from kvorum.pb.rpc_pb2 import AlarmType
-from kvorum.tools.replication.batches import SourceCompacted
-from kvorum.tools.replication.etcd import Source
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.source.batches import HISTORY_TIMEOUT_S, SourceCompacted
+from kvorum.tools.source.etcd import Source
+from kvorum.tools.source.interfaces import (
     RETRY_DELAY_S,
     Diverged,
     Host,
@@ -31,10 +31,9 @@ from kvorum.tools.replication.interfaces import (
     gather_or_cancel,
     with_retries,
 )
-from kvorum.tools.replication.operator_client import OperatorClient, state_name
+from kvorum.tools.source.operator_client import OperatorClient, state_name
 
 COMPARED_REVISIONS: Final = 16
-HISTORY_TIMEOUT_S: Final = 60.0
 COMPACTED_HISTORY_TIMEOUT_S: Final = 3.0
 RECHECK_S: Final = 1.0
 
@@ -48,11 +47,6 @@ class CheckedPair(NamedTuple):
     replica: Description
     verified: Progress | None
     """The record of the matching hash, or None if no hashes were compared."""
-
-
-def auth_version(users: Users) -> tuple[int, bool]:
-    """Returns a value that rises with every change of users or roles. An unchanged store reports revision 0 or 1."""
-    return max(1, users.revision), users.enabled
 
 
 def require_replica(entry: CatalogEntry) -> None:

@@ -21,8 +21,8 @@ from kvorum import errors
 from kvorum.base.protocol.limits import MAX_NAME_BYTES
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Changes, Description, Progress, ReplicateRequest
 from kvorum.tools.replication.checks import CheckedPair
-from kvorum.tools.replication.etcd import Source
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.source.etcd import Source
+from kvorum.tools.source.interfaces import (
     MAX_ATTEMPTS,
     RETRY_DELAY_S,
     Diverged,
@@ -31,7 +31,7 @@ from kvorum.tools.replication.interfaces import (
     ReplicationError,
     TransientError,
 )
-from kvorum.tools.replication.operator_client import OperatorClient
+from kvorum.tools.source.operator_client import OperatorClient
 
 FOLLOW: Final = "follow"
 CUTOVER: Final = "cutover"

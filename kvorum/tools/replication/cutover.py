@@ -29,10 +29,15 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Changes, Description
 from kvorum.pb.rpc_pb2 import AlarmType
-from kvorum.tools.replication.checks import CheckedPair, auth_version, check_pair, require_capacity, require_replica
+from kvorum.tools.replication.checks import CheckedPair, check_pair, require_capacity, require_replica
 from kvorum.tools.replication.claim import CUTOVER, Claim, already_running, is_replicator_alive
-from kvorum.tools.replication.etcd import USERS_CHANGED, EtcdSource, Source, corrupt_alarms, open_source
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.replication.leftovers import LeftoverChecker
+from kvorum.tools.replication.pipeline import Pipeline
+from kvorum.tools.replication.recovery import abort_attempt, frozen_notice, in_phase, is_source_of, source_of
+from kvorum.tools.replication.session import ReplicationSession
+from kvorum.tools.replication.shutdown import ShutdownDetector
+from kvorum.tools.source.etcd import USERS_CHANGED, EtcdSource, Source, corrupt_alarms, open_source
+from kvorum.tools.source.interfaces import (
     IN_PROGRESS,
     MAX_ATTEMPTS,
     Connection,
@@ -40,14 +45,10 @@ from kvorum.tools.replication.interfaces import (
     Host,
     ReplicationError,
     TransientError,
+    listening_endpoints,
     run_with_background,
 )
-from kvorum.tools.replication.leftovers import LeftoverChecker
-from kvorum.tools.replication.operator_client import OperatorClient, is_frozen_by
-from kvorum.tools.replication.pipeline import Pipeline
-from kvorum.tools.replication.recovery import abort_attempt, frozen_notice, in_phase, is_source_of, source_of
-from kvorum.tools.replication.session import ReplicationSession
-from kvorum.tools.replication.shutdown import ShutdownDetector, listening_endpoints
+from kvorum.tools.source.operator_client import OperatorClient, auth_version, is_frozen_by
 
 CAUGHT_UP_S: Final = 0.25
 """The source is frozen once a catch-up takes at most this long, or an eighth of the freeze timeout if that is more."""
@@ -179,7 +180,7 @@ class Cutover:
         source_header, replica_header = pair.source.header, pair.replica.header
         if source_header.cluster_id == replica_header.cluster_id and source_header.raft_term > replica_header.raft_term:
             self._host.log("The replica has the source's cluster ID and a lower term: restart clients such as Patroni")
-        if isinstance(source, EtcdSource):
+        if source.freezes_with_alarm:
             if self._options.stop_problem:
                 raise ReplicationError(self._options.stop_problem)
             endpoints = await source.member_endpoints()
@@ -358,7 +359,7 @@ class Cutover:
         if attempt.source_id or await listening_endpoints(self._connection, attempt.source_endpoints):
             try:
                 source = await source_of(self._connection, attempt)
-                if isinstance(source, EtcdSource):
+                if source.freezes_with_alarm:
                     self._peers = await source.peer_endpoints(attempt.source_endpoints)
                 current = await source.describe()
             except TransientError:

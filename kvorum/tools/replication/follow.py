@@ -19,8 +19,11 @@ from kvorum.base.backoff import Backoff
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.replication.checks import CheckedPair, check_pair, require_replica
 from kvorum.tools.replication.claim import FOLLOW, Claim, already_running, is_replicator_alive
-from kvorum.tools.replication.etcd import Source, open_source
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.replication.pipeline import Pipeline
+from kvorum.tools.replication.session import ReplicationSession
+from kvorum.tools.replication.spool import WatchSpool
+from kvorum.tools.source.etcd import Source, open_source
+from kvorum.tools.source.interfaces import (
     IN_PROGRESS,
     RETRY_DELAY_S,
     Connection,
@@ -30,10 +33,7 @@ from kvorum.tools.replication.interfaces import (
     TransientError,
     run_with_background,
 )
-from kvorum.tools.replication.operator_client import OperatorClient
-from kvorum.tools.replication.pipeline import Pipeline
-from kvorum.tools.replication.session import ReplicationSession
-from kvorum.tools.replication.spool import WatchSpool
+from kvorum.tools.source.operator_client import OperatorClient
 
 BACKOFF: Final = Backoff(RETRY_DELAY_S / 4, 2.0)
 

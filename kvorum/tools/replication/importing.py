@@ -34,12 +34,12 @@ from kvorum.pb.operator_pb2 import (
     Progress,
     Settings,
 )
-from kvorum.tools.replication.catalog import CREATE, SERVING, CatalogClient, already_exists
 from kvorum.tools.replication.claim import TAKEOVER_S, Claim
 from kvorum.tools.replication.cutover import LEASES_PER_WRITE
-from kvorum.tools.replication.interfaces import Host, ReplicationError, TransientError, with_retries
 from kvorum.tools.replication.ordered_writes import OrderedWrites
-from kvorum.tools.replication.snapshot_file import SnapshotFile
+from kvorum.tools.source.catalog import CREATE, SERVING, CatalogClient, already_exists
+from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError, with_retries
+from kvorum.tools.source.snapshot_file import SnapshotFile
 
 CHUNK_BYTES: Final = 512 << 10
 CHUNK_ROWS: Final = 500

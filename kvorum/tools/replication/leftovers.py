@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
-from kvorum.tools.replication.catalog import SERVING, CatalogClient
-from kvorum.tools.replication.etcd import EtcdSource, Source
-from kvorum.tools.replication.interfaces import ReplicationError, WrongRole
+from kvorum.tools.source.catalog import SERVING, CatalogClient
+from kvorum.tools.source.etcd import Source
+from kvorum.tools.source.interfaces import ReplicationError, WrongRole
 
 LISTED_NAMES: Final = 20
 
@@ -123,7 +123,7 @@ class LeftoverChecker:
         return leftovers
 
     async def v2_leftovers(self, source: Source) -> list[Leftover]:
-        if isinstance(source, EtcdSource):
+        if not source.describes_v2:
             return await self._v2_leftovers_from_listing("") if await source.may_have_v2() else []
         described = await source.describe(v2=True)
         summary = described.v2

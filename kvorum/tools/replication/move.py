@@ -24,15 +24,15 @@ from contextlib import contextmanager
 
 from kvorum.pb.operator_pb2 import Attempt, Catalog, CatalogEntry, Description
 from kvorum.tools.replication import recovery
-from kvorum.tools.replication.catalog import SERVING, UNFINISHED, CatalogClient, already_exists
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
 from kvorum.tools.replication.follow import Follower
 from kvorum.tools.replication.importing import Importer
-from kvorum.tools.replication.interfaces import Diverged, Fenced, ReplicationError, cancel_and_wait
-from kvorum.tools.replication.operator_client import state_name
 from kvorum.tools.replication.recovery import frozen_notice
 from kvorum.tools.replication.seed import seed_replica, wait_until_verified
 from kvorum.tools.replication.settings import remove_quota, without_quota
+from kvorum.tools.source.catalog import SERVING, UNFINISHED, CatalogClient, already_exists
+from kvorum.tools.source.interfaces import Diverged, Fenced, ReplicationError, cancel_and_wait
+from kvorum.tools.source.operator_client import state_name
 
 
 class Move:

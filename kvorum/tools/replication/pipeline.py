@@ -18,12 +18,12 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
-from kvorum.tools.replication.batches import BATCH_BYTES, BATCH_EVENTS, KEYSPACE_BATCH_EVENTS, Batch, RawWatchResponse
 from kvorum.tools.replication.claim import Claim
-from kvorum.tools.replication.etcd import Source
-from kvorum.tools.replication.interfaces import Diverged, TransientError
 from kvorum.tools.replication.ordered_writes import OrderedWrites
 from kvorum.tools.replication.spool import WatchSpool
+from kvorum.tools.source.batches import BATCH_BYTES, BATCH_EVENTS, KEYSPACE_BATCH_EVENTS, Batch, RawWatchResponse
+from kvorum.tools.source.etcd import Source
+from kvorum.tools.source.interfaces import Diverged, TransientError
 
 _RESPONSE_OVERHEAD_BYTES: Final = 1024
 """The memory of a buffered response, apart from its data."""

@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Description
-from kvorum.tools.replication.etcd import EtcdSource, Source, open_source
-from kvorum.tools.replication.interfaces import IN_PROGRESS, Connection, ReplicationError, TransientError
-from kvorum.tools.replication.operator_client import OperatorClient, state_name
+from kvorum.tools.source.etcd import EtcdSource, Source, open_source
+from kvorum.tools.source.interfaces import IN_PROGRESS, Connection, ReplicationError, TransientError
+from kvorum.tools.source.operator_client import OperatorClient, state_name
 
 
 def frozen_notice(abort_command: str) -> str:

@@ -17,20 +17,20 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from kvorum.pb.operator_pb2 import CatalogEntry, Settings
-from kvorum.tools.replication.batches import SourceCompacted
 from kvorum.tools.replication.claim import already_running, is_replicator_alive
-from kvorum.tools.replication.etcd import open_source
 from kvorum.tools.replication.follow import Follower
 from kvorum.tools.replication.importing import Importer
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.replication.spool import WatchSpool, spooling
+from kvorum.tools.source.batches import SourceCompacted
+from kvorum.tools.source.etcd import open_source
+from kvorum.tools.source.interfaces import (
     RETRY_DELAY_S,
     Connection,
     ReplicationError,
     WrongRole,
     run_with_background,
 )
-from kvorum.tools.replication.operator_client import state_name
-from kvorum.tools.replication.spool import WatchSpool, spooling
+from kvorum.tools.source.operator_client import state_name
 
 
 @asynccontextmanager

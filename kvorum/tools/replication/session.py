@@ -19,19 +19,18 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 from kvorum.pb.operator_pb2 import Changes, Description, Progress
-from kvorum.tools.replication.checks import CheckedPair, auth_version, compare_hashes, require_source
+from kvorum.tools.replication.checks import CheckedPair, compare_hashes, require_source
 from kvorum.tools.replication.claim import Claim
-from kvorum.tools.replication.etcd import EtcdSource, Source
-from kvorum.tools.replication.interfaces import RETRY_DELAY_S, Host, TransientError, run_with_background, with_retries
 from kvorum.tools.replication.pipeline import Pipeline
+from kvorum.tools.source.etcd import ETCD_USERS_POLL_S, Source
+from kvorum.tools.source.interfaces import RETRY_DELAY_S, Host, TransientError, run_with_background, with_retries
+from kvorum.tools.source.operator_client import auth_version
 
 T = TypeVar("T")
 
 POLL_S: Final = 0.2
 """The interval between polls of the source, and therefore the resolution of the measured lag."""
 USERS_POLL_S: Final = 2.0
-ETCD_USERS_POLL_S: Final = 10.0
-"""etcd's users are polled less often, because each poll adds an entry to its Raft log."""
 ETCD_VERIFY_S: Final = 3600.0
 """The pause between verifications of etcd while no event can have been lost. Each hash stalls a member's writes."""
 STALLED_S: Final = 60.0
@@ -135,7 +134,7 @@ class ReplicationSession:
 
     async def _follow_users(self) -> NoReturn:
         while True:
-            if isinstance(self._source, EtcdSource):
+            if not self._source.describes_users:
                 await self.copy_users(Description(users=await self._source.auth_status()))
                 await asyncio.sleep(ETCD_USERS_POLL_S)
             else:  # The regular polls of a kvorum source show its auth revision.

@@ -9,7 +9,7 @@ a former identity before another replica can take it. This module changes only s
 from __future__ import annotations
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Description, Settings
-from kvorum.tools.replication.operator_client import OperatorClient
+from kvorum.tools.source.operator_client import OperatorClient
 
 
 def without_quota(settings: Settings) -> Settings:

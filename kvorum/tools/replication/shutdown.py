@@ -21,12 +21,12 @@ from typing import Final
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
-from kvorum.tools.replication.batches import RawWatchResponse
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.source.batches import RawWatchResponse
+from kvorum.tools.source.interfaces import (
     RETRY_DELAY_S,
     Connection,
     ReplicationError,
-    gather_or_cancel,
+    listening_endpoints,
     run_with_background,
 )
 
@@ -38,11 +38,6 @@ OPEN_TIMEOUT_S: Final = 5.0
 STOP_TIMEOUT_S: Final = 60.0
 """The time that the members may take to stop, after the operator's confirmation."""
 STOP_POLL_S: Final = 0.02
-
-
-async def listening_endpoints(connection: Connection, endpoints: Sequence[str]) -> list[str]:
-    results = await gather_or_cancel(*map(connection.is_listening, endpoints))
-    return [endpoint for endpoint, listens in zip(endpoints, results, strict=True) if listens]
 
 
 class ShutdownDetector:

@@ -14,9 +14,9 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from typing import IO
 
-from kvorum.tools.replication.batches import RawWatchResponse
-from kvorum.tools.replication.etcd import Source
-from kvorum.tools.replication.interfaces import ReplicationError, cancel_and_wait
+from kvorum.tools.source.batches import RawWatchResponse
+from kvorum.tools.source.etcd import Source
+from kvorum.tools.source.interfaces import ReplicationError, cancel_and_wait
 
 
 class WatchSpool:

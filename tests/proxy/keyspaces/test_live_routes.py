@@ -20,8 +20,8 @@ from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest, MemberListRequest, RangeRequest, TxnRequest
 from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.proxy.keyspaces.service import CONFIRM_S
-from kvorum.tools.replication.catalog import CREATE
-from kvorum.tools.replication.operator_client import CHANGE
+from kvorum.tools.source.catalog import CREATE
+from kvorum.tools.source.operator_client import CHANGE
 from loadtest.harness.deployment import running_deployment, tenant
 from loadtest.harness.launcher import etcd_tool, wait_until
 from loadtest.harness.replicas import connection_flags, root_client, tool_path

@@ -45,8 +45,8 @@ def save(invocation: Invocation) -> None:
 
 
 def _ignored_by_etcd(path: str) -> str:
-    from kvorum.tools.replication.interfaces import ReplicationError
-    from kvorum.tools.replication.snapshot_file import SnapshotFile, snapshot_errors
+    from kvorum.tools.source.interfaces import ReplicationError
+    from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
 
     if not hasattr(os, "pread"):  # Windows
         return ""

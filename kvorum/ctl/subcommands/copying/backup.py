@@ -47,8 +47,8 @@ from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.retries import RetryingStore
 from kvorum.tools.backup.stores.urls import open_store
 from kvorum.tools.backup.verify import verify as verify_backup
-from kvorum.tools.replication.interfaces import Connection, run_with_background
-from kvorum.tools.replication.network import ClusterConnection
+from kvorum.tools.source.interfaces import Connection, run_with_background
+from kvorum.tools.source.network import ClusterConnection
 
 DEFAULT_KEYSPACE: Final = "-"
 MIN_RETENTION_MS: Final = 1000

@@ -34,19 +34,19 @@ from kvorum.ctl.subcommands.load.scratch import on_first_signal
 from kvorum.ctl.text import stdin
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.pb.operator_pb2 import Settings
-from kvorum.tools.replication.catalog import CatalogClient
 from kvorum.tools.replication.follow import Follower
 from kvorum.tools.replication.importing import MIN_RATE_BYTES, Importer
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.replication.pipeline import SHARED_WINDOW_BYTES
+from kvorum.tools.source.catalog import CatalogClient
+from kvorum.tools.source.interfaces import (
     Connection,
     Diverged,
     Host,
     ReplicationError,
     WrongRole,
 )
-from kvorum.tools.replication.network import ClusterConnection
-from kvorum.tools.replication.operator_client import OperatorClient
-from kvorum.tools.replication.pipeline import SHARED_WINDOW_BYTES
+from kvorum.tools.source.network import ClusterConnection
+from kvorum.tools.source.operator_client import OperatorClient
 
 EXIT_RESEED: Final = 6
 """Tells a service manager that a restart will not help."""

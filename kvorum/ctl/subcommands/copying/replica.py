@@ -17,11 +17,15 @@ from kvorum.ctl.subcommands.copying.replica_shell import command_line, run_stop_
 from kvorum.ctl.text.replica_status import forced_promotion_warning, format_status, retirement_warning, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.replication import recovery
-from kvorum.tools.replication.catalog import CatalogClient
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
-from kvorum.tools.replication.etcd import open_source
 from kvorum.tools.replication.follow import Follower
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.replication.leftovers import LeftoverChecker, named_entries
+from kvorum.tools.replication.seed import follow_named
+from kvorum.tools.replication.standby.follow import ClusterFollower
+from kvorum.tools.replication.standby.switch import with_shared_progress
+from kvorum.tools.source.catalog import CatalogClient
+from kvorum.tools.source.etcd import open_source
+from kvorum.tools.source.interfaces import (
     RETRY_DELAY_S,
     Connection,
     ReplicationError,
@@ -29,11 +33,7 @@ from kvorum.tools.replication.interfaces import (
     WrongRole,
     run_with_background,
 )
-from kvorum.tools.replication.leftovers import LeftoverChecker, named_entries
-from kvorum.tools.replication.operator_client import OperatorClient, state_name
-from kvorum.tools.replication.seed import follow_named
-from kvorum.tools.replication.standby.follow import ClusterFollower
-from kvorum.tools.replication.standby.switch import with_shared_progress
+from kvorum.tools.source.operator_client import OperatorClient, state_name
 
 
 @operator_command

@@ -17,24 +17,24 @@ from kvorum.ctl.subcommands.copying.operator import LOG_PROGRESS_S, OperatorCont
 from kvorum.ctl.subcommands.copying.replica_shell import command_line
 from kvorum.ctl.text.replica_status import cluster_promotion_warning, format_cluster_status, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry
-from kvorum.tools.replication.catalog import CatalogClient
 from kvorum.tools.replication.cutover import CutoverOptions
 from kvorum.tools.replication.importing import Importer, ProgressMeter
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.replication.leftovers import LeftoverChecker, list_names
+from kvorum.tools.replication.move import Move
+from kvorum.tools.replication.standby import switch
+from kvorum.tools.replication.standby.follow import ClusterFollower
+from kvorum.tools.replication.standby.keyspace import Activity
+from kvorum.tools.replication.standby.results import DEFAULT, Result, Results
+from kvorum.tools.replication.standby.switch import Inventory
+from kvorum.tools.source.catalog import CatalogClient
+from kvorum.tools.source.interfaces import (
     RETRY_DELAY_S,
     Host,
     ReplicationError,
     TransientError,
     run_with_background,
 )
-from kvorum.tools.replication.leftovers import LeftoverChecker, list_names
-from kvorum.tools.replication.move import Move
-from kvorum.tools.replication.operator_client import OperatorClient
-from kvorum.tools.replication.standby import switch
-from kvorum.tools.replication.standby.follow import ClusterFollower
-from kvorum.tools.replication.standby.keyspace import Activity
-from kvorum.tools.replication.standby.results import DEFAULT, Result, Results
-from kvorum.tools.replication.standby.switch import Inventory
+from kvorum.tools.source.operator_client import OperatorClient
 
 _CONFLICTING: Final = ("source-keyspace", "stop-source", "keep-leases", *(flag.name for flag in SETTINGS))
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from kvorum.ctl.settings import env_variable
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, log
-from kvorum.tools.replication.interfaces import ReplicationError
+from kvorum.tools.source.interfaces import ReplicationError
 
 _SHELL: Final = "/bin/sh"
 _PLAIN_WORD: Final = re.compile(r"[^$`*?\[(){}<>|&;=]+")

@@ -21,11 +21,11 @@ from kvorum.ctl.subcommands.tenants.tenant_flags import LIMITS, settings_from_fl
 from kvorum.ctl.text.replica_status import format_status, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description
 from kvorum.pb.rpc_pb2 import AlarmType
-from kvorum.tools.replication.catalog import SERVING, CatalogClient
 from kvorum.tools.replication.move import Move
-from kvorum.tools.replication.operator_client import state_name
-from kvorum.tools.replication.snapshot_file import SnapshotFile, snapshot_errors
 from kvorum.tools.replication.standby.switch import with_shared_progress
+from kvorum.tools.source.catalog import SERVING, CatalogClient
+from kvorum.tools.source.operator_client import state_name
+from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
 
 MAX_BUMP: Final = 1 << 61
 

@@ -21,12 +21,15 @@ from typing import Final, NamedTuple
 
 from kvorum.base.protocol.shared_reports import current_progress, shared_reports
 from kvorum.pb.operator_pb2 import CatalogEntry, Description
-from kvorum.tools.replication.catalog import SERVING, CatalogClient
 from kvorum.tools.replication.checks import require_source
 from kvorum.tools.replication.claim import FOLLOW_ALL, TAKEOVER_S, already_running, replicator_name
 from kvorum.tools.replication.follow import Follower
 from kvorum.tools.replication.importing import Importer
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.replication.standby.keyspace import BACKOFF_MAX_S, Activity, KeyspaceFollower, Standby, prefixed
+from kvorum.tools.replication.standby.reports import Reporter
+from kvorum.tools.replication.standby.results import DEFAULT
+from kvorum.tools.source.catalog import SERVING, CatalogClient
+from kvorum.tools.source.interfaces import (
     Host,
     ReplicationError,
     WrongRole,
@@ -34,11 +37,8 @@ from kvorum.tools.replication.interfaces import (
     run_with_background,
     with_retries,
 )
-from kvorum.tools.replication.operator_client import OperatorClient, state_name
-from kvorum.tools.replication.standby.keyspace import BACKOFF_MAX_S, Activity, KeyspaceFollower, Standby, prefixed
-from kvorum.tools.replication.standby.reports import Reporter
-from kvorum.tools.replication.standby.results import DEFAULT
-from kvorum.tools.replication.standby.view import CatalogView, require_two_clusters
+from kvorum.tools.source.operator_client import OperatorClient, state_name
+from kvorum.tools.source.view import CatalogView, require_two_clusters
 
 SOURCE_POLL_S: Final = 0.25
 TARGET_POLL_S: Final = 0.4

@@ -27,10 +27,17 @@ from typing import Final, NamedTuple
 
 from kvorum.base.backoff import Backoff
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description, Progress, Settings
-from kvorum.tools.replication.checks import CheckedPair, auth_version, check_pair
+from kvorum.tools.replication.checks import CheckedPair, check_pair
 from kvorum.tools.replication.claim import Claim
 from kvorum.tools.replication.importing import Importer
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.replication.pipeline import BACKLOG_BYTES, Pipeline, SharedBacklog
+from kvorum.tools.replication.seed import import_snapshot
+from kvorum.tools.replication.session import ReplicationSession
+from kvorum.tools.replication.settings import is_full, remove_quota, with_identities_of, without_quota
+from kvorum.tools.replication.spool import WatchSpool
+from kvorum.tools.replication.standby.plan import Plan, SourceCluster, is_deletable, plan_keyspace
+from kvorum.tools.replication.standby.reports import Reporter
+from kvorum.tools.source.interfaces import (
     RETRY_DELAY_S,
     Diverged,
     Fenced,
@@ -39,14 +46,8 @@ from kvorum.tools.replication.interfaces import (
     TransientError,
     run_with_background,
 )
-from kvorum.tools.replication.pipeline import BACKLOG_BYTES, Pipeline, SharedBacklog
-from kvorum.tools.replication.seed import import_snapshot
-from kvorum.tools.replication.session import ReplicationSession
-from kvorum.tools.replication.settings import is_full, remove_quota, with_identities_of, without_quota
-from kvorum.tools.replication.spool import WatchSpool
-from kvorum.tools.replication.standby.plan import Plan, SourceCluster, is_deletable, plan_keyspace
-from kvorum.tools.replication.standby.reports import Reporter
-from kvorum.tools.replication.standby.view import CatalogView, describe_default, fingerprint
+from kvorum.tools.source.operator_client import auth_version
+from kvorum.tools.source.view import CatalogView, describe_default, fingerprint
 
 SMALL_BYTES: Final = 4 << 20
 """A keyspace up to this size does not wait for the seeding of large ones. If it has never been compacted, it is seeded

@@ -24,9 +24,9 @@ from enum import Enum, auto
 from typing import Final, NamedTuple, assert_never
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description, Progress
-from kvorum.tools.replication.batches import SourceCompacted
-from kvorum.tools.replication.catalog import SERVING, UNFINISHED
-from kvorum.tools.replication.interfaces import IN_PROGRESS
+from kvorum.tools.source.batches import SourceCompacted
+from kvorum.tools.source.catalog import SERVING, UNFINISHED
+from kvorum.tools.source.interfaces import IN_PROGRESS
 
 LOST: Final = "the source lacks this keyspace, and may have been restored from a backup or replaced"
 _KEPT: Final = "The replica is kept: delete it, or pass --reseed to replace it"

@@ -20,10 +20,10 @@ from typing import Final, NoReturn
 
 from kvorum.base.protocol.shared_reports import is_shared
 from kvorum.pb.operator_pb2 import CatalogEntry, Changes, Progress, ReplicateRequest
-from kvorum.tools.replication.catalog import SERVING
 from kvorum.tools.replication.claim import HEARTBEAT_S, Claim
-from kvorum.tools.replication.interfaces import Host, ReplicationError, cancel_and_wait
-from kvorum.tools.replication.standby.view import CatalogView
+from kvorum.tools.source.catalog import SERVING
+from kvorum.tools.source.interfaces import Host, ReplicationError, cancel_and_wait
+from kvorum.tools.source.view import CatalogView
 
 MAX_SHARED_LAG_MS: Final = 1000
 """A replica that is further behind the source's last poll would hold back the time of the others."""

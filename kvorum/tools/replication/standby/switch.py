@@ -24,10 +24,15 @@ from typing import Final, NamedTuple
 from kvorum.base.protocol.shared_reports import current_progress, shared_reports
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description, Settings
 from kvorum.tools.replication import recovery
-from kvorum.tools.replication.catalog import SERVING, UNFINISHED, CatalogClient
 from kvorum.tools.replication.checks import check_pair, require_source
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.replication.leftovers import Leftover, LeftoverChecker, stranded_keyspaces
+from kvorum.tools.replication.move import Move
+from kvorum.tools.replication.settings import is_full, remove_quota, update_settings, with_identities_of
+from kvorum.tools.replication.standby.plan import has_moved_away
+from kvorum.tools.replication.standby.results import DEFAULT, FAILED, SKIPPED, Result, Results, Step
+from kvorum.tools.source.catalog import SERVING, UNFINISHED, CatalogClient
+from kvorum.tools.source.interfaces import (
     IN_PROGRESS,
     Connection,
     Fenced,
@@ -35,13 +40,8 @@ from kvorum.tools.replication.interfaces import (
     ReplicationError,
     gather_or_cancel,
 )
-from kvorum.tools.replication.leftovers import Leftover, LeftoverChecker, stranded_keyspaces
-from kvorum.tools.replication.move import Move
-from kvorum.tools.replication.operator_client import OperatorClient, is_frozen_by, state_name
-from kvorum.tools.replication.settings import is_full, remove_quota, update_settings, with_identities_of
-from kvorum.tools.replication.standby.plan import has_moved_away
-from kvorum.tools.replication.standby.results import DEFAULT, FAILED, SKIPPED, Result, Results, Step
-from kvorum.tools.replication.standby.view import describe_default, require_two_clusters
+from kvorum.tools.source.operator_client import OperatorClient, is_frozen_by, state_name
+from kvorum.tools.source.view import describe_default, require_two_clusters
 
 CONCURRENCY: Final = 16
 """The number of keyspaces that are handled at once. More cutovers at once would lengthen each one's pause."""

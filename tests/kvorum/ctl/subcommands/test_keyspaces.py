@@ -15,8 +15,8 @@ from kvorum.base.protocol.keyspaces import path_prefix
 from kvorum.client import api
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, CreateRequest
-from kvorum.tools.replication.catalog import CREATE
-from kvorum.tools.replication.operator_client import CHANGE, DESCRIBE
+from kvorum.tools.source.catalog import CREATE
+from kvorum.tools.source.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import Kind, wait_until
 from tests.auth import enable_auth
 from tests.keyspaces import create_keyspace

@@ -25,7 +25,7 @@ from kvorum.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockR
 from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.server.audit.query import Selection, select, who
 from kvorum.server.audit.reader import read_entries
-from kvorum.tools.replication.catalog import PROVISION
+from kvorum.tools.source.catalog import PROVISION
 from loadtest.harness.deployment import running_deployment, tenant
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.secure_cluster import PASSWORD

@@ -6,7 +6,7 @@ from kvorum.base.etcd_files.checksum import verify_checksum
 from kvorum.base.etcd_files.hashing import compacted_revision, hash_kv
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.pb.mvcc_pb2 import KeyValue
-from kvorum.tools.replication.snapshot_file import SnapshotFile
+from kvorum.tools.source.snapshot_file import SnapshotFile
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from kvorum.tools.backup.export import moment_ms, older_data, replay_cluster
 from kvorum.tools.backup.interfaces import BackupError
 from kvorum.tools.backup.reader import Target
 from kvorum.tools.backup.verify import verify
-from kvorum.tools.replication.interfaces import ReplicationError
+from kvorum.tools.source.interfaces import ReplicationError
 from tests.kvorum.tools.backup.snapshots import opened
 from tests.kvorum.tools.backup.world import BackupWorld, Follow, fail_snapshots, following, load, now_ms
 from tests.kvorum.tools.replication.harness import simulated

@@ -10,8 +10,8 @@ from kvorum import Client
 from kvorum.node.apply.reads.backup_age import BackupAge
 from kvorum.pb.operator_pb2 import ReportBackupRequest
 from kvorum.tools.backup.report import report_age
-from kvorum.tools.replication.interfaces import ReplicationError
-from kvorum.tools.replication.network import ClusterConnection
+from kvorum.tools.source.interfaces import ReplicationError
+from kvorum.tools.source.network import ClusterConnection
 from loadtest.harness.launcher import wait_until
 from tests.auth import enable_auth
 from tests.servers import start_etcd, start_kvorum

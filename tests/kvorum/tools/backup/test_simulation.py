@@ -14,7 +14,7 @@ from kvorum.tools.backup import bases, layout, manifests, writer
 from kvorum.tools.backup.interfaces import BackupError, WrongBackup
 from kvorum.tools.backup.reader import NotInBackup, Target
 from kvorum.tools.backup.verify import verify
-from kvorum.tools.replication.interfaces import ReplicationError
+from kvorum.tools.source.interfaces import ReplicationError
 from tests.kvorum.tools.backup.snapshots import live_keys, opened
 from tests.kvorum.tools.backup.world import Access, BackupWorld, Follow, following, load, now_ms
 from tests.kvorum.tools.replication.harness import simulated

@@ -17,7 +17,7 @@ from kvorum.tools.backup.interfaces import BackupError, MissingObject, ObjectExi
 from kvorum.tools.backup.reader import Backup
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.verify import verify
-from kvorum.tools.replication.interfaces import TransientError
+from kvorum.tools.source.interfaces import TransientError
 from tests.kvorum.tools.backup.snapshots import SourceRecord, live_keys, opened
 from tests.kvorum.tools.replication.fleet import KeyspaceWire, Scope, now
 from tests.kvorum.tools.replication.standby_world import StandbyWorld

@@ -14,11 +14,11 @@ from kvorum.node.links.requests import ADDRESS, Op
 from kvorum.pb import operator_pb2 as operator
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
-from kvorum.tools.replication.catalog import CatalogClient
 from kvorum.tools.replication.importing import Importer
-from kvorum.tools.replication.interfaces import ReplicationError
 from kvorum.tools.replication.move import Move
-from kvorum.tools.replication.snapshot_file import SnapshotFile
+from kvorum.tools.source.catalog import CatalogClient
+from kvorum.tools.source.interfaces import ReplicationError
+from kvorum.tools.source.snapshot_file import SnapshotFile
 from tests.kvorum.tools.replication.world import Process, SimulatedConnection
 from tests.node.apply.entries import normal_entry
 from tests.node.apply.keyspace_member import Member

@@ -11,15 +11,15 @@ from kvorum.errors import ApiError
 from kvorum.node.links.requests import ADDRESS, INTERNAL_USER, Op, pack_batch, pack_record
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, CreateRequest, DescribeRequest, Description, Settings
-from kvorum.tools.replication.catalog import CatalogClient
 from kvorum.tools.replication.cutover import CutoverOptions
 from kvorum.tools.replication.importing import Importer
-from kvorum.tools.replication.interfaces import ReplicationError, TransientError
 from kvorum.tools.replication.leftovers import LeftoverChecker
 from kvorum.tools.replication.move import Move
 from kvorum.tools.replication.standby import switch
 from kvorum.tools.replication.standby.follow import ClusterFollower
 from kvorum.tools.replication.standby.results import Results
+from kvorum.tools.source.catalog import CatalogClient
+from kvorum.tools.source.interfaces import ReplicationError, TransientError
 from tests.kvorum.tools.replication.fleet import KeyspaceWire, Scope, now
 from tests.kvorum.tools.replication.world import Process
 from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, normal_entry

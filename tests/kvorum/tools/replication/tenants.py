@@ -14,7 +14,7 @@ from kvorum.node.links.requests import ADDRESS
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import CatalogEntry, DescribeRequest, Settings
 from kvorum.proxy.tenants.routing import Copy, Route, choose_route
-from kvorum.tools.replication.interfaces import ReplicationError
+from kvorum.tools.source.interfaces import ReplicationError
 from tests.kvorum.tools.replication.fleet import NAME, Scope, now
 
 KEY, LOCK = b"key", b"lock"

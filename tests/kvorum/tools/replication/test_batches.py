@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from kvorum.base.wire.grpc import codec
 from kvorum.pb.operator_pb2 import Changes
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
-from kvorum.tools.replication.batches import RawWatchResponse
-from kvorum.tools.replication.etcd import EtcdSource
-from kvorum.tools.replication.network import ClusterConnection
-from kvorum.tools.replication.splitting import WHOLE_BYTES, WatchSplitter
+from kvorum.tools.source.batches import RawWatchResponse
+from kvorum.tools.source.etcd import EtcdSource
+from kvorum.tools.source.network import ClusterConnection
+from kvorum.tools.source.splitting import WHOLE_BYTES, WatchSplitter
 from tests.servers import start_etcd
 
 value_sizes = st.lists(st.integers(0, 300), min_size=1, max_size=4)

@@ -8,8 +8,8 @@ from kvorum.base.cli.commands import CommandFailed
 from kvorum.ctl.subcommands.copying.replica import _can_abort_normally
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry
-from kvorum.tools.replication import etcd
-from kvorum.tools.replication.interfaces import Diverged, ReplicationError
+from kvorum.tools.source import etcd
+from kvorum.tools.source.interfaces import Diverged, ReplicationError
 from tests.kvorum.tools.replication.harness import before_freeze, quiet_world, simulated, write_calls
 from tests.kvorum.tools.replication.world import Etcd, Kvorum, Process, World
 

@@ -7,7 +7,7 @@ import pytest
 from kvorum import errors
 from kvorum.pb.operator_pb2 import Attempt
 from kvorum.tools.replication.cutover import Cutover
-from kvorum.tools.replication.interfaces import ReplicationError, TransientError
+from kvorum.tools.source.interfaces import ReplicationError, TransientError
 from tests.kvorum.tools.replication.harness import quiet_world, simulated, start_sealed_cutover
 from tests.kvorum.tools.replication.world import Etcd, Process, wait_finished
 

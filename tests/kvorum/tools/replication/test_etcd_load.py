@@ -2,7 +2,8 @@
 
 import asyncio
 
-from kvorum.tools.replication import etcd, session
+from kvorum.tools.replication import session
+from kvorum.tools.source import etcd
 from tests.kvorum.tools.replication.harness import quiet_world, simulated
 from tests.kvorum.tools.replication.world import Etcd, Process
 

@@ -3,10 +3,10 @@
 import pytest
 
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, Progress, Settings, V2Summary
-from kvorum.tools.replication.catalog import CatalogClient
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
-from kvorum.tools.replication.interfaces import ReplicationError
 from kvorum.tools.replication.leftovers import LeftoverChecker, stranded_keyspaces
+from kvorum.tools.source.catalog import CatalogClient
+from kvorum.tools.source.interfaces import ReplicationError
 from tests.kvorum.tools.replication.harness import (
     before_freeze,
     quiet_world,

@@ -11,11 +11,11 @@ from kvorum.node.links.requests import ADDRESS, Op
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest
 from kvorum.tools.replication import importing, move
-from kvorum.tools.replication.catalog import CatalogClient
 from kvorum.tools.replication.claim import Claim
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
-from kvorum.tools.replication.interfaces import WrongRole
-from kvorum.tools.replication.operator_client import OperatorClient
+from kvorum.tools.source.catalog import CatalogClient
+from kvorum.tools.source.interfaces import WrongRole
+from kvorum.tools.source.operator_client import OperatorClient
 from tests.kvorum.tools.replication.fleet import NAME, READS, Cluster, Mover
 from tests.kvorum.tools.replication.harness import ROUNDS
 from tests.kvorum.tools.replication.tenants import Tenants

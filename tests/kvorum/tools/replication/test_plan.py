@@ -3,7 +3,6 @@
 import pytest
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description, Progress
-from kvorum.tools.replication.batches import SourceCompacted
 from kvorum.tools.replication.standby import plan
 from kvorum.tools.replication.standby.plan import (
     LOST,
@@ -15,6 +14,7 @@ from kvorum.tools.replication.standby.plan import (
     plan_actions,
     plan_keyspace,
 )
+from kvorum.tools.source.batches import SourceCompacted
 
 SOURCE = SourceCluster(cluster_id=1, fingerprint=7, applied_index=100)
 FOLLOWED_ID, REPLICA_ID, LINEAGE, EPOCH = 5, 9, 3, 2

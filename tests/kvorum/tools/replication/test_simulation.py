@@ -6,9 +6,10 @@ import pytest
 
 from kvorum.errors import Code, Status
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Description
-from kvorum.tools.replication import cutover, etcd, recovery
-from kvorum.tools.replication.interfaces import TransientError
-from kvorum.tools.replication.operator_client import OperatorClient
+from kvorum.tools.replication import cutover, recovery
+from kvorum.tools.source import etcd
+from kvorum.tools.source.interfaces import TransientError
+from kvorum.tools.source.operator_client import OperatorClient
 from tests.kvorum.tools.replication.harness import ROUNDS, quiet_world, simulated
 from tests.kvorum.tools.replication.world import Etcd, Kvorum, Process, World, simulate, wait_finished
 

@@ -10,9 +10,9 @@ from kvorum.node.apply.machine import named
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description, ListRequest, Progress, Settings
 from kvorum.tools.replication import pipeline
-from kvorum.tools.replication.interfaces import ReplicationError, TransientError, WrongRole
 from kvorum.tools.replication.standby import keyspace
 from kvorum.tools.replication.standby.plan import LOST, SourceCluster, plan_keyspace
+from kvorum.tools.source.interfaces import ReplicationError, TransientError, WrongRole
 from tests.kvorum.tools.replication.fleet import READS, Cluster, KeyspaceWire, now
 from tests.kvorum.tools.replication.harness import ROUNDS, simulated
 from tests.kvorum.tools.replication.standby_world import SETTINGS, Operator, StandbyWorld, address_of

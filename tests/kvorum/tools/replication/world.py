@@ -15,8 +15,8 @@ from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Changes, Descrip
 from kvorum.tools.replication import recovery
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
 from kvorum.tools.replication.follow import Follower
-from kvorum.tools.replication.interfaces import Host, ReplicationError, TransientError
-from kvorum.tools.replication.operator_client import OperatorClient
+from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError
+from kvorum.tools.source.operator_client import OperatorClient
 
 MAX_REQUEST_BYTES = 400
 """Small, so that some revisions need chunks."""

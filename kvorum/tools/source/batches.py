@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchResponse
 from kvorum.pb.varint import read_varint
-from kvorum.tools.replication.interfaces import Connection, Diverged, TransientError
+from kvorum.tools.source.interfaces import Connection, Diverged, TransientError
 
 BATCH_BYTES: Final = 65_000
 """The size limit of a batch. It fits a member's HTTP/2 stream window, so that an upload needs no round trip."""
@@ -29,6 +29,9 @@ Only a batch of a single revision can exceed these two limits. The member applie
 """
 KEYSPACE_BATCH_EVENTS: Final = 250
 """The lower limit for a named keyspace, because the cluster's other keyspaces wait while a batch is applied."""
+
+HISTORY_TIMEOUT_S: Final = 60.0
+"""The timeout for reading a few past revisions with a watch, for which etcd scans its history."""
 
 EVENTS_TAG: Final = 11 << 3 | 2
 _PAST_REPLICA: Final = "past the replica"

@@ -18,7 +18,7 @@ from kvorum.base.wire.grpc import codec
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.pb.varint import read_varint
-from kvorum.tools.replication.batches import EVENTS_TAG
+from kvorum.tools.source.batches import EVENTS_TAG
 
 WHOLE_BYTES: Final = 8 << 20
 """A response up to this size stays whole: `EtcdSource` recognizes a backlog by a response of 1,000 revisions."""

@@ -1,6 +1,6 @@
-"""Connects the replicator to a real etcd or kvorum cluster. Tests replace this module with a simulation.
+"""Connects the replicator or the backup to a real etcd or kvorum cluster. Tests replace this module with a simulation.
 
-The replicator copies a source cluster's events to a replica in a target cluster. `ClusterConnection` carries its calls
+Both copy a source cluster's events, to another cluster or to an object store. `ClusterConnection` carries their calls
 and watches over gRPC, downloads snapshots, reads metrics and v2 keys over HTTP, and probes ports. It decides nothing
 about data. It turns each failure into a TransientError if a retry may succeed, into WrongRole if the keyspace was
 deleted, and otherwise into a ReplicationError that tells the operator what to do. A snapshot with a wrong checksum is
@@ -31,10 +31,10 @@ from kvorum.client.settings import TLS, Settings
 from kvorum.errors import Code, Status
 from kvorum.pb.operator_pb2 import ReplicateRequest, Users
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse, WatchCreateRequest, WatchRequest
-from kvorum.tools.replication.interfaces import Q, R, ReplicationError, TransientError, WrongRole, gather_or_cancel
-from kvorum.tools.replication.snapshot_file import SnapshotFile, snapshot_errors
-from kvorum.tools.replication.splitting import WatchSplitter
 from kvorum.tools.scrape import http_context, read_metrics
+from kvorum.tools.source.interfaces import Q, R, ReplicationError, TransientError, WrongRole, gather_or_cancel
+from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
+from kvorum.tools.source.splitting import WatchSplitter
 from kvorum.tools.v2_client import client as v2
 from kvorum.tools.v2_client.responses import V2Error
 

@@ -30,7 +30,7 @@ from kvorum.pb.auth_pb2 import Role, User
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.operator_pb2 import CatalogEntry, Users
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest
-from kvorum.tools.replication.interfaces import ReplicationError
+from kvorum.tools.source.interfaces import ReplicationError
 
 LISTED_KEYSPACES: Final = 10
 

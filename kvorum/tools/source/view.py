@@ -18,9 +18,9 @@ from math import inf
 from typing import Final, NoReturn
 
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, ListRequest
-from kvorum.tools.replication.catalog import CatalogClient, explain_unsupported
-from kvorum.tools.replication.interfaces import Host, ReplicationError, WrongRole
-from kvorum.tools.replication.operator_client import OperatorClient
+from kvorum.tools.source.catalog import CatalogClient, explain_unsupported
+from kvorum.tools.source.interfaces import Host, ReplicationError, WrongRole
+from kvorum.tools.source.operator_client import OperatorClient
 
 FULL_POLL_S: Final = 30.0
 """The interval between complete lists. They are needed because a member that has restarted between two polls may number

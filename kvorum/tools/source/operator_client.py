@@ -12,7 +12,7 @@ its callers decide when to freeze, promote or delete.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from typing import Any, Final
 
 from kvorum import errors
@@ -29,8 +29,8 @@ from kvorum.pb.operator_pb2 import (
     Users,
 )
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
-from kvorum.tools.replication.batches import RawWatchResponse, watch_all
-from kvorum.tools.replication.interfaces import Connection, Fenced, Host, ReplicationError, TransientError, with_retries
+from kvorum.tools.source.batches import RawWatchResponse, watch_all
+from kvorum.tools.source.interfaces import Connection, Fenced, Host, ReplicationError, TransientError, with_retries
 
 DESCRIBE: Final = Method(methods.OPERATOR_DESCRIBE, DescribeRequest, Description)
 CHANGE: Final = Method(methods.OPERATOR_CHANGE, ChangeRequest, Description)
@@ -46,6 +46,11 @@ def state_name(entry: CatalogEntry) -> str:
     return CatalogEntry.State.Name(entry.state).lower()
 
 
+def auth_version(users: Users) -> tuple[int, bool]:
+    """Returns a value that rises with every change of users or roles. An unchanged store reports revision 0 or 1."""
+    return max(1, users.revision), users.enabled
+
+
 def is_frozen_by(entry: CatalogEntry, attempt: Attempt) -> bool:
     return entry.state == CatalogEntry.FROZEN and entry.attempt.id == attempt.id
 
@@ -53,10 +58,21 @@ def is_frozen_by(entry: CatalogEntry, attempt: Attempt) -> bool:
 class OperatorClient:
     """Calls the operator service for the copy that `connection` addresses. It keeps no state of its own."""
 
+    # `EtcdSource` has the same capabilities, with the opposite values. Callers test these, never the source's type.
     has_catalog: Final = True
-    """Whether the source's descriptions have a catalog entry. `EtcdSource` has the same three capabilities."""
+    """Whether the source's descriptions have a catalog entry."""
+    describes_users: Final = True
+    """Whether `position` has the auth revision, and `describe` can add the users. Otherwise `auth_status` has the
+    revision, and only a snapshot has the users."""
+    describes_v2: Final = True
+    """Whether `describe` can add a summary of the v2 keys."""
+    has_linearizable_snapshots: Final = True
+    """Whether a snapshot has all writes that were acknowledged before its request."""
+    may_omit_deletions: Final = False
+    """Whether a watch that is behind can omit the deletions of the compact revision, which `count_keys` detects."""
     freezes_with_alarm: Final = False
-    """Whether the freeze is an alarm, which another alarm can replace and which does not stop changes of users."""
+    """Whether the freeze is an alarm. Another alarm can replace it, and it stops neither reads nor changes of users, so
+    the source must be stopped before the promotion."""
     hash_stalls_writes: Final = False
     """Whether HashKV blocks the writes of the member that computes it."""
 
@@ -131,12 +147,21 @@ class OperatorClient:
         """Returns a description with at least the header, the entry and the compact revision."""
         return await self.describe()
 
+    async def describe_with_keys(self) -> Description:
+        """Returns a description with at least the revision, and the number of keys at that revision."""
+        return await self.describe()
+
     async def users(self) -> Users:
         return (await self.describe(users=True)).users
 
     async def lease_ttls(self, ids: Iterable[int]) -> dict[int, int]:
         """Returns the granted TTLs of those of these leases that exist. An earlier release returns all its leases."""
         return {lease.ID: lease.TTL for lease in (await self.describe(leases=True, lease_ids=ids)).leases}
+
+    async def list_leases(self, known_ttls: Mapping[int, int]) -> tuple[dict[int, int], int]:
+        """Returns the granted TTLs of all leases by ID, and the revision. One call has them all, known or not."""
+        described = await self.describe(leases=True)
+        return {lease.ID: lease.TTL for lease in described.leases}, described.header.revision
 
     async def link(self, entry: CatalogEntry, host: Host) -> CatalogEntry:
         """Gives a source that was never replicated a copy ID and a lineage, and returns its entry.

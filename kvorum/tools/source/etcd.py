@@ -1,4 +1,4 @@
-"""Reads and freezes an etcd cluster as the source of a replication, using only etcd's own API.
+"""Reads and freezes an etcd cluster as the source of a replication or a backup, using only etcd's own API.
 
 A *source* is the cluster whose events a replica applies. A kvorum source has an *operator service* with calls for that
 purpose (`OperatorClient`). etcd and early kvorum releases lack it, so `EtcdSource` provides the same methods through
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
@@ -26,24 +26,27 @@ from kvorum.client import api
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, DescribeRequest, Description, Users
-from kvorum.tools.replication.batches import RawWatchResponse, watch_all
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.source.batches import RawWatchResponse, watch_all
+from kvorum.tools.source.interfaces import (
     Connection,
     Host,
     ReplicationError,
     TransientError,
     cancel_and_wait,
     gather_or_cancel,
+    listening_endpoints,
     with_retries,
 )
-from kvorum.tools.replication.operator_client import DESCRIBE, OperatorClient
-from kvorum.tools.replication.shutdown import listening_endpoints
+from kvorum.tools.source.operator_client import DESCRIBE, OperatorClient
 
 RESPONSE_REVISIONS: Final = 1000
 """etcd sends a watcher that is behind at most this many revisions per scan of its history."""
 SCAN_BYTES: Final = 32 << 20
 SCAN_WATCHES: Final = 16
 """SCAN_BYTES and SCAN_WATCHES limit the total response size and the number of the watches that share one scan."""
+
+ETCD_USERS_POLL_S: Final = 10.0
+"""etcd's users are polled less often, because each poll adds an entry to its Raft log."""
 
 MAX_LEASE_CALLS: Final = 64
 COMPACTED_TIMEOUT_S: Final = 10.0
@@ -74,6 +77,10 @@ class EtcdSource:
 
     # `OperatorClient` explains these capabilities.
     has_catalog: Final = False
+    describes_users: Final = False
+    describes_v2: Final = False
+    has_linearizable_snapshots: Final = False
+    may_omit_deletions: Final = True
     freezes_with_alarm: Final = True
     hash_stalls_writes: Final = True
 
@@ -125,6 +132,11 @@ class EtcdSource:
         description.used_bytes = (await self._connection.call(api.STATUS, rpc.StatusRequest())).dbSizeInUse
         description.users.CopyFrom(await self._auth_status())
         return description
+
+    async def describe_with_keys(self) -> Description:
+        """Returns a description with only the header, and the number of keys at its revision."""
+        counted = await self.count_keys()
+        return Description(header=counted.header, keys=counted.count)
 
     async def auth_status(self) -> Users:
         """Returns the auth revision, and whether authentication is enabled. The call adds an entry to etcd's Raft
@@ -306,13 +318,23 @@ class EtcdSource:
 
     async def _leases(self) -> list[rpc.LeaseGrantRequest]:
         member = self._leader or self._connection.endpoints[0]  # A follower would forward each TTL request.
-        ids = await self.lease_ids(member)
+        ids = await self._lease_ids(member)
         ttls = await self.lease_ttls(ids, member)
         if missing := ids - ttls.keys():
             raise TransientError(f"the source did not report the TTL of lease {min(missing):x}")
         return [rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s) for lease_id, ttl_s in ttls.items()]
 
-    async def lease_ids(self, member: str | None = None) -> set[int]:
+    async def list_leases(self, known_ttls: Mapping[int, int]) -> tuple[dict[int, int], int]:
+        """Returns the granted TTLs of all leases by ID, and the revision after the list.
+
+        Each TTL costs a call, so it looks up only those for which `known_ttls` has no positive value.
+        """
+        ids = await self._lease_ids()
+        ttls = {lease_id: ttl_s for lease_id in ids if (ttl_s := known_ttls.get(lease_id))}
+        ttls |= await self.lease_ttls(ids - ttls.keys())
+        return ttls, (await self.position()).header.revision
+
+    async def _lease_ids(self, member: str | None = None) -> set[int]:
         # The list is local, so it follows a linearizable read on the same member.
         await self._connection.call(api.RANGE, rpc.RangeRequest(key=b"\0", count_only=True), endpoint=member)
         listed = await self._connection.call(api.LEASE_LEASES, rpc.LeaseLeasesRequest(), endpoint=member)

@@ -1,15 +1,16 @@
-"""The replicator's errors, the interfaces between its core and its shell, and helpers for tasks and retries.
+"""The errors and interfaces that the replicator and the backup share, and helpers for tasks and retries.
 
-The replicator keeps a *replica*, a copy of a keyspace that rejects clients, at the revision of a *source* cluster. Its
-core reaches clusters only through `Connection`, and its process only through `Host`, so that tests can simulate both.
-The type of an error tells the caller what to do: retry after `TransientError`, yield to another process after `Fenced`,
-and create the replica again after `Diverged`. Nothing in this module changes or deletes data.
+Both read a *source* cluster: the replicator into a *replica*, a copy of a keyspace that rejects clients, and the backup
+into an object store. They reach clusters only through `Connection`, and their process only through `Host`, so that
+tests can simulate both. The type of an error tells the caller what to do: retry after `TransientError`, yield to
+another process after `Fenced`, and create the replica again after `Diverged`. Nothing in this module changes or deletes
+data.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 
@@ -22,7 +23,7 @@ from kvorum.pb.operator_pb2 import Attempt, Users
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 
 if TYPE_CHECKING:
-    from kvorum.tools.replication.snapshot_file import SnapshotFile
+    from kvorum.tools.source.snapshot_file import SnapshotFile
 
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
@@ -99,7 +100,7 @@ class Connection(Protocol):
 
 
 class Host(NamedTuple):
-    """The name, clock, randomness and log of the process that runs the replicator."""
+    """The name, clock, randomness and log of the process that runs the replicator or the backup."""
 
     name: str
     now_ms: Callable[[], int]
@@ -137,6 +138,12 @@ async def run_with_background(main: Coroutine[Any, Any, T], *background: Corouti
         return result
     finally:
         await cancel_and_wait(tasks)
+
+
+async def listening_endpoints(connection: Connection, endpoints: Sequence[str]) -> list[str]:
+    """Returns those of the endpoints that accept a connection."""
+    results = await gather_or_cancel(*map(connection.is_listening, endpoints))
+    return [endpoint for endpoint, listens in zip(endpoints, results, strict=True) if listens]
 
 
 async def with_retries(step: Callable[[], Awaitable[T]]) -> T:

@@ -28,8 +28,8 @@ from kvorum.pb.operator_pb2 import (
     ListRequest,
     Settings,
 )
-from kvorum.tools.replication.etcd import is_unimplemented
-from kvorum.tools.replication.interfaces import (
+from kvorum.tools.source.etcd import is_unimplemented
+from kvorum.tools.source.interfaces import (
     Connection,
     Host,
     KeyspacesUnsupported,
@@ -37,7 +37,7 @@ from kvorum.tools.replication.interfaces import (
     WrongRole,
     with_retries,
 )
-from kvorum.tools.replication.operator_client import OperatorClient
+from kvorum.tools.source.operator_client import OperatorClient
 
 CREATE: Final = Method(methods.OPERATOR_CREATE, CreateRequest, Description)
 PROVISION: Final = Method(methods.OPERATOR_PROVISION, CreateRequest, Description)
