@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Final
+from typing import Final, Literal
 
 from kvorum import errors
 from kvorum.base.protocol import methods
@@ -76,13 +76,13 @@ class EtcdSource:
     """
 
     # `OperatorClient` explains these capabilities.
-    has_catalog: Final = False
-    describes_users: Final = False
-    describes_v2: Final = False
-    has_linearizable_snapshots: Final = False
-    may_omit_deletions: Final = True
-    freezes_with_alarm: Final = True
-    hash_stalls_writes: Final = True
+    has_catalog: Final[Literal[False]] = False
+    describes_users: Final[Literal[False]] = False
+    describes_v2: Final[Literal[False]] = False
+    has_linearizable_snapshots: Final[Literal[False]] = False
+    may_omit_deletions: Final[Literal[True]] = True
+    freezes_with_alarm: Final[Literal[True]] = True
+    hash_stalls_writes: Final[Literal[True]] = True
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection

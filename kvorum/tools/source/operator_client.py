@@ -13,7 +13,7 @@ its callers decide when to freeze, promote or delete.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from kvorum import errors
 from kvorum.base.protocol import methods
@@ -59,21 +59,22 @@ class OperatorClient:
     """Calls the operator service for the copy that `connection` addresses. It keeps no state of its own."""
 
     # `EtcdSource` has the same capabilities, with the opposite values. Callers test these, never the source's type.
-    has_catalog: Final = True
+    # They are literal types, so that mypy knows which source's methods a test makes available.
+    has_catalog: Final[Literal[True]] = True
     """Whether the source's descriptions have a catalog entry."""
-    describes_users: Final = True
+    describes_users: Final[Literal[True]] = True
     """Whether `position` has the auth revision, and `describe` can add the users. Otherwise `auth_status` has the
     revision, and only a snapshot has the users."""
-    describes_v2: Final = True
+    describes_v2: Final[Literal[True]] = True
     """Whether `describe` can add a summary of the v2 keys."""
-    has_linearizable_snapshots: Final = True
+    has_linearizable_snapshots: Final[Literal[True]] = True
     """Whether a snapshot has all writes that were acknowledged before its request."""
-    may_omit_deletions: Final = False
+    may_omit_deletions: Final[Literal[False]] = False
     """Whether a watch that is behind can omit the deletions of the compact revision, which `count_keys` detects."""
-    freezes_with_alarm: Final = False
+    freezes_with_alarm: Final[Literal[False]] = False
     """Whether the freeze is an alarm. Another alarm can replace it, and it stops neither reads nor changes of users, so
     the source must be stopped before the promotion."""
-    hash_stalls_writes: Final = False
+    hash_stalls_writes: Final[Literal[False]] = False
     """Whether HashKV blocks the writes of the member that computes it."""
 
     def __init__(self, connection: Connection) -> None:
