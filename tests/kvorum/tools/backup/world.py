@@ -70,7 +70,8 @@ class Bucket:
             markers += name not in self.objects
             if markers >= self.listing_limit:
                 break
-            listed += [name] * (name in self.objects)
+            if name in self.objects:
+                listed.append(name)
         return listed
 
     def names(self, directory):

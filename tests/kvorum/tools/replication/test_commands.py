@@ -61,7 +61,10 @@ async def test_failed_precheck_of_follow_or_cutover_writes_to_neither_cluster(ki
     world = quiet_world(kind)
     prepare(world)
     process = Process(world)
-    for command in [process.cutover, process.make_cutover().dry_run] + [process.follow] * (text not in dict(BAD_ETCD)):
+    commands = [process.cutover, process.make_cutover().dry_run]
+    if text not in dict(BAD_ETCD):
+        commands.append(process.follow)
+    for command in commands:
         with pytest.raises(ReplicationError, match=text):
             await command()
     assert not write_calls(process)

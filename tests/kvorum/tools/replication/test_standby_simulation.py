@@ -23,15 +23,6 @@ RESTART_S = 7
 """A new replicator first waits for the previous one's heartbeat."""
 
 
-@pytest.fixture(scope="module")
-def clusters(tmp_path_factory):
-    with ExitStack() as stack:
-        found = [Cluster(tmp_path_factory.mktemp("cluster"), number) for number in (1, 2, 3)]
-        for cluster in found:
-            stack.callback(cluster.shell.close)
-        yield found
-
-
 async def following(world, wait_s=SETTLE_S, **options):
     operator = Operator(world)
     operator.follow(**options)

@@ -31,12 +31,16 @@ class _Clock(selectors.SelectSelector):
         return []
 
 
-def simulate(scenario):
-    """Runs a coroutine on an event loop that skips ahead instead of sleeping."""
+def simulated_runner():
+    """Returns a runner whose event loop skips ahead instead of sleeping."""
     clock = _Clock()
     loop = asyncio.SelectorEventLoop(clock)
     loop.time = lambda: clock.now
-    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+    return asyncio.Runner(loop_factory=lambda: loop)
+
+
+def simulate(scenario):
+    with simulated_runner() as runner:
         return runner.run(asyncio.wait_for(scenario, 300))
 
 
@@ -177,7 +181,9 @@ class Etcd(Store):
         if request.action != request.GET:
             (self.alarms.add if request.action == request.ACTIVATE else self.alarms.discard)(request.memberID)
         alarms = [rpc.AlarmMember(memberID=one, alarm=rpc.CORRUPT) for one in self.alarms]
-        return rpc.AlarmResponse(alarms=alarms + [rpc.AlarmMember(memberID=1, alarm=rpc.NOSPACE)] * self.no_space)
+        if self.no_space:
+            alarms.append(rpc.AlarmMember(memberID=1, alarm=rpc.NOSPACE))
+        return rpc.AlarmResponse(alarms=alarms)
 
     def Status(self, _request):
         return rpc.StatusResponse(
