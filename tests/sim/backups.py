@@ -9,8 +9,9 @@ from __future__ import annotations
 import json
 import tempfile
 
+from kvorum.base.etcd_files.contents import V2_BUCKET
+from kvorum.base.etcd_files.layout import FINISHED, SCHEDULED
 from kvorum.base.etcd_files.reader import BackupDatabase
-from kvorum.node.apply.snapshots.etcd_export import FINISHED, SCHEDULED, V2_BUCKET
 from kvorum.node.apply.v2.listing import Listing
 from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.node.apply.v2.rows import ROOT

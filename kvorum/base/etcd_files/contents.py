@@ -26,7 +26,9 @@ SETTINGS_BUCKET: Final = b"kvorum_settings"
 V2_BUCKET: Final = b"kvorum_v2"
 """The rows of the v2 tree, without their common prefix."""
 
-_ETCD_BUCKETS: Final = b"alarm auth authRoles authUsers cluster key lease members members_removed meta".split()
+ETCD_BUCKETS: Final = b"alarm auth authRoles authUsers cluster key lease members members_removed meta".split()
+"""The buckets of all etcd versions, sorted by name."""
+
 _PREFERRED: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN, CatalogEntry.REPLICA)
 
 
@@ -67,7 +69,7 @@ class KeyspaceBuckets:
     @property
     def buckets(self) -> tuple[bytes, ...]:
         """The buckets that the keyspace's own snapshot has."""
-        return tuple(sorted([*_ETCD_BUCKETS, SETTINGS_BUCKET]))
+        return tuple(sorted([*ETCD_BUCKETS, SETTINGS_BUCKET]))
 
     def rows(self, name: bytes) -> Iterable[tuple[bytes, bytes]]:
         if name == b"key":

@@ -15,27 +15,19 @@ import os
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
-from heapq import merge
-from operator import itemgetter
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.base.etcd_files.checksum import append_checksum
 from kvorum.base.etcd_files.contents import (
-    CATALOG_BUCKET,
-    CATALOG_CREATED,
-    CATALOG_ENTRY,
-    CATALOG_IDS,
-    V2_BUCKET,
     Bucket,
-    nest_keyspace,
-    settings_bucket,
 )
+from kvorum.base.etcd_files.layout import CatalogRows, KeyspaceRows, cluster_file, keyspace_file
 from kvorum.base.etcd_files.writer import write_database
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.tools.backup import layout
 from kvorum.tools.backup.interfaces import BackupError, Damage
-from kvorum.tools.backup.moment import REVISION_MARK, Moment, Row
+from kvorum.tools.backup.moment import Moment, Row
 from kvorum.tools.backup.reader import Backup, Target
 
 LAGGING_MS: Final = 1000
@@ -163,46 +155,38 @@ def _history_rows(moment: Moment, on_progress: Callable[[], object]) -> Iterator
         yield row
 
 
-def _etcd_buckets(moment: Moment, has_term: bool, on_progress: Callable[[], object]) -> Iterator[Bucket]:
-    """Yields the buckets that an etcd snapshot has, in the order of their names."""
+def _keyspace_rows(moment: Moment, on_progress: Callable[[], object]) -> KeyspaceRows:
     state, users = moment.state, moment.state.users
-    auth = [(b"authEnabled", bytes([users.enabled])), (b"authRevision", users.revision.to_bytes(8))]
-    yield b"alarm", ()
-    yield b"auth", auth if users.revision else ()
-    yield b"authRoles", sorted((role.name, role.SerializeToString()) for role in users.roles)
-    yield b"authUsers", sorted((user.name, user.SerializeToString()) for user in users.users)
-    yield b"cluster", ()
-    yield b"key", _history_rows(moment, on_progress)
-    yield b"lease", _lease_rows(moment)
-    yield b"members", ()
-    yield b"members_removed", ()
-    meta = []
-    if state.compact_revision >= 0:
-        mark = REVISION_MARK.pack(state.compact_revision, b"_", 0)
-        meta = [(b"finishedCompactRev", mark), (b"scheduledCompactRev", mark)]
-    if has_term and state.raft_term > 0:
-        meta.append((b"term", state.raft_term.to_bytes(8)))
-    yield b"meta", meta
+    auth_state = [(b"authEnabled", bytes([users.enabled])), (b"authRevision", users.revision.to_bytes(8))]
+    return KeyspaceRows(
+        history=_history_rows(moment, on_progress),
+        leases=_lease_rows(moment),
+        auth_state=auth_state if users.revision else (),
+        users=sorted((user.name, user.SerializeToString()) for user in users.users),
+        roles=sorted((role.name, role.SerializeToString()) for role in users.roles),
+        alarms=(),
+        finished_compaction=state.compact_revision,
+        scheduled_compaction=state.compact_revision,
+    )
 
 
-def _kvorum_buckets(default: Moment, named: Sequence[Moment], on_progress: Callable[[], object]) -> Iterator[Bucket]:
-    """Yields the buckets that only kvorum has: the catalog, the named keyspaces and the v2 store."""
+def _cluster_buckets(default: Moment, named: Sequence[Moment], on_progress: Callable[[], object]) -> Iterator[Bucket]:
     by_id = {moment.state.entry.id: moment for moment in sorted(named, key=lambda one: one.state.entry.id)}
     if len(by_id) < len(named):
         raise BackupError("two keyspaces of different clusters have the same ID: export them with --keyspace")
     created = max([default.state.keyspaces_created, *(keyspace_id & 0xFFFFFFFF for keyspace_id in by_id)])
-    catalog = {
-        CATALOG_CREATED: created.to_bytes(4) if created > 0 else b"",
-        CATALOG_ENTRY: default.state.entry.SerializeToString(),
-        CATALOG_IDS: b"".join(keyspace_id.to_bytes(8) for keyspace_id in by_id),
-    }
-    if rows := [(key, value) for key, value in catalog.items() if value]:
-        yield CATALOG_BUCKET, rows
-    for keyspace_id, moment in by_id.items():
-        entry = moment.state.entry.SerializeToString()
-        yield from nest_keyspace(keyspace_id, entry, _etcd_buckets(moment, False, on_progress))
-    if default.has_v2_rows:
-        yield V2_BUCKET, default.v2_rows()
+    catalog = CatalogRows(
+        created.to_bytes(4) if created > 0 else b"",
+        default.state.entry.SerializeToString(),
+        {keyspace_id: moment.state.entry.SerializeToString() for keyspace_id, moment in by_id.items()},
+    )
+    return cluster_file(
+        _keyspace_rows(default, on_progress),
+        default.state.raft_term,
+        catalog,
+        lambda keyspace_id: _keyspace_rows(by_id[keyspace_id], on_progress),
+        default.v2_rows() if default.has_v2_rows else None,
+    )
 
 
 def write_snapshot(path: Path, moments: Sequence[Moment], is_cluster: bool, on_progress: Callable[[], object]) -> int:
@@ -210,11 +194,11 @@ def write_snapshot(path: Path, moments: Sequence[Moment], is_cluster: bool, on_p
 
     Raises OSError, BackupError, and any error of `on_progress`.
     """
-    buckets: Iterator[Bucket] = _etcd_buckets(moments[0], is_cluster, on_progress)
+    first = moments[0]
     if is_cluster:
-        buckets = iter(merge(buckets, _kvorum_buckets(moments[0], moments[1:], on_progress), key=itemgetter(0)))
-    elif moments[0].timeline.name:
-        buckets = iter(merge(buckets, [settings_bucket(moments[0].state.entry)], key=itemgetter(0)))
+        buckets = _cluster_buckets(first, moments[1:], on_progress)
+    else:
+        buckets = keyspace_file(_keyspace_rows(first, on_progress), first.state.entry if first.timeline.name else None)
     part = path.with_name(f"{path.name}.{os.getpid()}.part")
     flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | getattr(os, "O_BINARY", 0)
     try:

@@ -19,6 +19,7 @@ from kvorum.base.etcd_files.contents import (
     KeyspaceBuckets,
     listed_ids,
 )
+from kvorum.base.etcd_files.layout import FINISHED, SCHEDULED
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.node.apply.machine import catalog
 from kvorum.node.apply.machine.alarms import Alarms
@@ -49,7 +50,6 @@ from kvorum.node.apply.mvcc.rows import (
     skipped_rows,
     versions_prefix,
 )
-from kvorum.node.apply.snapshots.etcd_export import FINISHED, SCHEDULED
 from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.operator_pb2 import CatalogEntry

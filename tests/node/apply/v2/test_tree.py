@@ -8,10 +8,11 @@ from functools import partial
 import pytest
 
 from kvorum import errors
+from kvorum.base.etcd_files.contents import V2_BUCKET
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.node.apply.mvcc.database import Cursor, Database
-from kvorum.node.apply.snapshots.etcd_export import V2_BUCKET, cluster_buckets, write_store
+from kvorum.node.apply.snapshots.etcd_export import cluster_buckets, write_store
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.apply.v2 import accounts, listing, rows, window
 from kvorum.node.apply.v2.listing import Listing
